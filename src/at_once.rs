@@ -9,10 +9,10 @@ use crate::error::{Error, Kind, Result};
 use crate::sync::turn;
 
 /// The prefix of the names that the FUSE library, fuser, gives its event loop threads.
-pub(crate) const EVENT_LOOPS: &str = "fuser-";
+pub(crate) const EVENT_LOOP_THREAD_PREFIX: &str = "fuser-";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Limit {
+enum BlockingLimit {
     /// Forbids all work that reads the disk or waits for a lock.
     InMemory,
     /// Allows single changes of metadata, which the kernel writes back later. Forbids evictions, syncs and copies.
@@ -21,10 +21,10 @@ enum Limit {
 
 thread_local! {
     /// The limits in force, by `turn()`: the threads of a test's schedule share one system thread.
-    static LIMITS: RefCell<Vec<(usize, Limit)>> = const { RefCell::new(Vec::new()) };
+    static LIMITS: RefCell<Vec<(usize, BlockingLimit)>> = const { RefCell::new(Vec::new()) };
 }
 
-fn run_under_limit<T>(limit: Limit, run: impl FnOnce() -> Result<T>) -> Result<T> {
+fn run_under_limit<T>(limit: BlockingLimit, run: impl FnOnce() -> Result<T>) -> Result<T> {
     let entry = (turn(), limit);
     LIMITS.with_borrow_mut(|limits| limits.push(entry));
     let done = run();
@@ -34,23 +34,23 @@ fn run_under_limit<T>(limit: Limit, run: impl FnOnce() -> Result<T>) -> Result<T
     done
 }
 
-fn is_under(limit: Limit) -> bool {
+fn is_under(limit: BlockingLimit) -> bool {
     LIMITS.with_borrow(|limits| limits.contains(&(turn(), limit)))
 }
 
 /// Runs `run`, which fails with [`Kind::WouldWait`] if it would have to read the disk or wait for a lock.
 pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    run_under_limit(Limit::InMemory, run)
+    run_under_limit(BlockingLimit::InMemory, run)
 }
 
 /// Runs a change of metadata, which fails with [`Kind::WouldWait`] if it would need an eviction, a sync or a copy.
-pub(crate) fn briefly<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    run_under_limit(Limit::Brief, run)
+pub(crate) fn run_without_slow_work<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
+    run_under_limit(BlockingLimit::Brief, run)
 }
 
 /// Whether this thread is inside [`at_once`].
 pub fn is_at_once() -> bool {
-    is_under(Limit::InMemory)
+    is_under(BlockingLimit::InMemory)
 }
 
 /// Call before a read of the disk or a wait for a lock. Fails inside [`at_once`].
@@ -58,19 +58,19 @@ pub fn may_wait() -> Result<()> {
     if is_at_once() { Err(Error::new(Kind::WouldWait, "it is not in memory")) } else { Ok(()) }
 }
 
-/// Call before blocking work, while the request can still be run again. Fails inside [`at_once`] and [`briefly`].
-pub(crate) fn may_block(work: &'static str) -> Result<()> {
-    if is_at_once() || is_under(Limit::Brief) {
+/// Call before blocking work, while the request can still be run again. Fails inside [`at_once`] and [`run_without_slow_work`].
+pub(crate) fn require_blocking_allowed(work: &'static str) -> Result<()> {
+    if is_at_once() || is_under(BlockingLimit::Brief) {
         return Err(Error::new(Kind::WouldWait, work));
     }
-    blocks(work);
+    assert_off_event_loop(work);
     Ok(())
 }
 
 /// Marks blocking work. In a test build it aborts the daemon if this thread is an event loop.
-pub(crate) fn blocks(work: &str) {
+pub(crate) fn assert_off_event_loop(work: &str) {
     if cfg!(feature = "failpoints")
-        && std::thread::current().name().is_some_and(|name| name.starts_with(EVENT_LOOPS))
+        && std::thread::current().name().is_some_and(|name| name.starts_with(EVENT_LOOP_THREAD_PREFIX))
     {
         log::error!(
             "blocking work on the event loop: {work}\n{}",
@@ -90,10 +90,15 @@ mod tests {
 
     #[test]
     fn each_limit_refuses_its_own_work_on_its_own_thread() {
-        assert!(is_refused(at_once(may_wait)) && is_refused(at_once(|| may_block("sync"))));
-        assert!(briefly(may_wait).is_ok() && is_refused(briefly(|| may_block("sync"))));
-        assert!(is_refused(briefly(|| at_once(|| Ok(())).and_then(|()| may_block("sync")))));
+        assert!(is_refused(at_once(may_wait)) && is_refused(at_once(|| require_blocking_allowed("sync"))));
+        assert!(
+            run_without_slow_work(may_wait).is_ok()
+                && is_refused(run_without_slow_work(|| require_blocking_allowed("sync")))
+        );
+        assert!(is_refused(run_without_slow_work(
+            || at_once(|| Ok(())).and_then(|()| require_blocking_allowed("sync"))
+        )));
         assert!(at_once(|| std::thread::spawn(may_wait).join().unwrap()).is_ok());
-        assert!(may_wait().is_ok() && may_block("sync").is_ok());
+        assert!(may_wait().is_ok() && require_blocking_allowed("sync").is_ok());
     }
 }

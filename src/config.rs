@@ -21,7 +21,7 @@ pub use evict::{
     TenantEviction, parse_order_interval,
 };
 pub(crate) use tenants::{Declaration, DeclaredSettings, TenantsFile};
-pub(crate) use text::{DiskAmount, parse_disk_amount, parse_id, unusual_space};
+pub(crate) use text::{BytesOrDiskPercent, describe_non_ascii_space, parse_disk_amount, parse_uid_or_gid};
 pub use text::{
     format_size, named, parse_address, parse_duration, parse_fence_wait, parse_mode, parse_percent,
     parse_size, parse_ttl, parse_whole, saved_text, typed,
@@ -94,7 +94,7 @@ impl FromStr for Durability {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        choice("durability", text, &Self::NAMES)
+        parse_named_choice("durability", text, &Self::NAMES)
     }
 }
 
@@ -132,7 +132,7 @@ impl FromStr for Passthrough {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        choice("passthrough", text, &Self::NAMES)
+        parse_named_choice("passthrough", text, &Self::NAMES)
     }
 }
 
@@ -477,7 +477,7 @@ pub mod limits {
     pub const LEDGER_CACHE_BYTES: usize = 512 << 10;
 }
 
-fn choice<T: Copy>(what: &str, text: &str, names: &[(&'static str, T)]) -> Result<T> {
+fn parse_named_choice<T: Copy>(what: &str, text: &str, names: &[(&'static str, T)]) -> Result<T> {
     named(text, names).map(|(_, value)| value).ok_or_else(|| {
         let known: Vec<&str> = names.iter().map(|(name, _)| *name).collect();
         invalid(format!("{what} {text:?} is not one of {}", known.join(", ")))

@@ -80,13 +80,13 @@ pub struct Error {
     kind: Kind,
     context: Cow<'static, str>,
     source: Option<io::Error>,
-    remedy: Remedy,
+    remedy: RetryRemedy,
     is_of_coordinator: bool,
 }
 
 /// What can still make a failed request succeed. It is no [`Kind`], since users of the crate match those exhaustively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Remedy {
+enum RetryRemedy {
     /// Nothing that the daemon does: a removal or a restart came in between, or the error is an ordinary one.
     None,
     /// The inode has lost its key, and the path must be looked up again.
@@ -98,7 +98,13 @@ enum Remedy {
 impl Error {
     /// An error of `kind`; `context` is the sentence a person reads.
     pub fn new(kind: Kind, context: impl Into<Cow<'static, str>>) -> Self {
-        Error { kind, context: context.into(), source: None, remedy: Remedy::None, is_of_coordinator: false }
+        Error {
+            kind,
+            context: context.into(),
+            source: None,
+            remedy: RetryRemedy::None,
+            is_of_coordinator: false,
+        }
     }
 
     /// ENOENT for a key.
@@ -107,18 +113,18 @@ impl Error {
     }
 
     /// ESTALE for an inode that has lost its key. The kernel answers it with a fresh lookup of the path.
-    pub(crate) fn lost_key() -> Self {
-        Error { remedy: Remedy::Lookup, ..Error::new(Kind::Stale, "no such key any more") }
+    pub(crate) fn stale_inode() -> Self {
+        Error { remedy: RetryRemedy::Lookup, ..Error::new(Kind::Stale, "no such key any more") }
     }
 
     /// A lost race. It ends as ESTALE if every repetition loses too.
-    pub(crate) fn raced() -> Self {
+    pub(crate) fn lost_race() -> Self {
         Error::new(Kind::Stale, "the key was changed at the same moment").repeatable()
     }
 
     /// Marks this error as one after which the request can be repeated as it is.
     pub(crate) fn repeatable(self) -> Self {
-        Error { remedy: Remedy::Repeat, ..self }
+        Error { remedy: RetryRemedy::Repeat, ..self }
     }
 
     /// Marks this error as a refusal or a failure of a fleet's coordinator.
@@ -126,16 +132,16 @@ impl Error {
         Error { is_of_coordinator: true, ..self }
     }
 
-    pub(crate) fn is_of_coordinator(&self) -> bool {
+    pub(crate) fn is_coordinator_failure(&self) -> bool {
         self.is_of_coordinator
     }
 
     pub(crate) fn is_repeatable(&self) -> bool {
-        self.remedy == Remedy::Repeat
+        self.remedy == RetryRemedy::Repeat
     }
 
-    pub(crate) fn needs_lookup(&self) -> bool {
-        self.remedy == Remedy::Lookup
+    pub(crate) fn needs_fresh_lookup(&self) -> bool {
+        self.remedy == RetryRemedy::Lookup
     }
 
     /// Wraps an operating system error met while doing `context`.
@@ -146,7 +152,7 @@ impl Error {
             kind,
             context: context.into(),
             source: Some(source),
-            remedy: Remedy::None,
+            remedy: RetryRemedy::None,
             is_of_coordinator: false,
         }
     }

@@ -135,7 +135,7 @@ impl RecordKind {
     }
 
     /// Directories hash with a seed of their own: the path `a` as a directory and as a value are two records.
-    fn seed(self) -> u64 {
+    fn hash_seed(self) -> u64 {
         match self {
             RecordKind::File | RecordKind::Symlink => 0,
             RecordKind::Directory => 1,
@@ -158,7 +158,7 @@ impl Digest {
         buf.extend_from_slice(tenant.as_str().as_bytes());
         buf.push(0);
         buf.extend_from_slice(key);
-        Digest(xxh3_128_with_seed(&buf, kind.seed()))
+        Digest(xxh3_128_with_seed(&buf, kind.hash_seed()))
     }
 
     /// The low 64 bits: for lock striping, never for identity.

@@ -36,11 +36,11 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 /// How often the listener is told of progress. Work that ends sooner is not reported.
 const NOTIFY_EVERY: Duration = Duration::from_millis(500);
 /// How long a step counts as advancing after its last item.
-const ADVANCING_FOR: Duration = Duration::from_secs(3);
+const RECENT_PROGRESS_WINDOW: Duration = Duration::from_secs(3);
 
 /// What a long step does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
+pub(crate) enum LongStepKind {
     Sweeping,
     ReadingOrder,
     Reading,
@@ -60,32 +60,32 @@ pub(crate) enum Phase {
 }
 
 /// A phase, and the name of its tenant if the step works on a single tenant.
-type PhaseAndTenant = (Phase, Option<Arc<str>>);
+type PhaseAndTenant = (LongStepKind, Option<Arc<str>>);
 
 /// When each piece of work last advanced, and to what count.
 static LATEST_PROGRESS: Mutex<BTreeMap<PhaseAndTenant, (Instant, u64)>> = Mutex::new(BTreeMap::new());
-static LISTENER: Mutex<Option<Listener>> = Mutex::new(None);
+static LISTENER: Mutex<Option<ProgressListener>> = Mutex::new(None);
 
-impl Phase {
+impl LongStepKind {
     /// A description of the items that the phase counts, for logs and progress messages.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Phase::Sweeping => "cached inodes invalidated",
-            Phase::ReadingOrder => "keys of the eviction order read",
-            Phase::Reading => "records",
-            Phase::ReadingLegacy => "legacy records",
-            Phase::FindingDirectories => "paths of keys indexed",
-            Phase::Indexing => "keys indexed",
-            Phase::CountingRemoved => "removed records counted",
-            Phase::Declaring => "tenants set up",
-            Phase::Inheriting => "cached directories taken over",
-            Phase::SavingDirectories => "directories saved",
-            Phase::SavingOrder => "keys of the eviction order saved",
-            Phase::SavingCheckpoint => "keys saved",
-            Phase::Checking => "checked",
-            Phase::Proving => "proven",
-            Phase::Hiding => "hidden",
-            Phase::Deleting => "deleted",
+            LongStepKind::Sweeping => "cached inodes invalidated",
+            LongStepKind::ReadingOrder => "keys of the eviction order read",
+            LongStepKind::Reading => "records",
+            LongStepKind::ReadingLegacy => "legacy records",
+            LongStepKind::FindingDirectories => "paths of keys indexed",
+            LongStepKind::Indexing => "keys indexed",
+            LongStepKind::CountingRemoved => "removed records counted",
+            LongStepKind::Declaring => "tenants set up",
+            LongStepKind::Inheriting => "cached directories taken over",
+            LongStepKind::SavingDirectories => "directories saved",
+            LongStepKind::SavingOrder => "keys of the eviction order saved",
+            LongStepKind::SavingCheckpoint => "keys saved",
+            LongStepKind::Checking => "checked",
+            LongStepKind::Proving => "proven",
+            LongStepKind::Hiding => "hidden",
+            LongStepKind::Deleting => "deleted",
         }
     }
 }
@@ -93,7 +93,7 @@ impl Phase {
 /// One long step in progress. Several threads may advance it.
 #[derive(Debug)]
 pub(crate) struct LongStep {
-    phase: Phase,
+    phase: LongStepKind,
     tenant: Option<Arc<str>>,
     began: Instant,
     count: AtomicU64,
@@ -102,14 +102,14 @@ pub(crate) struct LongStep {
 }
 
 impl LongStep {
-    pub(crate) fn begin(phase: Phase) -> LongStep {
+    pub(crate) fn begin(phase: LongStepKind) -> LongStep {
         let (count, logged) = Default::default();
         LongStep { phase, tenant: None, began: Instant::now(), count, logged }
     }
 
     /// Begins a step of one tenant's removal.
-    pub(crate) fn begin_for(phase: Phase, tenant: &str) -> LongStep {
-        LATEST_PROGRESS.lock().retain(|_, (at, _)| at.elapsed() < ADVANCING_FOR);
+    pub(crate) fn begin_for(phase: LongStepKind, tenant: &str) -> LongStep {
+        LATEST_PROGRESS.lock().retain(|_, (at, _)| at.elapsed() < RECENT_PROGRESS_WINDOW);
         LongStep { tenant: Some(tenant.into()), ..LongStep::begin(phase) }
     }
 
@@ -134,29 +134,29 @@ impl LongStep {
     }
 
     /// Raises the total to `count` items. Use it only if a single thread reports the step's progress.
-    pub(crate) fn reach(&self, count: u64) {
+    pub(crate) fn raise_count_to(&self, count: u64) {
         self.advance(count.saturating_sub(self.count.load(Ordering::Relaxed)) as usize);
     }
 }
 
 /// A step that has advanced in the last few seconds.
-pub(crate) struct Advancing {
-    pub(crate) phase: Phase,
+pub(crate) struct RecentlyAdvancedStep {
+    pub(crate) phase: LongStepKind,
     tenant: Option<Arc<str>>,
     pub(crate) count: u64,
 }
 
-impl Advancing {
+impl RecentlyAdvancedStep {
     pub(crate) fn is_for(&self, tenant: &str) -> bool {
         self.tenant.as_deref() == Some(tenant)
     }
 }
 
-pub(crate) fn advancing() -> Vec<Advancing> {
+pub(crate) fn recently_advanced_steps() -> Vec<RecentlyAdvancedStep> {
     let latest = LATEST_PROGRESS.lock();
-    let recent = latest.iter().filter(|(_, (at, _))| at.elapsed() < ADVANCING_FOR);
+    let recent = latest.iter().filter(|(_, (at, _))| at.elapsed() < RECENT_PROGRESS_WINDOW);
     recent
-        .map(|((phase, tenant), (_, count))| Advancing {
+        .map(|((phase, tenant), (_, count))| RecentlyAdvancedStep {
             phase: *phase,
             tenant: tenant.clone(),
             count: *count,
@@ -164,7 +164,7 @@ pub(crate) fn advancing() -> Vec<Advancing> {
         .collect()
 }
 
-struct Listener {
+struct ProgressListener {
     hear: Box<ProgressCallback>,
     due: Instant,
 }
@@ -172,16 +172,16 @@ struct Listener {
 type ProgressCallback = dyn FnMut(&str, u64) + Send;
 
 /// Calls `hear` with the phase and count of any step that advances, on that step's thread, until the result is dropped.
-pub(crate) fn listen(hear: impl FnMut(&str, u64) + Send + 'static) -> Listening {
-    *LISTENER.lock() = Some(Listener { hear: Box::new(hear), due: Instant::now() + NOTIFY_EVERY });
-    Listening(())
+pub(crate) fn listen_to_progress(hear: impl FnMut(&str, u64) + Send + 'static) -> ProgressListenerGuard {
+    *LISTENER.lock() = Some(ProgressListener { hear: Box::new(hear), due: Instant::now() + NOTIFY_EVERY });
+    ProgressListenerGuard(())
 }
 
 /// Dropping this drops the listener.
 #[must_use]
-pub(crate) struct Listening(());
+pub(crate) struct ProgressListenerGuard(());
 
-impl Drop for Listening {
+impl Drop for ProgressListenerGuard {
     fn drop(&mut self) {
         *LISTENER.lock() = None;
     }

@@ -8,10 +8,10 @@
 macro_rules! step {
     ($name:literal) => {
         #[cfg(test)]
-        crate::sync::scheduled::point();
+        crate::sync::scheduled::allow_thread_switch();
         #[cfg(feature = "failpoints")]
         $crate::step::wait_at_barrier($name);
-        fail::fail_point!($name, |word| Err($crate::step::injected($name, word)))
+        fail::fail_point!($name, |word| Err($crate::step::injected_error($name, word)))
     };
 }
 
@@ -19,7 +19,7 @@ macro_rules! step {
 macro_rules! stall {
     ($name:literal) => {
         #[cfg(test)]
-        crate::sync::scheduled::point();
+        crate::sync::scheduled::allow_thread_switch();
         #[cfg(feature = "failpoints")]
         $crate::step::wait_at_barrier($name);
         fail::fail_point!($name)
@@ -37,16 +37,16 @@ macro_rules! call {
 
 /// A test's hook that gets the name of each disk call, and returns the errno with which that call should fail.
 #[cfg(feature = "failpoints")]
-pub(crate) type AtCalls = Box<dyn FnMut(&'static str) -> Option<i32>>;
+pub(crate) type DiskCallHook = Box<dyn FnMut(&'static str) -> Option<i32>>;
 
 #[cfg(feature = "failpoints")]
 thread_local! {
-    static AT_CALLS: std::cell::Cell<Option<AtCalls>> = const { std::cell::Cell::new(None) };
+    static AT_CALLS: std::cell::Cell<Option<DiskCallHook>> = const { std::cell::Cell::new(None) };
 }
 
 /// Installs `at_calls` as the hook for this thread's disk calls, and returns the previous hook.
 #[cfg(all(test, feature = "failpoints"))]
-pub(crate) fn at_calls(at_calls: Option<AtCalls>) -> Option<AtCalls> {
+pub(crate) fn at_calls(at_calls: Option<DiskCallHook>) -> Option<DiskCallHook> {
     AT_CALLS.replace(at_calls)
 }
 
@@ -98,7 +98,7 @@ pub(crate) fn wait_at_barrier(step: &str) {
 
 /// With the action `return(DIR)`, renames the FIFO `DIR/NAME`, if any, to `DIR/held`, and blocks until a writer opens it.
 #[cfg(feature = "failpoints")]
-pub(crate) fn hold(step: &'static str, name: &str) {
+pub(crate) fn block_on_test_fifo(step: &'static str, name: &str) {
     fail::fail_point!(step, |dir: Option<String>| {
         let dir = dir.unwrap_or_default();
         let held = format!("{dir}/held");
@@ -108,7 +108,7 @@ pub(crate) fn hold(step: &'static str, name: &str) {
 
 /// The error that the fail point's action `return(word)` injects. The word `kill` ends the process instead.
 #[cfg(feature = "failpoints")]
-pub(crate) fn injected(step: &'static str, word: Option<String>) -> crate::Error {
+pub(crate) fn injected_error(step: &'static str, word: Option<String>) -> crate::Error {
     let errno = match word.as_deref() {
         Some("kill") => {
             let killed =

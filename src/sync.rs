@@ -44,6 +44,6 @@ pub(crate) fn catches_panics() -> bool {
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
     let failed = |e| Error::os(format!("cannot start the thread {name}"), e);
     #[cfg(test)]
-    scheduled::refuse_threads().map_err(failed)?;
+    scheduled::refuse_spawn_inside_schedule().map_err(failed)?;
     std::thread::Builder::new().name(name.into()).spawn(run).map(drop).map_err(failed)
 }

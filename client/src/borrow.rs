@@ -56,47 +56,48 @@ use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, opcode};
 use rustix::net::{self, AddressFamily, RecvFlags, SocketAddrUnix, SocketFlags, SocketType};
 
-use crate::directory::Directory;
+use crate::directory::DriveDirectory;
 use crate::error::errno;
-use crate::find::{self, BORROW, MAX_KEYS};
+use crate::find::{self, BORROW_IOCTL, MAX_KEYS_PER_IOCTL};
 
-const CONNECT: Opcode = opcode::read::<u64>(0xfc, 6);
+const CONNECT_IOCTL: Opcode = opcode::read::<u64>(0xfc, 6);
 /// After a refusal or a failure, gets use paths for this long. A reload may turn lending on.
-const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_FAILED_BORROW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(crate) struct Borrower {
+pub(crate) struct RecordBorrower {
     /// Only the drive's opener thread uses the channel, so at most one message is under way.
-    channel: Mutex<Option<Channel>>,
+    channel: Mutex<Option<BorrowChannel>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
-struct Channel {
+struct BorrowChannel {
     number: u64,
     socket: OwnedFd,
 }
 
-impl Borrower {
+impl RecordBorrower {
     /// Whether to try borrowing: not in a plain directory, nor after a recent failure. Never waits for a drive.
-    pub(crate) fn is_worth_asking(&self, directory: &Directory) -> bool {
-        !directory.is_plain() && self.failed_at.lock().is_none_or(|at| at.elapsed() > PAUSE)
+    pub(crate) fn should_try_borrowing(&self, directory: &DriveDirectory) -> bool {
+        !directory.is_outside_fencefs()
+            && self.failed_at.lock().is_none_or(|at| at.elapsed() > PAUSE_AFTER_FAILED_BORROW)
     }
 
     /// Returns a record, or `None` for a miss, for each of the first `names`. Stops at a name that must be opened by path.
     pub(crate) fn borrow<'n>(
         &self,
-        directory: &Directory,
+        directory: &DriveDirectory,
         names: impl Iterator<Item = &'n str> + Clone,
     ) -> Result<Vec<Option<File>>> {
         let keys = directory.open()?;
         let mut kept = self.channel.lock();
-        let ask = |channel: Channel| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
+        let ask = |channel: BorrowChannel| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
         let asked = match kept.take().map(ask) {
             // A new daemon does not know the channels of the last one.
             Some(Err(e)) if errno(&e) == Some(Errno::NOTCONN) => {
-                Channel::connect(directory, &keys).and_then(ask)
+                BorrowChannel::connect(directory, &keys).and_then(ask)
             }
-            None => Channel::connect(directory, &keys).and_then(ask),
+            None => BorrowChannel::connect(directory, &keys).and_then(ask),
             Some(asked) => asked,
         };
         let (channel, files) = asked.inspect_err(|_| *self.failed_at.lock() = Some(Instant::now()))?;
@@ -105,8 +106,8 @@ impl Borrower {
     }
 }
 
-impl Channel {
-    fn connect(directory: &Directory, keys: &File) -> Result<Channel> {
+impl BorrowChannel {
+    fn connect(directory: &DriveDirectory, keys: &File) -> Result<BorrowChannel> {
         let place = directory.tenant()?.ok_or(ErrorKind::Unsupported)?.virtual_file("");
         let place = rustix::fs::open(place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let first = net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
@@ -114,15 +115,20 @@ impl Channel {
         // The address of a socket has at most 107 bytes.
         let path = format!("/proc/self/fd/{}/{number:016x}", place.as_raw_fd());
         net::connect(&first, &SocketAddrUnix::new(path)?)?;
-        let socket = receive(&first, 1, RecvFlags::empty())?.pop().ok_or(ErrorKind::InvalidData)?;
-        Ok(Channel { number, socket })
+        let socket =
+            receive_descriptors(&first, 1, RecvFlags::empty())?.pop().ok_or(ErrorKind::InvalidData)?;
+        Ok(BorrowChannel { number, socket })
     }
 
     fn borrow<'n>(&self, keys: &File, names: impl Iterator<Item = &'n str>) -> Result<Vec<Option<File>>> {
-        let mut found = find::call::<BORROW>(keys, names, 0, self.number)?;
+        let mut found = find::call_batch_ioctl::<BORROW_IOCTL>(keys, names, 0, self.number)?;
         let count = found.iter().filter(|found| found.is_ok()).count();
         // The daemon has sent the descriptors before its answer.
-        let files = if count == 0 { Vec::new() } else { receive(&self.socket, count, RecvFlags::DONTWAIT)? };
+        let files = if count == 0 {
+            Vec::new()
+        } else {
+            receive_descriptors(&self.socket, count, RecvFlags::DONTWAIT)?
+        };
         let mut files = files.into_iter().map(File::from);
         found.truncate(found.iter().take_while(|found| matches!(found, Ok(_) | Err(Errno::NOENT))).count());
         Ok(found.iter().map(|found| found.ok().and_then(|_| files.next())).collect())
@@ -130,8 +136,8 @@ impl Channel {
 }
 
 /// Receives one message, which must have `count` descriptors. A limit on open files or a security module can drop some.
-fn receive(socket: &OwnedFd, count: usize, flags: RecvFlags) -> Result<Vec<OwnedFd>> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_KEYS))];
+fn receive_descriptors(socket: &OwnedFd, count: usize, flags: RecvFlags) -> Result<Vec<OwnedFd>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_KEYS_PER_IOCTL))];
     let mut rights = net::RecvAncillaryBuffer::new(&mut space);
     let flags = flags | RecvFlags::CMSG_CLOEXEC;
     rustix::io::retry_on_intr(|| net::recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut rights, flags))?;
@@ -148,5 +154,5 @@ fn receive(socket: &OwnedFd, count: usize, flags: RecvFlags) -> Result<Vec<Owned
 fn new_channel(keys: &File) -> rustix::io::Result<u64> {
     let mut number = 0;
     // SAFETY: the kernel writes at most the size that the opcode states, which is that of a u64. Any bytes are a valid value of it.
-    unsafe { rustix::ioctl::ioctl(keys, Updater::<CONNECT, u64>::new(&mut number)) }.map(|()| number)
+    unsafe { rustix::ioctl::ioctl(keys, Updater::<CONNECT_IOCTL, u64>::new(&mut number)) }.map(|()| number)
 }

@@ -4,7 +4,7 @@
 
 use parking_lot::{Condvar, Mutex};
 
-pub(crate) struct Budget {
+pub(crate) struct InFlightBudget {
     max_values: usize,
     max_bytes: usize,
     used: Mutex<InFlight>,
@@ -27,9 +27,9 @@ struct InFlight {
     max_put_bytes: Option<usize>,
 }
 
-impl Budget {
-    pub(crate) fn new(max_values: usize, max_bytes: usize) -> Budget {
-        Budget {
+impl InFlightBudget {
+    pub(crate) fn new(max_values: usize, max_bytes: usize) -> InFlightBudget {
+        InFlightBudget {
             max_values,
             max_bytes,
             used: Mutex::default(),
@@ -47,7 +47,7 @@ impl Budget {
     }
 
     /// Announces loads, each of which will call `begin_load` or `skip_load`.
-    pub(crate) fn queue_loads(&self, count: usize) {
+    pub(crate) fn announce_loads(&self, count: usize) {
         self.used.lock().queued_loads += count;
     }
 
@@ -87,7 +87,7 @@ impl Budget {
         self.released.notify_all();
     }
 
-    pub(crate) fn limit_puts(&self, max_bytes: usize) {
+    pub(crate) fn limit_put_bytes(&self, max_bytes: usize) {
         self.used.lock().max_put_bytes = Some(max_bytes);
     }
 
@@ -104,7 +104,7 @@ impl Budget {
     }
 
     /// Records how many of the puts in flight are written and wait for their link.
-    pub(crate) fn set_written(&self, count: usize) {
+    pub(crate) fn set_puts_awaiting_link(&self, count: usize) {
         self.used.lock().written = count;
     }
 
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn puts_keep_within_both_limits() {
-        let budget = Budget::new(3, 100);
+        let budget = InFlightBudget::new(3, 100);
         assert!(budget.try_begin_put(60));
         assert!(!budget.try_begin_put(41));
         assert!(budget.try_begin_put(39) && budget.try_begin_put(1));
@@ -133,16 +133,16 @@ mod tests {
 
     #[test]
     fn a_written_put_gives_up_its_place_and_keeps_its_bytes() {
-        let budget = Budget::new(1, 100);
+        let budget = InFlightBudget::new(1, 100);
         assert!(budget.try_begin_put(60) && !budget.try_begin_put(1));
-        budget.set_written(1);
+        budget.set_puts_awaiting_link(1);
         assert!(!budget.try_begin_put(41) && budget.try_begin_put(40));
     }
 
     #[test]
     fn one_put_runs_while_there_are_loads() {
-        let budget = Budget::new(8, 100);
-        budget.queue_loads(1);
+        let budget = InFlightBudget::new(8, 100);
+        budget.announce_loads(1);
         assert!(budget.try_begin_put(1));
         assert!(!budget.try_begin_put(1));
         budget.begin_load(1);
@@ -153,8 +153,8 @@ mod tests {
 
     #[test]
     fn a_value_larger_than_the_budget_runs_alone() {
-        let budget = Budget::new(8, 100);
-        budget.queue_loads(2);
+        let budget = InFlightBudget::new(8, 100);
+        budget.announce_loads(2);
         budget.begin_load(500);
         std::thread::scope(|scope| {
             scope.spawn(|| {

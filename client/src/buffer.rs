@@ -11,7 +11,7 @@ use rustix::io::Errno;
 /// Addresses and lengths that are multiples of this suit O_DIRECT on disks with sectors of up to 4 KiB.
 const DIRECT_ALIGNMENT: usize = 4096;
 /// The most that is copied at once for memory that the kernel cannot pin.
-const COPY_BYTES: usize = 1 << 20;
+const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The memory of one value, in one or more pieces. A job owns it until its [`Completion`](crate::Completion) returns it.
 pub trait Buffer: Send + 'static {
@@ -33,17 +33,17 @@ impl Buffer for Vec<u8> {
 
 /// A buffer's length, and whether it suits O_DIRECT. Both must be known before its file is opened.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct BufferShape {
+pub(crate) struct BufferLengthAndAlignment {
     pub(crate) length: usize,
     pub(crate) is_aligned: bool,
 }
 
-impl BufferShape {
-    pub(crate) fn of(buffer: &impl Buffer) -> BufferShape {
+impl BufferLengthAndAlignment {
+    pub(crate) fn of(buffer: &impl Buffer) -> BufferLengthAndAlignment {
         let pieces = buffer.pieces();
         let is_aligned =
             |piece: &IoSlice| (piece.as_ptr().addr() | piece.len()).is_multiple_of(DIRECT_ALIGNMENT);
-        BufferShape {
+        BufferLengthAndAlignment {
             length: pieces.iter().map(|piece| piece.len()).sum(),
             is_aligned: pieces.iter().filter(|piece| !piece.is_empty()).all(is_aligned),
         }
@@ -67,7 +67,7 @@ pub(crate) fn read_into(buffer: &mut impl Buffer, mut file: &File, is_direct: bo
     let mut rest = &mut pieces[..];
     while !rest.is_empty() {
         let count = match file.read_vectored(rest) {
-            Err(e) if needs_copy(&e, is_direct) => read_by_copy(&mut rest[0], file),
+            Err(e) if needs_bounce_buffer(&e, is_direct) => read_via_bounce_buffer(&mut rest[0], file),
             count => count,
         };
         match count {
@@ -86,7 +86,7 @@ pub(crate) fn write_from(buffer: &impl Buffer, mut file: &File, is_direct: bool)
     let mut rest = &mut pieces[..];
     while !rest.is_empty() {
         let count = match file.write_vectored(rest) {
-            Err(e) if needs_copy(&e, is_direct) => write_by_copy(&rest[0], file),
+            Err(e) if needs_bounce_buffer(&e, is_direct) => write_via_bounce_buffer(&rest[0], file),
             count => count,
         };
         match count {
@@ -100,24 +100,24 @@ pub(crate) fn write_from(buffer: &impl Buffer, mut file: &File, is_direct: bool)
 }
 
 /// Whether the kernel could not pin the buffer. FUSE pins it even without O_DIRECT, if the daemon serves it uncached.
-fn needs_copy(error: &Error, is_direct: bool) -> bool {
+fn needs_bounce_buffer(error: &Error, is_direct: bool) -> bool {
     !is_direct && Errno::from_io_error(error) == Some(Errno::FAULT)
 }
 
-fn read_by_copy(piece: &mut [u8], mut file: &File) -> Result<usize> {
-    let mut chunk = vec![0; piece.len().min(COPY_BYTES)];
+fn read_via_bounce_buffer(piece: &mut [u8], mut file: &File) -> Result<usize> {
+    let mut chunk = vec![0; piece.len().min(BOUNCE_BUFFER_BYTES)];
     let count = file.read(&mut chunk)?;
-    checked_copy(&chunk[..count], &mut piece[..count]).map(|()| count)
+    copy_through_memfd(&chunk[..count], &mut piece[..count]).map(|()| count)
 }
 
-fn write_by_copy(piece: &[u8], mut file: &File) -> Result<usize> {
-    let mut chunk = vec![0; piece.len().min(COPY_BYTES)];
-    checked_copy(&piece[..chunk.len()], &mut chunk)?;
+fn write_via_bounce_buffer(piece: &[u8], mut file: &File) -> Result<usize> {
+    let mut chunk = vec![0; piece.len().min(BOUNCE_BUFFER_BYTES)];
+    copy_through_memfd(&piece[..chunk.len()], &mut chunk)?;
     file.write(&chunk)
 }
 
 /// Copies through a memfd, so that an invalid address gives an error and not a crash.
-fn checked_copy(source: &[u8], target: &mut [u8]) -> Result<()> {
+fn copy_through_memfd(source: &[u8], target: &mut [u8]) -> Result<()> {
     let scratch = File::from(memfd_create("fencefs-copy", MemfdFlags::CLOEXEC)?);
     scratch.write_all_at(source, 0)?;
     scratch.read_exact_at(target, 0)

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::buffer::{Buffer, BufferShape};
-use crate::directory::Directory;
+use crate::buffer::{Buffer, BufferLengthAndAlignment};
+use crate::directory::DriveDirectory;
 use crate::drive::Drive;
-use crate::drives::Drives;
-use crate::error::{invalid, is_missing_drive};
-use crate::feed::{Event, Feed};
-use crate::job::{Completion, Entry, Job, Report};
+use crate::drives::DriveDispatcher;
+use crate::error::{invalid_input_error, is_missing_drive};
+use crate::feed::{Event, EventFeed};
+use crate::job::{Completion, Job, KeyNameAndShape, Report};
 use crate::mailbox::Mailbox;
 use crate::name;
 use crate::options::Options;
@@ -24,7 +24,7 @@ use crate::pool::spawn;
 use crate::removal::{self, ClearOptions};
 use crate::request::Operation;
 use crate::stats::CallCounters;
-use crate::watchdog::Watchdog;
+use crate::watchdog::JobWatchdog;
 
 const MAX_DEPTH: usize = 1024;
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
@@ -37,11 +37,11 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// A cache in one directory for each drive. Any thread may use it, but not a forked child. Dropping it waits for its jobs.
 pub struct Cache<B: Buffer = Vec<u8>> {
     drives: Vec<Arc<Drive>>,
-    dispatcher: Arc<Drives<B>>,
-    watchdog: Arc<Watchdog<B>>,
+    dispatcher: Arc<DriveDispatcher<B>>,
+    watchdog: Arc<JobWatchdog<B>>,
     completed: Arc<Mailbox<Completion<B>>>,
     counters: Arc<CallCounters>,
-    feed: Feed,
+    feed: EventFeed,
     patience: Duration,
 }
 
@@ -50,18 +50,18 @@ impl<B: Buffer> Cache<B> {
     /// directory is created only on a fencefs mount. A drive that does not answer within [`Options::timeout`] is accepted,
     /// and works once it answers. So is one that is not mounted or has failed, if another drive works.
     pub fn open(directories: &[impl AsRef<Path>], options: &Options) -> Result<Self> {
-        check(directories.len(), options)?;
+        validate_options(directories.len(), options)?;
         let namespace = options.namespace.as_deref().map(name::encode).transpose()?.unwrap_or_default();
-        let feed = Feed::default();
+        let feed = EventFeed::default();
         let drive = |path: &Path| {
             let feed = options.events.then(|| feed.clone());
-            Drive::new(Directory::new(path, &namespace)?, feed, options, directories.len()).map(Arc::new)
+            Drive::new(DriveDirectory::new(path, &namespace)?, feed, options, directories.len()).map(Arc::new)
         };
         let drives: Vec<_> = directories.iter().map(|path| drive(path.as_ref())).collect::<Result<_>>()?;
         let cache = Cache {
-            dispatcher: Arc::new(Drives::new(&drives)?),
+            dispatcher: Arc::new(DriveDispatcher::new(&drives)?),
             drives: drives.clone(),
-            watchdog: Arc::new(Watchdog::new()),
+            watchdog: Arc::new(JobWatchdog::new()),
             completed: Arc::new(Mailbox::new()?),
             counters: Arc::default(),
             feed,
@@ -119,7 +119,7 @@ impl<B: Buffer> Cache<B> {
             self.wait_for_status();
         }
         let (sender, done) = mpsc::channel();
-        self.begin(keys, operation, move |report| drop(sender.send(report)))?;
+        self.start_job(keys, operation, move |report| drop(sender.send(report)))?;
         done.recv().map_err(Error::other)
     }
 
@@ -141,7 +141,7 @@ impl<B: Buffer> Cache<B> {
         if matches!(operation, Operation::Put(_)) {
             self.check_drives();
         }
-        self.begin(keys, operation, deliver)
+        self.start_job(keys, operation, deliver)
     }
 
     /// Takes the jobs of [`submit`](Self::submit) that have ended. The cache's descriptor is readable while there are some.
@@ -181,7 +181,7 @@ impl<B: Buffer> Cache<B> {
 
     /// Starts reading each drive's status, so that [`stats`](Self::stats) learns of a failure even while the cache is idle.
     pub fn check_drives(&self) {
-        self.drives.iter().for_each(|drive| drive.status.ask());
+        self.drives.iter().for_each(|drive| drive.status.request_read());
     }
 
     /// Removes everything of the tenant, also outside the cache's directory, on every drive. Succeeds when all removals are
@@ -204,23 +204,27 @@ impl<B: Buffer> Cache<B> {
     }
 
     fn wait_for_status(&self) {
-        self.drives.iter().for_each(|drive| drive.status.wait(self.patience));
+        self.drives.iter().for_each(|drive| drive.status.wait_for_requested_reads(self.patience));
     }
 
-    fn begin(
+    fn start_job(
         &self,
         keys: &[impl AsRef<str>],
         operation: Operation<B>,
         deliver: impl FnOnce(Report<B>) + Send + 'static,
     ) -> Result<u64> {
-        let (kind, buffers) = operation.split();
+        let (kind, buffers) = operation.into_kind_and_buffers();
         if matches!(kind, JobKind::Put | JobKind::Get) && buffers.len() != keys.len() {
-            return Err(invalid(format!("there are {} keys but {} buffers", keys.len(), buffers.len())));
+            return Err(invalid_input_error(format!(
+                "there are {} keys but {} buffers",
+                keys.len(),
+                buffers.len()
+            )));
         }
         let entry = |(index, key): (usize, &str)| {
-            Ok(Entry {
+            Ok(KeyNameAndShape {
                 name: name::encode(key)?,
-                shape: buffers.get(index).map(BufferShape::of).unwrap_or_default(),
+                shape: buffers.get(index).map(BufferLengthAndAlignment::of).unwrap_or_default(),
             })
         };
         let entries = keys.iter().map(AsRef::as_ref).enumerate().map(entry).collect::<Result<_>>()?;
@@ -233,22 +237,23 @@ impl<B: Buffer> Cache<B> {
             deliver(report);
             watchdog.remove(id);
         });
-        let job = Job::new(id, kind, entries, buffers, Arc::<Drives<B>>::clone(&self.dispatcher), deliver);
+        let job =
+            Job::new(id, kind, entries, buffers, Arc::<DriveDispatcher<B>>::clone(&self.dispatcher), deliver);
         self.watchdog.add(id, &job);
-        job.advance();
+        job.begin_next_round_or_finish();
         Ok(id)
     }
 }
 
-fn check(directories: usize, options: &Options) -> Result<()> {
+fn validate_options(directories: usize, options: &Options) -> Result<()> {
     if directories == 0 {
-        Err(invalid("a cache needs at least one directory"))
+        Err(invalid_input_error("a cache needs at least one directory"))
     } else if !(1..=MAX_DEPTH).contains(&options.depth) {
-        Err(invalid(format!("depth must be from 1 to {MAX_DEPTH}, not {}", options.depth)))
+        Err(invalid_input_error(format!("depth must be from 1 to {MAX_DEPTH}, not {}", options.depth)))
     } else if options.bytes_in_flight == 0 {
-        Err(invalid("bytes_in_flight must be positive"))
+        Err(invalid_input_error("bytes_in_flight must be positive"))
     } else if options.timeout < MIN_TIMEOUT {
-        Err(invalid(format!("timeout must be at least {MIN_TIMEOUT:?}")))
+        Err(invalid_input_error(format!("timeout must be at least {MIN_TIMEOUT:?}")))
     } else {
         Ok(())
     }

@@ -6,24 +6,24 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
-use crate::facts::FileFacts;
+use crate::facts::KeyFileStat;
 
 /// At this many keys the list is emptied. A key that is forgotten costs one more failed get.
-const MAX_KEYS: usize = 1 << 16;
+const MAX_DAMAGED_KEYS: usize = 1 << 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Flaw {
+pub(crate) enum DamageKind {
     OtherLength,
     Unreadable,
 }
 
 #[derive(Default)]
-pub(crate) struct Damage(Mutex<HashMap<String, (FileFacts, Flaw)>>);
+pub(crate) struct DamagedFiles(Mutex<HashMap<String, (KeyFileStat, DamageKind)>>);
 
-impl Damage {
-    pub(crate) fn add(&self, name: &str, file: &FileFacts, flaw: Flaw) {
+impl DamagedFiles {
+    pub(crate) fn add(&self, name: &str, file: &KeyFileStat, flaw: DamageKind) {
         let mut keys = self.0.lock();
-        if keys.len() >= MAX_KEYS {
+        if keys.len() >= MAX_DAMAGED_KEYS {
             keys.clear();
         }
         keys.insert(name.to_owned(), (*file, flaw));
@@ -37,7 +37,7 @@ impl Damage {
         self.0.lock().contains_key(name)
     }
 
-    pub(crate) fn flaw(&self, name: &str, file: &FileFacts) -> Option<Flaw> {
+    pub(crate) fn damage_of(&self, name: &str, file: &KeyFileStat) -> Option<DamageKind> {
         self.0.lock().get(name).filter(|(known, _)| known == file).map(|&(_, flaw)| flaw)
     }
 }

@@ -14,14 +14,14 @@ use rustix::io::Errno;
 use serde_json::Value;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::error::{cannot, invalid, is_disconnect};
+use crate::error::{failed_action_error, invalid_input_error, is_disconnect};
 
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
-const UNKNOWN_SIZE: u64 = 1 << 40;
+const ASSUMED_SIZE_IF_UNKNOWN: u64 = 1 << 40;
 const TENANT_NAME_RULE: &str =
     "a tenant's name is 1 to 64 characters of A-Z a-z 0-9 . _ - and does not start with a dot";
 
-pub(crate) struct Directory {
+pub(crate) struct DriveDirectory {
     /// The path that the caller gave, made absolute but not resolved.
     path: PathBuf,
     /// The encoded namespace, or empty.
@@ -39,7 +39,7 @@ pub(crate) struct Directory {
 
 /// The facts about a drive that placement and puts need.
 #[derive(Clone)]
-pub(crate) struct Status {
+pub(crate) struct DriveStatus {
     /// A hash of the store's identity and the tenant's name, or of a plain directory's path.
     pub(crate) identity: u64,
     /// The tenant's quota, or the size of a plain directory's filesystem.
@@ -60,11 +60,11 @@ pub(crate) struct Tenant {
     pub(crate) prefix: PathBuf,
 }
 
-impl Directory {
+impl DriveDirectory {
     /// Makes no call to the mount.
-    pub(crate) fn new(path: &Path, namespace: &str) -> Result<Directory> {
-        let path = std::path::absolute(path).map_err(|e| cannot("use", path, e))?;
-        Ok(Directory {
+    pub(crate) fn new(path: &Path, namespace: &str) -> Result<DriveDirectory> {
+        let path = std::path::absolute(path).map_err(|e| failed_action_error("use", path, e))?;
+        Ok(DriveDirectory {
             path,
             namespace: namespace.to_owned(),
             may_be_plain: false.into(),
@@ -76,7 +76,7 @@ impl Directory {
     }
 
     /// Fails if the path is unusable. A mount whose daemon is dead is accepted, since it may come back.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn require_usable(&self) -> Result<()> {
         match self.find_tenant() {
             Ok(Some(tenant)) => drop(self.tenant.set(tenant)),
             Ok(None) => self.may_be_plain.store(true, Ordering::Relaxed),
@@ -91,27 +91,28 @@ impl Directory {
 
     fn unusable_error(&self, error: Error) -> Error {
         if error.kind() != ErrorKind::NotFound {
-            return cannot("use", &self.path, error);
+            return failed_action_error("use", &self.path, error);
         }
         let cause =
             format!("{error}; a directory is created only on a fencefs mount, so check that it is mounted");
-        cannot("use", &self.path, Error::new(error.kind(), cause))
+        failed_action_error("use", &self.path, Error::new(error.kind(), cause))
     }
 
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn is_outside_fencefs(&self) -> bool {
         self.tenant.get().is_none() && self.may_be_plain.load(Ordering::Relaxed)
     }
 
     /// False for a plain directory, and for a drive that is not mounted yet. True for a mount whose daemon does not answer.
     pub(crate) fn was_mounted(&self) -> bool {
-        self.tenant.get().is_some() || !(self.is_plain() || self.was_unusable.load(Ordering::Relaxed))
+        self.tenant.get().is_some()
+            || !(self.is_outside_fencefs() || self.was_unusable.load(Ordering::Relaxed))
     }
 
     pub(crate) fn has_stand_in(&self) -> bool {
         self.has_stand_in.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn no_answer(&self) -> Error {
+    pub(crate) fn no_answer_error(&self) -> Error {
         Error::new(ErrorKind::TimedOut, format!("{:?} does not answer", self.path))
     }
 
@@ -119,13 +120,17 @@ impl Directory {
         &self.path
     }
 
-    pub(crate) fn file(&self, name: &str) -> PathBuf {
+    pub(crate) fn key_path(&self, name: &str) -> PathBuf {
         self.path.join(&self.namespace).join(name)
     }
 
     /// Opens the keys' directory for an ioctl. That takes no request to a daemon. Fails in a plain directory.
     pub(crate) fn open(&self) -> Result<fs::File> {
-        if self.is_plain() { Err(ErrorKind::Unsupported.into()) } else { fs::File::open(self.file("")) }
+        if self.is_outside_fencefs() {
+            Err(ErrorKind::Unsupported.into())
+        } else {
+            fs::File::open(self.key_path(""))
+        }
     }
 
     /// The tenant, or `None` for a plain directory. A tenant that is mounted over a plain directory is found from then on.
@@ -149,7 +154,7 @@ impl Directory {
         })?;
         if !exists && is_below_fencefs(&self.path) {
             fs::create_dir_all(&self.path).map_err(|e| {
-                if e.kind() == ErrorKind::InvalidInput { invalid(TENANT_NAME_RULE) } else { e }
+                if e.kind() == ErrorKind::InvalidInput { invalid_input_error(TENANT_NAME_RULE) } else { e }
             })?;
         }
         let path = self.path.canonicalize()?;
@@ -167,7 +172,7 @@ impl Directory {
             }
         }
         if is_fencefs(&path)? {
-            return Err(invalid(
+            return Err(invalid_input_error(
                 "it is on a fencefs mount, but not in a tenant; give a tenant's directory, such as MOUNTPOINT/default",
             ));
         }
@@ -175,7 +180,7 @@ impl Directory {
     }
 
     /// Creates the keys' directory, which a removal deletes. A tenant that was deleted is not created again.
-    pub(crate) fn create(&self) -> Result<()> {
+    pub(crate) fn create_keys_directory(&self) -> Result<()> {
         let (mut path, below) = match self.tenant()? {
             Some(tenant) => (tenant.root.clone(), tenant.prefix.as_path()),
             None => (self.path.clone(), Path::new(&self.namespace)),
@@ -189,31 +194,32 @@ impl Directory {
     }
 
     /// Fails if the daemon is dead or the mount is gone. The kernel answers stat(2) from its cache, but never statfs(2).
-    pub(crate) fn probe(&self) -> Result<()> {
+    pub(crate) fn require_live_mount(&self) -> Result<()> {
         if self.has_stand_in() {
             return self.status().map(drop);
         }
-        let tenant = if self.is_plain() { None } else { self.tenant()? };
+        let tenant = if self.is_outside_fencefs() { None } else { self.tenant()? };
         match tenant {
-            None => is_fuse(&self.path).map(drop).map_err(|e| cannot("reach", &self.path, e)),
+            None => is_fuse(&self.path).map(drop).map_err(|e| failed_action_error("reach", &self.path, e)),
             Some(tenant) => match is_fuse(&tenant.root) {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(tenant.gone_error()),
-                Err(e) => Err(tenant.explain("reach", &tenant.root, e)),
+                Err(e) => Err(tenant.explain_error("reach", &tenant.root, e)),
             },
         }
     }
 
     /// Reads the drive's status. Fails if a stand-in serves the mount, since a stand-in neither has nor keeps keys.
-    pub(crate) fn status(&self) -> Result<Status> {
+    pub(crate) fn status(&self) -> Result<DriveStatus> {
         let Some(tenant) = self.tenant()? else {
-            let disk = rustix::fs::statvfs(&self.path).map_err(|e| cannot("reach", &self.path, e))?;
+            let disk =
+                rustix::fs::statvfs(&self.path).map_err(|e| failed_action_error("reach", &self.path, e))?;
             let identity = xxh3_64(self.path.canonicalize()?.as_os_str().as_bytes());
             // A filesystem without a size, such as ramfs, reports 0.
             let size = Some(disk.f_blocks.saturating_mul(disk.f_frsize))
                 .filter(|&size| size > 0)
-                .unwrap_or(UNKNOWN_SIZE);
-            return Ok(Status {
+                .unwrap_or(ASSUMED_SIZE_IF_UNKNOWN);
+            return Ok(DriveStatus {
                 identity,
                 size,
                 storage_id: None,
@@ -236,9 +242,9 @@ impl Directory {
             if self.namespace.is_empty() { Some(tenant.prefix.as_path()) } else { tenant.prefix.parent() };
         let place: PathBuf =
             Path::new(storage_id).join(name).join(below.unwrap_or(Path::new(""))).components().collect();
-        Ok(Status {
+        Ok(DriveStatus {
             identity: xxh3_64(place.as_os_str().as_bytes()),
-            size: status["quota_bytes"].as_u64().unwrap_or(UNKNOWN_SIZE),
+            size: status["quota_bytes"].as_u64().unwrap_or(ASSUMED_SIZE_IF_UNKNOWN),
             storage_id: Some(storage_id.into()),
             epoch: Some(own["epoch"].as_u64().unwrap_or(0)),
             was_cleared: own["was_cleared"] != false,
@@ -248,9 +254,9 @@ impl Directory {
     }
 
     /// A time by which the removal of this generation had been requested, if the daemon still has the request.
-    pub(crate) fn requested_by(&self, generation: u64) -> Result<Option<SystemTime>> {
+    pub(crate) fn removal_request_time(&self, generation: u64) -> Result<Option<SystemTime>> {
         let Some(tenant) = self.tenant()? else { return Ok(None) };
-        let text = tenant.read("requests")?;
+        let text = tenant.read_virtual_file("requests")?;
         let mut requests =
             text.rsplit(|&byte| byte == b'\n').filter_map(|line| serde_json::from_slice::<Value>(line).ok());
         let submitted = requests
@@ -270,21 +276,25 @@ impl Tenant {
     /// The tenant's name and status. Unlike a control command, reading the status needs no write permission.
     pub(crate) fn status(&self) -> Result<(String, Value)> {
         let path = self.virtual_file("status");
-        let status: Value =
-            serde_json::from_slice(&self.read("status")?).map_err(|e| cannot("parse", &path, e))?;
+        let status: Value = serde_json::from_slice(&self.read_virtual_file("status")?)
+            .map_err(|e| failed_action_error("parse", &path, e))?;
         let name = status["tenants"][0]["name"]
             .as_str()
             .ok_or_else(|| Error::other(format!("{path:?} names no tenant")))?;
         Ok((name.to_owned(), status))
     }
 
-    fn read(&self, name: &str) -> Result<Vec<u8>> {
+    fn read_virtual_file(&self, name: &str) -> Result<Vec<u8>> {
         let path = self.virtual_file(name);
-        fs::read(&path).map_err(|e| self.explain("read", &path, e))
+        fs::read(&path).map_err(|e| self.explain_error("read", &path, e))
     }
 
-    fn explain(&self, action: &str, path: &Path, error: Error) -> Error {
-        if error.kind() == ErrorKind::NotFound { self.gone_error() } else { cannot(action, path, error) }
+    fn explain_error(&self, action: &str, path: &Path, error: Error) -> Error {
+        if error.kind() == ErrorKind::NotFound {
+            self.gone_error()
+        } else {
+            failed_action_error(action, path, error)
+        }
     }
 
     fn gone_error(&self) -> Error {

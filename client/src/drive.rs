@@ -8,19 +8,19 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use crate::borrow::Borrower;
-use crate::budget::Budget;
-use crate::buffer::BufferShape;
-use crate::damage::Damage;
-use crate::directory::Directory;
-use crate::error::{cannot, errno};
-use crate::feed::{Event, Feed};
-use crate::health::{CallKind, Condition, Health};
-use crate::job::Key;
+use crate::borrow::RecordBorrower;
+use crate::budget::InFlightBudget;
+use crate::buffer::BufferLengthAndAlignment;
+use crate::damage::DamagedFiles;
+use crate::directory::DriveDirectory;
+use crate::error::{errno, failed_action_error};
+use crate::feed::{Event, EventFeed};
+use crate::health::{DriveCondition, DriveHealth, SyscallKind};
+use crate::job::JobKeyOnDrive;
 use crate::name;
 use crate::options::Options;
-use crate::placement::DriveSite;
-use crate::plan::Answer;
+use crate::placement::DrivePlacementInfo;
+use crate::plan::DriveAnswer;
 use crate::pool::Pool;
 use crate::stats::DriveCounters;
 use crate::status::StatusReader;
@@ -29,45 +29,45 @@ use crate::warnings::Warnings;
 const LEAST_LOOKUP_THREADS: usize = 8;
 
 pub(crate) struct Drive {
-    pub(crate) directory: Arc<Directory>,
-    pub(crate) health: Arc<Health>,
+    pub(crate) directory: Arc<DriveDirectory>,
+    pub(crate) health: Arc<DriveHealth>,
     pub(crate) status: StatusReader,
-    pub(crate) damage: Damage,
+    pub(crate) damage: DamagedFiles,
     pub(crate) warnings: Arc<Warnings>,
-    pub(crate) budget: Budget,
-    pub(crate) borrower: Borrower,
+    pub(crate) budget: InFlightBudget,
+    pub(crate) borrower: RecordBorrower,
     pub(crate) lookups: Pool,
     /// One thread, which opens the keys of loads.
     pub(crate) opener: Pool,
     /// One thread, for touches and background lookups.
     pub(crate) background: Pool,
     pub(crate) transfers: Pool,
-    feed: Option<Feed>,
+    feed: Option<EventFeed>,
     allows_direct: AtomicBool,
     counters: Mutex<DriveCounters>,
     /// The condition that the last warning was about.
-    reported: Mutex<Condition>,
+    reported: Mutex<DriveCondition>,
 }
 
 impl Drive {
     /// `drives` is the number of the cache's drives. Every job is spread over all, so they divide the lookup threads.
     pub(crate) fn new(
-        directory: Directory,
-        feed: Option<Feed>,
+        directory: DriveDirectory,
+        feed: Option<EventFeed>,
         options: &Options,
         drives: usize,
     ) -> Result<Drive> {
         let lookup_threads = (options.depth / drives).max(LEAST_LOOKUP_THREADS).min(options.depth);
         let directory = Arc::new(directory);
-        let health = Arc::<Health>::default();
+        let health = Arc::<DriveHealth>::default();
         Ok(Drive {
             status: StatusReader::new(Arc::clone(&directory), Arc::clone(&health))?,
             directory,
             health,
-            damage: Damage::default(),
+            damage: DamagedFiles::default(),
             warnings: Arc::default(),
-            budget: Budget::new(options.depth, options.bytes_in_flight),
-            borrower: Borrower::default(),
+            budget: InFlightBudget::new(options.depth, options.bytes_in_flight),
+            borrower: RecordBorrower::default(),
             lookups: Pool::new("fencefs-lookup", lookup_threads)?,
             opener: Pool::new("fencefs-open", 1)?,
             background: Pool::new("fencefs-touch", 1)?,
@@ -76,38 +76,42 @@ impl Drive {
             feed,
             allows_direct: options.direct.into(),
             counters: Mutex::default(),
-            reported: Mutex::new(Condition::Ready),
+            reported: Mutex::new(DriveCondition::Ready),
         })
     }
 
     /// Checks the directory, opens its feed and reads its status.
     pub(crate) fn connect(&self) -> Result<()> {
-        let connected = self.health.watch(CallKind::Metadata, || {
-            let checked = self.directory.check();
-            let followed =
-                self.feed.as_ref().map_or(Ok(()), |feed| feed.follow(&self.directory, &self.warnings));
+        let connected = self.health.run_with_hang_detection(SyscallKind::Metadata, || {
+            let checked = self.directory.require_usable();
+            let followed = self
+                .feed
+                .as_ref()
+                .map_or(Ok(()), |feed| feed.start_drive_reader(&self.directory, &self.warnings));
             checked.and(followed)
         });
-        if self.directory.is_plain() {
+        if self.directory.is_outside_fencefs() {
             self.warnings.warn("plain", || {
                 let path = self.directory.path();
                 format!("{path:?} is not on a fencefs mount, so it has no quota, eviction, removals or events; if it should be, mount it")
             });
         }
-        self.status.ask();
-        self.status.wait(std::time::Duration::MAX);
+        self.status.request_read();
+        self.status.wait_for_requested_reads(std::time::Duration::MAX);
         connected
     }
 
     /// The drive's condition. A change gives a warning.
-    pub(crate) fn condition(&self) -> Condition {
+    pub(crate) fn condition(&self) -> DriveCondition {
         let mut reported = self.reported.lock();
         let condition = self.health.condition();
         if std::mem::replace(&mut *reported, condition) != condition {
             let cause = match condition {
-                Condition::Ready => "it is used again".to_owned(),
-                Condition::Stalled => "a call has not returned within the timeout".to_owned(),
-                Condition::Unreachable | Condition::Failing => self.health.last_error().unwrap_or_default(),
+                DriveCondition::Ready => "it is used again".to_owned(),
+                DriveCondition::Stalled => "a call has not returned within the timeout".to_owned(),
+                DriveCondition::Unreachable | DriveCondition::Failing => {
+                    self.health.last_error().unwrap_or_default()
+                }
             };
             let name = condition.name();
             self.warnings.warn(name, || format!("the drive {:?} is {name}: {cause}", self.directory.path()));
@@ -115,24 +119,24 @@ impl Drive {
         condition
     }
 
-    pub(crate) fn site(&self) -> DriveSite {
+    pub(crate) fn placement_info(&self) -> DrivePlacementInfo {
         let (identity, weight) =
             self.status.last_known().map_or((0, 0), |status| (status.identity, status.size));
-        DriveSite { identity, weight, is_ready: self.health.condition() == Condition::Ready }
+        DrivePlacementInfo { identity, weight, is_ready: self.health.condition() == DriveCondition::Ready }
     }
 
     /// Fails if the daemon is dead or the mount is gone, either of which a lookup may report as a missing name.
-    pub(crate) fn probe(&self) -> Result<()> {
-        self.status.refresh();
-        self.health.probe(|| self.directory.probe())
+    pub(crate) fn require_live_mount(&self) -> Result<()> {
+        self.status.request_read_unless_recent();
+        self.health.run_as_reachability_probe(|| self.directory.require_live_mount())
     }
 
-    pub(crate) fn uses_direct(&self, shape: BufferShape) -> bool {
+    pub(crate) fn uses_direct(&self, shape: BufferLengthAndAlignment) -> bool {
         shape.is_aligned && self.allows_direct.load(Ordering::Relaxed)
     }
 
     /// Whether a transfer with O_DIRECT failed because of that flag. If so, the drive stops using O_DIRECT.
-    pub(crate) fn gives_up_direct(&self, error: &Error) -> bool {
+    pub(crate) fn disable_direct_if_at_fault(&self, error: &Error) -> bool {
         let cause = match errno(error) {
             Some(Errno::FAULT) => "the kernel cannot pin the buffer's memory",
             Some(Errno::INVAL) => "the disk needs another alignment",
@@ -149,35 +153,35 @@ impl Drive {
         true
     }
 
-    pub(crate) fn count_transfer(&self, call: CallKind, length: usize, is_direct: bool) {
-        self.health.transferred();
+    pub(crate) fn count_transfer(&self, call: SyscallKind, length: usize, is_direct: bool) {
+        self.health.note_successful_transfer();
         let mut counters = self.counters.lock();
-        *if call == CallKind::Read { &mut counters.read_bytes } else { &mut counters.written_bytes } +=
+        *if call == SyscallKind::Read { &mut counters.read_bytes } else { &mut counters.written_bytes } +=
             length as u64;
         counters.direct_bytes += if is_direct { length as u64 } else { 0 };
     }
 
     /// Counts bytes that were read through a lent descriptor.
-    pub(crate) fn count_borrowed(&self, length: usize) {
+    pub(crate) fn count_borrowed_bytes(&self, length: usize) {
         self.counters.lock().borrowed_bytes += length as u64;
     }
 
     /// Counts a value that is unusable, and warns that its file has the given problem.
     pub(crate) fn report_damage(&self, name: &str, problem: impl FnOnce() -> String) {
         self.counters.lock().damaged += 1;
-        self.warnings.warn("damage", || format!("{:?} {}", self.directory.file(name), problem()));
+        self.warnings.warn("damage", || format!("{:?} {}", self.directory.key_path(name), problem()));
     }
 
     /// Tells the feed's reader of a loss that the daemon does not report.
-    pub(crate) fn report_loss(&self, name: &str, reason: &str) {
+    pub(crate) fn report_lost_key_event(&self, name: &str, reason: &str) {
         if let Some((feed, key)) = self.feed.as_ref().zip(name::decode(name)) {
             feed.push(Event::Evicted { key, reason: reason.to_owned() });
         }
     }
 
     /// Gives a key this drive's answer, and counts a failure. `action` is the verb for the failure's message.
-    pub(crate) fn answer<B>(&self, key: &Key<B>, action: &str, result: Result<Answer>) {
-        let result = result.map_err(|e| cannot(action, &self.directory.file(key.name()), e));
+    pub(crate) fn answer_key<B>(&self, key: &JobKeyOnDrive<B>, action: &str, result: Result<DriveAnswer>) {
+        let result = result.map_err(|e| failed_action_error(action, &self.directory.key_path(key.name()), e));
         if let Err(e) = &result
             && !key.is_answered()
         {
@@ -187,14 +191,14 @@ impl Drive {
     }
 
     /// Fails all keys that the job of `key` has on this drive.
-    pub(crate) fn refuse<B>(&self, key: &Key<B>, reason: Error) {
+    pub(crate) fn fail_keys_of_job<B>(&self, key: &JobKeyOnDrive<B>, reason: Error) {
         self.count_failure(&reason);
-        key.abandon_all(Answer::Failed, reason);
+        key.abandon_job_keys_on_drive(DriveAnswer::Failed, reason);
     }
 
     fn count_failure(&self, error: &Error) {
         self.counters.lock().errors += 1;
-        self.health.failed(error);
+        self.health.note_failure(error);
     }
 
     pub(crate) fn stats(&self) -> Value {

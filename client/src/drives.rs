@@ -15,51 +15,52 @@ use std::sync::Arc;
 
 use crate::buffer::Buffer;
 use crate::drive::Drive;
-use crate::health::Condition;
-use crate::job::{Dispatch, Key};
-use crate::placement::{DriveSite, Hints, separate_copies};
-use crate::plan::Step;
+use crate::health::DriveCondition;
+use crate::job::{Dispatch, JobKeyOnDrive};
+use crate::placement::{DrivePlacementInfo, KeyDriveHints, make_drive_identities_distinct};
+use crate::plan::RoundOperation;
 use crate::put::PutQueue;
 use crate::{load, lookup, touch};
 
-pub(crate) struct Drives<B> {
+pub(crate) struct DriveDispatcher<B> {
     all: Vec<(Arc<Drive>, PutQueue<B>)>,
-    hints: Hints,
+    hints: KeyDriveHints,
 }
 
-impl<B: Buffer> Drives<B> {
+impl<B: Buffer> DriveDispatcher<B> {
     pub(crate) fn new(drives: &[Arc<Drive>]) -> Result<Self> {
         let all = drives.iter().map(|drive| Ok((Arc::clone(drive), PutQueue::new(drive)?)));
-        Ok(Drives { all: all.collect::<Result<_>>()?, hints: Hints::new(drives.len()) })
+        Ok(DriveDispatcher { all: all.collect::<Result<_>>()?, hints: KeyDriveHints::new(drives.len()) })
     }
 }
 
-impl<B: Buffer> Dispatch<B> for Drives<B> {
-    fn sites(&self) -> Vec<DriveSite> {
-        let mut sites: Vec<DriveSite> = self.all.iter().map(|(drive, _)| drive.site()).collect();
-        separate_copies(&mut sites, |index| self.all[index].0.directory.path());
+impl<B: Buffer> Dispatch<B> for DriveDispatcher<B> {
+    fn sites(&self) -> Vec<DrivePlacementInfo> {
+        let mut sites: Vec<DrivePlacementInfo> =
+            self.all.iter().map(|(drive, _)| drive.placement_info()).collect();
+        make_drive_identities_distinct(&mut sites, |index| self.all[index].0.directory.path());
         sites
     }
 
-    fn hints(&self) -> &Hints {
+    fn hints(&self) -> &KeyDriveHints {
         &self.hints
     }
 
-    fn dispatch(&self, index: usize, step: Step, keys: Vec<Key<B>>) {
+    fn dispatch(&self, index: usize, step: RoundOperation, keys: Vec<JobKeyOnDrive<B>>) {
         let (drive, puts) = &self.all[index];
-        if drive.health.condition() == Condition::Stalled {
-            return drive.refuse(&keys[0], drive.directory.no_answer());
+        if drive.health.condition() == DriveCondition::Stalled {
+            return drive.fail_keys_of_job(&keys[0], drive.directory.no_answer_error());
         }
         match step {
-            Step::Find => lookup::find(drive, keys),
-            Step::Delete => lookup::delete(drive, keys),
-            Step::Touch => touch::submit(drive, keys),
-            Step::Retain(seconds) => crate::retain::submit(drive, keys, seconds),
-            Step::Load => load::submit(drive, keys),
-            Step::Put => {
+            RoundOperation::Find => lookup::find(drive, keys),
+            RoundOperation::Delete => lookup::delete(drive, keys),
+            RoundOperation::Touch => touch::submit(drive, keys),
+            RoundOperation::Retain(seconds) => crate::retain::submit(drive, keys, seconds),
+            RoundOperation::Load => load::submit(drive, keys),
+            RoundOperation::Put => {
                 // With several drives, an earlier round has already looked the keys up.
                 if self.all.len() == 1 {
-                    lookup::look_ahead(drive, &keys);
+                    lookup::prefetch_inodes(drive, &keys);
                 }
                 puts.submit(keys);
             }

@@ -18,12 +18,12 @@ impl fmt::Display for ExplainedError {
 
 impl std::error::Error for ExplainedError {}
 
-pub(crate) fn invalid(message: impl Into<String>) -> Error {
+pub(crate) fn invalid_input_error(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message.into())
 }
 
 /// Adds the action and its path to an error, and the usual cause of its errno.
-pub(crate) fn cannot(action: &str, path: &Path, error: impl Into<Error>) -> Error {
+pub(crate) fn failed_action_error(action: &str, path: &Path, error: impl Into<Error>) -> Error {
     let error = error.into();
     let cause = match Errno::from_io_error(&error) {
         Some(Errno::NOTCONN | Errno::CONNABORTED) => "; the mount's daemon is not running",
@@ -38,7 +38,7 @@ pub(crate) fn cannot(action: &str, path: &Path, error: impl Into<Error>) -> Erro
     )
 }
 
-pub(crate) fn copy(error: &Error) -> Error {
+pub(crate) fn clone_error(error: &Error) -> Error {
     Error::new(error.kind(), ExplainedError(error.to_string(), errno(error)))
 }
 

@@ -11,19 +11,19 @@ use rustix::io::Errno;
 
 /// The attributes that also tell a file from its replacement. The modification time would not: a touch changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FileFacts {
+pub(crate) struct KeyFileStat {
     pub(crate) length: u64,
     pub(crate) is_directory: bool,
     inode: u64,
 }
 
-impl FileFacts {
+impl KeyFileStat {
     /// The attributes of the file at `path` below `at`, or of `at` itself if the path is empty.
-    pub(crate) fn of(at: impl AsFd, path: &Path) -> Result<FileFacts> {
+    pub(crate) fn of(at: impl AsFd, path: &Path) -> Result<KeyFileStat> {
         let is_directory = |mode| FileType::from_raw_mode(mode).is_dir();
         let wanted = StatxFlags::TYPE | StatxFlags::SIZE | StatxFlags::INO;
         Ok(match rustix::fs::statx(&at, path, AtFlags::EMPTY_PATH, wanted) {
-            Ok(file) => FileFacts {
+            Ok(file) => KeyFileStat {
                 length: file.stx_size,
                 is_directory: is_directory(file.stx_mode.into()),
                 inode: file.stx_ino,
@@ -31,7 +31,7 @@ impl FileFacts {
             // Some sandboxes have no statx.
             Err(Errno::NOSYS) => {
                 let file = rustix::fs::statat(&at, path, AtFlags::EMPTY_PATH)?;
-                FileFacts {
+                KeyFileStat {
                     length: file.st_size as u64,
                     is_directory: is_directory(file.st_mode),
                     inode: file.st_ino,

@@ -12,8 +12,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use serde_json::Value;
 
-use crate::directory::Directory;
-use crate::error::cannot;
+use crate::directory::DriveDirectory;
+use crate::error::failed_action_error;
 use crate::name;
 use crate::pool::spawn;
 use crate::warnings::Warnings;
@@ -47,25 +47,29 @@ pub enum Event {
 }
 
 #[derive(Default, Clone)]
-pub(crate) struct Feed(Arc<SharedFeed>);
+pub(crate) struct EventFeed(Arc<SharedEventFeed>);
 
 #[derive(Default)]
-struct SharedFeed {
-    state: Mutex<FeedState>,
+struct SharedEventFeed {
+    state: Mutex<EventFeedState>,
     /// Signals that the feed is closed or a reader has ended.
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct FeedState {
+struct EventFeedState {
     queue: Vec<Event>,
     readers: usize,
     is_closed: bool,
 }
 
-impl Feed {
+impl EventFeed {
     /// Starts a thread that reads a drive's events. The file is opened first, so no event after the return is missed.
-    pub(crate) fn follow(&self, directory: &Arc<Directory>, warnings: &Arc<Warnings>) -> Result<()> {
+    pub(crate) fn start_drive_reader(
+        &self,
+        directory: &Arc<DriveDirectory>,
+        warnings: &Arc<Warnings>,
+    ) -> Result<()> {
         self.0.state.lock().readers += 1;
         let reader = EventReader {
             directory: Arc::clone(directory),
@@ -98,7 +102,7 @@ impl Feed {
     }
 
     /// Waits for `time`, and returns false as soon as the feed is closed.
-    fn stays_open(&self, time: Duration) -> bool {
+    fn sleep_unless_closed(&self, time: Duration) -> bool {
         let mut state = self.0.state.lock();
         self.0.changed.wait_while_for(&mut state, |state| !state.is_closed, time);
         !state.is_closed
@@ -106,9 +110,9 @@ impl Feed {
 }
 
 struct EventReader {
-    directory: Arc<Directory>,
+    directory: Arc<DriveDirectory>,
     warnings: Arc<Warnings>,
-    feed: Feed,
+    feed: EventFeed,
 }
 
 impl Drop for EventReader {
@@ -126,7 +130,10 @@ impl EventReader {
         if let Err(e @ (Errno::BUSY | Errno::ACCESS | Errno::MFILE)) = opened {
             let cause = if e == Errno::BUSY { "; this user has it open too many times" } else { "" };
             self.warnings.warn("feed", || {
-                format!("{}{cause}; no events are heard until it opens", cannot("open", &path, e))
+                format!(
+                    "{}{cause}; no events are heard until it opens",
+                    failed_action_error("open", &path, e)
+                )
             });
         }
         opened.ok().map(File::from)
@@ -135,7 +142,7 @@ impl EventReader {
     fn run(self, mut file: Option<File>) {
         let mut bytes = vec![0; READ_BYTES];
         let mut pause = Duration::ZERO;
-        while self.feed.stays_open(pause) {
+        while self.feed.sleep_unless_closed(pause) {
             if file.is_none() {
                 file = self.open().inspect(|_| self.feed.push(Event::Missed));
             }
@@ -164,13 +171,15 @@ impl EventReader {
         let Some(tenant) = self.directory.tenant()? else { return Ok(()) };
         // The daemon returns whole lines.
         let lines = bytes[..length].split(|&byte| byte == b'\n');
-        lines.filter_map(|line| parse(line, &tenant.prefix)).for_each(|event| self.feed.push(event));
+        lines
+            .filter_map(|line| parse_event_line(line, &tenant.prefix))
+            .for_each(|event| self.feed.push(event));
         Ok(())
     }
 }
 
 /// Parses one line. `None` for an unknown kind of event, and for a file that is not a key below `prefix`.
-fn parse(line: &[u8], prefix: &Path) -> Option<Event> {
+fn parse_event_line(line: &[u8], prefix: &Path) -> Option<Event> {
     let line: Value = serde_json::from_slice(line).ok()?;
     let key = || name::decode(Path::new(line["key"].as_str()?).strip_prefix(prefix).ok()?.to_str()?);
     match line["event"].as_str()? {

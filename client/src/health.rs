@@ -14,18 +14,18 @@ use crate::error::{is_disconnect, is_disk_error};
 
 pub(crate) const TICKS_PER_TIMEOUT: u32 = 8;
 /// This many disk errors in a row make a drive `Failing`.
-const FAILING_STREAK: u32 = 3;
+const DISK_ERRORS_UNTIL_FAILING: u32 = 3;
 
 /// The kinds of system calls. Each is watched separately, because caches answer some kinds while the disk hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CallKind {
+pub(crate) enum SyscallKind {
     Metadata,
     Read,
     Write,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Condition {
+pub(crate) enum DriveCondition {
     Ready,
     /// A call has not returned within the timeout. The drive gets no work until it does.
     Stalled,
@@ -35,22 +35,22 @@ pub(crate) enum Condition {
     Failing,
 }
 
-impl Condition {
+impl DriveCondition {
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Condition::Ready => "ready",
-            Condition::Stalled => "stalled",
-            Condition::Unreachable => "unreachable",
-            Condition::Failing => "failing",
+            DriveCondition::Ready => "ready",
+            DriveCondition::Stalled => "stalled",
+            DriveCondition::Unreachable => "unreachable",
+            DriveCondition::Failing => "failing",
         }
     }
 }
 
 #[derive(Default)]
-pub(crate) struct Health(Mutex<HealthState>);
+pub(crate) struct DriveHealth(Mutex<DriveHealthState>);
 
 #[derive(Default)]
-struct HealthState {
+struct DriveHealthState {
     now: u64,
     running: [RunningCalls; 3],
     is_unreachable: bool,
@@ -67,13 +67,17 @@ struct RunningCalls {
     progress: u64,
 }
 
-impl Health {
-    pub(crate) fn tick(&self) {
+impl DriveHealth {
+    pub(crate) fn advance_clock(&self) {
         self.0.lock().now += 1;
     }
 
     /// Runs system calls on the drive, and records them as running, so that a hang is noticed.
-    pub(crate) fn watch<T>(&self, call: CallKind, run: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub(crate) fn run_with_hang_detection<T>(
+        &self,
+        call: SyscallKind,
+        run: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let mut state = self.0.lock();
         let begun = state.now;
         *state.running[call as usize].begun.entry(begun).or_default() += 1;
@@ -84,15 +88,15 @@ impl Health {
         let running = &mut state.running[call as usize];
         running.begun.entry(begun).and_modify(|count| *count -= 1);
         running.begun.retain(|_, count| *count > 0);
-        if call != CallKind::Metadata {
+        if call != SyscallKind::Metadata {
             running.progress = now;
         }
         result
     }
 
     /// Runs a call that only a live mount answers. Its result decides whether the drive is unreachable.
-    pub(crate) fn probe<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
-        let result = self.watch(CallKind::Metadata, run);
+    pub(crate) fn run_as_reachability_probe<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
+        let result = self.run_with_hang_detection(SyscallKind::Metadata, run);
         let mut state = self.0.lock();
         state.is_unreachable = result.is_err();
         if let Err(e) = &result {
@@ -102,16 +106,17 @@ impl Health {
     }
 
     /// Runs an ioctl that a live mount may refuse too. A success marks the drive reachable, and a failure changes nothing.
-    pub(crate) fn ask<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.watch(CallKind::Metadata, run).inspect(|_| self.0.lock().is_unreachable = false)
+    pub(crate) fn run_refusable_ioctl<T>(&self, run: impl FnOnce() -> Result<T>) -> Result<T> {
+        self.run_with_hang_detection(SyscallKind::Metadata, run)
+            .inspect(|_| self.0.lock().is_unreachable = false)
     }
 
-    pub(crate) fn transferred(&self) {
+    pub(crate) fn note_successful_transfer(&self) {
         let mut state = self.0.lock();
         (state.is_unreachable, state.disk_errors) = (false, 0);
     }
 
-    pub(crate) fn failed(&self, error: &Error) {
+    pub(crate) fn note_failure(&self, error: &Error) {
         let mut state = self.0.lock();
         state.is_unreachable |= is_disconnect(error);
         if is_disk_error(error) {
@@ -124,20 +129,20 @@ impl Health {
         self.0.lock().last_error.clone()
     }
 
-    pub(crate) fn condition(&self) -> Condition {
+    pub(crate) fn condition(&self) -> DriveCondition {
         let state = self.0.lock();
         let is_old = |tick: u64| state.now - tick > u64::from(TICKS_PER_TIMEOUT);
         let is_stuck = |calls: &RunningCalls| {
             calls.begun.keys().next().is_some_and(|&tick| is_old(tick.max(calls.progress)))
         };
         if state.running.iter().any(is_stuck) {
-            Condition::Stalled
+            DriveCondition::Stalled
         } else if state.is_unreachable {
-            Condition::Unreachable
-        } else if state.disk_errors >= FAILING_STREAK && !is_old(state.last_disk_error) {
-            Condition::Failing
+            DriveCondition::Unreachable
+        } else if state.disk_errors >= DISK_ERRORS_UNTIL_FAILING && !is_old(state.last_disk_error) {
+            DriveCondition::Failing
         } else {
-            Condition::Ready
+            DriveCondition::Ready
         }
     }
 }
@@ -147,34 +152,34 @@ mod tests {
     use super::*;
 
     /// The condition after a call has hung for a timeout, while calls of the kind `others` went on.
-    fn after_hang(hung: CallKind, others: CallKind) -> Condition {
-        let health = Health::default();
-        let during = health.watch(hung, || {
+    fn after_hang(hung: SyscallKind, others: SyscallKind) -> DriveCondition {
+        let health = DriveHealth::default();
+        let during = health.run_with_hang_detection(hung, || {
             for _ in 0..=TICKS_PER_TIMEOUT {
-                assert_eq!(health.condition(), Condition::Ready);
-                health.tick();
-                health.watch(others, || Ok(()))?;
+                assert_eq!(health.condition(), DriveCondition::Ready);
+                health.advance_clock();
+                health.run_with_hang_detection(others, || Ok(()))?;
             }
             Ok(health.condition())
         });
-        assert_eq!(health.condition(), Condition::Ready);
+        assert_eq!(health.condition(), DriveCondition::Ready);
         during.unwrap()
     }
 
     #[test]
     fn only_transfers_of_the_same_kind_excuse_a_slow_call() {
-        assert_eq!(after_hang(CallKind::Read, CallKind::Metadata), Condition::Stalled);
-        assert_eq!(after_hang(CallKind::Read, CallKind::Write), Condition::Stalled);
-        assert_eq!(after_hang(CallKind::Metadata, CallKind::Metadata), Condition::Stalled);
-        assert_eq!(after_hang(CallKind::Read, CallKind::Read), Condition::Ready);
+        assert_eq!(after_hang(SyscallKind::Read, SyscallKind::Metadata), DriveCondition::Stalled);
+        assert_eq!(after_hang(SyscallKind::Read, SyscallKind::Write), DriveCondition::Stalled);
+        assert_eq!(after_hang(SyscallKind::Metadata, SyscallKind::Metadata), DriveCondition::Stalled);
+        assert_eq!(after_hang(SyscallKind::Read, SyscallKind::Read), DriveCondition::Ready);
     }
 
     #[test]
     fn a_failing_drive_is_tried_again_after_a_timeout() {
-        let health = Health::default();
-        (0..FAILING_STREAK).for_each(|_| health.failed(&rustix::io::Errno::IO.into()));
-        assert_eq!(health.condition(), Condition::Failing);
-        (0..=TICKS_PER_TIMEOUT).for_each(|_| health.tick());
-        assert_eq!(health.condition(), Condition::Ready);
+        let health = DriveHealth::default();
+        (0..DISK_ERRORS_UNTIL_FAILING).for_each(|_| health.note_failure(&rustix::io::Errno::IO.into()));
+        assert_eq!(health.condition(), DriveCondition::Failing);
+        (0..=TICKS_PER_TIMEOUT).for_each(|_| health.advance_clock());
+        assert_eq!(health.condition(), DriveCondition::Ready);
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::buffer::BufferShape;
-use crate::error::copy;
-use crate::placement::{DriveSite, Hints, choose};
-use crate::plan::{Answer, JobKind, Step};
-use crate::status::Submission;
+use crate::buffer::BufferLengthAndAlignment;
+use crate::error::clone_error;
+use crate::placement::{DrivePlacementInfo, KeyDriveHints, choose_drive};
+use crate::plan::{DriveAnswer, JobKind, RoundOperation};
+use crate::status::SubmissionTime;
 
 /// The outcome of a job. The library no longer touches its buffers.
 #[derive(Debug)]
@@ -39,26 +39,26 @@ pub struct Report<B> {
     pub bytes: u64,
 }
 
-pub(crate) type Deliver<B> = Box<dyn FnOnce(Report<B>) + Send>;
+pub(crate) type ReportCallback<B> = Box<dyn FnOnce(Report<B>) + Send>;
 
 /// The drives, as a job sees them. No call waits for a drive.
 pub(crate) trait Dispatch<B>: Send + Sync {
-    fn sites(&self) -> Vec<DriveSite>;
-    fn hints(&self) -> &Hints;
+    fn sites(&self) -> Vec<DrivePlacementInfo>;
+    fn hints(&self) -> &KeyDriveHints;
     /// Starts `step` for `keys`, which is not empty, on a drive. Every key later gets an answer or is abandoned.
-    fn dispatch(&self, drive: usize, step: Step, keys: Vec<Key<B>>);
+    fn dispatch(&self, drive: usize, step: RoundOperation, keys: Vec<JobKeyOnDrive<B>>);
 }
 
-pub(crate) struct Entry {
+pub(crate) struct KeyNameAndShape {
     pub(crate) name: String,
-    pub(crate) shape: BufferShape,
+    pub(crate) shape: BufferLengthAndAlignment,
 }
 
 pub(crate) struct Job<B> {
     id: u64,
     kind: JobKind,
-    submission: Submission,
-    entries: Vec<Entry>,
+    submission: SubmissionTime,
+    entries: Vec<KeyNameAndShape>,
     drives: Arc<dyn Dispatch<B>>,
     state: Mutex<JobState<B>>,
 }
@@ -68,12 +68,12 @@ struct JobState<B> {
     /// The number of rounds begun, and the number of answers that the current round still waits for.
     rounds: usize,
     pending: usize,
-    deliver: Option<Deliver<B>>,
+    deliver: Option<ReportCallback<B>>,
 }
 
 struct KeyState<B> {
     /// Each drive's answer for this key.
-    answers: Vec<Answer>,
+    answers: Vec<DriveAnswer>,
     buffer: Option<B>,
     /// Whether a thread has taken the buffer for a system call.
     is_lent: bool,
@@ -84,12 +84,12 @@ impl<B> Job<B> {
     pub(crate) fn new(
         id: u64,
         kind: JobKind,
-        entries: Vec<Entry>,
+        entries: Vec<KeyNameAndShape>,
         buffers: Vec<B>,
         drives: Arc<dyn Dispatch<B>>,
-        deliver: Deliver<B>,
+        deliver: ReportCallback<B>,
     ) -> Arc<Job<B>> {
-        let answers = vec![Answer::Unasked; drives.sites().len()];
+        let answers = vec![DriveAnswer::Unasked; drives.sites().len()];
         let mut buffers = buffers.into_iter();
         let key =
             |_| KeyState { answers: answers.clone(), buffer: buffers.next(), is_lent: false, error: None };
@@ -99,18 +99,25 @@ impl<B> Job<B> {
             pending: 0,
             deliver: Some(deliver),
         };
-        Arc::new(Job { id, kind, submission: Submission::now(), entries, drives, state: Mutex::new(state) })
+        Arc::new(Job {
+            id,
+            kind,
+            submission: SubmissionTime::now(),
+            entries,
+            drives,
+            state: Mutex::new(state),
+        })
     }
 
     /// Begins the next round, or completes the job if no drive is left to ask. No answer may be pending.
-    pub(crate) fn advance(self: &Arc<Self>) {
+    pub(crate) fn begin_next_round_or_finish(self: &Arc<Self>) {
         let sites = self.drives.sites();
         let mut batches = vec![Vec::new(); sites.len()];
         let mut state = self.state.lock();
-        let round = self.kind.round(state.rounds, sites.len());
+        let round = self.kind.plan_round(state.rounds, sites.len());
         for (index, (entry, key)) in self.entries.iter().zip(&mut state.keys).enumerate() {
             if self.kind.is_decided(&key.answers) {
-                self.update_hint(entry, key);
+                self.update_drive_hint(entry, key);
                 continue;
             }
             let candidates = (0..sites.len()).filter(|&drive| round.candidates.contains(&key.answers[drive]));
@@ -119,11 +126,11 @@ impl<B> Job<B> {
             } else {
                 // A put ignores the hint, because a new value belongs on its preferred drive.
                 let hint = self.drives.hints().get(&entry.name).filter(|_| self.kind != JobKind::Put);
-                choose(&entry.name, &sites, &key.answers, hint, candidates).into_iter().collect()
+                choose_drive(&entry.name, &sites, &key.answers, hint, candidates).into_iter().collect()
             };
             for drive in asked {
-                key.answers[drive] = Answer::Pending;
-                batches[drive].push(Key { job: Arc::clone(self), index, drive });
+                key.answers[drive] = DriveAnswer::Pending;
+                batches[drive].push(JobKeyOnDrive { job: Arc::clone(self), index, drive });
             }
         }
         state.rounds += 1;
@@ -141,8 +148,8 @@ impl<B> Job<B> {
         }
     }
 
-    fn update_hint(&self, entry: &Entry, key: &KeyState<B>) {
-        let has_key = |&answer: &Answer| self.kind.has_succeeded(&[answer]);
+    fn update_drive_hint(&self, entry: &KeyNameAndShape, key: &KeyState<B>) {
+        let has_key = |&answer: &DriveAnswer| self.kind.has_succeeded(&[answer]);
         if !matches!(self.kind, JobKind::Delete | JobKind::BackgroundContains)
             && let Some(drive) = key.answers.iter().position(has_key)
         {
@@ -155,9 +162,9 @@ impl<B> Job<B> {
         let errors =
             || keys.iter().zip(&results).map(|(key, result)| key.error.as_deref().filter(|_| !result));
         let failed = errors().map(|e| e.is_some()).collect();
-        let error = errors().flatten().next().map(copy);
+        let error = errors().flatten().next().map(clone_error);
         let moved =
-            keys.iter().zip(&self.entries).filter(|(key, _)| key.answers.contains(&Answer::Transferred));
+            keys.iter().zip(&self.entries).filter(|(key, _)| key.answers.contains(&DriveAnswer::Transferred));
         let bytes = moved.map(|(_, entry)| entry.shape.length as u64).sum();
         let buffers = keys.iter_mut().filter_map(|key| key.buffer.take()).collect();
         let elapsed = self.submission.elapsed();
@@ -165,7 +172,7 @@ impl<B> Job<B> {
     }
 
     /// Gives `answer` to the pending keys of a drive, except those whose buffer is in a system call.
-    pub(crate) fn abandon(self: &Arc<Self>, drive: usize, answer: Answer, reason: Error) {
+    pub(crate) fn abandon_keys_on_drive(self: &Arc<Self>, drive: usize, answer: DriveAnswer, reason: Error) {
         self.answer(0..self.entries.len(), drive, answer, Some(Arc::new(reason)));
     }
 
@@ -173,13 +180,13 @@ impl<B> Job<B> {
         self: &Arc<Self>,
         indices: std::ops::Range<usize>,
         drive: usize,
-        answer: Answer,
+        answer: DriveAnswer,
         error: Option<Arc<Error>>,
     ) {
         let mut state = self.state.lock();
         let mut count = 0;
         for key in &mut state.keys[indices] {
-            if key.answers[drive] == Answer::Pending && !key.is_lent {
+            if key.answers[drive] == DriveAnswer::Pending && !key.is_lent {
                 key.answers[drive] = answer;
                 key.error = error.clone().or(key.error.take());
                 count += 1;
@@ -188,30 +195,30 @@ impl<B> Job<B> {
         state.pending -= count;
         if count > 0 && state.pending == 0 {
             drop(state);
-            self.advance();
+            self.begin_next_round_or_finish();
         }
     }
 }
 
 /// One key of a job, on one drive.
-pub(crate) struct Key<B> {
+pub(crate) struct JobKeyOnDrive<B> {
     job: Arc<Job<B>>,
     index: usize,
     drive: usize,
 }
 
-impl<B> Clone for Key<B> {
+impl<B> Clone for JobKeyOnDrive<B> {
     fn clone(&self) -> Self {
-        Key { job: Arc::clone(&self.job), ..*self }
+        JobKeyOnDrive { job: Arc::clone(&self.job), ..*self }
     }
 }
 
-impl<B> Key<B> {
+impl<B> JobKeyOnDrive<B> {
     pub(crate) fn name(&self) -> &str {
         &self.job.entries[self.index].name
     }
 
-    pub(crate) fn shape(&self) -> BufferShape {
+    pub(crate) fn shape(&self) -> BufferLengthAndAlignment {
         self.job.entries[self.index].shape
     }
 
@@ -219,36 +226,36 @@ impl<B> Key<B> {
         self.job.kind
     }
 
-    pub(crate) fn submission(&self) -> Submission {
+    pub(crate) fn submission_time(&self) -> SubmissionTime {
         self.job.submission
     }
 
     pub(crate) fn is_answered(&self) -> bool {
-        self.job.state.lock().keys[self.index].answers[self.drive] != Answer::Pending
+        self.job.state.lock().keys[self.index].answers[self.drive] != DriveAnswer::Pending
     }
 
     /// Sets the drive's answer, unless the key was abandoned.
-    pub(crate) fn answer(&self, result: Result<Answer>) {
+    pub(crate) fn answer(&self, result: Result<DriveAnswer>) {
         let (answer, error) = match result {
             Ok(answer) => (answer, None),
-            Err(e) => (Answer::Failed, Some(Arc::new(e))),
+            Err(e) => (DriveAnswer::Failed, Some(Arc::new(e))),
         };
         self.job.answer(self.index..self.index + 1, self.drive, answer, error);
     }
 
     /// Abandons this key and the job's other keys on the same drive, unless this key has been abandoned already.
-    pub(crate) fn abandon_all(&self, answer: Answer, reason: Error) {
+    pub(crate) fn abandon_job_keys_on_drive(&self, answer: DriveAnswer, reason: Error) {
         if !self.is_answered() {
-            self.job.abandon(self.drive, answer, reason);
+            self.job.abandon_keys_on_drive(self.drive, answer, reason);
         }
     }
 
     /// Lends the buffer to `transfer`. Fails without a call if the key was abandoned: the buffer may be in other use.
-    pub(crate) fn transfer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<()> {
+    pub(crate) fn transfer_with_buffer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<()> {
         let mut state = self.job.state.lock();
         let key = &mut state.keys[self.index];
-        let Some(mut buffer) = key.buffer.take_if(|_| key.answers[self.drive] == Answer::Pending) else {
-            return Err(abandoned());
+        let Some(mut buffer) = key.buffer.take_if(|_| key.answers[self.drive] == DriveAnswer::Pending) else {
+            return Err(abandoned_key_error());
         };
         key.is_lent = true;
         drop(state);
@@ -260,7 +267,7 @@ impl<B> Key<B> {
 }
 
 /// Ends the work on an abandoned key. No caller sees this error, because the key has its answer.
-pub(crate) fn abandoned() -> Error {
+pub(crate) fn abandoned_key_error() -> Error {
     Error::other("the key was abandoned")
 }
 
@@ -270,18 +277,18 @@ mod tests {
 
     use super::*;
 
-    struct OneDrive(Sender<Vec<Key<u8>>>, Hints);
+    struct OneDrive(Sender<Vec<JobKeyOnDrive<u8>>>, KeyDriveHints);
 
     impl Dispatch<u8> for OneDrive {
-        fn sites(&self) -> Vec<DriveSite> {
-            vec![DriveSite::default()]
+        fn sites(&self) -> Vec<DrivePlacementInfo> {
+            vec![DrivePlacementInfo::default()]
         }
 
-        fn hints(&self) -> &Hints {
+        fn hints(&self) -> &KeyDriveHints {
             &self.1
         }
 
-        fn dispatch(&self, _: usize, _: Step, keys: Vec<Key<u8>>) {
+        fn dispatch(&self, _: usize, _: RoundOperation, keys: Vec<JobKeyOnDrive<u8>>) {
             self.0.send(keys).unwrap();
         }
     }
@@ -290,20 +297,28 @@ mod tests {
     fn an_abandoned_job_waits_for_a_lent_buffer_and_lends_no_other() {
         let (sender, done) = channel();
         let (drive, dispatched) = channel();
-        let entries = (0..2).map(|_| Entry { name: String::new(), shape: BufferShape::default() }).collect();
+        let entries = (0..2)
+            .map(|_| KeyNameAndShape { name: String::new(), shape: BufferLengthAndAlignment::default() })
+            .collect();
         let deliver = Box::new(move |report| sender.send(report).unwrap());
-        let job =
-            Job::new(1, JobKind::Get, entries, vec![0, 0], Arc::new(OneDrive(drive, Hints::new(1))), deliver);
-        job.advance();
+        let job = Job::new(
+            1,
+            JobKind::Get,
+            entries,
+            vec![0, 0],
+            Arc::new(OneDrive(drive, KeyDriveHints::new(1))),
+            deliver,
+        );
+        job.begin_next_round_or_finish();
         let keys = dispatched.try_recv().unwrap();
-        let moved = keys[0].transfer(|buffer| {
-            job.abandon(0, Answer::Failed, Error::other("stalled"));
+        let moved = keys[0].transfer_with_buffer(|buffer| {
+            job.abandon_keys_on_drive(0, DriveAnswer::Failed, Error::other("stalled"));
             assert!(done.try_recv().is_err());
             *buffer = 7;
             Ok(())
         });
-        assert!(keys[1].transfer(|_| panic!("another drive may have this buffer")).is_err());
-        keys[0].answer(moved.map(|()| Answer::Transferred));
+        assert!(keys[1].transfer_with_buffer(|_| panic!("another drive may have this buffer")).is_err());
+        keys[0].answer(moved.map(|()| DriveAnswer::Transferred));
         let Report { completion, failed, .. } = done.try_recv().unwrap();
         assert_eq!(
             (completion.results, failed, completion.buffers),

@@ -12,23 +12,23 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 
 use crate::buffer::{self, Buffer, read_into};
-use crate::damage::Flaw;
+use crate::damage::DamageKind;
 use crate::drive::Drive;
 use crate::error::is_disk_error;
-use crate::facts::FileFacts;
-use crate::health::CallKind;
-use crate::job::{Key, abandoned};
-use crate::lookup::{look_ahead, metadata, on_file};
-use crate::plan::Answer;
-use crate::sweep::{PoolShare, Sweep};
+use crate::facts::KeyFileStat;
+use crate::health::SyscallKind;
+use crate::job::{JobKeyOnDrive, abandoned_key_error};
+use crate::lookup::{call_on_key_file, prefetch_inodes, stat_key_file};
+use crate::plan::DriveAnswer;
+use crate::sweep::{ParallelVisit, ParallelVisitLimits};
 
-const SLICE_KEYS: usize = 32;
+const MAX_KEYS_PER_SLICE: usize = 32;
 /// Files that are opened by their paths go to the readers after this time, even if their slice is not full.
-const SLICE_TIME: Duration = Duration::from_micros(200);
+const MAX_SLICE_OPEN_TIME: Duration = Duration::from_micros(200);
 
 /// A key whose value is ready to be read.
 struct OpenedKey<B> {
-    key: Key<B>,
+    key: JobKeyOnDrive<B>,
     source: ValueSource,
 }
 
@@ -39,18 +39,18 @@ enum ValueSource {
     Borrowed(File),
 }
 
-pub(crate) fn submit<B: Buffer>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    drive.budget.queue_loads(keys.len());
-    let may_borrow = drive.borrower.is_worth_asking(&drive.directory);
+pub(crate) fn submit<B: Buffer>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
+    drive.budget.announce_loads(keys.len());
+    let may_borrow = drive.borrower.should_try_borrowing(&drive.directory);
     if !may_borrow {
-        look_ahead(drive, &keys);
+        prefetch_inodes(drive, &keys);
     }
     let own = Arc::clone(drive);
-    drive.opener.run(move || Opener { drive: &own, may_borrow, is_probed: false }.open_all(&keys));
+    drive.opener.run(move || KeyFileOpener { drive: &own, may_borrow, is_probed: false }.open_all(&keys));
 }
 
 /// Opens the keys of one job, in their order.
-struct Opener<'a> {
+struct KeyFileOpener<'a> {
     drive: &'a Arc<Drive>,
     /// False once borrowing has failed, and the job's remaining keys are being looked up ahead, to be opened by path.
     may_borrow: bool,
@@ -58,16 +58,16 @@ struct Opener<'a> {
     is_probed: bool,
 }
 
-impl Opener<'_> {
-    fn open_all<B: Buffer>(&mut self, mut keys: &[Key<B>]) {
+impl KeyFileOpener<'_> {
+    fn open_all<B: Buffer>(&mut self, mut keys: &[JobKeyOnDrive<B>]) {
         while !keys.is_empty() {
             self.drive.budget.wait_to_open();
-            let slice = &keys[..keys.len().min(SLICE_KEYS).min(self.drive.budget.max_values())];
+            let slice = &keys[..keys.len().min(MAX_KEYS_PER_SLICE).min(self.drive.budget.max_values())];
             let borrowed = if self.may_borrow { self.borrow(slice) } else { Some(0) };
             match borrowed {
                 Some(_) if !self.may_borrow => {}
-                Some(count) => look_ahead(self.drive, &slice[count..]),
-                None => look_ahead(self.drive, keys),
+                Some(count) => prefetch_inodes(self.drive, &slice[count..]),
+                None => prefetch_inodes(self.drive, keys),
             }
             self.may_borrow &= borrowed.is_some();
             self.open_by_path(&slice[borrowed.unwrap_or(0)..]);
@@ -76,13 +76,17 @@ impl Opener<'_> {
     }
 
     /// Borrows records. Returns how many of the first keys were lent or are misses, or `None` if the daemon does not lend.
-    fn borrow<B: Buffer>(&mut self, keys: &[Key<B>]) -> Option<usize> {
+    fn borrow<B: Buffer>(&mut self, keys: &[JobKeyOnDrive<B>]) -> Option<usize> {
         let drive = self.drive;
         if keys[0].is_answered() || drive.directory.has_stand_in() {
             return None;
         }
-        let files =
-            drive.health.ask(|| drive.borrower.borrow(&drive.directory, keys.iter().map(Key::name))).ok()?;
+        let files = drive
+            .health
+            .run_refusable_ioctl(|| {
+                drive.borrower.borrow(&drive.directory, keys.iter().map(JobKeyOnDrive::name))
+            })
+            .ok()?;
         let count = files.len();
         let mut opened = Vec::new();
         for (key, file) in keys.iter().zip(files) {
@@ -90,14 +94,14 @@ impl Opener<'_> {
                 Some(file) => {
                     opened.push(OpenedKey { key: key.clone(), source: ValueSource::Borrowed(file) })
                 }
-                None => self.skip(key, Ok(Answer::Absent)),
+                None => self.answer_without_reading(key, Ok(DriveAnswer::Absent)),
             }
         }
         self.start_reading(opened);
         Some(count)
     }
 
-    fn open_by_path<B: Buffer>(&mut self, keys: &[Key<B>]) {
+    fn open_by_path<B: Buffer>(&mut self, keys: &[JobKeyOnDrive<B>]) {
         let mut opened = Vec::new();
         let mut begun = Instant::now();
         for key in keys {
@@ -107,15 +111,15 @@ impl Opener<'_> {
                 }
                 Ok(None) => {
                     if !std::mem::replace(&mut self.is_probed, true)
-                        && let Err(e) = self.drive.probe()
+                        && let Err(e) = self.drive.require_live_mount()
                     {
-                        self.drive.refuse(key, e);
+                        self.drive.fail_keys_of_job(key, e);
                     }
-                    self.skip(key, Ok(Answer::Absent));
+                    self.answer_without_reading(key, Ok(DriveAnswer::Absent));
                 }
-                Err(e) => self.skip(key, Err(e)),
+                Err(e) => self.answer_without_reading(key, Err(e)),
             }
-            if begun.elapsed() > SLICE_TIME {
+            if begun.elapsed() > MAX_SLICE_OPEN_TIME {
                 self.start_reading(std::mem::take(&mut opened));
                 begun = Instant::now();
             }
@@ -123,7 +127,7 @@ impl Opener<'_> {
         self.start_reading(opened);
     }
 
-    fn skip<B>(&self, key: &Key<B>, result: Result<Answer>) {
+    fn answer_without_reading<B>(&self, key: &JobKeyOnDrive<B>, result: Result<DriveAnswer>) {
         self.drive.budget.skip_load();
         finish_load(self.drive, key, result);
     }
@@ -131,7 +135,13 @@ impl Opener<'_> {
     fn start_reading<B: Buffer>(&self, slice: Vec<OpenedKey<B>>) {
         if !slice.is_empty() {
             self.drive.budget.note_opened(slice.len());
-            Sweep::start(self.drive, |drive| &drive.transfers, PoolShare::KEYS, slice, load);
+            ParallelVisit::start(
+                self.drive,
+                |drive| &drive.transfers,
+                ParallelVisitLimits::FOR_SINGLE_KEYS,
+                slice,
+                load,
+            );
         }
     }
 }
@@ -147,71 +157,76 @@ fn load<B: Buffer>(drive: &Arc<Drive>, OpenedKey { key, source }: OpenedKey<B>) 
 }
 
 /// Opens the key's file, and returns it with whether it has O_DIRECT. `None` if there is no such file.
-fn open<B>(drive: &Drive, key: &Key<B>) -> Result<Option<(File, bool)>> {
+fn open<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<Option<(File, bool)>> {
     if key.is_answered() {
-        return Err(abandoned());
+        return Err(abandoned_key_error());
     }
-    on_file(drive, || {
-        buffer::open(&drive.directory.file(key.name()), OFlags::RDONLY, drive.uses_direct(key.shape()))
+    call_on_key_file(drive, || {
+        buffer::open(&drive.directory.key_path(key.name()), OFlags::RDONLY, drive.uses_direct(key.shape()))
     })
 }
 
 /// Fills the key's buffer if the file has the same length, and returns the file's attributes. `check` runs after the read.
-fn fill<B: Buffer>(
+fn fill_buffer_if_length_matches<B: Buffer>(
     drive: &Drive,
-    key: &Key<B>,
+    key: &JobKeyOnDrive<B>,
     file: File,
     is_direct: bool,
     check: fn(&File, u64) -> Result<()>,
-) -> Result<FileFacts> {
+) -> Result<KeyFileStat> {
     let length = key.shape().length;
     // The closure owns the file, so that the close is watched too.
-    let found = drive.health.watch(CallKind::Read, move || {
-        let found = FileFacts::of(&file, Path::new(""))?;
+    let found = drive.health.run_with_hang_detection(SyscallKind::Read, move || {
+        let found = KeyFileStat::of(&file, Path::new(""))?;
         if found.length == length as u64 {
-            key.transfer(|buffer| read_into(buffer, &file, is_direct))?;
+            key.transfer_with_buffer(|buffer| read_into(buffer, &file, is_direct))?;
             check(&file, found.length)?;
         }
         Ok(found)
     })?;
     if found.length == length as u64 {
         drive.damage.remove(key.name());
-        drive.count_transfer(CallKind::Read, length, is_direct);
+        drive.count_transfer(SyscallKind::Read, length, is_direct);
     }
     Ok(found)
 }
 
-fn read<B: Buffer>(drive: &Drive, key: &Key<B>, file: File, is_direct: bool) -> Result<Answer> {
-    match fill(drive, key, file, is_direct, |_, _| Ok(())) {
-        Ok(found) if found.length == key.shape().length as u64 => Ok(Answer::Transferred),
+fn read<B: Buffer>(
+    drive: &Drive,
+    key: &JobKeyOnDrive<B>,
+    file: File,
+    is_direct: bool,
+) -> Result<DriveAnswer> {
+    match fill_buffer_if_length_matches(drive, key, file, is_direct, |_, _| Ok(())) {
+        Ok(found) if found.length == key.shape().length as u64 => Ok(DriveAnswer::Transferred),
         Ok(found) => Ok(mark_wrong_length(drive, key, &found)),
         // Open the file again: a passthrough file keeps the flags of its open, so fcntl(2) could not clear O_DIRECT.
-        Err(e) if is_direct && drive.gives_up_direct(&e) => read_by_path(drive, key),
+        Err(e) if is_direct && drive.disable_direct_if_at_fault(&e) => read_by_path(drive, key),
         Err(e) => Err(e),
     }
 }
 
-fn read_by_path<B: Buffer>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
-    open(drive, key)?.map_or(Ok(Answer::Absent), |(file, is_direct)| read(drive, key, file, is_direct))
+fn read_by_path<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<DriveAnswer> {
+    open(drive, key)?.map_or(Ok(DriveAnswer::Absent), |(file, is_direct)| read(drive, key, file, is_direct))
 }
 
 /// Reads a lent record. After any failure the key is read by its path, which also tells the daemon of a failed disk.
-fn read_borrowed<B: Buffer>(drive: &Drive, key: &Key<B>, record: File) -> Result<Answer> {
+fn read_borrowed<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>, record: File) -> Result<DriveAnswer> {
     let is_direct =
         drive.uses_direct(key.shape()) && rustix::fs::fcntl_setfl(&record, OFlags::DIRECT).is_ok();
-    match fill(drive, key, record, is_direct, require_intact) {
+    match fill_buffer_if_length_matches(drive, key, record, is_direct, require_intact) {
         Ok(found) if found.length == key.shape().length as u64 => {
-            drive.count_borrowed(key.shape().length);
-            Ok(Answer::Transferred)
+            drive.count_borrowed_bytes(key.shape().length);
+            Ok(DriveAnswer::Transferred)
         }
         // Damage is remembered by the attributes of the file on the mount, which is what lookups see, not by the record's.
-        Ok(found) => match metadata(drive, key.name())? {
+        Ok(found) => match stat_key_file(drive, key.name())? {
             Some(file) if file.length == found.length => Ok(mark_wrong_length(drive, key, &file)),
             _ => read_by_path(drive, key),
         },
         Err(e) => {
             if is_direct {
-                drive.gives_up_direct(&e);
+                drive.disable_direct_if_at_fault(&e);
             }
             read_by_path(drive, key)
         }
@@ -230,31 +245,31 @@ fn require_intact(record: &File, length: u64) -> Result<()> {
     Ok(())
 }
 
-fn mark_wrong_length<B>(drive: &Drive, key: &Key<B>, file: &FileFacts) -> Answer {
+fn mark_wrong_length<B>(drive: &Drive, key: &JobKeyOnDrive<B>, file: &KeyFileStat) -> DriveAnswer {
     let problem = format!("has {} bytes, but the buffer has {}", file.length, key.shape().length);
-    mark_damaged(drive, key.name(), file, Flaw::OtherLength, &problem);
-    Answer::Damaged
+    mark_damaged(drive, key.name(), file, DamageKind::OtherLength, &problem);
+    DriveAnswer::Damaged
 }
 
-fn finish_load<B>(drive: &Drive, key: &Key<B>, result: Result<Answer>) {
+fn finish_load<B>(drive: &Drive, key: &JobKeyOnDrive<B>, result: Result<DriveAnswer>) {
     if let Err(e) = &result
         && may_be_damage(e)
-        && drive.probe().is_ok()
-        && let Ok(Some(found)) = metadata(drive, key.name())
+        && drive.require_live_mount().is_ok()
+        && let Ok(Some(found)) = stat_key_file(drive, key.name())
     {
-        mark_damaged(drive, key.name(), &found, Flaw::Unreadable, &format!("is unreadable: {e}"));
+        mark_damaged(drive, key.name(), &found, DamageKind::Unreadable, &format!("is unreadable: {e}"));
     }
-    drive.answer(key, "load", result);
+    drive.answer_key(key, "load", result);
 }
 
 fn may_be_damage(error: &Error) -> bool {
     is_disk_error(error) || matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::PermissionDenied)
 }
 
-fn mark_damaged(drive: &Drive, name: &str, file: &FileFacts, flaw: Flaw, problem: &str) {
+fn mark_damaged(drive: &Drive, name: &str, file: &KeyFileStat, flaw: DamageKind, problem: &str) {
     drive.damage.add(name, file, flaw);
     drive.report_damage(name, || format!("{problem}; it counts as missing until a put replaces it"));
-    drive.report_loss(name, "damaged");
+    drive.report_lost_key_event(name, "damaged");
 }
 
 #[cfg(test)]

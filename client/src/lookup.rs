@@ -7,75 +7,85 @@ use std::sync::Arc;
 use rustix::fs::CWD;
 use rustix::io::Errno;
 
-use crate::damage::Flaw;
+use crate::damage::DamageKind;
 use crate::drive::Drive;
-use crate::facts::FileFacts;
-use crate::find::{self, LOOK_UP};
-use crate::health::CallKind;
-use crate::job::Key;
-use crate::plan::{Answer, JobKind};
+use crate::facts::KeyFileStat;
+use crate::find::{self, LOOK_UP_IOCTL};
+use crate::health::SyscallKind;
+use crate::job::JobKeyOnDrive;
+use crate::plan::{DriveAnswer, JobKind};
 use crate::pool::Pool;
-use crate::sweep::{PoolShare, Sweep};
+use crate::sweep::{ParallelVisit, ParallelVisitLimits};
 
 /// Two threads send slices: one prepares while the daemon answers the other from memory. More threads would only wait.
-const SLICES: PoolShare = PoolShare { threads: 2, turn: 1 };
+const LOOKUP_SLICE_LIMITS: ParallelVisitLimits = ParallelVisitLimits { threads: 2, turn: 1 };
 
-/// A job's deletes are cut into this many slices, or into more if those would have over `MOST_DELETES` keys.
-const DELETE_SLICES: PoolShare = PoolShare { threads: 8, turn: 1 };
-const MOST_DELETES: usize = 256;
+/// A job's deletes are cut into this many slices, or into more if those would have over `MAX_DELETES_PER_SLICE` keys.
+const DELETE_SLICE_LIMITS: ParallelVisitLimits = ParallelVisitLimits { threads: 8, turn: 1 };
+const MAX_DELETES_PER_SLICE: usize = 256;
 
 /// Runs a call on a key's file. `None` means that there is no such file.
-pub(crate) fn on_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
-    match drive.health.watch(CallKind::Metadata, call) {
+pub(crate) fn call_on_key_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+    match drive.health.run_with_hang_detection(SyscallKind::Metadata, call) {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
 }
 
 /// The attributes of a key's file, or `None` if there is none. This does not count as a use of the key.
-pub(crate) fn metadata(drive: &Drive, name: &str) -> Result<Option<FileFacts>> {
-    match on_file(drive, || FileFacts::of(CWD, &drive.directory.file(name)))? {
+pub(crate) fn stat_key_file(drive: &Drive, name: &str) -> Result<Option<KeyFileStat>> {
+    match call_on_key_file(drive, || KeyFileStat::of(CWD, &drive.directory.key_path(name)))? {
         Some(file) if file.is_directory => Err(ErrorKind::IsADirectory.into()),
         file => Ok(file),
     }
 }
 
 /// Whether the drive has a value that the key's job can use.
-pub(crate) fn examine<B>(drive: &Drive, key: &Key<B>) -> Result<Answer> {
-    let Some(file) = metadata(drive, key.name())? else { return Ok(Answer::Absent) };
-    let flaw = drive.damage.flaw(key.name(), &file);
+pub(crate) fn check_for_usable_value<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<DriveAnswer> {
+    let Some(file) = stat_key_file(drive, key.name())? else { return Ok(DriveAnswer::Absent) };
+    let flaw = drive.damage.damage_of(key.name(), &file);
     let is_usable = match key.kind() {
         // The load itself will find out whether the value is usable.
         JobKind::Get => true,
-        JobKind::Put => file.length == key.shape().length as u64 && flaw != Some(Flaw::Unreadable),
+        JobKind::Put => file.length == key.shape().length as u64 && flaw != Some(DamageKind::Unreadable),
         _ => flaw.is_none(),
     };
-    Ok(if is_usable { Answer::Present } else { Answer::Damaged })
+    Ok(if is_usable { DriveAnswer::Present } else { DriveAnswer::Damaged })
 }
 
-pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
+pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
     // A put needs each value's length, which only its file has.
-    if keys[0].kind() == JobKind::Put || drive.directory.is_plain() || drive.directory.has_stand_in() {
+    if keys[0].kind() == JobKind::Put
+        || drive.directory.is_outside_fencefs()
+        || drive.directory.has_stand_in()
+    {
         return find_by_path(drive, keys);
     }
-    let slices = keys.chunks(find::MAX_KEYS).map(<[_]>::to_vec).collect();
-    Sweep::start(drive, pool_of(&keys[0]), SLICES, slices, find_in_index);
+    let slices = keys.chunks(find::MAX_KEYS_PER_IOCTL).map(<[_]>::to_vec).collect();
+    ParallelVisit::start(drive, pool_of(&keys[0]), LOOKUP_SLICE_LIMITS, slices, find_in_index);
 }
 
 /// Asks the daemon's index about a slice of a job. Keys without a definite answer are then looked up by their paths.
-fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
+fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
     let mut rest = &keys[..];
     let mut unsettled = Vec::new();
     while rest.first().is_some_and(|key| !key.is_answered()) {
-        let ask = || find::call::<LOOK_UP>(&drive.directory.open()?, rest.iter().map(Key::name), 0, 0);
-        let Ok(found) = drive.health.ask(ask) else { break };
+        let ask = || {
+            find::call_batch_ioctl::<LOOK_UP_IOCTL>(
+                &drive.directory.open()?,
+                rest.iter().map(JobKeyOnDrive::name),
+                0,
+                0,
+            )
+        };
+        let Ok(found) = drive.health.run_refusable_ioctl(ask) else { break };
         if found.iter().any(|found| found.is_err()) {
-            drive.status.refresh();
+            drive.status.request_read_unless_recent();
         }
         for (key, found) in rest.iter().zip(&found) {
             match found {
-                Ok(_) if !drive.damage.has(key.name()) => key.answer(Ok(Answer::Present)),
-                Err(Errno::NOENT) => key.answer(Ok(Answer::Absent)),
+                Ok(_) if !drive.damage.has(key.name()) => key.answer(Ok(DriveAnswer::Present)),
+                Err(Errno::NOENT) => key.answer(Ok(DriveAnswer::Absent)),
                 _ => unsettled.push(key.clone()),
             }
         }
@@ -87,72 +97,89 @@ fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
     }
 }
 
-fn find_by_path<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    probe_and_sweep(drive, keys, |drive, key| {
+fn find_by_path<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
+    probe_drive_then_visit_keys(drive, keys, |drive, key| {
         if !key.is_answered() {
-            drive.answer(&key, "look up", examine(drive, &key));
+            drive.answer_key(&key, "look up", check_for_usable_value(drive, &key));
         }
     });
 }
 
-pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>) {
-    let length = keys.len().div_ceil(DELETE_SLICES.threads).min(MOST_DELETES);
+pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
+    let length = keys.len().div_ceil(DELETE_SLICE_LIMITS.threads).min(MAX_DELETES_PER_SLICE);
     let slices = keys.chunks(length).map(<[_]>::to_vec).collect();
-    Sweep::start(drive, pool_of(&keys[0]), DELETE_SLICES, slices, |drive, keys: Vec<Key<B>>| {
-        if !keys[0].is_answered()
-            && let Err(e) = delete_from_store(drive, &keys)
-            && let Some(key) = keys.iter().find(|key| !key.is_answered())
-        {
-            drive.refuse(key, e);
-        }
-    });
+    ParallelVisit::start(
+        drive,
+        pool_of(&keys[0]),
+        DELETE_SLICE_LIMITS,
+        slices,
+        |drive, keys: Vec<JobKeyOnDrive<B>>| {
+            if !keys[0].is_answered()
+                && let Err(e) = delete_from_store(drive, &keys)
+                && let Some(key) = keys.iter().find(|key| !key.is_answered())
+            {
+                drive.fail_keys_of_job(key, e);
+            }
+        },
+    );
 }
 
 /// Deletes keys. A stand-in lacks every key, so a key counts as absent only if the store served before and after.
-fn delete_from_store<B>(drive: &Drive, keys: &[Key<B>]) -> Result<()> {
+fn delete_from_store<B>(drive: &Drive, keys: &[JobKeyOnDrive<B>]) -> Result<()> {
     drive.status.require_store()?;
     let mut absent = Vec::new();
     for key in keys.iter().filter(|key| !key.is_answered()) {
-        match on_file(drive, || fs::remove_file(drive.directory.file(key.name()))) {
+        match call_on_key_file(drive, || fs::remove_file(drive.directory.key_path(key.name()))) {
             Ok(None) => absent.push(key),
             Ok(Some(())) => {
-                drive.report_loss(key.name(), "deleted");
-                key.answer(Ok(Answer::Done));
+                drive.report_lost_key_event(key.name(), "deleted");
+                key.answer(Ok(DriveAnswer::Done));
             }
-            Err(e) => drive.answer(key, "delete", Err(e)),
+            Err(e) => drive.answer_key(key, "delete", Err(e)),
         }
     }
     if !absent.is_empty() {
         drive.status.require_store()?;
     }
     for key in absent {
-        key.answer(Ok(Answer::Absent));
+        key.answer(Ok(DriveAnswer::Absent));
     }
     Ok(())
 }
 
 /// Brings the keys' inodes into memory, so that the thread that takes them in order does not wait for the disk at each.
-pub(crate) fn look_ahead<B: Send + 'static>(drive: &Arc<Drive>, keys: &[Key<B>]) {
+pub(crate) fn prefetch_inodes<B: Send + 'static>(drive: &Arc<Drive>, keys: &[JobKeyOnDrive<B>]) {
     if let [_, later @ ..] = keys
         && !later.is_empty()
     {
-        Sweep::start(drive, pool_of(&keys[0]), PoolShare::KEYS, later.to_vec(), |drive, key| {
-            if !key.is_answered() {
-                drop(metadata(drive, key.name()));
-            }
-        });
+        ParallelVisit::start(
+            drive,
+            pool_of(&keys[0]),
+            ParallelVisitLimits::FOR_SINGLE_KEYS,
+            later.to_vec(),
+            |drive, key| {
+                if !key.is_answered() {
+                    drop(stat_key_file(drive, key.name()));
+                }
+            },
+        );
     }
 }
 
-fn probe_and_sweep<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<Key<B>>, visit: fn(&Arc<Drive>, Key<B>)) {
+fn probe_drive_then_visit_keys<B: Send + 'static>(
+    drive: &Arc<Drive>,
+    keys: Vec<JobKeyOnDrive<B>>,
+    visit: fn(&Arc<Drive>, JobKeyOnDrive<B>),
+) {
     let own = Arc::clone(drive);
     let pool = pool_of(&keys[0]);
-    pool(drive).run(move || match own.probe() {
-        Ok(()) => Sweep::new(&own, pool, PoolShare::KEYS, keys, visit).work(),
-        Err(e) => own.refuse(&keys[0], e),
+    pool(drive).run(move || match own.require_live_mount() {
+        Ok(()) => ParallelVisit::new(&own, pool, ParallelVisitLimits::FOR_SINGLE_KEYS, keys, visit)
+            .add_workers_and_visit_items(),
+        Err(e) => own.fail_keys_of_job(&keys[0], e),
     });
 }
 
-fn pool_of<B>(key: &Key<B>) -> fn(&Drive) -> &Pool {
+fn pool_of<B>(key: &JobKeyOnDrive<B>) -> fn(&Drive) -> &Pool {
     if key.kind() == JobKind::BackgroundContains { |drive| &drive.background } else { |drive| &drive.lookups }
 }

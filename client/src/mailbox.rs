@@ -34,15 +34,15 @@ impl<T> Mailbox<T> {
 
     /// Takes all items, oldest first.
     pub fn take(&self) -> Vec<T> {
-        self.shrink(std::mem::take).into_values().collect()
+        self.take_and_clear_eventfd_if_empty(std::mem::take).into_values().collect()
     }
 
     /// Takes one item, if it is still there.
     pub fn remove(&self, ticket: u64) -> Option<T> {
-        self.shrink(|items| items.remove(&ticket))
+        self.take_and_clear_eventfd_if_empty(|items| items.remove(&ticket))
     }
 
-    fn shrink<R>(&self, take: impl FnOnce(&mut BTreeMap<u64, T>) -> R) -> R {
+    fn take_and_clear_eventfd_if_empty<R>(&self, take: impl FnOnce(&mut BTreeMap<u64, T>) -> R) -> R {
         let (_, items) = &mut *self.queue.lock();
         let had_items = !items.is_empty();
         let taken = take(items);

@@ -3,16 +3,16 @@
 use std::fmt::Write;
 use std::io::Result;
 
-use crate::error::invalid;
+use crate::error::invalid_input_error;
 
 /// The longest file name that FUSE passes on before Linux 6.14.
 const MAX_NAME_BYTES: usize = 1024;
-const EMPTY_KEY: &str = "%";
+const EMPTY_KEY_FILE_NAME: &str = "%";
 
 /// Percent-encodes `%`, `/`, ASCII control characters and a leading dot.
 pub(crate) fn encode(key: &str) -> Result<String> {
     if key.is_empty() {
-        return Ok(EMPTY_KEY.to_owned());
+        return Ok(EMPTY_KEY_FILE_NAME.to_owned());
     }
     let mut name = String::with_capacity(key.len().min(MAX_NAME_BYTES));
     for letter in key.chars() {
@@ -23,7 +23,7 @@ pub(crate) fn encode(key: &str) -> Result<String> {
         }
         if name.len() > MAX_NAME_BYTES {
             let start: String = key.chars().take(40).collect();
-            return Err(invalid(format!(
+            return Err(invalid_input_error(format!(
                 "the key that starts with {start:?} is too long: its file name may have {MAX_NAME_BYTES} bytes"
             )));
         }
@@ -33,7 +33,7 @@ pub(crate) fn encode(key: &str) -> Result<String> {
 
 /// The key that a file name encodes; `None` if [`encode`] does not produce this name.
 pub(crate) fn decode(name: &str) -> Option<String> {
-    if name == EMPTY_KEY {
+    if name == EMPTY_KEY_FILE_NAME {
         return Some(String::new());
     }
     let key = percent_encoding::percent_decode_str(name).decode_utf8().ok()?;

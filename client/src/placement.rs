@@ -9,21 +9,21 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::plan::Answer;
+use crate::plan::DriveAnswer;
 
-const HINTS: usize = 1 << 18;
+const HINT_TABLE_ENTRIES: usize = 1 << 18;
 
 /// What placement needs to know about a drive.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct DriveSite {
+pub(crate) struct DrivePlacementInfo {
     pub(crate) identity: u64,
     /// The quota in bytes, or 0 until the drive has answered.
     pub(crate) weight: u64,
     pub(crate) is_ready: bool,
 }
 
-impl DriveSite {
-    fn score(&self, name: &str) -> f64 {
+impl DrivePlacementInfo {
+    fn rendezvous_score(&self, name: &str) -> f64 {
         let bits = xxh3_64_with_seed(name.as_bytes(), self.identity) >> 12;
         let uniform = (bits as f64 + 0.5) / (1u64 << 52) as f64;
         self.weight as f64 / -uniform.ln()
@@ -32,7 +32,10 @@ impl DriveSite {
 
 /// Gives drives that are copies of one store distinct identities, by hashing their paths in. With equal identities, one of
 /// these drives would get all their keys.
-pub(crate) fn separate_copies<'a>(sites: &mut [DriveSite], path_of: impl Fn(usize) -> &'a Path) {
+pub(crate) fn make_drive_identities_distinct<'a>(
+    sites: &mut [DrivePlacementInfo],
+    path_of: impl Fn(usize) -> &'a Path,
+) {
     let is_shared = |identity| sites.iter().filter(|site| site.identity == identity).count() > 1;
     let copies: Vec<usize> = (0..sites.len()).filter(|&index| is_shared(sites[index].identity)).collect();
     for index in copies {
@@ -43,17 +46,19 @@ pub(crate) fn separate_copies<'a>(sites: &mut [DriveSite], path_of: impl Fn(usiz
 
 /// Where keys were last found, so that the get after a lookup finds a key at once that is not on its preferred drive.
 /// An entry has 16 bits of the name's hash and the drive's index. A wrong hint costs one more round.
-pub(crate) struct Hints(Vec<AtomicU32>);
+pub(crate) struct KeyDriveHints(Vec<AtomicU32>);
 
-impl Hints {
-    pub(crate) fn new(drives: usize) -> Hints {
-        Hints((0..if drives > 1 { HINTS } else { 0 }).map(|_| AtomicU32::new(0)).collect())
+impl KeyDriveHints {
+    pub(crate) fn new(drives: usize) -> KeyDriveHints {
+        KeyDriveHints(
+            (0..if drives > 1 { HINT_TABLE_ENTRIES } else { 0 }).map(|_| AtomicU32::new(0)).collect(),
+        )
     }
 
     /// The table's entry for a name, and the tag that marks the entry as this name's. A tag is never 0.
     fn entry(&self, name: &str) -> Option<(&AtomicU32, u32)> {
         let hash = xxh3_64(name.as_bytes());
-        Some((self.0.get(hash as usize % HINTS)?, (hash >> 48) as u32 | 1))
+        Some((self.0.get(hash as usize % HINT_TABLE_ENTRIES)?, (hash >> 48) as u32 | 1))
     }
 
     pub(crate) fn set(&self, name: &str, drive: usize) {
@@ -71,19 +76,19 @@ impl Hints {
 
 /// The best of the `candidates`. The criteria are, in this order: the drive is ready, has the key's value, has a damaged
 /// file for it, is the `hint`, and has the highest rendezvous score.
-pub(crate) fn choose(
+pub(crate) fn choose_drive(
     name: &str,
-    sites: &[DriveSite],
-    answers: &[Answer],
+    sites: &[DrivePlacementInfo],
+    answers: &[DriveAnswer],
     hint: Option<usize>,
     candidates: impl Iterator<Item = usize>,
 ) -> Option<usize> {
     let rank = |drive: usize| {
         let site = &sites[drive];
         let answer = answers[drive];
-        let has_key = (answer == Answer::Present, answer == Answer::Damaged, hint == Some(drive));
+        let has_key = (answer == DriveAnswer::Present, answer == DriveAnswer::Damaged, hint == Some(drive));
         // The bits of non-negative floats have the order of their values.
-        (site.is_ready, has_key, site.score(name).to_bits())
+        (site.is_ready, has_key, site.rendezvous_score(name).to_bits())
     };
     candidates.max_by_key(|&drive| rank(drive))
 }
@@ -96,10 +101,13 @@ mod tests {
 
     /// The identity of each key's drive.
     fn place(drives: &[(u64, u64)]) -> Vec<u64> {
-        let sites: Vec<_> =
-            drives.iter().map(|&(identity, weight)| DriveSite { identity, weight, is_ready: true }).collect();
-        let answers = vec![Answer::Unasked; sites.len()];
-        let drive = |key: usize| choose(&key.to_string(), &sites, &answers, None, 0..sites.len()).unwrap();
+        let sites: Vec<_> = drives
+            .iter()
+            .map(|&(identity, weight)| DrivePlacementInfo { identity, weight, is_ready: true })
+            .collect();
+        let answers = vec![DriveAnswer::Unasked; sites.len()];
+        let drive =
+            |key: usize| choose_drive(&key.to_string(), &sites, &answers, None, 0..sites.len()).unwrap();
         (0..KEYS).map(|key| sites[drive(key)].identity).collect()
     }
 

@@ -18,7 +18,7 @@ pub(crate) enum JobKind {
 
 /// What a drive does with its keys in one round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum RoundOperation {
     Find,
     Load,
     Put,
@@ -29,7 +29,7 @@ pub(crate) enum Step {
 
 /// What a job knows about one key on one drive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum DriveAnswer {
     Unasked,
     Pending,
     Absent,
@@ -46,47 +46,49 @@ pub(crate) enum Answer {
     Fenced,
 }
 
-pub(crate) struct Round {
-    pub(crate) step: Step,
+pub(crate) struct RoundPlan {
+    pub(crate) step: RoundOperation,
     /// Whether all candidates are asked, rather than the preferred one.
     pub(crate) asks_all: bool,
     /// The answers that make a drive a candidate.
-    pub(crate) candidates: &'static [Answer],
+    pub(crate) candidates: &'static [DriveAnswer],
 }
 
 impl JobKind {
-    pub(crate) fn round(self, number: usize, drives: usize) -> Round {
-        use Answer::{Absent, Damaged, Present, Unasked};
+    pub(crate) fn plan_round(self, number: usize, drives: usize) -> RoundPlan {
+        use DriveAnswer::{Absent, Damaged, Present, Unasked};
         let (step, asks_all, candidates): (_, _, &[_]) = match (self, number) {
-            (JobKind::Put, 0) if drives > 1 => (Step::Find, true, &[Unasked]),
-            (JobKind::Put, _) => (Step::Put, false, &[Unasked, Absent, Present, Damaged]),
-            (JobKind::Get, 0) => (Step::Load, false, &[Unasked]),
-            (JobKind::Get, 1) => (Step::Find, true, &[Unasked]),
-            (JobKind::Get, _) => (Step::Load, false, &[Present]),
-            (JobKind::Contains | JobKind::BackgroundContains, _) => (Step::Find, number > 0, &[Unasked]),
-            (JobKind::Touch, _) => (Step::Touch, number > 0, &[Unasked]),
-            (JobKind::Delete, _) => (Step::Delete, true, &[Unasked]),
+            (JobKind::Put, 0) if drives > 1 => (RoundOperation::Find, true, &[Unasked]),
+            (JobKind::Put, _) => (RoundOperation::Put, false, &[Unasked, Absent, Present, Damaged]),
+            (JobKind::Get, 0) => (RoundOperation::Load, false, &[Unasked]),
+            (JobKind::Get, 1) => (RoundOperation::Find, true, &[Unasked]),
+            (JobKind::Get, _) => (RoundOperation::Load, false, &[Present]),
+            (JobKind::Contains | JobKind::BackgroundContains, _) => {
+                (RoundOperation::Find, number > 0, &[Unasked])
+            }
+            (JobKind::Touch, _) => (RoundOperation::Touch, number > 0, &[Unasked]),
+            (JobKind::Delete, _) => (RoundOperation::Delete, true, &[Unasked]),
             // Each drive must get its keys in the order of the prompt, and so in one round.
-            (JobKind::Retain(seconds), _) => (Step::Retain(seconds), true, &[Unasked]),
+            (JobKind::Retain(seconds), _) => (RoundOperation::Retain(seconds), true, &[Unasked]),
         };
-        Round { step, asks_all, candidates }
+        RoundPlan { step, asks_all, candidates }
     }
 
     /// The key's result, given the answers of all drives.
-    pub(crate) fn has_succeeded(self, answers: &[Answer]) -> bool {
+    pub(crate) fn has_succeeded(self, answers: &[DriveAnswer]) -> bool {
         match self {
-            JobKind::Contains | JobKind::BackgroundContains => answers.contains(&Answer::Present),
+            JobKind::Contains | JobKind::BackgroundContains => answers.contains(&DriveAnswer::Present),
             // A drive that failed may still have a copy.
             JobKind::Delete | JobKind::Retain(0) => {
-                answers.contains(&Answer::Done) && !answers.contains(&Answer::Failed)
+                answers.contains(&DriveAnswer::Done) && !answers.contains(&DriveAnswer::Failed)
             }
             JobKind::Put | JobKind::Get | JobKind::Touch | JobKind::Retain(_) => {
-                answers.contains(&Answer::Done) || answers.contains(&Answer::Transferred)
+                answers.contains(&DriveAnswer::Done) || answers.contains(&DriveAnswer::Transferred)
             }
         }
     }
 
-    pub(crate) fn is_decided(self, answers: &[Answer]) -> bool {
-        self.has_succeeded(answers) || answers.contains(&Answer::Fenced)
+    pub(crate) fn is_decided(self, answers: &[DriveAnswer]) -> bool {
+        self.has_succeeded(answers) || answers.contains(&DriveAnswer::Fenced)
     }
 }

@@ -13,35 +13,35 @@ use rustix::io::Errno;
 
 use crate::buffer::{Buffer, write_from};
 use crate::drive::Drive;
-use crate::error::cannot;
-use crate::health::CallKind;
-use crate::job::{Key, abandoned};
-use crate::lookup::{examine, metadata};
-use crate::plan::Answer;
+use crate::error::failed_action_error;
+use crate::health::SyscallKind;
+use crate::job::{JobKeyOnDrive, abandoned_key_error};
+use crate::lookup::{check_for_usable_value, stat_key_file};
+use crate::plan::DriveAnswer;
 use crate::pool::spawn;
-use crate::staging::{DESCRIPTION, Temporary, describe, is_pinned};
-use crate::touch::{Expiry, count_use};
-use crate::unnamed::{self, Unnamed};
+use crate::staging::{DESCRIPTION_FILE_NAME, TemporaryFile, is_pinned, write_namespace_description};
+use crate::touch::{TouchEffectOnTtl, count_use};
+use crate::unnamed::{self, UnnamedFile};
 
 /// The daemon discards staged values beyond its quota, so one writer stages at most the quota divided by this.
-const WRITERS_PER_QUOTA: u64 = 8;
+const QUOTA_DIVISOR_FOR_STAGED_BYTES: u64 = 8;
 /// Written files are collected until there are this many, and are then linked by one ioctl.
-const LINKS_AT_ONCE: usize = 16;
+const LINK_BATCH_SIZE: usize = 16;
 /// How long a written file waits for others. A daemon that hands its mount over holds new files back until the open ones are closed.
-const LINK_WAIT: Duration = Duration::from_millis(50);
+const LINK_BATCH_WAIT: Duration = Duration::from_millis(50);
 
 /// The queue of a drive's puts. Its thread ends when it is dropped.
-pub(crate) struct PutQueue<B>(Sender<Vec<Key<B>>>);
+pub(crate) struct PutQueue<B>(Sender<Vec<JobKeyOnDrive<B>>>);
 
 struct Put<B> {
-    key: Key<B>,
+    key: JobKeyOnDrive<B>,
     /// The tenant's epoch in which the put may be published. `None` in a plain directory.
     epoch: Option<u64>,
-    attempt: Attempt,
+    attempt: PutAttempt,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Attempt {
+enum PutAttempt {
     First,
     Second,
     /// A third attempt, without the replaced value's pin: two failed for the quota, maybe for the tenant's limit on pins.
@@ -49,19 +49,19 @@ enum Attempt {
 }
 
 /// The file to which a put writes its value before it is published.
-enum Staged {
+enum StagedPutFile {
     /// The key has a usable value already.
     Nothing,
     Named {
-        temporary: Temporary,
+        temporary: TemporaryFile,
         replaces: bool,
     },
-    Unnamed(Unnamed),
+    Unnamed(UnnamedFile),
 }
 
 /// Whether the drive takes unnamed files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum UnnamedSupport {
+enum TmpfileSupport {
     /// Each put tries an unnamed file, on the publishing thread, since a newer daemon may take over at any time.
     Unknown,
     Seen,
@@ -70,14 +70,14 @@ enum UnnamedSupport {
 }
 
 /// Whether a put's file has O_DIRECT, and the file once it is written.
-type Written = (bool, Result<Staged>);
+type PutWriteOutcome = (bool, Result<StagedPutFile>);
 
 impl<B: Buffer> PutQueue<B> {
     pub(crate) fn new(drive: &Arc<Drive>) -> Result<Self> {
         let (batches, receiver) = channel();
         let writer = PutWriter {
             drive: Arc::clone(drive),
-            support: UnnamedSupport::Unknown,
+            support: TmpfileSupport::Unknown,
             begun: VecDeque::new(),
             written: Vec::new(),
             link_by: Instant::now(),
@@ -87,7 +87,7 @@ impl<B: Buffer> PutQueue<B> {
         Ok(PutQueue(batches))
     }
 
-    pub(crate) fn submit(&self, keys: Vec<Key<B>>) {
+    pub(crate) fn submit(&self, keys: Vec<JobKeyOnDrive<B>>) {
         // The receiver lives as long as this sender.
         let _ = self.0.send(keys);
     }
@@ -95,25 +95,25 @@ impl<B: Buffer> PutQueue<B> {
 
 struct PutWriter<B> {
     drive: Arc<Drive>,
-    support: UnnamedSupport,
+    support: TmpfileSupport,
     /// The puts whose values the pool is writing, oldest first.
-    begun: VecDeque<(Put<B>, Receiver<Written>)>,
+    begun: VecDeque<(Put<B>, Receiver<PutWriteOutcome>)>,
     /// Written puts of one epoch, whose unnamed files wait to be linked, until `link_by` at the latest.
-    written: Vec<(Put<B>, Unnamed)>,
+    written: Vec<(Put<B>, UnnamedFile)>,
     link_by: Instant,
     /// Puts that failed, and get another attempt with nothing else in flight.
     retries: Vec<Put<B>>,
 }
 
 impl<B: Buffer> PutWriter<B> {
-    fn run(mut self, batches: &Receiver<Vec<Key<B>>>) {
+    fn run(mut self, batches: &Receiver<Vec<JobKeyOnDrive<B>>>) {
         loop {
-            self.retry();
+            self.retry_failed_puts();
             let batch = if self.is_idle() { batches.recv().ok() } else { batches.try_recv().ok() };
             match batch {
                 Some(keys) => self.begin_batch(keys),
                 None if self.is_idle() => return,
-                None => self.advance(),
+                None => self.collect_oldest_or_link(),
             }
         }
     }
@@ -123,39 +123,40 @@ impl<B: Buffer> PutWriter<B> {
     }
 
     /// Collects the oldest put from the pool, or links the written files if the pool has no put left.
-    fn advance(&mut self) {
-        if self.begun.is_empty() { self.link() } else { self.collect_oldest(true) }
+    fn collect_oldest_or_link(&mut self) {
+        if self.begun.is_empty() { self.link_written_files() } else { self.collect_oldest(true) }
     }
 
-    fn begin_batch(&mut self, keys: Vec<Key<B>>) {
-        let status = match self.drive.status.admit(keys[0].submission()) {
+    fn begin_batch(&mut self, keys: Vec<JobKeyOnDrive<B>>) {
+        let status = match self.drive.status.status_unless_cleared_since(keys[0].submission_time()) {
             Ok(Some(status)) => status,
             Ok(None) => return self.fail_after_removal(&keys[0]),
-            Err(e) => return self.drive.refuse(&keys[0], e),
+            Err(e) => return self.drive.fail_keys_of_job(&keys[0], e),
         };
-        self.drive.budget.limit_puts(usize::try_from(status.size / WRITERS_PER_QUOTA).unwrap_or(usize::MAX));
+        self.drive.budget.limit_put_bytes(
+            usize::try_from(status.size / QUOTA_DIVISOR_FOR_STAGED_BYTES).unwrap_or(usize::MAX),
+        );
         if let Some(text) = self.drive.directory.description.get()
-            && let Ok(None) = metadata(&self.drive, DESCRIPTION)
+            && let Ok(None) = stat_key_file(&self.drive, DESCRIPTION_FILE_NAME)
         {
             // Ignore a failure: the puts will meet and report the same one.
-            let _ = self
-                .drive
-                .health
-                .watch(CallKind::Metadata, || describe(&self.drive.directory, text, status.epoch));
+            let _ = self.drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
+                write_namespace_description(&self.drive.directory, text, status.epoch)
+            });
         }
         for key in keys {
-            self.retry();
+            self.retry_failed_puts();
             if status.epoch.is_some() && key.shape().length as u64 > status.size {
                 let cause =
                     format!("its {} bytes exceed the quota of {} bytes", key.shape().length, status.size);
-                self.drive.answer(&key, "store", Err(Error::new(ErrorKind::StorageFull, cause)));
+                self.drive.answer_key(&key, "store", Err(Error::new(ErrorKind::StorageFull, cause)));
             } else {
-                self.begin(Put { key, epoch: status.epoch, attempt: Attempt::First });
+                self.begin(Put { key, epoch: status.epoch, attempt: PutAttempt::First });
             }
         }
     }
 
-    fn retry(&mut self) {
+    fn retry_failed_puts(&mut self) {
         while !self.retries.is_empty() {
             self.finish_all();
             for put in std::mem::take(&mut self.retries) {
@@ -167,7 +168,7 @@ impl<B: Buffer> PutWriter<B> {
 
     fn finish_all(&mut self) {
         while !self.is_idle() {
-            self.advance();
+            self.collect_oldest_or_link();
         }
     }
 
@@ -178,7 +179,7 @@ impl<B: Buffer> PutWriter<B> {
         while !self.drive.budget.try_begin_put(put.key.shape().length) {
             // Only a link frees bytes of the budget. Link once half the puts are written, so the rest keep the disk busy.
             if self.begun.is_empty() || has_waited && self.written.len() >= self.begun.len() {
-                self.link();
+                self.link_written_files();
                 has_waited = false;
             } else {
                 self.collect_oldest(true);
@@ -188,16 +189,19 @@ impl<B: Buffer> PutWriter<B> {
         let drive = Arc::clone(&self.drive);
         let key = put.key.clone();
         let epoch = put.epoch;
-        let may_be_unnamed = epoch.is_some() && self.support != UnnamedSupport::Never;
+        let may_be_unnamed = epoch.is_some() && self.support != TmpfileSupport::Never;
         let (sender, written) = channel();
-        match (self.support != UnnamedSupport::Seen).then(|| create(&drive, &key, may_be_unnamed)) {
-            Some(done @ (Ok(Staged::Nothing) | Err(_))) => drop(sender.send((false, done))),
+        match (self.support != TmpfileSupport::Seen)
+            .then(|| create_file_unless_present(&drive, &key, may_be_unnamed))
+        {
+            Some(done @ (Ok(StagedPutFile::Nothing) | Err(_))) => drop(sender.send((false, done))),
             created => {
-                if let Some(Ok(Staged::Unnamed(_))) = created {
-                    self.support = UnnamedSupport::Seen;
+                if let Some(Ok(StagedPutFile::Unnamed(_))) = created {
+                    self.support = TmpfileSupport::Seen;
                 }
                 self.drive.transfers.run(move || {
-                    let created = created.unwrap_or_else(|| create(&drive, &key, may_be_unnamed));
+                    let created =
+                        created.unwrap_or_else(|| create_file_unless_present(&drive, &key, may_be_unnamed));
                     let _ = sender.send(
                         created.map_or_else(|e| (false, Err(e)), |staged| write(&drive, &key, epoch, staged)),
                     );
@@ -221,67 +225,72 @@ impl<B: Buffer> PutWriter<B> {
             Err(RecvTimeoutError::Timeout) => {
                 self.begun.push_front((put, receiver));
                 if waits {
-                    self.link();
+                    self.link_written_files();
                 }
                 return;
             }
         };
         let result = match staged {
-            Ok(Staged::Unnamed(file)) => return self.add_written(put, file),
-            Ok(Staged::Named { temporary, replaces }) => {
-                self.link();
-                if !replaces && self.support == UnnamedSupport::Seen {
-                    self.support = UnnamedSupport::Unknown;
+            Ok(StagedPutFile::Unnamed(file)) => return self.add_written(put, file),
+            Ok(StagedPutFile::Named { temporary, replaces }) => {
+                self.link_written_files();
+                if !replaces && self.support == TmpfileSupport::Seen {
+                    self.support = TmpfileSupport::Unknown;
                 }
-                self.drive.health.watch(CallKind::Metadata, || self.publish(&put, temporary, replaces))
+                self.drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
+                    self.publish(&put, temporary, replaces)
+                })
             }
-            Ok(Staged::Nothing) => {
-                self.link();
+            Ok(StagedPutFile::Nothing) => {
+                self.link_written_files();
                 // Count a use, or the existing start of a prompt would be older for eviction than the end that is put now.
-                count_use(&self.drive, put.key.name(), Expiry::Kept)
-                    .and_then(|is_there| is_there.then_some(Answer::Done).ok_or(ErrorKind::NotFound.into()))
+                count_use(&self.drive, put.key.name(), TouchEffectOnTtl::Kept).and_then(|is_there| {
+                    is_there.then_some(DriveAnswer::Done).ok_or(ErrorKind::NotFound.into())
+                })
             }
             Err(e) => Err(e),
         };
-        self.end(put, is_direct, result);
+        self.finish_or_queue_retry(put, is_direct, result);
     }
 
-    fn add_written(&mut self, put: Put<B>, file: Unnamed) {
+    fn add_written(&mut self, put: Put<B>, file: UnnamedFile) {
         let names = self.written.iter().map(|(put, _)| put).chain([&put]).map(|put| put.key.name());
-        if !unnamed::has_room_for(names)
+        if !unnamed::names_fit_in_one_link_ioctl(names)
             || self.written.first().is_some_and(|(first, _)| first.epoch != put.epoch)
         {
-            self.link();
+            self.link_written_files();
         }
         if self.written.is_empty() {
-            self.link_by = Instant::now() + LINK_WAIT;
+            self.link_by = Instant::now() + LINK_BATCH_WAIT;
         }
         self.written.push((put, file));
-        self.drive.budget.set_written(self.written.len());
-        if self.written.len() >= LINKS_AT_ONCE {
-            self.link();
+        self.drive.budget.set_puts_awaiting_link(self.written.len());
+        if self.written.len() >= LINK_BATCH_SIZE {
+            self.link_written_files();
         }
     }
 
     /// Publishes the unnamed files that are written, and ends their puts.
-    fn link(&mut self) {
+    fn link_written_files(&mut self) {
         let Some(epoch) = self.written.first().and_then(|(put, _)| put.epoch) else { return };
         let (wanted, given_up): (Vec<_>, Vec<_>) =
             self.written.drain(..).partition(|(put, _)| !put.key.is_answered());
         let (puts, files): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
         let were_direct: Vec<_> = files.iter().map(|file| file.is_direct).collect();
-        let linked = self.drive.health.watch(CallKind::Metadata, || {
+        let linked = self.drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
             Ok(unnamed::link(files.into_iter().zip(puts.iter().map(|put| put.key.name())).collect(), epoch)?)
         });
-        self.drive.budget.set_written(0);
-        given_up.into_iter().for_each(|(put, _)| self.end(put, false, Err(abandoned())));
+        self.drive.budget.set_puts_awaiting_link(0);
+        given_up
+            .into_iter()
+            .for_each(|(put, _)| self.finish_or_queue_retry(put, false, Err(abandoned_key_error())));
         let results = match linked.map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO)) {
-            Err(e) if unnamed::is_unavailable(e) => {
-                self.support = UnnamedSupport::Never;
+            Err(e) if unnamed::is_link_ioctl_unavailable(e) => {
+                self.support = TmpfileSupport::Never;
                 puts.iter().for_each(|put| self.drive.budget.end_put(put.key.shape().length));
                 return self
                     .retries
-                    .extend(puts.into_iter().map(|put| Put { attempt: Attempt::Second, ..put }));
+                    .extend(puts.into_iter().map(|put| Put { attempt: PutAttempt::Second, ..put }));
             }
             Err(e) => vec![Err(e); puts.len()],
             Ok(results) => results,
@@ -289,31 +298,31 @@ impl<B: Buffer> PutWriter<B> {
         for ((put, is_direct), result) in puts.into_iter().zip(were_direct).zip(results) {
             let result = match result {
                 Ok(()) => {
-                    self.drive.count_transfer(CallKind::Write, put.key.shape().length, is_direct);
-                    Ok(Answer::Transferred)
+                    self.drive.count_transfer(SyscallKind::Write, put.key.shape().length, is_direct);
+                    Ok(DriveAnswer::Transferred)
                 }
                 // Another writer has put the key first.
-                Err(Errno::EXIST) => Ok(Answer::Done),
+                Err(Errno::EXIST) => Ok(DriveAnswer::Done),
                 Err(e) => Err(e.into()),
             };
-            self.end(put, false, result);
+            self.finish_or_queue_retry(put, false, result);
         }
     }
 
-    fn publish(&self, put: &Put<B>, temporary: Temporary, replaces: bool) -> Result<Answer> {
+    fn publish(&self, put: &Put<B>, temporary: TemporaryFile, replaces: bool) -> Result<DriveAnswer> {
         let key = &put.key;
-        let keeps_pin = put.attempt != Attempt::WithoutPin;
+        let keeps_pin = put.attempt != PutAttempt::WithoutPin;
         if key.is_answered() {
-            return Err(abandoned());
+            return Err(abandoned_key_error());
         }
         let is_direct = temporary.is_direct;
         let length = key.shape().length;
-        let target = self.drive.directory.file(key.name());
-        if replaces && !self.drive.directory.is_plain() {
+        let target = self.drive.directory.key_path(key.name());
+        if replaces && !self.drive.directory.is_outside_fencefs() {
             temporary.inherit_from(&target, keeps_pin)?;
         }
         if !temporary.publish(&target, replaces)? {
-            return Ok(Answer::Done);
+            return Ok(DriveAnswer::Done);
         }
         if replaces && !keeps_pin {
             self.drive.warnings.warn("pin", || {
@@ -326,16 +335,16 @@ impl<B: Buffer> PutWriter<B> {
                 format!("had another length, and was replaced by a value of {length} bytes")
             });
         }
-        self.drive.count_transfer(CallKind::Write, length, is_direct);
-        Ok(Answer::Transferred)
+        self.drive.count_transfer(SyscallKind::Write, length, is_direct);
+        Ok(DriveAnswer::Transferred)
     }
 
-    fn end(&mut self, put: Put<B>, was_direct: bool, result: Result<Answer>) {
+    fn finish_or_queue_retry(&mut self, put: Put<B>, was_direct: bool, result: Result<DriveAnswer>) {
         self.drive.budget.end_put(put.key.shape().length);
         match &result {
             Ok(_) => self.drive.damage.remove(put.key.name()),
             Err(_) if put.key.is_answered() => {}
-            Err(e) if may_be_removal(e) && self.was_cleared(&put) => {
+            Err(e) if may_be_caused_by_removal(e) && self.was_tenant_cleared_since(&put) => {
                 return self.fail_after_removal(&put.key);
             }
             Err(e) => {
@@ -344,81 +353,100 @@ impl<B: Buffer> PutWriter<B> {
                 }
             }
         }
-        self.drive.answer(&put.key, "store", result);
+        self.drive.answer_key(&put.key, "store", result);
     }
 
-    fn next_attempt(&self, put: &Put<B>, was_direct: bool, error: &Error) -> Option<Attempt> {
+    fn next_attempt(&self, put: &Put<B>, was_direct: bool, error: &Error) -> Option<PutAttempt> {
         match put.attempt {
-            Attempt::First => (was_direct && self.drive.gives_up_direct(error)
+            PutAttempt::First => (was_direct && self.drive.disable_direct_if_at_fault(error)
                 || may_succeed_on_retry(error))
-            .then_some(Attempt::Second),
-            Attempt::Second if error.kind() == ErrorKind::QuotaExceeded => {
-                let target = self.drive.directory.file(put.key.name());
-                let has_pin = self.drive.health.watch(CallKind::Metadata, || Ok(is_pinned(&target)));
-                has_pin.ok()?.then_some(Attempt::WithoutPin)
+            .then_some(PutAttempt::Second),
+            PutAttempt::Second if error.kind() == ErrorKind::QuotaExceeded => {
+                let target = self.drive.directory.key_path(put.key.name());
+                let has_pin = self
+                    .drive
+                    .health
+                    .run_with_hang_detection(SyscallKind::Metadata, || Ok(is_pinned(&target)));
+                has_pin.ok()?.then_some(PutAttempt::WithoutPin)
             }
-            Attempt::Second | Attempt::WithoutPin => None,
+            PutAttempt::Second | PutAttempt::WithoutPin => None,
         }
     }
 
-    fn was_cleared(&self, put: &Put<B>) -> bool {
-        let status = self.drive.health.probe(|| self.drive.directory.status());
+    fn was_tenant_cleared_since(&self, put: &Put<B>) -> bool {
+        let status = self.drive.health.run_as_reachability_probe(|| self.drive.directory.status());
         status.is_ok_and(|status| status.is_removing || status.epoch != put.epoch)
     }
 
     /// Fails all the job's puts on this drive after a removal. Each would fail anyway, maybe after waiting at the fence.
-    fn fail_after_removal(&self, key: &Key<B>) {
+    fn fail_after_removal(&self, key: &JobKeyOnDrive<B>) {
         let cause = Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile");
-        key.abandon_all(Answer::Fenced, cannot("store", &self.drive.directory.file(key.name()), cause));
+        key.abandon_job_keys_on_drive(
+            DriveAnswer::Fenced,
+            failed_action_error("store", &self.drive.directory.key_path(key.name()), cause),
+        );
     }
 }
 
 /// Creates the file of a put, unless its key has a usable value.
-fn create<B>(drive: &Drive, key: &Key<B>, may_be_unnamed: bool) -> Result<Staged> {
+fn create_file_unless_present<B>(
+    drive: &Drive,
+    key: &JobKeyOnDrive<B>,
+    may_be_unnamed: bool,
+) -> Result<StagedPutFile> {
     if key.is_answered() {
-        return Err(abandoned());
+        return Err(abandoned_key_error());
     }
-    let replaces = match examine(drive, key)? {
-        Answer::Present => return Ok(Staged::Nothing),
-        answer => answer == Answer::Damaged,
+    let replaces = match check_for_usable_value(drive, key)? {
+        DriveAnswer::Present => return Ok(StagedPutFile::Nothing),
+        answer => answer == DriveAnswer::Damaged,
     };
     let wants_direct = drive.uses_direct(key.shape());
-    drive.health.watch(CallKind::Metadata, || {
+    drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
         // A link cannot replace an existing file, so a replacement needs a rename.
         if may_be_unnamed
             && !replaces
-            && let Some(file) = Unnamed::create(&drive.directory, wants_direct)?
+            && let Some(file) = UnnamedFile::create(&drive.directory, wants_direct)?
         {
-            return Ok(Staged::Unnamed(file));
+            return Ok(StagedPutFile::Unnamed(file));
         }
-        Ok(Staged::Named { temporary: Temporary::create(&drive.directory, wants_direct)?, replaces })
+        Ok(StagedPutFile::Named {
+            temporary: TemporaryFile::create(&drive.directory, wants_direct)?,
+            replaces,
+        })
     })
 }
 
-fn write<B: Buffer>(drive: &Drive, key: &Key<B>, epoch: Option<u64>, staged: Staged) -> Written {
+fn write<B: Buffer>(
+    drive: &Drive,
+    key: &JobKeyOnDrive<B>,
+    epoch: Option<u64>,
+    staged: StagedPutFile,
+) -> PutWriteOutcome {
     let is_direct = match &staged {
-        Staged::Nothing => return (false, Ok(staged)),
-        Staged::Named { temporary, .. } => temporary.is_direct,
-        Staged::Unnamed(file) => file.is_direct,
+        StagedPutFile::Nothing => return (false, Ok(staged)),
+        StagedPutFile::Named { temporary, .. } => temporary.is_direct,
+        StagedPutFile::Unnamed(file) => file.is_direct,
     };
     // The closure owns the file, so that its removal after a failure is watched too.
-    let written = drive.health.watch(CallKind::Write, move || {
+    let written = drive.health.run_with_hang_detection(SyscallKind::Write, move || {
         let file = match &staged {
-            Staged::Nothing => return Ok(staged),
-            Staged::Named { temporary, .. } => temporary.for_epoch(epoch)?,
-            Staged::Unnamed(unnamed) => &unnamed.file,
+            StagedPutFile::Nothing => return Ok(staged),
+            StagedPutFile::Named { temporary, .. } => temporary.tag_with_epoch(epoch)?,
+            StagedPutFile::Unnamed(unnamed) => &unnamed.file,
         };
-        key.transfer(|buffer| write_from(buffer, file, is_direct)).map(|()| staged)
+        key.transfer_with_buffer(|buffer| write_from(buffer, file, is_direct)).map(|()| staged)
     });
     (is_direct, written)
 }
 
 /// Whether a removal may have caused an error. ENOENT counts: the kernel retries after ESTALE, when the file is gone.
-fn may_be_removal(error: &Error) -> bool {
+fn may_be_caused_by_removal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::StaleNetworkFileHandle | ErrorKind::ResourceBusy | ErrorKind::NotFound)
 }
 
 /// Whether a second attempt may succeed: other staged values took the room, or a file or directory vanished meanwhile.
 fn may_succeed_on_retry(error: &Error) -> bool {
-    may_be_removal(error) || matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+    may_be_caused_by_removal(error)
+        || matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }

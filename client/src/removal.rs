@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::directory::Tenant;
 use crate::drive::Drive;
-use crate::error::cannot;
+use crate::error::failed_action_error;
 use crate::pool::spawn;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
@@ -44,15 +44,15 @@ pub(crate) fn clear(drives: &[Arc<Drive>], options: ClearOptions, timeout: Durat
     let mut failures = Vec::new();
     for (drive, (outcome, request)) in drives.iter().zip(outcomes) {
         let outcome = outcome.recv_timeout(timeout.saturating_sub(start.elapsed()));
-        if let Err(e) = outcome.unwrap_or_else(|_| Err(timed_out(&request.lock()))) {
-            failures.push(cannot("clear", drive.directory.path(), e));
+        if let Err(e) = outcome.unwrap_or_else(|_| Err(removal_timeout_error(&request.lock()))) {
+            failures.push(failed_action_error("clear", drive.directory.path(), e));
         }
     }
     let Some(first) = failures.first() else { return Ok(()) };
     Err(Error::new(first.kind(), failures.iter().map(Error::to_string).collect::<Vec<_>>().join("; ")))
 }
 
-fn timed_out(request: &Value) -> Error {
+fn removal_timeout_error(request: &Value) -> Error {
     let cause = if request.is_null() {
         "the daemon has not accepted the removal yet".to_owned()
     } else {
@@ -87,7 +87,8 @@ fn remove_all(
     let plain = || Error::new(ErrorKind::Unsupported, "it is not on a fencefs mount");
     let tenant = drive.directory.tenant()?.ok_or_else(plain)?;
     let mode = if options.logical { " mode=logical" } else { "" };
-    let mut request = command(tenant, &format!("remove-all tenant={}{mode}\n", tenant.status()?.0))?;
+    let mut request =
+        send_control_command(tenant, &format!("remove-all tenant={}{mode}\n", tenant.status()?.0))?;
     let query = format!("query generation={}\n", request["generation"]);
     let mut pause = FIRST_PAUSE;
     // Poll the request, because the command's second reply covers only this host, and a fleet has others.
@@ -95,7 +96,9 @@ fn remove_all(
         latest.lock().clone_from(&request);
         match request["state"].as_str() {
             Some("complete") => return Ok(()),
-            Some("applied") if options.skip_fleet_wait && is_open_again(drive, &request)? => {
+            Some("applied")
+                if options.skip_fleet_wait && is_only_waiting_for_other_stores(drive, &request)? =>
+            {
                 let path = drive.directory.path();
                 let others = awaited_stores(&request);
                 drive.warnings.warn("clear", || {
@@ -109,16 +112,16 @@ fn remove_all(
                     request["last_error"]
                 )));
             }
-            _ if start.elapsed() >= timeout => return Err(timed_out(&request)),
+            _ if start.elapsed() >= timeout => return Err(removal_timeout_error(&request)),
             _ => std::thread::sleep(pause),
         }
         pause = LONGEST_PAUSE.min(pause * 2);
-        request = command(tenant, &query)?;
+        request = send_control_command(tenant, &query)?;
     }
 }
 
 /// Whether the tenant accepts writes again, and the request waits only for other stores.
-fn is_open_again(drive: &Drive, request: &Value) -> Result<bool> {
+fn is_only_waiting_for_other_stores(drive: &Drive, request: &Value) -> Result<bool> {
     let status = drive.directory.status()?;
     let is_other = |target: &Value| target["storage"].as_str() != status.storage_id.as_deref();
     let awaits_others =
@@ -127,7 +130,7 @@ fn is_open_again(drive: &Drive, request: &Value) -> Result<bool> {
 }
 
 /// Sends one line and returns the first reply.
-fn command(tenant: &Tenant, line: &str) -> Result<Value> {
+fn send_control_command(tenant: &Tenant, line: &str) -> Result<Value> {
     let mut control = File::options().read(true).write(true).open(tenant.virtual_file("control"))?;
     let refusal = control.write_all(line.as_bytes()).err();
     let mut text = String::new();

@@ -53,7 +53,7 @@ impl<B> From<Request<B>> for Operation<B> {
 }
 
 impl<B> Operation<B> {
-    pub(crate) fn split(self) -> (JobKind, Vec<B>) {
+    pub(crate) fn into_kind_and_buffers(self) -> (JobKind, Vec<B>) {
         match self {
             Operation::Put(buffers) => (JobKind::Put, buffers),
             Operation::Get(buffers) => (JobKind::Get, buffers),

@@ -12,36 +12,39 @@ use rustix::fs::{CWD, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::buffer;
-use crate::directory::Directory;
+use crate::directory::DriveDirectory;
 
 /// The file for the namespace's description. No key has this name, because it starts with a dot.
-pub(crate) const DESCRIPTION: &str = ".description.json";
-const PIN: &str = "user.fencefs.pin";
-const RETAIN: &str = "user.fencefs.retain";
-const TTL: &str = "user.fencefs.ttl";
+pub(crate) const DESCRIPTION_FILE_NAME: &str = ".description.json";
+const PIN_XATTR: &str = "user.fencefs.pin";
+const RETAIN_XATTR: &str = "user.fencefs.retain";
+const TTL_XATTR: &str = "user.fencefs.ttl";
 
 /// A file that is deleted when it is dropped, unless it was published.
-pub(crate) struct Temporary {
+pub(crate) struct TemporaryFile {
     path: Option<PathBuf>,
     /// Must be closed after the rename or the unlink, since an earlier close would publish it under its temporary name.
     file: File,
     pub(crate) is_direct: bool,
 }
 
-impl Temporary {
-    pub(crate) fn create(directory: &Directory, wants_direct: bool) -> Result<Temporary> {
+impl TemporaryFile {
+    pub(crate) fn create(directory: &DriveDirectory, wants_direct: bool) -> Result<TemporaryFile> {
         // Each `RandomState` has its own random seed, so no other writer gets this name.
-        let path = directory.file(&format!(".tmp{:016x}", RandomState::new().hash_one(std::process::id())));
+        let path =
+            directory.key_path(&format!(".tmp{:016x}", RandomState::new().hash_one(std::process::id())));
         let create = || buffer::open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, wants_direct);
         let (file, is_direct) = match create() {
-            Err(e) if e.kind() == ErrorKind::NotFound => directory.create().and_then(|()| create())?,
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                directory.create_keys_directory().and_then(|()| create())?
+            }
             created => created?,
         };
-        Ok(Temporary { path: Some(path), file, is_direct })
+        Ok(TemporaryFile { path: Some(path), file, is_direct })
     }
 
     /// Tags the file so that the daemon publishes it only in `epoch`, and returns it. A plain directory has no epoch.
-    pub(crate) fn for_epoch(&self, epoch: Option<u64>) -> Result<&File> {
+    pub(crate) fn tag_with_epoch(&self, epoch: Option<u64>) -> Result<&File> {
         if let Some(epoch) = epoch {
             rustix::fs::fsetxattr(
                 &self.file,
@@ -55,8 +58,8 @@ impl Temporary {
 
     /// Takes over the time to live and the retention of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop them.
     pub(crate) fn inherit_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
-        for name in keeps_pin.then_some(PIN).into_iter().chain([TTL, RETAIN]) {
-            if let Some(value) = read_setting(target, name) {
+        for name in keeps_pin.then_some(PIN_XATTR).into_iter().chain([TTL_XATTR, RETAIN_XATTR]) {
+            if let Some(value) = read_nonzero_xattr(target, name) {
                 rustix::fs::fsetxattr(&self.file, name, &value, XattrFlags::empty())?;
             }
         }
@@ -76,7 +79,7 @@ impl Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
         if let Some(path) = &self.path {
             let _ = fs::remove_file(path);
@@ -85,18 +88,22 @@ impl Drop for Temporary {
 }
 
 pub(crate) fn is_pinned(path: &Path) -> bool {
-    read_setting(path, PIN).is_some()
+    read_nonzero_xattr(path, PIN_XATTR).is_some()
 }
 
 /// An attribute of the value at `path`. `None` if it is 0 or not set, or the value is gone or unreadable.
-fn read_setting(path: &Path, name: &str) -> Option<Vec<u8>> {
+fn read_nonzero_xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
     let mut value = [0; 32];
     let length = rustix::fs::getxattr(path, name, &mut value).ok()?;
     (value[..length] != *b"0").then(|| value[..length].to_vec())
 }
 
-pub(crate) fn describe(directory: &Directory, text: &str, epoch: Option<u64>) -> Result<()> {
-    let temporary = Temporary::create(directory, false)?;
-    temporary.for_epoch(epoch)?.write_all(text.as_bytes())?;
-    temporary.publish(&directory.file(DESCRIPTION), false).map(drop)
+pub(crate) fn write_namespace_description(
+    directory: &DriveDirectory,
+    text: &str,
+    epoch: Option<u64>,
+) -> Result<()> {
+    let temporary = TemporaryFile::create(directory, false)?;
+    temporary.tag_with_epoch(epoch)?.write_all(text.as_bytes())?;
+    temporary.publish(&directory.key_path(DESCRIPTION_FILE_NAME), false).map(drop)
 }

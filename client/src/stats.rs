@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::job::Report;
 use crate::plan::JobKind;
 
-const NAMES: [(JobKind, &str); 5] = [
+const JOB_KIND_NAMES: [(JobKind, &str); 5] = [
     (JobKind::Put, "put"),
     (JobKind::Get, "get"),
     (JobKind::Contains, "contains"),
@@ -20,12 +20,12 @@ const NAMES: [(JobKind, &str); 5] = [
 #[derive(Default)]
 pub(crate) struct CallCounters {
     in_flight: AtomicUsize,
-    /// The totals of the jobs that have ended, in the order of `NAMES`.
-    totals: Mutex<[Totals; NAMES.len()]>,
+    /// The totals of the jobs that have ended, in the order of `JOB_KIND_NAMES`.
+    totals: Mutex<[JobTotals; JOB_KIND_NAMES.len()]>,
 }
 
 #[derive(Default, Clone, Copy)]
-struct Totals {
+struct JobTotals {
     jobs: u64,
     keys: usize,
     hits: usize,
@@ -45,7 +45,7 @@ impl CallCounters {
 
     pub(crate) fn end<B>(&self, kind: JobKind, report: &Report<B>) {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
-        let Some(index) = NAMES.iter().position(|(counted, _)| *counted == kind) else { return };
+        let Some(index) = JOB_KIND_NAMES.iter().position(|(counted, _)| *counted == kind) else { return };
         let count = |flags: &[bool]| flags.iter().filter(|&&flag| flag).count();
         let totals = &mut self.totals.lock()[index];
         totals.jobs += 1;
@@ -57,11 +57,15 @@ impl CallCounters {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        let object = |Totals { jobs, keys, hits, errors, bytes, time }| {
+        let object = |JobTotals { jobs, keys, hits, errors, bytes, time }| {
             json!({"jobs": jobs, "keys": keys, "hits": hits, "misses": keys - hits - errors, "errors": errors,
                    "bytes": bytes, "seconds": time.as_secs_f64()})
         };
-        NAMES.iter().zip(*self.totals.lock()).map(|((_, name), totals)| (*name, object(totals))).collect()
+        JOB_KIND_NAMES
+            .iter()
+            .zip(*self.totals.lock())
+            .map(|((_, name), totals)| (*name, object(totals)))
+            .collect()
     }
 }
 

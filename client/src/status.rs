@@ -10,27 +10,27 @@ use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::directory::{Directory, Status};
-use crate::error::copy;
-use crate::health::{CallKind, Health};
+use crate::directory::{DriveDirectory, DriveStatus};
+use crate::error::clone_error;
+use crate::health::{DriveHealth, SyscallKind};
 use crate::pool::Pool;
 
 /// A fleet's removal has another host's time, which is trusted only if the epoch was read this soon after the put.
-const FLEET_WINDOW: Duration = Duration::from_millis(50);
+const FLEET_REMOVAL_TIME_TRUST_WINDOW: Duration = Duration::from_millis(50);
 
 /// A tenant that was cleared, deleted and forgotten looks new. That takes longer than this, so a put this recent is safe.
-const NEW_TENANT_WINDOW: Duration = Duration::from_secs(1);
+const NEW_TENANT_TRUST_WINDOW: Duration = Duration::from_secs(1);
 
 /// Misses trigger a read of the status at most this often. The status shows whether they come from a stand-in.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a job was submitted.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Submission(Instant, SystemTime);
+pub(crate) struct SubmissionTime(Instant, SystemTime);
 
-impl Submission {
-    pub(crate) fn now() -> Submission {
-        Submission(Instant::now(), SystemTime::now())
+impl SubmissionTime {
+    pub(crate) fn now() -> SubmissionTime {
+        SubmissionTime(Instant::now(), SystemTime::now())
     }
 
     pub(crate) fn elapsed(self) -> Duration {
@@ -44,20 +44,20 @@ impl Submission {
 }
 
 pub(crate) struct StatusReader {
-    shared: Arc<SharedReader>,
+    shared: Arc<SharedStatusReader>,
     thread: Pool,
 }
 
-struct SharedReader {
-    directory: Arc<Directory>,
-    health: Arc<Health>,
-    state: Mutex<ReaderState>,
+struct SharedStatusReader {
+    directory: Arc<DriveDirectory>,
+    health: Arc<DriveHealth>,
+    state: Mutex<StatusReaderState>,
     answered: Condvar,
 }
 
-struct ReaderState {
+struct StatusReaderState {
     /// The last status that was read, and since when its epoch is known.
-    known: Option<(Status, Instant)>,
+    known: Option<(DriveStatus, Instant)>,
     last_read: Result<()>,
     /// How many reads were requested, and how many of those are answered. One read answers all requests before it began.
     asked: u64,
@@ -68,8 +68,8 @@ struct ReaderState {
 }
 
 impl StatusReader {
-    pub(crate) fn new(directory: Arc<Directory>, health: Arc<Health>) -> Result<StatusReader> {
-        let state = Mutex::new(ReaderState {
+    pub(crate) fn new(directory: Arc<DriveDirectory>, health: Arc<DriveHealth>) -> Result<StatusReader> {
+        let state = Mutex::new(StatusReaderState {
             known: None,
             last_read: Ok(()),
             asked: 0,
@@ -77,16 +77,16 @@ impl StatusReader {
             asked_at: Instant::now(),
             reading_since: None,
         });
-        let shared = Arc::new(SharedReader { directory, health, state, answered: Condvar::new() });
+        let shared = Arc::new(SharedStatusReader { directory, health, state, answered: Condvar::new() });
         Ok(StatusReader { shared, thread: Pool::new("fencefs-status", 1)? })
     }
 
-    pub(crate) fn last_known(&self) -> Option<Status> {
+    pub(crate) fn last_known(&self) -> Option<DriveStatus> {
         self.shared.state.lock().known.as_ref().map(|(status, _)| status.clone())
     }
 
     /// Requests a read of the status, without waiting for it.
-    pub(crate) fn ask(&self) {
+    pub(crate) fn request_read(&self) {
         let mut state = self.shared.state.lock();
         state.asked += 1;
         state.asked_at = Instant::now();
@@ -98,21 +98,21 @@ impl StatusReader {
     }
 
     /// Requests a read of the status, unless the last request is recent.
-    pub(crate) fn refresh(&self) {
+    pub(crate) fn request_read_unless_recent(&self) {
         if self.shared.state.lock().asked_at.elapsed() >= REFRESH_INTERVAL {
-            self.ask();
+            self.request_read();
         }
     }
 
     /// Fails unless the store itself serves the mount now.
     pub(crate) fn require_store(&self) -> Result<()> {
-        self.ask();
-        self.wait(Duration::MAX);
-        self.shared.state.lock().last_read.as_ref().map_err(copy).copied()
+        self.request_read();
+        self.wait_for_requested_reads(Duration::MAX);
+        self.shared.state.lock().last_read.as_ref().map_err(clone_error).copied()
     }
 
     /// Waits for the reads that were asked for, until one has taken longer than `patience`.
-    pub(crate) fn wait(&self, patience: Duration) {
+    pub(crate) fn wait_for_requested_reads(&self, patience: Duration) {
         let mut state = self.shared.state.lock();
         let question = state.asked;
         while state.answered < question
@@ -123,34 +123,40 @@ impl StatusReader {
     }
 
     /// The status to write a put under, or `None` if a removal came after the put. `ask` was called at its submission.
-    pub(crate) fn admit(&self, submission: Submission) -> Result<Option<Status>> {
-        self.wait(Duration::MAX);
+    pub(crate) fn status_unless_cleared_since(
+        &self,
+        submission: SubmissionTime,
+    ) -> Result<Option<DriveStatus>> {
+        self.wait_for_requested_reads(Duration::MAX);
         let state = self.shared.state.lock();
-        state.last_read.as_ref().map_err(copy)?;
-        let (status, since) = state.known.clone().ok_or_else(|| self.shared.directory.no_answer())?;
+        state.last_read.as_ref().map_err(clone_error)?;
+        let (status, since) = state.known.clone().ok_or_else(|| self.shared.directory.no_answer_error())?;
         drop(state);
         let (Some(epoch @ 1..), Some(delay)) = (status.epoch, since.checked_duration_since(submission.0))
         else {
             return Ok(Some(status));
         };
-        if !status.was_cleared && delay <= NEW_TENANT_WINDOW {
+        if !status.was_cleared && delay <= NEW_TENANT_TRUST_WINDOW {
             return Ok(Some(status));
         }
-        if status.is_fleet && delay > FLEET_WINDOW {
+        if status.is_fleet && delay > FLEET_REMOVAL_TIME_TRUST_WINDOW {
             return Ok(None);
         }
-        let requested =
-            self.shared.health.watch(CallKind::Metadata, || self.shared.directory.requested_by(epoch))?;
+        let requested = self.shared.health.run_with_hang_detection(SyscallKind::Metadata, || {
+            self.shared.directory.removal_request_time(epoch)
+        })?;
         Ok(requested.is_some_and(|time| time <= submission.wall_time()).then_some(status))
     }
 }
 
-impl SharedReader {
+impl SharedStatusReader {
     fn read_until_answered(&self) {
         let mut state = self.state.lock();
         while state.answered < state.asked {
             let question = state.asked;
-            let read = MutexGuard::unlocked(&mut state, || self.health.probe(|| self.directory.status()));
+            let read = MutexGuard::unlocked(&mut state, || {
+                self.health.run_as_reachability_probe(|| self.directory.status())
+            });
             state.last_read = read.map(|status| {
                 let same = state
                     .known

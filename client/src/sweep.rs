@@ -10,56 +10,57 @@ use crate::pool::Pool;
 
 /// How many threads of its pool a sweep may use, and for how long at a time.
 #[derive(Clone, Copy)]
-pub(crate) struct PoolShare {
+pub(crate) struct ParallelVisitLimits {
     pub(crate) threads: usize,
     /// After this many items a thread lets other jobs go first, so that a long job does not hold up a short one.
     pub(crate) turn: usize,
 }
 
-impl PoolShare {
+impl ParallelVisitLimits {
     /// For items that are single keys, each of which may wait for the disk.
-    pub(crate) const KEYS: PoolShare = PoolShare { threads: usize::MAX, turn: 16 };
+    pub(crate) const FOR_SINGLE_KEYS: ParallelVisitLimits =
+        ParallelVisitLimits { threads: usize::MAX, turn: 16 };
 }
 
-pub(crate) struct Sweep<T> {
+pub(crate) struct ParallelVisit<T> {
     drive: Arc<Drive>,
     pool: fn(&Drive) -> &Pool,
     items: Mutex<std::vec::IntoIter<T>>,
     visit: fn(&Arc<Drive>, T),
     threads: AtomicUsize,
-    share: PoolShare,
+    share: ParallelVisitLimits,
 }
 
-impl<T: Send + 'static> Sweep<T> {
+impl<T: Send + 'static> ParallelVisit<T> {
     pub(crate) fn new(
         drive: &Arc<Drive>,
         pool: fn(&Drive) -> &Pool,
-        share: PoolShare,
+        share: ParallelVisitLimits,
         items: Vec<T>,
         visit: fn(&Arc<Drive>, T),
     ) -> Arc<Self> {
         let items = Mutex::new(items.into_iter());
-        Arc::new(Sweep { drive: Arc::clone(drive), pool, items, visit, threads: 1.into(), share })
+        Arc::new(ParallelVisit { drive: Arc::clone(drive), pool, items, visit, threads: 1.into(), share })
     }
 
     /// Visits the items in their order, on threads of the pool.
     pub(crate) fn start(
         drive: &Arc<Drive>,
         pool: fn(&Drive) -> &Pool,
-        share: PoolShare,
+        share: ParallelVisitLimits,
         items: Vec<T>,
         visit: fn(&Arc<Drive>, T),
     ) {
-        Sweep::new(drive, pool, share, items, visit).queue();
+        ParallelVisit::new(drive, pool, share, items, visit).queue_worker();
     }
 
     fn pool(&self) -> &Pool {
         (self.pool)(&self.drive)
     }
 
-    fn queue(self: &Arc<Self>) {
+    fn queue_worker(self: &Arc<Self>) {
         let sweep = Arc::clone(self);
-        self.pool().run(move || sweep.work());
+        self.pool().run(move || sweep.add_workers_and_visit_items());
     }
 
     fn next(&self) -> Option<T> {
@@ -67,13 +68,13 @@ impl<T: Send + 'static> Sweep<T> {
     }
 
     /// Starts up to two more threads, and visits items. If no item needs the disk, the list ends before many threads start.
-    pub(crate) fn work(self: &Arc<Self>) {
+    pub(crate) fn add_workers_and_visit_items(self: &Arc<Self>) {
         let others = self.items.lock().len().saturating_sub(1);
         for _ in 0..others.min(2) {
             if self.threads.fetch_add(1, Ordering::Relaxed)
                 < self.share.threads.min(self.pool().max_threads())
             {
-                self.queue();
+                self.queue_worker();
             }
         }
         let mut visited = 0;
@@ -81,7 +82,7 @@ impl<T: Send + 'static> Sweep<T> {
             (self.visit)(&self.drive, item);
             visited += 1;
             if visited % self.share.turn == 0 && self.pool().has_backlog() {
-                return self.queue();
+                return self.queue_worker();
             }
         }
     }

@@ -9,36 +9,38 @@ use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, opcode};
 
 use crate::buffer;
-use crate::directory::Directory;
+use crate::directory::DriveDirectory;
 
-const MAX_LINKS: usize = 64;
-const NAMES_BYTES: usize = 7168;
-const LINK: Opcode = opcode::read_write::<Argument>(0xfc, 3);
+const MAX_LINKS_PER_IOCTL: usize = 64;
+const NAME_BUFFER_BYTES: usize = 7168;
+const LINK_IOCTL: Opcode = opcode::read_write::<LinkIoctlArgument>(0xfc, 3);
 
 /// `struct fencefs_link`, which packaging/c/fencefs.h describes.
 #[repr(C)]
-struct Argument {
+struct LinkIoctlArgument {
     version: u32,
     count: u32,
     epoch: u64,
     reserved: u64,
-    errors: [i32; MAX_LINKS],
-    inodes: [u64; MAX_LINKS],
-    names: [u8; NAMES_BYTES],
+    errors: [i32; MAX_LINKS_PER_IOCTL],
+    inodes: [u64; MAX_LINKS_PER_IOCTL],
+    names: [u8; NAME_BUFFER_BYTES],
 }
 
-pub(crate) struct Unnamed {
+pub(crate) struct UnnamedFile {
     pub(crate) file: File,
     pub(crate) is_direct: bool,
     inode: u64,
 }
 
-impl Unnamed {
+impl UnnamedFile {
     /// Creates an unnamed file in the keys' directory. `None` if the daemon or the kernel is too old.
-    pub(crate) fn create(directory: &Directory, wants_direct: bool) -> Result<Option<Unnamed>> {
-        let create = || buffer::open(&directory.file(""), OFlags::WRONLY | OFlags::TMPFILE, wants_direct);
+    pub(crate) fn create(directory: &DriveDirectory, wants_direct: bool) -> Result<Option<UnnamedFile>> {
+        let create = || buffer::open(&directory.key_path(""), OFlags::WRONLY | OFlags::TMPFILE, wants_direct);
         let created = match create() {
-            Err(e) if e.kind() == ErrorKind::NotFound => directory.create().and_then(|()| create()),
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                directory.create_keys_directory().and_then(|()| create())
+            }
             created => created,
         };
         let (file, is_direct) = match created {
@@ -48,31 +50,38 @@ impl Unnamed {
         // The kernel knows the inode number, and need not ask the daemon.
         match rustix::fs::statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::INO) {
             Err(Errno::NOSYS) => Ok(None),
-            found => Ok(Some(Unnamed { inode: found?.stx_ino, file, is_direct })),
+            found => Ok(Some(UnnamedFile { inode: found?.stx_ino, file, is_direct })),
         }
     }
 }
 
 /// Whether one call of [`link`] has room for these names.
-pub(crate) fn has_room_for<'a>(names: impl Iterator<Item = &'a str>) -> bool {
+pub(crate) fn names_fit_in_one_link_ioctl<'a>(names: impl Iterator<Item = &'a str>) -> bool {
     let (count, bytes) = names.fold((0, 0), |(count, bytes), name| (count + 1, bytes + name.len() + 1));
-    count <= MAX_LINKS && bytes <= NAMES_BYTES
+    count <= MAX_LINKS_PER_IOCTL && bytes <= NAME_BUFFER_BYTES
 }
 
 /// Publishes files under their names, in order and only in `epoch`, closes them, and returns a result for each.
 pub(crate) fn link(
-    files: Vec<(Unnamed, &str)>,
+    files: Vec<(UnnamedFile, &str)>,
     epoch: u64,
 ) -> rustix::io::Result<Vec<rustix::io::Result<()>>> {
     let Some((first, _)) = files.first() else { return Ok(Vec::new()) };
-    if !has_room_for(files.iter().map(|(_, name)| *name)) {
+    if !names_fit_in_one_link_ioctl(files.iter().map(|(_, name)| *name)) {
         return Err(Errno::TOOBIG);
     }
-    let errors = [0; MAX_LINKS];
-    let inodes = [0; MAX_LINKS];
-    let names = [0; NAMES_BYTES];
-    let mut argument =
-        Argument { version: 1, count: files.len() as u32, epoch, reserved: 0, errors, inodes, names };
+    let errors = [0; MAX_LINKS_PER_IOCTL];
+    let inodes = [0; MAX_LINKS_PER_IOCTL];
+    let names = [0; NAME_BUFFER_BYTES];
+    let mut argument = LinkIoctlArgument {
+        version: 1,
+        count: files.len() as u32,
+        epoch,
+        reserved: 0,
+        errors,
+        inodes,
+        names,
+    };
     let mut at = 0;
     for (inode, (file, name)) in argument.inodes.iter_mut().zip(&files) {
         *inode = file.inode;
@@ -85,13 +94,13 @@ pub(crate) fn link(
 }
 
 /// Whether an error of [`link`] says that the ioctl is unknown here, or that a sandbox forbids it.
-pub(crate) fn is_unavailable(error: Errno) -> bool {
+pub(crate) fn is_link_ioctl_unavailable(error: Errno) -> bool {
     matches!(error, Errno::NOTTY | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS)
 }
 
 #[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
-fn ioctl(file: &File, argument: &mut Argument) -> rustix::io::Result<()> {
-    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `Argument`. That has no padding,
+fn ioctl(file: &File, argument: &mut LinkIoctlArgument) -> rustix::io::Result<()> {
+    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `LinkIoctlArgument`. That has no padding,
     // and any bytes are a valid value of it.
-    unsafe { rustix::ioctl::ioctl(file, Updater::<LINK, Argument>::new(argument)) }
+    unsafe { rustix::ioctl::ioctl(file, Updater::<LINK_IOCTL, LinkIoctlArgument>::new(argument)) }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-const INTERVAL: Duration = Duration::from_secs(10);
+const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_QUEUED: usize = 64;
 
 /// The warnings of one drive that have not been taken.
@@ -23,7 +23,7 @@ impl Warnings {
     pub(crate) fn warn(&self, topic: &'static str, message: impl FnOnce() -> String) {
         let mut state = self.0.lock();
         if state.queue.len() < MAX_QUEUED
-            && state.last.get(topic).is_none_or(|last| last.elapsed() >= INTERVAL)
+            && state.last.get(topic).is_none_or(|last| last.elapsed() >= MIN_REPEAT_INTERVAL)
         {
             state.last.insert(topic, Instant::now());
             state.queue.push(message());

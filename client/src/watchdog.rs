@@ -7,11 +7,11 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::drive::Drive;
-use crate::health::{Condition, TICKS_PER_TIMEOUT};
+use crate::health::{DriveCondition, TICKS_PER_TIMEOUT};
 use crate::job::Job;
-use crate::plan::Answer;
+use crate::plan::DriveAnswer;
 
-pub(crate) struct Watchdog<B> {
+pub(crate) struct JobWatchdog<B> {
     state: Mutex<WatchdogState<B>>,
     idle: Condvar,
     stopped: Condvar,
@@ -22,10 +22,10 @@ struct WatchdogState<B> {
     is_closed: bool,
 }
 
-impl<B> Watchdog<B> {
+impl<B> JobWatchdog<B> {
     pub(crate) fn new() -> Self {
         let state = Mutex::new(WatchdogState { jobs: HashMap::new(), is_closed: false });
-        Watchdog { state, idle: Condvar::new(), stopped: Condvar::new() }
+        JobWatchdog { state, idle: Condvar::new(), stopped: Condvar::new() }
     }
 
     pub(crate) fn add(&self, id: u64, job: &Arc<Job<B>>) {
@@ -52,23 +52,28 @@ impl<B> Watchdog<B> {
     }
 
     pub(crate) fn watch(&self, drives: &[Arc<Drive>], timeout: Duration) {
-        while let Some(jobs) = self.jobs_after(timeout / TICKS_PER_TIMEOUT) {
+        while let Some(jobs) = self.sleep_then_list_jobs(timeout / TICKS_PER_TIMEOUT) {
             for (index, drive) in drives.iter().enumerate() {
-                drive.health.tick();
+                drive.health.advance_clock();
                 match drive.condition() {
-                    Condition::Stalled => {
-                        jobs.iter()
-                            .for_each(|job| job.abandon(index, Answer::Failed, drive.directory.no_answer()));
+                    DriveCondition::Stalled => {
+                        jobs.iter().for_each(|job| {
+                            job.abandon_keys_on_drive(
+                                index,
+                                DriveAnswer::Failed,
+                                drive.directory.no_answer_error(),
+                            )
+                        });
                     }
                     // Keep reading the status, which succeeds once the mount is back.
-                    Condition::Unreachable => drive.status.ask(),
-                    Condition::Ready | Condition::Failing => {}
+                    DriveCondition::Unreachable => drive.status.request_read(),
+                    DriveCondition::Ready | DriveCondition::Failing => {}
                 }
             }
         }
     }
 
-    fn jobs_after(&self, pause: Duration) -> Option<Vec<Arc<Job<B>>>> {
+    fn sleep_then_list_jobs(&self, pause: Duration) -> Option<Vec<Arc<Job<B>>>> {
         let mut state = self.state.lock();
         self.stopped.wait_while_for(&mut state, |state| !state.is_closed, pause);
         (!state.is_closed).then(|| state.jobs.values().cloned().collect())

@@ -8,7 +8,7 @@ use rustix::fs::Mode;
 use crate::error::{Result, os_error};
 
 /// Copies the unpacked wheel in `from` into the directory `to`. A second run replaces the files.
-pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy_python_package(from: &Path, to: &Path) -> Result<()> {
     // The engine may run as another user.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     copy_entries(from, to).map_err(|e| {

@@ -22,7 +22,7 @@ use tonic::Status;
 
 use crate::connection;
 use crate::error::Result;
-use crate::objects::{BoundClaim, STORAGE, Volume};
+use crate::objects::{BoundClaim, STORAGE_RESOURCE_NAME, SharedClaimVolume};
 
 const PAGE_ENTRIES: u32 = 500;
 const NOT_FOUND: u16 = 404;
@@ -65,8 +65,12 @@ impl Kubernetes {
         Ok(Self { client, runtime })
     }
 
-    fn call<T>(&self, action: &str, call: impl Future<Output = kube::Result<T>>) -> Result<T> {
-        self.runtime.block_on(connection::with_timeout(call)).map_err(|e| failure(action, &e))
+    fn block_on_with_timeout<T>(
+        &self,
+        action: &str,
+        call: impl Future<Output = kube::Result<T>>,
+    ) -> Result<T> {
+        self.runtime.block_on(connection::with_timeout(call)).map_err(|e| api_error_to_status(action, &e))
     }
 
     fn volumes(&self) -> Api<PersistentVolume> {
@@ -80,7 +84,7 @@ impl Kubernetes {
         let objects = Api::<K>::all(self.client.clone());
         let mut pages = ListParams::default().limit(PAGE_ENTRIES);
         loop {
-            let page = self.call(&action, objects.list(&pages))?;
+            let page = self.block_on_with_timeout(&action, objects.list(&pages))?;
             if page.types.kind != format!("{}List", K::kind(&())) {
                 return Err(Status::unavailable(format!("cannot {action}: the answer is no such list")));
             }
@@ -109,14 +113,18 @@ impl Kubernetes {
             if event.as_ref().is_err_and(|e| needs_new_list(e)) {
                 events = start();
             }
-            Some(event.map_err(|e| failure(&action, &e)))
+            Some(event.map_err(|e| api_error_to_status(&action, &e)))
         })
     }
 
     /// Makes and logs a change that other processes may make too. A conflict or a missing object is not an error: the
     /// caller's next round sees whether anything is left to do.
-    fn write<T>(&self, action: &str, write: impl Future<Output = kube::Result<T>>) -> Result<()> {
-        self.call(action, async {
+    fn write_ignoring_conflicts<T>(
+        &self,
+        action: &str,
+        write: impl Future<Output = kube::Result<T>>,
+    ) -> Result<()> {
+        self.block_on_with_timeout(action, async {
             match write.await {
                 Err(kube::Error::Api(status)) if [CONFLICT, NOT_FOUND].contains(&status.code) => Ok(()),
                 written => written.map(|_| log::info!("done: {action}")),
@@ -126,47 +134,66 @@ impl Kubernetes {
 
     pub(crate) fn create_volume(&self, volume: &PersistentVolume) -> Result<()> {
         let action = format!("create the PersistentVolume {}", volume.name_any());
-        self.write(&action, self.volumes().create(&PostParams::default(), volume))
+        self.write_ignoring_conflicts(&action, self.volumes().create(&PostParams::default(), volume))
     }
 
     /// Deletes the volume unless it has changed, as when an operator has just set it to `Retain`.
-    pub(crate) fn delete_volume(&self, volume: &Volume) -> Result<()> {
+    pub(crate) fn delete_volume(&self, volume: &SharedClaimVolume) -> Result<()> {
         let unchanged = Preconditions { resource_version: volume.version.clone(), uid: None };
         let options = DeleteParams::default().preconditions(unchanged);
         let action = format!("delete the PersistentVolume {}", volume.name);
-        self.write(&action, self.volumes().delete(&volume.name, &options))
+        self.write_ignoring_conflicts(&action, self.volumes().delete(&volume.name, &options))
     }
 
-    pub(crate) fn remove_finalizer(&self, volume: &Volume, finalizer: &str) -> Result<()> {
+    pub(crate) fn remove_finalizer(&self, volume: &SharedClaimVolume, finalizer: &str) -> Result<()> {
         let others: Vec<_> =
             volume.pending_finalizers.iter().flatten().filter(|name| *name != finalizer).collect();
         let patch = json!({"metadata": {"resourceVersion": volume.version, "finalizers": others}});
         let action = format!("remove a finalizer from the PersistentVolume {}", volume.name);
-        self.write(&action, self.volumes().patch(&volume.name, &PatchParams::default(), &Patch::Merge(patch)))
+        self.write_ignoring_conflicts(
+            &action,
+            self.volumes().patch(&volume.name, &PatchParams::default(), &Patch::Merge(patch)),
+        )
     }
 
     /// Writes the size that a claim asks for into its status and its volume, if they have less.
     ///
     /// The volume is enlarged only by a later call, which sees the claim's new status. While a volume is larger than its
     /// claim's status, kubelet expects a filesystem to resize.
-    pub(crate) fn confirm_size(&self, volume: &Volume, claim: &BoundClaim) -> Result<()> {
+    pub(crate) fn grow_claim_status_and_volume(
+        &self,
+        volume: &SharedClaimVolume,
+        claim: &BoundClaim,
+    ) -> Result<()> {
         let options = PatchParams::default();
-        let capacity = json!({"capacity": {STORAGE: claim.request}});
+        let capacity = json!({"capacity": {STORAGE_RESOURCE_NAME: claim.request}});
         if claim.capacity_bytes < claim.requested_bytes() {
             let (namespace, name) = &claim.name;
             let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), namespace);
             let patch = json!({"metadata": {"resourceVersion": claim.version}, "status": capacity});
             let action = format!("record the new size of the claim {namespace}/{name}");
-            self.write(&action, claims.patch_status(name, &options, &Patch::Merge(patch)))?;
+            self.write_ignoring_conflicts(
+                &action,
+                claims.patch_status(name, &options, &Patch::Merge(patch)),
+            )?;
         } else if volume.capacity_bytes < claim.requested_bytes() {
             let patch = json!({"metadata": {"resourceVersion": volume.version}, "spec": capacity});
             let action = format!("record the new size of the PersistentVolume {}", volume.name);
-            self.write(&action, self.volumes().patch(&volume.name, &options, &Patch::Merge(patch)))?;
+            self.write_ignoring_conflicts(
+                &action,
+                self.volumes().patch(&volume.name, &options, &Patch::Merge(patch)),
+            )?;
         }
         Ok(())
     }
 
-    pub(crate) fn warn(&self, claim: &ObjectReference, driver: &str, reason: &str, why: &str) -> Result<()> {
+    pub(crate) fn create_warning_event(
+        &self,
+        claim: &ObjectReference,
+        driver: &str,
+        reason: &str,
+        why: &str,
+    ) -> Result<()> {
         let namespace = claim.namespace.as_deref().unwrap_or_default();
         let name = claim.name.as_deref().unwrap_or_default();
         let now = Time(Timestamp::now());
@@ -183,27 +210,27 @@ impl Kubernetes {
         };
         let events = Api::<Event>::namespaced(self.client.clone(), namespace);
         let action = format!("add an event to the claim {namespace}/{name}");
-        self.write(&action, events.create(&PostParams::default(), &event))
+        self.write_ignoring_conflicts(&action, events.create(&PostParams::default(), &event))
     }
 }
 
 /// Whether a watch must start again from a new list. Throttling and lost connections keep its resourceVersion valid. Any
 /// other refusal may concern that version, and an unreadable event is a missed change.
 fn needs_new_list(error: &(dyn Error + 'static)) -> bool {
-    refusal(error).is_some_and(|status| status.code != TOO_MANY_REQUESTS)
+    find_api_status(error).is_some_and(|status| status.code != TOO_MANY_REQUESTS)
         || causes(error).any(|cause| cause.is::<serde_json::Error>())
 }
 
 /// The error with the API's own message, or else the root cause, since the outer errors say only that a connection failed.
-fn failure(action: &str, error: &(dyn Error + 'static)) -> Status {
-    let why = match refusal(error) {
+fn api_error_to_status(action: &str, error: &(dyn Error + 'static)) -> Status {
+    let why = match find_api_status(error) {
         Some(status) => format!("{} (status {})", status.message.trim(), status.code),
         None => causes(error).last().unwrap_or(error).to_string(),
     };
     Status::unavailable(format!("cannot {action}: {why}"))
 }
 
-fn refusal<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a kube::core::Status> {
+fn find_api_status<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a kube::core::Status> {
     causes(error).find_map(|cause| match (cause.downcast_ref(), cause.downcast_ref()) {
         (Some(kube::Error::Api(status)), _) | (_, Some(watcher::Error::WatchError(status))) => {
             Some(&**status)

@@ -29,7 +29,7 @@ impl BindOptions {
     }
 
     /// These options, plus the restrictions that a bind mount inherits from `source`.
-    pub(crate) fn inheriting(self, source: &Mount) -> Self {
+    pub(crate) fn with_restrictions_of(self, source: &Mount) -> Self {
         let source = Self::of(source);
         Self { read_only: self.read_only || source.read_only, no_exec: self.no_exec || source.no_exec }
     }
@@ -75,7 +75,7 @@ pub(crate) fn detach(id: &VolumeId, target: &Path) -> Result<()> {
 }
 
 fn unmount(id: &VolumeId, target: &Path, flags: UnmountFlags) -> Result<()> {
-    while MountTable::read()?.at(target).is_some_and(|mount| mount.is_of(id.as_str())) {
+    while MountTable::read()?.at(target).is_some_and(|mount| mount.is_of_tenant(id.as_str())) {
         rustix::mount::unmount(target, flags | UnmountFlags::NOFOLLOW)
             .map_err(|e| os_error(format!("cannot unmount {}", target.display()), e))?;
     }

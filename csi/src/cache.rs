@@ -9,10 +9,10 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tonic::{Code, Status};
 
-use crate::control::Exchange;
+use crate::control::ControlExchange;
 use crate::error::{Result, no_such_volume, os_error};
 use crate::mount_table::{Mount, MountTable};
-use crate::parameters::Parameters;
+use crate::parameters::VolumeParameters;
 use crate::volume_id::VolumeId;
 
 #[derive(Debug, Deserialize)]
@@ -34,7 +34,7 @@ impl Tenant {
     }
 
     /// A message if the tenant refuses writes until an operator acts, because its removal keeps failing.
-    pub(crate) fn fault(&self) -> Option<String> {
+    pub(crate) fn failing_removal_message(&self) -> Option<String> {
         (self.state == "failed")
             .then(|| format!("a removal of {} keeps failing: see `fencefs requests`", self.name))
     }
@@ -54,13 +54,13 @@ pub(crate) struct StoreStatus {
 
 impl StoreStatus {
     /// A message if the store's disk has failed, so that no volume of this node takes values until an operator acts.
-    pub(crate) fn fault(&self) -> Option<String> {
-        let what = self.outage().unwrap_or("the disk of the node's fencefs store has failed");
+    pub(crate) fn disk_failure_message(&self) -> Option<String> {
+        let what = self.stand_in_reason().unwrap_or("the disk of the node's fencefs store has failed");
         (self.state == "disk_failed").then(|| format!("{what}: see `fencefs status`"))
     }
 
     /// Why a stand-in serves in place of the store. `None` if none does, or if the store is merely being opened.
-    fn outage(&self) -> Option<&'static str> {
+    fn stand_in_reason(&self) -> Option<&'static str> {
         self.missing_drive.as_ref()?;
         Some(match self.stand_in_cause.as_deref() {
             // A daemon before 0.8.0 names no cause.
@@ -73,29 +73,29 @@ impl StoreStatus {
 }
 
 /// The mount, opened for one call. All paths are relative to `root`, so an unmount cannot redirect them to the disk below.
-pub(crate) struct Cache {
+pub(crate) struct OpenedCacheMount {
     root: OwnedFd,
     pub(crate) mount: Mount,
     /// The store's status at the time when the mount was opened.
     pub(crate) status: StoreStatus,
 }
 
-impl Cache {
+impl OpenedCacheMount {
     /// Opens the mount, and waits if its store is still being opened.
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        Self::open_at_once(path)?.wait_for_store()
+        Self::open_allowing_stand_in(path)?.wait_for_store()
     }
 
     /// Waits for a store that is being opened, and reads its status, since the stand-in's sizes are not the store's.
     pub(crate) fn wait_for_store(mut self) -> Result<Self> {
         if self.status.state == "opening" {
-            self.status = send(&self.root, "status")?.reply()?;
+            self.status = send_control_command(&self.root, "status")?.reply()?;
         }
         Ok(self)
     }
 
     /// Opens the mount, even if a stand-in serves it.
-    pub(crate) fn open_at_once(path: &Path) -> Result<Self> {
+    pub(crate) fn open_allowing_stand_in(path: &Path) -> Result<Self> {
         let at = path.display();
         let absent = || {
             Status::unavailable(format!(
@@ -118,7 +118,7 @@ impl Cache {
     }
 
     /// The tenants of claims, sorted.
-    pub(crate) fn claims(&self) -> impl Iterator<Item = (VolumeId, &Tenant)> {
+    pub(crate) fn claim_tenants(&self) -> impl Iterator<Item = (VolumeId, &Tenant)> {
         self.status.tenants.iter().filter_map(|tenant| Some((VolumeId::parse_claim(&tenant.name)?, tenant)))
     }
 
@@ -131,7 +131,7 @@ impl Cache {
         reserves.fold(self.status.quota_bytes, u64::saturating_sub)
     }
 
-    pub(crate) fn directory(&self, id: &VolumeId) -> Result<OwnedFd> {
+    pub(crate) fn open_tenant_directory(&self, id: &VolumeId) -> Result<OwnedFd> {
         match rustix::fs::openat(&self.root, id.as_str(), OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         {
             Err(Errno::NOENT) => Err(no_such_volume(id)),
@@ -140,23 +140,28 @@ impl Cache {
     }
 
     /// Creates a tenant, or finishes an interrupted creation. The quota is set last and marks the tenant as complete.
-    pub(crate) fn create(&self, id: &VolumeId, quota_bytes: u64, parameters: &Parameters) -> Result<()> {
+    pub(crate) fn create_tenant(
+        &self,
+        id: &VolumeId,
+        quota_bytes: u64,
+        parameters: &VolumeParameters,
+    ) -> Result<()> {
         match rustix::fs::mkdirat(&self.root, id.as_str(), Mode::RWXU) {
             Ok(()) | Err(Errno::EXIST) => {}
             Err(e) => return Err(os_error(format!("cannot create tenant {id}"), e)),
         }
-        let configured = self.configure(id, quota_bytes, parameters);
+        let configured = self.configure_tenant(id, quota_bytes, parameters);
         match &configured {
             Ok(()) => log::info!("created {id} with a quota of {quota_bytes} bytes"),
             // The caller retries after these errors. After any other it forgets the volume, so the tenant is removed.
             Err(e) if matches!(e.code(), Code::Unavailable | Code::Aborted) => {}
-            Err(_) => self.remove_empty(id)?,
+            Err(_) => self.remove_empty_tenant(id)?,
         }
         configured
     }
 
-    fn configure(&self, id: &VolumeId, quota_bytes: u64, parameters: &Parameters) -> Result<()> {
-        let directory = self.directory(id)?;
+    fn configure_tenant(&self, id: &VolumeId, quota_bytes: u64, parameters: &VolumeParameters) -> Result<()> {
+        let directory = self.open_tenant_directory(id)?;
         rustix::fs::fchown(&directory, parameters.uid.map(Uid::from_raw), parameters.gid.map(Gid::from_raw))
             .and_then(|()| rustix::fs::fchmod(&directory, parameters.mode().into()))
             .map_err(|e| os_error(format!("cannot set the owner and mode of tenant {id}"), e))?;
@@ -164,34 +169,35 @@ impl Cache {
         let ttl = parameters.ttl.as_ref().map(|ttl| format!("ttl={ttl}"));
         let evict = if parameters.never_evicts { " evict=never" } else { "" };
         for limit in [ttl, reserve, Some(format!("bytes={quota_bytes}B{evict}"))].into_iter().flatten() {
-            send(&self.root, &format!("quota tenant={id} {limit}"))?.reply::<IgnoredAny>()?;
+            send_control_command(&self.root, &format!("quota tenant={id} {limit}"))?.reply::<IgnoredAny>()?;
         }
         Ok(())
     }
 
     pub(crate) fn set_quota(&self, id: &VolumeId, quota_bytes: u64) -> Result<()> {
-        send(&self.root, &format!("quota tenant={id} bytes={quota_bytes}B"))?.reply::<IgnoredAny>()?;
+        send_control_command(&self.root, &format!("quota tenant={id} bytes={quota_bytes}B"))?
+            .reply::<IgnoredAny>()?;
         log::info!("raised the quota of {id} to {quota_bytes} bytes");
         Ok(())
     }
 
     /// Removes all values of a tenant, waits until this store has acknowledged that, and removes the tenant.
-    pub(crate) fn delete(&self, id: &VolumeId) -> Result<()> {
-        if let Some(outage) = self.status.outage() {
+    pub(crate) fn clear_and_delete_tenant(&self, id: &VolumeId) -> Result<()> {
+        if let Some(outage) = self.status.stand_in_reason() {
             return Err(Status::unavailable(format!(
                 "{id} cannot be deleted while {outage}, since the store may come back with its values"
             )));
         }
         let Some(tenant) = self.tenant(id) else { return Ok(()) };
         // Retries must not pile up requests behind an unfinished one.
-        if let Some(fault) = tenant.fault() {
+        if let Some(fault) = tenant.failing_removal_message() {
             return Err(Status::unavailable(fault));
         }
         if tenant.state != "ready" {
             return Err(Status::aborted(format!("a removal of {id} is in progress")));
         }
         // In a fleet, one node's removal empties a shared claim on all nodes. The others need no removal of their own.
-        if id.is_shared() && self.remove_empty(id).is_ok() {
+        if id.is_shared() && self.remove_empty_tenant(id).is_ok() {
             log::info!("deleted {id}, which was empty");
             return Ok(());
         }
@@ -199,10 +205,10 @@ impl Cache {
         self.set_keeps_directories(id, false)?;
         // No `id=`: the removal of a later volume of the same name would match this request, and delete nothing.
         let command = format!("remove-all tenant={id}");
-        let mut exchange = send(&self.root, &command)?;
+        let mut exchange = send_control_command(&self.root, &command)?;
         let _accepted: IgnoredAny = exchange.reply()?;
         let _acknowledged: IgnoredAny = exchange.reply()?;
-        self.remove_empty(id)?;
+        self.remove_empty_tenant(id)?;
         log::info!("deleted {id} with {} keys", tenant.keys);
         Ok(())
     }
@@ -210,7 +216,7 @@ impl Cache {
     /// Sets whether removals keep the tenant's directories.
     pub(crate) fn set_keeps_directories(&self, id: &VolumeId, keeps: bool) -> Result<()> {
         const KEEP_DIRECTORIES: &str = "user.fencefs.keep_directories";
-        let directory = self.directory(id)?;
+        let directory = self.open_tenant_directory(id)?;
         let mut value = [0_u8];
         let wanted = if keeps { b"1" } else { b"0" };
         let set = match rustix::fs::fgetxattr(&directory, KEEP_DIRECTORIES, &mut value) {
@@ -224,7 +230,7 @@ impl Cache {
         set.map_err(|e| os_error(format!("cannot set {KEEP_DIRECTORIES} of tenant {id}"), e))
     }
 
-    fn remove_empty(&self, id: &VolumeId) -> Result<()> {
+    fn remove_empty_tenant(&self, id: &VolumeId) -> Result<()> {
         match rustix::fs::unlinkat(&self.root, id.as_str(), AtFlags::REMOVEDIR) {
             Ok(()) | Err(Errno::NOENT) => Ok(()),
             Err(e) => Err(os_error(format!("cannot remove tenant {id}"), e)),
@@ -243,10 +249,10 @@ fn read_status(root: &OwnedFd) -> Result<StoreStatus> {
     serde_json::from_str(&text).map_err(|e| Status::internal(format!("cannot parse .fencefs/status: {e}")))
 }
 
-fn send<'a>(root: &OwnedFd, command: &'a str) -> Result<Exchange<'a>> {
+fn send_control_command<'a>(root: &OwnedFd, command: &'a str) -> Result<ControlExchange<'a>> {
     let control = rustix::fs::openat(root, ".fencefs/control", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
         .map_err(|e| {
             Status::unavailable(format!("cannot open .fencefs/control: {e} (is the daemon running?)"))
         })?;
-    Exchange::send(control.into(), command)
+    ControlExchange::send(control.into(), command)
 }

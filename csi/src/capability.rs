@@ -3,12 +3,12 @@
 use tonic::Status;
 
 use crate::bind::BindOptions;
-use crate::error::{Result, missing};
+use crate::error::{Result, missing_field_error};
 use crate::messages::{AccessType, Mode, VolumeCapability};
 use crate::parameters::parse_id;
 
 /// How a pod asks to use a volume.
-pub(crate) struct Access {
+pub(crate) struct VolumeAccess {
     pub(crate) options: BindOptions,
     /// The volume may be published at other targets too.
     pub(crate) shared: bool,
@@ -16,13 +16,13 @@ pub(crate) struct Access {
     pub(crate) group: Option<u32>,
 }
 
-impl Access {
+impl VolumeAccess {
     /// `INVALID_ARGUMENT` for a malformed capability, `FAILED_PRECONDITION` for an unsupported one.
     pub(crate) fn parse(capability: &VolumeCapability, is_shared_claim: bool) -> Result<Self> {
         let unsupported = |why: String| Err(Status::failed_precondition(why));
         let mode = capability.access_mode.as_ref().map_or(Mode::Unknown, |access| access.mode());
         match mode {
-            Mode::Unknown => return Err(missing("access_mode")),
+            Mode::Unknown => return Err(missing_field_error("access_mode")),
             Mode::MultiNodeReaderOnly | Mode::MultiNodeSingleWriter | Mode::MultiNodeMultiWriter
                 if !is_shared_claim =>
             {
@@ -33,7 +33,7 @@ impl Access {
             _ => {}
         }
         let AccessType::Mount(mount) =
-            capability.access_type.as_ref().ok_or_else(|| missing("access_type"))?
+            capability.access_type.as_ref().ok_or_else(|| missing_field_error("access_type"))?
         else {
             return unsupported("a volume is a directory: use volumeMode Filesystem".into());
         };
@@ -63,10 +63,10 @@ impl Access {
     }
 }
 
-/// Fails as [`Access::parse`] does, or if the list is empty.
+/// Fails as [`VolumeAccess::parse`] does, or if the list is empty.
 pub(crate) fn check_all(capabilities: &[VolumeCapability], is_shared_claim: bool) -> Result<()> {
     if capabilities.is_empty() {
-        return Err(missing("volume_capabilities"));
+        return Err(missing_field_error("volume_capabilities"));
     }
-    capabilities.iter().try_for_each(|capability| Access::parse(capability, is_shared_claim).map(drop))
+    capabilities.iter().try_for_each(|capability| VolumeAccess::parse(capability, is_shared_claim).map(drop))
 }

@@ -14,11 +14,11 @@ use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::api::Kubernetes;
-use crate::binder::Binder;
-use crate::driver::{Bell, Driver, VolumeLocks};
-use crate::error::{LastingFailures, Result, missing, os_error};
+use crate::binder::SharedClaimBinder;
+use crate::driver::{Driver, VolumeLocks, WakeSignal};
+use crate::error::{FailureLogDeduplicator, Result, missing_field_error, os_error};
 use crate::leftovers::{self, ChartDrive};
-use crate::shared::SharedClaims;
+use crate::shared::SharedClaimReconciler;
 use crate::{adapters, cpu_weight, drive, mount_table, parameters, repair, server};
 
 /// Serve the tenants of a fencefs mount as Kubernetes volumes
@@ -115,12 +115,12 @@ struct NodeDrive {
 }
 
 /// How often `prepare-node --stay` repeats its work.
-const STAY_INTERVAL: Duration = Duration::from_secs(10);
+const PREPARE_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 impl NodeDrive {
     /// With `--stay` a failure is only logged, since an exit would make the pod unready and so stop a rollout.
     fn prepare(&self, may_fail: bool) -> Result<()> {
-        let mut failures = LastingFailures::default();
+        let mut failures = FailureLogDeduplicator::default();
         loop {
             match drive::prepare(&self.directory, &self.devices, self.mount_parent.as_deref()) {
                 done if may_fail || self.stay => failures.log("the node has no drive", [done]),
@@ -129,7 +129,7 @@ impl NodeDrive {
             if !self.stay {
                 return Ok(());
             }
-            thread::sleep(STAY_INTERVAL);
+            thread::sleep(PREPARE_REPEAT_INTERVAL);
         }
     }
 
@@ -235,10 +235,10 @@ pub fn run() -> ExitCode {
         }
         Some(Command::Idle) => new_runtime().and_then(run_until_signal),
         Some(Command::KeepCpuWeight { cgroups, pod_uid, millicores }) => {
-            cpu_weight::keep(&cgroups, &pod_uid, millicores)
+            cpu_weight::maintain_pod_weight(&cgroups, &pod_uid, millicores)
         }
-        Some(Command::CopyAdapters { directory, from }) => adapters::copy(&from, &directory),
-        None => args.serve.ok_or_else(|| missing("--endpoint")).and_then(start),
+        Some(Command::CopyAdapters { directory, from }) => adapters::copy_python_package(&from, &directory),
+        None => args.serve.ok_or_else(|| missing_field_error("--endpoint")).and_then(start),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -281,7 +281,7 @@ fn leak_runtime(runtime: Runtime) {
 fn bind_claims(driver_name: String, kubeconfig: Option<&Path>) -> Result<()> {
     let runtime = new_runtime()?;
     let api = Kubernetes::connect(kubeconfig, runtime.handle().clone())?;
-    let binder = Binder::start(api, driver_name)?;
+    let binder = SharedClaimBinder::start(api, driver_name)?;
     thread::Builder::new()
         .name("binder".into())
         .spawn(move || binder.run())
@@ -293,7 +293,7 @@ fn start(args: Serve) -> Result<()> {
     // Keep the socket private, because access to it is access to every volume.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     if let Some(drive) = &args.drive
-        && let Err(e) = drive.remember(&args.endpoint)
+        && let Err(e) = drive.add_to_drive_list(&args.endpoint)
     {
         log::warn!("erasing with a wrong drive.path would go unnoticed: {}", e.message());
     }
@@ -303,19 +303,20 @@ fn start(args: Serve) -> Result<()> {
         node_id: args
             .node_id
             .unwrap_or_else(|| rustix::system::uname().nodename().to_string_lossy().into_owned()),
-        mountpoint: mount_table::resolve(&mountpoint)?,
+        mountpoint: mount_table::resolve_parent_directory(&mountpoint)?,
         max_inline_bytes: args.max_inline_size,
         locks: VolumeLocks::default(),
-        shared_claims_due: Bell::default(),
+        shared_claims_due: WakeSignal::default(),
     });
     let failed = |e| os_error(format!("cannot serve at {}", args.endpoint.display()), e);
     let runtime = new_runtime()?;
     let interval = Duration::from_secs(args.claim_check_interval.into());
-    let claims = SharedClaims::new(args.kubeconfig, runtime.handle().clone(), interval);
+    let claims = SharedClaimReconciler::new(args.kubeconfig, runtime.handle().clone(), interval);
     let of_claims = Arc::clone(&driver);
     thread::Builder::new().name("shared".into()).spawn(move || claims.watch(&of_claims)).map_err(failed)?;
     if let Some(millicores) = args.daemon_cpu {
-        let keep = move || cpu_weight::keep_daemons(&args.node_root, &args.namespace, millicores);
+        let keep =
+            move || cpu_weight::maintain_daemon_pod_weights(&args.node_root, &args.namespace, millicores);
         thread::Builder::new().name("cpu-weight".into()).spawn(keep).map_err(failed)?;
     }
     let served = runtime.block_on(serve_until_signal(&args.endpoint, driver));
@@ -329,7 +330,7 @@ async fn serve_until_signal(socket: &Path, driver: Arc<Driver>) -> io::Result<()
     let listener = server::listen(socket).await?;
     log::info!("serving {} at {}", driver.mountpoint.display(), socket.display());
     tokio::spawn(server::serve(listener, Arc::clone(&driver)));
-    thread::Builder::new().name("repair".into()).spawn(move || repair::watch(&driver))?;
+    thread::Builder::new().name("repair".into()).spawn(move || repair::watch_and_rebind_volumes(&driver))?;
     stopped.await;
     fs::remove_file(socket)
 }

@@ -16,23 +16,23 @@ use kube::{Client, Config};
 use tower::{BoxError, ServiceBuilder};
 
 /// A connection is probed after this much silence.
-const PROBE_AFTER: Duration = Duration::from_secs(15);
+const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
 const TCP_PROBES: u32 = 4;
 /// How long the server may take to answer a request or a probe.
-const ANSWER_TIME: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// kube's watcher renews an ended watch at once, so it would flood a server that ends every watch.
 const PAUSE_BEFORE_WATCH: Duration = Duration::from_secs(1);
-const PROGRAM: &str = concat!("fencefs-csi/", env!("CARGO_PKG_VERSION"));
+const USER_AGENT_NAME: &str = concat!("fencefs-csi/", env!("CARGO_PKG_VERSION"));
 
 pub(crate) fn client(mut config: Config) -> Result<Client, BoxError> {
     if config.proxy_url.is_some() {
         return Err("a proxy is not supported".into());
     }
-    config.headers.push((USER_AGENT, HeaderValue::from_static(PROGRAM)));
+    config.headers.push((USER_AGENT, HeaderValue::from_static(USER_AGENT_NAME)));
     let http = hyper_util::client::legacy::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
-        .http2_keep_alive_interval(PROBE_AFTER)
-        .http2_keep_alive_timeout(ANSWER_TIME)
+        .http2_keep_alive_interval(KEEPALIVE_IDLE_TIME)
+        .http2_keep_alive_timeout(RESPONSE_TIMEOUT)
         .http2_keep_alive_while_idle(true)
         .build::<_, Body>(connector(&config)?);
     let service = ServiceBuilder::new()
@@ -51,8 +51,8 @@ fn connector(config: &Config) -> Result<HttpsConnector<HttpConnector>, BoxError>
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    tcp.set_keepalive(Some(PROBE_AFTER));
-    tcp.set_keepalive_interval(Some(ANSWER_TIME / TCP_PROBES));
+    tcp.set_keepalive(Some(KEEPALIVE_IDLE_TIME));
+    tcp.set_keepalive_interval(Some(RESPONSE_TIMEOUT / TCP_PROBES));
     tcp.set_keepalive_retries(Some(TCP_PROBES));
     let mut tls =
         HttpsConnectorBuilder::new().with_tls_config(config.rustls_client_config()?).https_or_http();
@@ -69,9 +69,11 @@ async fn send(client: Client, request: Request<Body>) -> kube::Result<Response<B
     with_timeout(client.send(request)).await
 }
 
-/// Fails a call that, including its retries, takes longer than `ANSWER_TIME`.
+/// Fails a call that, including its retries, takes longer than `RESPONSE_TIMEOUT`.
 pub(crate) async fn with_timeout<T>(call: impl Future<Output = kube::Result<T>>) -> kube::Result<T> {
-    tokio::time::timeout(ANSWER_TIME, call).await.map_err(|_| {
-        kube::Error::Service(format!("the Kubernetes API was silent or too busy for {ANSWER_TIME:?}").into())
+    tokio::time::timeout(RESPONSE_TIMEOUT, call).await.map_err(|_| {
+        kube::Error::Service(
+            format!("the Kubernetes API was silent or too busy for {RESPONSE_TIMEOUT:?}").into(),
+        )
     })?
 }

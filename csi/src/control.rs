@@ -10,12 +10,12 @@ use tonic::{Code, Status};
 use crate::error::{Result, os_error};
 
 /// One command and its replies. Short-lived, because an open control file delays a hand-over.
-pub(crate) struct Exchange<'a> {
+pub(crate) struct ControlExchange<'a> {
     command: &'a str,
     replies: BufReader<File>,
 }
 
-impl<'a> Exchange<'a> {
+impl<'a> ControlExchange<'a> {
     pub(crate) fn send(mut control: File, command: &'a str) -> Result<Self> {
         let written = control.write_all(format!("{command}\n").as_bytes());
         let mut exchange = Self { command, replies: BufReader::new(control) };

@@ -2,13 +2,13 @@
 
 use tonic::{Code, Status};
 
-use crate::cache::Cache;
-use crate::capability::{self, Access};
-use crate::driver::{Driver, signed};
-use crate::error::{Result, no_such_volume, required};
+use crate::cache::OpenedCacheMount;
+use crate::capability::{self, VolumeAccess};
+use crate::driver::{Driver, saturating_i64};
+use crate::error::{Result, no_such_volume, require_nonempty_field};
 use crate::messages as csi;
 use crate::mount_table::MountTable;
-use crate::parameters::{Parameters, SHARED};
+use crate::parameters::{SHARED_PARAMETER, VolumeParameters};
 use crate::volume_id::VolumeId;
 
 pub(crate) fn capabilities(_: &Driver, (): ()) -> Result<csi::Capabilities> {
@@ -20,8 +20,8 @@ pub(crate) fn create(
     driver: &Driver,
     request: csi::CreateVolumeRequest,
 ) -> Result<csi::CreateVolumeResponse> {
-    let name = required("name", &request.name)?;
-    let parameters = Parameters::of_claim(&request.parameters)?;
+    let name = require_nonempty_field("name", &request.name)?;
+    let parameters = VolumeParameters::of_claim(&request.parameters)?;
     capability::check_all(&request.volume_capabilities, parameters.is_shared)
         .map_err(|e| Status::invalid_argument(e.message()))?;
     if request.volume_content_source.is_some() || !request.mutable_parameters.is_empty() {
@@ -35,10 +35,12 @@ pub(crate) fn create(
         || requisite.is_empty()
         || requisite.iter().any(|topology| driver.is_in_topology(topology));
 
-    let id = VolumeId::of_claim(name, &parameters.canonical(), parameters.is_shared);
+    let id = VolumeId::of_claim(name, &parameters.canonical_text_for_digest(), parameters.is_shared);
     let _lock = driver.locks.try_lock(&id)?;
-    let cache = Cache::open(&driver.mountpoint)?;
-    let existing = cache.claims().find(|(other, _)| other.stem() == id.stem());
+    let cache = OpenedCacheMount::open(&driver.mountpoint)?;
+    let existing = cache
+        .claim_tenants()
+        .find(|(other, _)| other.without_parameter_digest() == id.without_parameter_digest());
     let conflict = |what: &str| Err(Status::already_exists(format!("volume {name} exists with {what}")));
     let quota = match existing.map(|(other, tenant)| (other == id, tenant.quota_bytes)) {
         Some((false, _)) => return conflict("other parameters"),
@@ -52,28 +54,31 @@ pub(crate) fn create(
             )));
         }
         unfinished => {
-            let quota = range.choose(&parameters, cache.status.quota_bytes)?;
+            let quota = range.choose_quota_bytes(&parameters, cache.status.quota_bytes)?;
             let free = cache.unreserved_bytes();
-            if unfinished.is_none() && parameters.reserved_of(quota) > free {
+            if unfinished.is_none() && parameters.reserved_bytes_for_quota(quota) > free {
                 return Err(Status::resource_exhausted(format!(
                     "only {free} bytes of the node's store are left to reserve: ask for less, or delete other claims"
                 )));
             }
-            cache.create(&id, quota, &parameters)?;
+            cache.create_tenant(&id, quota, &parameters)?;
             quota
         }
     };
-    let volume = csi::Volume { volume_context: parameters.attributes(quota), ..describe(driver, &id, quota) };
+    let volume = csi::Volume {
+        volume_context: parameters.attributes(quota),
+        ..build_volume_message(driver, &id, quota)
+    };
     Ok(csi::CreateVolumeResponse { volume: Some(volume) })
 }
 
 pub(crate) fn delete(driver: &Driver, request: csi::DeleteVolumeRequest) -> Result<()> {
-    if let Some(id) = VolumeId::parse_claim(required("volume_id", &request.volume_id)?) {
+    if let Some(id) = VolumeId::parse_claim(require_nonempty_field("volume_id", &request.volume_id)?) {
         let _lock = driver.locks.try_lock(&id)?;
         if let Some(user) = MountTable::read()?.mount_using(id.as_str()) {
             return Err(Status::failed_precondition(format!("{id} is in use at {}", user.path.display())));
         }
-        Cache::open(&driver.mountpoint)?.delete(&id)?;
+        OpenedCacheMount::open(&driver.mountpoint)?.clear_and_delete_tenant(&id)?;
     }
     Ok(())
 }
@@ -82,7 +87,7 @@ pub(crate) fn validate(
     driver: &Driver,
     request: csi::ValidateVolumeCapabilitiesRequest,
 ) -> Result<csi::ValidateVolumeCapabilitiesResponse> {
-    let id = required("volume_id", &request.volume_id)?;
+    let id = require_nonempty_field("volume_id", &request.volume_id)?;
     let is_shared = VolumeId::of_claim_or_inline(id).is_shared();
     let (confirmed, message) = match capability::check_all(&request.volume_capabilities, is_shared) {
         Ok(()) => (Some(csi::Confirmed { volume_capabilities: request.volume_capabilities }), String::new()),
@@ -91,7 +96,7 @@ pub(crate) fn validate(
     };
     // A shared claim has no tenant on a node that has not served it yet.
     if !is_shared {
-        let cache = Cache::open(&driver.mountpoint)?;
+        let cache = OpenedCacheMount::open(&driver.mountpoint)?;
         VolumeId::parse_claim(id).and_then(|id| cache.tenant(&id)).ok_or_else(|| no_such_volume(id))?;
     }
     Ok(csi::ValidateVolumeCapabilitiesResponse { confirmed, message })
@@ -108,12 +113,12 @@ pub(crate) fn list(driver: &Driver, request: csi::ListVolumesRequest) -> Result<
     if !start.is_empty() && VolumeId::parse_claim(start).is_none() {
         return Err(Status::aborted("starting_token is invalid: list again without one"));
     }
-    let cache = Cache::open(&driver.mountpoint)?;
+    let cache = OpenedCacheMount::open(&driver.mountpoint)?;
     let mut volumes = cache
-        .claims()
+        .claim_tenants()
         .filter(|(id, _)| id.as_str() >= start)
-        .map(|(id, tenant)| describe(driver, &id, tenant.quota_bytes.unwrap_or(0)));
-    let entry = |volume| csi::Entry { volume: Some(volume) };
+        .map(|(id, tenant)| build_volume_message(driver, &id, tenant.quota_bytes.unwrap_or(0)));
+    let entry = |volume| csi::ListVolumesEntry { volume: Some(volume) };
     let entries = volumes.by_ref().take(page_size).map(entry).collect();
     let next_token = volumes.next().map(|volume| volume.volume_id).unwrap_or_default();
     Ok(csi::ListVolumesResponse { entries, next_token })
@@ -125,25 +130,27 @@ pub(crate) fn capacity(
     request: csi::GetCapacityRequest,
 ) -> Result<csi::GetCapacityResponse> {
     // An error here would look like a full disk to the scheduler. `create` reports bad parameters, in the claim's events.
-    if request.parameters.get(SHARED).is_some_and(|value| value != "false") {
+    if request.parameters.get(SHARED_PARAMETER).is_some_and(|value| value != "false") {
         // A shared claim may exceed a node's store. With a smaller figure, provisioners would silently skip such a claim.
-        Cache::open(&driver.mountpoint)?;
+        OpenedCacheMount::open(&driver.mountpoint)?;
         return Ok(csi::GetCapacityResponse { available_capacity: i64::MAX });
     }
-    let reserve = Parameters::of_claim(&request.parameters).unwrap_or_default().reserve_bytes.unwrap_or(0);
+    let reserve =
+        VolumeParameters::of_claim(&request.parameters).unwrap_or_default().reserve_bytes.unwrap_or(0);
     // An incomplete capability rules nothing out.
-    let is_unsupported =
-        |capability| Access::parse(capability, false).is_err_and(|e| e.code() == Code::FailedPrecondition);
-    let free = Cache::open(&driver.mountpoint)?.unreserved_bytes();
+    let is_unsupported = |capability| {
+        VolumeAccess::parse(capability, false).is_err_and(|e| e.code() == Code::FailedPrecondition)
+    };
+    let free = OpenedCacheMount::open(&driver.mountpoint)?.unreserved_bytes();
     let fits = reserve <= free
         && !request.volume_capabilities.iter().any(is_unsupported)
         && request.accessible_topology.is_none_or(|topology| driver.is_in_topology(&topology));
-    Ok(csi::GetCapacityResponse { available_capacity: if fits { signed(free) } else { 0 } })
+    Ok(csi::GetCapacityResponse { available_capacity: if fits { saturating_i64(free) } else { 0 } })
 }
 
-fn describe(driver: &Driver, id: &VolumeId, quota_bytes: u64) -> csi::Volume {
+fn build_volume_message(driver: &Driver, id: &VolumeId, quota_bytes: u64) -> csi::Volume {
     csi::Volume {
-        capacity_bytes: signed(quota_bytes),
+        capacity_bytes: saturating_i64(quota_bytes),
         volume_id: id.to_string(),
         accessible_topology: if id.is_shared() { Vec::new() } else { vec![driver.topology()] },
         ..Default::default()
@@ -168,7 +175,7 @@ impl SizeRange {
     }
 
     /// The required size, or without one the largest possible. A shared claim is not bound by this node's store, since others may be larger.
-    fn choose(&self, parameters: &Parameters, store: u64) -> Result<u64> {
+    fn choose_quota_bytes(&self, parameters: &VolumeParameters, store: u64) -> Result<u64> {
         let reserve = parameters.reserve_bytes.unwrap_or(0);
         let quota = if self.least == 0 { self.most.min(store) } else { self.least };
         if reserve <= quota && (quota <= store || parameters.is_shared) {

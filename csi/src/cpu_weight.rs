@@ -11,51 +11,55 @@ use std::{fs, thread};
 
 use tonic::Status;
 
-use crate::error::{LastingFailures, Result, os_error};
+use crate::error::{FailureLogDeduplicator, Result, os_error};
 
 /// kubelet sets the weight when it makes the cgroup, but `systemctl daemon-reload` can set it back.
-const INTERVAL: Duration = Duration::from_secs(2);
+const WEIGHT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A pod's cgroup is three levels below kubelet's cgroupRoot.
-const MAX_DEPTH: usize = 6;
+const MAX_CGROUP_SEARCH_DEPTH: usize = 6;
 const CGROUPS: &str = "sys/fs/cgroup";
 /// kubelet makes a link here to each container's log, NAMESPACE_POD_UID/CONTAINER/N.log. The logs themselves are not mounted.
-const LOG_LINKS: &str = "var/log/containers";
-/// The directory of the logs themselves, which the manifests of 0.7.0 mount instead of `LOG_LINKS`.
+const CONTAINER_LOG_LINKS_DIR: &str = "var/log/containers";
+/// The directory of the logs themselves, which the manifests of 0.7.0 mount instead of `CONTAINER_LOG_LINKS_DIR`.
 const POD_LOGS: &str = "var/log/pods";
 const DAEMON_CONTAINER: &str = "fencefs";
 
 /// Keeps the weight of one pod, for the manifests of 0.6.0.
-pub(crate) fn keep(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
-    let pod = find_pod(cgroups, pod_uid);
-    repeat(|| vec![pod.clone().and_then(|pod| raise_weight(&pod, millicores))])
+pub(crate) fn maintain_pod_weight(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
+    let pod = find_pod_cgroup(cgroups, pod_uid);
+    repeat_and_log_failures(|| vec![pod.clone().and_then(|pod| raise_weight(&pod, millicores))])
 }
 
 /// Keeps the weight of the daemon's pods, of which a rollout runs two. `node` stands for the node's root.
-pub(crate) fn keep_daemons(node: &Path, namespace: &str, millicores: u64) -> ! {
+pub(crate) fn maintain_daemon_pod_weights(node: &Path, namespace: &str, millicores: u64) -> ! {
     let mut known = HashMap::new();
-    repeat(|| match find_daemons(node, namespace, &mut known) {
+    repeat_and_log_failures(|| match find_daemon_pod_cgroups(node, namespace, &mut known) {
         Ok(pods) => pods.iter().map(|pod| raise_weight(pod, millicores)).collect(),
         Err(e) => vec![Err(e)],
     })
 }
 
-fn repeat(mut round: impl FnMut() -> Vec<Result<()>>) -> ! {
-    let mut failures = LastingFailures::default();
+fn repeat_and_log_failures(mut round: impl FnMut() -> Vec<Result<()>>) -> ! {
+    let mut failures = FailureLogDeduplicator::default();
     loop {
         failures.log("calls can be slow on a busy node unless you set daemon.ownRequests.cpu", round());
-        thread::sleep(INTERVAL);
+        thread::sleep(WEIGHT_CHECK_INTERVAL);
     }
 }
 
 /// Returns the cgroups of the daemon's pods. `known` caches the cgroup of each pod in the namespace, by its log directory.
-fn find_daemons(node: &Path, namespace: &str, known: &mut HashMap<PathBuf, PathBuf>) -> Result<Vec<PathBuf>> {
+fn find_daemon_pod_cgroups(
+    node: &Path,
+    namespace: &str,
+    known: &mut HashMap<PathBuf, PathBuf>,
+) -> Result<Vec<PathBuf>> {
     known.retain(|_, cgroup| cgroup.exists());
     let containers = container_logs(node);
     for logs in containers.iter().filter_map(|container| container.parent()) {
         // A pod's logs outlast its cgroup.
         if !known.contains_key(logs)
-            && let Some(uid) = uid_in(namespace, logs)
-            && let Ok(cgroup) = find_pod(&node.join(CGROUPS), uid)
+            && let Some(uid) = pod_uid_if_in_namespace(namespace, logs)
+            && let Ok(cgroup) = find_pod_cgroup(&node.join(CGROUPS), uid)
         {
             known.insert(logs.to_owned(), cgroup);
         }
@@ -63,7 +67,7 @@ fn find_daemons(node: &Path, namespace: &str, known: &mut HashMap<PathBuf, PathB
     // The daemon may start later, but the driver's own pod must be there.
     if known.is_empty() {
         return Err(Status::not_found(format!(
-            "found no pod of the namespace {namespace} in both /{LOG_LINKS} and /{CGROUPS}"
+            "found no pod of the namespace {namespace} in both /{CONTAINER_LOG_LINKS_DIR} and /{CGROUPS}"
         )));
     }
     let daemons = known.iter().filter(|(logs, _)| containers.contains(&logs.join(DAEMON_CONTAINER)));
@@ -72,25 +76,25 @@ fn find_daemons(node: &Path, namespace: &str, known: &mut HashMap<PathBuf, PathB
 
 /// The log directories of the node's containers, which need not exist here.
 fn container_logs(node: &Path) -> BTreeSet<PathBuf> {
-    let links = fs::read_dir(node.join(LOG_LINKS)).into_iter().flatten().flatten();
+    let links = fs::read_dir(node.join(CONTAINER_LOG_LINKS_DIR)).into_iter().flatten().flatten();
     let linked = links.filter_map(|link| Some(fs::read_link(link.path()).ok()?.parent()?.to_owned()));
     let pods = node.join(POD_LOGS);
     linked.chain(subdirectories(&pods).flat_map(|pod| subdirectories(&pod))).collect()
 }
 
 /// The UID of the pod with these logs, if it is in the namespace.
-fn uid_in<'a>(namespace: &str, logs: &'a Path) -> Option<&'a str> {
+fn pod_uid_if_in_namespace<'a>(namespace: &str, logs: &'a Path) -> Option<&'a str> {
     let name_and_uid = logs.file_name()?.to_str()?.strip_prefix(namespace)?.strip_prefix('_')?;
     name_and_uid.rsplit('_').next()
 }
 
 /// Finds a pod's cgroup by name, because /proc/self/cgroup lacks the path if the container has a cgroup namespace.
-fn find_pod(cgroups: &Path, uid: &str) -> Result<PathBuf> {
+fn find_pod_cgroup(cgroups: &Path, uid: &str) -> Result<PathBuf> {
     let cgroupfs_name = format!("pod{uid}");
     let systemd_suffix = format!("-pod{}.slice", uid.replace('-', "_"));
     let is_v2 = cgroups.join("cgroup.controllers").exists();
     let mut level = vec![if is_v2 { cgroups.to_owned() } else { cgroups.join("cpu") }];
-    for _ in 0..MAX_DEPTH {
+    for _ in 0..MAX_CGROUP_SEARCH_DEPTH {
         level = level.iter().flat_map(|parent| subdirectories(parent)).collect();
         for cgroup in &level {
             if cgroup.ends_with(&cgroupfs_name) || cgroup.to_string_lossy().ends_with(&systemd_suffix) {
@@ -112,13 +116,13 @@ fn raise_weight(pod: &Path, millicores: u64) -> Result<()> {
     let shares = (millicores.saturating_mul(1024) / 1000).clamp(2, 262_144);
     let v1_file = pod.join("cpu.shares");
     if v1_file.exists() {
-        raise_file(&v1_file, shares)
+        raise_number_in_file(&v1_file, shares)
     } else {
-        raise_file(&pod.join("cpu.weight"), 1 + (shares - 2) * 9999 / 262_142)
+        raise_number_in_file(&pod.join("cpu.weight"), 1 + (shares - 2) * 9999 / 262_142)
     }
 }
 
-fn raise_file(file: &Path, wanted: u64) -> Result<()> {
+fn raise_number_in_file(file: &Path, wanted: u64) -> Result<()> {
     let name = file.display();
     let text = fs::read_to_string(file).map_err(|e| os_error(format!("cannot read {name}"), e))?;
     let current: u64 =

@@ -20,24 +20,24 @@ use crate::error::{Result, os_error};
 use crate::mount_table::MountTable;
 
 /// The names that the DaemonSet uses in the node's directory, and the file that a daemon locks in its store.
-const STORE: &str = "store";
-const MOUNTPOINT: &str = "mnt";
-const DRIVE: &str = "drive";
-const LOCK: &str = "lock";
+const STORE_DIR_NAME: &str = "store";
+const MOUNTPOINT_DIR_NAME: &str = "mnt";
+const DRIVE_DIR_NAME: &str = "drive";
+const STORE_LOCK_FILE_NAME: &str = "lock";
 const DAEMON_WAIT: Duration = Duration::from_secs(1);
 
 /// Succeeds once a drive is mounted at `directory`. With `devices`, it mounts them there, and formats them if they are blank.
 ///
 /// A mountpoint on the drive would vanish with it. So it can be in `mount_parent`, where the drive is then bound too.
 pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
-    enter_node()?;
+    enter_node_mount_namespace()?;
     let _turn = mount_parent.map(lock_mount_parent).transpose()?;
     let prepared = ensure_mounted(directory, devices);
-    let Some(bound) = mount_parent.map(|parent| parent.join(DRIVE)) else { return prepared };
+    let Some(bound) = mount_parent.map(|parent| parent.join(DRIVE_DIR_NAME)) else { return prepared };
     let failed = |e| os_error(format!("cannot mount the drive at {}", bound.display()), e);
     // A drive that was unmounted or replaced must not stay in use here.
-    let drive = mounted_at(directory)?;
-    let earlier = mounted_at(&bound)?;
+    let drive = device_mounted_at(directory)?;
+    let earlier = device_mounted_at(&bound)?;
     if earlier.is_none() || earlier != drive {
         unbind(&bound).map_err(failed)?;
         prepared?;
@@ -66,9 +66,9 @@ fn unbind(bound: &Path) -> io::Result<()> {
 
 fn ensure_mounted(directory: &Path, devices: &[PathBuf]) -> Result<()> {
     let at = directory.display();
-    let devices = Device::all(devices)?;
+    let devices = Device::from_distinct_paths(devices)?;
     let refused = |why: String| Err(Status::failed_precondition(why));
-    let mounted = mounted_at(directory)?;
+    let mounted = device_mounted_at(directory)?;
     if devices.is_empty() {
         return match mounted {
             Some(device) if device != device_of(Path::new("/"))? => Ok(()),
@@ -77,7 +77,9 @@ fn ensure_mounted(directory: &Path, devices: &[PathBuf]) -> Result<()> {
             )),
         };
     }
-    if mounted.is_some() && mounted == devices::running(&devices).map(|device| device.number) {
+    if mounted.is_some()
+        && mounted == devices::sole_device_or_running_array(&devices).map(|device| device.number)
+    {
         return Ok(());
     }
     let failed = |e| os_error(format!("cannot mount the drive at {at}"), e);
@@ -99,27 +101,29 @@ fn mount(device: &Device, directory: &Path) -> io::Result<()> {
 
 /// Deletes the store and its mountpoint once the daemon has ended, and makes `devices` blank again. Other files stay, with their drive.
 pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
-    enter_node()?;
+    enter_node_mount_namespace()?;
     let at = directory.display();
-    let devices = Device::all(devices)?;
+    let devices = Device::from_distinct_paths(devices)?;
     let failed = |e| os_error(format!("cannot erase the store in {at}"), e);
     // After a restart of the node, nothing has mounted the drive. It may hold other files.
-    if mounted_at(directory)?.is_none()
+    if device_mounted_at(directory)?.is_none()
         && let Some(device) = devices::find_filesystem(&devices)?
     {
         mount(&device, directory).map_err(failed)?;
     }
-    let store = directory.join(STORE);
-    let mountpoint = mount_parent.unwrap_or(directory).join(MOUNTPOINT);
+    let store = directory.join(STORE_DIR_NAME);
+    let mountpoint = mount_parent.unwrap_or(directory).join(MOUNTPOINT_DIR_NAME);
     if devices.is_empty() {
         require_drive(directory, mount_parent.is_some())?;
     }
-    let lock = wait_for_daemon(&store, &mountpoint).map_err(failed)?;
+    let lock = wait_for_daemon_exit_and_lock(&store, &mountpoint).map_err(failed)?;
     delete_store(&store).and_then(|()| delete_mountpoint(&mountpoint)).map_err(failed)?;
     drop(lock);
     mount_parent.map_or(Ok(()), delete_mount_parent).map_err(failed)?;
-    let mounted = mounted_at(directory)?;
-    if mounted.is_some() && mounted == devices::running(&devices).map(|device| device.number) {
+    let mounted = device_mounted_at(directory)?;
+    if mounted.is_some()
+        && mounted == devices::sole_device_or_running_array(&devices).map(|device| device.number)
+    {
         if let Some(name) = names_in(directory).map_err(failed)?.iter().find(|name| *name != "lost+found") {
             return Err(Status::failed_precondition(format!(
                 "the drive at {at} stays, since it also holds {name:?}"
@@ -143,13 +147,13 @@ pub(crate) fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()>
     let mut expected = Vec::new();
     if has_own_drive {
         expected.push(directory);
-    } else if !directory.join(STORE).exists() {
+    } else if !directory.join(STORE_DIR_NAME).exists() {
         let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
         let mountpoints = entries.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new);
         expected.extend(mountpoints.filter(|at| at.parent().is_some() && directory.starts_with(at)));
     }
     for mountpoint in expected {
-        if mounted_at(mountpoint)?.is_none() {
+        if device_mounted_at(mountpoint)?.is_none() {
             return Err(Status::failed_precondition(format!(
                 "no drive is mounted at {}, so its store cannot be erased: mount the drive, or take this node \
                  out of the chart's nodeSelector and remove its label csi.fencefs/node if the drive is gone for good",
@@ -162,11 +166,11 @@ pub(crate) fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()>
 
 /// Whether `directory` has a store, or the rest of one that is being deleted.
 pub(crate) fn has_store(directory: &Path) -> Result<bool> {
-    let lock = directory.join(STORE).join(LOCK);
+    let lock = directory.join(STORE_DIR_NAME).join(STORE_LOCK_FILE_NAME);
     lock.try_exists().map_err(|e| os_error(format!("cannot look for {}", lock.display()), e))
 }
 
-pub(crate) fn enter_node() -> Result<()> {
+pub(crate) fn enter_node_mount_namespace() -> Result<()> {
     File::open("/proc/1/ns/mnt")
         .and_then(|node| Ok(move_into_link_name_space(node.as_fd(), Some(LinkNameSpaceType::Mount))?))
         .map_err(|e| {
@@ -179,18 +183,18 @@ fn device_of(path: &Path) -> Result<u64> {
 }
 
 /// The device that is mounted at this very directory.
-fn mounted_at(directory: &Path) -> Result<Option<u64>> {
+fn device_mounted_at(directory: &Path) -> Result<Option<u64>> {
     let Ok(directory) = directory.canonicalize() else { return Ok(None) };
     MountTable::read()?.at(&directory).map(|_| device_of(&directory)).transpose()
 }
 
 /// The names in a directory. The list is empty if the directory does not exist.
 fn names_in(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
-    let entries = unless_missing(fs::read_dir(directory))?;
+    let entries = none_if_not_found(fs::read_dir(directory))?;
     entries.into_iter().flatten().map(|entry| Ok(entry?.file_name())).collect()
 }
 
-pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -198,7 +202,7 @@ pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> 
 }
 
 /// Waits until nothing serves the store, and returns its lock. A mount that a killed daemon has left is removed.
-fn wait_for_daemon(store: &Path, mountpoint: &Path) -> io::Result<Option<File>> {
+fn wait_for_daemon_exit_and_lock(store: &Path, mountpoint: &Path) -> io::Result<Option<File>> {
     const FUSE_MAGIC: rustix::fs::FsWord = 0x6573_5546;
     log::info!("waiting until no daemon serves {}", store.display());
     loop {
@@ -210,7 +214,7 @@ fn wait_for_daemon(store: &Path, mountpoint: &Path) -> io::Result<Option<File>> 
             _ => break,
         }
     }
-    let lock = unless_missing(File::open(store.join(LOCK)))?;
+    let lock = none_if_not_found(File::open(store.join(STORE_LOCK_FILE_NAME)))?;
     lock.as_ref().map(File::lock).transpose()?;
     Ok(lock)
 }
@@ -218,21 +222,21 @@ fn wait_for_daemon(store: &Path, mountpoint: &Path) -> io::Result<Option<File>> 
 /// Deletes a store. Its lock file shows that the directory is a store, so that file is deleted last.
 fn delete_store(store: &Path) -> io::Result<()> {
     let mut names = names_in(store)?;
-    names.sort_by_key(|name| name == LOCK);
-    if names.last().is_some_and(|last| last != LOCK) {
+    names.sort_by_key(|name| name == STORE_LOCK_FILE_NAME);
+    if names.last().is_some_and(|last| last != STORE_LOCK_FILE_NAME) {
         return Err(io::Error::other(format!("{} is not a fencefs store", store.display())));
     }
     for path in names.iter().map(|name| store.join(name)) {
         if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
     }
-    unless_missing(fs::remove_dir(store)).map(drop)
+    none_if_not_found(fs::remove_dir(store)).map(drop)
 }
 
 /// Unmounts the drive's bind mount in `parent`, and deletes `parent` unless it holds other files.
 fn delete_mount_parent(parent: &Path) -> io::Result<()> {
-    let bound = parent.join(DRIVE);
+    let bound = parent.join(DRIVE_DIR_NAME);
     unbind(&bound)?;
-    unless_missing(fs::remove_dir(bound))?;
+    none_if_not_found(fs::remove_dir(bound))?;
     if let Err(e) = fs::remove_dir(parent) {
         log::debug!("{} stays: {e}", parent.display());
     }
@@ -240,7 +244,7 @@ fn delete_mount_parent(parent: &Path) -> io::Result<()> {
 }
 
 fn delete_mountpoint(mountpoint: &Path) -> io::Result<()> {
-    let Some(directory) = unless_missing(File::open(mountpoint))? else { return Ok(()) };
+    let Some(directory) = none_if_not_found(File::open(mountpoint))? else { return Ok(()) };
     // The daemon has made the mountpoint immutable, if its filesystem has that flag.
     if let Ok(flags) = rustix::fs::ioctl_getflags(&directory) {
         rustix::fs::ioctl_setflags(&directory, flags - IFlags::IMMUTABLE)?;

@@ -18,7 +18,7 @@ pub(crate) struct Driver {
     pub(crate) max_inline_bytes: u64,
     pub(crate) locks: VolumeLocks,
     /// Ring it to have the shared claims checked now, rather than after the interval.
-    pub(crate) shared_claims_due: Bell,
+    pub(crate) shared_claims_due: WakeSignal,
 }
 
 impl Driver {
@@ -41,7 +41,7 @@ pub(crate) struct VolumeLocks(Mutex<HashSet<String>>);
 impl VolumeLocks {
     /// Fails with `ABORTED` while another operation has the volume locked, even one whose caller has given up.
     pub(crate) fn try_lock(&self, id: &VolumeId) -> Result<VolumeGuard<'_>> {
-        let stem = id.stem().to_owned();
+        let stem = id.without_parameter_digest().to_owned();
         if !self.0.lock().insert(stem.clone()) {
             return Err(Status::aborted(format!("another operation on {id} is in progress")));
         }
@@ -62,13 +62,13 @@ impl Drop for VolumeGuard<'_> {
 
 /// Wakes a background thread.
 #[derive(Default)]
-pub(crate) struct Bell {
+pub(crate) struct WakeSignal {
     has_rung: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Bell {
-    pub(crate) fn ring(&self) {
+impl WakeSignal {
+    pub(crate) fn notify(&self) {
         *self.has_rung.lock() = true;
         self.changed.notify_one();
     }
@@ -82,6 +82,6 @@ impl Bell {
 }
 
 /// Converts a count to the signed integer that CSI uses, saturating.
-pub(crate) fn signed(count: u64) -> i64 {
+pub(crate) fn saturating_i64(count: u64) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }

@@ -22,13 +22,13 @@ pub(crate) fn os_error(action: impl Display, error: impl Into<io::Error>) -> Sta
     Status::new(code, format!("{action}: {error}"))
 }
 
-pub(crate) fn missing(field: &str) -> Status {
+pub(crate) fn missing_field_error(field: &str) -> Status {
     Status::invalid_argument(format!("{field} is required"))
 }
 
 /// Returns a string field's value, or `INVALID_ARGUMENT` if it is empty.
-pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
-    if value.is_empty() { Err(missing(field)) } else { Ok(value) }
+pub(crate) fn require_nonempty_field<'a>(field: &str, value: &'a str) -> Result<&'a str> {
+    if value.is_empty() { Err(missing_field_error(field)) } else { Ok(value) }
 }
 
 pub(crate) fn no_such_volume(id: impl Display) -> Status {
@@ -37,9 +37,9 @@ pub(crate) fn no_such_volume(id: impl Display) -> Status {
 
 /// The failures of a background job's last round, kept so that a lasting failure is logged only once.
 #[derive(Default)]
-pub(crate) struct LastingFailures(HashSet<String>);
+pub(crate) struct FailureLogDeduplicator(HashSet<String>);
 
-impl LastingFailures {
+impl FailureLogDeduplicator {
     pub(crate) fn log(&mut self, what: &str, results: impl IntoIterator<Item = Result<()>>) {
         let failures: HashSet<_> =
             results.into_iter().filter_map(|done| Some(done.err()?.message().to_owned())).collect();

@@ -12,25 +12,25 @@ use rustix::io::Errno;
 use crate::error::{Result, os_error};
 use crate::volume_id::VolumeId;
 
-const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
+const GROUP_DIRECTORIES_XATTR: &str = "user.fencefs.group_directories";
 
 /// Opens a volume's directories to `group`. Only a failure at `top` is an error, since pods and eviction change the tree.
-pub(crate) fn grant(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
+pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
     grant_one(top, group).map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
     // If `grant_one` has changed `top`, the mount has already reset the attribute from `all`.
     let mut state = [0; 3];
-    if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES, &mut state).is_ok() && state == *b"all" {
+    if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES_XATTR, &mut state).is_ok() && state == *b"all" {
         return Ok(());
     }
     // A daemon up to 0.4.0 does not have the attribute, so each start walks.
-    let note = |state: &[u8]| rustix::fs::fsetxattr(top, GROUP_DIRECTORIES, state, XattrFlags::empty());
+    let note = |state: &[u8]| rustix::fs::fsetxattr(top, GROUP_DIRECTORIES_XATTR, state, XattrFlags::empty());
     let is_noted = note(b"new").is_ok();
     if let Err(e) = grant_below(top, group) {
         log::warn!(
             "cannot give every directory of {id} to the fsGroup {group}: {e}; the pod may get EACCES in some"
         );
     } else if is_noted && let Err(e) = note(b"all") {
-        log::warn!("cannot set {GROUP_DIRECTORIES} of {id}: {e}; the next pod waits for another walk");
+        log::warn!("cannot set {GROUP_DIRECTORIES_XATTR} of {id}: {e}; the next pod waits for another walk");
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The CSI Identity service.
 
-use crate::cache::Cache;
+use crate::cache::OpenedCacheMount;
 use crate::driver::Driver;
 use crate::error::Result;
 use crate::messages as csi;
@@ -17,7 +17,7 @@ pub(crate) fn capabilities(_: &Driver, (): ()) -> Result<csi::Capabilities> {
 
 /// A missing mount is "not ready" and no error: it may be starting, and restarting the driver would not help.
 pub(crate) fn probe(driver: &Driver, (): ()) -> Result<csi::ProbeResponse> {
-    let opened =
-        Cache::open_at_once(&driver.mountpoint).inspect_err(|e| log::warn!("not ready: {}", e.message()));
+    let opened = OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)
+        .inspect_err(|e| log::warn!("not ready: {}", e.message()));
     Ok(csi::ProbeResponse { ready: Some(opened.is_ok()) })
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use tonic::Status;
 
-use crate::drive::{self, unless_missing};
-use crate::error::{LastingFailures, Result, os_error};
+use crate::drive::{self, none_if_not_found};
+use crate::error::{FailureLogDeduplicator, Result, os_error};
 
-const LIST: &str = "drives";
+const DRIVE_LIST_FILE_NAME: &str = "drives";
 /// Where the chart puts the driver's socket, below kubelet's directory.
 const SOCKET_DIRECTORY: &str = "plugins/csi.fencefs";
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const ERASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The chart's `drive.type` and `drive.path`, written as TYPE:PATH.
 #[derive(Clone, PartialEq)]
@@ -48,9 +48,9 @@ impl fmt::Display for ChartDrive {
 
 impl ChartDrive {
     /// Adds this drive to the list beside `socket`.
-    pub(crate) fn remember(&self, socket: &Path) -> Result<()> {
-        let list = socket.with_file_name(LIST);
-        if read(&list)?.contains(self) {
+    pub(crate) fn add_to_drive_list(&self, socket: &Path) -> Result<()> {
+        let list = socket.with_file_name(DRIVE_LIST_FILE_NAME);
+        if read_drive_list(&list)?.contains(self) {
             return Ok(());
         }
         let failed = |e| os_error(format!("cannot write {}", list.display()), e);
@@ -74,8 +74,8 @@ impl ChartDrive {
     }
 }
 
-fn read(list: &Path) -> Result<Vec<ChartDrive>> {
-    let bytes = unless_missing(fs::read(list));
+fn read_drive_list(list: &Path) -> Result<Vec<ChartDrive>> {
+    let bytes = none_if_not_found(fs::read(list));
     let bytes =
         bytes.map_err(|e| os_error(format!("cannot read {}", list.display()), e))?.unwrap_or_default();
     Ok(String::from_utf8_lossy(&bytes).lines().filter_map(|line| line.parse().ok()).collect())
@@ -83,25 +83,25 @@ fn read(list: &Path) -> Result<Vec<ChartDrive>> {
 
 /// Returns once neither the `given` drives nor the listed ones have a store. A driver of version 0.5.0 writes no list.
 pub(crate) fn await_erased(kubelet_directory: &Path, given: &[ChartDrive]) -> Result<()> {
-    drive::enter_node()?;
+    drive::enter_node_mount_namespace()?;
     if !kubelet_directory.join("pods").is_dir() {
         return Err(Status::failed_precondition(format!(
             "cannot tell whether a store is left, since kubelet does not use {}: correct the chart's kubeletDir",
             kubelet_directory.display()
         )));
     }
-    let list = kubelet_directory.join(SOCKET_DIRECTORY).join(LIST);
-    let mut failures = LastingFailures::default();
+    let list = kubelet_directory.join(SOCKET_DIRECTORY).join(DRIVE_LIST_FILE_NAME);
+    let mut failures = FailureLogDeduplicator::default();
     loop {
-        let listed = read(&list)?;
+        let listed = read_drive_list(&list)?;
         let results: Vec<_> = listed.iter().chain(given).map(ChartDrive::require_erased).collect();
         if results.iter().all(Result::is_ok) {
             break;
         }
         failures.log("this node is not clean yet", results);
-        std::thread::sleep(LOOK_INTERVAL);
+        std::thread::sleep(ERASE_POLL_INTERVAL);
     }
-    unless_missing(fs::remove_file(&list))
+    none_if_not_found(fs::remove_file(&list))
         .map_err(|e| os_error(format!("cannot delete {}", list.display()), e))?;
     log::info!("no store is left on this node");
     Ok(())

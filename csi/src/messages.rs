@@ -19,18 +19,18 @@ pub(crate) struct Capabilities {
 struct Capability {
     /// The specification calls this field `service` for the plugin, and `rpc` for the controller and the node.
     #[prost(message, optional, tag = "1")]
-    offer: Option<Offer>,
+    offer: Option<CapabilityType>,
 }
 
 #[derive(Message)]
-struct Offer {
+struct CapabilityType {
     #[prost(int32, tag = "1")]
     r#type: i32,
 }
 
 impl Capabilities {
     pub(crate) fn of(kinds: impl IntoIterator<Item: Into<i32>>) -> Self {
-        let offers = kinds.into_iter().map(|kind| Offer { r#type: kind.into() });
+        let offers = kinds.into_iter().map(|kind| CapabilityType { r#type: kind.into() });
         Self { capabilities: offers.map(|offer| Capability { offer: Some(offer) }).collect() }
     }
 }
@@ -217,13 +217,13 @@ pub(crate) struct ListVolumesRequest {
 #[derive(Message)]
 pub(crate) struct ListVolumesResponse {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) entries: Vec<Entry>,
+    pub(crate) entries: Vec<ListVolumesEntry>,
     #[prost(string, tag = "2")]
     pub(crate) next_token: String,
 }
 
 #[derive(Message)]
-pub(crate) struct Entry {
+pub(crate) struct ListVolumesEntry {
     #[prost(message, optional, tag = "1")]
     pub(crate) volume: Option<Volume>,
 }

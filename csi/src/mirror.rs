@@ -10,12 +10,12 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
 use crate::api::{Kubernetes, Object};
-use crate::error::{LastingFailures, Result, os_error};
-use crate::objects::{BoundClaim, Name, Volume, name_of};
+use crate::error::{FailureLogDeduplicator, Result, os_error};
+use crate::objects::{BoundClaim, NamespacedName, SharedClaimVolume, name_of};
 
 /// The API server is asked to end each watch within this time.
-const WATCH_TIME: Duration = Duration::from_secs(30 * 60);
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How mirrors reach the API, and the callback that they run after each change.
 #[derive(Clone)]
@@ -29,9 +29,9 @@ pub(crate) struct MirrorSource {
 }
 
 /// The copy may be out of date by any time. It holds `None` until the first list is complete.
-pub(crate) struct Mirror<T>(Mutex<Option<HashMap<Name, Arc<T>>>>);
+pub(crate) struct ObjectMirror<T>(Mutex<Option<HashMap<NamespacedName, Arc<T>>>>);
 
-impl<T: Send + Sync + 'static> Mirror<T> {
+impl<T: Send + Sync + 'static> ObjectMirror<T> {
     /// Mirrors what `keep` makes of each object, for the life of the process.
     pub(crate) fn start<K: Object>(source: &MirrorSource, keep: fn(K) -> Option<T>) -> Result<Arc<Self>> {
         let mirror = Arc::new(Self(Mutex::new(None)));
@@ -39,12 +39,12 @@ impl<T: Send + Sync + 'static> Mirror<T> {
         let source = source.clone();
         thread::Builder::new()
             .name("mirror".into())
-            .spawn(move || follower.follow(&source, keep))
+            .spawn(move || follower.list_and_watch(&source, keep))
             .map_err(|e| os_error("cannot start a thread", e))?;
         Ok(mirror)
     }
 
-    pub(crate) fn is_listed(&self) -> bool {
+    pub(crate) fn has_completed_first_list(&self) -> bool {
         self.0.lock().is_some()
     }
 
@@ -52,16 +52,16 @@ impl<T: Send + Sync + 'static> Mirror<T> {
         self.0.lock().iter().flat_map(HashMap::values).cloned().collect()
     }
 
-    pub(crate) fn get(&self, name: &Name) -> Option<Arc<T>> {
+    pub(crate) fn get(&self, name: &NamespacedName) -> Option<Arc<T>> {
         self.0.lock().as_ref()?.get(name).cloned()
     }
 
-    fn follow<K: Object>(&self, source: &MirrorSource, keep: fn(K) -> Option<T>) {
-        let mut failures = LastingFailures::default();
-        let mut pause = FIRST_PAUSE;
+    fn list_and_watch<K: Object>(&self, source: &MirrorSource, keep: fn(K) -> Option<T>) {
+        let mut failures = FailureLogDeduplicator::default();
+        let mut pause = FIRST_RETRY_PAUSE;
         let mut resumed = Instant::now();
         let mut listed = HashMap::new();
-        for event in source.api.watch(with_jitter(WATCH_TIME)) {
+        for event in source.api.watch(with_jitter(WATCH_TIMEOUT)) {
             match event {
                 Ok(Event::Init) => listed.clear(),
                 Ok(Event::InitApply(object)) => {
@@ -76,8 +76,8 @@ impl<T: Send + Sync + 'static> Mirror<T> {
                 Ok(Event::Delete(object)) => self.set(source, name_of(&object), None),
                 Err(failure) => {
                     if resumed.elapsed() > source.longest_pause {
-                        failures = LastingFailures::default();
-                        pause = FIRST_PAUSE;
+                        failures = FailureLogDeduplicator::default();
+                        pause = FIRST_RETRY_PAUSE;
                     }
                     failures.log(source.consequence, [Err(failure)]);
                     thread::sleep(with_jitter(pause));
@@ -88,7 +88,7 @@ impl<T: Send + Sync + 'static> Mirror<T> {
         }
     }
 
-    fn set(&self, source: &MirrorSource, name: Name, kept: Option<T>) {
+    fn set(&self, source: &MirrorSource, name: NamespacedName, kept: Option<T>) {
         match kept {
             Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
             None => self.0.lock().get_or_insert_default().remove(&name),
@@ -97,9 +97,9 @@ impl<T: Send + Sync + 'static> Mirror<T> {
     }
 }
 
-impl Mirror<BoundClaim> {
+impl ObjectMirror<BoundClaim> {
     /// `None` unless the volume and its claim are bound to each other.
-    pub(crate) fn claim_of(&self, volume: &Volume) -> Option<Arc<BoundClaim>> {
+    pub(crate) fn claim_of(&self, volume: &SharedClaimVolume) -> Option<Arc<BoundClaim>> {
         let claim = volume.claim.clone()?;
         self.get(&(claim.namespace?, claim.name?)).filter(|claim| claim.volume == volume.name)
     }

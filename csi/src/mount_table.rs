@@ -43,7 +43,7 @@ impl Mount {
         })
     }
 
-    pub(crate) fn is_of(&self, tenant: &str) -> bool {
+    pub(crate) fn is_of_tenant(&self, tenant: &str) -> bool {
         self.directory.as_deref() == Some(tenant)
     }
 
@@ -67,7 +67,7 @@ impl MountTable {
             .any(|above| above.parent_id == mount.id && above.id != mount.id && above.path == mount.path)
     }
 
-    /// The topmost mount at a path from [`resolve`].
+    /// The topmost mount at a path from [`resolve_parent_directory`].
     pub(crate) fn at(&self, path: &Path) -> Option<&Mount> {
         self.0.iter().rfind(|mount| mount.path == path && !self.is_covered(mount))
     }
@@ -97,9 +97,9 @@ impl MountTable {
 }
 
 /// Waits for changes of the mount table.
-pub(crate) struct MountChanges(Option<fs::File>);
+pub(crate) struct MountTableWatcher(Option<fs::File>);
 
-impl MountChanges {
+impl MountTableWatcher {
     pub(crate) fn watch() -> Self {
         Self(fs::File::open(MOUNTINFO).ok())
     }
@@ -117,7 +117,7 @@ impl MountChanges {
 }
 
 /// A mountpoint as the table spells it. Does not touch the last component, which may be a dead mount.
-pub(crate) fn resolve(path: &Path) -> Result<PathBuf> {
+pub(crate) fn resolve_parent_directory(path: &Path) -> Result<PathBuf> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(path.to_owned()) };
     match parent.canonicalize() {
         Ok(parent) => Ok(parent.join(name)),

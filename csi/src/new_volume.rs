@@ -14,35 +14,38 @@ use kube::api::ObjectMeta;
 use kube::{Resource, ResourceExt};
 use tonic::Status;
 
-use crate::capability::Access;
-use crate::error::{Result, missing};
+use crate::capability::VolumeAccess;
+use crate::error::{Result, missing_field_error};
 use crate::messages::{AccessMode, AccessType, Mode, MountVolume, VolumeCapability};
-use crate::objects::{STORAGE, bytes};
-use crate::parameters::Parameters;
+use crate::objects::{STORAGE_RESOURCE_NAME, quantity_to_bytes};
+use crate::parameters::VolumeParameters;
 use crate::volume_id::VolumeId;
 
 /// Tells Kubernetes to leave the volume's deletion to the named driver.
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
+const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
+const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
 
 pub(crate) fn name_for(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.uid().unwrap_or_default())
 }
 
-pub(crate) fn describe(claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<PersistentVolume> {
+pub(crate) fn build_persistent_volume(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+) -> Result<PersistentVolume> {
     let spec = claim.spec.clone().unwrap_or_default();
     let given: HashMap<_, _> = class.parameters.clone().into_iter().flatten().collect();
-    let parameters = Parameters::of_claim(&given)?;
+    let parameters = VolumeParameters::of_claim(&given)?;
     parameters.check_ttl()?;
     let mount = MountVolume {
-        fs_type: given.get(FS_TYPE).cloned().unwrap_or_default(),
+        fs_type: given.get(FS_TYPE_PARAMETER).cloned().unwrap_or_default(),
         mount_flags: class.mount_options.clone().unwrap_or_default(),
         ..Default::default()
     };
-    check_use(&spec, mount)?;
-    let request = spec.resources.and_then(|resources| resources.requests?.remove(STORAGE));
-    let request = request.ok_or_else(|| missing("resources.requests.storage"))?;
-    let quota = bytes(Some(&request));
+    require_mountable_empty_volume(&spec, mount)?;
+    let request = spec.resources.and_then(|resources| resources.requests?.remove(STORAGE_RESOURCE_NAME));
+    let request = request.ok_or_else(|| missing_field_error("resources.requests.storage"))?;
+    let quota = quantity_to_bytes(Some(&request));
     if quota < parameters.reserve_bytes.unwrap_or(1) {
         return Err(Status::out_of_range(format!(
             "a size of {} is out of range, or below the volume's reserve",
@@ -52,16 +55,16 @@ pub(crate) fn describe(claim: &PersistentVolumeClaim, class: &StorageClass) -> R
     let name = name_for(claim);
     let csi = CSIPersistentVolumeSource {
         driver: class.provisioner.clone(),
-        volume_handle: VolumeId::of_claim(&name, &parameters.canonical(), true).to_string(),
+        volume_handle: VolumeId::of_claim(&name, &parameters.canonical_text_for_digest(), true).to_string(),
         volume_attributes: Some(parameters.attributes(quota).into_iter().collect()),
         ..Default::default()
     };
-    let annotations = BTreeMap::from([(PROVISIONED_BY.to_owned(), class.provisioner.clone())]);
+    let annotations = BTreeMap::from([(PROVISIONED_BY_ANNOTATION.to_owned(), class.provisioner.clone())]);
     Ok(PersistentVolume {
         metadata: ObjectMeta { name: Some(name), annotations: Some(annotations), ..Default::default() },
         spec: Some(PersistentVolumeSpec {
             access_modes: spec.access_modes,
-            capacity: Some(BTreeMap::from([(STORAGE.to_owned(), request)])),
+            capacity: Some(BTreeMap::from([(STORAGE_RESOURCE_NAME.to_owned(), request)])),
             claim_ref: Some(claim.object_ref(&())),
             csi: Some(csi),
             mount_options: class.mount_options.clone(),
@@ -91,7 +94,7 @@ fn nodes_of(topology: &TopologySelectorTerm) -> NodeSelectorTerm {
 }
 
 /// Fails if the claim asks for anything but an empty directory that nodes can mount.
-fn check_use(spec: &PersistentVolumeClaimSpec, mount: MountVolume) -> Result<()> {
+fn require_mountable_empty_volume(spec: &PersistentVolumeClaimSpec, mount: MountVolume) -> Result<()> {
     let has_source = spec.data_source.is_some() || spec.data_source_ref.is_some();
     let has_attributes = spec.volume_attributes_class_name.as_ref().is_some_and(|name| !name.is_empty());
     if has_source || has_attributes || spec.selector.is_some() {
@@ -105,5 +108,5 @@ fn check_use(spec: &PersistentVolumeClaimSpec, mount: MountVolume) -> Result<()>
     };
     // A shared claim supports every access mode.
     let access_mode = Some(AccessMode { mode: Mode::MultiNodeMultiWriter.into() });
-    Access::parse(&VolumeCapability { access_type: Some(access_type), access_mode }, true).map(drop)
+    VolumeAccess::parse(&VolumeCapability { access_type: Some(access_type), access_mode }, true).map(drop)
 }

@@ -5,20 +5,20 @@ use std::path::{Path, PathBuf};
 use tonic::Status;
 
 use crate::bind::{self, BindOptions};
-use crate::cache::{Cache, Tenant};
-use crate::capability::Access;
-use crate::driver::{Driver, signed};
-use crate::error::{Result, missing, no_such_volume, required};
+use crate::cache::{OpenedCacheMount, Tenant};
+use crate::capability::VolumeAccess;
+use crate::driver::{Driver, saturating_i64};
+use crate::error::{Result, missing_field_error, no_such_volume, require_nonempty_field};
 use crate::messages::{self as csi, Unit};
 use crate::mount_table::{self, MountTable};
 use crate::parameters::KUBERNETES_PREFIX;
-use crate::publication::Publication;
+use crate::publication::PublishedVolumeSettings;
 use crate::volume_id::VolumeId;
 
 /// kubelet sets this to "true" for an inline volume, if the CSIDriver object has `podInfoOnMount`.
-const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
+const EPHEMERAL_CONTEXT_KEY: &str = "csi.storage.k8s.io/ephemeral";
 /// The least space that a value takes. Dividing the free bytes by it gives the number of keys that still fit.
-const BLOCK_BYTES: u64 = 4096;
+const MIN_BYTES_PER_VALUE: u64 = 4096;
 
 pub(crate) fn info(driver: &Driver, (): ()) -> Result<csi::NodeGetInfoResponse> {
     let accessible_topology = Some(driver.topology());
@@ -31,13 +31,16 @@ pub(crate) fn capabilities(_: &Driver, (): ()) -> Result<csi::Capabilities> {
 }
 
 pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -> Result<()> {
-    let handle = required("volume_id", &request.volume_id)?;
+    let handle = require_nonempty_field("volume_id", &request.volume_id)?;
     let target = target_path(&request.target_path)?;
     let id = VolumeId::of_claim_or_inline(handle);
-    let capability = request.volume_capability.ok_or_else(|| missing("volume_capability"))?;
-    let mut access = Access::parse(&capability, id.is_shared())?;
+    let capability = request.volume_capability.ok_or_else(|| missing_field_error("volume_capability"))?;
+    let mut access = VolumeAccess::parse(&capability, id.is_shared())?;
     access.options.read_only |= request.readonly;
-    match (id.is_inline(), request.volume_context.get(EPHEMERAL).is_some_and(|value| value == "true")) {
+    match (
+        id.is_inline(),
+        request.volume_context.get(EPHEMERAL_CONTEXT_KEY).is_some_and(|value| value == "true"),
+    ) {
         (true, false) => return Err(no_such_volume(handle)),
         (false, true) => {
             return Err(Status::invalid_argument(format!("{id} names a claim, not an inline volume")));
@@ -46,7 +49,7 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
     }
 
     let _lock = driver.locks.try_lock(&id)?;
-    let mut cache = Cache::open_at_once(&driver.mountpoint)?;
+    let mut cache = OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)?;
     if cache.tenant(&id).is_none_or(|tenant| tenant.quota_bytes.is_none()) {
         cache = cache.wait_for_store()?;
     }
@@ -57,8 +60,10 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
         request.volume_context.get(&format!("{KUBERNETES_PREFIX}pod.{what}")).map_or("-", String::as_str)
     };
     let pod = format!("{}/{}", of_pod("namespace"), of_pod("name"));
-    let publication =
-        Publication::new(request.volume_context, access.group.filter(|_| !access.options.read_only));
+    let publication = PublishedVolumeSettings::new(
+        request.volume_context,
+        access.group.filter(|_| !access.options.read_only),
+    );
     publication.ensure_tenant(driver, &cache, &id)?;
     let attached = attach(&cache, &id, &target, &access, &publication);
     match attached {
@@ -70,10 +75,17 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
 }
 
 /// Whether the volume is already mounted at `target` as requested. Fails if an existing mount conflicts with the request.
-fn is_published(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) -> Result<bool> {
+fn is_published(
+    cache: &OpenedCacheMount,
+    id: &VolumeId,
+    target: &Path,
+    access: &VolumeAccess,
+) -> Result<bool> {
     let table = MountTable::read()?;
     if let Some(mount) = table.at(target) {
-        if !mount.is_of(id.as_str()) || BindOptions::of(mount) != access.options.inheriting(&cache.mount) {
+        if !mount.is_of_tenant(id.as_str())
+            || BindOptions::of(mount) != access.options.with_restrictions_of(&cache.mount)
+        {
             let target = target.display();
             return Err(Status::already_exists(format!(
                 "{target} is mounted with another volume or other options"
@@ -91,31 +103,31 @@ fn is_published(cache: &Cache, id: &VolumeId, target: &Path, access: &Access) ->
 }
 
 fn attach(
-    cache: &Cache,
+    cache: &OpenedCacheMount,
     id: &VolumeId,
     target: &Path,
-    access: &Access,
-    publication: &Publication,
+    access: &VolumeAccess,
+    publication: &PublishedVolumeSettings,
 ) -> Result<()> {
     publication.grant_group(cache, id)?;
-    publication.note(id, target);
-    bind::attach(id, &cache.directory(id)?, target, access.options)
+    publication.save_in_parent_xattr(id, target);
+    bind::attach(id, &cache.open_tenant_directory(id)?, target, access.options)
 }
 
 /// A claim is unpublished without asking the daemon, so that pods can be deleted while it is dead or hung.
 pub(crate) fn unpublish(driver: &Driver, request: csi::NodeUnpublishVolumeRequest) -> Result<()> {
-    let id = VolumeId::of_claim_or_inline(required("volume_id", &request.volume_id)?);
+    let id = VolumeId::of_claim_or_inline(require_nonempty_field("volume_id", &request.volume_id)?);
     let target = target_path(&request.target_path)?;
     let _lock = driver.locks.try_lock(&id)?;
     bind::detach(&id, &target)?;
-    Publication::forget(&id, &target);
+    PublishedVolumeSettings::remove_parent_xattr(&id, &target);
     delete_unused_inline(driver, &id)?;
     Ok(())
 }
 
 fn delete_unused_inline(driver: &Driver, id: &VolumeId) -> Result<()> {
     if id.is_inline() && MountTable::read()?.mount_using(id.as_str()).is_none() {
-        Cache::open(&driver.mountpoint)?.delete(id)?;
+        OpenedCacheMount::open(&driver.mountpoint)?.clear_and_delete_tenant(id)?;
     }
     Ok(())
 }
@@ -124,17 +136,19 @@ pub(crate) fn stats(
     driver: &Driver,
     request: csi::NodeGetVolumeStatsRequest,
 ) -> Result<csi::NodeGetVolumeStatsResponse> {
-    let id = VolumeId::of_claim_or_inline(required("volume_id", &request.volume_id)?);
-    let path = mount_table::resolve(required("volume_path", &request.volume_path)?.as_ref())?;
+    let id = VolumeId::of_claim_or_inline(require_nonempty_field("volume_id", &request.volume_id)?);
+    let path = mount_table::resolve_parent_directory(
+        require_nonempty_field("volume_path", &request.volume_path)?.as_ref(),
+    )?;
     let table = MountTable::read()?;
-    let Some(mount) = table.at(&path).filter(|mount| mount.is_of(id.as_str())) else {
+    let Some(mount) = table.at(&path).filter(|mount| mount.is_of_tenant(id.as_str())) else {
         return Err(Status::not_found(format!(
             "{} is not published at {}",
             request.volume_id,
             path.display()
         )));
     };
-    let (usage, fault) = match Cache::open(&driver.mountpoint) {
+    let (usage, fault) = match OpenedCacheMount::open(&driver.mountpoint) {
         Ok(cache) => {
             let tenant = cache.tenant(&id).ok_or_else(|| no_such_volume(&id))?;
             let dead = mount.is_superseded_by(&cache.mount).then(|| {
@@ -142,7 +156,8 @@ pub(crate) fn stats(
             });
             (
                 usage(tenant, cache.status.quota_bytes),
-                dead.or_else(|| cache.status.fault()).or_else(|| tenant.fault()),
+                dead.or_else(|| cache.status.disk_failure_message())
+                    .or_else(|| tenant.failing_removal_message()),
             )
         }
         // kubelet discards a response that has no usage, and the condition with it.
@@ -157,21 +172,26 @@ pub(crate) fn stats(
 
 fn usage(tenant: &Tenant, store_bytes: u64) -> Vec<csi::VolumeUsage> {
     let quota = tenant.quota_bytes.unwrap_or(store_bytes);
-    let most_keys = tenant.keys.saturating_add(quota.saturating_sub(tenant.bytes) / BLOCK_BYTES);
+    let most_keys = tenant.keys.saturating_add(quota.saturating_sub(tenant.bytes) / MIN_BYTES_PER_VALUE);
     vec![volume_usage(Unit::Bytes, tenant.bytes, quota), volume_usage(Unit::Inodes, tenant.keys, most_keys)]
 }
 
 fn volume_usage(unit: Unit, used: u64, total: u64) -> csi::VolumeUsage {
-    let available = signed(total.saturating_sub(used));
-    csi::VolumeUsage { available, total: signed(total), used: signed(used), unit: unit.into() }
+    let available = saturating_i64(total.saturating_sub(used));
+    csi::VolumeUsage {
+        available,
+        total: saturating_i64(total),
+        used: saturating_i64(used),
+        unit: unit.into(),
+    }
 }
 
 fn target_path(given: &str) -> Result<PathBuf> {
-    let path = Path::new(required("target_path", given)?);
+    let path = Path::new(require_nonempty_field("target_path", given)?);
     if !path.is_absolute() || path.file_name().is_none() || given.contains('\0') {
         return Err(Status::invalid_argument(format!(
             "target_path {given:?} is not an absolute path that ends in a name"
         )));
     }
-    mount_table::resolve(path)
+    mount_table::resolve_parent_directory(path)
 }

@@ -7,17 +7,17 @@ use kube::ResourceExt;
 use crate::parameters::parse_size;
 use crate::volume_id::VolumeId;
 
-pub(crate) const STORAGE: &str = "storage";
+pub(crate) const STORAGE_RESOURCE_NAME: &str = "storage";
 
 /// An object's namespace, which may be empty, and its name.
-pub(crate) type Name = (String, String);
+pub(crate) type NamespacedName = (String, String);
 
-pub(crate) fn name_of(object: &impl ResourceExt) -> Name {
+pub(crate) fn name_of(object: &impl ResourceExt) -> NamespacedName {
     (object.namespace().unwrap_or_default(), object.name_any())
 }
 
 /// The PersistentVolume of a shared claim.
-pub(crate) struct Volume {
+pub(crate) struct SharedClaimVolume {
     pub(crate) name: String,
     pub(crate) version: Option<String>,
     pub(crate) driver: String,
@@ -34,7 +34,7 @@ pub(crate) struct Volume {
     pub(crate) pending_finalizers: Option<Vec<String>>,
 }
 
-impl Volume {
+impl SharedClaimVolume {
     /// `None` for any other kind of volume.
     pub(crate) fn of(volume: PersistentVolume) -> Option<Self> {
         let metadata = volume.metadata;
@@ -45,7 +45,7 @@ impl Volume {
             version: metadata.resource_version,
             driver: csi.driver,
             id: VolumeId::parse(&csi.volume_handle).filter(VolumeId::is_shared)?,
-            capacity_bytes: bytes(spec.capacity.unwrap_or_default().get(STORAGE)),
+            capacity_bytes: quantity_to_bytes(spec.capacity.unwrap_or_default().get(STORAGE_RESOURCE_NAME)),
             claim: spec.claim_ref,
             class: spec.storage_class_name.unwrap_or_default(),
             has_node_affinity: spec.node_affinity.is_some(),
@@ -58,7 +58,7 @@ impl Volume {
 
 /// The sizes of a bound claim. Each node keeps these for all claims of the cluster.
 pub(crate) struct BoundClaim {
-    pub(crate) name: Name,
+    pub(crate) name: NamespacedName,
     pub(crate) version: Option<String>,
     /// The name of the claim's PersistentVolume.
     pub(crate) volume: String,
@@ -75,18 +75,18 @@ impl BoundClaim {
             name,
             version: claim.metadata.resource_version,
             volume: spec.volume_name?,
-            request: spec.resources?.requests?.remove(STORAGE)?,
-            capacity_bytes: bytes(status.capacity.unwrap_or_default().get(STORAGE)),
+            request: spec.resources?.requests?.remove(STORAGE_RESOURCE_NAME)?,
+            capacity_bytes: quantity_to_bytes(status.capacity.unwrap_or_default().get(STORAGE_RESOURCE_NAME)),
         })
     }
 
     pub(crate) fn requested_bytes(&self) -> u64 {
-        bytes(Some(&self.request))
+        quantity_to_bytes(Some(&self.request))
     }
 }
 
 /// Parses a size; 0 if it is missing or invalid. The API server writes a fraction such as `1.2Gi` in thousandths of a byte.
-pub(crate) fn bytes(quantity: Option<&Quantity>) -> u64 {
+pub(crate) fn quantity_to_bytes(quantity: Option<&Quantity>) -> u64 {
     let Some(Quantity(text)) = quantity else { return 0 };
     match text.strip_suffix('m') {
         Some(thousandths) => thousandths.parse::<u64>().map_or(0, |number| number.div_ceil(1000)),

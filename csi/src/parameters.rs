@@ -11,12 +11,12 @@ use crate::ttl;
 pub(crate) const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// The parameter that makes a class's claims shared.
-pub(crate) const SHARED: &str = "shared";
+pub(crate) const SHARED_PARAMETER: &str = "shared";
 
-const OF_CLAIM: [&str; 7] = ["uid", "gid", "mode", "ttl", "reserve", "evict", SHARED];
+const CLAIM_PARAMETER_NAMES: [&str; 7] = ["uid", "gid", "mode", "ttl", "reserve", "evict", SHARED_PARAMETER];
 
 #[derive(Debug, Default)]
-pub(crate) struct Parameters {
+pub(crate) struct VolumeParameters {
     pub(crate) uid: Option<u32>,
     pub(crate) gid: Option<u32>,
     mode: Option<u32>,
@@ -28,16 +28,16 @@ pub(crate) struct Parameters {
     pub(crate) is_shared: bool,
 }
 
-impl Parameters {
+impl VolumeParameters {
     pub(crate) fn of_claim(given: &HashMap<String, String>) -> Result<Self> {
-        Self::parse(given, &OF_CLAIM)
+        Self::parse(given, &CLAIM_PARAMETER_NAMES)
     }
 
-    /// Reads back [`Parameters::attributes`]. Others add attributes to a PersistentVolume too, so unknown ones are skipped.
+    /// Reads back [`VolumeParameters::attributes`]. Others add attributes to a PersistentVolume too, so unknown ones are skipped.
     pub(crate) fn of_volume(attributes: &HashMap<String, String>) -> Result<Self> {
-        let known = [&OF_CLAIM[..], &["size"]].concat();
+        let known = [&CLAIM_PARAMETER_NAMES[..], &["size"]].concat();
         let mut attributes = attributes.clone();
-        attributes.retain(|key, _| key != SHARED && known.contains(&key.as_str()));
+        attributes.retain(|key, _| key != SHARED_PARAMETER && known.contains(&key.as_str()));
         Self::parse(&attributes, &known)
     }
 
@@ -56,7 +56,7 @@ impl Parameters {
     }
 
     /// The bytes that a volume with this quota reserves permanently, so that other tenants cannot use them.
-    pub(crate) fn reserved_of(&self, quota_bytes: u64) -> u64 {
+    pub(crate) fn reserved_bytes_for_quota(&self, quota_bytes: u64) -> u64 {
         if self.never_evicts { quota_bytes } else { self.reserve_bytes.unwrap_or(0) }
     }
 
@@ -79,7 +79,7 @@ impl Parameters {
                 Some("size") => parsed.size_bytes = Some(parse_size(value).map_err(invalid)?),
                 Some("ttl") => parsed.ttl = Some(parse_ttl(value).map_err(invalid)?),
                 Some("evict") => parsed.never_evicts = parse_evict(value).map_err(invalid)?,
-                Some(SHARED) => {
+                Some(SHARED_PARAMETER) => {
                     parsed.is_shared = value.parse().map_err(|_| invalid("expected true or false"))?
                 }
                 _ => return Err(invalid(&format!("expected one of {}", allowed.join(", ")))),
@@ -104,7 +104,7 @@ impl Parameters {
     }
 
     /// The text whose digest is part of a volume ID. It must not change between versions.
-    pub(crate) fn canonical(&self) -> String {
+    pub(crate) fn canonical_text_for_digest(&self) -> String {
         let uid = self.uid.unwrap_or(0);
         let gid = self.gid.unwrap_or(0);
         let reserve = self.reserve_bytes.unwrap_or(0);

@@ -8,24 +8,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::bind::{self, BindOptions};
-use crate::cache::Cache;
+use crate::cache::OpenedCacheMount;
 use crate::driver::Driver;
-use crate::error::{LastingFailures, Result};
-use crate::mount_table::{MountChanges, MountTable};
-use crate::publication::Publication;
-use crate::sub_paths::{self, SubPaths};
+use crate::error::{FailureLogDeduplicator, Result};
+use crate::mount_table::{MountTable, MountTableWatcher};
+use crate::publication::PublishedVolumeSettings;
+use crate::sub_paths::{self, ProtectedSubPathMounts};
 use crate::volume_id::VolumeId;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds how often the mount table is read while a node starts many pods.
-const LEAST_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_MOUNT_TABLE_READ_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs for the life of the process.
-pub(crate) fn watch(driver: &Driver) -> ! {
-    let mut sub_paths = SubPaths::default();
-    let changes = MountChanges::watch();
-    let mut of_rebinding = LastingFailures::default();
-    let mut of_sub_paths = LastingFailures::default();
+pub(crate) fn watch_and_rebind_volumes(driver: &Driver) -> ! {
+    let mut sub_paths = ProtectedSubPathMounts::default();
+    let changes = MountTableWatcher::watch();
+    let mut of_rebinding = FailureLogDeduplicator::default();
+    let mut of_sub_paths = FailureLogDeduplicator::default();
     loop {
         let table = MountTable::read();
         of_rebinding.log(
@@ -34,10 +34,10 @@ pub(crate) fn watch(driver: &Driver) -> ! {
         );
         of_sub_paths.log(
             "a remove-all would take a subPath from its pod (retrying every second)",
-            table.iter().flat_map(|table| sub_paths.protect(driver, table)),
+            table.iter().flat_map(|table| sub_paths.keep_directories_for_new_mounts(driver, table)),
         );
-        std::thread::sleep(LEAST_INTERVAL);
-        changes.wait(INTERVAL - LEAST_INTERVAL);
+        std::thread::sleep(MIN_MOUNT_TABLE_READ_INTERVAL);
+        changes.wait(INTERVAL - MIN_MOUNT_TABLE_READ_INTERVAL);
     }
 }
 
@@ -48,7 +48,7 @@ fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
         if let Some(id) = dead.directory.as_deref().and_then(VolumeId::parse) {
             results.push(rebind(driver, &id, &dead.path));
         } else if sub_paths::is_sub_path_mount(dead) {
-            results.push(sub_paths::release(dead, live));
+            results.push(sub_paths::unmount_dead_sub_path(dead, live));
         }
     }
     results
@@ -56,19 +56,19 @@ fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
 
 fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {
     // Try the daemon without the lock first: if it hangs, the lock would make other calls for this volume fail.
-    drop(Cache::open_at_once(&driver.mountpoint)?);
+    drop(OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)?);
     let _lock = driver.locks.try_lock(id)?;
-    let cache = Cache::open_at_once(&driver.mountpoint)?;
+    let cache = OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)?;
     // The target may have been unpublished before the lock was taken.
     if let Some(dead) = MountTable::read()?.at(target)
-        && dead.is_of(id.as_str())
+        && dead.is_of_tenant(id.as_str())
         && dead.is_superseded_by(&cache.mount)
     {
-        if let Some(publication) = Publication::noted(id, target) {
+        if let Some(publication) = PublishedVolumeSettings::load_from_parent_xattr(id, target) {
             publication.ensure_tenant(driver, &cache, id)?;
             publication.grant_group(&cache, id)?;
         }
-        bind::attach(id, &cache.directory(id)?, target, BindOptions::of(dead))?;
+        bind::attach(id, &cache.open_tenant_directory(id)?, target, BindOptions::of(dead))?;
         log::info!("mounted {id} again at {} after the fencefs mount was replaced", target.display());
     }
     Ok(())

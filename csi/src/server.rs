@@ -58,7 +58,7 @@ pub(crate) async fn serve(listener: UnixListener, driver: Arc<Driver>) {
 
 async fn serve_connection(stream: UnixStream, driver: Arc<Driver>) {
     let service = service_fn(move |request| {
-        let call = Call { driver: Arc::clone(&driver), request };
+        let call = GrpcCall { driver: Arc::clone(&driver), request };
         async { Ok::<_, Infallible>(call.route().await) }
     });
     let mut server = http2::Builder::new(TokioExecutor::new());
@@ -69,12 +69,12 @@ async fn serve_connection(stream: UnixStream, driver: Arc<Driver>) {
     }
 }
 
-struct Call {
+struct GrpcCall {
     driver: Arc<Driver>,
     request: Request<Incoming>,
 }
 
-impl Call {
+impl GrpcCall {
     async fn route(self) -> Response<Body> {
         let daemon = &DAEMON_SLOTS;
         let local = &LOCAL_SLOTS;
@@ -107,7 +107,7 @@ impl Call {
         Out: Message + 'static,
     {
         let method = self.request.uri().path().to_owned();
-        let handler = Handler { driver: self.driver, method, slots, function };
+        let handler = GrpcMethodHandler { driver: self.driver, method, slots, function };
         Grpc::new(ProstCodec::default()).unary(handler, self.request).await
     }
 }
@@ -116,14 +116,14 @@ fn unimplemented(_: &Driver, (): ()) -> Result<()> {
     Err(Status::unimplemented("fencefs-csi does not offer this call"))
 }
 
-struct Handler<In, Out> {
+struct GrpcMethodHandler<In, Out> {
     driver: Arc<Driver>,
     method: String,
     slots: &'static Semaphore,
     function: fn(&Driver, In) -> Result<Out>,
 }
 
-impl<In: Send + 'static, Out: Send + 'static> UnaryService<In> for Handler<In, Out> {
+impl<In: Send + 'static, Out: Send + 'static> UnaryService<In> for GrpcMethodHandler<In, Out> {
     type Response = Out;
     type Future = Pin<Box<dyn Future<Output = Result<tonic::Response<Out>>> + Send>>;
 

@@ -11,50 +11,54 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use crate::api::Kubernetes;
-use crate::cache::Cache;
+use crate::cache::OpenedCacheMount;
 use crate::driver::Driver;
-use crate::error::{LastingFailures, Result};
-use crate::mirror::{Mirror, MirrorSource};
+use crate::error::{FailureLogDeduplicator, Result};
+use crate::mirror::{MirrorSource, ObjectMirror};
 use crate::mount_table::MountTable;
-use crate::objects::{BoundClaim, Volume};
+use crate::objects::{BoundClaim, SharedClaimVolume};
 use crate::volume_id::VolumeId;
 
 /// How soon the driver looks again while the mount or the first list is missing, as just after its start.
-const START_WAIT: Duration = Duration::from_secs(2);
-const CONSEQUENCE: &str = "cannot bring a shared claim up to date, so its values stay (retrying)";
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_secs(2);
+const FAILURE_LOG_MESSAGE: &str = "cannot bring a shared claim up to date, so its values stay (retrying)";
 
-pub(crate) struct SharedClaims {
+pub(crate) struct SharedClaimReconciler {
     kubeconfig: Option<PathBuf>,
     runtime: Handle,
     /// The time between two checks. A change does not start a check, or all nodes would call the API at once.
     interval: Duration,
-    cluster: Option<Cluster>,
+    cluster: Option<ClusterView>,
 }
 
-impl SharedClaims {
+impl SharedClaimReconciler {
     pub(crate) fn new(kubeconfig: Option<PathBuf>, runtime: Handle, interval: Duration) -> Self {
         Self { kubeconfig, runtime, interval, cluster: None }
     }
 
     /// Runs for the life of the process.
     pub(crate) fn watch(mut self, driver: &Driver) -> ! {
-        let mut failures = LastingFailures::default();
-        let soon = START_WAIT.min(self.interval);
+        let mut failures = FailureLogDeduplicator::default();
+        let soon = STARTUP_POLL_INTERVAL.min(self.interval);
         loop {
             let Ok(tenants) = shared_tenants(driver) else {
                 driver.shared_claims_due.wait(soon);
                 continue;
             };
-            let was_listed = self.cluster.as_ref().is_some_and(Cluster::is_listed);
-            let results = self.check(driver, &tenants).unwrap_or_else(|e| vec![Err(e)]);
+            let was_listed = self.cluster.as_ref().is_some_and(ClusterView::has_completed_first_lists);
+            let results = self.resize_or_delete_tenants(driver, &tenants).unwrap_or_else(|e| vec![Err(e)]);
             let is_starting = !was_listed && !tenants.is_empty() && results.iter().all(Result::is_ok);
-            failures.log(CONSEQUENCE, results);
+            failures.log(FAILURE_LOG_MESSAGE, results);
             driver.shared_claims_due.wait(if is_starting { soon } else { self.interval });
         }
     }
 
     /// Resizes or deletes the given tenants to match their claims, and returns the results.
-    fn check(&mut self, driver: &Driver, tenants: &[(VolumeId, Option<u64>)]) -> Result<Vec<Result<()>>> {
+    fn resize_or_delete_tenants(
+        &mut self,
+        driver: &Driver,
+        tenants: &[(VolumeId, Option<u64>)],
+    ) -> Result<Vec<Result<()>>> {
         if tenants.is_empty() {
             return Ok(Vec::new());
         }
@@ -62,10 +66,10 @@ impl SharedClaims {
             Some(cluster) => cluster,
             none => {
                 let api = Kubernetes::connect(self.kubeconfig.as_deref(), self.runtime.clone())?;
-                none.insert(Cluster::watch(api, self.interval)?)
+                none.insert(ClusterView::watch(api, self.interval)?)
             }
         };
-        if !cluster.volumes.is_listed() {
+        if !cluster.volumes.has_completed_first_list() {
             return Ok(Vec::new());
         }
         let volumes = cluster.volumes.all();
@@ -74,7 +78,7 @@ impl SharedClaims {
         let mut unlisted = Vec::new();
         for (id, quota_bytes) in tenants {
             match by_handle.get(id.as_str()) {
-                Some(volume) => results.push(cluster.resize(driver, volume, *quota_bytes)),
+                Some(volume) => results.push(cluster.raise_quota_to_claim_size(driver, volume, *quota_bytes)),
                 None => unlisted.push(id),
             }
         }
@@ -84,41 +88,50 @@ impl SharedClaims {
 }
 
 /// This node's view of the cluster.
-struct Cluster {
+struct ClusterView {
     api: Kubernetes,
-    volumes: Arc<Mirror<Volume>>,
-    claims: Arc<Mirror<BoundClaim>>,
+    volumes: Arc<ObjectMirror<SharedClaimVolume>>,
+    claims: Arc<ObjectMirror<BoundClaim>>,
 }
 
-impl Cluster {
+impl ClusterView {
     fn watch(api: Kubernetes, longest_pause: Duration) -> Result<Self> {
         let source =
-            MirrorSource { api, longest_pause, consequence: CONSEQUENCE, on_change: Arc::new(|| ()) };
-        let volumes = Mirror::start(&source, Volume::of)?;
-        let claims = Mirror::start(&source, BoundClaim::of)?;
+            MirrorSource { api, longest_pause, consequence: FAILURE_LOG_MESSAGE, on_change: Arc::new(|| ()) };
+        let volumes = ObjectMirror::start(&source, SharedClaimVolume::of)?;
+        let claims = ObjectMirror::start(&source, BoundClaim::of)?;
         Ok(Self { api: source.api, volumes, claims })
     }
 
-    fn is_listed(&self) -> bool {
-        self.volumes.is_listed() && self.claims.is_listed()
+    fn has_completed_first_lists(&self) -> bool {
+        self.volumes.has_completed_first_list() && self.claims.has_completed_first_list()
     }
 
     /// Raises a tenant's quota to its claim's size. A quota is never lowered, and a tenant without a quota gets none.
-    fn resize(&self, driver: &Driver, volume: &Volume, quota: Option<u64>) -> Result<()> {
+    fn raise_quota_to_claim_size(
+        &self,
+        driver: &Driver,
+        volume: &SharedClaimVolume,
+        quota: Option<u64>,
+    ) -> Result<()> {
         let claim = self.claims.claim_of(volume);
         let size = volume.capacity_bytes.max(claim.as_ref().map_or(0, |claim| claim.requested_bytes()));
         if quota.is_some_and(|quota| quota < size) {
-            Cache::open(&driver.mountpoint)?.set_quota(&volume.id, size)?;
+            OpenedCacheMount::open(&driver.mountpoint)?.set_quota(&volume.id, size)?;
         }
         // The binder has usually recorded the size already, but a cluster need not run one.
-        claim.map_or(Ok(()), |claim| self.api.confirm_size(volume, &claim))
+        claim.map_or(Ok(()), |claim| self.api.grow_claim_status_and_volume(volume, &claim))
     }
 }
 
 /// This node's tenants of shared claims, each with its quota.
 fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
-    let cache = Cache::open(&driver.mountpoint)?;
-    Ok(cache.claims().filter(|(id, _)| id.is_shared()).map(|(id, tenant)| (id, tenant.quota_bytes)).collect())
+    let cache = OpenedCacheMount::open(&driver.mountpoint)?;
+    Ok(cache
+        .claim_tenants()
+        .filter(|(id, _)| id.is_shared())
+        .map(|(id, tenant)| (id, tenant.quota_bytes))
+        .collect())
 }
 
 /// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. A mirror may lag, so only a new list decides.
@@ -132,7 +145,9 @@ fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Resul
         return Ok(Vec::new());
     }
     let mut listed = HashSet::new();
-    api.list(|volume| listed.extend(Volume::of(volume).map(|volume| volume.id.to_string())))?;
+    api.list(|volume| listed.extend(SharedClaimVolume::of(volume).map(|volume| volume.id.to_string())))?;
     let gone = unused.into_iter().filter(|(id, _)| !listed.contains(id.as_str()));
-    Ok(gone.map(|(id, _lock)| Cache::open(&driver.mountpoint)?.delete(id)).collect())
+    Ok(gone
+        .map(|(id, _lock)| OpenedCacheMount::open(&driver.mountpoint)?.clear_and_delete_tenant(id))
+        .collect())
 }

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 
 use rustix::mount::UnmountFlags;
 
-use crate::cache::Cache;
+use crate::cache::OpenedCacheMount;
 use crate::driver::Driver;
 use crate::error::{Result, os_error};
 use crate::mount_table::{Mount, MountTable};
@@ -14,18 +14,22 @@ use crate::volume_id::VolumeId;
 
 /// The mounts whose volume is set to keep its directories, by mount ID and volume.
 #[derive(Default)]
-pub(crate) struct SubPaths(HashSet<(String, String)>);
+pub(crate) struct ProtectedSubPathMounts(HashSet<(String, String)>);
 
-impl SubPaths {
+impl ProtectedSubPathMounts {
     /// Makes the volume of each new `subPath` mount keep its directories, and returns the failures.
-    pub(crate) fn protect(&mut self, driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
+    pub(crate) fn keep_directories_for_new_mounts(
+        &mut self,
+        driver: &Driver,
+        table: &MountTable,
+    ) -> Vec<Result<()>> {
         let Some(live) = table.store_at(&driver.mountpoint) else { return Vec::new() };
         let known = std::mem::take(&mut self.0);
         let mut results = Vec::new();
         for (mount, tenant) in table.inside_tenants(live) {
             let Some(id) = VolumeId::parse(tenant) else { continue };
             let key = (mount.id.clone(), id.to_string());
-            let protect = || Cache::open(&driver.mountpoint)?.set_keeps_directories(&id, true);
+            let protect = || OpenedCacheMount::open(&driver.mountpoint)?.set_keeps_directories(&id, true);
             match if known.contains(&key) { Ok(()) } else { protect() } {
                 Ok(()) => drop(self.0.insert(key)),
                 Err(e) => results.push(Err(e)),
@@ -42,7 +46,7 @@ pub(crate) fn is_sub_path_mount(mount: &Mount) -> bool {
 
 /// Unmounts a `subPath` that is left from an earlier mount of the store. kubelet starts no container while it
 /// finds the dead mount, and makes a new one if it finds none.
-pub(crate) fn release(dead: &Mount, live: &Mount) -> Result<()> {
+pub(crate) fn unmount_dead_sub_path(dead: &Mount, live: &Mount) -> Result<()> {
     // Newer versions of kubelet replace a dead mount themselves.
     if !MountTable::read()?.at(&dead.path).is_some_and(|mount| mount.is_superseded_by(live)) {
         return Ok(());

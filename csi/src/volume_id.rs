@@ -8,9 +8,9 @@ use std::fmt;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-const CLAIM: &str = "csi.";
-const SHARED: &str = "csi-shared.";
-const INLINE: &str = "csi-inline.";
+const CLAIM_PREFIX: &str = "csi.";
+const SHARED_CLAIM_PREFIX: &str = "csi-shared.";
+const INLINE_PREFIX: &str = "csi-inline.";
 const MAX_TENANT_BYTES: usize = 64;
 
 /// A valid tenant name, safe as a path component and as a word of a control line.
@@ -19,8 +19,8 @@ pub(crate) struct VolumeId(String);
 
 impl VolumeId {
     pub(crate) fn of_claim(name: &str, parameters: &str, is_shared: bool) -> Self {
-        let prefix = if is_shared { SHARED } else { CLAIM };
-        Self(format!("{prefix}{}.{}", shorten(name, prefix), digest(parameters)))
+        let prefix = if is_shared { SHARED_CLAIM_PREFIX } else { CLAIM_PREFIX };
+        Self(format!("{prefix}{}.{}", keep_plain_or_hash(name, prefix), digest(parameters)))
     }
 
     /// Whether a claim was created with these parameters.
@@ -30,7 +30,7 @@ impl VolumeId {
 
     /// `handle` is the volume ID that kubelet made up for the pod.
     pub(crate) fn of_inline(handle: &str) -> Self {
-        Self(format!("{INLINE}{}", shorten(handle, CLAIM)))
+        Self(format!("{INLINE_PREFIX}{}", keep_plain_or_hash(handle, CLAIM_PREFIX)))
     }
 
     /// The ID of a claim, or else of an inline volume, for node calls that do not say which kind they mean.
@@ -42,15 +42,15 @@ impl VolumeId {
     pub(crate) fn parse(tenant: &str) -> Option<Self> {
         let is_claim = || {
             let parts = tenant
-                .strip_prefix(CLAIM)
-                .or(tenant.strip_prefix(SHARED))
+                .strip_prefix(CLAIM_PREFIX)
+                .or(tenant.strip_prefix(SHARED_CLAIM_PREFIX))
                 .and_then(|rest| rest.split_once('.'));
             parts
                 .is_some_and(|(_, digest)| digest.len() == 8 && digest.bytes().all(|b| b.is_ascii_hexdigit()))
         };
         let is_valid = tenant.len() <= MAX_TENANT_BYTES
             && tenant.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b));
-        (is_valid && (tenant.starts_with(INLINE) || is_claim())).then(|| Self(tenant.to_owned()))
+        (is_valid && (tenant.starts_with(INLINE_PREFIX) || is_claim())).then(|| Self(tenant.to_owned()))
     }
 
     pub(crate) fn parse_claim(id: &str) -> Option<Self> {
@@ -58,15 +58,15 @@ impl VolumeId {
     }
 
     pub(crate) fn is_inline(&self) -> bool {
-        self.0.starts_with(INLINE)
+        self.0.starts_with(INLINE_PREFIX)
     }
 
     pub(crate) fn is_shared(&self) -> bool {
-        self.0.starts_with(SHARED)
+        self.0.starts_with(SHARED_CLAIM_PREFIX)
     }
 
     /// The part of the ID that does not depend on the parameters: a claim's NAME, or the whole ID of an inline volume.
-    pub(crate) fn stem(&self) -> &str {
+    pub(crate) fn without_parameter_digest(&self) -> &str {
         self.0.split('.').nth(1).filter(|_| !self.is_inline()).unwrap_or(&self.0)
     }
 
@@ -86,7 +86,7 @@ fn digest(parameters: &str) -> String {
 }
 
 /// Keeps a short, plain name readable and hashes any other. Only hashes contain `_`, so the two never collide.
-fn shorten(name: &str, prefix: &str) -> String {
+fn keep_plain_or_hash(name: &str, prefix: &str) -> String {
     let most_bytes = MAX_TENANT_BYTES - prefix.len() - ".00000000".len();
     if name.len() <= most_bytes && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
         name.to_owned()

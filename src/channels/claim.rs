@@ -10,15 +10,15 @@ use crate::error::Result;
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::{self, is_same_file};
 
-const NAME: &str = "fencefs-claim";
+const CLAIM_MEMFD_NAME: &str = "fencefs-claim";
 
 /// Claims the store of the mount with this FUSE connection, for as long as the returned file stays open.
-pub(crate) fn make(connection: u32) -> Result<File> {
-    memory::keep(NAME, connection.to_string().as_bytes())
+pub(crate) fn claim_store(connection: u32) -> Result<File> {
+    memory::create_memfd(CLAIM_MEMFD_NAME, connection.to_string().as_bytes())
 }
 
 /// The pid and the mount of each supervisor that claims `store`. They may be in other mount namespaces.
-pub(crate) fn holders(store: &Path) -> impl Iterator<Item = (u32, MountEntry)> {
+pub(crate) fn claiming_supervisors(store: &Path) -> impl Iterator<Item = (u32, MountEntry)> {
     let claims = other_process::pids().filter_map(|pid| Some((pid, claimed_mount(pid)?)));
     claims.filter(move |(pid, mount)| {
         let claimed = Path::new(&format!("/proc/{pid}/root"))
@@ -35,7 +35,8 @@ fn claimed_mount(pid: u32) -> Option<MountEntry> {
     if !is_roots || !is_mount() {
         return None;
     }
-    let connection: u32 = std::io::read_to_string(memory::find(pid, NAME)?).ok()?.parse().ok()?;
+    let connection: u32 =
+        std::io::read_to_string(memory::open_memfd_of_process(pid, CLAIM_MEMFD_NAME)?).ok()?.parse().ok()?;
     let mounts = mountinfo::parse(&std::fs::read(format!("/proc/{pid}/mountinfo")).ok()?);
     mounts.into_iter().find(|mount| mount.is_fencefs() && mount.device.1 == connection)
 }

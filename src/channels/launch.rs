@@ -5,45 +5,45 @@ use std::time::Duration;
 use crate::os::other_process::command_line;
 
 /// The option that describes the FUSE connection which the daemon gets on stdin.
-pub(crate) const HANDED: &str = "--handed=";
-/// Like [`HANDED`], for an interim daemon. The other name keeps processes from taking it for the store's daemon.
-pub(crate) const INTERIM: &str = "--interim=";
+pub(crate) const HANDED_CONNECTION_OPTION: &str = "--handed=";
+/// Like [`HANDED_CONNECTION_OPTION`], for an interim daemon. The other name keeps processes from taking it for the store's daemon.
+pub(crate) const INTERIM_CONNECTION_OPTION: &str = "--interim=";
 /// The option that makes the program only check whether it could serve the mount, and then exit.
-pub(crate) const TRIAL: &str = "--trial";
+pub(crate) const TRIAL_RUN_OPTION: &str = "--trial";
 /// Tells a daemon that its supervisor runs in the foreground, so that both log to stderr.
-pub(crate) const KEEP_STDERR: &str = "--keep-stderr";
+pub(crate) const KEEP_STDERR_OPTION: &str = "--keep-stderr";
 /// The variable in which a supervisor tells its daemon whether to apply the tenants file: `true` or `false`.
-pub(crate) const APPLIES_TENANTS: &str = "FENCEFS_APPLY_TENANTS";
+pub(crate) const APPLIES_TENANTS_VARIABLE: &str = "FENCEFS_APPLY_TENANTS";
 /// The variable that tells a daemon to open its store first, and then to ask for the connection. It is `true` if the daemon
 /// continues a mount of that store, and else `false`.
-pub(crate) const WAITS_FOR_TURN: &str = "FENCEFS_WAIT_FOR_TURN";
+pub(crate) const OPEN_BEFORE_CONNECTION_VARIABLE: &str = "FENCEFS_WAIT_FOR_TURN";
 /// The variable that tells a daemon to serve a stand-in. It has the seconds until the drive is tried again, a space and the cause.
-pub(crate) const OUTAGE: &str = "FENCEFS_OUTAGE";
+pub(crate) const OUTAGE_VARIABLE: &str = "FENCEFS_OUTAGE";
 
 /// How the cause of an outage begins if no daemon of the store starts.
-pub(crate) const NO_DAEMON: &str = "the daemon does not start: ";
+pub(crate) const NO_DAEMON_CAUSE_PREFIX: &str = "the daemon does not start: ";
 /// How an outage's cause begins if the drive works, but a part of the store is gone. All other causes lie in the drive.
-pub(crate) const DAMAGED_STORE: &str = "the store is damaged: ";
+pub(crate) const DAMAGED_STORE_CAUSE_PREFIX: &str = "the store is damaged: ";
 
 /// Why a drive cannot serve.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Outage {
+pub(crate) struct DriveOutage {
     pub(crate) cause: String,
     /// How long the drive stays unused, even if it passes its checks.
     pub(crate) pause: Duration,
 }
 
-impl Outage {
-    /// Encodes the outage as the value of the environment variable [`OUTAGE`].
+impl DriveOutage {
+    /// Encodes the outage as the value of the environment variable [`OUTAGE_VARIABLE`].
     pub(crate) fn to_variable(&self) -> String {
         format!("{} {}", self.pause.as_secs(), self.cause)
     }
 
-    /// The outage that the supervisor has passed to this process in [`OUTAGE`], if any.
-    pub(crate) fn of_environment() -> Option<Outage> {
-        let text = std::env::var(OUTAGE).ok()?;
+    /// The outage that the supervisor has passed to this process in [`OUTAGE_VARIABLE`], if any.
+    pub(crate) fn of_environment() -> Option<DriveOutage> {
+        let text = std::env::var(OUTAGE_VARIABLE).ok()?;
         let (seconds, cause) = text.split_once(' ')?;
-        Some(Outage {
+        Some(DriveOutage {
             cause: cause.to_owned(),
             pause: Duration::from_secs(seconds.parse::<u32>().ok()?.into()),
         })
@@ -51,11 +51,11 @@ impl Outage {
 }
 
 /// Reads an environment variable that is `true` or `false`. Returns `None` if it is unset or has another value.
-pub(crate) fn flag(variable: &str) -> Option<bool> {
+pub(crate) fn read_bool_variable(variable: &str) -> Option<bool> {
     std::env::var(variable).ok()?.parse().ok()
 }
 
 /// Finds the word that begins with `prefix`, such as `--tenant=`, on a daemon's command line, and returns the rest of it.
-pub(crate) fn option_of(pid: u32, prefix: &str) -> Option<String> {
+pub(crate) fn command_line_option_of(pid: u32, prefix: &str) -> Option<String> {
     command_line(pid).iter().find_map(|word| word.to_str()?.strip_prefix(prefix).map(str::to_owned))
 }

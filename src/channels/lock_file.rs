@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::format::layout;
 
 /// The greatest length of the progress note, an xattr of the lock file. Readers of every release ignore a longer note.
-const NOTE_BYTES: usize = 128;
+const MAX_PROGRESS_NOTE_BYTES: usize = 128;
 
 /// A daemon's handle for writing its progress to an xattr of the store's lock file. Dropping it removes the xattr.
 pub(crate) struct ProgressNote {
@@ -27,11 +27,15 @@ impl ProgressNote {
     /// Writes the note. If that fails, waiting commands see no progress, and give up after their usual time limit.
     pub(crate) fn set(&mut self, phase: &str, count: u64) {
         let mut note = format!("{count} {phase}");
-        while note.len() > NOTE_BYTES {
+        while note.len() > MAX_PROGRESS_NOTE_BYTES {
             note.pop();
         }
-        let set =
-            rustix::fs::lsetxattr(&self.lock, layout::PROGRESS_XATTR, note.as_bytes(), XattrFlags::empty());
+        let set = rustix::fs::lsetxattr(
+            &self.lock,
+            layout::START_STOP_PROGRESS_XATTR,
+            note.as_bytes(),
+            XattrFlags::empty(),
+        );
         self.is_set |= set.inspect_err(|e| log::debug!("cannot note the progress in the store: {e}")).is_ok();
     }
 }
@@ -39,7 +43,7 @@ impl ProgressNote {
 impl Drop for ProgressNote {
     fn drop(&mut self) {
         if self.is_set
-            && let Err(e) = rustix::fs::lremovexattr(&self.lock, layout::PROGRESS_XATTR)
+            && let Err(e) = rustix::fs::lremovexattr(&self.lock, layout::START_STOP_PROGRESS_XATTR)
         {
             log::debug!("cannot remove the note of progress from the store: {e}");
         }
@@ -47,16 +51,16 @@ impl Drop for ProgressNote {
 }
 
 /// Reads the phase and the count from the progress note of the lock file at `lock`.
-fn read(lock: &Path) -> Option<(String, u64)> {
-    let mut bytes = [0; NOTE_BYTES];
-    let length = rustix::fs::lgetxattr(lock, layout::PROGRESS_XATTR, &mut bytes[..]).ok()?;
+fn read_progress_note(lock: &Path) -> Option<(String, u64)> {
+    let mut bytes = [0; MAX_PROGRESS_NOTE_BYTES];
+    let length = rustix::fs::lgetxattr(lock, layout::START_STOP_PROGRESS_XATTR, &mut bytes[..]).ok()?;
     let (count, phase) = std::str::from_utf8(&bytes[..length]).ok()?.split_once(' ')?;
     Some((phase.replace(char::is_control, " "), count.parse().ok()?))
 }
 
 /// The phase and the count that a store's daemon has noted last.
 pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
-    read(&store.join(layout::LOCK))
+    read_progress_note(&store.join(layout::LOCK))
 }
 
 /// A callback that receives the phase and the count of a daemon's progress.
@@ -73,12 +77,12 @@ pub(crate) struct StallLimit {
 impl StallLimit {
     pub(crate) fn new(store: &Path, limit: Duration) -> StallLimit {
         let lock = store.join(layout::LOCK);
-        StallLimit { note: read(&lock), lock, limit, since: Instant::now() }
+        StallLimit { note: read_progress_note(&lock), lock, limit, since: Instant::now() }
     }
 
     /// Whether the limit has passed without progress. Passes any new progress to `tell`.
-    pub(crate) fn is_over(&mut self, tell: OnProgress) -> bool {
-        let note = read(&self.lock);
+    pub(crate) fn has_expired_without_progress(&mut self, tell: OnProgress) -> bool {
+        let note = read_progress_note(&self.lock);
         if note != self.note {
             note.iter().for_each(|(phase, count)| tell(phase, *count));
             (self.note, self.since) = (note, Instant::now());
@@ -94,7 +98,7 @@ pub(crate) fn last_holder(store: &Path) -> Option<u32> {
 }
 
 /// Whether no process has locked the store. Returns `None` if the lock file cannot be opened.
-pub(crate) fn is_free(store: &Path) -> Result<Option<bool>> {
+pub(crate) fn is_store_unlocked(store: &Path) -> Result<Option<bool>> {
     let Ok(lock) = std::fs::File::open(store.join(layout::LOCK)) else { return Ok(None) };
     match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(Some(true)),
@@ -105,14 +109,14 @@ pub(crate) fn is_free(store: &Path) -> Result<Option<bool>> {
 
 /// Whether the store's last daemon has exited without closing the store cleanly. Returns `false` if an older version left
 /// no such mark on the lock file, or if the caller may not read the mark.
-pub(crate) fn was_left_open(store: &Path) -> Result<bool> {
+pub(crate) fn was_closed_uncleanly(store: &Path) -> Result<bool> {
     let mut word = [0; 1];
     let is_open = match rustix::fs::getxattr(store.join(layout::LOCK), layout::CLOSED_XATTR, &mut word[..]) {
         Ok(_) => word == *b"0",
         Err(e) => e == Errno::IO,
     };
     // Another daemon may have opened the store since then, which also marks it as open.
-    Ok(is_open && is_free(store)? != Some(false))
+    Ok(is_open && is_store_unlocked(store)? != Some(false))
 }
 
 #[cfg(test)]
@@ -127,7 +131,8 @@ mod tests {
         note.set("left by a crash", 1);
         let mut limit = StallLimit::new(store.path(), Duration::ZERO);
         let mut told = Vec::new();
-        let mut is_over = || limit.is_over(&mut |phase, count| told.push(format!("{phase}: {count}")));
+        let mut is_over =
+            || limit.has_expired_without_progress(&mut |phase, count| told.push(format!("{phase}: {count}")));
         assert!(is_over());
         note.set("keys saved", 7);
         assert_eq!([is_over(), is_over()], [false, true]);

@@ -13,20 +13,20 @@ use super::memory;
 use crate::error::{Error, Kind, Result};
 use crate::os::{lock_exclusive, memory_file};
 
-const EMPTY: u8 = 0;
-const REQUESTED: u8 = b'?';
-const TAKEN: u8 = b'.';
-const APPLIED: u8 = b'+';
-const REFUSED: u8 = b'-';
-const NEEDS_HAND_OVER: u8 = b'>';
+const STATE_EMPTY: u8 = 0;
+const STATE_REQUESTED: u8 = b'?';
+const STATE_TAKEN: u8 = b'.';
+const STATE_APPLIED: u8 = b'+';
+const STATE_REFUSED: u8 = b'-';
+const STATE_NEEDS_HAND_OVER: u8 = b'>';
 
 /// The name of the mailbox's memfd, by which a command finds it among the descriptors of the process `owner`.
-fn name(owner: u32) -> String {
+fn mailbox_memfd_name(owner: u32) -> String {
     format!("fencefs-reload-{owner}")
 }
 
 /// The answer of a supervisor or daemon to a request for a reload.
-pub(crate) enum Answer {
+pub(crate) enum ReloadAnswer {
     Applied,
     /// The reload has failed for this reason, and nothing has changed.
     Refused(String),
@@ -35,75 +35,75 @@ pub(crate) enum Answer {
 }
 
 /// An open mailbox file. Both its owner and the reloading command use this type.
-pub(crate) struct Mailbox(File);
+pub(crate) struct ReloadMailbox(File);
 
-impl Mailbox {
+impl ReloadMailbox {
     /// Makes this process's mailbox.
-    pub(crate) fn new() -> Result<Mailbox> {
-        memory_file(&name(std::process::id())).map(Mailbox)
+    pub(crate) fn new() -> Result<ReloadMailbox> {
+        memory_file(&mailbox_memfd_name(std::process::id())).map(ReloadMailbox)
     }
 
     /// Opens the mailbox of a process. A supervisor before version 0.3 has none, nor has a daemon before 0.5.
-    pub(crate) fn of_process(owner: u32) -> Option<Mailbox> {
-        memory::find(owner, &name(owner)).map(Mailbox)
+    pub(crate) fn of_process(owner: u32) -> Option<ReloadMailbox> {
+        memory::open_memfd_of_process(owner, &mailbox_memfd_name(owner)).map(ReloadMailbox)
     }
 
     /// Keeps other commands from reloading until the mailbox is dropped.
     pub(crate) fn lock(&self) -> Result<()> {
         match lock_exclusive(&self.0)? {
             // Empty the mailbox, or our lock would make the request of a command that has ended look valid again.
-            true => self.write(EMPTY, &[]),
+            true => self.write(STATE_EMPTY, &[]),
             false => Err(Error::new(Kind::Busy, "another reload is under way")),
         }
     }
 
     /// Locks the mailbox and leaves a request there. The request is void once the mailbox is dropped.
-    pub(crate) fn request(&self, argv: &[OsString]) -> Result<()> {
+    pub(crate) fn post_request(&self, argv: &[OsString]) -> Result<()> {
         self.lock()?;
-        self.write(REQUESTED, argv.join(OsStr::new("\0")).as_bytes())
+        self.write(STATE_REQUESTED, argv.join(OsStr::new("\0")).as_bytes())
     }
 
     /// The answer to the request, or `None` while the mailbox's owner has not given it.
-    pub(crate) fn outcome(&self) -> Result<Option<Answer>> {
+    pub(crate) fn poll_answer(&self) -> Result<Option<ReloadAnswer>> {
         Ok(match self.read()? {
-            (APPLIED, _) => Some(Answer::Applied),
-            (REFUSED, why) => Some(Answer::Refused(String::from_utf8_lossy(&why).into_owned())),
-            (NEEDS_HAND_OVER, _) => Some(Answer::NeedsHandOver),
+            (STATE_APPLIED, _) => Some(ReloadAnswer::Applied),
+            (STATE_REFUSED, why) => Some(ReloadAnswer::Refused(String::from_utf8_lossy(&why).into_owned())),
+            (STATE_NEEDS_HAND_OVER, _) => Some(ReloadAnswer::NeedsHandOver),
             _ => None,
         })
     }
 
     /// Returns the arguments of a new request whose command still waits, if there is one, and marks it as taken.
-    pub(crate) fn take(&self) -> Result<Option<Vec<OsString>>> {
+    pub(crate) fn take_request(&self) -> Result<Option<Vec<OsString>>> {
         let (state, words) = self.read()?;
         let argv: Vec<OsString> =
             words.split(|b| *b == 0).map(|word| OsStr::from_bytes(word).into()).collect();
         // Every request begins with `mount STORE MOUNTPOINT`.
-        if state != REQUESTED || argv.len() < 3 || !memory::is_locked(&self.0)? {
+        if state != STATE_REQUESTED || argv.len() < 3 || !memory::is_locked(&self.0)? {
             return Ok(None);
         }
-        self.write(TAKEN, &[]).map(|()| Some(argv))
+        self.write(STATE_TAKEN, &[]).map(|()| Some(argv))
     }
 
     /// Whether the command that left the last taken request is still waiting for the answer.
-    pub(crate) fn is_awaited(&self) -> Result<bool> {
-        Ok(self.read()?.0 == TAKEN && memory::is_locked(&self.0)?)
+    pub(crate) fn is_requester_waiting(&self) -> Result<bool> {
+        Ok(self.read()?.0 == STATE_TAKEN && memory::is_locked(&self.0)?)
     }
 
     /// Answers the request that was taken last.
-    pub(crate) fn answer(&self, answer: &Answer) -> Result<()> {
+    pub(crate) fn post_answer(&self, answer: &ReloadAnswer) -> Result<()> {
         match (self.read()?.0, answer) {
-            (TAKEN, Answer::Applied) => self.write(APPLIED, &[]),
-            (TAKEN, Answer::Refused(why)) => self.write(REFUSED, why.as_bytes()),
-            (TAKEN, Answer::NeedsHandOver) => self.write(NEEDS_HAND_OVER, &[]),
+            (STATE_TAKEN, ReloadAnswer::Applied) => self.write(STATE_APPLIED, &[]),
+            (STATE_TAKEN, ReloadAnswer::Refused(why)) => self.write(STATE_REFUSED, why.as_bytes()),
+            (STATE_TAKEN, ReloadAnswer::NeedsHandOver) => self.write(STATE_NEEDS_HAND_OVER, &[]),
             _ => Ok(()),
         }
     }
 
-    /// Reads the state byte and its text. While the other process writes, the state is [`EMPTY`] or the previous one.
+    /// Reads the state byte and its text. While the other process writes, the state is [`STATE_EMPTY`] or the previous one.
     fn read(&self) -> Result<(u8, Vec<u8>)> {
         let mut file = &self.0;
-        let mut state = [EMPTY];
+        let mut state = [STATE_EMPTY];
         let mut text = Vec::new();
         // Read the state first. It is written last, so its text is complete by then.
         let read = file.read_at(&mut state, 0).and_then(|_| file.seek(SeekFrom::Start(1)));

@@ -9,27 +9,27 @@ use crate::error::{Error, Result};
 use crate::os::{self, other_process};
 
 /// The journal in which each daemon records the kernel's view of the mount for the next daemon. The supervisor makes it.
-pub(crate) const JOURNAL: &str = "fencefs-known";
+pub(crate) const JOURNAL_MEMFD: &str = "fencefs-known";
 /// The daemon's reply to FUSE_INIT. A supervisor that takes the mount over reads it.
-pub(crate) const ANSWER: &str = "fencefs-answer";
+pub(crate) const INIT_REPLY_MEMFD: &str = "fencefs-answer";
 /// An empty file by which a supervisor says that it can start any number of daemons.
-pub(crate) const NO_LIMIT: &str = "fencefs-no-limit";
+pub(crate) const UNLIMITED_DAEMONS_MEMFD: &str = "fencefs-no-limit";
 /// The outline of the store that served last, as JSON. The supervisor makes the file, and its daemons write it.
-pub(crate) const OUTLINE: &str = "fencefs-outline";
+pub(crate) const STORE_OUTLINE_MEMFD: &str = "fencefs-outline";
 /// The tenants file and the coordinator's file in force, as JSON. The supervisor makes it, and its daemons write it.
-pub(crate) const FILES: &str = "fencefs-files";
+pub(crate) const CONFIG_FILES_MEMFD: &str = "fencefs-files";
 /// The supervisor writes a byte to this file before it stops its daemon, which can thus tell who has sent the signal.
-pub(crate) const STOPPING: &str = "fencefs-stopping";
+pub(crate) const STOP_NOTICE_MEMFD: &str = "fencefs-stopping";
 
 /// Makes a memfd with this name and content. Other processes can find it for as long as the returned file stays open.
-pub(crate) fn keep(name: &str, content: &[u8]) -> Result<File> {
+pub(crate) fn create_memfd(name: &str, content: &[u8]) -> Result<File> {
     let mut file = os::memory_file(name)?;
     file.write_all(content).map_err(|e| Error::os(format!("cannot write the file {name} in memory"), e))?;
     Ok(file)
 }
 
 /// Opens the memfd with this name that the process `pid` keeps open.
-pub(crate) fn find(pid: u32, name: &str) -> Option<File> {
+pub(crate) fn open_memfd_of_process(pid: u32, name: &str) -> Option<File> {
     let number = other_process::descriptor_number(pid, format!("/memfd:{name} (deleted)").as_ref())?;
     OpenOptions::new().read(true).write(true).open(format!("/proc/{pid}/fd/{number}")).ok()
 }
@@ -42,11 +42,11 @@ pub(super) fn is_locked(file: &File) -> Result<bool> {
 }
 
 /// A memfd that is not empty while an unsupervised daemon serves. It is the guard's stdout, and is emptied on drop.
-pub(crate) struct RunningMark(pub(crate) File);
+pub(crate) struct DaemonRunningMark(pub(crate) File);
 
-impl RunningMark {
-    pub(crate) fn new() -> Result<RunningMark> {
-        keep("running", &[0]).map(RunningMark)
+impl DaemonRunningMark {
+    pub(crate) fn new() -> Result<DaemonRunningMark> {
+        create_memfd("running", &[0]).map(DaemonRunningMark)
     }
 
     /// Tells a guard whether its daemon ended without dropping the mark, by a kill or a crash.
@@ -55,7 +55,7 @@ impl RunningMark {
     }
 }
 
-impl Drop for RunningMark {
+impl Drop for DaemonRunningMark {
     fn drop(&mut self) {
         if let Err(e) = os::truncate(&self.0, 0) {
             log::warn!("the guard will report this stop as a crash: {e}");

@@ -1,6 +1,6 @@
 //! `--take-over`: how one supervisor passes a live mount to another, such as the next pod of a DaemonSet.
 //!
-//! Every supervisor keeps an empty file in memory, its [`Offer`]. A successor opens that through /proc, locks it, and asks the daemon
+//! Every supervisor keeps an empty file in memory, its [`TakeoverOffer`]. A successor opens that through /proc, locks it, and asks the daemon
 //! to let go. The old supervisor finds the lock and starts no further daemon. If the successor's daemon comes up, the successor writes
 //! a byte to the file. If the lock is released without that byte, the old supervisor resumes. A successor that is stopped while the
 //! old supervisor still runs, as in a rollback, writes a second byte and releases the lock. The old one then takes the mount over in turn.
@@ -23,11 +23,11 @@ fn offer_name(supervisor: u32) -> String {
 }
 
 /// The old supervisor's side.
-pub(crate) struct Offer(File);
+pub(crate) struct TakeoverOffer(File);
 
-impl Offer {
-    pub(crate) fn new() -> Result<Offer> {
-        memory_file(&offer_name(std::process::id())).map(Offer)
+impl TakeoverOffer {
+    pub(crate) fn new() -> Result<TakeoverOffer> {
+        memory_file(&offer_name(std::process::id())).map(TakeoverOffer)
     }
 
     /// Whether a successor has locked the offer: it is taking the mount over, or has taken it and still runs.
@@ -35,67 +35,67 @@ impl Offer {
         memory::is_locked(&self.0)
     }
 
-    /// Locks out successors until [`Offer::renew`] or [`Offer::is_claimed`]. Returns `false` if one has come already.
-    pub(crate) fn withhold(&self) -> Result<bool> {
+    /// Locks out successors until [`TakeoverOffer::unlock_for_takeover`] or [`TakeoverOffer::is_claimed`]. Returns `false` if one has come already.
+    pub(crate) fn try_lock_against_takeover(&self) -> Result<bool> {
         lock_exclusive(&self.0)
     }
 
-    /// Releases the lock of [`Offer::withhold`], so that a successor can claim the mount again.
-    pub(crate) fn renew(&self) -> Result<()> {
+    /// Releases the lock of [`TakeoverOffer::try_lock_against_takeover`], so that a successor can claim the mount again.
+    pub(crate) fn unlock_for_takeover(&self) -> Result<()> {
         self.is_claimed().map(drop)
     }
 
     /// Whether the successor wants to give the mount back.
-    pub(crate) fn is_recalled(&self) -> Result<bool> {
+    pub(crate) fn is_successor_returning_mount(&self) -> Result<bool> {
         Ok(os::stat(&self.0)?.size_bytes > 1)
     }
 
     /// Whether a successor's daemon has served the mount.
-    pub(crate) fn is_taken(&self) -> Result<bool> {
+    pub(crate) fn has_successor_served(&self) -> Result<bool> {
         Ok(os::stat(&self.0)?.size_bytes > 0)
     }
 }
 
 /// A successor's claim on the supervisor that has the mount now.
 #[derive(Debug)]
-pub(crate) struct Predecessor {
+pub(crate) struct OldSupervisorClaim {
     lock: File,
     pub(crate) process: OtherProcess,
     /// False for a supervisor of version 0.1, which makes no offer and is controlled by signals instead.
     has_offer: bool,
 }
 
-impl Predecessor {
+impl OldSupervisorClaim {
     /// Keeps the supervisor of a daemon from starting another one, until the result is dropped.
-    pub(crate) fn claim(supervisor: u32, daemon: u32) -> Result<Predecessor> {
-        let offer = memory::find(supervisor, &offer_name(supervisor));
+    pub(crate) fn acquire(supervisor: u32, daemon: u32) -> Result<OldSupervisorClaim> {
+        let offer = memory::open_memfd_of_process(supervisor, &offer_name(supervisor));
         let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
         let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
         let has_offer = offer.is_some();
         // Without an offer, lock any file that competing successors would lock too.
-        let lock = offer.or_else(|| memory::find(daemon, memory::ANSWER));
+        let lock = offer.or_else(|| memory::open_memfd_of_process(daemon, memory::INIT_REPLY_MEMFD));
         let lock = lock.or_else(|| File::open(format!("/proc/{daemon}")).ok()).ok_or_else(ended)?;
         if !lock_exclusive(&lock)? {
             return Err(Error::new(Kind::Busy, "another process is taking it over"));
         }
-        let predecessor = Predecessor { lock, process, has_offer };
+        let predecessor = OldSupervisorClaim { lock, process, has_offer };
         predecessor.signal(Signal::STOP).map(|()| predecessor)
     }
 
     /// Call this once the old daemon has released the mount. Returns the claim, or kills a predecessor that has no offer.
-    pub(crate) fn displace(self) -> Result<Option<Predecessor>> {
+    pub(crate) fn keep_or_kill_if_no_offer(self) -> Result<Option<OldSupervisorClaim>> {
         // Any signal but SIGKILL would make a supervisor without an offer unmount.
         self.signal(Signal::KILL)?;
         Ok(self.has_offer.then_some(self))
     }
 
     /// Tells the old supervisor that the successor's daemon serves the mount.
-    pub(crate) fn confirm(&self) -> Result<()> {
+    pub(crate) fn confirm_takeover(&self) -> Result<()> {
         self.lock.write_all_at(b"1", 0).map_err(|e| Error::os("cannot confirm the take-over", e))
     }
 
     /// Asks the old supervisor to take the mount back. A supervisor up to version 0.5 exits instead.
-    pub(crate) fn recall(&self) -> Result<()> {
+    pub(crate) fn ask_to_take_mount_back(&self) -> Result<()> {
         let failed = |e| Error::os("cannot give the mount back", e);
         self.lock.write_all_at(b"2", 1).map_err(failed)?;
         rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock).map_err(|e| failed(e.into()))
@@ -106,7 +106,7 @@ impl Predecessor {
     }
 }
 
-impl Drop for Predecessor {
+impl Drop for OldSupervisorClaim {
     fn drop(&mut self) {
         if let Err(e) = self.signal(Signal::CONT) {
             log::error!("{e}");

@@ -33,8 +33,8 @@ impl ParentPipe {
     /// Takes the pipe off stdout, so that nothing else writes to it and no child inherits it. Call it on the main thread.
     /// Until the mount is live, the daemon gets SIGTERM when its parent dies. Otherwise it might wait for long with the
     /// store locked, and nobody would know of it.
-    pub(crate) fn take() -> Result<Self> {
-        end_with_parent(Some(signals::STOP))?;
+    pub(crate) fn take_from_stdout() -> Result<Self> {
+        set_signal_on_parent_death(Some(signals::STOP))?;
         let failed = |e| Error::os("cannot open the pipe to the mount command", e);
         let pipe = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
         rustix::stdio::dup2_stdout(dev_null()?).map_err(|e| failed(e.into()))?;
@@ -42,80 +42,80 @@ impl ParentPipe {
     }
 
     /// Whether the parent is still waiting to hear that the mount is live.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_parent_awaiting_mount(&self) -> bool {
         self.is_waiting.load(Ordering::Relaxed)
     }
 
     /// Writes a line in one piece, since several threads use the pipe.
-    fn say(&self, line: &str) -> std::io::Result<()> {
+    fn write_line(&self, line: &str) -> std::io::Result<()> {
         (&self.pipe).write_all(format!("{}\n", one_line(line)).as_bytes())
     }
 
-    /// Reports the progress of a long step. A failed write is ignored: [`ParentPipe::live`] finds out if the parent is gone.
-    pub(crate) fn progress(&self, phase: &str, count: u64) {
-        drop(self.say(&format!("progress {phase} {count}")));
+    /// Reports the progress of a long step. A failed write is ignored: [`ParentPipe::detach_and_report_live`] finds out if the parent is gone.
+    pub(crate) fn report_progress(&self, phase: &str, count: u64) {
+        drop(self.write_line(&format!("progress {phase} {count}")));
     }
 
     /// Sends the supervisor this daemon's reply to FUSE_INIT, which the connection's next daemon must keep to.
-    pub(crate) fn answered(&self, answer: &[u8]) {
-        drop(self.say(&format!("answer {}", STANDARD_NO_PAD.encode(answer))));
+    pub(crate) fn report_init_reply(&self, answer: &[u8]) {
+        drop(self.write_line(&format!("answer {}", STANDARD_NO_PAD.encode(answer))));
     }
 
     /// Says that the store is open, and waits until no other daemon serves. Returns the description of the connection.
-    pub(crate) fn wait_for_turn(&self) -> Result<String> {
+    pub(crate) fn wait_for_connection(&self) -> Result<String> {
         let failed = |e| Error::os("cannot ask the supervisor for the FUSE connection", e);
-        self.say("opened").map_err(failed)?;
+        self.write_line("opened").map_err(failed)?;
         let line = BufReader::new(&self.pipe).lines().next();
         line.unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into())).map_err(failed)
     }
 
     /// Says that another daemon may serve the connection, while this one closes the store.
-    pub(crate) fn released(&self) {
-        drop(self.say("released"));
+    pub(crate) fn report_connection_released(&self) {
+        drop(self.write_line("released"));
     }
 
     /// Says why the drive cannot serve. The supervisor then kills this daemon.
-    pub(crate) fn outage(&self, cause: &str) {
-        drop(self.say(&format!("outage: {cause}")));
+    pub(crate) fn report_drive_outage(&self, cause: &str) {
+        drop(self.write_line(&format!("outage: {cause}")));
     }
 
     /// Names the cause of the stand-in that this daemon serves.
-    pub(crate) fn stand_in(&self, cause: &str) {
-        drop(self.say(&format!("stand-in {cause}")));
+    pub(crate) fn report_stand_in_cause(&self, cause: &str) {
+        drop(self.write_line(&format!("stand-in {cause}")));
     }
 
     /// Detaches from the terminal, and reports that the mount is live. Fails if the parent has exited.
-    pub(crate) fn live(&self, log_file: Option<&File>) -> Result<()> {
+    pub(crate) fn detach_and_report_live(&self, log_file: Option<&File>) -> Result<()> {
         let failed = |e: rustix::io::Errno| Error::os("cannot detach from the terminal", e);
         rustix::stdio::dup2_stderr(log_file.unwrap_or(&dev_null()?)).map_err(failed)?;
         rustix::process::setsid().map_err(failed)?;
-        self.live_here()
+        self.report_live_without_detaching()
     }
 
     /// Reports that the mount is live, without leaving the session or redirecting stderr.
-    pub(crate) fn live_here(&self) -> Result<()> {
+    pub(crate) fn report_live_without_detaching(&self) -> Result<()> {
         self.is_waiting.store(false, Ordering::Relaxed);
-        end_with_parent(None)?;
+        set_signal_on_parent_death(None)?;
         let what = "cannot report that the mount is ready, because the mount command has exited";
-        self.say("ready").map_err(|e| Error::new(Kind::NotFound, format!("{what}: {e}")))
+        self.write_line("ready").map_err(|e| Error::new(Kind::NotFound, format!("{what}: {e}")))
     }
 
     /// Reports the error for which the mount has failed.
-    pub(crate) fn failed(&self, error: &Error) {
-        if let Err(e) = self.say(&format!("error: {error}")) {
+    pub(crate) fn report_failure(&self, error: &Error) {
+        if let Err(e) = self.write_line(&format!("error: {error}")) {
             log::error!("{error} (cannot report this to the mount command: {e})");
         }
     }
 }
 
-fn end_with_parent(signal: Option<Signal>) -> Result<()> {
+fn set_signal_on_parent_death(signal: Option<Signal>) -> Result<()> {
     set_parent_process_death_signal(signal)
         .map_err(|e| Error::os("cannot set the daemon's parent-death signal", e))
 }
 
 /// A line that a daemon has written to the pipe, parsed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Line {
+pub(crate) enum DaemonMessage {
     Progress { phase: String, count: u64 },
     Answer(Vec<u8>),
     Opened,
@@ -126,21 +126,21 @@ pub(crate) enum Line {
     Failed(String),
 }
 
-impl Line {
+impl DaemonMessage {
     /// Returns `None` for a line that this version does not understand.
-    fn parse(line: &str) -> Option<Line> {
+    fn parse(line: &str) -> Option<DaemonMessage> {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         match word {
-            "ready" => Some(Line::Ready),
-            "opened" => Some(Line::Opened),
-            "released" => Some(Line::Released),
-            "outage:" => Some(Line::Outage(rest.to_owned())),
-            "stand-in" => Some(Line::StandIn(rest.to_owned())),
-            "error:" => Some(Line::Failed(rest.to_owned())),
-            "answer" => STANDARD_NO_PAD.decode(rest).ok().map(Line::Answer),
+            "ready" => Some(DaemonMessage::Ready),
+            "opened" => Some(DaemonMessage::Opened),
+            "released" => Some(DaemonMessage::Released),
+            "outage:" => Some(DaemonMessage::Outage(rest.to_owned())),
+            "stand-in" => Some(DaemonMessage::StandIn(rest.to_owned())),
+            "error:" => Some(DaemonMessage::Failed(rest.to_owned())),
+            "answer" => STANDARD_NO_PAD.decode(rest).ok().map(DaemonMessage::Answer),
             "progress" => {
                 let (phase, count) = rest.rsplit_once(' ')?;
-                Some(Line::Progress { phase: phase.to_owned(), count: count.parse().ok()? })
+                Some(DaemonMessage::Progress { phase: phase.to_owned(), count: count.parse().ok()? })
             }
             _ => None,
         }
@@ -148,18 +148,22 @@ impl Line {
 }
 
 /// Reads a daemon's lines until it closes the pipe.
-pub(crate) fn lines(pipe: impl Read) -> impl Iterator<Item = Line> {
-    BufReader::new(pipe).lines().map_while(|line| line.ok()).filter_map(|line| Line::parse(&line))
+pub(crate) fn read_daemon_messages(pipe: impl Read) -> impl Iterator<Item = DaemonMessage> {
+    BufReader::new(pipe).lines().map_while(|line| line.ok()).filter_map(|line| DaemonMessage::parse(&line))
 }
 
 /// Reads until the daemon reports success or an error, and passes its progress to `tell`. Returns `None` if it exits first.
 pub(crate) fn read_outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
-    for line in lines(pipe) {
+    for line in read_daemon_messages(pipe) {
         match line {
-            Line::Ready => return Some(Ok(())),
-            Line::Failed(sentence) => return Some(Err(Error::new(Kind::Invalid, sentence))),
-            Line::Progress { phase, count } => tell(&phase, count),
-            Line::Answer(_) | Line::Opened | Line::Released | Line::Outage(_) | Line::StandIn(_) => {}
+            DaemonMessage::Ready => return Some(Ok(())),
+            DaemonMessage::Failed(sentence) => return Some(Err(Error::new(Kind::Invalid, sentence))),
+            DaemonMessage::Progress { phase, count } => tell(&phase, count),
+            DaemonMessage::Answer(_)
+            | DaemonMessage::Opened
+            | DaemonMessage::Released
+            | DaemonMessage::Outage(_)
+            | DaemonMessage::StandIn(_) => {}
         }
     }
     None
@@ -184,8 +188,8 @@ mod tests {
         assert_eq!(heard("progress scan 1\nready\n"), Some(Ok(())));
         assert_eq!(heard("progress scan 1\nprogress x\nnoise\n"), None);
         assert_eq!(heard("error: cannot open store /s: no\n"), Some(Err("cannot open store /s: no".into())));
-        assert_eq!(Line::parse("answer AAH/"), Some(Line::Answer(vec![0, 1, 255])));
-        let progress = Line::Progress { phase: "a b".into(), count: 3 };
-        assert_eq!(Line::parse("progress a b 3"), Some(progress));
+        assert_eq!(DaemonMessage::parse("answer AAH/"), Some(DaemonMessage::Answer(vec![0, 1, 255])));
+        let progress = DaemonMessage::Progress { phase: "a b".into(), count: 3 };
+        assert_eq!(DaemonMessage::parse("progress a b 3"), Some(progress));
     }
 }

@@ -14,13 +14,13 @@ pub(crate) const HAND_OVER: Signal = Signal::USR1;
 pub(crate) const RELOAD_IN_PLACE: Signal = Signal::USR2;
 
 /// Installs handlers for SIGTERM, SIGINT and SIGHUP, which ask for a stop, and for the signals in `others`.
-pub(crate) fn catch(others: &[Signal]) -> Result<Signals> {
+pub(crate) fn catch_stop_signals_and(others: &[Signal]) -> Result<Signals> {
     Signals::new([SIGTERM, SIGINT, SIGHUP].into_iter().chain(others.iter().map(|signal| signal.as_raw())))
         .map_err(|e| Error::os("cannot install signal handlers", e))
 }
 
 /// A blocking iterator over the caught signals. It skips SIGHUP if the process runs in the background.
-pub(crate) fn received(caught: &mut Signals, in_background: bool) -> impl Iterator<Item = Signal> {
+pub(crate) fn iter_caught_signals(caught: &mut Signals, in_background: bool) -> impl Iterator<Item = Signal> {
     caught
         .forever()
         .filter(move |signal| *signal != SIGHUP || !in_background)

@@ -13,11 +13,11 @@ use crate::error::{Error, Result};
 use crate::os::other_process;
 
 /// The directory's path within its tmpfs. Other processes recognise the descriptor by this path in /proc.
-const PATH: &str = "/fencefs-stand-in";
+const DIR_PATH_IN_TMPFS: &str = "/fencefs-stand-in";
 /// The file that keeps the text of a tenants file. It lies beside the stand-in's directory, since that is a store.
-const TENANTS: &str = "../tenants";
+const SAVED_TENANTS_FILE: &str = "../tenants";
 /// The options of the tmpfs. It takes memory only for what it holds.
-const LIMITS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
+const TMPFS_LIMIT_OPTIONS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 #[derive(Debug)]
@@ -28,41 +28,41 @@ impl StandInDir {
     pub(crate) fn new() -> Result<StandInDir> {
         let made = || {
             let context = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
-            for (option, value) in LIMITS {
+            for (option, value) in TMPFS_LIMIT_OPTIONS {
                 rustix::mount::fsconfig_set_string(&context, option, value)?;
             }
             rustix::mount::fsconfig_create(&context)?;
             let root =
                 rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-            rustix::fs::mkdirat(&root, &PATH[1..], Mode::RWXU)?;
-            rustix::fs::openat(&root, &PATH[1..], FLAGS, Mode::empty())
+            rustix::fs::mkdirat(&root, &DIR_PATH_IN_TMPFS[1..], Mode::RWXU)?;
+            rustix::fs::openat(&root, &DIR_PATH_IN_TMPFS[1..], FLAGS, Mode::empty())
         };
         made().map(StandInDir).map_err(|e| Error::os("cannot make a tmpfs to stand in for the drive", e))
     }
 
     /// Opens the stand-in directory that the process `pid` has open, if it has one.
     pub(crate) fn of_process(pid: u32) -> Option<StandInDir> {
-        let number = other_process::descriptor_number(pid, Path::new(PATH))?;
+        let number = other_process::descriptor_number(pid, Path::new(DIR_PATH_IN_TMPFS))?;
         rustix::fs::open(format!("/proc/{pid}/fd/{number}"), FLAGS, Mode::empty()).ok().map(StandInDir)
     }
 
     /// Renames the directory, so that no process mistakes a descriptor of it that is still open for that of a stand-in.
-    pub(crate) fn retire(&self) -> Result<()> {
-        let renamed = rustix::fs::renameat(&self.0, format!("..{PATH}"), &self.0, "../retired");
+    pub(crate) fn rename_as_retired(&self) -> Result<()> {
+        let renamed = rustix::fs::renameat(&self.0, format!("..{DIR_PATH_IN_TMPFS}"), &self.0, "../retired");
         renamed.map_err(|e| Error::os("cannot retire the stand-in", e))
     }
 
     /// Keeps the text of a tenants file that was applied to the stand-in, and that the store has yet to get.
-    pub(crate) fn keep_tenants(&self, text: &str) -> Result<()> {
-        let unfinished = self.path().join(TENANTS).with_extension("new");
+    pub(crate) fn save_tenants_file(&self, text: &str) -> Result<()> {
+        let unfinished = self.path().join(SAVED_TENANTS_FILE).with_extension("new");
         let written = std::fs::write(&unfinished, text);
-        let kept = written.and_then(|()| std::fs::rename(&unfinished, self.path().join(TENANTS)));
+        let kept = written.and_then(|()| std::fs::rename(&unfinished, self.path().join(SAVED_TENANTS_FILE)));
         kept.map_err(|e| Error::os("cannot keep the tenants file for the store", e))
     }
 
-    /// The text that [`StandInDir::keep_tenants`] has saved last, if any.
-    pub(crate) fn tenants(&self) -> Option<String> {
-        std::fs::read_to_string(self.path().join(TENANTS)).ok()
+    /// The text that [`StandInDir::save_tenants_file`] has saved last, if any.
+    pub(crate) fn saved_tenants_file(&self) -> Option<String> {
+        std::fs::read_to_string(self.path().join(SAVED_TENANTS_FILE)).ok()
     }
 
     /// A path by which this process reaches the directory, for as long as `self` lives.

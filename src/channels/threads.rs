@@ -8,27 +8,28 @@ use crate::os::process::{self, blocked_threads};
 /// The name of a daemon's threads that may stay blocked in the kernel after its death, as in invalidating an entry.
 pub const HELD_THREADS: &str = "fencefs-forget";
 /// The name of the thread that wakes an event loop for a hand-over.
-pub(crate) const LEAVE: &str = "fencefs-leave";
+pub(crate) const HAND_OVER_WAKER_THREAD: &str = "fencefs-leave";
 /// The name of the thread that invalidates inodes after a hand-over.
-pub(crate) const SWEEP: &str = "fencefs-sweep";
+pub(crate) const INODE_INVALIDATOR_THREAD: &str = "fencefs-sweep";
 /// The name of the thread that cuts off the open descriptors of a discarded value.
-pub(crate) const CUT_OFF: &str = "fencefs-cut-off";
+pub(crate) const DESCRIPTOR_CUT_OFF_THREAD: &str = "fencefs-cut-off";
 /// The threads that can wait for the daemon's own mount.
-const OWN_MOUNT_CALLERS: [&str; 3] = [LEAVE, SWEEP, CUT_OFF];
+const THREADS_CALLING_OWN_MOUNT: [&str; 3] =
+    [HAND_OVER_WAKER_THREAD, INODE_INVALIDATOR_THREAD, DESCRIPTOR_CUT_OFF_THREAD];
 
 /// Whether a thread of the daemon `pid` is blocked on the disk, as in a long sync.
 pub(crate) fn any_waits_for_disk(pid: u32) -> bool {
     blocked_threads(pid)
         .iter()
-        .any(|name| name != HELD_THREADS && !OWN_MOUNT_CALLERS.contains(&name.as_str()))
+        .any(|name| name != HELD_THREADS && !THREADS_CALLING_OWN_MOUNT.contains(&name.as_str()))
 }
 
 /// Whether a thread of the daemon `pid` is blocked in a call on that daemon's own mount.
 pub(crate) fn any_waits_for_own_mount(pid: u32) -> bool {
-    blocked_threads(pid).iter().any(|name| OWN_MOUNT_CALLERS.contains(&name.as_str()))
+    blocked_threads(pid).iter().any(|name| THREADS_CALLING_OWN_MOUNT.contains(&name.as_str()))
 }
 
 /// Whether the daemon has died, and only threads are left that end once the next daemon answers.
-pub(crate) fn only_blocked_ones_remain(pid: u32) -> bool {
+pub(crate) fn is_dead_but_for_blocked_threads(pid: u32) -> bool {
     process::is_held(pid, HELD_THREADS)
 }

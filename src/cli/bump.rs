@@ -41,7 +41,8 @@ pub(super) struct BumpArgs {
 
 pub(super) fn run(args: &BumpArgs) -> Result<()> {
     let words = args.coordinator.clone().unwrap_or_default();
-    let Coordinator::Etcd(settings) = coordinator::read(words, args.coordinator_file.as_deref())? else {
+    let Coordinator::Etcd(settings) = coordinator::load_coordinator(words, args.coordinator_file.as_deref())?
+    else {
         let sentence = "bump applies only to a fleet's ledger: give an etcd:// coordinator";
         return Err(Error::new(Kind::Invalid, sentence));
     };

@@ -10,12 +10,12 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::de::IgnoredAny;
 
 use super::shared::control_client::{self, ControlClient};
-use super::shared::holders::Holder;
+use super::shared::holders::MountUsingProcess;
 use super::shared::patience::ANSWER_WAIT;
-use super::{cannot, complain, print};
+use super::{os_error_mapper, print, print_to_stderr};
 use crate::error::Result;
 
-const FEED: &str = ".fencefs/events";
+const EVENT_FEED_PATH: &str = ".fencefs/events";
 /// Longer than any line, so that each read returns whole lines.
 const BUFFER_BYTES: usize = 1 << 20;
 /// The feed is read at least this often, since a daemon that crashes does not wake a reader in poll(2).
@@ -30,17 +30,17 @@ pub(super) struct EventsArgs {
 
 /// Prints the feed until it ends, also across a change of the daemon.
 pub(super) fn run(args: &EventsArgs) -> Result<()> {
-    let path = args.mountpoint.join(FEED);
+    let path = args.mountpoint.join(EVENT_FEED_PATH);
     loop {
         // Read the status first, for a clear error if the path is no mount or the daemon does not answer.
-        control_client::tell_of_stand_in(&control_client::status(&args.mountpoint)?);
+        control_client::warn_if_from_stand_in(&control_client::status(&args.mountpoint)?);
         let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
-        match print_feed(feed.map_err(cannot("open", &path))?)? {
+        match print_feed(feed.map_err(os_error_mapper("open", &path))?)? {
             Ok(()) => return Ok(()),
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESTALE | libc::ECONNABORTED)) => {
-                complain("a new daemon has taken over the mount; some events may be missing");
+                print_to_stderr("a new daemon has taken over the mount; some events may be missing");
             }
-            Err(e) => return Err(cannot("read", &path)(e)),
+            Err(e) => return Err(os_error_mapper("read", &path)(e)),
         }
     }
 }
@@ -64,13 +64,13 @@ fn print_feed(mut feed: File) -> Result<io::Result<()>> {
 }
 
 /// If one of `holders` reads the mount's event feed, has the daemon send all readers EOF. Returns whether it did so.
-pub(super) fn end_feed(mountpoint: &Path, holders: &[Holder]) -> bool {
+pub(super) fn end_feed_if_holder_reads_it(mountpoint: &Path, holders: &[MountUsingProcess]) -> bool {
     let descriptors =
         holders.iter().filter_map(|holder| fs::read_dir(format!("/proc/{}/fd", holder.pid)).ok());
     let mut files = descriptors.flatten().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
     let end = || {
         let mut control = ControlClient::open(mountpoint, ANSWER_WAIT)?;
-        control.ask::<IgnoredAny>("events action=end")?.check("events")
+        control.ask::<IgnoredAny>("events action=end")?.require_not_refused("events")
     };
-    files.any(|file| file.ends_with(FEED)) && end().is_ok()
+    files.any(|file| file.ends_with(EVENT_FEED_PATH)) && end().is_ok()
 }

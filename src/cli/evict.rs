@@ -7,8 +7,8 @@ use serde::Deserialize;
 
 use super::shared::control_client::ControlClient;
 use super::shared::patience::ANSWER_WAIT;
-use super::shared::table::{counted, text_of};
-use super::{Stop, print};
+use super::shared::table::{count_with_noun, printable_line};
+use super::{EarlyExit, print};
 use crate::config::{self, format_size};
 use crate::error::{Error, Kind, Result};
 
@@ -44,7 +44,7 @@ fn parse_share(text: &str) -> Result<u8> {
     }
 }
 
-pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &EvictArgs) -> Result<(), EarlyExit> {
     let line = format!("evict to={}", args.to);
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line)?;
     reply.stop_if_refused("cannot evict", args.json)?;
@@ -55,8 +55,8 @@ pub(super) fn run(args: &EvictArgs) -> Result<(), Stop> {
 fn human_readable(reply: &Evicted) -> String {
     let used = format_size(reply.used_bytes);
     let quota = format_size(reply.quota_bytes);
-    let note = text_of(&reply.note).map_or(String::new(), |note| format!(" ({note})"));
-    format!("{} evicted: {used} of {quota} is used{note}\n", counted(reply.evicted, "key"))
+    let note = printable_line(&reply.note).map_or(String::new(), |note| format!(" ({note})"));
+    format!("{} evicted: {used} of {quota} is used{note}\n", count_with_noun(reply.evicted, "key"))
 }
 
 #[cfg(test)]

@@ -63,13 +63,13 @@ use serde_json::{Value, json};
 
 use super::shared::progress::Progress;
 use super::shared::{closing, mountpoint};
-use super::{Stop, path, print};
+use super::{EarlyExit, path, print};
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::recovery::fsck::{FsckFinding, FsckIssue, FsckOptions, FsckSummary, Report, check};
 
 /// The exit status if errors were found, and all of them were repaired.
-const REPAIRED: u8 = 4;
+const REPAIRED_EXIT_STATUS: u8 = 4;
 
 /// Check a store that is not mounted, and optionally repair it
 #[derive(Debug, Args)]
@@ -93,12 +93,12 @@ const AFTER_HELP: &str = "\
 Exit status: 0 if there are no errors, 1 if errors remain, 4 if all errors were repaired.
 Warnings, such as foreign files or records quarantined earlier, need no repair and do not change the exit status.";
 
-pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &FsckArgs) -> Result<(), EarlyExit> {
     let options = FsckOptions { repair: args.repair, verify_data: args.verify_data };
     let found = Findings { progress: Mutex::new(Progress::new()), findings: Mutex::default() };
-    let store = mountpoint::resolve_new(&args.store)?;
-    mountpoint::refuse_a_mount(&store)?;
-    let summary = closing::wait(&store, || check(&args.store, options, &found))?;
+    let store = mountpoint::resolve_possibly_missing(&args.store)?;
+    mountpoint::refuse_store_in_fencefs_mount(&store)?;
+    let summary = closing::retry_while_store_closes(&store, || check(&args.store, options, &found))?;
     let Findings { progress, findings } = found;
     drop(progress);
     let mut findings = findings.into_inner();
@@ -110,8 +110,8 @@ pub(super) fn run(args: &FsckArgs) -> Result<(), Stop> {
     })?;
     match (summary.left(), summary.repaired) {
         (0, 0) => Ok(()),
-        (0, _) => Err(Stop::Status(REPAIRED)),
-        _ => Err(Stop::Status(1)),
+        (0, _) => Err(EarlyExit::Status(REPAIRED_EXIT_STATUS)),
+        _ => Err(EarlyExit::Status(1)),
     }
 }
 

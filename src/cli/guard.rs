@@ -26,16 +26,20 @@ pub(super) struct GuardArgs {
 }
 
 pub(super) fn run(args: &GuardArgs) -> Result<()> {
-    if crate::supervision::guard::run(args.daemon, args.supervisor, args.may_stay)? {
+    if crate::supervision::guard::abort_connection_on_daemon_death(
+        args.daemon,
+        args.supervisor,
+        args.may_stay,
+    )? {
         if args.syslog {
-            logging::copy_to_syslog(&args.mountpoint)?;
+            logging::also_log_to_syslog(&args.mountpoint)?;
         }
         logging::install(log::LevelFilter::Error, None)?;
         log::error!(
             "the daemon (process {}) was killed or has crashed, and the mount no longer answers; mount it again (--supervise does that by itself)",
             args.daemon
         );
-        outlet::drain(outlet::LAST_WORDS_WAIT);
+        outlet::flush_before_exit(outlet::FAILURE_EXIT_FLUSH_TIMEOUT);
     }
     Ok(())
 }

@@ -87,15 +87,15 @@ use serde_json::{Value, json};
 use super::mount::args::QuotaArgs;
 use super::shared::coordinator::{self, CoordinatorParser};
 use super::shared::progress::Progress;
-use super::shared::values::OneOf;
+use super::shared::values::NamedChoiceParser;
 use super::shared::{closing, mountpoint};
-use super::{Stop, path, print};
+use super::{EarlyExit, path, print};
 use crate::config::{Checksum, CoordinatorWords, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::FSDIR;
 use crate::store::importing::copying::{ImportFinding, ImportOptions, ImportSummary};
-use crate::store::importing::ranks::Sources;
+use crate::store::importing::ranks::ImportSourceDirs;
 use crate::store::legacy::{TenantMap, TenantRule, Tree};
 
 /// Copy the values of a Mooncake storage directory into a store that is not mounted
@@ -120,7 +120,7 @@ pub(super) struct ImportArgs {
     #[command(flatten)]
     quota: QuotaArgs,
     /// Store a checksum with each value
-    #[arg(long, value_name = "MODE", value_parser = OneOf(&Checksum::NAMES), ignore_case = true, default_value = "off")]
+    #[arg(long, value_name = "MODE", value_parser = NamedChoiceParser(&Checksum::NAMES), ignore_case = true, default_value = "off")]
     checksum: Checksum,
     /// If the store is part of a fleet, the fleet's etcd address, in the form that
     /// `fencefs mount --coordinator` takes
@@ -141,7 +141,7 @@ Exit status: 0 if the store has every value of DIR, otherwise 1.";
 
 impl ImportArgs {
     /// Refuses combinations of options that are each valid alone, such as a low watermark above the high one.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn refuse_conflicting_options(&self) -> Result<()> {
         self.quota.quota(&self.store)?;
         self.tenants().map(drop)
     }
@@ -156,21 +156,22 @@ impl ImportArgs {
     }
 }
 
-pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
-    let sources = Sources::below(Tree::open(&args.from, &args.fsdir, args.tenants()?)?)?;
-    sources.paths().try_for_each(|fsdir| keep_apart(&args.store, fsdir))?;
+pub(super) fn run(args: &ImportArgs) -> Result<(), EarlyExit> {
+    let sources =
+        ImportSourceDirs::open_with_rank_dirs(Tree::open(&args.from, &args.fsdir, args.tenants()?)?)?;
+    sources.paths().try_for_each(|fsdir| refuse_nested_store_and_source(&args.store, fsdir))?;
     // Clear the umask, so that the imported files keep the modes that they have in Mooncake's directory.
     rustix::process::umask(rustix::fs::Mode::empty());
     let mut shown = Progress::new();
     let update = &mut |phase: &str, count| shown.update(phase, count);
     let words = args.coordinator.clone().unwrap_or_default();
-    let coordinator = coordinator::read(words, args.coordinator_file.as_deref())?;
-    let store = mountpoint::resolve_new(&args.store)?;
+    let coordinator = coordinator::load_coordinator(words, args.coordinator_file.as_deref())?;
+    let store = mountpoint::resolve_possibly_missing(&args.store)?;
     let settings = args.settings()?;
     let open = || Removals::open(&args.store, &settings, &coordinator, update);
-    let removals = closing::wait(&store, open)?;
+    let removals = closing::retry_while_store_closes(&store, open)?;
     let opened = removals.wait_until_open(update);
-    let update = &mut |phase: &str, count, total| shown.update_of(phase, count, total);
+    let update = &mut |phase: &str, count, total| shown.update_with_total(phase, count, total);
     let options = ImportOptions { replace: args.replace };
     let imported = opened.and_then(|()| sources.import(removals.store().importer(), options, update));
     let closed = removals.close();
@@ -182,14 +183,14 @@ pub(super) fn run(args: &ImportArgs) -> Result<(), Stop> {
     } else {
         human_readable(&summary)
     })?;
-    if summary.left() == 0 { Ok(()) } else { Err(Stop::Status(1)) }
+    if summary.left() == 0 { Ok(()) } else { Err(EarlyExit::Status(1)) }
 }
 
 /// Refuses a store inside Mooncake's directory or the reverse: the import would read the store's files as values, or would
 /// write into its source. Also refuses a store path that lies in a fencefs mount.
-fn keep_apart(store: &Path, fsdir: &Path) -> Result<()> {
-    let store = mountpoint::resolve_new(store)?;
-    mountpoint::refuse_a_mount(&store)?;
+fn refuse_nested_store_and_source(store: &Path, fsdir: &Path) -> Result<()> {
+    let store = mountpoint::resolve_possibly_missing(store)?;
+    mountpoint::refuse_store_in_fencefs_mount(&store)?;
     if !store.starts_with(fsdir) && !fsdir.starts_with(&store) {
         return Ok(());
     }
@@ -314,7 +315,7 @@ mod tests {
             ("m/fsdir/new/store", false),
             ("link/fsdir/store", false),
         ] {
-            assert_eq!(keep_apart(&at(store), &at("m/fsdir")).is_ok(), ok, "{store}");
+            assert_eq!(refuse_nested_store_and_source(&at(store), &at("m/fsdir")).is_ok(), ok, "{store}");
         }
     }
 }

@@ -8,7 +8,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::print;
-use super::shared::table::columns;
+use super::shared::table::align_columns;
 use crate::error::Result;
 use crate::os::mountinfo::{self, MountEntry};
 
@@ -35,7 +35,7 @@ fn json_lines(mounts: &[MountEntry]) -> String {
 fn table(mounts: &[MountEntry]) -> String {
     let mut rows = vec![["MOUNTPOINT", "STORE"].map(str::to_owned)];
     rows.extend(mounts.iter().map(|m| [&m.mountpoint, &m.source].map(|path| path.display().to_string())));
-    columns(&rows, 0..0)
+    align_columns(&rows, 0..0)
 }
 
 #[cfg(test)]

@@ -106,60 +106,64 @@ pub fn tree() -> clap::Command {
 /// Parses the command line and runs it.
 pub fn main() -> ExitCode {
     let status = run_and_report();
-    outlet::drain(if status == ExitCode::SUCCESS { outlet::EXIT_WAIT } else { outlet::LAST_WORDS_WAIT });
+    outlet::flush_before_exit(if status == ExitCode::SUCCESS {
+        outlet::EXIT_FLUSH_TIMEOUT
+    } else {
+        outlet::FAILURE_EXIT_FLUSH_TIMEOUT
+    });
     status
 }
 
 fn run_and_report() -> ExitCode {
     match dispatch(std::env::args_os().collect()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Stop::Status(status)) => ExitCode::from(status),
-        Err(Stop::Usage(e)) => {
+        Err(EarlyExit::Status(status)) => ExitCode::from(status),
+        Err(EarlyExit::Usage(e)) => {
             let status = u8::try_from(e.exit_code()).unwrap_or(2);
             // A failure to print the help, as to a closed pipe, does not change the exit status.
             drop(e.print());
             ExitCode::from(status)
         }
         // The reader of stdout has closed it, as `| head` does. That needs no error message.
-        Err(Stop::Failed(e)) if e.kind() == Kind::Io(libc::EPIPE) => ExitCode::FAILURE,
-        Err(Stop::Failed(e)) => {
-            complain(&e.to_string());
+        Err(EarlyExit::Failed(e)) if e.kind() == Kind::Io(libc::EPIPE) => ExitCode::FAILURE,
+        Err(EarlyExit::Failed(e)) => {
+            print_to_stderr(&e.to_string());
             ExitCode::from(e.exit_status())
         }
     }
 }
 
-fn dispatch(argv: Vec<OsString>) -> Result<(), Stop> {
+fn dispatch(argv: Vec<OsString>) -> Result<(), EarlyExit> {
     if argv.first().is_some_and(|program| Path::new(program).ends_with("umount.fuse.fencefs")) {
         return umount::run_as_helper(&argv[1..]);
     }
-    let Some(argv) = argv::normalise(argv) else { return Ok(()) };
-    let mistakes = unit_file::check_command(&argv);
-    for unit_file::Mistake { is_fatal, message, cure } in &mistakes {
-        complain(&format!("{}{message} ({cure})", if *is_fatal { "" } else { "warning: " }));
+    let Some(argv) = argv::put_subcommand_first(argv) else { return Ok(()) };
+    let mistakes = unit_file::check_file_if_started_by_unit(&argv);
+    for unit_file::ConfigMistake { is_fatal, message, cure } in &mistakes {
+        print_to_stderr(&format!("{}{message} ({cure})", if *is_fatal { "" } else { "warning: " }));
     }
     if mistakes.iter().any(|mistake| mistake.is_fatal) {
-        return Err(Stop::Status(2));
+        return Err(EarlyExit::Status(2));
     }
-    run(parse(argv).map_err(Stop::Usage)?)
+    run(parse(argv).map_err(EarlyExit::Usage)?)
 }
 
 /// Why a command ends early. Each variant decides the exit status and what is still to be printed.
-enum Stop {
+enum EarlyExit {
     Usage(clap::Error),
     Failed(Error),
     /// The command has printed all that it has to say, and ends with this status.
     Status(u8),
 }
 
-impl From<Error> for Stop {
-    fn from(error: Error) -> Stop {
-        Stop::Failed(error)
+impl From<Error> for EarlyExit {
+    fn from(error: Error) -> EarlyExit {
+        EarlyExit::Failed(error)
     }
 }
 
 /// A parsed command line. For `mount`, it also has the arguments with which the daemon is started.
-struct Parsed {
+struct ParsedCommandLine {
     command: Command,
     daemon_argv: Vec<OsString>,
     /// Whether the command has the option `--json`, and was given it.
@@ -167,13 +171,15 @@ struct Parsed {
 }
 
 /// Parses a command line. For `mount`, explicit options override those of `-o`, which override those of the preset.
-fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
+fn parse(mut argv: Vec<OsString>) -> Result<ParsedCommandLine, clap::Error> {
     let mut root = Cli::command();
     let mut matches = match root.try_get_matches_from_mut(&argv) {
         Err(e) if argv.get(1).is_some_and(|command| command == "mount") => {
-            return Err(fstab::advise(&mut root, e));
+            return Err(fstab::improve_unknown_option_error(&mut root, e));
         }
-        Err(e) if e.kind() == ErrorKind::InvalidSubcommand => return Err(advise_command(&mut root, e)),
+        Err(e) if e.kind() == ErrorKind::InvalidSubcommand => {
+            return Err(improve_unknown_command_error(&mut root, e));
+        }
         matches => matches?,
     };
     let mut kernel_options = Vec::new();
@@ -195,19 +201,19 @@ fn parse(mut argv: Vec<OsString>) -> Result<Parsed, clap::Error> {
     let mut command = Cli::from_arg_matches(&matches)?.command;
     if let Command::Mount(args) = &mut command {
         args.set_kernel_options(kernel_options, remount);
-        args.check().map_err(|e| fstab::usage(&mut root, &e.to_string()))?;
+        args.refuse_conflicting_options().map_err(|e| fstab::usage_error(&mut root, &e.to_string()))?;
     }
     if let Command::Import(args) = &command {
         let import = root.find_subcommand_mut("import").expect("import is a command of the tree");
-        args.check().map_err(|e| import.error(ErrorKind::ValueValidation, e))?;
+        args.refuse_conflicting_options().map_err(|e| import.error(ErrorKind::ValueValidation, e))?;
     }
     let is_json =
         matches.subcommand().is_some_and(|(_, it)| matches!(it.try_get_one::<bool>("json"), Ok(Some(true))));
-    Ok(Parsed { command, daemon_argv, is_json })
+    Ok(ParsedCommandLine { command, daemon_argv, is_json })
 }
 
 /// Improves clap's error for an unknown command: gives advice for common guesses, and suggests no hidden command.
-fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Error {
+fn improve_unknown_command_error(root: &mut clap::Command, mut error: clap::Error) -> clap::Error {
     let typed = error.get(ContextKind::InvalidSubcommand).map(ToString::to_string).unwrap_or_default();
     let advice = match typed.as_str() {
         "reload" | "upgrade" | "update" | "restart" => Some(
@@ -236,8 +242,8 @@ fn advise_command(root: &mut clap::Command, mut error: clap::Error) -> clap::Err
 
 /// Parses the command line of a running `fencefs mount`. Returns its arguments, and those of its daemon.
 fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<OsString>)> {
-    match parse(argv::normalise(argv).unwrap_or_default()) {
-        Ok(Parsed { command: Command::Mount(args), daemon_argv, .. }) => Ok((args, daemon_argv)),
+    match parse(argv::put_subcommand_first(argv).unwrap_or_default()) {
+        Ok(ParsedCommandLine { command: Command::Mount(args), daemon_argv, .. }) => Ok((args, daemon_argv)),
         _ => Err(Error::new(
             Kind::Unsupported,
             "this version does not understand the options of the running mount",
@@ -246,10 +252,10 @@ fn parse_mount(argv: Vec<OsString>) -> Result<(Box<mount::args::MountArgs>, Vec<
 }
 
 /// Runs a command. With `--json`, a failure is also printed on stdout, in the form of the control file's error replies.
-fn run(parsed: Parsed) -> Result<(), Stop> {
+fn run(parsed: ParsedCommandLine) -> Result<(), EarlyExit> {
     let is_json = parsed.is_json;
-    match carry_out(parsed) {
-        Err(Stop::Failed(e)) if is_json && e.kind() != Kind::Io(libc::EPIPE) => {
+    match run_subcommand(parsed) {
+        Err(EarlyExit::Failed(e)) if is_json && e.kind() != Kind::Io(libc::EPIPE) => {
             // Ignore a failure to print, so that stderr still reports the original error.
             drop(print(reply::failure(&e)));
             Err(e.into())
@@ -258,7 +264,7 @@ fn run(parsed: Parsed) -> Result<(), Stop> {
     }
 }
 
-fn carry_out(parsed: Parsed) -> Result<(), Stop> {
+fn run_subcommand(parsed: ParsedCommandLine) -> Result<(), EarlyExit> {
     match parsed.command {
         Command::Mount(args) => mount::run(&args, &parsed.daemon_argv)?,
         Command::Umount(args) => umount::run(&args)?,
@@ -290,17 +296,17 @@ fn carry_out(parsed: Parsed) -> Result<(), Stop> {
 }
 
 /// Returns a function for `map_err` that turns an OS error into the error "cannot VERB PATH".
-fn cannot<E: Into<std::io::Error>>(verb: &str, path: &Path) -> impl Fn(E) -> Error + Copy {
+fn os_error_mapper<E: Into<std::io::Error>>(verb: &str, path: &Path) -> impl Fn(E) -> Error + Copy {
     move |e| Error::os(format!("cannot {verb} {}", path.display()), e)
 }
 
 /// Writes lines to stdout, with control characters escaped. A closed stdout gives an error, not a panic.
 fn print(text: impl AsRef<str>) -> Result<()> {
-    draw(&printable::lines(text.as_ref()))
+    print_unescaped(&printable::lines(text.as_ref()))
 }
 
 /// Writes text to stdout unchanged, so that a terminal obeys its escape sequences.
-fn draw(text: &str) -> Result<()> {
+fn print_unescaped(text: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes())
         .and_then(|()| out.flush())
@@ -308,7 +314,7 @@ fn draw(text: &str) -> Result<()> {
 }
 
 /// Writes the line `fencefs: MESSAGE` to stderr. A failure to write it is ignored.
-fn complain(message: &str) {
+fn print_to_stderr(message: &str) {
     let line = format!("fencefs: {}\n", one_line(message));
     match outlet::of_stderr() {
         Some(outlet) => outlet.send(line.as_bytes()),
@@ -321,7 +327,7 @@ mod tests {
     use super::*;
     use crate::error::assert_refused;
 
-    fn parsed(line: &[&str]) -> Result<Parsed, clap::Error> {
+    fn parsed(line: &[&str]) -> Result<ParsedCommandLine, clap::Error> {
         parse(std::iter::once("fencefs").chain(line.iter().copied()).map(OsString::from).collect())
     }
 
@@ -505,12 +511,12 @@ mod tests {
         let daemon = parsed(&["mount", "-o", &list, "/s", "/m", "--map-tenant", "b=c"]).unwrap().daemon_argv;
         let argv = std::iter::once(OsString::from("fencefs")).chain(daemon).collect();
         let Command::Mount(args) = parse(argv).unwrap().command else { panic!("not a mount") };
-        let attach = args.attach(Path::new("/m")).unwrap().unwrap();
+        let attach = args.attach_legacy_settings(Path::new("/m")).unwrap().unwrap();
         assert_eq!((&attach.dir, attach.fsdir.to_str()), (&path, Some("records")));
         assert_eq!(attach.tenants, ["b=c", "team:1=a"]);
-        assert_refused(args.attach(&path), "inside one another");
-        assert_refused(args.attach(&path.join("records/m")), "inside one another");
-        assert_eq!(mount_args(&["mount", "/s", "/m"]).attach(&path).unwrap(), None);
+        assert_refused(args.attach_legacy_settings(&path), "inside one another");
+        assert_refused(args.attach_legacy_settings(&path.join("records/m")), "inside one another");
+        assert_eq!(mount_args(&["mount", "/s", "/m"]).attach_legacy_settings(&path).unwrap(), None);
     }
 
     #[test]

@@ -26,7 +26,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::shared::values;
-use super::{cannot, complain, print};
+use super::{os_error_mapper, print, print_to_stderr};
 use crate::error::Result;
 use crate::format::superblock::Superblock;
 use crate::format::{layout, layout::Shards, legacy};
@@ -39,7 +39,7 @@ pub(super) struct PathArgs {
     /// Directory that holds the store, or its mountpoint. It need not exist, and the command changes nothing in it
     store: PathBuf,
     /// The tenant that the key belongs to
-    #[arg(long, value_name = "NAME", value_parser = values::tenant)]
+    #[arg(long, value_name = "NAME", value_parser = values::parse_tenant)]
     tenant: Tenant,
     /// The key, which may contain any bytes
     key: OsString,
@@ -52,7 +52,7 @@ pub(super) fn run(args: &PathArgs) -> Result<()> {
     let key = Key::new(args.key.clone().into_vec())?;
     let store = store_behind(&args.store).unwrap_or_else(|| args.store.clone());
     let shards = shards(&store)?;
-    let places = RecordPlaces::of(&args.tenant, &key, epoch(&store, &args.tenant)?, shards);
+    let places = RecordPaths::of(&args.tenant, &key, tenant_epoch_on_disk(&store, &args.tenant)?, shards);
     print(if args.json { places.json(&args.tenant, &key) } else { places.human_readable() })
 }
 
@@ -66,7 +66,7 @@ fn store_behind(path: &Path) -> Option<PathBuf> {
     } else {
         "that store cannot be read from here, so the epoch and the canonical path may be wrong"
     };
-    complain(&format!(
+    print_to_stderr(&format!(
         "{} is a mount of the store {}; {consequence}",
         path.display(),
         mount.source.display()
@@ -80,7 +80,7 @@ pub(super) fn shards(store: &Path) -> Result<Shards> {
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Superblock::decode(&text).map_err(|e| e.context(path.display()))?.shards()),
         Err(e) if is_missing(&e) => Ok(Superblock::new().shards()),
-        Err(e) => Err(cannot("read", &path)(e)),
+        Err(e) => Err(os_error_mapper("read", &path)(e)),
     }
 }
 
@@ -88,7 +88,7 @@ fn is_missing(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-struct RecordPlaces {
+struct RecordPaths {
     digest: Digest,
     epoch: Epoch,
     canonical: String,
@@ -96,11 +96,11 @@ struct RecordPlaces {
     legacy_fits: bool,
 }
 
-impl RecordPlaces {
+impl RecordPaths {
     fn of(tenant: &Tenant, key: &Key, epoch: Epoch, shards: Shards) -> Self {
         let digest = Digest::of(tenant, key.as_bytes(), RecordKind::File);
         let storage_key = [tenant.as_str().as_bytes(), &[0], key.as_bytes()].concat();
-        RecordPlaces {
+        RecordPaths {
             digest,
             epoch,
             canonical: shards.canonical_path(tenant, epoch, digest),
@@ -135,9 +135,9 @@ impl RecordPlaces {
 }
 
 /// The tenant's epoch on the disk: the highest number among its directories; 0 where there is none.
-pub(super) fn epoch(store: &Path, tenant: &Tenant) -> Result<Epoch> {
+pub(super) fn tenant_epoch_on_disk(store: &Path, tenant: &Tenant) -> Result<Epoch> {
     let dir = store.join("data/t").join(tenant.as_str());
-    let failed = cannot("read", &dir);
+    let failed = os_error_mapper("read", &dir);
     let entries = match fs::read_dir(&dir) {
         Err(e) if is_missing(&e) => return Ok(Epoch(0)),
         entries => entries.map_err(failed)?,
@@ -176,10 +176,10 @@ pub(super) fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn places(tenant: &str, key: &[u8], epoch: u64) -> RecordPlaces {
+    fn places(tenant: &str, key: &[u8], epoch: u64) -> RecordPaths {
         let tenant = Tenant::new(tenant.as_bytes()).unwrap();
         let key = Key::new(key).unwrap();
-        RecordPlaces::of(&tenant, &key, Epoch(epoch), Shards::MANY)
+        RecordPaths::of(&tenant, &key, Epoch(epoch), Shards::MANY)
     }
 
     #[test]
@@ -223,11 +223,11 @@ mod tests {
     fn the_highest_epoch_counts() {
         let dir = tempfile::tempdir().unwrap();
         let tenant = Tenant::new(b"a").unwrap();
-        assert_eq!(epoch(dir.path(), &tenant).unwrap(), Epoch(0));
+        assert_eq!(tenant_epoch_on_disk(dir.path(), &tenant).unwrap(), Epoch(0));
         for name in ["0", "9", "10", "011", "x", "-3", "+99"] {
             fs::create_dir_all(dir.path().join("data/t/a").join(name)).unwrap();
         }
-        assert_eq!(epoch(dir.path(), &tenant).unwrap(), Epoch(10));
+        assert_eq!(tenant_epoch_on_disk(dir.path(), &tenant).unwrap(), Epoch(10));
     }
 
     #[test]

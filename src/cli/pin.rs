@@ -10,8 +10,8 @@ use clap::Args;
 use serde_json::Value;
 
 use super::shared::control_client;
-use super::shared::patience::{ANSWER_WAIT, Relay, Task};
-use super::{Stop, complain, print};
+use super::shared::patience::{ANSWER_WAIT, RelayProcess, Task};
+use super::{EarlyExit, print, print_to_stderr};
 use crate::config::parse_duration;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
@@ -52,10 +52,10 @@ fn parse_seconds(text: &str) -> Result<u64> {
 
 /// Pins or unpins every file. With `seconds`, the pins end after that time. A failure does not stop the other files, unless
 /// the tenant has no room for a timed pin.
-pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), Stop> {
+pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), EarlyExit> {
     let task = seconds.map_or(if pinned { Task::Pin } else { Task::Unpin }, |_| Task::Retain);
     let seconds = seconds.map(|seconds| PathBuf::from(seconds.to_string()));
-    let start = |files: &[PathBuf]| Relay::start(task, seconds.iter().chain(files));
+    let start = |files: &[PathBuf]| RelayProcess::start(task, seconds.iter().chain(files));
     let mut relay = start(files)?;
     let mut outcome = Ok(());
     for (n, file) in files.iter().enumerate() {
@@ -77,14 +77,14 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
             let why = "it is not a key, or the mount's daemon is too old for --for";
             Err(Error::new(Kind::Invalid, format!("cannot pin {} for a time: {why}", file.display())))
         } else {
-            said.and_then(|said| check(file, pinned, said))
+            said.and_then(|said| explain_pin_failure(file, pinned, said))
         };
         if let Err(e) = done {
-            complain(&e.to_string());
+            print_to_stderr(&e.to_string());
             if outcome.is_ok() && errno == Some(libc::ENOENT) {
-                tell_of_stand_in_at(file);
+                warn_if_stand_in_serves_path(file);
             }
-            outcome = Err(Stop::Status(e.exit_status()));
+            outcome = Err(EarlyExit::Status(e.exit_status()));
         }
     }
     outcome
@@ -92,7 +92,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
 
 /// Prints the pinned files at or below each path.
 pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
-    let mut relay = Relay::start(Task::ListPins, paths)?;
+    let mut relay = RelayProcess::start(Task::ListPins, paths)?;
     for path in paths {
         let what = format!("cannot list the pins in {}", path.display());
         loop {
@@ -102,7 +102,7 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
                     print(files.map(|file| format!("{}\n", printable::line(file))).collect::<String>())?;
                     continue;
                 }
-                Ok(Value::Bool(true)) => break tell_of_stand_in_at(path),
+                Ok(Value::Bool(true)) => break warn_if_stand_in_serves_path(path),
                 Ok(_) => (Kind::Unsupported, "it is not on a fencefs mount"),
                 // Every key has the pin attribute; only the files in .fencefs lack it.
                 Err(e) if e.raw_os_error() == Some(libc::ENODATA) => (
@@ -118,15 +118,15 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
 }
 
 /// Says if a path lies in a mount that a stand-in serves, where all stored keys are missing.
-fn tell_of_stand_in_at(path: &Path) {
+fn warn_if_stand_in_serves_path(path: &Path) {
     let mounts = mountinfo::read().unwrap_or_default();
     let mount = std::path::absolute(path).ok().and_then(|path| mountinfo::containing(&mounts, &path));
     if let Some(mount) = mount.filter(|mount| mount.is_fencefs()) {
-        control_client::ask_for_stand_in(&mount.mountpoint);
+        control_client::query_and_warn_if_stand_in(&mount.mountpoint);
     }
 }
 
-fn check(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
+fn explain_pin_failure(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
     let what = format!("cannot {} {}", if pinned { "pin" } else { "unpin" }, file.display());
     match said {
         Ok(true) => Ok(()),
@@ -147,15 +147,15 @@ fn check(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::relay::set_on_fencefs;
+    use super::super::relay::set_xattr_if_on_fencefs;
     use super::*;
 
     #[test]
     fn files_elsewhere_are_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let told = |file: &Path, pinned| {
-            let said = set_on_fencefs(file, "user.fencefs.pin", if pinned { b"1" } else { b"0" });
-            check(file, pinned, said).unwrap_err().to_string()
+            let said = set_xattr_if_on_fencefs(file, "user.fencefs.pin", if pinned { b"1" } else { b"0" });
+            explain_pin_failure(file, pinned, said).unwrap_err().to_string()
         };
         assert!(told(file.path(), true).ends_with("it is not on a fencefs mount"));
         assert!(told(Path::new("/no/such/file"), false).starts_with("cannot unpin /no/such/file: "));

@@ -25,8 +25,8 @@ use super::shared::control_client::{ControlClient, Reply};
 use super::shared::mountpoint;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::progress::Progress;
-use super::shared::table::counted;
-use super::{Stop, complain, print};
+use super::shared::table::count_with_noun;
+use super::{EarlyExit, print, print_to_stderr};
 use crate::config::{self, format_size};
 use crate::control::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME};
 use crate::error::Result;
@@ -34,7 +34,7 @@ use crate::os::mountinfo;
 use crate::percent;
 
 /// The longest wait between two looks at a running prefetch.
-const LONGEST_POLL: Duration = Duration::from_millis(200);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Load values into the page cache, starting with those that would be evicted last
 #[derive(Debug, Args)]
@@ -73,7 +73,7 @@ struct Prefetched {
 }
 
 /// Prefetches each path in turn, until one ends at a limit.
-pub(super) fn run(args: &PrefetchArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &PrefetchArgs) -> Result<(), EarlyExit> {
     let began = Instant::now();
     let mut bytes_left = args.bytes;
     let mut replies = Vec::new();
@@ -115,13 +115,13 @@ fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
     while reply.state == "running" {
         shown.update("prefetching", reply.keys);
         std::thread::sleep(pause);
-        pause = LONGEST_POLL.min(pause * 2);
+        pause = MAX_POLL_INTERVAL.min(pause * 2);
         reply = control.ask("prefetch action=show")?;
     }
     Ok(reply)
 }
 
-fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), Stop> {
+fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), EarlyExit> {
     let sum = |count: fn(&Prefetched) -> u64| replies.iter().map(|reply| count(reply)).sum::<u64>();
     let keys = sum(|it| it.keys);
     let bytes = sum(|it| it.bytes);
@@ -131,11 +131,16 @@ fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), Stop> {
         let all = json!({"ok": errors == 0, "state": state, "keys": keys, "bytes": bytes, "errors": errors});
         format!("{all}\n")
     } else {
-        format!("{} prefetched, {} ({})\n", counted(keys, "key"), format_size(bytes), state.replace('_', " "))
+        format!(
+            "{} prefetched, {} ({})\n",
+            count_with_noun(keys, "key"),
+            format_size(bytes),
+            state.replace('_', " ")
+        )
     })?;
     if errors == 0 {
         return Ok(());
     }
-    complain(&format!("{errors} values could not be read (the daemon's log says why)"));
-    Err(Stop::Status(1))
+    print_to_stderr(&format!("{errors} values could not be read (the daemon's log says why)"));
+    Err(EarlyExit::Status(1))
 }

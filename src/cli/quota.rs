@@ -21,9 +21,9 @@ use super::shared::control_client::ControlClient;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::shrink_warning;
 use super::shared::values;
-use super::{Stop, complain, print};
-use crate::config::{self, DiskAmount, TenantEviction, format_size};
-use crate::control::command::{TtlValue, ttl_value};
+use super::{EarlyExit, print, print_to_stderr};
+use crate::config::{self, BytesOrDiskPercent, TenantEviction, format_size};
+use crate::control::command::{TtlValue, parse_ttl_value};
 use crate::error::Result;
 use crate::key::Tenant;
 
@@ -37,17 +37,17 @@ pub(in crate::cli) struct QuotaArgs {
     mountpoint: PathBuf,
     /// The tenant whose limits to show or set [default: the tenant whose directory is given as MOUNTPOINT,
     /// otherwise the whole store]
-    #[arg(long, value_name = "NAME", value_parser = values::tenant)]
+    #[arg(long, value_name = "NAME", value_parser = values::parse_tenant)]
     tenant: Option<Tenant>,
     /// The new quota. The store's quota may be a share of its filesystem, such as 80%. For a tenant, `none`
     /// removes the quota [default: show the current quota]
-    #[arg(value_name = "SIZE|PERCENT|none", value_parser = limit)]
-    size: Option<Limit>,
+    #[arg(value_name = "SIZE|PERCENT|none", value_parser = parse_size_limit)]
+    size: Option<SizeLimitArg>,
     /// How much of this tenant's data is never evicted to make room for other tenants
-    #[arg(long, value_name = "SIZE|none", value_parser = limit)]
-    reserve: Option<Limit>,
+    #[arg(long, value_name = "SIZE|none", value_parser = parse_size_limit)]
+    reserve: Option<SizeLimitArg>,
     /// Delete each of this tenant's keys when this much time has passed since the key last changed
-    #[arg(long, value_name = "DURATION|none", value_parser = ttl_value)]
+    #[arg(long, value_name = "DURATION|none", value_parser = parse_ttl_value)]
     ttl: Option<TtlValue>,
     /// With `never`, none of this tenant's keys is evicted, and a write that would exceed its quota fails.
     /// With `auto`, its keys are evicted as usual
@@ -80,41 +80,41 @@ pub(super) struct Limits {
 
 /// A quota or a reserve; `None` is `none`.
 #[derive(Debug, Clone, Copy)]
-struct Limit(Option<DiskAmount>);
+struct SizeLimitArg(Option<BytesOrDiskPercent>);
 
-fn limit(text: &str) -> Result<Limit> {
+fn parse_size_limit(text: &str) -> Result<SizeLimitArg> {
     let is_none = text.eq_ignore_ascii_case("none");
-    Ok(Limit(if is_none { None } else { Some(config::parse_disk_amount(text)?) }))
+    Ok(SizeLimitArg(if is_none { None } else { Some(config::parse_disk_amount(text)?) }))
 }
 
-pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &QuotaArgs) -> Result<(), EarlyExit> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
     let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
     if args.tenant.is_none() && sets_tenant {
         let whose = control.ask::<Limits>("quota")?;
         whose.stop_if_refused("cannot show the quota", args.json)?;
         if whose.tenant.is_none() {
-            complain(
+            print_to_stderr(
                 "--evict, --reserve and --ttl apply to a tenant: give --tenant NAME, or the tenant's directory",
             );
-            return Err(Stop::Status(2));
+            return Err(EarlyExit::Status(2));
         }
     }
     if !args.yes {
-        warn_of_loss(&mut control, args)?;
+        warn_of_large_eviction(&mut control, args)?;
     }
-    let mut line = command(args.tenant.as_ref(), args.size, args.reserve, args.ttl);
+    let mut line = build_control_command(args.tenant.as_ref(), args.size, args.reserve, args.ttl);
     line.extend(args.evict.map(|mode| format!(" evict={}", mode.as_str())));
     let reply = control.ask::<Limits>(&line)?;
     let sets = args.size.is_some() || sets_tenant;
     let doing = if sets { "cannot set the quota" } else { "cannot show the quota" };
     reply.stop_if_refused(doing, args.json)?;
     print(if args.json { reply.json_line() } else { human_readable(&reply) })?;
-    warn_of_declared(args, &reply);
-    if let (Some(Limit(Some(DiskAmount::Bytes(bytes)))), Some(_)) = (args.size, &reply.tenant)
+    warn_if_tenants_file_differs(args, &reply);
+    if let (Some(SizeLimitArg(Some(BytesOrDiskPercent::Bytes(bytes)))), Some(_)) = (args.size, &reply.tenant)
         && let Some(store) = store_quota(args).filter(|store| *store < bytes)
     {
-        complain(&format!(
+        print_to_stderr(&format!(
             "note: the whole store's quota is {}, so the tenant cannot use more",
             format_size(store)
         ));
@@ -123,7 +123,7 @@ pub(super) fn run(args: &QuotaArgs) -> Result<(), Stop> {
 }
 
 /// Warns if the command has set a limit to another value than the tenants file declares.
-fn warn_of_declared(args: &QuotaArgs, reply: &Limits) {
+fn warn_if_tenants_file_differs(args: &QuotaArgs, reply: &Limits) {
     let Limits { tenant: Some(tenant), declared, .. } = reply else { return };
     let settings = [
         ("quota", "quota_bytes", args.size.is_some()),
@@ -134,7 +134,7 @@ fn warn_of_declared(args: &QuotaArgs, reply: &Limits) {
     let differing = settings.iter().filter(|(_, member, is_set)| *is_set && declared.get(member).is_some());
     let names: Vec<_> = differing.map(|(name, ..)| *name).collect();
     if !names.is_empty() {
-        complain(&format!(
+        print_to_stderr(&format!(
             "warning: the tenants file declares another {} for tenant {tenant}, which the next reload or mount applies \
              (change the file too)",
             names.join(" and ")
@@ -151,24 +151,24 @@ fn store_quota(args: &QuotaArgs) -> Option<u64> {
 }
 
 /// Warns, before the new quota is set, if it would evict more than half of the stored data.
-fn warn_of_loss(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
-    let Some(Limit(Some(size))) = args.size else { return Ok(()) };
-    let now = control.ask::<Limits>(&command(args.tenant.as_ref(), None, None, None))?;
+fn warn_of_large_eviction(control: &mut ControlClient, args: &QuotaArgs) -> Result<()> {
+    let Some(SizeLimitArg(Some(size))) = args.size else { return Ok(()) };
+    let now = control.ask::<Limits>(&build_control_command(args.tenant.as_ref(), None, None, None))?;
     if args.evict.map_or(never_evicts(&now), |mode| mode == TenantEviction::Never) {
         return Ok(());
     }
-    shrink_warning::warn(now.used_bytes, size.bytes_of(now.disk_bytes.unwrap_or(u64::MAX)));
+    shrink_warning::warn_of_large_eviction(now.used_bytes, size.bytes_of(now.disk_bytes.unwrap_or(u64::MAX)));
     Ok(())
 }
 
 /// Builds the `quota` command for the control file.
-fn command(
+fn build_control_command(
     tenant: Option<&Tenant>,
-    size: Option<Limit>,
-    reserve: Option<Limit>,
+    size: Option<SizeLimitArg>,
+    reserve: Option<SizeLimitArg>,
     ttl: Option<TtlValue>,
 ) -> String {
-    let amount = |Limit(amount)| amount.map_or("none".to_owned(), |amount| amount.to_string());
+    let amount = |SizeLimitArg(amount)| amount.map_or("none".to_owned(), |amount| amount.to_string());
     let time = |ttl: TtlValue| ttl.seconds().map_or("none".to_owned(), |seconds| format!("{seconds}s"));
     let mut line = "quota".to_owned();
     line.extend(tenant.map(|tenant| format!(" tenant={tenant}")));
@@ -201,19 +201,28 @@ mod tests {
     #[test]
     fn lines_of_the_control_file() {
         let a = Tenant::new(b"a").unwrap();
-        assert_eq!(command(None, None, None, None), "quota");
-        assert_eq!(command(Some(&a), None, None, None), "quota tenant=a");
-        assert_eq!(command(Some(&a), Some(limit("1K").unwrap()), None, None), "quota tenant=a bytes=1024B");
-        assert_eq!(command(None, Some(limit("none").unwrap()), None, None), "quota bytes=none");
-        assert_eq!(command(None, Some(limit("80 %").unwrap()), None, None), "quota bytes=80%");
-        let reserve = command(Some(&a), None, Some(limit("2K").unwrap()), None);
+        assert_eq!(build_control_command(None, None, None, None), "quota");
+        assert_eq!(build_control_command(Some(&a), None, None, None), "quota tenant=a");
+        assert_eq!(
+            build_control_command(Some(&a), Some(parse_size_limit("1K").unwrap()), None, None),
+            "quota tenant=a bytes=1024B"
+        );
+        assert_eq!(
+            build_control_command(None, Some(parse_size_limit("none").unwrap()), None, None),
+            "quota bytes=none"
+        );
+        assert_eq!(
+            build_control_command(None, Some(parse_size_limit("80 %").unwrap()), None, None),
+            "quota bytes=80%"
+        );
+        let reserve = build_control_command(Some(&a), None, Some(parse_size_limit("2K").unwrap()), None);
         assert_eq!(reserve, "quota tenant=a reserve=2048B");
-        let with = |text| command(Some(&a), None, None, Some(ttl_value(text).unwrap()));
+        let with = |text| build_control_command(Some(&a), None, None, Some(parse_ttl_value(text).unwrap()));
         assert_eq!(
             (with("2m"), with("none")),
             ("quota tenant=a ttl=120s".into(), "quota tenant=a ttl=none".into())
         );
-        assert_refused(limit("lots"), "does not begin with a number");
-        assert_refused(ttl_value("lots"), "does not begin with a number");
+        assert_refused(parse_size_limit("lots"), "does not begin with a number");
+        assert_refused(parse_ttl_value("lots"), "does not begin with a number");
     }
 }

@@ -12,14 +12,14 @@ use serde_json::Value;
 
 use super::doctor::probe;
 use super::shared::patience::Task;
-use super::{Stop, draw};
+use super::{EarlyExit, print_unescaped};
 use crate::channels::lock_file;
 use crate::error::Result;
 use crate::format::layout;
 use crate::os::mountinfo;
 
-const PIN: &str = "user.fencefs.pin";
-const RETAIN: &str = "user.fencefs.retain";
+const PIN_XATTR: &str = "user.fencefs.pin";
+const RETAIN_XATTR: &str = "user.fencefs.retain";
 /// How often a long task tells its command that the daemon still answers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,12 +37,12 @@ pub(super) struct RelayArgs {
 }
 
 /// Does the task, and prints `reply JSON` or `failed ERRNO` for each path or each command to the control file.
-pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
     for path in args.paths.iter().skip((args.task == Task::Retain).into()) {
         let file = |name: &str| fs::read_to_string(path.join(".fencefs").join(name)).map(Value::from);
-        let set = |name: &str, value: &[u8]| set_on_fencefs(path, name, value).map(Value::from);
+        let set = |name: &str, value: &[u8]| set_xattr_if_on_fencefs(path, name, value).map(Value::from);
         let done = match args.task {
-            Task::Control => return relay_lines(path),
+            Task::Control => return relay_control_commands(path),
             Task::Progress => return relay_progress(path),
             Task::Status => file("status"),
             Task::Requests => file("requests"),
@@ -52,17 +52,17 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
                 .map_err(io::Error::from),
             Task::Store => Ok(path.join(layout::SUPERBLOCK).is_file().into()),
             Task::Resolve => fs::canonicalize(path).map(|path| serde_json::json!(path.as_os_str())),
-            Task::Disk => probe::disk(path),
-            Task::Rights => probe::rights(path),
+            Task::Disk => probe::probe_store_disk(path),
+            Task::Rights => probe::probe_user_rights(path),
             Task::ListPins => list_pins(path).map(Value::from),
-            Task::Pin => set(PIN, b"1"),
-            Task::Unpin => set(PIN, b"0"),
-            Task::Retain => set(RETAIN, args.paths[0].as_os_str().as_encoded_bytes()),
+            Task::Pin => set(PIN_XATTR, b"1"),
+            Task::Unpin => set(PIN_XATTR, b"0"),
+            Task::Retain => set(RETAIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
         };
         // Stop at the first retention that finds no room, since a prompt's later files are useless without that one.
         let is_last =
             args.task == Task::Retain && matches!(&done, Err(e) if e.raw_os_error() == Some(libc::EDQUOT));
-        draw(&done.map_or_else(|e| failed(&e), |said| format!("reply {said}\n")))?;
+        print_unescaped(&done.map_or_else(|e| format_failure_line(&e), |said| format!("reply {said}\n")))?;
         if is_last {
             break;
         }
@@ -70,24 +70,27 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Stop> {
     Ok(())
 }
 
-fn failed(e: &io::Error) -> String {
+fn format_failure_line(e: &io::Error) -> String {
     format!("failed {}\n", e.raw_os_error().unwrap_or(libc::EIO))
 }
 
-fn relay_lines(mountpoint: &Path) -> Result<(), Stop> {
+fn relay_control_commands(mountpoint: &Path) -> Result<(), EarlyExit> {
     let opened = OpenOptions::new().read(true).write(true).open(mountpoint.join(".fencefs/control"));
     let mut file = match opened {
         Ok(file) => BufReader::new(file),
-        Err(e) => return Err(draw(&failed(&e)).map_or_else(Stop::Failed, |()| Stop::Status(1))),
+        Err(e) => {
+            return Err(print_unescaped(&format_failure_line(&e))
+                .map_or_else(EarlyExit::Failed, |()| EarlyExit::Status(1)));
+        }
     };
-    draw("reply null\n")?;
+    print_unescaped("reply null\n")?;
     for line in io::stdin().lines().map_while(|line| line.ok()) {
         let sent = file.get_mut().write_all(format!("{line}\n").as_bytes());
         let mut reply = String::new();
         let read = file.read_line(&mut reply);
-        draw(&match (read, sent) {
+        print_unescaped(&match (read, sent) {
             (Ok(1..), _) => format!("reply {}\n", reply.trim_end()),
-            (_, Err(e)) | (Err(e), _) => failed(&e),
+            (_, Err(e)) | (Err(e), _) => format_failure_line(&e),
             (Ok(0), Ok(())) => "failed 0\n".to_owned(),
         })?;
     }
@@ -95,14 +98,14 @@ fn relay_lines(mountpoint: &Path) -> Result<(), Stop> {
 }
 
 /// At each line of input, tells the progress of the store behind `place` if that has changed.
-fn relay_progress(place: &Path) -> Result<(), Stop> {
+fn relay_progress(place: &Path) -> Result<(), EarlyExit> {
     let store = store_behind(place);
     let read = || store.as_deref().and_then(lock_file::progress_of);
     let mut last = read();
     for _ in io::stdin().lines().map_while(|line| line.ok()) {
         let note = read();
         if note != last {
-            draw(&format!("reply {}\n", serde_json::json!(note)))?;
+            print_unescaped(&format!("reply {}\n", serde_json::json!(note)))?;
             last = note;
         }
     }
@@ -135,7 +138,7 @@ fn store_behind(place: &Path) -> Option<PathBuf> {
 
 /// Sets an xattr if the file is on a fencefs mount, and returns whether it is. Another filesystem would accept the xattr
 /// without acting on it.
-pub(super) fn set_on_fencefs(file: &Path, name: &str, value: &[u8]) -> io::Result<bool> {
+pub(super) fn set_xattr_if_on_fencefs(file: &Path, name: &str, value: &[u8]) -> io::Result<bool> {
     if !is_on_fencefs(file)? {
         return Ok(false);
     }
@@ -173,8 +176,8 @@ fn list_pins(top: &Path) -> io::Result<bool> {
                 }
             } else if kind.is_file() {
                 let mut value = [0];
-                rustix::fs::getxattr(&path, PIN, &mut value[..])?;
-                let is_retained = || rustix::fs::getxattr(&path, RETAIN, &mut [0; 16][..]).is_ok();
+                rustix::fs::getxattr(&path, PIN_XATTR, &mut value[..])?;
+                let is_retained = || rustix::fs::getxattr(&path, RETAIN_XATTR, &mut [0; 16][..]).is_ok();
                 report((value == *b"1" || is_retained()).then_some(&path))?;
             }
             Ok::<(), io::Error>(())

@@ -26,14 +26,14 @@ use clap::{ArgGroup, Args};
 
 use super::shared::control_client::{ControlClient, Reply};
 use super::shared::daemon_progress::DaemonProgress;
-use super::shared::removal::{RemovalRequest, root_for_advice};
+use super::shared::removal::{RemovalRequest, mount_root_for_forget_advice};
 use super::shared::table;
 use super::shared::values;
-use super::{Stop, complain, print, quota};
+use super::{EarlyExit, print, print_to_stderr, quota};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
-use crate::long_step::Phase;
+use crate::long_step::LongStepKind;
 use crate::printable::shell_word;
 
 /// Remove every key of a tenant, or of all tenants, and wait until every host has confirmed it
@@ -47,7 +47,7 @@ pub(super) struct RemoveAllArgs {
     /// Where the filesystem is mounted, or the directory of the tenant to clear
     mountpoint: PathBuf,
     /// Remove the keys of this tenant
-    #[arg(long, value_name = "NAME", value_parser = values::tenant, group = "scope")]
+    #[arg(long, value_name = "NAME", value_parser = values::parse_tenant, group = "scope")]
     tenant: Option<Tenant>,
     /// Remove the keys of every tenant
     #[arg(long, group = "scope")]
@@ -73,27 +73,31 @@ pub(super) struct RemoveAllArgs {
 }
 
 /// The least pause between two queries for the removal's state.
-const ASK_EVERY: Duration = Duration::from_millis(50);
+const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The least time that the daemon gets for an answer, however short `--timeout` is.
-const LEAST_WAIT: Duration = Duration::from_secs(1);
+const MIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a removal may make no progress, unless `--timeout` is given.
 const STALL_WAIT: Duration = Duration::from_secs(30);
 
 /// The long steps of a removal, in their order.
-const PHASES: [Phase; 3] = [Phase::Proving, Phase::Hiding, Phase::Deleting];
+const PHASES: [LongStepKind; 3] = [LongStepKind::Proving, LongStepKind::Hiding, LongStepKind::Deleting];
 
-pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
-    let limit = args.timeout.unwrap_or(STALL_WAIT).max(LEAST_WAIT);
-    let Some(scope) = scope(args, limit) else {
-        complain("say what to remove: give --tenant NAME, a tenant's directory, or --global");
-        return Err(Stop::Status(2));
+pub(super) fn run(args: &RemoveAllArgs) -> Result<(), EarlyExit> {
+    let limit = args.timeout.unwrap_or(STALL_WAIT).max(MIN_ANSWER_TIMEOUT);
+    let Some(scope) = scope_words(args, limit) else {
+        print_to_stderr("say what to remove: give --tenant NAME, a tenant's directory, or --global");
+        return Err(EarlyExit::Status(2));
     };
     let mut control = open_control(args, limit)?;
     let mut progress = progress_of(&scope, args);
-    let mut advances = || args.timeout.is_none() && progress.advances();
-    let asked = control.ask_while::<RemovalRequest>(&command(&scope, args)?, limit, &mut advances);
+    let mut advances = || args.timeout.is_none() && progress.poll_has_advanced();
+    let asked = control.ask_while_progressing::<RemovalRequest>(
+        &build_control_command(&scope, args)?,
+        limit,
+        &mut advances,
+    );
     drop(progress);
     let asked = asked.map_err(|e| match e.kind() {
         Kind::NoAnswer => {
@@ -102,23 +106,23 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), Stop> {
         _ => e,
     })?;
     asked.stop_if_refused("cannot remove", args.json)?;
-    let waited = if args.no_wait { Ok(asked.clone()) } else { wait(&asked, &scope, args) };
+    let waited = if args.no_wait { Ok(asked.clone()) } else { poll_until_complete(&asked, &scope, args) };
     let last = match waited {
         Ok(last) => last,
         Err(e) => return report_lost_daemon(asked, e, args),
     };
-    let last = last.with_members_of(&asked, ["repeated", "note"])?;
+    let last = last.with_missing_members_from(&asked, ["repeated", "note"])?;
     print(if args.json { last.json_line() } else { format!("{}\n", human_readable(&last)) })?;
     if args.no_wait || last.state == "complete" {
         return Ok(());
     }
-    complain(&unfinished_message(&last, args));
-    last.awaited(table::now_ms()).iter().for_each(|what| complain(what));
-    let root = LazyCell::new(|| root_for_advice(&args.mountpoint));
-    for cure in last.cures(&root) {
-        complain(&cure);
+    print_to_stderr(&unfinished_message(&last, args));
+    last.awaited_host_lines(table::now_ms()).iter().for_each(|what| print_to_stderr(what));
+    let root = LazyCell::new(|| mount_root_for_forget_advice(&args.mountpoint));
+    for cure in last.advice_for_absent_stores(&root) {
+        print_to_stderr(&cure);
     }
-    Err(Stop::Status(1))
+    Err(EarlyExit::Status(1))
 }
 
 /// Follows the daemon's work on the tenants of `scope`.
@@ -143,7 +147,7 @@ fn unfinished_message(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
 }
 
 /// Reports that the daemon died, or stopped answering, after it had accepted the request.
-fn report_lost_daemon(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), Stop> {
+fn report_lost_daemon(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), EarlyExit> {
     if e.kind() == Kind::Invalid {
         // This error is a refusal, so the daemon does answer.
         return Err(e.into());
@@ -154,33 +158,33 @@ fn report_lost_daemon(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllAr
     };
     let e = e.context(format!("request {} is durable and {then}", asked.generation));
     if args.json {
-        print(asked.unanswered(&e))?;
+        print(asked.into_no_answer_json(&e))?;
     }
-    complain(&e.to_string());
-    Err(Stop::Status(e.exit_status()))
+    print_to_stderr(&e.to_string());
+    Err(EarlyExit::Status(e.exit_status()))
 }
 
 /// Opens the control file. This waits for as long as the daemon's scan of the store advances, unless `--timeout` is given.
 fn open_control(args: &RemoveAllArgs, limit: Duration) -> Result<ControlClient> {
-    ControlClient::open_with(&args.mountpoint, limit, args.timeout.is_none())
+    ControlClient::open_with_wait_policy(&args.mountpoint, limit, args.timeout.is_none())
 }
 
 /// The scope as the control file takes it; `None` if neither an option nor the path names one.
-fn scope(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
+fn scope_words(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
     match &args.tenant {
         Some(tenant) => Some(format!("tenant={tenant}")),
         None if args.global => Some("scope=global".to_owned()),
         None => {
             let control = open_control(args, limit);
             let reply = control.and_then(|mut control| control.ask::<quota::Limits>("quota"));
-            let reply = reply.inspect_err(|e| complain(&e.to_string())).ok()?;
+            let reply = reply.inspect_err(|e| print_to_stderr(&e.to_string())).ok()?;
             reply.tenant.as_ref().map(|tenant| format!("tenant={tenant}"))
         }
     }
 }
 
 /// Builds the `remove-all` command for the control file.
-fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
+fn build_control_command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
     let mut line = format!("remove-all {scope}");
     if args.logical {
         line.push_str(" mode=logical");
@@ -196,10 +200,14 @@ fn command(scope: &str, args: &RemoveAllArgs) -> Result<String> {
 
 /// Queries the request until it is complete or the time is over, and returns the last reply. It opens the control file
 /// anew, since the descriptor that made the request also gets a line at the end of each attempt, between other replies.
-fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Result<Reply<RemovalRequest>> {
+fn poll_until_complete(
+    asked: &Reply<RemovalRequest>,
+    scope: &str,
+    args: &RemoveAllArgs,
+) -> Result<Reply<RemovalRequest>> {
     let limit = args.timeout.unwrap_or(STALL_WAIT);
     let mut since = Instant::now();
-    let left = |since: Instant| limit.saturating_sub(since.elapsed()).max(LEAST_WAIT);
+    let left = |since: Instant| limit.saturating_sub(since.elapsed()).max(MIN_ANSWER_TIMEOUT);
     let mut control = open_control(args, left(since))?;
     let generation @ 1.. = asked.generation else {
         return Err(Error::new(Kind::Corrupt, "the daemon's reply has no generation number"));
@@ -214,8 +222,8 @@ fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Res
         let time_left = left(since);
         // Once this host has done its part, whatever the daemon works on belongs to another request.
         let is_at_work = args.timeout.is_none() && last.state != "applied";
-        let mut advances = || is_at_work && progress.advances();
-        let now = match control.ask_while::<RemovalRequest>(&query, time_left, &mut advances) {
+        let mut advances = || is_at_work && progress.poll_has_advanced();
+        let now = match control.ask_while_progressing::<RemovalRequest>(&query, time_left, &mut advances) {
             // The descriptor is of a daemon that was replaced. The next one goes on with the removal.
             Err(e) if matches!(e.errno(), libc::ESTALE | libc::ECONNABORTED) => {
                 if args.timeout.is_some() && since.elapsed() >= limit {
@@ -228,24 +236,26 @@ fn wait(asked: &Reply<RemovalRequest>, scope: &str, args: &RemoveAllArgs) -> Res
             answer => answer?,
         };
         // Pause for longer after a slow reply, as in a large fleet, so that the queries do not keep the daemon busy.
-        let pause = ASK_EVERY.max(4 * began.elapsed());
+        let pause = STATE_POLL_INTERVAL.max(4 * began.elapsed());
         // Keep waiting if the coordinator is unreachable. The request is recorded, and the coordinator may be back in time.
         let is_silent = now.outcome.error == "EHOSTUNREACH";
         if is_silent {
             if !was_silent {
-                complain(&format!("still waiting: {}", now.outcome.message));
+                print_to_stderr(&format!("still waiting: {}", now.outcome.message));
             }
         } else {
-            now.check("cannot follow the removal")?;
+            now.require_not_refused("cannot follow the removal")?;
             if let Some(deleted @ 1..) = now.deleted_records {
-                progress.progress_line.update(Phase::Deleting.name(), deleted);
+                progress.progress_line.update(LongStepKind::Deleting.name(), deleted);
             }
-            if is_at_work && progress.advances() || args.timeout.is_none() && has_advanced(&last, &now) {
+            if is_at_work && progress.poll_has_advanced()
+                || args.timeout.is_none() && has_advanced(&last, &now)
+            {
                 since = Instant::now();
             }
             // The error may be another host's, once this host has done its part.
             if let Some(why) = now.last_error.clone().filter(|why| told.as_ref() != Some(why)) {
-                complain(&format!("an attempt failed and will be repeated: {why}"));
+                print_to_stderr(&format!("an attempt failed and will be repeated: {why}"));
                 told = Some(why);
             }
             last = now;
@@ -276,7 +286,7 @@ pub(super) fn human_readable(request: &RemovalRequest) -> String {
         ),
     };
     let result = format!("generation {}, {scope}{mode}: {}{note}{left}", request.generation, request.state);
-    [vec![result], request.leftovers()].concat().join("\n")
+    [vec![result], request.quarantine_lines()].concat().join("\n")
 }
 
 #[cfg(test)]
@@ -318,7 +328,8 @@ mod tests {
 
     #[test]
     fn lines_of_the_control_file() {
-        let command = |args: &RemoveAllArgs| command(&scope(args, Duration::ZERO).unwrap(), args);
+        let command =
+            |args: &RemoveAllArgs| build_control_command(&scope_words(args, Duration::ZERO).unwrap(), args);
         assert_eq!(command(&args(None, None, false)).unwrap(), "remove-all scope=global");
         assert_eq!(command(&args(Some("x=1"), Some("a"), false)).unwrap(), "remove-all tenant=a id=x=1");
         assert_eq!(command(&args(None, Some("a"), true)).unwrap(), "remove-all tenant=a mode=logical");

@@ -8,9 +8,9 @@ use clap::Args;
 
 use super::shared::control_client;
 use super::shared::patience::Task;
-use super::shared::removal::{RemovalRequest, root_for_advice};
-use super::shared::table::{columns, now_ms, text_of};
-use super::{complain, print};
+use super::shared::removal::{RemovalRequest, mount_root_for_forget_advice};
+use super::shared::table::{align_columns, now_ms, printable_line};
+use super::{print, print_to_stderr};
 use crate::error::{Error, Kind, Result};
 use crate::printable::one_line;
 
@@ -25,9 +25,11 @@ pub(super) struct RequestsArgs {
 }
 
 pub(super) fn run(args: &RequestsArgs) -> Result<()> {
-    let text = match control_client::read(&args.mountpoint, Task::Requests) {
-        Err(e) if e.errno() == libc::ENODEV && control_client::ask_for_stand_in(&args.mountpoint) => {
-            complain("the requests are not known without the drive (in a fleet, ask another host)");
+    let text = match control_client::read_virtual_file(&args.mountpoint, Task::Requests) {
+        Err(e)
+            if e.errno() == libc::ENODEV && control_client::query_and_warn_if_stand_in(&args.mountpoint) =>
+        {
+            print_to_stderr("the requests are not known without the drive (in a fleet, ask another host)");
             return Ok(());
         }
         text => text?,
@@ -36,11 +38,12 @@ pub(super) fn run(args: &RequestsArgs) -> Result<()> {
         return print(text);
     }
     print(human_readable(&text, now_ms())?)?;
-    let root = LazyCell::new(|| root_for_advice(&args.mountpoint));
+    let root = LazyCell::new(|| mount_root_for_forget_advice(&args.mountpoint));
     let requests = text.lines().filter_map(|line| serde_json::from_str::<RemovalRequest>(line).ok());
-    let cures: BTreeSet<String> = requests.flat_map(|request| request.cures(&root)).collect();
+    let cures: BTreeSet<String> =
+        requests.flat_map(|request| request.advice_for_absent_stores(&root)).collect();
     for cure in cures {
-        complain(&cure);
+        print_to_stderr(&cure);
     }
     Ok(())
 }
@@ -63,14 +66,20 @@ fn human_readable(text: &str, now_ms: u64) -> Result<String> {
             one_line(&request.mode),
             one_line(&request.state),
             format!("{}/{}{waived}", request.acked.len(), request.targets.len()),
-            text_of(&request.last_error).unwrap_or_default(),
+            printable_line(&request.last_error).unwrap_or_default(),
         ]);
-        waits.push(request.awaited(now_ms).iter().map(|what| format!("{:12}{what}\n", "")).collect());
+        waits.push(
+            request.awaited_host_lines(now_ms).iter().map(|what| format!("{:12}{what}\n", "")).collect(),
+        );
     }
     if rows.len() == 1 {
         return Ok("no removal requests\n".to_owned());
     }
-    Ok(columns(&rows, 0..0).lines().zip(waits).map(|(line, waits)| format!("{line}\n{waits}")).collect())
+    Ok(align_columns(&rows, 0..0)
+        .lines()
+        .zip(waits)
+        .map(|(line, waits)| format!("{line}\n{waits}"))
+        .collect())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::shared::control_client::ControlClient;
 use super::shared::patience::ANSWER_WAIT;
 use super::shared::removal::RemovalRequest;
-use super::{Stop, print, remove_all};
+use super::{EarlyExit, print, remove_all};
 use crate::error::Result;
 use crate::printable::shell_word;
 
@@ -37,7 +37,7 @@ struct Retried {
     retried: Option<u64>,
 }
 
-pub(super) fn run(args: &RetryArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &RetryArgs) -> Result<(), EarlyExit> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
     let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line)?;
     reply.stop_if_refused("cannot retry", args.json)?;

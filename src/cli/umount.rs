@@ -27,11 +27,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use super::shared::containers::{self, ForeignMount, Relation};
-use super::shared::holders::{self, Holder};
+use super::shared::containers::{self, MountRelation, OtherNamespaceMount};
+use super::shared::holders::{self, MountUsingProcess};
 use super::shared::mountpoint;
 use super::shared::progress::Progress;
-use super::{Stop, complain, events};
+use super::{EarlyExit, events, print_to_stderr};
 use crate::channels::lock_file::{self, StallLimit};
 use crate::config;
 use crate::error::{Error, Kind, Result};
@@ -42,11 +42,11 @@ use crate::printable::shell_word;
 use crate::supervision::running_daemon;
 
 /// How long readers of the event feed get to close it.
-const FEED_WAIT: Duration = Duration::from_secs(2);
+const FEED_READERS_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a call that shows in no process's files, such as the watchdog's, may keep the mount busy.
-const CALL_WAIT: Duration = Duration::from_millis(500);
+const UNSEEN_CALL_BUSY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a container that is just starting or stopping gets to release the mount, unless `--timeout` is longer.
-const CONTAINER_WAIT: Duration = Duration::from_secs(2);
+const CONTAINER_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a daemon or supervisor gets to exit once the store is closed.
 const EXIT_WAIT: Duration = Duration::from_secs(10);
 /// How long a daemon may make no progress in closing the store, unless `--timeout` is given.
@@ -79,7 +79,11 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
     if args.lazy || mountpoint::is_dead(&place)? {
         return mount.detach();
     }
-    refuse_beside_containers(&mounts, mount, args.timeout.unwrap_or_default().max(CONTAINER_WAIT))?;
+    refuse_if_only_containers_remain(
+        &mounts,
+        mount,
+        args.timeout.unwrap_or_default().max(CONTAINER_RELEASE_TIMEOUT),
+    )?;
     // The daemon may have taken long to answer, so check that the same mount is still there.
     if fencefs_mount_at(&mountinfo::read()?, &place)?.id != mount.id {
         let sentence =
@@ -87,42 +91,47 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
         return Err(Error::new(Kind::Busy, sentence));
     }
     let wait = args.timeout.unwrap_or(STALL_WAIT);
-    let processes = processes_of(mount);
+    let processes = daemon_and_supervisor_of(mount);
     unmount(&place, mount, wait)?;
     let others = other_mounts(mount)?;
     if others.is_empty() {
-        require_closed(&mounts, mount, &processes, args.timeout)?;
+        wait_for_clean_store_close(&mounts, mount, &processes, args.timeout)?;
     } else if mount.root == Path::new("/") {
-        let places = holders::abridged(others.iter().map(|other| other.mountpoint.display().to_string()));
-        complain(&format!("warning: {} stays open while it is mounted at {places}", mount.source.display()));
+        let places = holders::join_first_names_and_count_rest(
+            others.iter().map(|other| other.mountpoint.display().to_string()),
+        );
+        print_to_stderr(&format!(
+            "warning: {} stays open while it is mounted at {places}",
+            mount.source.display()
+        ));
     }
     Ok(())
 }
 
 /// The helper `umount.fuse.fencefs MOUNTPOINT [-flnrv] [-N NAMESPACE]`. It leaves the unmount and the exit status to umount(8), and
 /// then waits for the store to close, so that systemd can unmount the drive next.
-pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), Stop> {
+pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), EarlyExit> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
     let awaited =
         args.first().filter(|_| waits).and_then(|place| fencefs_mount_at(&mounts, Path::new(place)).ok());
-    let processes = awaited.map(processes_of).unwrap_or_default();
+    let processes = awaited.map(daemon_and_supervisor_of).unwrap_or_default();
     let mut umount = Command::new("/bin/umount");
     // The path is canonical already. But umount(8) drops its privileges if another user than root passes that option.
     umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
     let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
     if !status.success() {
-        return Err(Stop::Status(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)));
+        return Err(EarlyExit::Status(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)));
     }
     if let Some(mount) = awaited
         && other_mounts(mount)?.is_empty()
     {
-        let volumes = foreign_mounts_with(&mounts, mount, Relation::Volume);
+        let volumes = foreign_mounts_with(&mounts, mount, MountRelation::Volume);
         if !volumes.is_empty() {
             let by = containers::describe(&volumes);
-            complain(&format!("warning: {} is still mounted for {by}", mount.source.display()));
-        } else if let Err(e) = require_closed(&mounts, mount, &processes, None) {
-            complain(&format!("warning: {e}"));
+            print_to_stderr(&format!("warning: {} is still mounted for {by}", mount.source.display()));
+        } else if let Err(e) = wait_for_clean_store_close(&mounts, mount, &processes, None) {
+            print_to_stderr(&format!("warning: {e}"));
         }
     }
     Ok(())
@@ -136,8 +145,12 @@ fn other_mounts(mount: &MountEntry) -> Result<Vec<MountEntry>> {
 }
 
 /// The mounts of the same filesystem in other namespaces that have this relation to `mount`.
-fn foreign_mounts_with(mounts: &[MountEntry], mount: &MountEntry, relation: Relation) -> Vec<ForeignMount> {
-    let mut foreign = containers::mounts(mounts, &mount.mountpoint);
+fn foreign_mounts_with(
+    mounts: &[MountEntry],
+    mount: &MountEntry,
+    relation: MountRelation,
+) -> Vec<OtherNamespaceMount> {
+    let mut foreign = containers::mounts_in_other_namespaces(mounts, &mount.mountpoint);
     foreign.retain(|f| {
         f.relation == relation && f.mount.device == mount.device && f.mount.source == mount.source
     });
@@ -145,16 +158,16 @@ fn foreign_mounts_with(mounts: &[MountEntry], mount: &MountEntry, relation: Rela
 }
 
 /// Refuses the unmount if only containers' volumes would then keep the daemon running. The containers get `wait` to end.
-fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry, wait: Duration) -> Result<()> {
+fn refuse_if_only_containers_remain(mounts: &[MountEntry], mount: &MountEntry, wait: Duration) -> Result<()> {
     let mut others = mounts.iter().filter(|other| other.device == mount.device && other.id != mount.id);
-    if others
-        .any(|other| containers::relation(mounts, &mount.mountpoint, mounts, other) != Relation::Propagated)
-    {
+    if others.any(|other| {
+        containers::classify_mount(mounts, &mount.mountpoint, mounts, other) != MountRelation::Propagated
+    }) {
         return Ok(());
     }
     let began = Instant::now();
     loop {
-        let volumes = foreign_mounts_with(mounts, mount, Relation::Volume);
+        let volumes = foreign_mounts_with(mounts, mount, MountRelation::Volume);
         if volumes.is_empty() {
             return Ok(());
         }
@@ -171,13 +184,13 @@ fn refuse_beside_containers(mounts: &[MountEntry], mount: &MountEntry, wait: Dur
 }
 
 /// Pidfds of the mount's daemon and supervisor, if they can be seen from here.
-fn processes_of(mount: &MountEntry) -> Vec<OtherProcess> {
+fn daemon_and_supervisor_of(mount: &MountEntry) -> Vec<OtherProcess> {
     let daemon = lock_file::last_holder(&mount.source).filter(|pid| process::was_given(*pid, b"mount"));
-    daemon.map(running_daemon::with_supervisor).unwrap_or_default()
+    daemon.map(running_daemon::pidfds_of_daemon_and_supervisor).unwrap_or_default()
 }
 
 /// Waits for the daemon of an unmounted filesystem, and fails unless it closes the store cleanly.
-fn require_closed(
+fn wait_for_clean_store_close(
     mounts: &[MountEntry],
     mount: &MountEntry,
     processes: &[OtherProcess],
@@ -186,7 +199,7 @@ fn require_closed(
     let at = mount.mountpoint.display();
     let store = mount.source.display();
     if !wait_until_closed(&mount.source, timeout)? {
-        let why = match &foreign_mounts_with(mounts, mount, Relation::Inherited)[..] {
+        let why = match &foreign_mounts_with(mounts, mount, MountRelation::Inherited)[..] {
             [] => "its disk may be slow, or a container that cannot be seen from here still holds the mount"
                 .to_owned(),
             copies => {
@@ -204,7 +217,7 @@ fn require_closed(
     for process in processes {
         process.has_ended(timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)));
     }
-    if lock_file::was_left_open(&mount.source)? {
+    if lock_file::was_closed_uncleanly(&mount.source)? {
         let sentence = format!(
             "{at} is unmounted, but the daemon could not close {store} cleanly: its disk failed, or it died (see its log). The next mount scans \
              every record"
@@ -256,14 +269,16 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
         if let Some(refusal) = refusal {
             return Err(refusal);
         }
-        let mut holders = holders::of_device(mount.device);
+        let mut holders = holders::processes_using_device(mount.device);
         // Leave this process out. It has only inherited what it has open, and the process that passed it on is listed.
         holders.retain(|holder| holder.pid != std::process::id());
         let (left_behind, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|h| h.is_abandoned_relay);
-        feed_deadline =
-            feed_deadline.or_else(|| events::end_feed(place, &others).then(|| Instant::now() + FEED_WAIT));
+        feed_deadline = feed_deadline.or_else(|| {
+            events::end_feed_if_holder_reads_it(place, &others)
+                .then(|| Instant::now() + FEED_READERS_CLOSE_TIMEOUT)
+        });
         let is_feed_closing = feed_deadline.is_some_and(|until| Instant::now() < until);
-        let patience = if left_behind.is_empty() { CALL_WAIT } else { wait };
+        let patience = if left_behind.is_empty() { UNSEEN_CALL_BUSY_TIMEOUT } else { wait };
         if is_feed_closing || others.is_empty() && began.elapsed() < patience {
             std::thread::sleep(Duration::from_millis(50));
         } else {
@@ -273,7 +288,7 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
     }
 }
 
-fn busy_error(place: &Path, holders: &[Holder], is_asked: bool) -> Error {
+fn busy_error(place: &Path, holders: &[MountUsingProcess], is_asked: bool) -> Error {
     let by = match holders {
         [] if is_asked => {
             "the daemon has not answered an earlier fencefs command, perhaps because its disk hangs"
@@ -297,8 +312,8 @@ fn wait_until_closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
     let began = Instant::now();
     let mut limit = StallLimit::new(store, STALL_WAIT);
     let mut shown = Progress::new();
-    while lock_file::is_free(store)? == Some(false) {
-        let has_stalled = limit.is_over(&mut |phase, count| shown.update(phase, count));
+    while lock_file::is_store_unlocked(store)? == Some(false) {
+        let has_stalled = limit.has_expired_without_progress(&mut |phase, count| shown.update(phase, count));
         if timeout.map_or(has_stalled, |timeout| began.elapsed() >= timeout) {
             return Ok(false);
         }

@@ -209,7 +209,7 @@ impl CoordinatorWords {
         if value.contains(char::REPLACEMENT_CHARACTER) {
             return Err(invalid(format!("the value of {name} is not UTF-8: save the file as UTF-8")));
         }
-        match (name.as_str(), value_of(&name, value.trim())?) {
+        match (name.as_str(), extract_option_value(&name, value.trim())?) {
             ("config", _) => Err(invalid("config= cannot be used in a coordinator file")),
             ("coordinator", _) if self.url.is_some() || self.local => Ok(()),
             ("coordinator", value) => self.parse_url(value),
@@ -320,7 +320,7 @@ impl CoordinatorWords {
 
 /// Extracts a line's value: the text inside its quotes, or the text before a comment. A password without quotes is the
 /// whole rest of the line, since it may contain any character.
-fn value_of<'a>(name: &str, text: &'a str) -> Result<&'a str> {
+fn extract_option_value<'a>(name: &str, text: &'a str) -> Result<&'a str> {
     let is_password = name == "password";
     let is_comment = |rest: &str| rest.trim_start().is_empty() || rest.trim_start().starts_with('#');
     let quoted = QUOTES.iter().find_map(|(begin, end)| Some((*end, text.strip_prefix(*begin)?)));

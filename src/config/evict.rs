@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{choice, parse_duration};
+use super::{parse_duration, parse_named_choice};
 use crate::error::{Error, Result, invalid};
 
 /// The eviction policy, which chooses the key to evict when room is needed.
@@ -41,7 +41,7 @@ impl FromStr for PolicyName {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        choice("eviction policy", text, &Self::NAMES)
+        parse_named_choice("eviction policy", text, &Self::NAMES)
     }
 }
 
@@ -69,7 +69,11 @@ impl FromStr for TenantEviction {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        choice("eviction mode", text, &[Self::Auto, Self::Never].map(|mode| (mode.as_str(), mode)))
+        parse_named_choice(
+            "eviction mode",
+            text,
+            &[Self::Auto, Self::Never].map(|mode| (mode.as_str(), mode)),
+        )
     }
 }
 

@@ -9,14 +9,15 @@ use toml::de::{DeInteger, DeTable, DeValue};
 
 use super::evict::TenantEviction;
 use super::text::{
-    character_name, format_size, named, parse_id, parse_mode, parse_size, parse_ttl, saved_text, typed,
+    character_name, format_size, named, parse_mode, parse_size, parse_ttl, parse_uid_or_gid, saved_text,
+    typed,
 };
 use crate::error::{Error, Result, invalid};
 use crate::key::Tenant;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_TENANTS: usize = 10_000;
-const SYNTAX: &str = "the file is TOML: [team-a] once, and below it lines such as quota = \"2TiB\"";
+const SYNTAX_HINT: &str = "the file is TOML: [team-a] once, and below it lines such as quota = \"2TiB\"";
 
 /// The tenants that a file declares, in the file's order.
 #[derive(Debug)]
@@ -72,18 +73,21 @@ impl TenantsFile {
         let line_of = |span: Range<usize>| line_ends.partition_point(|end| *end < span.start) + 1;
         let tables = DeTable::parse(text).map_err(|e| {
             let line = e.span().map_or(1, line_of);
-            file.at_line(line, syntax_error(e.message(), text.lines().nth(line - 1).unwrap_or_default()))
+            file.prefix_error_with_line(
+                line,
+                syntax_error(e.message(), text.lines().nth(line - 1).unwrap_or_default()),
+            )
         })?;
         for (span, name, table) in entries_in_file_order(tables.get_ref()) {
             let line = line_of(span);
-            let refused = |why: String| file.at_line(line, invalid(why));
+            let refused = |why: String| file.prefix_error_with_line(line, invalid(why));
             if file.tenants.len() == MAX_TENANTS {
                 return Err(refused(format!("a file can declare at most {MAX_TENANTS} tenants")));
             }
             let table = table.get_ref().as_table();
             let table =
-                table.ok_or_else(|| refused(format!("{name:?} is not a tenant's table ({SYNTAX})")))?;
-            let tenant = Tenant::new(name.as_bytes()).map_err(|e| file.at_line(line, e))?;
+                table.ok_or_else(|| refused(format!("{name:?} is not a tenant's table ({SYNTAX_HINT})")))?;
+            let tenant = Tenant::new(name.as_bytes()).map_err(|e| file.prefix_error_with_line(line, e))?;
             let mut settings = DeclaredSettings::default();
             let mut limits_line = line;
             for (span, key, value) in entries_in_file_order(table) {
@@ -94,10 +98,12 @@ impl TenantsFile {
                         "tables cannot be nested: a tenant's name stands alone, and in quotes if it has a dot, as in [\"{name}.{key}\"]"
                     ))),
                     // The digits of a mode are octal, although TOML reads them as decimal.
-                    DeValue::Integer(number) if key != "mode" => settings.set(key, &decimal(number)),
+                    DeValue::Integer(number) if key != "mode" => {
+                        settings.set(key, &integer_as_decimal_text(number))
+                    }
                     _ => settings.set(key, &text.get(value.span()).unwrap_or_default().replace('_', "")),
                 };
-                set.map_err(|e| file.at_line(line, e))?;
+                set.map_err(|e| file.prefix_error_with_line(line, e))?;
                 if matches!(key, "quota" | "reserve" | "evict") {
                     limits_line = line;
                 }
@@ -108,7 +114,7 @@ impl TenantsFile {
     }
 
     /// Prefixes an error with the file's name and a line number.
-    pub(crate) fn at_line(&self, line: usize, error: Error) -> Error {
+    pub(crate) fn prefix_error_with_line(&self, line: usize, error: Error) -> Error {
         error.context(format!("{}, line {line}", self.path.display()))
     }
 }
@@ -124,7 +130,7 @@ fn entries_in_file_order<'a>(
 }
 
 /// A TOML integer in plain digits, however it was spelled.
-fn decimal(number: &DeInteger<'_>) -> String {
+fn integer_as_decimal_text(number: &DeInteger<'_>) -> String {
     u64::from_str_radix(number.as_str(), number.radix())
         .map_or_else(|_| number.to_string(), |n| n.to_string())
 }
@@ -144,7 +150,7 @@ fn syntax_error(message: &str, line: &str) -> Error {
             return invalid(format!("a number in TOML cannot begin with 0; write {key} = \"{value}\""));
         }
     }
-    invalid(format!("{message} ({SYNTAX})"))
+    invalid(format!("{message} ({SYNTAX_HINT})"))
 }
 
 impl DeclaredSettings {
@@ -154,7 +160,7 @@ impl DeclaredSettings {
         };
         match key {
             "owner" => {
-                let id = |text| parse_id(text).map_err(|e| e.context(format!("owner {value:?}")));
+                let id = |text| parse_uid_or_gid(text).map_err(|e| e.context(format!("owner {value:?}")));
                 let (user, group) = value.split_once(':').map_or((value, None), |(u, g)| (u, Some(g)));
                 (self.uid, self.gid) = (Some(id(user)?), group.map(id).transpose()?);
             }

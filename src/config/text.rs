@@ -6,11 +6,11 @@ use std::time::Duration;
 use super::MAX_FENCE_WAIT;
 use crate::error::{Error, Result, invalid};
 
-/// The most digits after a decimal point. The limit keeps the products in [`scale`] within `u128`.
+/// The most digits after a decimal point. The limit keeps the products in [`multiply_decimal_by_unit`] within `u128`.
 const MAX_FRACTION_DIGITS: usize = 9;
 
 /// The smallest size, other than 0, that is accepted without a unit.
-const LEAST_PLAIN_SIZE: u64 = 1 << 20;
+const MIN_SIZE_WITHOUT_UNIT: u64 = 1 << 20;
 
 /// The pairs of opening and closing quotes, including the curly ones that word processors insert.
 pub(super) const QUOTES: [(char, char); 4] =
@@ -45,7 +45,7 @@ pub(crate) fn character_name(c: char) -> String {
 }
 
 /// Names the first space in a text that is not ASCII, and so separates no words.
-pub(crate) fn unusual_space(text: &str) -> Option<String> {
+pub(crate) fn describe_non_ascii_space(text: &str) -> Option<String> {
     text.chars().find(|c| c.is_whitespace() && !c.is_ascii()).map(character_name)
 }
 
@@ -69,7 +69,7 @@ pub fn saved_text(bytes: &[u8]) -> String {
 pub fn parse_size(text: &str) -> Result<u64> {
     let text = typed(text);
     let (number, unit) = split_number("size", text)?;
-    if unit.is_empty() && matches!(number.parse(), Ok(1..LEAST_PLAIN_SIZE)) {
+    if unit.is_empty() && matches!(number.parse(), Ok(1..MIN_SIZE_WITHOUT_UNIT)) {
         return Err(invalid(format!(
             "size {text:?} has no unit ({text}G, {text}M; {text}B if you mean bytes)"
         )));
@@ -93,44 +93,46 @@ pub fn parse_size(text: &str) -> Result<u64> {
             )));
         }
     };
-    scale("size", text, number, unit_bytes)
+    multiply_decimal_by_unit("size", text, number, unit_bytes)
 }
 
 /// A size in bytes, or a percentage of the filesystem that holds the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DiskAmount {
+pub(crate) enum BytesOrDiskPercent {
     Bytes(u64),
     Percent(u8),
 }
 
-impl DiskAmount {
+impl BytesOrDiskPercent {
     /// The quota of a store without `--size`.
-    pub(crate) const DEFAULT_QUOTA: DiskAmount = DiskAmount::Percent(90);
+    pub(crate) const DEFAULT_QUOTA: BytesOrDiskPercent = BytesOrDiskPercent::Percent(90);
 
     /// The amount in bytes, on a filesystem of `disk_bytes`.
     pub(crate) fn bytes_of(self, disk_bytes: u64) -> u64 {
         match self {
-            DiskAmount::Bytes(bytes) => bytes,
-            DiskAmount::Percent(percent) => (u128::from(disk_bytes) * u128::from(percent) / 100) as u64,
+            BytesOrDiskPercent::Bytes(bytes) => bytes,
+            BytesOrDiskPercent::Percent(percent) => {
+                (u128::from(disk_bytes) * u128::from(percent) / 100) as u64
+            }
         }
     }
 }
 
 /// The exact form, which [`parse_disk_amount`] reads.
-impl std::fmt::Display for DiskAmount {
+impl std::fmt::Display for BytesOrDiskPercent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            DiskAmount::Bytes(bytes) => write!(f, "{bytes}B"),
-            DiskAmount::Percent(percent) => write!(f, "{percent}%"),
+            BytesOrDiskPercent::Bytes(bytes) => write!(f, "{bytes}B"),
+            BytesOrDiskPercent::Percent(percent) => write!(f, "{percent}%"),
         }
     }
 }
 
 /// Parses `80%`, `0%`, or a size as [`parse_size`] does.
-pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
+pub(crate) fn parse_disk_amount(text: &str) -> Result<BytesOrDiskPercent> {
     match typed(text).strip_suffix('%').map(str::trim_end) {
-        Some("0") => Ok(DiskAmount::Bytes(0)),
-        Some(_) => parse_percent(text).map(DiskAmount::Percent),
+        Some("0") => Ok(BytesOrDiskPercent::Bytes(0)),
+        Some(_) => parse_percent(text).map(BytesOrDiskPercent::Percent),
         None => match typed(text).parse::<f64>() {
             Ok(share) if share > 0.0 && share <= 1.0 && text.contains('.') => {
                 let percent = (share * 100.0).round().max(1.0);
@@ -139,7 +141,7 @@ pub(crate) fn parse_disk_amount(text: &str) -> Result<DiskAmount> {
                     typed(text)
                 )))
             }
-            _ => parse_size(text).map(DiskAmount::Bytes),
+            _ => parse_size(text).map(BytesOrDiskPercent::Bytes),
         },
     }
 }
@@ -151,7 +153,8 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
     let mut sum = 0_u64;
     let mut rest = text;
     loop {
-        let (number, tail) = split_number("duration", rest).map_err(|_| not_number("duration", text))?;
+        let (number, tail) =
+            split_number("duration", rest).map_err(|_| not_a_number_error("duration", text))?;
         let next = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
         let part = nanoseconds(text, number, tail[..next].trim_end_matches(is_blank))?;
         sum = sum.checked_add(part).ok_or_else(|| invalid(format!("duration {text:?} is too large")))?;
@@ -179,7 +182,7 @@ fn nanoseconds(text: &str, number: &str, unit: &str) -> Result<u64> {
         }
         _ => return Err(invalid(format!("duration {text:?}: unknown unit {unit:?} (ms, s, m, h or d)"))),
     };
-    scale("duration", text, number, unit_ns)
+    multiply_decimal_by_unit("duration", text, number, unit_ns)
 }
 
 /// Parses a time to live: a duration of whole seconds.
@@ -220,7 +223,7 @@ pub fn parse_whole<T: TryFrom<u64>>(text: &str) -> Result<T> {
 }
 
 /// Parses a user or group ID. `u32::MAX` is refused, because it means "no ID" to the kernel.
-pub(crate) fn parse_id(text: &str) -> Result<u32> {
+pub(crate) fn parse_uid_or_gid(text: &str) -> Result<u32> {
     let number = parse_whole(text).ok().filter(|n| *n < u32::MAX);
     number.ok_or_else(|| invalid("it is not a numeric user or group ID (`id NAME` shows them)"))
 }
@@ -272,7 +275,7 @@ fn split_number<'a>(what: &str, text: &'a str) -> Result<(&'a str, &'a str)> {
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
     let (number, unit) = text.split_at(end);
     if number.is_empty() {
-        return Err(not_number(what, text));
+        return Err(not_a_number_error(what, text));
     }
     if unit.starts_with(',') {
         return Err(invalid(format!(
@@ -282,17 +285,17 @@ fn split_number<'a>(what: &str, text: &'a str) -> Result<(&'a str, &'a str)> {
     Ok((number, unit.trim_start_matches(is_blank)))
 }
 
-fn not_number(what: &str, text: &str) -> Error {
+fn not_a_number_error(what: &str, text: &str) -> Error {
     invalid(format!("{what} {text:?} does not begin with a number such as 10 or 1.5"))
 }
 
 /// `number` times `unit`, rounded down. Refuses a fraction if `unit` is 1, and a result that does not fit in `u64`.
-fn scale(what: &str, text: &str, number: &str, unit: u128) -> Result<u64> {
+fn multiply_decimal_by_unit(what: &str, text: &str, number: &str, unit: u128) -> Result<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let all_digits = |s: &str| s.bytes().all(|b| b.is_ascii_digit());
     let pointless = number.contains('.') && fraction.is_empty();
     if whole.is_empty() || pointless || !all_digits(whole) || !all_digits(fraction) {
-        return Err(not_number(what, text));
+        return Err(not_a_number_error(what, text));
     }
     if unit == 1 && !fraction.is_empty() {
         return Err(invalid(format!("{what} {text:?} is a fraction of the smallest unit")));
@@ -306,7 +309,7 @@ fn scale(what: &str, text: &str, number: &str, unit: u128) -> Result<u64> {
     let whole: u64 = whole.parse().map_err(|_| too_large())?;
     let ten_to = 10_u128.pow(fraction.len() as u32);
     let fraction: u128 =
-        if fraction.is_empty() { 0 } else { fraction.parse().map_err(|_| not_number(what, text))? };
+        if fraction.is_empty() { 0 } else { fraction.parse().map_err(|_| not_a_number_error(what, text))? };
     // Below 2^64 * 2^50 + 10^9 * 2^50: far from overflow.
     u64::try_from(u128::from(whole) * unit + fraction * unit / ten_to).map_err(|_| too_large())
 }
@@ -318,12 +321,12 @@ mod tests {
 
     #[test]
     fn a_share_of_the_disk_needs_its_percent_sign() {
-        assert_eq!(parse_disk_amount(" 80 %").unwrap(), DiskAmount::Percent(80));
-        assert_eq!(parse_disk_amount("0%").unwrap(), DiskAmount::Bytes(0));
+        assert_eq!(parse_disk_amount(" 80 %").unwrap(), BytesOrDiskPercent::Percent(80));
+        assert_eq!(parse_disk_amount("0%").unwrap(), BytesOrDiskPercent::Bytes(0));
         for (ratio, percent) in [("0.8", "as 80%"), (".2", "as 20%"), ("1.0", "as 100%")] {
             assert!(parse_disk_amount(ratio).unwrap_err().to_string().contains(percent), "{ratio}");
         }
-        assert_eq!(parse_disk_amount("2G").unwrap(), DiskAmount::Bytes(2 << 30));
+        assert_eq!(parse_disk_amount("2G").unwrap(), BytesOrDiskPercent::Bytes(2 << 30));
         for wrong in ["80", "101%", "-1%", "%", "1G%"] {
             refusal(parse_disk_amount(wrong));
         }

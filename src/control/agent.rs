@@ -35,11 +35,11 @@ use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, Stor
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::removal::deleted_tenants::BaselineOwner;
+use crate::store::removal::deleted_tenants::EpochBaselineAuthority;
 use crate::store::removal::remove::ScopeState;
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
-use crate::store::stand_in::StandInState;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
+use crate::store::stand_in::StandInTransfer;
 use crate::store::{FeedEvent, Store, StoreRoot};
 use crate::sync::spawn;
 
@@ -51,11 +51,11 @@ pub(super) struct Agent {
     ledger: Arc<dyn Ledger>,
     /// `None` outside a fleet.
     membership: Option<Membership>,
-    stand_in_state: Arc<StandInState>,
+    stand_in_state: Arc<StandInTransfer>,
     removing: Arc<Removing>,
     records: Arc<Records>,
-    events: Arc<Events>,
-    errors: Arc<Errors>,
+    events: Arc<StoreEventChannels>,
+    errors: Arc<BackgroundErrorLog>,
     root: Arc<StoreRoot>,
     work: Mutex<AgentState>,
     changed: Condvar,
@@ -84,7 +84,7 @@ struct AgentState {
     /// The scope and generation of each attempt that is under way.
     running: BTreeMap<Scope, Generation>,
     /// For each scope whose last attempt failed: the number of failures in a row, and when the next attempt is due.
-    failed: BTreeMap<Scope, Pause>,
+    failed: BTreeMap<Scope, RetryBackoff>,
     /// For each scope, the highest generation after which this host reopened it. The global entry covers forgotten tenants.
     opened: Applied,
     /// The requests that are not complete, or whose scope is still closed on this host.
@@ -100,44 +100,44 @@ struct AgentState {
     /// Whether the trash may hold files that no attempt will delete, as after a logical removal or a start.
     may_have_trash: bool,
     is_emptying_trash: bool,
-    trash_retry: Option<Pause>,
+    trash_retry: Option<RetryBackoff>,
     /// Which rows of deleted tenants are due to be dropped from the ledger, and whether a thread is dropping some now.
-    to_drop: Option<RowsToDrop>,
+    to_drop: Option<DeletedTenantRowsToDrop>,
     is_dropping: bool,
-    listeners: Vec<Listener>,
+    listeners: Vec<AttemptEndListener>,
 }
 
 /// Whose rows of deleted tenants are to be dropped from the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RowsToDrop {
+enum DeletedTenantRowsToDrop {
     OfThisStore,
     /// Also the fleet's floors (highest requested generations). For that, this host reads the tenant lists of all hosts.
     OfAll,
 }
 
 /// A callback that gets each generation whose attempt has ended. It is removed when it returns `false`.
-struct Listener(Box<dyn Fn(Generation) -> bool + Send>);
+struct AttemptEndListener(Box<dyn Fn(Generation) -> bool + Send>);
 
-impl std::fmt::Debug for Listener {
+impl std::fmt::Debug for AttemptEndListener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Listener")
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Pause {
+struct RetryBackoff {
     failures: u32,
     until: Instant,
 }
 
-impl Pause {
-    fn after(last: Option<Pause>) -> Pause {
+impl RetryBackoff {
+    fn after_another_failure(last: Option<RetryBackoff>) -> RetryBackoff {
         let failures = last.map_or(0, |p| p.failures) + 1;
         let pause = limits::FIRST_RETRY * 2_u32.saturating_pow(failures - 1);
-        Pause { failures, until: Instant::now() + pause.min(limits::LAST_RETRY) }
+        RetryBackoff { failures, until: Instant::now() + pause.min(limits::LAST_RETRY) }
     }
 
-    fn is_over(this: Option<&Pause>, now: Instant) -> bool {
+    fn is_over(this: Option<&RetryBackoff>, now: Instant) -> bool {
         this.is_none_or(|p| p.until <= now)
     }
 }
@@ -145,8 +145,8 @@ impl Pause {
 impl AgentState {
     /// Returns the pending removals whose attempt can start now. A global removal waits for the attempts under way, and all
     /// others wait for it: it also covers the older requests, and the newer ones must follow it.
-    fn startable(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
-        let is_due = |p: &&Pending| Pause::is_over(self.failed.get(&p.scope), now);
+    fn startable_removals(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
+        let is_due = |p: &&Pending| RetryBackoff::is_over(self.failed.get(&p.scope), now);
         if let Some(global) = pending.iter().find(|p| p.scope == Scope::Global) {
             let may_start = is_due(&global) && self.running.is_empty();
             return if may_start { vec![global.clone()] } else { Vec::new() };
@@ -161,22 +161,22 @@ impl AgentState {
 
     /// When the next retry is due, among those that were not yet due at `looked`. A retry that was due then but could not
     /// start is waiting for another attempt, whose end wakes the agent anyway.
-    fn next_due(&self, looked: Instant) -> Option<Instant> {
+    fn next_retry_time(&self, looked: Instant) -> Option<Instant> {
         let pauses = self.failed.values().chain(&self.trash_retry).map(|p| p.until);
         pauses.filter(|until| *until > looked).min()
     }
 
     /// The unfinished requests that an attempt at `scope` and `generation` covers, whether it succeeds or fails.
-    fn settled_by(&self, scope: &Scope, generation: Generation) -> Vec<Generation> {
+    fn requests_covered_by(&self, scope: &Scope, generation: Generation) -> Vec<Generation> {
         let covered = self.unfinished.range(..=generation).filter(|(_, of)| scope.includes(of));
         covered.map(|(generation, _)| *generation).collect()
     }
 
-    fn is_running(&self, scope: &Scope, generation: Generation) -> bool {
+    fn has_running_attempt(&self, scope: &Scope, generation: Generation) -> bool {
         self.running.iter().any(|(of, g)| of.includes(scope) && *g >= generation)
     }
 
-    fn recount(&mut self, open: BTreeMap<Generation, Scope>) {
+    fn replace_unfinished_requests(&mut self, open: BTreeMap<Generation, Scope>) {
         let before = std::mem::replace(&mut self.unfinished, open);
         let settled: Vec<_> = before.into_keys().filter(|g| !self.unfinished.contains_key(g)).collect();
         self.needs_recount = false;
@@ -184,7 +184,7 @@ impl AgentState {
     }
 
     /// Notes an answer of the ledger. The first answer after an outage makes all failed attempts due at once.
-    fn note_answer(&mut self, highest: Generation) {
+    fn note_ledger_answer(&mut self, highest: Generation) {
         self.highest_seen = self.highest_seen.max(highest);
         if self.reported_highest.replace(highest).is_none() {
             self.failed.clear();
@@ -192,7 +192,7 @@ impl AgentState {
     }
 
     /// Forgets the tenants whose last removal is at or below the baseline. The store still knows which scopes are closed.
-    fn forget_opened(&mut self, baseline: Generation) {
+    fn forget_opened_up_to_baseline(&mut self, baseline: Generation) {
         self.opened.advance(&Scope::Global, baseline);
         self.opened.tenants.retain(|_, generation| *generation > baseline);
     }
@@ -231,7 +231,7 @@ impl Agent {
             highest_seen: highest.unwrap_or(Generation(0)),
             ..AgentState::default()
         };
-        work.forget_opened(store.storage().baseline().generation);
+        work.forget_opened_up_to_baseline(store.storage().baseline().generation);
         let agent = Arc::new(Agent {
             stand_in_state: Arc::clone(store.stand_in_state()),
             removing: Arc::clone(store.removing()),
@@ -280,7 +280,7 @@ impl Agent {
             let mut work = self.work.lock();
             work.highest_seen = work.highest_seen.max(request.generation);
             if request.generation.0.is_multiple_of(limits::KEPT_DELETED_TENANTS as u64) {
-                work.to_drop = Some(RowsToDrop::OfAll);
+                work.to_drop = Some(DeletedTenantRowsToDrop::OfAll);
             }
         }
         let open = self.ledger.unfinished();
@@ -290,7 +290,7 @@ impl Agent {
         }
         let mut work = self.work.lock();
         work.reported_highest = work.reported_highest.map(|highest| highest.max(request.generation));
-        if !is_complete || self.is_kept_closed(&work, &request.scope, request.generation) {
+        if !is_complete || self.is_scope_still_closed_in(&work, &request.scope, request.generation) {
             work.unfinished.insert(request.generation, request.scope.clone());
             work.unfinished_version += 1;
             work.needs_recount = true;
@@ -301,22 +301,22 @@ impl Agent {
 
     /// Makes the agent reread the unfinished requests, because the ledger may have changed without an attempt: a submission
     /// failed but may be recorded, or another store has acknowledged or was retired.
-    pub(super) fn reread_unfinished(&self) {
+    pub(super) fn schedule_unfinished_reread(&self) {
         let mut work = self.work.lock();
         (work.needs_recount, work.woken) = (true, true);
         self.changed.notify_all();
     }
 
     /// Asks for the dropping of those rows of deleted tenants that concern only this store.
-    pub(super) fn drop_deleted_tenants(&self) {
+    pub(super) fn schedule_drop_of_deleted_tenants(&self) {
         let mut work = self.work.lock();
-        work.to_drop.get_or_insert(RowsToDrop::OfThisStore);
+        work.to_drop.get_or_insert(DeletedTenantRowsToDrop::OfThisStore);
         work.woken = true;
         self.changed.notify_all();
     }
 
     /// Retries at once the failed removals that include `scope`, or all of them for `None`. Returns their number.
-    pub(super) fn retry(&self, scope: Option<&Scope>) -> usize {
+    pub(super) fn retry_failed_removals(&self, scope: Option<&Scope>) -> usize {
         let mut work = self.work.lock();
         let waited = work.failed.len();
         work.failed.retain(|failed, _| scope.is_some_and(|scope| !failed.includes(scope)));
@@ -326,8 +326,8 @@ impl Agent {
         waited - work.failed.len()
     }
 
-    pub(super) fn on_outcome(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
-        self.work.lock().listeners.push(Listener(Box::new(listener)));
+    pub(super) fn add_attempt_end_listener(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
+        self.work.lock().listeners.push(AttemptEndListener(Box::new(listener)));
     }
 
     /// The number of unfinished requests. With a tenant, only those whose scope includes that tenant count.
@@ -341,12 +341,16 @@ impl Agent {
     }
 
     /// Whether an attempt is under way that covers the request with this scope and generation.
-    pub(super) fn is_running(&self, scope: &Scope, generation: Generation) -> bool {
-        self.work.lock().is_running(scope, generation)
+    pub(super) fn has_running_attempt(&self, scope: &Scope, generation: Generation) -> bool {
+        self.work.lock().has_running_attempt(scope, generation)
     }
 
     /// The state of the closed scope whose removal covers the request with this scope and generation.
-    pub(super) fn covering_scope(&self, scope: &Scope, generation: Generation) -> Option<ScopeState> {
+    pub(super) fn covering_closed_scope_state(
+        &self,
+        scope: &Scope,
+        generation: Generation,
+    ) -> Option<ScopeState> {
         [&Scope::Global, scope]
             .into_iter()
             .filter_map(|s| self.removing.scope_state(s))
@@ -355,21 +359,21 @@ impl Agent {
 
     /// Whether this request's scope is still closed on this host. If so, the request is not finished here, even if every
     /// store has acknowledged it.
-    pub(super) fn keeps_closed(&self, scope: &Scope, generation: Generation) -> bool {
-        self.is_kept_closed(&self.work.lock(), scope, generation)
+    pub(super) fn is_scope_still_closed(&self, scope: &Scope, generation: Generation) -> bool {
+        self.is_scope_still_closed_in(&self.work.lock(), scope, generation)
     }
 
-    fn is_kept_closed(&self, work: &AgentState, scope: &Scope, generation: Generation) -> bool {
+    fn is_scope_still_closed_in(&self, work: &AgentState, scope: &Scope, generation: Generation) -> bool {
         let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.removing.scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
         let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
         // An attempt still has work to do after it has opened the fences.
-        is_closed || !is_opened && work.is_running(scope, generation)
+        is_closed || !is_opened && work.has_running_attempt(scope, generation)
     }
 
     /// Opens the fences of a scope whose removal is acknowledged (step 6).
-    fn open_scope(&self, scope: &Scope, generation: Generation) -> Result<()> {
+    fn open_scope_fences(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.removing.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
@@ -383,7 +387,7 @@ impl Agent {
                 while !work.woken && !work.stop {
                     // Other hosts change a shared ledger without waking this thread, so it polls.
                     let polled = self.ledger.poll_every().map(|pause| looked + pause);
-                    match work.next_due(looked).into_iter().chain(polled).min() {
+                    match work.next_retry_time(looked).into_iter().chain(polled).min() {
                         None => self.changed.wait(&mut work),
                         Some(due) => {
                             if self.changed.wait_until(&mut work, due).timed_out() {
@@ -405,9 +409,9 @@ impl Agent {
                 }
             }
             looked = Instant::now();
-            let seen = self.poll_ledger(looked).inspect(|()| self.record_tenants(false));
+            let seen = self.poll_ledger(looked).inspect(|()| self.publish_tenants_to_fleet(false));
             self.ledger_trouble.note(LEDGER_READ_FAILURE, &seen);
-            self.errors.note_work(LEDGER_READ_FAILURE, &seen);
+            self.errors.note_task_outcome(LEDGER_READ_FAILURE, &seen);
             if seen.is_err() {
                 self.work.lock().reported_highest = None;
                 let mut work = self.work.lock();
@@ -421,7 +425,7 @@ impl Agent {
 
     fn ledger_progress(&self) -> Result<StorageProgress> {
         let mut standing = match &self.membership {
-            Some(membership) => membership.standing()?,
+            Some(membership) => membership.poll_storage_progress()?,
             None => self.ledger.standing(self.root.storage().identity())?,
         };
         self.root.storage().add_missed_removals(&mut standing);
@@ -429,7 +433,7 @@ impl Agent {
     }
 
     /// Returns this store's progress in the ledger. Fails if the ledger has lost a request that this store has seen.
-    pub(super) fn require_no_loss(&self) -> Result<StorageProgress> {
+    pub(super) fn require_ledger_lost_no_request(&self) -> Result<StorageProgress> {
         let storage = self.root.storage();
         let standing = self.ledger_progress()?;
         storage.require_no_loss(&*self.ledger, &standing)?;
@@ -437,38 +441,42 @@ impl Agent {
     }
 
     /// Why the ledger cannot be read, and since when.
-    pub(super) fn trouble(&self) -> Option<Trouble> {
+    pub(super) fn ledger_read_failure(&self) -> Option<Trouble> {
         self.ledger_trouble.now()
     }
 
-    pub(super) fn reported_highest(&self) -> Option<Generation> {
+    pub(super) fn highest_reported_generation(&self) -> Option<Generation> {
         self.work.lock().reported_highest
     }
 
-    pub(super) fn highest_seen(&self) -> Generation {
+    pub(super) fn highest_seen_generation(&self) -> Generation {
         self.work.lock().highest_seen
     }
 
     /// Closes the scope of every pending removal, even if its next attempt is not due yet.
-    pub(super) fn accept_pending(&self) -> Result<()> {
-        self.accept(&self.require_no_loss()?.pending);
+    pub(super) fn close_all_pending_scopes(&self) -> Result<()> {
+        self.close_scopes_of_removals(&self.require_ledger_lost_no_request()?.pending);
         // The agent's thread skips a removal while another thread is accepting it, so it must look again.
         self.wake();
         Ok(())
     }
 
     /// Accepts these removals on this host (step 2), whichever host they were submitted to.
-    pub(super) fn accept(&self, pending: &[Pending]) {
+    pub(super) fn close_scopes_of_removals(&self, pending: &[Pending]) {
         for removal in pending {
             let mut accepting = self.accepting.lock();
-            while !self.try_accept(&mut accepting, removal) {
+            while !self.try_close_scope_of_removal(&mut accepting, removal) {
                 self.accepted.wait(&mut accepting);
             }
         }
     }
 
     /// Accepts a removal and returns `true`, unless another thread is accepting one with an overlapping scope.
-    fn try_accept(&self, accepting: &mut MutexGuard<'_, BTreeSet<Scope>>, removal: &Pending) -> bool {
+    fn try_close_scope_of_removal(
+        &self,
+        accepting: &mut MutexGuard<'_, BTreeSet<Scope>>,
+        removal: &Pending,
+    ) -> bool {
         let Pending { scope, generation, .. } = removal;
         if accepting.iter().any(|other| other.includes(scope) || scope.includes(other)) {
             return false;
@@ -490,34 +498,43 @@ impl Agent {
 
     /// Reads the ledger and accepts the pending removals. Then starts the attempts and the clean-up work that are due.
     fn poll_ledger(self: &Arc<Self>, now: Instant) -> Result<()> {
-        let mut standing = self.require_no_loss()?;
-        if self.root.storage().follow(&*self.ledger, &mut standing, || Ok(self.records.tenant_names()))? {
-            self.work.lock().to_drop.get_or_insert(RowsToDrop::OfThisStore);
+        let mut standing = self.require_ledger_lost_no_request()?;
+        if self
+            .root
+            .storage()
+            .sync_requests_and_baseline(&*self.ledger, &mut standing, || Ok(self.records.tenant_names()))?
+        {
+            self.work.lock().to_drop.get_or_insert(DeletedTenantRowsToDrop::OfThisStore);
         }
         let pending = standing.pending;
-        let accepted: Vec<_> =
-            pending.iter().filter(|p| self.try_accept(&mut self.accepting.lock(), p)).collect();
-        self.open_acknowledged(&pending);
+        let accepted: Vec<_> = pending
+            .iter()
+            .filter(|p| self.try_close_scope_of_removal(&mut self.accepting.lock(), p))
+            .collect();
+        self.open_acknowledged_scopes(&pending);
         {
             // Another host has made a request. Even if this store has nothing to do for it, it may be unfinished.
             let mut work = self.work.lock();
             work.needs_recount |= work.reported_highest != Some(standing.highest);
         }
-        self.recount()?;
+        self.reload_unfinished_requests()?;
         let mut work = self.work.lock();
-        work.note_answer(standing.highest);
-        for removal in work.startable(&pending, now).into_iter().filter(|p| accepted.contains(&p)) {
+        work.note_ledger_answer(standing.highest);
+        for removal in work.startable_removals(&pending, now).into_iter().filter(|p| accepted.contains(&p)) {
             work.running.insert(removal.scope.clone(), removal.generation);
             let agent = Arc::clone(self);
             let Pending { scope, generation, .. } = removal.clone();
-            if let Err(e) = spawn("fencefs-removal", move || agent.attempt(&removal)) {
+            if let Err(e) = spawn("fencefs-removal", move || agent.run_removal_attempt(&removal)) {
                 work.running.remove(&scope);
                 drop(work);
                 self.removing.note_removal_failed(&scope, generation, &e);
                 return Err(e);
             }
         }
-        if work.may_have_trash && !work.is_emptying_trash && Pause::is_over(work.trash_retry.as_ref(), now) {
+        if work.may_have_trash
+            && !work.is_emptying_trash
+            && RetryBackoff::is_over(work.trash_retry.as_ref(), now)
+        {
             (work.is_emptying_trash, work.may_have_trash) = (true, false);
             let agent = Arc::clone(self);
             if let Err(e) = spawn("fencefs-trash", move || agent.empty_trash()) {
@@ -527,7 +544,7 @@ impl Agent {
         }
         if let Some(dropping) = work.to_drop.filter(|_| !work.is_dropping) {
             let agent = Arc::clone(self);
-            spawn("fencefs-deleted", move || agent.run_dropping(dropping))?;
+            spawn("fencefs-deleted", move || agent.run_deleted_tenant_cleanup(dropping))?;
             work.to_drop = None;
             work.is_dropping = true;
         }
@@ -535,24 +552,24 @@ impl Agent {
     }
 
     /// Drops the rows of deleted tenants. After a failure they stay until the next dropping.
-    fn run_dropping(&self, dropping: RowsToDrop) {
-        if let Err(e) = self.drop_rows(dropping) {
+    fn run_deleted_tenant_cleanup(&self, dropping: DeletedTenantRowsToDrop) {
+        if let Err(e) = self.drop_deleted_tenant_rows(dropping) {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
         }
         let mut work = self.work.lock();
-        work.forget_opened(self.root.storage().baseline().generation);
+        work.forget_opened_up_to_baseline(self.root.storage().baseline().generation);
         work.is_dropping = false;
         work.woken = true;
         self.changed.notify_all();
     }
 
-    fn drop_rows(&self, dropping: RowsToDrop) -> Result<()> {
+    fn drop_deleted_tenant_rows(&self, dropping: DeletedTenantRowsToDrop) -> Result<()> {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
-            return self.removing.drop_deleted_tenants(BaselineOwner::ThisStore);
+            return self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::ThisStore);
         };
         let goes_on = || !self.removing.is_stopping();
-        if dropping == RowsToDrop::OfAll {
-            self.record_tenants(false);
+        if dropping == DeletedTenantRowsToDrop::OfAll {
+            self.publish_tenants_to_fleet(false);
             fleet.drop_deleted_tenants(&goes_on)?;
         }
         if self.root.storage().baseline().generation == Generation(0) {
@@ -560,12 +577,12 @@ impl Agent {
         }
         // Acknowledgements go first. A start that found one without its marker would take the store for an old snapshot.
         fleet.drop_acknowledgements(self.root.storage().identity(), &goes_on)?;
-        self.removing.drop_deleted_tenants(BaselineOwner::Another)
+        self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::Another)
     }
 
     /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
     /// the answer is used only if the list has not changed in that time.
-    fn recount(&self) -> Result<()> {
+    fn reload_unfinished_requests(&self) -> Result<()> {
         let before =
             Some(self.work.lock()).filter(|work| work.needs_recount).map(|work| work.unfinished_version);
         let Some(before) = before else { return Ok(()) };
@@ -573,9 +590,9 @@ impl Agent {
         let mut work = self.work.lock();
         if work.unfinished_version == before {
             let still_closed =
-                work.unfinished.iter().filter(|(g, scope)| self.is_kept_closed(&work, scope, **g));
+                work.unfinished.iter().filter(|(g, scope)| self.is_scope_still_closed_in(&work, scope, **g));
             open.extend(still_closed.map(|(g, scope)| (*g, scope.clone())));
-            work.recount(open);
+            work.replace_unfinished_requests(open);
         } else {
             work.woken = true;
         }
@@ -583,37 +600,40 @@ impl Agent {
     }
 
     /// Opens the scopes that are acknowledged but still closed, because the ledger's answer was lost or opening failed.
-    fn open_acknowledged(&self, pending: &[Pending]) {
+    fn open_acknowledged_scopes(&self, pending: &[Pending]) {
         for (scope, state) in self.removing.closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
             if !is_pending && !is_running && self.root.storage().applied().covers(&scope, state.generation) {
-                let done = self.open_scope(&scope, state.generation);
-                self.settle(&scope, state.generation, done);
+                let done = self.open_scope_fences(&scope, state.generation);
+                self.finish_attempt(&scope, state.generation, done);
             }
         }
     }
 
-    fn attempt(&self, removal: &Pending) {
-        let done = self.apply(removal);
+    fn run_removal_attempt(&self, removal: &Pending) {
+        let done = self.carry_out_removal(removal);
         self.work.lock().may_have_trash |= removal.mode == Mode::Logical;
-        self.settle(&removal.scope, removal.generation, done);
+        self.finish_attempt(&removal.scope, removal.generation, done);
         self.wake();
     }
 
     /// Does steps 3 to 6 of a removal. If its marker exists, as after a crash, only steps 5 and 6 are left.
-    fn apply(&self, removal: &Pending) -> Result<()> {
+    fn carry_out_removal(&self, removal: &Pending) -> Result<()> {
         let Pending { scope, generation, .. } = removal;
         let storage = self.root.storage();
         if !storage.applied().covers(scope, *generation) {
-            self.prove_in_fleet(removal)?;
+            self.require_scope_deletable_in_fleet(removal)?;
             self.removing.remove(removal)?;
             // The ledger may have been restored meanwhile, and may have given this generation to another request.
-            self.require_no_loss()?;
+            self.require_ledger_lost_no_request()?;
         }
-        self.stand_in_state.clear_saved_outline()?;
+        self.stand_in_state.prune_removed_from_saved_outline()?;
         if let Some(membership) = &self.membership {
-            membership.ledger().record_leftovers(storage.identity(), self.removing.leftovers()?)?;
+            membership.ledger().record_undeleted_files(
+                storage.identity(),
+                self.removing.count_files_no_removal_deletes()?,
+            )?;
         }
         if let Err(e) = self.ledger.ack(storage.identity(), scope, *generation) {
             // Perhaps only the answer was lost. If the removal is no longer pending, the ledger has recorded or dropped it.
@@ -622,17 +642,17 @@ impl Agent {
                 return Err(e);
             }
         }
-        self.open_scope(scope, *generation)
+        self.open_scope_fences(scope, *generation)
     }
 
     /// Fails if this store has files in the scope that it cannot safely delete. The asked host checked only its own store.
-    fn prove_in_fleet(&self, removal: &Pending) -> Result<()> {
+    fn require_scope_deletable_in_fleet(&self, removal: &Pending) -> Result<()> {
         if self.membership.is_none() || removal.mode == Mode::Logical {
             return Ok(());
         }
         let then =
             "the scope stays closed on that host, which retries by itself, or at once after fencefs retry";
-        self.removing.prove_scope(&removal.scope).map_err(|e| match e.kind() {
+        self.removing.prove_ownership_allowing_unknown_tenant(&removal.scope).map_err(|e| match e.kind() {
             Kind::UnprovenOwnership | Kind::UnsupportedCleanup => {
                 Error::new(e.kind(), format!("{}: {e} ({then})", e.code()))
             }
@@ -641,7 +661,7 @@ impl Agent {
     }
 
     /// Tells the fleet this store's tenants, so that any host takes a request for them. `is_final`: the daemon is stopping.
-    pub(super) fn record_tenants(&self, is_final: bool) {
+    pub(super) fn publish_tenants_to_fleet(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
         let tenants = self.records.tenant_names();
         if let Err(e) = membership.ledger().record_tenants(self.root.storage().identity(), tenants, is_final)
@@ -651,7 +671,7 @@ impl Agent {
     }
 
     /// Records how an attempt ended, lets the scope's next attempt start, and notifies the listeners.
-    fn settle(&self, scope: &Scope, generation: Generation, done: Result<()>) {
+    fn finish_attempt(&self, scope: &Scope, generation: Generation, done: Result<()>) {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
             // The stop has interrupted the attempt. The next start repeats it.
@@ -667,7 +687,7 @@ impl Agent {
                 }
             }
         }
-        let settled = self.work.lock().settled_by(scope, generation);
+        let settled = self.work.lock().requests_covered_by(scope, generation);
         // Success on this store does not complete a request while another store has yet to acknowledge it.
         let open = self.ledger.unfinished();
         let is_complete = |g: &Generation| open.as_ref().is_ok_and(|open| !open.contains_key(g));
@@ -682,7 +702,7 @@ impl Agent {
                 work.unfinished.retain(|g, _| !complete.contains(g));
             }
             Err(_) => {
-                let pause = Pause::after(work.failed.get(scope).copied());
+                let pause = RetryBackoff::after_another_failure(work.failed.get(scope).copied());
                 work.failed.insert(scope.clone(), pause);
             }
         }
@@ -694,14 +714,14 @@ impl Agent {
         let mut work = self.work.lock();
         work.is_emptying_trash = false;
         if !self.removing.is_stopping() {
-            self.errors.note_work("cannot empty the trash", &collected);
+            self.errors.note_task_outcome("cannot empty the trash", &collected);
         }
         match collected {
             Ok(_) => work.trash_retry = None,
             Err(_) if self.removing.is_stopping() => {}
             Err(e) => {
                 log::warn!("cannot yet delete the files of a logical removal: {e}");
-                work.trash_retry = Some(Pause::after(work.trash_retry));
+                work.trash_retry = Some(RetryBackoff::after_another_failure(work.trash_retry));
                 work.may_have_trash = true;
             }
         }
@@ -713,7 +733,7 @@ impl Agent {
 #[cfg(test)]
 impl Agent {
     /// The number of rows in the agent's tables, or `None` while it drops some. A new field must be named here.
-    pub(super) fn rows(&self) -> Option<usize> {
+    pub(super) fn in_memory_entry_count(&self) -> Option<usize> {
         let AgentState {
             running,
             failed,
@@ -773,30 +793,31 @@ mod tests {
         let mut work = AgentState::default();
         let mut pauses = Vec::new();
         for _ in 0..3 {
-            let pause = Pause::after(work.failed.get(&a.scope).copied());
+            let pause = RetryBackoff::after_another_failure(work.failed.get(&a.scope).copied());
             pauses.push(pause.until - Instant::now());
             work.failed.insert(a.scope.clone(), pause);
         }
         assert!(pauses.is_sorted(), "{pauses:?}");
         assert!(pauses[2] > limits::FIRST_RETRY * 3, "{pauses:?}");
         let now = Instant::now();
-        assert_eq!(work.startable(&[a.clone(), b.clone()], now), std::slice::from_ref(&b));
-        assert_eq!(work.next_due(now), Some(work.failed[&a.scope].until));
+        assert_eq!(work.startable_removals(&[a.clone(), b.clone()], now), std::slice::from_ref(&b));
+        assert_eq!(work.next_retry_time(now), Some(work.failed[&a.scope].until));
         let later = now + Duration::from_secs(60);
-        assert_eq!(work.startable(&[a.clone(), b], later).first(), Some(&a));
+        assert_eq!(work.startable_removals(&[a.clone(), b], later).first(), Some(&a));
     }
 
     #[test]
     fn a_ledger_that_answers_again_ends_the_pauses() {
         let a = pending("a");
-        let long = Pause { failures: 9, until: Instant::now() + limits::LAST_RETRY };
+        let long = RetryBackoff { failures: 9, until: Instant::now() + limits::LAST_RETRY };
         let mut work = AgentState { reported_highest: Some(Generation(1)), ..AgentState::default() };
         work.failed.insert(a.scope.clone(), long);
-        let startable = |work: &AgentState| work.startable(std::slice::from_ref(&a), Instant::now()).len();
-        work.note_answer(Generation(1));
+        let startable =
+            |work: &AgentState| work.startable_removals(std::slice::from_ref(&a), Instant::now()).len();
+        work.note_ledger_answer(Generation(1));
         assert_eq!(startable(&work), 0, "it answered before as well");
         work.reported_highest = None;
-        work.note_answer(Generation(1));
+        work.note_ledger_answer(Generation(1));
         assert_eq!(startable(&work), 1);
     }
 
@@ -804,13 +825,13 @@ mod tests {
     fn an_attempt_under_way_is_neither_repeated_nor_looked_for() {
         let a = pending("a");
         let mut work = AgentState::default();
-        work.failed.insert(a.scope.clone(), Pause { failures: 1, until: Instant::now() });
+        work.failed.insert(a.scope.clone(), RetryBackoff { failures: 1, until: Instant::now() });
         let looked = Instant::now();
         let alone = std::slice::from_ref(&a);
-        assert_eq!(work.startable(alone, looked), alone);
+        assert_eq!(work.startable_removals(alone, looked), alone);
         work.running.insert(a.scope.clone(), a.generation);
-        assert_eq!(work.startable(&[a], looked), []);
-        assert_eq!(work.next_due(looked), None, "the agent sleeps until the attempt ends");
+        assert_eq!(work.startable_removals(&[a], looked), []);
+        assert_eq!(work.next_retry_time(looked), None, "the agent sleeps until the attempt ends");
     }
 
     #[test]
@@ -821,10 +842,10 @@ mod tests {
         let mut work = AgentState::default();
         let now = Instant::now();
         work.running.insert(a.scope.clone(), a.generation);
-        assert_eq!(work.startable(&[all.clone(), b.clone()], now), []);
+        assert_eq!(work.startable_removals(&[all.clone(), b.clone()], now), []);
         work.running.clear();
-        assert_eq!(work.startable(&[b.clone(), all.clone()], now), [all]);
+        assert_eq!(work.startable_removals(&[b.clone(), all.clone()], now), [all]);
         work.running.insert(Scope::Global, Generation(2));
-        assert_eq!(work.startable(&[b], now), []);
+        assert_eq!(work.startable_removals(&[b], now), []);
     }
 }

@@ -2,9 +2,11 @@
 
 use serde_json::{Map, Value};
 
-use super::command::{Command, Line, count_newlines, ends_in_unterminated_wait, numbered_lines, parse_line};
+use super::command::{
+    Command, ControlLine, count_newlines, ends_in_unterminated_wait, numbered_lines, parse_line,
+};
 use super::execute::execute_line;
-use super::permission::{Requester, Restrictions};
+use super::permission::{MountRestrictions, Requester};
 use super::removals::Removals;
 use super::reply;
 use super::report::{self, MountFacts};
@@ -14,29 +16,29 @@ use crate::ledger::{Request, RequestState};
 use crate::scope::Generation;
 
 /// The most bytes of unread replies that one open control file keeps. Further replies are dropped.
-pub(crate) const MOST_WAITING_BYTES: usize = 128 << 10;
+pub(crate) const MAX_UNREAD_REPLY_BYTES: usize = 128 << 10;
 
 /// Whole lines that were written to a control file.
-pub(crate) struct Batch {
+pub(crate) struct ControlCommandBatch {
     text: Vec<u8>,
     /// How many lines were written to the open file before this batch. An error's line number includes them.
     lines_before: usize,
     /// The number within `text` of the last line that was begun.
     line: usize,
-    restrictions: Restrictions,
-    replies: Replies,
+    restrictions: MountRestrictions,
+    replies: UnreadReplies,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Replies {
+pub(crate) struct UnreadReplies {
     pub(crate) text: Vec<u8>,
     /// The removals that were accepted. Each gets a second reply when its attempt ends.
     pub(crate) removals: Vec<Generation>,
 }
 
-impl Replies {
+impl UnreadReplies {
     /// Appends `line`, the second reply of a removal, once for each command that awaits it. Returns whether any did.
-    pub(crate) fn end(&mut self, generation: Generation, line: &str) -> bool {
+    pub(crate) fn append_removal_outcome(&mut self, generation: Generation, line: &str) -> bool {
         let before = self.removals.len();
         self.removals.retain(|awaited| *awaited != generation);
         for _ in self.removals.len()..before {
@@ -46,13 +48,17 @@ impl Replies {
     }
 }
 
-impl Batch {
-    pub(crate) fn new(text: Vec<u8>, lines_before: usize, restrictions: Restrictions) -> Batch {
-        Batch { text, lines_before, line: 0, restrictions, replies: Replies::default() }
+impl ControlCommandBatch {
+    pub(crate) fn new(
+        text: Vec<u8>,
+        lines_before: usize,
+        restrictions: MountRestrictions,
+    ) -> ControlCommandBatch {
+        ControlCommandBatch { text, lines_before, line: 0, restrictions, replies: UnreadReplies::default() }
     }
 
     /// Carries the remaining commands out, up to the first that fails or has to wait, and adds a reply for
-    /// each. After a wait, call [`Batch::end_wait`] and then this again.
+    /// each. After a wait, call [`ControlCommandBatch::add_reply_after_wait`] and then this again.
     pub(crate) fn run(
         &mut self,
         removals: &Removals,
@@ -60,21 +66,22 @@ impl Batch {
         asker: Result<Requester>,
     ) -> Result<Option<RemovalWait>> {
         let text = self.text.clone();
-        let mut lines = numbered_lines(&text).map_err(|(number, e)| self.fail(number, e, Map::new()))?;
+        let mut lines =
+            numbered_lines(&text).map_err(|(number, e)| self.add_failure_reply(number, e, Map::new()))?;
         if ends_in_unterminated_wait(&text) {
             let why = "a line with wait must have its newline in the same write; no line of this write was carried out";
-            return Err(self.fail(count_newlines(&text) + 1, invalid(why), Map::new()));
+            return Err(self.add_failure_reply(count_newlines(&text) + 1, invalid(why), Map::new()));
         }
         lines.retain(|(number, _)| *number > self.line);
         if self.line > 0 && lines.is_empty() {
             // The removal counts even if this control file's tenant was deleted during the wait.
             return Ok(None);
         }
-        let asker = asker.map_err(|e| self.fail(self.line + 1, e, Map::new()))?;
+        let asker = asker.map_err(|e| self.add_failure_reply(self.line + 1, e, Map::new()))?;
         for (number, line) in lines {
             self.line = number;
             let ran = self.run_line(removals, facts(&asker), &asker, line);
-            if let Some(wait) = ran.map_err(|e| self.fail(number, e, Map::new()))? {
+            if let Some(wait) = ran.map_err(|e| self.add_failure_reply(number, e, Map::new()))? {
                 return Ok(Some(wait));
             }
         }
@@ -82,18 +89,18 @@ impl Batch {
     }
 
     /// Adds the second reply of the line that has waited, and returns its outcome.
-    pub(crate) fn end_wait(&mut self, wait: &RemovalWait, outcome: Result<()>) -> Result<()> {
-        outcome.map_err(|e| self.fail(self.line, e, wait.members()))?;
-        self.replies.text.extend_from_slice(reply::ok(&wait.members()).as_bytes());
+    pub(crate) fn add_reply_after_wait(&mut self, wait: &RemovalWait, outcome: Result<()>) -> Result<()> {
+        outcome.map_err(|e| self.add_failure_reply(self.line, e, wait.latest_reply_members()))?;
+        self.replies.text.extend_from_slice(reply::ok(&wait.latest_reply_members()).as_bytes());
         Ok(())
     }
 
-    pub(crate) fn into_replies(self) -> Replies {
+    pub(crate) fn into_replies(self) -> UnreadReplies {
         self.replies
     }
 
     /// Adds the reply of a line that has failed, and returns its error.
-    fn fail(&mut self, number: usize, error: Error, mut fields: Map<String, Value>) -> Error {
+    fn add_failure_reply(&mut self, number: usize, error: Error, mut fields: Map<String, Value>) -> Error {
         fields.insert("line".to_owned(), Value::from(self.lines_before + number));
         self.replies.text.extend_from_slice(reply::failure_of(&error, &fields).as_bytes());
         error
@@ -107,16 +114,16 @@ impl Batch {
         line: &str,
     ) -> Result<Option<RemovalWait>> {
         // The limit is checked before each command, so the reply to a single command may be of any length.
-        if self.replies.text.len() > MOST_WAITING_BYTES {
+        if self.replies.text.len() > MAX_UNREAD_REPLY_BYTES {
             return Err(invalid(
                 "too many commands in one write: the replies are too long; this command and those after it were not carried out",
             ));
         }
         let command = parse_line(line, asker.tenant.as_ref())?;
-        self.restrictions.admit(&command)?;
+        self.restrictions.require_allowed(&command)?;
         let (fields, wait) = execute_line(removals, facts, asker, &command)?;
         self.replies.text.extend_from_slice(reply::ok(&fields).as_bytes());
-        if let Line::Command(Command::RemoveAll { .. }) = command {
+        if let ControlLine::Command(Command::RemoveAll { .. }) = command {
             self.replies.removals.extend(fields.get("generation").and_then(Value::as_u64).map(Generation));
         }
         Ok(wait)
@@ -125,7 +132,7 @@ impl Batch {
 
 /// The second reply to `remove-all`, which tells how an attempt ended. If an incomplete request has a `last_error`, the
 /// reply reports that failure, even if the next attempt has begun.
-pub(crate) fn end_line(request: &Request, done: Map<String, Value>) -> String {
+pub(crate) fn removal_outcome_line(request: &Request, done: Map<String, Value>) -> String {
     if request.state != RequestState::Failed
         && (request.state == RequestState::Complete || request.last_error.is_none())
     {
@@ -165,7 +172,7 @@ mod tests {
             completed_ms: None,
         };
         let done = || Map::from_iter([("deleted_records".to_owned(), Value::from(3))]);
-        let line = end_line(&request, done());
+        let line = removal_outcome_line(&request, done());
         assert!(line.starts_with("{\"ok\":false,\"error\":\"EIO\","), "{line}");
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["message"], "cannot unlink x");
@@ -177,9 +184,9 @@ mod tests {
         assert_eq!(value["last_error"], "cannot unlink x");
         for next in [RequestState::Pending, RequestState::Removing, RequestState::Applied] {
             request.state = next;
-            assert_eq!(end_line(&request, done()), line, "the next attempt has begun");
+            assert_eq!(removal_outcome_line(&request, done()), line, "the next attempt has begun");
         }
         (request.state, request.last_error) = (RequestState::Complete, None);
-        assert!(end_line(&request, done()).starts_with("{\"ok\":true,"));
+        assert!(removal_outcome_line(&request, done()).starts_with("{\"ok\":true,"));
     }
 }

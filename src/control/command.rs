@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::prefetch::{DEFAULT_SHARE_PERCENT, DEFAULT_TIME, PrefetchBounds};
 use crate::config::{
-    DiskAmount, TenantEviction, parse_disk_amount, parse_duration, parse_percent, parse_size, parse_ttl,
-    unusual_space,
+    BytesOrDiskPercent, TenantEviction, describe_non_ascii_space, parse_disk_amount, parse_duration,
+    parse_percent, parse_size, parse_ttl,
 };
 use crate::error::{Error, Result, invalid};
 use crate::key::Tenant;
@@ -49,7 +49,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = (&'static str, &'static str
 
 /// What a line of the control file asks for. A new command goes here: programs may match [`Command`] exhaustively.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Line {
+pub(crate) enum ControlLine {
     Command(Command),
     /// Gives every reader of the event feed end of file.
     EndEvents,
@@ -256,26 +256,30 @@ pub(crate) fn count_newlines(text: &[u8]) -> usize {
 /// Parses one line into its command.
 pub fn parse(line: &str) -> Result<Command> {
     match parse_line(line, None)? {
-        Line::Command(command) => Ok(command),
-        Line::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
-        Line::QuotaShare(_) => Err(invalid("only the control file of a mount takes a quota in percent")),
-        Line::AwaitedRemoval { .. } => Err(invalid("only the control file of a mount takes the word wait")),
+        ControlLine::Command(command) => Ok(command),
+        ControlLine::EndEvents => Err(invalid("only the control file of a mount takes the command events")),
+        ControlLine::QuotaShare(_) => {
+            Err(invalid("only the control file of a mount takes a quota in percent"))
+        }
+        ControlLine::AwaitedRemoval { .. } => {
+            Err(invalid("only the control file of a mount takes the word wait"))
+        }
     }
 }
 
 /// [`parse`] of any line that the control file takes. `own` is the tenant whose control file it is.
-pub(crate) fn parse_line(line: &str, own: Option<&Tenant>) -> Result<Line> {
+pub(crate) fn parse_line(line: &str, own: Option<&Tenant>) -> Result<ControlLine> {
     check_line(line)?;
-    parse_words(line, own).map_err(|e| match unusual_space(line) {
+    parse_words(line, own).map_err(|e| match describe_non_ascii_space(line) {
         Some(space) => e.context(format!("the line has {space}, which does not separate words")),
         None => e,
     })
 }
 
-fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
+fn parse_words(line: &str, own: Option<&Tenant>) -> Result<ControlLine> {
     let mut parts = words_of(line);
     let Some(name) = parts.next() else { return Err(invalid("an empty line is not a command")) };
-    let words = Words::new(name, parts)?;
+    let words = NameValueArgs::new(name, parts)?;
     let command = match name {
         "help" => words.allow_only(&[]).map(|_| Command::Help),
         "status" => words.allow_only(&[]).map(|_| Command::Status),
@@ -283,46 +287,49 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
         "requests" => words.allow_only(&[]).map(|_| Command::Requests),
         "check" => words.allow_only(&[]).map(|_| Command::Check),
         "events" => match words.allow_only(&["action"])?.required("action")? {
-            "end" => return Ok(Line::EndEvents),
-            other => {
-                Err(invalid(format!("action={} is invalid: events takes only action=end", quoted(other))))
-            }
+            "end" => return Ok(ControlLine::EndEvents),
+            other => Err(invalid(format!(
+                "action={} is invalid: events takes only action=end",
+                quote_and_shorten(other)
+            ))),
         },
         "quota" => {
             let words = words.allow_only(&["tenant", "bytes", "reserve", "ttl", "evict"])?;
-            if let Some(Ok(DiskAmount::Percent(percent))) = words.get("bytes").map(parse_disk_amount) {
+            if let Some(Ok(BytesOrDiskPercent::Percent(percent))) = words.get("bytes").map(parse_disk_amount)
+            {
                 let is_of_store =
                     ["tenant", "reserve", "ttl", "evict"].iter().all(|w| words.get(w).is_none());
                 return if is_of_store {
-                    Ok(Line::QuotaShare(percent))
+                    Ok(ControlLine::QuotaShare(percent))
                 } else {
                     Err(tenant_percentage_error())
                 };
             }
-            let value = |name| words.get(name).map(quota_value).transpose();
+            let value = |name| words.get(name).map(parse_quota_value).transpose();
             let bytes = value("bytes")?;
             let reserve = value("reserve")?;
-            let ttl = words.get("ttl").map(ttl_value).transpose()?;
-            let tenant = words.get("tenant").map(tenant).transpose()?;
+            let ttl = words.get("ttl").map(parse_ttl_value).transpose()?;
+            let tenant = words.get("tenant").map(parse_tenant).transpose()?;
             let evict = words.get("evict").map(str::parse).transpose()?;
             Ok(Command::Quota { tenant, bytes, reserve, ttl, evict })
         }
-        "evict" => Ok(Command::Evict { to_percent: percent(words.allow_only(&["to"])?.required("to")?)? }),
-        "prefetch" => {
-            prefetch(words.allow_only(&["action", "path", "bytes", "time", "share"])?).map(Command::Prefetch)
-        }
+        "evict" => Ok(Command::Evict {
+            to_percent: parse_percent_argument(words.allow_only(&["to"])?.required("to")?)?,
+        }),
+        "prefetch" => parse_prefetch(words.allow_only(&["action", "path", "bytes", "time", "share"])?)
+            .map(Command::Prefetch),
         "epoch" => Ok(Command::Epoch {
-            tenant: tenant(words.allow_only(&["tenant"])?.with_own_tenant(own).required("tenant")?)?,
+            tenant: parse_tenant(words.allow_only(&["tenant"])?.with_own_tenant(own).required("tenant")?)?,
         }),
         "remove-all" => {
-            return remove_all(
+            return parse_remove_all(
                 &words.allow_only(&["scope", "tenant", "mode", "id", "wait"])?.with_own_tenant(own),
             );
         }
-        "query" => query(&words.allow_only(&["generation", "id"])?),
+        "query" => parse_query(&words.allow_only(&["generation", "id"])?),
         "retry" => {
             let words = words.allow_only(&["generation"])?;
-            Ok(Command::Retry { generation: words.get("generation").map(generation).transpose()? })
+            Ok(Command::Retry { generation: words.get("generation").map(parse_generation).transpose()? })
         }
         "poll" => {
             Ok(Command::Poll { storage: words.allow_only(&["storage"])?.required("storage")?.to_owned() })
@@ -333,37 +340,37 @@ fn parse_words(line: &str, own: Option<&Tenant>) -> Result<Line> {
                 None | Some("no") => false,
                 Some("yes") => true,
                 Some(other) => {
-                    return Err(invalid(format!("force={} is neither yes nor no", quoted(other))));
+                    return Err(invalid(format!("force={} is neither yes nor no", quote_and_shorten(other))));
                 }
             };
             Ok(Command::Forget { storage: words.required("storage")?.to_owned(), forced })
         }
-        "ack" => ack(&words.allow_only(&["storage", "generation", "scope", "tenant"])?),
+        "ack" => parse_ack(&words.allow_only(&["storage", "generation", "scope", "tenant"])?),
         other => {
             let known = all_commands().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
             Err(invalid(format!(
                 "unknown command {}: the commands are {known} (all lower case; help shows their arguments)",
-                quoted(other)
+                quote_and_shorten(other)
             )))
         }
     };
-    command.map(Line::Command)
+    command.map(ControlLine::Command)
 }
 
-fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
+fn parse_prefetch(words: NameValueArgs<'_>) -> Result<PrefetchAction> {
     match words.get("action") {
         None | Some("start") => {}
         Some("show") => return words.allow_only(&["action"]).map(|_| PrefetchAction::Show),
         Some("stop") => return words.allow_only(&["action"]).map(|_| PrefetchAction::Stop),
         Some(other) => {
-            return Err(invalid(format!("action={} is not start, show or stop", quoted(other))));
+            return Err(invalid(format!("action={} is not start, show or stop", quote_and_shorten(other))));
         }
     }
     let decode = |name: &str| {
         let why = || {
             format!(
                 "path: {} is not percent-encoded (every byte but A-Z a-z 0-9 - . _ ~ as %XX)",
-                quoted(name)
+                quote_and_shorten(name)
             )
         };
         crate::percent::decode(name.as_bytes()).ok_or_else(|| invalid(why()))
@@ -377,8 +384,8 @@ fn prefetch(words: Words<'_>) -> Result<PrefetchAction> {
     Ok(PrefetchAction::Start { path: names.map(decode).collect::<Result<_>>()?, bounds })
 }
 
-fn remove_all(words: &Words<'_>) -> Result<Line> {
-    let scope = scope(words, words.get("tenant").map(|_| "tenant"))?;
+fn parse_remove_all(words: &NameValueArgs<'_>) -> Result<ControlLine> {
+    let scope = parse_scope(words, words.get("tenant").map(|_| "tenant"))?;
     let mode = match (words.get("mode"), &scope) {
         (None, _) => Mode::Physical,
         (Some(_), Scope::Global) => {
@@ -387,19 +394,22 @@ fn remove_all(words: &Words<'_>) -> Result<Line> {
         (Some("physical"), Scope::Tenant(_)) => Mode::Physical,
         (Some("logical"), Scope::Tenant(_)) => Mode::Logical,
         (Some(other), Scope::Tenant(_)) => {
-            return Err(invalid(format!("mode={} is neither physical nor logical", quoted(other))));
+            return Err(invalid(format!(
+                "mode={} is neither physical nor logical",
+                quote_and_shorten(other)
+            )));
         }
     };
     let id = words.get("id").map(str::to_owned);
     Ok(match words.get("wait").map(parse_duration).transpose()? {
-        Some(limit) => Line::AwaitedRemoval { scope, mode, id, limit },
-        None => Line::Command(Command::RemoveAll { scope, mode, id }),
+        Some(limit) => ControlLine::AwaitedRemoval { scope, mode, id, limit },
+        None => ControlLine::Command(Command::RemoveAll { scope, mode, id }),
     })
 }
 
-fn query(words: &Words<'_>) -> Result<Command> {
+fn parse_query(words: &NameValueArgs<'_>) -> Result<Command> {
     let request = match (words.get("generation"), words.get("id")) {
-        (Some(number), None) => RequestName::Generation(Generation(generation(number)?)),
+        (Some(number), None) => RequestName::Generation(Generation(parse_generation(number)?)),
         (None, Some(id)) => RequestName::Id(id.to_owned()),
         (None, None) => {
             return Err(invalid("query: the word generation or id is missing (generation=N, or id=TEXT)"));
@@ -409,16 +419,16 @@ fn query(words: &Words<'_>) -> Result<Command> {
     Ok(Command::Query { request })
 }
 
-fn ack(words: &Words<'_>) -> Result<Command> {
+fn parse_ack(words: &NameValueArgs<'_>) -> Result<Command> {
     Ok(Command::Ack {
         storage: words.required("storage")?.to_owned(),
-        generation: generation(words.required("generation")?)?,
-        scope: scope(words, None)?,
+        generation: parse_generation(words.required("generation")?)?,
+        scope: parse_scope(words, None)?,
     })
 }
 
 /// Parses the words `scope` and `tenant`. `implied` is the value to assume if `scope` is missing.
-fn scope(words: &Words<'_>, implied: Option<&'static str>) -> Result<Scope> {
+fn parse_scope(words: &NameValueArgs<'_>, implied: Option<&'static str>) -> Result<Scope> {
     let Some(word) = words.get("scope").or(implied) else {
         let sentence = format!(
             "{}: the word scope is missing (tenant=NAME, or scope=global at the root of the mount)",
@@ -429,33 +439,36 @@ fn scope(words: &Words<'_>, implied: Option<&'static str>) -> Result<Scope> {
     match (word, words.get("tenant")) {
         ("global", None) => Ok(Scope::Global),
         ("global", Some(_)) => Err(invalid("scope=global takes no tenant: give one or the other")),
-        ("tenant", Some(name)) => tenant(name).map(Scope::Tenant),
+        ("tenant", Some(name)) => parse_tenant(name).map(Scope::Tenant),
         ("tenant", None) => Err(invalid("scope=tenant: the word tenant is missing")),
-        (other, _) => Err(invalid(format!("scope={} is neither global nor tenant", quoted(other)))),
+        (other, _) => {
+            Err(invalid(format!("scope={} is neither global nor tenant", quote_and_shorten(other))))
+        }
     }
 }
 
-fn tenant(name: &str) -> Result<Tenant> {
+fn parse_tenant(name: &str) -> Result<Tenant> {
     Tenant::new(name.as_bytes())
 }
 
-fn generation(text: &str) -> Result<u64> {
-    number(text).ok_or_else(|| invalid(format!("generation={} is not a whole number", quoted(text))))
+fn parse_generation(text: &str) -> Result<u64> {
+    parse_digits(text)
+        .ok_or_else(|| invalid(format!("generation={} is not a whole number", quote_and_shorten(text))))
 }
 
-fn percent(text: &str) -> Result<u8> {
-    number(text.strip_suffix('%').unwrap_or(text))
+fn parse_percent_argument(text: &str) -> Result<u8> {
+    parse_digits(text.strip_suffix('%').unwrap_or(text))
         .and_then(|n| u8::try_from(n).ok())
         .filter(|percent| *percent <= 100)
-        .ok_or_else(|| invalid(format!("to={} is not a percentage from 0 to 100", quoted(text))))
+        .ok_or_else(|| invalid(format!("to={} is not a percentage from 0 to 100", quote_and_shorten(text))))
 }
 
-fn quota_value(text: &str) -> Result<QuotaValue> {
+fn parse_quota_value(text: &str) -> Result<QuotaValue> {
     match text {
         none if none.eq_ignore_ascii_case("none") => Ok(QuotaValue::None),
         size => match parse_disk_amount(size)? {
-            DiskAmount::Bytes(bytes) => Ok(QuotaValue::Bytes(bytes)),
-            DiskAmount::Percent(_) => Err(tenant_percentage_error()),
+            BytesOrDiskPercent::Bytes(bytes) => Ok(QuotaValue::Bytes(bytes)),
+            BytesOrDiskPercent::Percent(_) => Err(tenant_percentage_error()),
         },
     }
 }
@@ -464,7 +477,7 @@ fn tenant_percentage_error() -> Error {
     invalid("a percentage applies only to the quota of the whole store; give a tenant a size such as 100G")
 }
 
-pub(crate) fn ttl_value(text: &str) -> Result<TtlValue> {
+pub(crate) fn parse_ttl_value(text: &str) -> Result<TtlValue> {
     match text {
         none if none.eq_ignore_ascii_case("none") => Ok(TtlValue::None),
         time => parse_ttl(time).map(TtlValue::Seconds),
@@ -472,7 +485,7 @@ pub(crate) fn ttl_value(text: &str) -> Result<TtlValue> {
 }
 
 /// Parses a number that has only digits. `str::parse` alone would also accept a plus sign.
-fn number(text: &str) -> Option<u64> {
+fn parse_digits(text: &str) -> Option<u64> {
     if !text.bytes().all(|b| b.is_ascii_digit()) {
         return None;
     }
@@ -480,31 +493,39 @@ fn number(text: &str) -> Option<u64> {
 }
 
 /// The `name=value` words that follow a command's name. INVARIANT: no name occurs twice, and no value is empty.
-struct Words<'a> {
+struct NameValueArgs<'a> {
     command: &'a str,
     words: Vec<(&'a str, &'a str)>,
 }
 
-impl<'a> Words<'a> {
+impl<'a> NameValueArgs<'a> {
     fn new(command: &'a str, parts: impl Iterator<Item = &'a str>) -> Result<Self> {
         let mut words: Vec<(&str, &str)> = Vec::new();
         for part in parts {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(invalid(format!(
                     "{}: the word {} is not name=value",
-                    quoted(command),
-                    quoted(part)
+                    quote_and_shorten(command),
+                    quote_and_shorten(part)
                 )));
             };
             if words.iter().any(|(known, _)| *known == name) {
-                return Err(invalid(format!("{}: the word {} is repeated", quoted(command), quoted(name))));
+                return Err(invalid(format!(
+                    "{}: the word {} is repeated",
+                    quote_and_shorten(command),
+                    quote_and_shorten(name)
+                )));
             }
             if value.is_empty() {
-                return Err(invalid(format!("{}: the word {} has no value", quoted(command), quoted(name))));
+                return Err(invalid(format!(
+                    "{}: the word {} has no value",
+                    quote_and_shorten(command),
+                    quote_and_shorten(name)
+                )));
             }
             words.push((name, value));
         }
-        Ok(Words { command, words })
+        Ok(NameValueArgs { command, words })
     }
 
     /// Fails if there is a word whose name is not in `names`.
@@ -513,7 +534,7 @@ impl<'a> Words<'a> {
             return Ok(self);
         };
         let known = if names.is_empty() { "it takes none".to_owned() } else { names.join(", ") };
-        Err(invalid(format!("{}: unknown word {} ({known})", self.command, quoted(name))))
+        Err(invalid(format!("{}: unknown word {} ({known})", self.command, quote_and_shorten(name))))
     }
 
     /// Adds a control file's own tenant, unless the words name a tenant or the global scope.
@@ -556,7 +577,7 @@ fn check_line(line: &str) -> Result<()> {
 }
 
 /// Quotes a word for an error message, and shortens it if it is long.
-fn quoted(word: &str) -> String {
+fn quote_and_shorten(word: &str) -> String {
     match word.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("{:?}...", &word[..end]),
         None => format!("{word:?}"),

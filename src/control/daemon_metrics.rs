@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::prometheus::Metrics;
 use crate::channels::lock_file;
 use crate::error::errno_name;
-use crate::os::kernel::{self, Feature};
+use crate::os::kernel::{self, FuseKernelFeature};
 use crate::store::{StandInCause, Store};
 
-pub(super) fn add(m: &mut Metrics, store: &Store) {
+pub(super) fn add_daemon_metrics(m: &mut Metrics, store: &Store) {
     m.gauges("fencefs_build_info", "Always 1; the label has the daemon's version.")
         .sample(&[("version", env!("CARGO_PKG_VERSION"))], 1_u64);
     m.gauge(
@@ -21,13 +21,13 @@ pub(super) fn add(m: &mut Metrics, store: &Store) {
     m.gauge("fencefs_unclean_start", help, store.run_state().follows_crash());
     let mut family =
         m.gauges("fencefs_kernel_lacks", "Whether the kernel was found to lack a feature of FUSE.");
-    for feature in Feature::ALL {
+    for feature in FuseKernelFeature::ALL {
         family.sample(&[("feature", feature.name())], kernel::lacks(feature));
     }
     let help = "Whether a stand-in serves while the store is being scanned or loaded.";
-    m.gauge("fencefs_store_opening", help, store.disk().opening_store().is_some());
+    m.gauge("fencefs_store_opening", help, store.disk().path_of_store_being_opened().is_some());
     let help = "How many records or keys the current phase of opening the store has handled; otherwise 0.";
-    let progress = store.disk().opening_store().and_then(lock_file::progress_of);
+    let progress = store.disk().path_of_store_being_opened().and_then(lock_file::progress_of);
     m.gauge("fencefs_store_opening_progress", help, progress.map_or(0, |(_, count)| count));
     let disk = store.disk_check().disk_status();
     m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());
@@ -56,7 +56,7 @@ pub(super) fn add(m: &mut Metrics, store: &Store) {
     // Each series exists from the start, or `increase` would miss its first errors.
     let mut errors =
         BTreeMap::from([libc::EIO, libc::EROFS, libc::ENOSPC, libc::EDQUOT].map(|e| (errno_name(e), 0)));
-    for (errno, count) in store.disk_check().disk_errors() {
+    for (errno, count) in store.disk_check().error_counts_by_errno() {
         *errors.entry(errno_name(errno)).or_default() += count;
     }
     let mut family =

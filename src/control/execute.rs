@@ -5,14 +5,14 @@ use std::time::Instant;
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use super::command::{Command, Line, PrefetchAction, QuotaValue, TtlValue, all_commands};
+use super::command::{Command, ControlLine, PrefetchAction, QuotaValue, TtlValue, all_commands};
 use super::permission::{self, Requester};
 use super::prefetch::PrefetchProgress;
 use super::removals::Removals;
-use super::report::{self, MountFacts, members};
-use super::stand_in::{self, RequestKind, Subject, Treatment};
-use super::wait::{RemovalWait, query_reply};
-use crate::config::{DiskAmount, TenantEviction};
+use super::report::{self, MountFacts, into_json_map};
+use super::stand_in::{self, RequestKind, RequestTargetKind, StandInTreatment};
+use super::wait::{RemovalWait, removal_state_reply};
+use crate::config::{BytesOrDiskPercent, TenantEviction};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, Submitted};
@@ -31,7 +31,7 @@ pub fn execute(
         Command::Help => {
             let commands: Vec<_> =
                 all_commands().map(|(name, words)| format!("{name} {words}").trim_end().to_owned()).collect();
-            Ok(members(json!({ "commands": commands })))
+            Ok(into_json_map(json!({ "commands": commands })))
         }
         Command::Status => report::status(removals, facts, asker.tenant.as_ref()),
         Command::Tenants => {
@@ -40,25 +40,27 @@ pub fn execute(
         }
         Command::Epoch { tenant } => {
             asker.tenant(Some(tenant))?;
-            let epoch =
-                store.storage().shown_epoch(tenant, store.records().tenant_epoch(tenant)?.fence.epoch());
-            Ok(members(json!({ "tenant": tenant.as_str(), "epoch": epoch.0 })))
+            let epoch = store
+                .storage()
+                .epoch_shown_to_programs(tenant, store.records().tenant_epoch(tenant)?.fence.epoch());
+            Ok(into_json_map(json!({ "tenant": tenant.as_str(), "epoch": epoch.0 })))
         }
         Command::Quota { tenant, bytes, reserve, ttl, evict } => {
-            quota(store, asker, tenant.as_ref(), *bytes, (*reserve, *ttl, *evict))
+            execute_quota(store, asker, tenant.as_ref(), *bytes, (*reserve, *ttl, *evict))
         }
         Command::Check => {
             require_store_admin(asker, "check")?;
-            let faults = [store.tree().check(), store.reporter().check_against_disk()?].concat();
+            let faults =
+                [store.tree().check_index_consistency(), store.reporter().check_against_disk()?].concat();
             faults.iter().for_each(|fault| log::error!("check: {fault}"));
-            Ok(members(json!({ "keys": store.quotas().usage(None).1, "faults": faults })))
+            Ok(into_json_map(json!({ "keys": store.quotas().usage(None).1, "faults": faults })))
         }
         Command::Evict { to_percent } => {
             require_store_admin(asker, "evict")?;
             let evicted = store.evicting().evict_to_percent(*to_percent);
             let (used, keys, quota) = store.quotas().usage(None);
             let reached = u128::from(used) * 100 <= u128::from(quota) * u128::from(*to_percent);
-            let mut reply = members(json!({
+            let mut reply = into_json_map(json!({
                 "used_bytes": used,
                 "keys": keys,
                 "quota_bytes": quota,
@@ -72,24 +74,26 @@ pub fn execute(
             }
             Ok(reply)
         }
-        Command::Prefetch(action) => prefetch(removals, asker, action),
+        Command::Prefetch(action) => execute_prefetch(removals, asker, action),
         Command::RemoveAll { scope, mode, id } => {
             remove_all(removals, asker, scope, *mode, id.as_deref()).map(|s| report::submitted(&s))
         }
-        Command::Query { request } => {
-            query_reply(removals, &visible_request(removals, asker, request)?, asker.tenant.as_ref())
-        }
-        Command::Retry { generation } => retry(removals, asker, *generation),
+        Command::Query { request } => removal_state_reply(
+            removals,
+            &require_visible_request(removals, asker, request)?,
+            asker.tenant.as_ref(),
+        ),
+        Command::Retry { generation } => execute_retry(removals, asker, *generation),
         Command::Requests => {
             let mut requests = removals.requests()?;
             requests.retain(|r| asker.may_see(&r.scope));
-            Ok(members(json!({ "requests": report::named(removals, &requests)? })))
+            Ok(into_json_map(json!({ "requests": report::named(removals, &requests)? })))
         }
         Command::Poll { storage } => {
             let mut pending = removals.poll(parse_storage_id(storage)?)?;
             pending.retain(|p| asker.may_see(&p.scope));
             let pending: Vec<_> = pending.iter().map(report::pending).collect();
-            Ok(members(json!({ "storage": storage, "pending": pending })))
+            Ok(into_json_map(json!({ "storage": storage, "pending": pending })))
         }
         Command::Ack { storage, generation, scope } => {
             asker.must_administer()?;
@@ -100,7 +104,7 @@ pub fn execute(
         Command::Forget { storage, forced } => {
             require_store_admin(asker, "forget")?;
             removals.forget(parse_storage_id(storage)?, *forced)?;
-            Ok(members(json!({ "storage": storage })))
+            Ok(into_json_map(json!({ "storage": storage })))
         }
     }
 }
@@ -110,17 +114,17 @@ pub(crate) fn execute_line(
     removals: &Removals,
     facts: MountFacts,
     asker: &Requester,
-    line: &Line,
+    line: &ControlLine,
 ) -> Result<(Map<String, Value>, Option<RemovalWait>)> {
     let store = removals.store();
     let Some(reason) = report::stand_in_reason(store, asker.tenant.is_none()) else {
-        return carry_out(removals, facts, asker, line);
+        return dispatch_command(removals, facts, asker, line);
     };
-    let treatment = admit_in_stand_in(store, asker, line)?;
+    let treatment = require_allowed_in_stand_in(store, asker, line)?;
     let (mut fields, wait) =
-        carry_out(removals, facts, asker, line).map_err(|e| e.context("in the stand-in"))?;
+        dispatch_command(removals, facts, asker, line).map_err(|e| e.context("in the stand-in"))?;
     fields.insert("stand_in".into(), reason.into());
-    if treatment == Treatment::Warn {
+    if treatment == StandInTreatment::Warn {
         let warning = "if the old drive returns, it can undo this change (repeat the command then)";
         fields.insert("warning".into(), warning.into());
     }
@@ -128,34 +132,44 @@ pub(crate) fn execute_line(
 }
 
 /// Fails if the store is a stand-in that cannot carry out a command.
-pub(super) fn admit_in_stand_in(store: &Store, asker: &Requester, line: &Line) -> Result<Treatment> {
-    let names_tenant = matches!(line, Line::Command(Command::Quota { tenant: Some(_), .. }));
-    let subject = if names_tenant || asker.tenant.is_some() { Subject::Directory } else { Subject::Other };
-    match stand_in::treatment(store.disk(), RequestKind::Control(line), subject) {
-        served @ (Treatment::Serve | Treatment::Warn) => Ok(served),
-        Treatment::Wait | Treatment::Refuse | Treatment::Fail => Err(stand_in::needs_store(store)),
+pub(super) fn require_allowed_in_stand_in(
+    store: &Store,
+    asker: &Requester,
+    line: &ControlLine,
+) -> Result<StandInTreatment> {
+    let names_tenant = matches!(line, ControlLine::Command(Command::Quota { tenant: Some(_), .. }));
+    let subject = if names_tenant || asker.tenant.is_some() {
+        RequestTargetKind::Directory
+    } else {
+        RequestTargetKind::Other
+    };
+    match stand_in::look_up_treatment(store.disk(), RequestKind::Control(line), subject) {
+        served @ (StandInTreatment::Serve | StandInTreatment::Warn) => Ok(served),
+        StandInTreatment::Wait | StandInTreatment::Refuse | StandInTreatment::Fail => {
+            Err(stand_in::needs_store_error(store))
+        }
     }
 }
 
-fn carry_out(
+fn dispatch_command(
     removals: &Removals,
     facts: MountFacts,
     asker: &Requester,
-    line: &Line,
+    line: &ControlLine,
 ) -> Result<(Map<String, Value>, Option<RemovalWait>)> {
     let fields = match line {
-        Line::Command(command) => execute(removals, facts, asker, command)?,
-        Line::QuotaShare(percent) => {
+        ControlLine::Command(command) => execute(removals, facts, asker, command)?,
+        ControlLine::QuotaShare(percent) => {
             require_store_admin(asker, "a quota in percent")?;
-            removals.store().tenants().set_quota(DiskAmount::Percent(*percent))?;
-            quota(removals.store(), asker, None, None, (None, None, None))?
+            removals.store().tenants().set_quota(BytesOrDiskPercent::Percent(*percent))?;
+            execute_quota(removals.store(), asker, None, None, (None, None, None))?
         }
-        Line::EndEvents => {
+        ControlLine::EndEvents => {
             require_store_admin(asker, "ending the event feed")?;
             removals.store().events().publish_event(FeedEvent::End);
             Map::new()
         }
-        Line::AwaitedRemoval { scope, mode, id, limit } => {
+        ControlLine::AwaitedRemoval { scope, mode, id, limit } => {
             let began = Instant::now();
             let submitted = remove_all(removals, asker, scope, *mode, id.as_deref())?;
             // The pause after an earlier failure could outlast the wait.
@@ -179,11 +193,15 @@ pub(super) fn remove_all(
     removals.submit(scope, mode, id).map_err(|e| refusal_for_caller(removals, asker, id, e))
 }
 
-fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> Result<Map<String, Value>> {
+fn execute_prefetch(
+    removals: &Removals,
+    asker: &Requester,
+    action: &PrefetchAction,
+) -> Result<Map<String, Value>> {
     asker.must_administer()?;
     let store = removals.store();
     let prefetcher = &removals.prefetcher;
-    let is_visible = || asker.tenant.as_ref().is_none_or(|tenant| prefetcher.is_within(tenant));
+    let is_visible = || asker.tenant.as_ref().is_none_or(|tenant| prefetcher.is_limited_to_tenant(tenant));
     match action {
         PrefetchAction::Start { path, bounds } => {
             let top = asker.tenant.as_ref().map_or(Ok(ROOT), |tenant| store.tree().tenant_node(tenant))?;
@@ -195,7 +213,7 @@ fn prefetch(removals: &Removals, asker: &Requester, action: &PrefetchAction) -> 
         PrefetchAction::Show | PrefetchAction::Stop => {}
     }
     let progress = if is_visible() { prefetcher.progress() } else { PrefetchProgress::default() };
-    Ok(members(json!(progress)))
+    Ok(into_json_map(json!(progress)))
 }
 
 /// Admits only an administrator who uses the root's control file. `what` names the refused action in the error.
@@ -211,13 +229,18 @@ fn require_store_admin(asker: &Requester, what: &str) -> Result<()> {
 }
 
 /// The request that a line or an ioctl names, or `None` if it may not be seen through this control file.
-pub(super) fn query(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Option<Request>> {
+pub(super) fn find_request_if_visible(
+    removals: &Removals,
+    asker: &Requester,
+    name: &RequestName,
+) -> Result<Option<Request>> {
     let request = removals.request(name)?;
     Ok(asker.may_see(&request.scope).then_some(request))
 }
 
-fn visible_request(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
-    query(removals, asker, name)?.ok_or_else(|| Error::new(Kind::NotFound, "this tenant has no such request"))
+fn require_visible_request(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
+    find_request_if_visible(removals, asker, name)?
+        .ok_or_else(|| Error::new(Kind::NotFound, "this tenant has no such request"))
 }
 
 /// Returns the error for a refused removal. If its id is taken, the error describes the other request only to a caller who
@@ -239,14 +262,18 @@ fn retry_failed(removals: &Removals, tenant: Option<&Tenant>) -> Result<usize> {
     }
 }
 
-fn retry(removals: &Removals, asker: &Requester, generation: Option<u64>) -> Result<Map<String, Value>> {
+fn execute_retry(
+    removals: &Removals,
+    asker: &Requester,
+    generation: Option<u64>,
+) -> Result<Map<String, Value>> {
     let Some(generation) = generation.map(Generation) else {
         asker.must_administer()?;
         let retried = retry_failed(removals, asker.tenant.as_ref())?;
-        return Ok(members(json!({ "retried": retried })));
+        return Ok(into_json_map(json!({ "retried": retried })));
     };
     let name = RequestName::Generation(generation);
-    permission::may_remove(removals.store(), asker, &visible_request(removals, asker, &name)?.scope)?;
+    permission::may_remove(removals.store(), asker, &require_visible_request(removals, asker, &name)?.scope)?;
     removals.retry(Some(generation))?;
     removals.request(&name).map(|r| report::request(&r))
 }
@@ -259,7 +286,7 @@ fn parse_storage_id(text: &str) -> Result<Uuid> {
     })
 }
 
-fn quota(
+fn execute_quota(
     store: &Store,
     asker: &Requester,
     named: Option<&Tenant>,
@@ -307,7 +334,7 @@ fn quota(
     }
     let (used, keys, bound) = store.quotas().usage(tenant);
     let limits = tenant.map(|tenant| store.tree().tenant_limits(tenant)).transpose()?;
-    let mut reply = members(json!({
+    let mut reply = into_json_map(json!({
         "tenant": tenant.map(Tenant::as_str),
         "quota_bytes": limits.map_or(Some(bound), |limits| limits.quota_bytes),
         "reserve_bytes": limits.and_then(|limits| limits.reserve_bytes),
@@ -320,7 +347,7 @@ fn quota(
         && let Some(declared) =
             store.tenants().declared_limits(tenant, now).filter(|declared| *declared != now)
     {
-        let mut differing = members(json!({
+        let mut differing = into_json_map(json!({
             "quota_bytes": declared.quota_bytes,
             "reserve_bytes": declared.reserve_bytes,
             "ttl_seconds": declared.ttl_seconds,
@@ -331,8 +358,8 @@ fn quota(
     }
     if tenant.is_none() {
         let (setting, disk_bytes) = store.quotas().quota_setting();
-        let percent = if let DiskAmount::Percent(percent) = setting { Some(percent) } else { None };
-        reply.extend(members(json!({ "quota_percent": percent, "disk_bytes": disk_bytes })));
+        let percent = if let BytesOrDiskPercent::Percent(percent) = setting { Some(percent) } else { None };
+        reply.extend(into_json_map(json!({ "quota_percent": percent, "disk_bytes": disk_bytes })));
     }
     Ok(reply)
 }
@@ -413,7 +440,8 @@ mod tests {
         let settings = StoreSettings::default();
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let asker = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
-        let refused = quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None, None));
+        let refused =
+            execute_quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None, None));
         let told = refused.unwrap_err().to_string();
         assert!(told.ends_with("fencefs evict MOUNTPOINT 0 (evict to=0 in the control file)"), "{told}");
         removals.close().unwrap();

@@ -14,7 +14,7 @@ use crate::store::counters::Reason;
 /// The most unread bytes that are kept for one reader. Beyond that, its oldest events are dropped and counted.
 const MOST_UNREAD_BYTES: usize = 1 << 20;
 
-fn line(object: &Value) -> Arc<[u8]> {
+fn to_json_line(object: &Value) -> Arc<[u8]> {
     printable::lines(&format!("{object}\n")).as_bytes().into()
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn eviction_line(Eviction { tenant, key, reason, .. }: &Eviction) -> 
     if std::str::from_utf8(key).is_err() {
         object["key_hex"] = key.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat().into();
     }
-    line(&object)
+    to_json_line(&object)
 }
 
 pub(crate) fn removal_line(tenant: Option<&Tenant>, generation: Generation) -> Arc<[u8]> {
@@ -37,11 +37,11 @@ pub(crate) fn removal_line(tenant: Option<&Tenant>, generation: Generation) -> A
     if let Some(tenant) = tenant {
         object["tenant"] = tenant.as_str().into();
     }
-    line(&object)
+    to_json_line(&object)
 }
 
 #[derive(Default)]
-pub(crate) struct Backlog {
+pub(crate) struct UnreadEvents {
     /// The rest of a line that was longer than the reader's buffer.
     partial: Vec<u8>,
     /// The number of dropped events that the reader has not been told of. They came before `lines`.
@@ -50,7 +50,7 @@ pub(crate) struct Backlog {
     bytes: usize,
 }
 
-impl Backlog {
+impl UnreadEvents {
     pub(crate) fn is_empty(&self) -> bool {
         self.partial.is_empty() && self.missed == 0 && self.lines.is_empty()
     }
@@ -63,7 +63,7 @@ impl Backlog {
         }
     }
 
-    pub(crate) fn miss(&mut self, count: u64) {
+    pub(crate) fn count_missed(&mut self, count: u64) {
         self.missed += count;
     }
 
@@ -72,7 +72,7 @@ impl Backlog {
     }
 
     /// Takes the whole lines that fit into `size` bytes, or the beginning of the first if that one does not.
-    pub(crate) fn take(&mut self, size: usize) -> Vec<u8> {
+    pub(crate) fn take_lines_up_to(&mut self, size: usize) -> Vec<u8> {
         let mut text = std::mem::take(&mut self.partial);
         if text.is_empty() {
             text = match std::mem::take(&mut self.missed) {
@@ -94,12 +94,12 @@ mod tests {
 
     #[test]
     fn lines_are_split_only_for_a_buffer_that_holds_none() {
-        let mut backlog = Backlog::default();
+        let mut backlog = UnreadEvents::default();
         for line in ["one\n", "two\n", "three\n", "four\n"] {
             backlog.push(line.as_bytes().into());
         }
         assert_eq!(
-            [11, 4, 99, 99].map(|size| backlog.take(size)),
+            [11, 4, 99, 99].map(|size| backlog.take_lines_up_to(size)),
             [&b"one\ntwo\n"[..], b"thre", b"e\nfour\n", b""]
         );
         assert!(backlog.is_empty());
@@ -107,14 +107,14 @@ mod tests {
 
     #[test]
     fn a_slow_reader_is_told_how_many_it_missed_and_where() {
-        let mut backlog = Backlog::default();
+        let mut backlog = UnreadEvents::default();
         backlog.push(b"first\n"[..].into());
-        assert_eq!(backlog.take(2), b"fi");
+        assert_eq!(backlog.take_lines_up_to(2), b"fi");
         for n in 0..1024 + 12 {
             backlog.push(format!("{n:1023}\n").as_bytes().into());
         }
-        assert_eq!(backlog.take(4096), b"rst\n");
-        let text = String::from_utf8(backlog.take(2 << 20)).unwrap();
+        assert_eq!(backlog.take_lines_up_to(4096), b"rst\n");
+        let text = String::from_utf8(backlog.take_lines_up_to(2 << 20)).unwrap();
         let lines: Vec<&str> = text.lines().map(str::trim).collect();
         assert_eq!((lines[0], lines[1], lines.len()), (r#"{"event":"missed","count":12}"#, "12", 1025));
     }

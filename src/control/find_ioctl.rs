@@ -5,16 +5,16 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{header, parse_header, parse_names, sized};
+use super::ioctl_argument::{encode_header, parse_header, parse_names, require_exact_size};
 use crate::error::{Result, invalid};
 
-const FLAG_USE: u32 = 1;
+const FLAG_COUNT_AS_USE: u32 = 1;
 const MAX_KEYS: usize = 64;
-const ERRORS_AT: usize = 24;
-const KEYS_AT: usize = ERRORS_AT + 4 * MAX_KEYS;
-pub(super) const BYTES: usize = KEYS_AT + 7168;
+const ERRORS_OFFSET: usize = 24;
+const KEYS_OFFSET: usize = ERRORS_OFFSET + 4 * MAX_KEYS;
+pub(super) const ARGUMENT_BYTES: usize = KEYS_OFFSET + 7168;
 
-pub(crate) const FIND: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 4);
+pub(crate) const FIND: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 4);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FindBatch {
@@ -26,16 +26,16 @@ pub(crate) struct FindBatch {
 impl FindBatch {
     pub(crate) fn parse(bytes: &[u8]) -> Result<FindBatch> {
         let why = "the ioctl's argument must be of version 1, with at most 64 keys, `flags` 0 or 1, and `reserved` zero";
-        let parsed = parse_header(sized::<BYTES>(bytes)?, MAX_KEYS);
+        let parsed = parse_header(require_exact_size::<ARGUMENT_BYTES>(bytes)?, MAX_KEYS);
         let (count, flags) =
-            parsed.filter(|(_, flags)| flags & !FLAG_USE == 0).ok_or_else(|| invalid(why))?;
-        Ok(FindBatch { is_use: flags == FLAG_USE, keys: parse_names(&bytes[KEYS_AT..], count)? })
+            parsed.filter(|(_, flags)| flags & !FLAG_COUNT_AS_USE == 0).ok_or_else(|| invalid(why))?;
+        Ok(FindBatch { is_use: flags == FLAG_COUNT_AS_USE, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
     }
 
     /// The start of the argument as the program gets it back. The kernel leaves the rest as it is. `results` has an errno for
     /// each key, or whether it has a time to live.
-    pub(crate) fn answer(&self, results: &[std::result::Result<bool, i32>]) -> Vec<u8> {
-        let head = header(self.keys.len(), if self.is_use { FLAG_USE } else { 0 });
+    pub(crate) fn encode_reply(&self, results: &[std::result::Result<bool, i32>]) -> Vec<u8> {
+        let head = encode_header(self.keys.len(), if self.is_use { FLAG_COUNT_AS_USE } else { 0 });
         let has_ttl = results.iter().rfold(0, |bits, result| bits << 1 | u64::from(*result == Ok(true)));
         let errors = results.iter().flat_map(|result| result.err().unwrap_or(0).to_ne_bytes());
         head.chain(has_ttl.to_ne_bytes()).chain(errors).collect()
@@ -49,9 +49,9 @@ mod tests {
 
     fn argument(head: [u32; 4], keys: &[u8]) -> Vec<u8> {
         let mut bytes: Vec<_> = head.into_iter().flat_map(u32::to_ne_bytes).collect();
-        bytes.resize(KEYS_AT, 0);
+        bytes.resize(KEYS_OFFSET, 0);
         bytes.extend_from_slice(keys);
-        bytes.resize(BYTES, 0);
+        bytes.resize(ARGUMENT_BYTES, 0);
         bytes
     }
 
@@ -61,7 +61,7 @@ mod tests {
         let batch = FindBatch::parse(&bytes).unwrap();
         assert_eq!(batch, FindBatch { is_use: true, keys: vec![(*b"a").into(), (*b"b/c").into()] });
         let expected = [&bytes[..16], &2u64.to_ne_bytes(), &5i32.to_ne_bytes(), &[0; 4]].concat();
-        assert_eq!(batch.answer(&[Err(5), Ok(true)]), expected);
+        assert_eq!(batch.encode_reply(&[Err(5), Ok(true)]), expected);
     }
 
     #[test]
@@ -71,7 +71,7 @@ mod tests {
             ("count", argument([1, 65, 0, 0], b"a")),
             ("flags", argument([1, 1, 2, 0], b"a")),
             ("reserved", argument([1, 1, 0, 1], b"a")),
-            ("no end", argument([1, 1, 0, 0], &[b'a'; BYTES])),
+            ("no end", argument([1, 1, 0, 0], &[b'a'; ARGUMENT_BYTES])),
             ("short", argument([1, 1, 0, 0], b"a")[1..].to_vec()),
         ] {
             assert_eq!(FindBatch::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");

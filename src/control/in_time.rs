@@ -7,12 +7,15 @@ use crate::config::limits;
 
 /// Counts the queries that are under way.
 #[derive(Debug, Default)]
-pub(super) struct TimedQueries(Arc<AtomicUsize>);
+pub(super) struct TimeLimitedQueryRunner(Arc<AtomicUsize>);
 
-impl TimedQueries {
+impl TimeLimitedQueryRunner {
     /// Runs `question`. Returns `None` if it does not finish in time, or if too many earlier queries still hang.
-    pub(super) fn ask<T: Send + 'static>(&self, question: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        crate::at_once::blocks("a question to the ledger");
+    pub(super) fn run_with_timeout<T: Send + 'static>(
+        &self,
+        question: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        crate::at_once::assert_off_event_loop("a question to the ledger");
         let under_way = Arc::clone(&self.0);
         if under_way.fetch_add(1, Ordering::Relaxed) >= limits::QUESTIONS_AT_ONCE {
             under_way.fetch_sub(1, Ordering::Relaxed);
@@ -40,11 +43,11 @@ mod tests {
 
     #[test]
     fn who_asks_does_not_wait_for_what_hangs() {
-        let questions = TimedQueries::default();
-        assert_eq!(questions.ask(|| 1), Some(1));
+        let questions = TimeLimitedQueryRunner::default();
+        assert_eq!(questions.run_with_timeout(|| 1), Some(1));
         let (go_on, hangs) = mpsc::channel::<()>();
-        assert_eq!(questions.ask(move || hangs.recv().is_ok()), None);
-        assert_eq!(questions.ask(|| 2), Some(2), "another one may be answered");
+        assert_eq!(questions.run_with_timeout(move || hangs.recv().is_ok()), None);
+        assert_eq!(questions.run_with_timeout(|| 2), Some(2), "another one may be answered");
         drop(go_on);
     }
 }

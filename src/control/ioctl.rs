@@ -8,31 +8,31 @@ mod header_tests;
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::command::{Command, Line};
-use super::execute::{admit_in_stand_in, query, remove_all};
-use super::ioctl_argument::{VERSION, long_word, word};
-use super::permission::{Requester, Restrictions};
+use super::command::{Command, ControlLine};
+use super::execute::{find_request_if_visible, remove_all, require_allowed_in_stand_in};
+use super::ioctl_argument::{VERSION, read_u32, read_u64};
+use super::permission::{MountRestrictions, Requester};
 use super::removals::Removals;
 use crate::error::{Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{RequestName, RequestState};
 use crate::scope::{Generation, Mode, Scope};
 
-const BYTES: usize = 288;
-pub(super) const GROUP: u8 = 0xfc;
-const REMOVE_ALL: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 1);
-const QUERY: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 2);
+const ARGUMENT_BYTES: usize = 288;
+pub(super) const IOCTL_TYPE_BYTE: u8 = 0xfc;
+const REMOVE_ALL: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 1);
+const QUERY: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 2);
 
 const FLAG_LOGICAL: u32 = 1;
-const STATE_AT: usize = 12;
-const TENANT_AT: usize = 16;
-const GENERATION_AT: usize = 272;
-const RESERVED_AT: usize = 280;
+const STATE_OFFSET: usize = 12;
+const TENANT_OFFSET: usize = 16;
+const GENERATION_OFFSET: usize = 272;
+const RESERVED_OFFSET: usize = 280;
 
 /// The parsed argument of an ioctl, with its original bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RemovalArgument {
-    bytes: [u8; BYTES],
+    bytes: [u8; ARGUMENT_BYTES],
     scope: Scope,
     mode: Mode,
     generation: Generation,
@@ -40,37 +40,37 @@ struct RemovalArgument {
 
 impl RemovalArgument {
     fn parse(bytes: &[u8]) -> Result<RemovalArgument> {
-        let bytes: [u8; BYTES] = bytes
+        let bytes: [u8; ARGUMENT_BYTES] = bytes
             .try_into()
-            .map_err(|_| invalid(format!("the ioctl's argument must be {BYTES} bytes long")))?;
-        if word(&bytes, 0) != VERSION {
+            .map_err(|_| invalid(format!("the ioctl's argument must be {ARGUMENT_BYTES} bytes long")))?;
+        if read_u32(&bytes, 0) != VERSION {
             return Err(invalid("the ioctl's argument must be of version 1"));
         }
-        let flags = word(&bytes, 8);
-        if flags & !FLAG_LOGICAL != 0 || long_word(&bytes, RESERVED_AT) != 0 {
+        let flags = read_u32(&bytes, 8);
+        if flags & !FLAG_LOGICAL != 0 || read_u64(&bytes, RESERVED_OFFSET) != 0 {
             return Err(invalid(
                 "the ioctl's argument has unknown flags or a reserved field that is not zero",
             ));
         }
         let mode = if flags & FLAG_LOGICAL == 0 { Mode::Physical } else { Mode::Logical };
-        let tenant = &bytes[TENANT_AT..GENERATION_AT];
+        let tenant = &bytes[TENANT_OFFSET..GENERATION_OFFSET];
         let end = tenant.iter().position(|b| *b == 0);
         let name = &tenant[..end.ok_or_else(|| invalid("the tenant's name has no terminating NUL"))?];
-        let scope = match word(&bytes, 4) {
+        let scope = match read_u32(&bytes, 4) {
             0 if !name.is_empty() => return Err(invalid("the global scope takes no tenant name")),
             0 if mode == Mode::Logical => return Err(invalid("a global removal cannot be logical")),
             0 => Scope::Global,
             1 => Scope::Tenant(Tenant::new(name)?),
             other => return Err(invalid(format!("{other} is not a valid scope"))),
         };
-        let generation = Generation(long_word(&bytes, GENERATION_AT));
+        let generation = Generation(read_u64(&bytes, GENERATION_OFFSET));
         Ok(RemovalArgument { bytes, scope, mode, generation })
     }
 
     /// Returns the argument with the generation and the state filled in, to be copied back to the program.
-    fn answer(mut self, generation: Generation, state: RequestState) -> [u8; BYTES] {
-        self.bytes[STATE_AT..TENANT_AT].copy_from_slice(&(state as u32).to_ne_bytes());
-        self.bytes[GENERATION_AT..RESERVED_AT].copy_from_slice(&generation.0.to_ne_bytes());
+    fn encode_reply(mut self, generation: Generation, state: RequestState) -> [u8; ARGUMENT_BYTES] {
+        self.bytes[STATE_OFFSET..TENANT_OFFSET].copy_from_slice(&(state as u32).to_ne_bytes());
+        self.bytes[GENERATION_OFFSET..RESERVED_OFFSET].copy_from_slice(&generation.0.to_ne_bytes());
         self.bytes
     }
 }
@@ -79,15 +79,15 @@ impl RemovalArgument {
 /// (fuzzing) Returns whether `bytes` parse. If so, asserts that an answer changes neither the scope nor the tenant.
 pub(crate) fn parses(bytes: &[u8]) -> bool {
     let Ok(call) = RemovalArgument::parse(bytes) else { return false };
-    let answer = call.answer(Generation(1), RequestState::Complete);
+    let answer = call.encode_reply(Generation(1), RequestState::Complete);
     assert!(
-        answer[..STATE_AT] == bytes[..STATE_AT]
-            && answer[TENANT_AT..GENERATION_AT] == bytes[TENANT_AT..GENERATION_AT]
+        answer[..STATE_OFFSET] == bytes[..STATE_OFFSET]
+            && answer[TENANT_OFFSET..GENERATION_OFFSET] == bytes[TENANT_OFFSET..GENERATION_OFFSET]
     );
     true
 }
 
-pub(crate) fn is_command(command: Opcode) -> bool {
+pub(crate) fn is_removal_ioctl(command: Opcode) -> bool {
     command == REMOVE_ALL || command == QUERY
 }
 
@@ -95,28 +95,29 @@ pub(crate) fn is_command(command: Opcode) -> bool {
 pub(crate) fn execute(
     removals: &Removals,
     asker: &Requester,
-    restrictions: Restrictions,
+    restrictions: MountRestrictions,
     command: Opcode,
     argument: &[u8],
 ) -> Result<Vec<u8>> {
     let call = RemovalArgument::parse(argument)?;
     let admit = |command| {
-        let line = Line::Command(command);
-        restrictions.admit(&line)?;
-        admit_in_stand_in(removals.store(), asker, &line)
+        let line = ControlLine::Command(command);
+        restrictions.require_allowed(&line)?;
+        require_allowed_in_stand_in(removals.store(), asker, &line)
     };
     let request = if command == QUERY {
         let name = RequestName::Generation(call.generation);
         admit(Command::Query { request: name.clone() })?;
         asker.tenant(call.scope.tenant())?;
-        let request = query(removals, asker, &name)?.filter(|request| request.scope == call.scope);
+        let request =
+            find_request_if_visible(removals, asker, &name)?.filter(|request| request.scope == call.scope);
         request.ok_or_else(|| invalid(format!("generation {} belongs to another scope", call.generation)))?
     } else {
         let command = Command::RemoveAll { scope: call.scope.clone(), mode: call.mode, id: None };
         admit(command)?;
         remove_all(removals, asker, &call.scope, call.mode, None)?.request
     };
-    Ok(call.answer(request.generation, request.state).into())
+    Ok(call.encode_reply(request.generation, request.state).into())
 }
 
 #[cfg(test)]
@@ -127,7 +128,7 @@ mod tests {
     fn argument(words: [u32; 4], tenant: &[u8], generation: u64, reserved: u64) -> Vec<u8> {
         let mut bytes: Vec<u8> = words.iter().flat_map(|w| w.to_ne_bytes()).collect();
         bytes.extend_from_slice(tenant);
-        bytes.resize(GENERATION_AT, 0);
+        bytes.resize(GENERATION_OFFSET, 0);
         bytes.extend_from_slice(&generation.to_ne_bytes());
         bytes.extend_from_slice(&reserved.to_ne_bytes());
         bytes
@@ -147,13 +148,13 @@ mod tests {
         assert_eq!(call.scope, Scope::Tenant(Tenant::new(b"a.b").unwrap()));
         assert_eq!((call.mode, call.generation), (Mode::Logical, Generation(9)));
         assert_eq!(
-            call.answer(Generation(12), RequestState::Failed)[..],
+            call.encode_reply(Generation(12), RequestState::Failed)[..],
             argument([1, 1, 1, 4], b"a.b", 12, 0)[..]
         );
         let global = RemovalArgument::parse(&argument([1, 0, 0, 0], b"", 0, 0)).unwrap();
         assert_eq!((global.scope.clone(), global.mode), (Scope::Global, Mode::Physical));
         assert_eq!(
-            global.answer(Generation(3), RequestState::Complete)[..],
+            global.encode_reply(Generation(3), RequestState::Complete)[..],
             argument([1, 0, 0, 3], b"", 3, 0)[..]
         );
     }

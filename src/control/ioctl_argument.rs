@@ -5,15 +5,15 @@ use crate::error::{Result, invalid};
 /// The first word of every argument.
 pub(super) const VERSION: u32 = 1;
 
-pub(super) fn sized<const N: usize>(bytes: &[u8]) -> Result<&[u8; N]> {
+pub(super) fn require_exact_size<const N: usize>(bytes: &[u8]) -> Result<&[u8; N]> {
     bytes.try_into().map_err(|_| invalid("the ioctl's argument has the wrong size"))
 }
 
-pub(super) fn word(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn read_u32(bytes: &[u8], at: usize) -> u32 {
     u32::from_ne_bytes(std::array::from_fn(|n| bytes[at + n]))
 }
 
-pub(super) fn long_word(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn read_u64(bytes: &[u8], at: usize) -> u64 {
     u64::from_ne_bytes(std::array::from_fn(|n| bytes[at + n]))
 }
 
@@ -30,11 +30,11 @@ pub(super) fn parse_names(bytes: &[u8], count: usize) -> Result<Vec<Box<[u8]>>> 
 /// Decodes the header of a batch of keys: u32 version, count, parameter, reserved. Returns the count and the parameter, or
 /// `None` if the header is invalid.
 pub(super) fn parse_header(bytes: &[u8], max_keys: usize) -> Option<(usize, u32)> {
-    let [version, count, parameter, reserved] = [0, 4, 8, 12].map(|at| word(bytes, at));
+    let [version, count, parameter, reserved] = [0, 4, 8, 12].map(|at| read_u32(bytes, at));
     (version == VERSION && count as usize <= max_keys && reserved == 0).then_some((count as usize, parameter))
 }
 
 /// Encodes what [`parse_header`] decodes.
-pub(super) fn header(count: usize, parameter: u32) -> impl Iterator<Item = u8> {
+pub(super) fn encode_header(count: usize, parameter: u32) -> impl Iterator<Item = u8> {
     [VERSION, count as u32, parameter, 0].into_iter().flat_map(u32::to_ne_bytes)
 }

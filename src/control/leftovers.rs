@@ -22,7 +22,7 @@ use crate::ledger::Request;
 use crate::scope::Scope;
 
 /// The members of a reply that say what a request has left. A `viewer` learns only of its own files.
-pub(crate) fn reply_members(
+pub(crate) fn leftover_files_reply_members(
     removals: &Removals,
     request: &Request,
     viewer: Option<&Tenant>,
@@ -30,8 +30,10 @@ pub(crate) fn reply_members(
     let store = removals.store();
     let mut stores = match &removals.fleet {
         _ if request.acked.is_empty() => BTreeMap::new(),
-        Some(fleet) => fleet.leftovers()?,
-        None => BTreeMap::from([(store.storage().identity(), store.removing().leftovers()?)]),
+        Some(fleet) => fleet.undeleted_files_by_store()?,
+        None => {
+            BTreeMap::from([(store.storage().identity(), store.removing().count_files_no_removal_deletes()?)])
+        }
     };
     stores.retain(|storage, _| request.acked.contains(storage));
     let scope = viewer.cloned().map_or_else(|| request.scope.clone(), Scope::Tenant);

@@ -5,22 +5,22 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{VERSION, long_word, parse_names, sized, word};
+use super::ioctl_argument::{VERSION, parse_names, read_u32, read_u64, require_exact_size};
 use crate::error::{Result, invalid};
 use crate::key::Epoch;
 
 const MAX_LINKS: usize = 64;
-const ERRORS_AT: usize = 24;
-const INODES_AT: usize = ERRORS_AT + 4 * MAX_LINKS;
-const NAMES_AT: usize = INODES_AT + 8 * MAX_LINKS;
+const ERRORS_OFFSET: usize = 24;
+const INODES_OFFSET: usize = ERRORS_OFFSET + 4 * MAX_LINKS;
+const NAMES_OFFSET: usize = INODES_OFFSET + 8 * MAX_LINKS;
 /// Room for the longest name, in an argument below 8 KiB, the limit of some architectures.
-const BYTES: usize = NAMES_AT + 7168;
+const ARGUMENT_BYTES: usize = NAMES_OFFSET + 7168;
 
-pub(crate) const LINK: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 3);
+pub(crate) const LINK: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 3);
 
 /// One file of a batch, and the name that it is to get.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Link {
+pub(crate) struct TmpfileLink {
     pub(crate) inode: u64,
     pub(crate) name: Box<[u8]>,
 }
@@ -29,26 +29,27 @@ pub(crate) struct Link {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LinkBatch {
     pub(crate) epoch: Epoch,
-    pub(crate) links: Vec<Link>,
+    pub(crate) links: Vec<TmpfileLink>,
 }
 
 impl LinkBatch {
     pub(crate) fn parse(bytes: &[u8]) -> Result<LinkBatch> {
-        let bytes = sized::<BYTES>(bytes)?;
-        let count = word(bytes, 4) as usize;
-        if word(bytes, 0) != VERSION || long_word(bytes, 16) != 0 || count > MAX_LINKS {
+        let bytes = require_exact_size::<ARGUMENT_BYTES>(bytes)?;
+        let count = read_u32(bytes, 4) as usize;
+        if read_u32(bytes, 0) != VERSION || read_u64(bytes, 16) != 0 || count > MAX_LINKS {
             return Err(invalid(
                 "the ioctl's argument must be of version 1, with at most 64 files and `reserved` zero",
             ));
         }
-        let names = parse_names(&bytes[NAMES_AT..], count)?.into_iter().enumerate();
-        let links =
-            names.map(|(n, name)| Link { inode: long_word(bytes, INODES_AT + 8 * n), name }).collect();
-        Ok(LinkBatch { epoch: Epoch(long_word(bytes, 8)), links })
+        let names = parse_names(&bytes[NAMES_OFFSET..], count)?.into_iter().enumerate();
+        let links = names
+            .map(|(n, name)| TmpfileLink { inode: read_u64(bytes, INODES_OFFSET + 8 * n), name })
+            .collect();
+        Ok(LinkBatch { epoch: Epoch(read_u64(bytes, 8)), links })
     }
 
     /// The start of the argument as the program gets it back, with an errno or 0 for each file. The kernel leaves the rest as it is.
-    pub(crate) fn answer(&self, errors: &[i32]) -> Vec<u8> {
+    pub(crate) fn encode_reply(&self, errors: &[i32]) -> Vec<u8> {
         let head = [VERSION, self.links.len() as u32].into_iter().flat_map(u32::to_ne_bytes);
         let head = head.chain([self.epoch.0, 0].into_iter().flat_map(u64::to_ne_bytes));
         head.chain(errors.iter().flat_map(|error| error.to_ne_bytes())).collect()
@@ -63,10 +64,10 @@ mod tests {
     fn argument(version: u32, count: u32, reserved: u64, names: &[u8]) -> Vec<u8> {
         let mut bytes = [version.to_ne_bytes(), count.to_ne_bytes()].concat();
         bytes.extend([7, reserved].into_iter().flat_map(u64::to_ne_bytes));
-        bytes.resize(INODES_AT, 0);
+        bytes.resize(INODES_OFFSET, 0);
         bytes.extend((100..100 + MAX_LINKS as u64).flat_map(u64::to_ne_bytes));
         bytes.extend_from_slice(names);
-        bytes.resize(BYTES, 0);
+        bytes.resize(ARGUMENT_BYTES, 0);
         bytes
     }
 
@@ -80,21 +81,26 @@ mod tests {
     fn an_answer_changes_only_the_errors() {
         let bytes = argument(1, 2, 0, b"a\0bc\0d\0");
         let batch = LinkBatch::parse(&bytes).unwrap();
-        let links =
-            vec![Link { inode: 100, name: (*b"a").into() }, Link { inode: 101, name: (*b"bc").into() }];
+        let links = vec![
+            TmpfileLink { inode: 100, name: (*b"a").into() },
+            TmpfileLink { inode: 101, name: (*b"bc").into() },
+        ];
         assert_eq!(batch, LinkBatch { epoch: Epoch(7), links });
-        assert_eq!(batch.answer(&[0, 17]), [&bytes[..ERRORS_AT], &[0; 4], &17i32.to_ne_bytes()].concat());
+        assert_eq!(
+            batch.encode_reply(&[0, 17]),
+            [&bytes[..ERRORS_OFFSET], &[0; 4], &17i32.to_ne_bytes()].concat()
+        );
     }
 
     #[test]
     fn a_malformed_argument_is_refused() {
-        let last_byte = [&[b'a'; BYTES - NAMES_AT - 1][..], &[0]].concat();
+        let last_byte = [&[b'a'; ARGUMENT_BYTES - NAMES_OFFSET - 1][..], &[0]].concat();
         assert!(LinkBatch::parse(&argument(1, 1, 0, &last_byte)).is_ok());
         for (why, bytes) in [
             ("version", argument(2, 1, 0, b"a")),
             ("count", argument(1, 65, 0, b"a")),
             ("reserved", argument(1, 1, 1, b"a")),
-            ("no end", argument(1, 1, 0, &[b'a'; BYTES])),
+            ("no end", argument(1, 1, 0, &[b'a'; ARGUMENT_BYTES])),
             ("too few names", argument(1, 2, 0, &last_byte)),
             ("short", argument(1, 1, 0, b"a")[1..].to_vec()),
         ] {

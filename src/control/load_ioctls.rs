@@ -5,14 +5,14 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::find_ioctl::{BYTES, FindBatch};
-use super::ioctl::GROUP;
-use super::ioctl_argument::long_word;
+use super::find_ioctl::{ARGUMENT_BYTES, FindBatch};
+use super::ioctl::IOCTL_TYPE_BYTE;
+use super::ioctl_argument::read_u64;
 use crate::error::{Result, invalid};
 
-pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 5);
-pub(crate) const CONNECT: Opcode = opcode::read::<u64>(GROUP, 6);
-pub(crate) const BORROW: Opcode = opcode::read_write::<[u8; BYTES]>(GROUP, 7);
+pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 5);
+pub(crate) const CONNECT: Opcode = opcode::read::<u64>(IOCTL_TYPE_BYTE, 6);
+pub(crate) const BORROW: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 7);
 
 /// Parses the argument of `LOOK_UP` or `BORROW` into the names and the number of the client's channel.
 pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
@@ -20,16 +20,16 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
     if batch.is_use || batch.keys.iter().any(|name| name.is_empty() || name.contains(&b'/')) {
         return Err(invalid("the ioctl takes no flags, and only names in its directory"));
     }
-    Ok((batch, long_word(bytes, 16)))
+    Ok((batch, read_u64(bytes, 16)))
 }
 
 /// (fuzzing) Pads `bytes` to an argument. If that parses, the answer must fit into it and keep its header.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn parses(bytes: &[u8]) {
     let mut padded = bytes.to_vec();
-    padded.resize(BYTES.max(bytes.len()), 0);
+    padded.resize(ARGUMENT_BYTES.max(bytes.len()), 0);
     let Ok((batch, _)) = parse(&padded) else { return };
-    let answer = batch.answer(&vec![Err(libc::ENOENT); batch.keys.len()]);
-    assert!(answer.len() <= BYTES && answer[..16] == padded[..16]);
+    let answer = batch.encode_reply(&vec![Err(libc::ENOENT); batch.keys.len()]);
+    assert!(answer.len() <= ARGUMENT_BYTES && answer[..16] == padded[..16]);
     assert!(batch.keys.iter().all(|name| !name.is_empty() && !name.contains(&0) && !name.contains(&b'/')));
 }

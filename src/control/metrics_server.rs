@@ -16,14 +16,14 @@ use crate::config::limits;
 use crate::error::{Error, Result};
 
 /// The status and the body of a reply.
-type Reply<'a> = (&'a str, &'a str);
+type HttpReply<'a> = (&'a str, &'a str);
 
-const BAD_REQUEST: Reply = ("400 Bad Request", "this is not a valid HTTP request\n");
-const NOT_FOUND: Reply = ("404 Not Found", "the metrics are at /metrics\n");
-const METHOD_NOT_ALLOWED: Reply = ("405 Method Not Allowed", "only GET and HEAD are supported\n");
-const ON_PROBATION: Reply =
+const BAD_REQUEST: HttpReply = ("400 Bad Request", "this is not a valid HTTP request\n");
+const NOT_FOUND: HttpReply = ("404 Not Found", "the metrics are at /metrics\n");
+const METHOD_NOT_ALLOWED: HttpReply = ("405 Method Not Allowed", "only GET and HEAD are supported\n");
+const ON_PROBATION_REPLY: HttpReply =
     ("503 Service Unavailable", "the daemon has not yet served for the time of --probation\n");
-const TOO_LONG: Reply = ("431 Request Header Fields Too Large", "the request is too long\n");
+const REQUEST_TOO_LONG: HttpReply = ("431 Request Header Fields Too Large", "the request is too long\n");
 
 struct MetricsRequest {
     head_only: bool,
@@ -97,7 +97,7 @@ impl Listener {
         let ending = Arc::clone(&is_stopped);
         let thread = std::thread::Builder::new()
             .name("fencefs-metrics".into())
-            .spawn(move || accept(&listener, &ending, &text))
+            .spawn(move || run_accept_loop(&listener, &ending, &text))
             .map_err(|e| Error::os("cannot start the thread fencefs-metrics", e))?;
         log::info!("metrics are at http://{address}/metrics");
         Ok(Scrapes { address, is_stopped, thread: Some(thread) })
@@ -117,7 +117,7 @@ impl Drop for Scrapes {
     }
 }
 
-fn accept(
+fn run_accept_loop(
     listener: &TcpListener,
     is_stopped: &AtomicBool,
     text: &impl Fn(&MetricsRequest) -> Option<String>,
@@ -129,7 +129,7 @@ fn accept(
         }
         match accepted {
             Ok((stream, peer)) => {
-                if let Err(e) = answer(stream, text) {
+                if let Err(e) = serve_connection(stream, text) {
                     log::debug!("a request for metrics from {peer} ended early: {e}");
                 }
             }
@@ -142,13 +142,16 @@ fn accept(
     }
 }
 
-fn answer(mut stream: TcpStream, text: &impl Fn(&MetricsRequest) -> Option<String>) -> io::Result<()> {
+fn serve_connection(
+    mut stream: TcpStream,
+    text: &impl Fn(&MetricsRequest) -> Option<String>,
+) -> io::Result<()> {
     let deadline = Instant::now() + limits::SCRAPE_WAIT;
     stream.set_write_timeout(Some(limits::SCRAPE_WAIT))?;
     let mut request = Vec::new();
-    while !has_whole_head(&request) {
+    while !has_complete_http_header(&request) {
         if request.len() >= limits::SCRAPE_BYTES {
-            return reply(&mut stream, TOO_LONG, false);
+            return reply(&mut stream, REQUEST_TOO_LONG, false);
         }
         let left = deadline.saturating_duration_since(Instant::now());
         stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
@@ -162,18 +165,18 @@ fn answer(mut stream: TcpStream, text: &impl Fn(&MetricsRequest) -> Option<Strin
     match parse_request(&request) {
         Ok(asked) => match text(&asked) {
             Some(text) => reply(&mut stream, ("200 OK", &text), asked.head_only),
-            None => reply(&mut stream, ON_PROBATION, asked.head_only),
+            None => reply(&mut stream, ON_PROBATION_REPLY, asked.head_only),
         },
         Err(refusal) => reply(&mut stream, refusal, false),
     }
 }
 
-fn has_whole_head(request: &[u8]) -> bool {
+fn has_complete_http_header(request: &[u8]) -> bool {
     request.windows(4).any(|end| end == b"\r\n\r\n") || request.windows(2).any(|end| end == b"\n\n")
 }
 
 /// Judges the first line of a request. Returns what it asks for, or else its refusal.
-fn parse_request(request: &[u8]) -> Result<MetricsRequest, Reply<'static>> {
+fn parse_request(request: &[u8]) -> Result<MetricsRequest, HttpReply<'static>> {
     let line = request.split(|b| *b == b'\n').next().unwrap_or_default();
     let Ok(line) = std::str::from_utf8(line) else { return Err(BAD_REQUEST) };
     let words: Vec<&str> = line.trim_end_matches('\r').split(' ').collect();
@@ -195,12 +198,12 @@ fn parse_request(request: &[u8]) -> Result<MetricsRequest, Reply<'static>> {
 /// (fuzzing) Parses an HTTP request, and asserts that only a GET or HEAD of `/metrics` is accepted.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn judges(request: &[u8]) {
-    if has_whole_head(request) && parse_request(request).is_ok() {
+    if has_complete_http_header(request) && parse_request(request).is_ok() {
         assert!(request.starts_with(b"GET /metrics") || request.starts_with(b"HEAD /metrics"));
     }
 }
 
-fn reply(stream: &mut TcpStream, (status, body): Reply<'_>, head_only: bool) -> io::Result<()> {
+fn reply(stream: &mut TcpStream, (status, body): HttpReply<'_>, head_only: bool) -> io::Result<()> {
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n\r\n",

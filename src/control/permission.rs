@@ -16,7 +16,7 @@
 //! In a tenant's control file, the daemon does not accept such a root caller as an administrator.
 //! On a mount with `--tenant` it does accept that caller, because such a mount has no other control file.
 
-use super::command::{Command, Line};
+use super::command::{Command, ControlLine};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
@@ -49,7 +49,10 @@ impl Requester {
                 0 => String::new(),
                 uid => format!(", and so may user {uid}, who runs the daemon"),
             };
-            Err(denied(format!("user {} may not administer this store (root may{daemon})", self.who.uid)))
+            Err(access_denied_error(format!(
+                "user {} may not administer this store (root may{daemon})",
+                self.who.uid
+            )))
         }
     }
 
@@ -69,7 +72,9 @@ impl Requester {
 }
 
 fn other_tenant_error(own: &Tenant) -> Error {
-    denied(format!("this control file serves only tenant {own} (use the one at the root of the mount)"))
+    access_denied_error(format!(
+        "this control file serves only tenant {own} (use the one at the root of the mount)"
+    ))
 }
 
 /// Fails unless the caller may remove `scope`. Administrators may remove every scope. Another user may clear a tenant if it
@@ -91,7 +96,7 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
     if asker.who.may(access::WRITE | access::SEARCH, guard) && asker.who.may_take(guard, attr.uid) {
         Ok(())
     } else {
-        Err(denied(format!(
+        Err(access_denied_error(format!(
             "user {} may not delete entries in the directory of tenant {tenant}, and so may not clear it",
             asker.who.uid
         )))
@@ -99,36 +104,36 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
 }
 
 /// What the mount forbids a caller beyond the rules for its user. Every line and every ioctl of a control file
-/// passes [`Restrictions::admit`].
+/// passes [`MountRestrictions::require_allowed`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Restrictions {
+pub(crate) struct MountRestrictions {
     /// The caller is uid 0 without `CAP_SYS_ADMIN` in a tenant's control file: root of a container.
     pub(crate) is_confined: bool,
     pub(crate) is_read_only: bool,
 }
 
-impl Restrictions {
-    pub(super) fn admit(self, line: &Line) -> Result<()> {
+impl MountRestrictions {
+    pub(super) fn require_allowed(self, line: &ControlLine) -> Result<()> {
         // The kernel refuses writes on a read-only mount, but it passes every ioctl on.
-        if self.is_read_only && !matches!(line, Line::Command(Command::Query { .. })) {
-            return Err(read_only());
+        if self.is_read_only && !matches!(line, ControlLine::Command(Command::Query { .. })) {
+            return Err(read_only_error());
         }
-        if self.is_confined { require_owner_command(line) } else { Ok(()) }
+        if self.is_confined { require_allowed_for_tenant_owner(line) } else { Ok(()) }
     }
 }
 
 /// The refusal of a change on a read-only mount.
-pub(crate) fn read_only() -> Error {
+pub(crate) fn read_only_error() -> Error {
     // `Kind::Io` would count as an error of the store's disk.
     Error::new(Kind::Coordinator(libc::EROFS), "the mount is read-only")
 }
 
 /// Refuses the commands that need an administrator, and admits those that a tenant's owner may send.
-fn require_owner_command(line: &Line) -> Result<()> {
+fn require_allowed_for_tenant_owner(line: &ControlLine) -> Result<()> {
     let is_owners = matches!(
         line,
-        Line::AwaitedRemoval { .. }
-            | Line::Command(
+        ControlLine::AwaitedRemoval { .. }
+            | ControlLine::Command(
                 Command::Help
                     | Command::Status
                     | Command::Tenants
@@ -146,9 +151,9 @@ fn require_owner_command(line: &Line) -> Result<()> {
     }
     let why = "root needs CAP_SYS_ADMIN to do this through a tenant's control file (use the one at the \
                root of the mount)";
-    Err(denied(why.to_owned()))
+    Err(access_denied_error(why.to_owned()))
 }
 
-fn denied(why: String) -> Error {
+fn access_denied_error(why: String) -> Error {
     Error::new(Kind::AccessDenied, why)
 }

@@ -23,9 +23,9 @@ pub const DEFAULT_TIME: Duration = Duration::from_secs(60);
 /// The default percentage of its time that a prefetch spends reading. It pauses for the rest.
 pub const DEFAULT_SHARE_PERCENT: u8 = 50;
 /// Most bytes of one read. The bounds are checked between reads.
-const READ_BYTES: u64 = 1 << 20;
+const MAX_READ_BYTES: u64 = 1 << 20;
 /// How long a prefetch reads before it pauses. Shorter bursts would need shorter sleeps, which are inexact.
-const BURST: Duration = Duration::from_millis(10);
+const READ_BURST_DURATION: Duration = Duration::from_millis(10);
 
 /// The bounds of one prefetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl Prefetcher {
             stopped,
             began: now,
             burst_began: now,
-            buffer: vec![0; READ_BYTES as usize],
+            buffer: vec![0; MAX_READ_BYTES as usize],
         };
         *self.tenant.lock() = store
             .records()
@@ -120,7 +120,7 @@ impl Prefetcher {
     }
 
     /// Whether the latest prefetch reads only this tenant's keys.
-    pub(super) fn is_within(&self, tenant: &Tenant) -> bool {
+    pub(super) fn is_limited_to_tenant(&self, tenant: &Tenant) -> bool {
         self.tenant.lock().as_ref() == Some(tenant)
     }
 
@@ -142,26 +142,26 @@ struct PacedReader {
 
 impl PacedReader {
     fn run(&mut self, at: NodeId) {
-        let ended = self.reader.hottest(at).into_iter().try_for_each(|id| self.read_value(id));
+        let ended = self.reader.values_hottest_first(at).into_iter().try_for_each(|id| self.read_value(id));
         self.progress.lock().state = ended.break_value().unwrap_or(PrefetchState::Complete);
     }
 
     fn read_value(&mut self, id: NodeId) -> ControlFlow<PrefetchState> {
-        self.next_read_bytes()?;
+        self.pause_and_size_next_read()?;
         let value = match self.reader.open_uncounted(id) {
             Ok(Some(value)) => value,
             Ok(None) => return ControlFlow::Continue(()),
-            Err(e) => return self.skip(&e),
+            Err(e) => return self.count_unreadable_value(&e),
         };
         let mut offset = value.span.map_or(0, |span| span.offset);
         let end = offset.saturating_add(value.attr.size_bytes);
         while offset < end {
-            let length = self.next_read_bytes()?.min(end - offset) as usize;
+            let length = self.pause_and_size_next_read()?.min(end - offset) as usize;
             let read = match value.file.read_at(&mut self.buffer[..length], offset) {
                 // The value was truncated meanwhile.
                 Ok(0) => break,
                 Ok(read) => read as u64,
-                Err(e) => return self.skip(&Error::os("cannot read a value", e)),
+                Err(e) => return self.count_unreadable_value(&Error::os("cannot read a value", e)),
             };
             offset += read;
             self.progress.lock().bytes += read;
@@ -171,7 +171,7 @@ impl PacedReader {
     }
 
     /// Counts a value that cannot be read. Only the first is logged: a failing disk would fill the log.
-    fn skip(&self, error: &Error) -> ControlFlow<PrefetchState> {
+    fn count_unreadable_value(&self, error: &Error) -> ControlFlow<PrefetchState> {
         if self.progress.lock().errors == 0 {
             log::warn!("prefetch skips a value: {error}");
         }
@@ -180,7 +180,7 @@ impl PacedReader {
     }
 
     /// Pauses if that is due, then says how much may be read next, or why the run ends.
-    fn next_read_bytes(&mut self) -> ControlFlow<PrefetchState, u64> {
+    fn pause_and_size_next_read(&mut self) -> ControlFlow<PrefetchState, u64> {
         let PrefetchProgress { bytes, limit_bytes, .. } = *self.progress.lock();
         if bytes >= limit_bytes {
             return ControlFlow::Break(PrefetchState::ByteLimit);
@@ -195,7 +195,7 @@ impl PacedReader {
         if !pause.is_zero() {
             self.burst_began = Instant::now();
         }
-        ControlFlow::Continue(READ_BYTES.min(limit_bytes - bytes))
+        ControlFlow::Continue(MAX_READ_BYTES.min(limit_bytes - bytes))
     }
 }
 
@@ -204,7 +204,7 @@ fn pause_after(burst: Duration, share_percent: u8) -> Duration {
     // A test holds the run in its first pause, which only a stop ends.
     fail::fail_point!("prefetch.pause", |_| Duration::from_secs(1800));
     let share = u32::from(share_percent.clamp(1, 100));
-    if burst < BURST { Duration::ZERO } else { burst * (100 - share) / share }
+    if burst < READ_BURST_DURATION { Duration::ZERO } else { burst * (100 - share) / share }
 }
 
 fn available_memory_bytes() -> Result<u64> {
@@ -219,7 +219,10 @@ mod tests {
 
     #[test]
     fn pauses_leave_the_disk_the_rest_of_the_time() {
-        assert_eq!([10, 50, 100].map(|share| pause_after(BURST, share)), [BURST * 9, BURST, Duration::ZERO]);
-        assert_eq!(pause_after(BURST / 2, 10), Duration::ZERO);
+        assert_eq!(
+            [10, 50, 100].map(|share| pause_after(READ_BURST_DURATION, share)),
+            [READ_BURST_DURATION * 9, READ_BURST_DURATION, Duration::ZERO]
+        );
+        assert_eq!(pause_after(READ_BURST_DURATION / 2, 10), Duration::ZERO);
     }
 }

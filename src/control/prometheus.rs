@@ -77,17 +77,17 @@ impl Metrics {
 
     /// Begins a gauge with labels. Add all its samples to the result, because each name may be begun only once.
     pub fn gauges<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
-        self.family(name, help, "gauge")
+        self.begin_family(name, help, "gauge")
     }
 
     /// Begins a counter with labels. Add all its samples to the result, because each name may be begun only once.
     pub fn counters<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
-        self.family(name, help, "counter")
+        self.begin_family(name, help, "counter")
     }
 
     /// Begins a family of histograms with one label. Add each histogram to the result.
     pub fn histograms<'a>(&'a mut self, name: &'a str, help: &str) -> Family<'a> {
-        self.family(name, help, "histogram")
+        self.begin_family(name, help, "histogram")
     }
 
     /// The finished text; every line ends in a newline.
@@ -95,8 +95,8 @@ impl Metrics {
         self.text
     }
 
-    fn family<'a>(&'a mut self, name: &'a str, help: &str, kind: &str) -> Family<'a> {
-        debug_assert!(is_name(name), "{name:?} is no metric name");
+    fn begin_family<'a>(&'a mut self, name: &'a str, help: &str, kind: &str) -> Family<'a> {
+        debug_assert!(is_valid_name(name), "{name:?} is no metric name");
         debug_assert!(!self.text.contains(&format!("# TYPE {name} ")), "{name} is begun twice");
         self.text.push_str(&format!("# HELP {name} "));
         escape(&mut self.text, help, false);
@@ -115,7 +115,7 @@ pub struct Family<'a> {
 impl Family<'_> {
     /// Adds the sample of one set of labels, which must be new to this metric.
     pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Into<Number>) -> &mut Self {
-        self.series("", labels, value)
+        self.write_sample("", labels, value)
     }
 
     /// Adds one histogram. Each bucket is an upper bound and a count that is not cumulative. The last bound is infinity.
@@ -123,16 +123,16 @@ impl Family<'_> {
         let mut total = 0;
         for (bound, count) in buckets {
             total += count;
-            self.series("_bucket", &[label, ("le", &Number::from(bound).to_string())], total);
+            self.write_sample("_bucket", &[label, ("le", &Number::from(bound).to_string())], total);
         }
-        self.series("_sum", &[label], sum).series("_count", &[label], total);
+        self.write_sample("_sum", &[label], sum).write_sample("_count", &[label], total);
     }
 
-    fn series(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Into<Number>) -> &mut Self {
+    fn write_sample(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Into<Number>) -> &mut Self {
         self.text.push_str(self.name);
         self.text.push_str(suffix);
         for (at, (label, text)) in labels.iter().enumerate() {
-            debug_assert!(is_name(label) && !label.starts_with("__"), "{label:?} is no label name");
+            debug_assert!(is_valid_name(label) && !label.starts_with("__"), "{label:?} is no label name");
             self.text.push(if at == 0 { '{' } else { ',' });
             self.text.push_str(label);
             self.text.push_str("=\"");
@@ -148,7 +148,7 @@ impl Family<'_> {
 }
 
 /// Whether `name` has only letters, digits and underscores, with no digit first. Colons are reserved for recording rules.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     !name.is_empty()
         && !name.as_bytes()[0].is_ascii_digit()
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
@@ -219,9 +219,9 @@ mod tests {
 
     #[test]
     fn names_keep_the_alphabet() {
-        assert!(is_name("fencefs_used_bytes") && is_name("_a1"));
+        assert!(is_valid_name("fencefs_used_bytes") && is_valid_name("_a1"));
         for bad in ["", "1a", "a-b", "a b", "a:b", "\u{e9}"] {
-            assert!(!is_name(bad), "{bad:?}");
+            assert!(!is_valid_name(bad), "{bad:?}");
         }
     }
 }

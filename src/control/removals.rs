@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use uuid::Uuid;
 
 use super::agent::Agent;
-use super::in_time::TimedQueries;
+use super::in_time::TimeLimitedQueryRunner;
 use super::prefetch::Prefetcher;
 use crate::config::{Coordinator, EtcdSettings, StoreSettings, limits};
 use crate::error::{Error, Kind, Result, invalid};
@@ -36,7 +36,7 @@ pub struct Removals {
     /// The same ledger, if it is that of a fleet.
     pub(super) fleet: Option<Arc<EtcdLedger>>,
     agent: Arc<Agent>,
-    questions: TimedQueries,
+    questions: TimeLimitedQueryRunner,
     /// Kept here because a prefetch must stop before the store is closed.
     pub(super) prefetcher: Prefetcher,
     /// The latencies of FUSE requests. The mount records them, and the metrics show them.
@@ -61,7 +61,7 @@ pub(crate) struct Serving {
     /// How many threads may take requests from the kernel, which is the value of `--event-loops` in force.
     pub(crate) event_loops: usize,
     /// Which processors the daemon keeps awake: `all`, `event_loop` or `none`.
-    pub(crate) keeps_awake: crate::workers::KeepAwake,
+    pub(crate) keeps_awake: crate::workers::CpusKeptAwake,
     /// Whether the daemon lends descriptors to the client library. Daemons before 0.5.0 do not send it.
     pub(crate) lending: Option<bool>,
     /// Why the daemon does not lend, or null if it does.
@@ -78,8 +78,9 @@ impl Removals {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
-        let prepare =
-            |store: &Arc<Store>, _: &dyn Fn()| store.stand_in_state().change_back(None, &Outline::default());
+        let prepare = |store: &Arc<Store>, _: &dyn Fn()| {
+            store.stand_in_state().take_over_from_stand_in(None, &Outline::default())
+        };
         let removals = Removals::open_without_keeper(root, settings, coordinator, progress, prepare)?;
         removals.store.keeper().start_keeper()?;
         Ok(removals)
@@ -113,7 +114,7 @@ impl Removals {
             None => Arc::new(LocalLedger::new(Arc::clone(root.ledger()))),
         };
         ask_until_reachable(&*ledger, progress, |progress| match &membership {
-            Some(membership) => membership.take_part(progress),
+            Some(membership) => membership.join_fleet_at_start(progress),
             None => root.storage().take_part(&*ledger),
         })
         .map_err(of_fleet)?;
@@ -126,12 +127,14 @@ impl Removals {
             root.storage().note_removals_before_joining(fleet.take_removals_before_joining());
         }
         ask_until_reachable(&*ledger, progress, |_| {
-            root.storage().follow(&*ledger, &mut standing, || root.tenants_on_disk())
+            root.storage().sync_requests_and_baseline(&*ledger, &mut standing, || root.tenants_on_disk())
         })
         .map_err(of_fleet)?;
         let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
         let catch_up = || {
-            if let Some(Err(e)) = fleet.as_ref().map(|fleet| accept_requested(&store, &**fleet)) {
+            if let Some(Err(e)) =
+                fleet.as_ref().map(|fleet| close_scopes_of_pending_removals(&store, &**fleet))
+            {
                 log::warn!(
                     "cannot ask for the removals that were requested while the store was being opened: {e}"
                 );
@@ -147,7 +150,7 @@ impl Removals {
             ledger,
             fleet,
             agent,
-            questions: TimedQueries::default(),
+            questions: TimeLimitedQueryRunner::default(),
             prefetcher: Prefetcher::default(),
             request_times: Arc::default(),
             serving: Default::default(),
@@ -160,14 +163,14 @@ impl Removals {
     pub fn close(&self) -> Result<()> {
         self.prefetcher.stop();
         self.agent.stop();
-        self.agent.record_tenants(true);
+        self.agent.publish_tenants_to_fleet(true);
         self.ledger.leave(self.store.storage().identity());
         self.store.lifecycle().close()
     }
 
     /// Drops, in the background, the ledger's rows of tenants that were deleted under earlier daemons.
-    pub(crate) fn drop_deleted_tenants(&self) {
-        self.agent.drop_deleted_tenants();
+    pub(crate) fn schedule_drop_of_deleted_tenants(&self) {
+        self.agent.schedule_drop_of_deleted_tenants();
     }
 
     /// The store.
@@ -183,7 +186,11 @@ impl Removals {
     /// The highest generation that was requested, or `None` while a fleet's coordinator does not answer. It comes from
     /// memory, because a status must wait neither for a coordinator nor for a disk.
     pub fn highest(&self) -> Option<Generation> {
-        if self.is_shared() { self.agent.reported_highest() } else { Some(self.agent.highest_seen()) }
+        if self.is_shared() {
+            self.agent.highest_reported_generation()
+        } else {
+            Some(self.agent.highest_seen_generation())
+        }
     }
 
     /// Whether other hosts share the ledger, as in a fleet.
@@ -199,18 +206,18 @@ impl Removals {
     /// Logs how to retire the absent stores that this store has replaced on its host.
     pub(crate) fn report_replaced_stores(&self, mountpoint: &Path) {
         if let Some(fleet) = &self.fleet {
-            super::replaced_stores::report(fleet, mountpoint);
+            super::replaced_stores::spawn_replaced_store_check(fleet, mountpoint);
         }
     }
 
     /// Why the coordinator cannot be read or does not accept writes, and since when. `None` if it works.
     pub fn trouble(&self) -> Option<Trouble> {
-        self.agent.trouble().or_else(|| self.ledger.unrecorded())
+        self.agent.ledger_read_failure().or_else(|| self.ledger.unrecorded())
     }
 
     /// Whether the coordinator answers, and has accepted the last write.
     pub fn is_recorded(&self) -> bool {
-        self.agent.trouble().is_none() && self.ledger.unrecorded().is_none()
+        self.agent.ledger_read_failure().is_none() && self.ledger.unrecorded().is_none()
     }
 
     /// How many stores of the fleet are present and absent, as last counted.
@@ -248,20 +255,20 @@ impl Removals {
         if !is_known {
             self.check_new_request(scope, mode)?;
         }
-        self.agent.require_no_loss()?;
+        self.agent.require_ledger_lost_no_request()?;
         let submitted = self.ledger.submit(scope, mode, id);
         if submitted.is_err() {
-            self.agent.reread_unfinished();
+            self.agent.schedule_unfinished_reread();
         }
         let Submitted { request, fresh } = submitted?;
         if fresh {
-            self.agent.accept(&[Pending::of(&request)]);
+            self.agent.close_scopes_of_removals(&[Pending::of(&request)]);
             self.agent.track_request(&request);
         } else if request.state != RequestState::Complete {
             // The caller who first submitted this id may not have closed the scope yet.
-            self.agent.accept_pending()?;
+            self.agent.close_all_pending_scopes()?;
         }
-        Ok(Submitted { request: self.as_of_now(request), fresh })
+        Ok(Submitted { request: self.refine_with_local_progress(request), fresh })
     }
 
     /// Refuses a tenant that no host of the fleet may have, and a scope that this host cannot clear.
@@ -283,12 +290,12 @@ impl Removals {
 
     /// Returns a request, with its current state on this host.
     pub fn request(&self, name: &RequestName) -> Result<Request> {
-        self.ledger.request(name).map(|r| self.as_of_now(r))
+        self.ledger.request(name).map(|r| self.refine_with_local_progress(r))
     }
 
     /// Returns all requests that the ledger keeps, oldest first, each with its current state on this host.
     pub fn requests(&self) -> Result<Vec<Request>> {
-        Ok(self.ledger.requests()?.into_iter().map(|r| self.as_of_now(r)).collect())
+        Ok(self.ledger.requests()?.into_iter().map(|r| self.refine_with_local_progress(r)).collect())
     }
 
     /// Counts the requests in each state. In a fleet the counts come from memory, and leave out the complete requests.
@@ -299,15 +306,15 @@ impl Removals {
         let mut counts = BTreeMap::from(unfinished.map(|state| (state, 0)));
         if self.is_shared() {
             for (generation, scope) in self.agent.unfinished_requests() {
-                *counts.entry(self.state_here(&scope, generation).0).or_default() += 1;
+                *counts.entry(self.local_state_and_error(&scope, generation).0).or_default() += 1;
             }
         } else {
             counts.insert(RequestState::Complete, 0);
             let ledger = Arc::clone(&self.ledger);
-            let requests = self.questions.ask(move || ledger.requests());
+            let requests = self.questions.run_with_timeout(move || ledger.requests());
             let hangs = || Error::new(Kind::NoAnswer, "the disk of the ledger does not answer");
             for request in requests.ok_or_else(hangs)?? {
-                *counts.entry(self.as_of_now(request).state).or_default() += 1;
+                *counts.entry(self.refine_with_local_progress(request).state).or_default() += 1;
             }
         }
         Ok(counts)
@@ -316,9 +323,14 @@ impl Removals {
     /// The members of a reply that tell this store's work for a request so far: `deleted_records`, and for a global removal
     /// `left_alone`, the number of entries in an attached legacy directory that are not records and so stay.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
-        let deleted = self.store().removing().removed_records(&request.scope, request.generation);
+        let deleted = self.store().removing().deleted_record_count(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
-        if let Some(left) = self.store().recovery().left_alone().filter(|_| request.scope == Scope::Global) {
+        if let Some(left) = self
+            .store()
+            .recovery()
+            .attached_entries_kept_by_removals()
+            .filter(|_| request.scope == Scope::Global)
+        {
             done.insert("left_alone".into(), left.into());
         }
         done
@@ -334,7 +346,7 @@ impl Removals {
 
     /// Like [`Removals::outcomes`], but calls `listener`, under the agent's lock, until it returns `false`.
     pub fn on_outcome(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
-        self.agent.on_outcome(listener);
+        self.agent.add_attempt_end_listener(listener);
     }
 
     /// Waits until every scope is open: what was pending at the start has been applied. `progress` is called with the
@@ -372,12 +384,12 @@ impl Removals {
     /// Retries at once the failed removal with this generation, or all failed removals. Returns their number.
     pub fn retry(&self, generation: Option<Generation>) -> Result<usize> {
         let request = generation.map(|g| self.ledger.request(&RequestName::Generation(g))).transpose()?;
-        Ok(self.agent.retry(request.as_ref().map(|r| &r.scope)))
+        Ok(self.agent.retry_failed_removals(request.as_ref().map(|r| &r.scope)))
     }
 
     /// Retries the failed removals that keep one tenant closed. Returns their number.
     pub(super) fn retry_tenant(&self, tenant: &Tenant) -> usize {
-        self.agent.retry(Some(&Scope::Tenant(tenant.clone())))
+        self.agent.retry_failed_removals(Some(&Scope::Tenant(tenant.clone())))
     }
 
     /// The removals that a store has not acknowledged. For this store, also acknowledged ones whose scope is still closed.
@@ -407,7 +419,7 @@ impl Removals {
     /// Whether this store has finished a request: it has acknowledged it, and has opened its scope again.
     pub fn is_over_here(&self, request: &Request) -> bool {
         let own = self.store.storage().identity();
-        !self.agent.keeps_closed(&request.scope, request.generation)
+        !self.agent.is_scope_still_closed(&request.scope, request.generation)
             && (request.state == RequestState::Complete || request.acked.contains(&own))
     }
 
@@ -416,7 +428,7 @@ impl Removals {
     pub fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
         let own = self.store.storage();
         if storage == own.identity() && !own.covers(scope, generation) {
-            if own.is_over(scope, generation) {
+            if own.has_finished_removal(scope, generation) {
                 return Ok(());
             }
             return Err(invalid(format!(
@@ -440,7 +452,7 @@ impl Removals {
         }
         let done = self.ledger.ack(storage, scope, generation);
         // The agent must also look after an error, because the ledger may have recorded the change and lost the answer.
-        self.agent.reread_unfinished();
+        self.agent.schedule_unfinished_reread();
         done
     }
 
@@ -452,19 +464,19 @@ impl Removals {
             )));
         }
         let done = if forced { self.ledger.forget(storage) } else { self.ledger.forget_absent(storage) };
-        self.agent.reread_unfinished();
+        self.agent.schedule_unfinished_reread();
         done
     }
 
     /// Refines the state that the ledger has for a request with this store's own progress, which the ledger does not know.
-    fn as_of_now(&self, mut request: Request) -> Request {
+    fn refine_with_local_progress(&self, mut request: Request) -> Request {
         if request.state == RequestState::Complete {
-            if !self.agent.keeps_closed(&request.scope, request.generation) {
+            if !self.agent.is_scope_still_closed(&request.scope, request.generation) {
                 return request;
             }
             (request.state, request.completed_ms) = (RequestState::Applied, None);
         }
-        match self.state_here(&request.scope, request.generation) {
+        match self.local_state_and_error(&request.scope, request.generation) {
             (RequestState::Pending, _) => {}
             (state, why) => (request.state, request.last_error) = (state, why.or(request.last_error)),
         }
@@ -472,9 +484,9 @@ impl Removals {
     }
 
     /// This store's progress with a request that is not complete, and why its last attempt failed.
-    fn state_here(&self, scope: &Scope, generation: Generation) -> (RequestState, Option<String>) {
-        let is_running = self.agent.is_running(scope, generation);
-        let failed = self.agent.covering_scope(scope, generation).and_then(|state| state.failed);
+    fn local_state_and_error(&self, scope: &Scope, generation: Generation) -> (RequestState, Option<String>) {
+        let is_running = self.agent.has_running_attempt(scope, generation);
+        let failed = self.agent.covering_closed_scope_state(scope, generation).and_then(|state| state.failed);
         if !is_running && failed.is_some() {
             // This test comes before the marker's, because an attempt can also fail at the acknowledgement.
             (RequestState::Failed, failed)
@@ -490,10 +502,12 @@ impl Removals {
 }
 
 /// Closes the scopes of the removals that a store has yet to carry out.
-fn accept_requested(store: &Store, ledger: &dyn Ledger) -> Result<()> {
+fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Result<()> {
     let mut standing = ledger.standing(store.storage().identity())?;
     store.storage().require_no_loss(ledger, &standing)?;
-    store.storage().follow(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
+    store
+        .storage()
+        .sync_requests_and_baseline(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
     for removal in &standing.pending {
         store.removing().accept_removal(removal);
     }

@@ -11,16 +11,17 @@ use crate::printable::shell_word;
 use crate::sync::spawn;
 
 /// Starts a thread that looks for absent stores which this host ran earlier, and logs how to retire them.
-pub(super) fn report(ledger: &Arc<EtcdLedger>, mountpoint: &Path) {
+pub(super) fn spawn_replaced_store_check(ledger: &Arc<EtcdLedger>, mountpoint: &Path) {
     let ledger = Arc::downgrade(ledger);
     let mountpoint = mountpoint.to_owned();
-    if let Err(e) = spawn("fencefs-replaced", move || check_twice(&ledger, &mountpoint)) {
+    if let Err(e) = spawn("fencefs-replaced", move || check_now_and_after_lease_expiry(&ledger, &mountpoint))
+    {
         log::warn!("cannot look for earlier stores of this host: {e}");
     }
 }
 
 /// Checks twice, because a store whose daemon has just died counts as present until its lease in etcd ends.
-fn check_twice(ledger: &Weak<EtcdLedger>, mountpoint: &Path) {
+fn check_now_and_after_lease_expiry(ledger: &Weak<EtcdLedger>, mountpoint: &Path) {
     let mut reported = BTreeSet::new();
     let Some(first) = ledger.upgrade() else { return };
     log_replaced_stores(&first, mountpoint, &mut reported);
@@ -37,7 +38,7 @@ fn log_replaced_stores(ledger: &EtcdLedger, mountpoint: &Path, reported: &mut BT
     if ledger.census().is_none_or(|census| census.absent <= reported.len()) {
         return;
     }
-    let predecessors = match ledger.predecessors() {
+    let predecessors = match ledger.possibly_replaced_stores() {
         Ok(predecessors) => predecessors,
         Err(e) => return log::warn!("cannot look for earlier stores of this host: {e}"),
     };

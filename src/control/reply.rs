@@ -98,7 +98,7 @@ use crate::printable;
 
 /// The reply to a command that succeeded: `{"ok":true,...}` with `fields`, and a newline. A field `ok` is left out.
 pub fn ok(fields: &Map<String, Value>) -> String {
-    line(true, fields.iter().map(|(name, value)| (name.as_str(), value)))
+    format_reply_line(true, fields.iter().map(|(name, value)| (name.as_str(), value)))
 }
 
 /// The reply to a command that failed: `{"ok":false,...}` with the error, and a newline.
@@ -114,11 +114,11 @@ pub fn failure_of(error: &Error, fields: &Map<String, Value>) -> String {
         ("message", Value::from(error.to_string())),
     ];
     let what = fields.iter().map(|(name, value)| (name.as_str(), value));
-    line(false, why.iter().map(|(name, value)| (*name, value)).chain(what))
+    format_reply_line(false, why.iter().map(|(name, value)| (*name, value)).chain(what))
 }
 
 /// Builds one reply. JSON escapes every control character, so the only newline is the last byte.
-fn line<'a>(ok: bool, fields: impl Iterator<Item = (&'a str, &'a Value)>) -> String {
+fn format_reply_line<'a>(ok: bool, fields: impl Iterator<Item = (&'a str, &'a Value)>) -> String {
     let mut line = format!("{{\"ok\":{ok}");
     for (name, value) in fields.filter(|(name, _)| *name != "ok") {
         line.push_str(&format!(",{}:{value}", Value::from(name)));

@@ -54,12 +54,12 @@ use serde_json::{Map, Value, json};
 
 use super::prometheus::Metrics;
 use super::removals::Removals;
-use super::status::{AttachedEntry, FleetHealth, Status, Steps, TenantEntry};
+use super::status::{AttachedEntry, FleetHealth, ProgressByStep, Status, TenantEntry};
 use crate::channels::lock_file;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::{Pending, Request, RequestState, RosterEntry, StorageStatus, Submitted, Trouble};
-use crate::long_step::{self, Advancing};
+use crate::long_step::{self, RecentlyAdvancedStep};
 use crate::os::kernel;
 use crate::store::Store;
 use crate::store::mooncake::attach::AttachedStatus;
@@ -88,16 +88,17 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     };
     let counts = store.reporter().tenant_counts(&of_store);
     let disk = store.disk_check().disk_status();
-    let steps = long_step::advancing();
-    let (directories, directory_bytes) = directories(&counts);
+    let steps = long_step::recently_advanced_steps();
+    let (directories, directory_bytes) = directory_count_and_bytes(&counts);
     let names = of_store.tenants.iter().map(|tenant| tenant.name.as_str());
     let busy = names.filter(|name| steps.iter().any(|it| it.is_for(name)));
-    let own_steps =
-        |name: &str| (name.to_owned(), long_steps(steps.iter().filter(|it| it.is_for(name)), true));
+    let own_steps = |name: &str| {
+        (name.to_owned(), long_step_progress_counts(steps.iter().filter(|it| it.is_for(name)), true))
+    };
     // The lock must not be held while the rest is gathered.
     let serving = removals.serving.lock().clone();
     let status = Status {
-        served: Some(store.reporter().served(&of_store, &counts, tenant.is_some())),
+        served: Some(store.reporter().hit_ratio_report(&of_store, &counts, tenant.is_some())),
         name: "fencefs".to_owned(),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         debug_build: cfg!(debug_assertions),
@@ -123,7 +124,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
             .collect(),
         hits: Some(of_store.hits),
         misses: of_store.misses,
-        sizing: Some(store.hits().sizing(tenant)),
+        sizing: Some(store.hits().hit_ratio_estimates(tenant)),
         evict: Some(of_store.evict.to_owned()),
         evicted_keys: Some(of_store.evicted_keys),
         evictions: of_store.evictions.into_iter().map(|(reason, n)| (reason.to_owned(), n)).collect(),
@@ -137,14 +138,14 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         stand_in_cause: store.disk().stand_in_cause().map(|cause| cause.name().to_owned()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
-        options: Some(options(removals, tenant.is_some())),
+        options: Some(visible_options_in_force(removals, tenant.is_some())),
         kernel: kernel::release_name(),
         kernel_lacks: kernel::missing().into_iter().map(|feature| feature.name().to_owned()).collect(),
         kernel_asks_for_root_acl: kernel::limits().asks_for_root_acl,
         passthrough: Some(facts.passthrough),
         tells_clients_apart: Some(facts.tells_clients_apart),
         serving,
-        steps: long_steps(steps.iter(), tenant.is_none()),
+        steps: long_step_progress_counts(steps.iter(), tenant.is_none()),
         tenant_steps: Some(busy.map(own_steps).collect()),
         coordinator: Some(removals.coordinator()),
         // While the ledger does not answer, show the latest generation that this store has applied.
@@ -152,12 +153,12 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         pending_requests: Some(removals.pending_count(tenant) as u64),
         fleet_health: removals.is_shared().then(|| fleet_health(removals)),
     };
-    Ok(members(json!(status)))
+    Ok(into_json_map(json!(status)))
 }
 
 /// Why a stand-in serves, if one does. A tenant is not told how many keys the others have.
 pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
-    let Some(opening) = store.disk().opening_store() else {
+    let Some(opening) = store.disk().path_of_store_being_opened() else {
         return store
             .disk()
             .missing_drive()
@@ -169,7 +170,7 @@ pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<Strin
     Some(format!("the store is being opened{progress}"))
 }
 
-pub(super) fn members(object: Value) -> Map<String, Value> {
+pub(super) fn into_json_map(object: Value) -> Map<String, Value> {
     if let Value::Object(members) = object { members } else { Map::new() }
 }
 
@@ -189,7 +190,7 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
         reserve_bytes: tenant.reserve_bytes,
         ttl_seconds: tenant.ttl_seconds,
         evict: tenant.evict.to_owned(),
-        misfit: store.reporter().misfit_of(tenant),
+        misfit: store.reporter().unapplied_limits_reason(tenant),
         hits: counts.hits,
         misses: counts.misses,
         read_bytes: Some(counts.traffic.read_bytes),
@@ -218,19 +219,22 @@ fn attached_entry(attached: AttachedStatus) -> AttachedEntry {
 }
 
 /// The options in force. A tenant does not get those with the host's paths and addresses, or with other tenants' names.
-fn options(removals: &Removals, is_for_tenant: bool) -> Vec<String> {
+fn visible_options_in_force(removals: &Removals, is_for_tenant: bool) -> Vec<String> {
     let options = removals.options.lock();
     let shown = options.iter().filter(|(is_public, _)| *is_public || !is_for_tenant);
     shown.map(|(_, word)| word.clone()).collect()
 }
 
 /// Maps each advancing long step's name to its count. A tenant gets no counts that may reveal other tenants' keys.
-fn long_steps<'a>(steps: impl Iterator<Item = &'a Advancing>, with_counts: bool) -> Steps {
+fn long_step_progress_counts<'a>(
+    steps: impl Iterator<Item = &'a RecentlyAdvancedStep>,
+    with_counts: bool,
+) -> ProgressByStep {
     steps.map(|step| (step.phase.name().to_owned(), with_counts.then_some(step.count))).collect()
 }
 
 /// The number of directories of these tenants, and the bytes of the directories' records.
-fn directories(counts: &[TenantCounts]) -> (u64, u64) {
+fn directory_count_and_bytes(counts: &[TenantCounts]) -> (u64, u64) {
     (counts.iter().map(|c| c.directories).sum(), counts.iter().map(|c| c.directory_bytes).sum())
 }
 
@@ -250,7 +254,7 @@ fn fleet_health(removals: &Removals) -> FleetHealth {
 
 /// A removal request, as replies and listings show it.
 pub fn request(request: &Request) -> Map<String, Value> {
-    members(json!({
+    into_json_map(json!({
         "scope": request.scope.word(),
         "tenant": request.scope.tenant().map(Tenant::as_str),
         "generation": request.generation,
@@ -279,7 +283,7 @@ pub fn submitted(submitted: &Submitted) -> Map<String, Value> {
         let note = format!(
             "request {id} was asked for before, at {} (generation {generation}), so nothing was removed now; \
              use another id for a new removal",
-            utc(*submitted_ms)
+            format_utc(*submitted_ms)
         );
         object.insert("note".into(), json!(note));
     }
@@ -287,7 +291,7 @@ pub fn submitted(submitted: &Submitted) -> Map<String, Value> {
 }
 
 /// Formats milliseconds since 1970, as in `2026-12-22 15:04:05 UTC`.
-fn utc(ms: u64) -> String {
+fn format_utc(ms: u64) -> String {
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     time.unwrap_or(Timestamp::MAX).strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
@@ -311,11 +315,11 @@ pub(crate) fn each_with_awaited_hosts<'a>(
         _ => Vec::new(),
     };
     let storages: BTreeMap<_, _> = roster.into_iter().map(|s| (s.status.storage.to_string(), s)).collect();
-    Ok(requests.iter().map(move |one| name_awaited(request(one), &storages)))
+    Ok(requests.iter().map(move |one| add_hosts_to_awaited_storages(request(one), &storages)))
 }
 
 /// Adds the host and its state to each storage that a request waits for.
-fn name_awaited(
+fn add_hosts_to_awaited_storages(
     mut object: Map<String, Value>,
     storages: &BTreeMap<String, RosterEntry>,
 ) -> Map<String, Value> {
@@ -326,26 +330,26 @@ fn name_awaited(
             awaited.insert("host".into(), json!(known.host));
             awaited.insert("state".into(), json!(known.presence.as_str()));
             awaited.insert("last_contact_ms".into(), json!(known.last_contact_ms));
-            awaited.extend(replacement(*replaced_by));
+            awaited.extend(replaced_by_member(*replaced_by));
         }
     }
     object
 }
 
 /// The lines of `.fencefs/fleet`.
-pub(crate) fn fleet(removals: &Removals) -> Result<Vec<Map<String, Value>>> {
+pub(crate) fn fleet_file_lines(removals: &Removals) -> Result<Vec<Map<String, Value>>> {
     let Some(fleet) = &removals.fleet else { return Ok(Vec::new()) };
     let mut lines = Vec::new();
     for entry in fleet.roster_with_watermarks()? {
         let mut line = storage(&entry.status);
-        line.extend(replacement(entry.replaced_by));
+        line.extend(replaced_by_member(entry.replaced_by));
         lines.push(line);
     }
     Ok(lines)
 }
 
 /// The member `replaced_by`, which only a replaced storage has.
-fn replacement(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
+fn replaced_by_member(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
     replaced_by.map(|storage| ("replaced_by".to_owned(), json!(storage)))
 }
 
@@ -353,7 +357,7 @@ fn replacement(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
 pub fn storage(storage: &StorageStatus) -> Map<String, Value> {
     let tenants: Map<String, Value> =
         storage.acked.tenants.iter().map(|(tenant, g)| (tenant.to_string(), json!(g))).collect();
-    members(json!({
+    into_json_map(json!({
         "storage": storage.storage,
         "host": storage.host,
         "state": storage.presence.as_str(),
@@ -367,14 +371,15 @@ pub fn storage(storage: &StorageStatus) -> Map<String, Value> {
 pub fn pending(pending: &Pending) -> Map<String, Value> {
     let Pending { scope, generation, mode } = pending;
     let tenant = scope.tenant().map(Tenant::as_str);
-    members(json!({ "scope": scope.word(), "tenant": tenant, "generation": generation, "mode": mode }))
+    into_json_map(json!({ "scope": scope.word(), "tenant": tenant, "generation": generation, "mode": mode }))
 }
 
 /// The metrics in the Prometheus text format. With `tenant`, the series of the other tenants are left out.
 pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> String {
     let mut status = removals.store().reporter().status();
     let counters = &removals.store().counters;
-    let (directories, directory_bytes) = directories(&removals.store().reporter().tenant_counts(&status));
+    let (directories, directory_bytes) =
+        directory_count_and_bytes(&removals.store().reporter().tenant_counts(&status));
     status.tenants.retain(|t| tenant.is_none_or(|own| t.name == own.as_str()));
     let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
     let mut m = Metrics::default();
@@ -464,9 +469,9 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
             family.sample(&[("state", state.as_str())], n);
         }
     }
-    super::daemon_metrics::add(&mut m, removals.store());
-    super::tenant_metrics::add(&mut m, removals.store(), &status);
-    super::sizing_metrics::add(&mut m, removals.store(), tenant);
+    super::daemon_metrics::add_daemon_metrics(&mut m, removals.store());
+    super::tenant_metrics::add_tenant_metrics(&mut m, removals.store(), &status);
+    super::sizing_metrics::add_sizing_metrics(&mut m, removals.store(), tenant);
     if tenant.is_none() {
         removals.request_times.add_to(&mut m);
         let help = "Containers that still hold a dead mount of this store, and so have no cache until they are restarted.";
@@ -493,7 +498,7 @@ mod tests {
             (1_798_729_445, "2026-12-31 15:04:05 UTC"),
             (4_107_542_400, "2100-03-01 00:00:00 UTC"),
         ] {
-            assert_eq!(utc(seconds * 1000 + 999), text);
+            assert_eq!(format_utc(seconds * 1000 + 999), text);
         }
     }
 }

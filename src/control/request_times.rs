@@ -12,7 +12,7 @@ const BUCKET_BOUNDS_MICROS: [u64; 12] =
 
 /// A kind of FUSE request. The order is that of [`NAMES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum FuseOperation {
     Lookup,
     Getattr,
     Setattr,
@@ -32,7 +32,7 @@ pub(crate) enum Operation {
     Other,
 }
 
-const NAMES: [&str; Operation::Other as usize + 1] = [
+const NAMES: [&str; FuseOperation::Other as usize + 1] = [
     "lookup", "getattr", "setattr", "open", "create", "read", "write", "flush", "release", "fsync", "mkdir",
     "unlink", "rmdir", "rename", "readdir", "getxattr", "other",
 ];
@@ -48,24 +48,24 @@ struct Histogram {
 pub(crate) struct RequestTimes([Histogram; NAMES.len()]);
 
 /// Records the time since its start when it is dropped.
-pub(crate) struct Stopwatch {
+pub(crate) struct RequestTimer {
     times: Arc<RequestTimes>,
-    operation: Operation,
+    operation: FuseOperation,
     begun: Instant,
 }
 
-impl Drop for Stopwatch {
+impl Drop for RequestTimer {
     fn drop(&mut self) {
         self.times.record(self.operation, self.begun.elapsed());
     }
 }
 
 impl RequestTimes {
-    pub(crate) fn start(self: &Arc<Self>, operation: Operation) -> Stopwatch {
-        Stopwatch { times: Arc::clone(self), operation, begun: Instant::now() }
+    pub(crate) fn start(self: &Arc<Self>, operation: FuseOperation) -> RequestTimer {
+        RequestTimer { times: Arc::clone(self), operation, begun: Instant::now() }
     }
 
-    fn record(&self, operation: Operation, took: Duration) {
+    fn record(&self, operation: FuseOperation, took: Duration) {
         let histogram = &self.0[operation as usize];
         let nanoseconds = took.as_nanos() as u64;
         let bucket = BUCKET_BOUNDS_MICROS.iter().take_while(|bound| nanoseconds > *bound * 1000).count();
@@ -95,7 +95,7 @@ mod tests {
         let times = RequestTimes::default();
         let mut metrics = Metrics::default();
         for micros in [100, 101, 20_000_000] {
-            times.record(Operation::Rename, Duration::from_micros(micros));
+            times.record(FuseOperation::Rename, Duration::from_micros(micros));
         }
         times.add_to(&mut metrics);
         let text = metrics.finish();

@@ -5,14 +5,15 @@
 
 use rustix::ioctl::{Opcode, opcode};
 
-use super::ioctl_argument::{header, parse_header, parse_names, sized};
+use super::ioctl_argument::{encode_header, parse_header, parse_names, require_exact_size};
 use crate::error::{Result, invalid};
 
 const MAX_KEYS: usize = 128;
-const KEYS_AT: usize = 16 + 4 * MAX_KEYS;
-const BYTES: usize = KEYS_AT + 15360;
+const KEYS_OFFSET: usize = 16 + 4 * MAX_KEYS;
+const ARGUMENT_BYTES: usize = KEYS_OFFSET + 15360;
 
-pub(crate) const RETAIN: Opcode = opcode::read_write::<[u8; BYTES]>(super::ioctl::GROUP, 10);
+pub(crate) const RETAIN: Opcode =
+    opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 10);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RetainBatch {
@@ -24,13 +25,14 @@ pub(crate) struct RetainBatch {
 impl RetainBatch {
     pub(crate) fn parse(bytes: &[u8]) -> Result<RetainBatch> {
         let why = "the ioctl's argument must be of version 1, with at most 128 keys and `reserved` zero";
-        let (count, seconds) = parse_header(sized::<BYTES>(bytes)?, MAX_KEYS).ok_or_else(|| invalid(why))?;
-        Ok(RetainBatch { seconds, keys: parse_names(&bytes[KEYS_AT..], count)? })
+        let (count, seconds) = parse_header(require_exact_size::<ARGUMENT_BYTES>(bytes)?, MAX_KEYS)
+            .ok_or_else(|| invalid(why))?;
+        Ok(RetainBatch { seconds, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
     }
 
     /// The start of the argument as the program gets it back, with 0 or an errno for each key. The kernel leaves the rest as it is.
-    pub(crate) fn answer(&self, errors: impl Iterator<Item = i32>) -> Vec<u8> {
-        header(self.keys.len(), self.seconds).chain(errors.flat_map(i32::to_ne_bytes)).collect()
+    pub(crate) fn encode_reply(&self, errors: impl Iterator<Item = i32>) -> Vec<u8> {
+        encode_header(self.keys.len(), self.seconds).chain(errors.flat_map(i32::to_ne_bytes)).collect()
     }
 }
 
@@ -41,9 +43,9 @@ mod tests {
 
     fn argument(head: [u32; 4], keys: &[u8]) -> Vec<u8> {
         let mut bytes: Vec<_> = head.into_iter().flat_map(u32::to_ne_bytes).collect();
-        bytes.resize(KEYS_AT, 0);
+        bytes.resize(KEYS_OFFSET, 0);
         bytes.extend_from_slice(keys);
-        bytes.resize(BYTES, 0);
+        bytes.resize(ARGUMENT_BYTES, 0);
         bytes
     }
 
@@ -52,7 +54,7 @@ mod tests {
         let bytes = argument([1, 2, 60, 0], b"a\0b/c\0d\0");
         let batch = RetainBatch::parse(&bytes).unwrap();
         assert_eq!(batch, RetainBatch { seconds: 60, keys: vec![(*b"a").into(), (*b"b/c").into()] });
-        assert_eq!(batch.answer([0, 5].into_iter()), [&bytes[..20], &5i32.to_ne_bytes()].concat());
+        assert_eq!(batch.encode_reply([0, 5].into_iter()), [&bytes[..20], &5i32.to_ne_bytes()].concat());
     }
 
     #[test]
@@ -61,7 +63,7 @@ mod tests {
             ("version", argument([2, 1, 0, 0], b"a")),
             ("count", argument([1, 129, 0, 0], b"a")),
             ("reserved", argument([1, 1, 0, 1], b"a")),
-            ("no end", argument([1, 1, 0, 0], &[b'a'; BYTES])),
+            ("no end", argument([1, 1, 0, 0], &[b'a'; ARGUMENT_BYTES])),
             ("short", argument([1, 1, 0, 0], b"a")[1..].to_vec()),
         ] {
             assert_eq!(RetainBatch::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");

@@ -6,25 +6,25 @@ use crate::store::Store;
 use crate::store::sizing::Estimates;
 
 /// Adds the metrics of the store and its tenants; for a tenant's own control directory, of that tenant alone.
-pub(super) fn add(m: &mut Metrics, store: &Store, only: Option<&Tenant>) {
-    let report = store.hits().sizing(only);
+pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, only: Option<&Tenant>) {
+    let report = store.hits().hit_ratio_estimates(only);
     let help = "Whether there was enough traffic to estimate hit ratios at other quotas.";
     m.gauge("fencefs_sizing_ready", help, report.whole.hit_ratio.is_some());
     let help = "Estimated hits as a share of hits and puts, if all quotas were multiplied by the factor.";
     let mut family = m.gauges("fencefs_sizing_hit_ratio", help);
-    for (factor, ratio) in by_factor(&report.whole) {
+    for (factor, ratio) in hit_ratios_by_quota_factor(&report.whole) {
         family.sample(&[("factor", &factor)], ratio);
     }
     let help = "Estimated hit ratio by factor, for each tenant with enough traffic.";
     let mut family = m.gauges("fencefs_tenant_sizing_hit_ratio", help);
     for (tenant, estimates) in &report.tenants {
-        for (factor, ratio) in by_factor(estimates) {
+        for (factor, ratio) in hit_ratios_by_quota_factor(estimates) {
             family.sample(&[("tenant", tenant), ("factor", &factor)], ratio);
         }
     }
 }
 
-fn by_factor(of: &Estimates) -> impl Iterator<Item = (String, f64)> {
+fn hit_ratios_by_quota_factor(of: &Estimates) -> impl Iterator<Item = (String, f64)> {
     let now = of.hit_ratio.map(|ratio| ("1".to_owned(), ratio));
     now.into_iter().chain(of.estimates.iter().map(|e| (e.factor.to_string(), e.hit_ratio)))
 }

@@ -35,7 +35,7 @@
 //! - A program that keeps its whole cache in [one large file](../clients.md#a-tier-that-is-one-large-file) must be restarted.
 //! - On a smaller drive, a tenant whose reserve no longer fits gets none, and can be evicted.
 
-use crate::control::command::{Command, Line};
+use crate::control::command::{Command, ControlLine};
 use crate::error::{Error, Kind};
 use crate::store::disk::Disk;
 use crate::store::{StandInCause, Store};
@@ -45,8 +45,8 @@ use crate::store::{StandInCause, Store};
 pub(crate) enum RequestKind<'a> {
     Access,
     /// SETXATTR or REMOVEXATTR.
-    ChangeXattr(Attribute),
-    Control(&'a Line),
+    ChangeXattr(XattrKind),
+    Control(&'a ControlLine),
     CopyRange,
     Create,
     Fallocate,
@@ -85,7 +85,7 @@ pub(crate) enum RequestKind<'a> {
 
 /// A kind of extended attribute.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Attribute {
+pub(crate) enum XattrKind {
     Pin,
     Retention,
     Epoch,
@@ -96,7 +96,7 @@ pub(crate) enum Attribute {
 
 /// The kind of file, directory or name that a request is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub(crate) enum RequestTargetKind {
     Directory,
     /// A directory of a tenant that never evicts.
     UnevictableDirectory,
@@ -114,7 +114,7 @@ pub(crate) enum Subject {
 
 /// What a stand-in does with a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Treatment {
+pub(crate) enum StandInTreatment {
     Serve,
     /// Serves, and warns that the old drive's return can undo the change.
     Warn,
@@ -127,21 +127,30 @@ pub(crate) enum Treatment {
 }
 
 /// Looks a request up in the table. A real store serves everything.
-pub(crate) fn treatment(disk: &Disk, asked: RequestKind<'_>, subject: Subject) -> Treatment {
+pub(crate) fn look_up_treatment(
+    disk: &Disk,
+    asked: RequestKind<'_>,
+    subject: RequestTargetKind,
+) -> StandInTreatment {
     let drive = disk.missing_drive();
-    let (in_scan, without_drive) = row(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
+    let (in_scan, without_drive) =
+        treatments_opening_and_driveless(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
     match drive {
         Some(_) => without_drive,
         None if disk.is_stand_in() => in_scan,
-        None => Treatment::Serve,
+        None => StandInTreatment::Serve,
     }
 }
 
 /// Returns the treatment while the store is being opened, and that without a drive. No row has a wildcard for the request.
-fn row(asked: RequestKind<'_>, subject: Subject, knows_epochs: bool) -> (Treatment, Treatment) {
+fn treatments_opening_and_driveless(
+    asked: RequestKind<'_>,
+    subject: RequestTargetKind,
+    knows_epochs: bool,
+) -> (StandInTreatment, StandInTreatment) {
     use RequestKind::*;
-    use Subject::*;
-    use Treatment::*;
+    use RequestTargetKind::*;
+    use StandInTreatment::*;
     let with_epochs = if knows_epochs { Serve } else { Fail };
     match (asked, subject) {
         // A cache may answer any get with a miss, except in a tenant that never evicts.
@@ -171,15 +180,15 @@ fn row(asked: RequestKind<'_>, subject: Subject, knows_epochs: bool) -> (Treatme
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange | Flush | Release | Poll, _) => (Serve, Serve),
 
         // The return to the store may evict any file, so no pin is promised. An engine must not wait for a retention.
-        (Setattr | ChangeXattr(_), Unevictable) | (ChangeXattr(Attribute::Pin), _) => (Wait, Fail),
-        (RetainBatch | ChangeXattr(Attribute::Retention), _) => (Fail, Fail),
-        (Setattr | ChangeXattr(Attribute::Setting), Directory | UnevictableDirectory) => (Wait, Serve),
+        (Setattr | ChangeXattr(_), Unevictable) | (ChangeXattr(XattrKind::Pin), _) => (Wait, Fail),
+        (RetainBatch | ChangeXattr(XattrKind::Retention), _) => (Fail, Fail),
+        (Setattr | ChangeXattr(XattrKind::Setting), Directory | UnevictableDirectory) => (Wait, Serve),
         (ChangeXattr(_), Directory | UnevictableDirectory) => (Wait, Fail),
-        (ChangeXattr(Attribute::Epoch), _) => (Serve, with_epochs),
-        (Setattr | ChangeXattr(Attribute::Setting | Attribute::Other), _) => (Serve, Serve),
+        (ChangeXattr(XattrKind::Epoch), _) => (Serve, with_epochs),
+        (Setattr | ChangeXattr(XattrKind::Setting | XattrKind::Other), _) => (Serve, Serve),
 
         // A command's subject is its tenant's directory. While the store opens, opening the control file already waits.
-        (Control(Line::Command(command)), _) => match command {
+        (Control(ControlLine::Command(command)), _) => match command {
             Command::Help | Command::Status | Command::Tenants | Command::Check => (Wait, Serve),
             Command::Prefetch(_) | Command::Requests | Command::Retry { generation: None } => (Wait, Serve),
             Command::Epoch { .. } => (Wait, with_epochs),
@@ -190,17 +199,17 @@ fn row(asked: RequestKind<'_>, subject: Subject, knows_epochs: bool) -> (Treatme
             Command::RemoveAll { .. } | Command::Query { .. } | Command::Retry { .. } => (Wait, Fail),
             Command::Poll { .. } | Command::Ack { .. } | Command::Forget { .. } => (Wait, Fail),
         },
-        (Control(Line::EndEvents), _) => (Wait, Serve),
-        (Control(Line::QuotaShare(_) | Line::AwaitedRemoval { .. }), _) => (Wait, Fail),
+        (Control(ControlLine::EndEvents), _) => (Wait, Serve),
+        (Control(ControlLine::QuotaShare(_) | ControlLine::AwaitedRemoval { .. }), _) => (Wait, Fail),
     }
 }
 
 /// The error of a command that needs the store.
-pub(super) fn needs_store(store: &Store) -> Error {
+pub(super) fn needs_store_error(store: &Store) -> Error {
     let why = match store.disk().missing_drive() {
         Some(drive) if drive.cause() != StandInCause::Drive => format!(
             "the mount serves {}; a stand-in cannot do this, so repeat it once the store serves (fencefs doctor names the cure)",
-            drive.cause().circumstance()
+            drive.cause().message_phrase()
         ),
         Some(drive) => format!(
             "the drive {} is missing, and may come back with its values; a stand-in cannot do this, so repeat it once the drive is back",

@@ -62,7 +62,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::removals::Serving;
-use crate::os::kernel::Feature;
+use crate::os::kernel::FuseKernelFeature;
 use crate::store::StandInCause;
 use crate::store::refused_loans::RefusedLoans;
 use crate::store::served::ServedReport;
@@ -70,7 +70,7 @@ use crate::store::sizing::SizingReport;
 use crate::store::traffic::AgeSummary;
 
 /// Maps the name of each long step that is making progress to its count of work done.
-pub(crate) type Steps = BTreeMap<String, Option<u64>>;
+pub(crate) type ProgressByStep = BTreeMap<String, Option<u64>>;
 
 /// The status of a mount, or of one tenant.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -186,10 +186,10 @@ pub(crate) struct Status {
     pub(crate) serving: Option<Serving>,
     /// The long steps, such as deleting a tenant's files, that made progress in the last 3 s. It maps each
     /// step's name to a count of the work done. In a tenant's own status, the counts are null.
-    pub(crate) steps: Steps,
+    pub(crate) steps: ProgressByStep,
     /// It maps a tenant's name to those entries of `steps` that belong to the removal of that tenant. A
     /// tenant that has no such step is left out.
-    pub(crate) tenant_steps: Option<BTreeMap<String, Steps>>,
+    pub(crate) tenant_steps: Option<BTreeMap<String, ProgressByStep>>,
 
     /// Where the removal requests are kept: `"local"` for the store itself, or
     /// `"etcd://HOST:PORT,.../PREFIX"` for a fleet of hosts that share them.
@@ -315,25 +315,27 @@ pub(crate) struct FleetHealth {
 
 impl Status {
     /// Why a stand-in serves after an outage, if one does. A daemon up to version 0.7 blames every outage on the drive.
-    pub(crate) fn outage(&self) -> Option<StandInCause> {
-        let named = self.stand_in_cause.as_deref().and_then(StandInCause::named);
+    pub(crate) fn stand_in_outage_cause(&self) -> Option<StandInCause> {
+        let named = self.stand_in_cause.as_deref().and_then(StandInCause::from_name);
         self.missing_drive.as_ref().map(|_| named.unwrap_or(StandInCause::Drive))
     }
 
     /// The value of a mount option that is in force; empty for a flag.
-    pub(crate) fn option(&self, name: &str) -> Option<&str> {
+    pub(crate) fn mount_option_value(&self, name: &str) -> Option<&str> {
         let mut options =
             self.options.iter().flatten().map(|word| word.split_once('=').unwrap_or((word, "")));
         options.rfind(|(found, _)| *found == name).map(|(_, value)| value)
     }
 
     /// The features that the daemon's kernel lacks, as far as this version knows them.
-    pub(crate) fn lacking(&self) -> impl Iterator<Item = Feature> {
-        Feature::ALL.into_iter().filter(|feature| self.kernel_lacks.iter().any(|name| name == feature.name()))
+    pub(crate) fn missing_kernel_features(&self) -> impl Iterator<Item = FuseKernelFeature> {
+        FuseKernelFeature::ALL
+            .into_iter()
+            .filter(|feature| self.kernel_lacks.iter().any(|name| name == feature.name()))
     }
 
     /// Whether the tenants' entries have their traffic, which daemons before 0.3.0 do not count.
-    pub(crate) fn has_traffic(&self) -> bool {
+    pub(crate) fn has_tenant_traffic_counts(&self) -> bool {
         self.tenants.iter().any(|tenant| tenant.read_bytes.is_some())
     }
 }
@@ -347,14 +349,14 @@ mod tests {
         let read = |text| serde_json::from_str::<Status>(text).unwrap();
         let of_0_3 =
             read(r#"{"keys":1,"tenants":[{"name":"a","read_bytes":0,"eviction_age_seconds":null}]}"#);
-        assert!(of_0_3.has_traffic() && of_0_3.options.is_none() && of_0_3.serving.is_none());
+        assert!(of_0_3.has_tenant_traffic_counts() && of_0_3.options.is_none() && of_0_3.serving.is_none());
         let of_0_4 =
             read(r#"{"event_loops":2,"keeps_awake":"all","options":["--size=1G"],"steps":{"a":null}}"#);
-        assert_eq!(of_0_4.option("--size"), Some("1G"));
+        assert_eq!(of_0_4.mount_option_value("--size"), Some("1G"));
         assert!(of_0_4.tenant_steps.is_none() && of_0_4.serving.unwrap().lending.is_none());
         let newer =
             read(r#"{"new":[1],"event_loops":2,"keeps_awake":"new","kernel_lacks":["new","passthrough"]}"#);
-        assert_eq!(newer.lacking().collect::<Vec<_>>(), [Feature::Passthrough]);
+        assert_eq!(newer.missing_kernel_features().collect::<Vec<_>>(), [FuseKernelFeature::Passthrough]);
         assert_eq!(newer.serving.unwrap().event_loops, 2);
     }
 }

@@ -2,15 +2,15 @@
 
 use super::prometheus::{Family, Metrics};
 use crate::store::Store;
-use crate::store::status::{DISK_FAILED, StoreStatus, TenantCounts, TenantStatus};
+use crate::store::status::{STATE_DISK_FAILED, StoreStatus, TenantCounts, TenantStatus};
 
-pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
+pub(super) fn add_tenant_metrics(m: &mut Metrics, store: &Store, status: &StoreStatus) {
     let counts = store.reporter().tenant_counts(status);
     let of_status = |family: Family<'_>, value: fn(&TenantStatus) -> u64| {
-        by_tenant(family, status, status.tenants.iter().map(value));
+        add_sample_per_tenant(family, status, status.tenants.iter().map(value));
     };
     let of_counts = |family: Family<'_>, value: fn(&TenantCounts) -> u64| {
-        by_tenant(family, status, counts.iter().map(value));
+        add_sample_per_tenant(family, status, counts.iter().map(value));
     };
 
     of_status(m.gauges("fencefs_tenant_used_bytes", "Allocated bytes, by tenant."), |t| t.bytes);
@@ -23,8 +23,13 @@ pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
     of_status(m.gauges("fencefs_tenant_keys", "Keys, by tenant."), |t| t.keys);
     of_status(m.gauges("fencefs_tenant_epoch", "Epoch of new writes, by tenant."), |t| t.epoch);
     let help = "Whether a tenant accepts writes: 0 while a removal blocks it or the disk has failed.";
-    let is_ready = |tenant: &TenantStatus| u64::from(tenant.state == "ready" && status.state != DISK_FAILED);
-    by_tenant(m.gauges("fencefs_tenant_ready", help), status, status.tenants.iter().map(is_ready));
+    let is_ready =
+        |tenant: &TenantStatus| u64::from(tenant.state == "ready" && status.state != STATE_DISK_FAILED);
+    add_sample_per_tenant(
+        m.gauges("fencefs_tenant_ready", help),
+        status,
+        status.tenants.iter().map(is_ready),
+    );
 
     of_counts(m.gauges("fencefs_tenant_directories", "Directories, by tenant."), |c| c.directories);
     let help = "Allocated bytes of files being written and of deleted files that are still open, by tenant.";
@@ -60,7 +65,7 @@ pub(super) fn add(m: &mut Metrics, store: &Store, status: &StoreStatus) {
 }
 
 /// Adds a sample for each tenant of `status`. `values` are in the order of those tenants.
-fn by_tenant(mut family: Family<'_>, status: &StoreStatus, values: impl Iterator<Item = u64>) {
+fn add_sample_per_tenant(mut family: Family<'_>, status: &StoreStatus, values: impl Iterator<Item = u64>) {
     for (tenant, value) in status.tenants.iter().zip(values) {
         family.sample(&[("tenant", &tenant.name)], value);
     }

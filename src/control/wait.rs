@@ -12,19 +12,19 @@ use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, RequestState};
 
 /// The bounds of the pause between two queries of the ledger. The pause grows with the time waited.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(2);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+const MIN_LEDGER_POLL_PAUSE: Duration = Duration::from_millis(2);
+const MAX_LEDGER_POLL_PAUSE: Duration = Duration::from_millis(500);
 
 /// The members of the reply to `query`, and of the one that ends a wait. `viewer` is the tenant whose own
 /// control file has asked.
-pub(super) fn query_reply(
+pub(super) fn removal_state_reply(
     removals: &Removals,
     request: &Request,
     viewer: Option<&Tenant>,
 ) -> Result<Map<String, Value>> {
     let mut reply = report::named(removals, std::slice::from_ref(request))?.remove(0);
     reply.extend(removals.done_here(request));
-    reply.extend(leftovers::reply_members(removals, request, viewer)?);
+    reply.extend(leftovers::leftover_files_reply_members(removals, request, viewer)?);
     Ok(reply)
 }
 
@@ -34,11 +34,11 @@ pub(crate) struct RemovalWait {
     accepted: Request,
     began: Instant,
     limit: Duration,
-    latest: Mutex<LatestAnswer>,
+    latest: Mutex<LatestLedgerAnswer>,
 }
 
 /// The ledger's latest answer about the request.
-struct LatestAnswer {
+struct LatestLedgerAnswer {
     request: Request,
     members: Map<String, Value>,
     /// Why the last query of the ledger failed.
@@ -58,28 +58,29 @@ impl RemovalWait {
         members.extend(removals.done_here(&accepted));
         // Even a request that is already complete needs one query, which tells which files it has left in quarantine.
         let request = Request { state: RequestState::Pending, ..accepted.clone() };
-        let latest = LatestAnswer { request, members, trouble: None, due: Some(began) };
+        let latest = LatestLedgerAnswer { request, members, trouble: None, due: Some(began) };
         RemovalWait { accepted, began, limit, latest: Mutex::new(latest) }
     }
 
     /// The pause between the ledger's answer and the next query.
-    pub(crate) fn pause(&self) -> Duration {
-        (self.began.elapsed() / 4).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+    pub(crate) fn pause_before_next_query(&self) -> Duration {
+        (self.began.elapsed() / 4).clamp(MIN_LEDGER_POLL_PAUSE, MAX_LEDGER_POLL_PAUSE)
     }
 
-    /// Returns true if a query of the ledger is due. The caller must then call [`RemovalWait::ask`].
-    pub(crate) fn take_due_question(&self) -> bool {
+    /// Returns true if a query of the ledger is due. The caller must then call [`RemovalWait::query_ledger`].
+    pub(crate) fn claim_due_ledger_query(&self) -> bool {
         self.latest.lock().due.take_if(|due| *due <= Instant::now()).is_some()
     }
 
     /// Asks the ledger about the request. This is the only method that can block.
-    pub(crate) fn ask(&self, removals: &Removals) {
+    pub(crate) fn query_ledger(&self, removals: &Removals) {
         let request = removals.request(&RequestName::Generation(self.accepted.generation));
-        let answer = request.and_then(|request| Ok((query_reply(removals, &request, None)?, request)));
-        let due = Some(Instant::now() + self.pause());
+        let answer =
+            request.and_then(|request| Ok((removal_state_reply(removals, &request, None)?, request)));
+        let due = Some(Instant::now() + self.pause_before_next_query());
         let mut latest = self.latest.lock();
         match answer {
-            Ok((members, request)) => *latest = LatestAnswer { request, members, trouble: None, due },
+            Ok((members, request)) => *latest = LatestLedgerAnswer { request, members, trouble: None, due },
             Err(e) => {
                 latest.trouble = Some(e);
                 latest.due = due;
@@ -98,7 +99,9 @@ impl RemovalWait {
         let is_new_error =
             self.accepted.last_error.is_none() || request.failed_attempts > self.accepted.failed_attempts;
         if let Some(why) = request.last_error.as_ref().filter(|_| is_new_error) {
-            return Some(Err(self.ended(libc::EIO, &format!("an attempt failed ({why})"))));
+            return Some(
+                Err(self.incomplete_removal_error(libc::EIO, &format!("an attempt failed ({why})"))),
+            );
         }
         if self.began.elapsed() < self.limit {
             return None;
@@ -108,11 +111,11 @@ impl RemovalWait {
         }
         let trouble = latest.trouble.as_ref().map_or(String::new(), |e| format!(" ({e})"));
         let why = format!("the removal is not complete after {:?}{trouble}", self.limit);
-        Some(Err(self.ended(libc::ETIMEDOUT, &why)))
+        Some(Err(self.incomplete_removal_error(libc::ETIMEDOUT, &why)))
     }
 
     /// The error of a wait that ends before the removal is complete.
-    pub(crate) fn ended(&self, errno: i32, why: &str) -> Error {
+    pub(crate) fn incomplete_removal_error(&self, errno: i32, why: &str) -> Error {
         let generation = self.accepted.generation;
         let message = format!(
             "{why}; request {generation} is durable and continues, and query generation={generation} shows its state"
@@ -121,7 +124,7 @@ impl RemovalWait {
         Error::new(Kind::Coordinator(errno), message)
     }
 
-    pub(super) fn members(&self) -> Map<String, Value> {
+    pub(super) fn latest_reply_members(&self) -> Map<String, Value> {
         self.latest.lock().members.clone()
     }
 }

@@ -18,21 +18,21 @@ use crate::key::{Epoch, RecordKind, Tenant};
 
 const MAGIC: &[u8; 16] = b"FENCEFS-CHECK-4\n";
 /// The magic of the previous version, which has no file handles.
-const WITHOUT_HANDLES: &[u8; 16] = b"FENCEFS-CHECK-3\n";
+const MAGIC_WITHOUT_FILE_HANDLES: &[u8; 16] = b"FENCEFS-CHECK-3\n";
 const PINNED: u8 = 1;
-const RECORDED: u8 = 2;
+const DIRECTORY_HAS_RECORD_FLAG: u8 = 2;
 /// The value's checksum has not been verified since a crash. Releases up to 0.5.0 refuse this flag, and scan.
-const UNVERIFIED: u8 = 4;
+const CHECKSUM_UNVERIFIED_FLAG: u8 = 4;
 /// The offset of the flags within an entry.
-const FLAGS_AT: usize = 5;
-const SUM_BYTES: usize = 8;
+const ENTRY_FLAGS_OFFSET: usize = 5;
+const CHECKSUM_BYTES: usize = 8;
 /// An upper bound on the encoded size of an entry, of a tenant, and of the head.
-const MOST_ITEM_BYTES: usize = 66 << 10;
-const READ_BYTES: u64 = 256 << 10;
+const MAX_ENCODED_ITEM_BYTES: usize = 66 << 10;
+const READ_CHUNK_BYTES: u64 = 256 << 10;
 
 /// Stands for the number of shards of a tenant whose keys a removal has hidden. Such a tenant has no entries, and its keys and
 /// bytes are those that the removal is to delete.
-pub(crate) const BEING_REMOVED: u32 = u32::MAX;
+pub(crate) const REMOVED_TENANT_SHARD_COUNT: u32 = u32::MAX;
 
 /// Identifies the store, and the state of that store, that a checkpoint belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -141,7 +141,7 @@ pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entr
     bytes.extend_from_slice(&head.superblock.to_le_bytes());
     bytes.extend_from_slice(&head.applied.to_le_bytes());
     bytes.extend_from_slice(&head.stop.to_le_bytes());
-    put_handle(&mut bytes, data);
+    encode_file_handle(&mut bytes, data);
     bytes.extend_from_slice(&(tenants.len() as u32).to_le_bytes());
     bytes.extend_from_slice(&entries.to_le_bytes());
     for t in tenants {
@@ -161,15 +161,15 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>, is_un
     out.push(entry.kind as u8);
     out.push(
         (u8::from(entry.pinned) * PINNED)
-            | (u8::from(recorded) * RECORDED)
-            | (u8::from(is_unverified) * UNVERIFIED),
+            | (u8::from(recorded) * DIRECTORY_HAS_RECORD_FLAG)
+            | (u8::from(is_unverified) * CHECKSUM_UNVERIFIED_FLAG),
     );
     out.extend_from_slice(&(entry.name.len() as u16).to_le_bytes());
     out.extend_from_slice(&entry.blocks.to_le_bytes());
     out.extend_from_slice(&entry.cookie.to_le_bytes());
     if entry.directory.is_none() {
         out.push(entry.heat);
-        put_handle(out, entry.handle);
+        encode_file_handle(out, entry.handle);
     }
     if let Some(d) = &entry.directory {
         for n in [d.mode, d.uid, d.gid] {
@@ -185,29 +185,29 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, entry: &CheckpointEntry<'_>, is_un
 
 /// The checksum of a file that is written or read in pieces.
 #[derive(Default)]
-pub(crate) struct Sum(Xxh3);
+pub(crate) struct RunningChecksum(Xxh3);
 
-impl Sum {
+impl RunningChecksum {
     /// Adds the next piece, and returns it.
-    pub(crate) fn of<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+    pub(crate) fn update_and_pass_through<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         self.0.update(bytes);
         bytes
     }
 
     /// The checksum of all pieces so far, as the file's last bytes hold it.
-    pub(crate) fn end(&self) -> [u8; SUM_BYTES] {
+    pub(crate) fn digest_bytes(&self) -> [u8; CHECKSUM_BYTES] {
         self.0.digest().to_le_bytes()
     }
 }
 
-fn put_handle(out: &mut Vec<u8>, handle: &[u8]) {
+fn encode_file_handle(out: &mut Vec<u8>, handle: &[u8]) {
     // A handle whose length does not fit in one byte is stored as unknown.
     let handle = if handle.len() > u8::MAX.into() { &[] } else { handle };
     out.push(handle.len() as u8);
     out.extend_from_slice(handle);
 }
 
-fn decode_handle<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
+fn decode_file_handle<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
     let [length] = array(rest)?;
     take(rest, length.into())
 }
@@ -272,7 +272,7 @@ fn decode_directory(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
 
 /// The state for decoding entries: the numbers of the directories so far, against which each parent is checked.
 #[derive(Debug, Clone)]
-struct EntryContext {
+struct DecodedDirectoryNumbers {
     /// Whether this version of the format has a file handle for each value.
     handles: bool,
     /// The numbers of the directories of pathless keys, one for each tenant. Their entries' names are whole keys.
@@ -280,15 +280,18 @@ struct EntryContext {
     count: u32,
 }
 
-impl EntryContext {
-    fn new(tenants: &[TenantPart], handles: bool) -> EntryContext {
+impl DecodedDirectoryNumbers {
+    fn new(tenants: &[TenantPart], handles: bool) -> DecodedDirectoryNumbers {
         let n = tenants.len() as u32;
-        EntryContext { handles, pathless_dirs: n..n.saturating_mul(2), count: n.saturating_mul(2) }
+        DecodedDirectoryNumbers { handles, pathless_dirs: n..n.saturating_mul(2), count: n.saturating_mul(2) }
     }
 }
 
-fn decode_entry<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Result<CheckpointEntry<'a>> {
-    let entry @ CheckpointEntry { parent, name, .. } = decode_fields(rest, directories)?;
+fn decode_entry<'a>(
+    rest: &mut &'a [u8],
+    directories: &mut DecodedDirectoryNumbers,
+) -> Result<CheckpointEntry<'a>> {
+    let entry @ CheckpointEntry { parent, name, .. } = decode_entry_without_name_check(rest, directories)?;
     let is_whole_key = directories.pathless_dirs.contains(&parent) && entry.directory.is_none();
     // A search that does not stop early compiles to vector instructions.
     let has_separator = name.iter().fold(false, |found, byte| found | matches!(byte, 0 | b'/'));
@@ -300,7 +303,10 @@ fn decode_entry<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Resu
 
 /// Decodes an entry, but does not check its name.
 #[inline]
-fn decode_fields<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Result<CheckpointEntry<'a>> {
+fn decode_entry_without_name_check<'a>(
+    rest: &mut &'a [u8],
+    directories: &mut DecodedDirectoryNumbers,
+) -> Result<CheckpointEntry<'a>> {
     let parent = decode_u32(rest)?;
     if parent >= directories.count {
         return Err(corrupt("one of its entries has no parent directory"));
@@ -309,7 +315,7 @@ fn decode_fields<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Res
     let kind =
         RecordKind::from_number(kind).ok_or_else(|| corrupt("one of its entries is of an unknown kind"))?;
     let is_dir = kind == RecordKind::Directory;
-    let known_flags = PINNED | if is_dir { RECORDED } else { UNVERIFIED };
+    let known_flags = PINNED | if is_dir { DIRECTORY_HAS_RECORD_FLAG } else { CHECKSUM_UNVERIFIED_FLAG };
     if flags & !known_flags != 0 {
         return Err(corrupt("one of its entries has unknown flags"));
     }
@@ -317,10 +323,10 @@ fn decode_fields<'a>(rest: &mut &'a [u8], directories: &mut EntryContext) -> Res
     let blocks = decode_u64(rest)?;
     let cookie = decode_u64(rest)?;
     let (directory, heat, handle) = if is_dir {
-        (Some(decode_directory(rest, flags & RECORDED != 0)?), 0, &[][..])
+        (Some(decode_directory(rest, flags & DIRECTORY_HAS_RECORD_FLAG != 0)?), 0, &[][..])
     } else {
         let [heat] = array(rest)?;
-        (None, heat, if directories.handles { decode_handle(rest)? } else { &[] })
+        (None, heat, if directories.handles { decode_file_handle(rest)? } else { &[] })
     };
     let name = take(rest, length.into())?;
     if blocks > u64::MAX / 512 / (1 << 20) {
@@ -349,7 +355,7 @@ pub(crate) struct Preface {
 fn decode_preface<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
     let handles = match take(rest, MAGIC.len())? {
         magic if magic == MAGIC => true,
-        magic if magic == WITHOUT_HANDLES => false,
+        magic if magic == MAGIC_WITHOUT_FILE_HANDLES => false,
         _ => return Err(corrupt("it is of an unknown version")),
     };
     let head = Head {
@@ -358,7 +364,7 @@ fn decode_preface<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
         applied: decode_u64(rest)?,
         stop: u128::from_le_bytes(array(rest)?),
     };
-    let data = if handles { decode_handle(rest)? } else { &[] };
+    let data = if handles { decode_file_handle(rest)? } else { &[] };
     let tenants = decode_u32(rest)?;
     let entries = decode_u64(rest)?;
     Ok((Preface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles }, data, tenants))
@@ -372,14 +378,14 @@ struct FileWindow<R> {
     /// How many of `bytes` are decoded.
     at: usize,
     /// The checksum of all that precedes `bytes` in the file.
-    sum: Sum,
+    sum: RunningChecksum,
 }
 
 impl<R: Read> FileWindow<R> {
     /// Decodes the next item. Returns it and its bytes.
     #[inline]
-    fn item<T>(&mut self, decode: impl FnOnce(&mut &[u8]) -> Result<T>) -> Result<(T, &[u8])> {
-        if self.bytes.len() - self.at < MOST_ITEM_BYTES && !self.has_ended {
+    fn decode_next_item<T>(&mut self, decode: impl FnOnce(&mut &[u8]) -> Result<T>) -> Result<(T, &[u8])> {
+        if self.bytes.len() - self.at < MAX_ENCODED_ITEM_BYTES && !self.has_ended {
             self.slide()?;
         }
         let unread = &self.bytes[self.at..];
@@ -392,57 +398,60 @@ impl<R: Read> FileWindow<R> {
 
     /// Drops the decoded bytes from the window, and reads the next part of the file.
     fn slide(&mut self) -> Result<()> {
-        self.sum.of(&self.bytes[..self.at]);
+        self.sum.update_and_pass_through(&self.bytes[..self.at]);
         self.bytes.drain(..std::mem::take(&mut self.at));
-        let read = self.file.by_ref().take(READ_BYTES).read_to_end(&mut self.bytes);
-        self.has_ended = (read.map_err(|e| Error::os("cannot read it", e))? as u64) < READ_BYTES;
+        let read = self.file.by_ref().take(READ_CHUNK_BYTES).read_to_end(&mut self.bytes);
+        self.has_ended = (read.map_err(|e| Error::os("cannot read it", e))? as u64) < READ_CHUNK_BYTES;
         Ok(())
     }
 }
 
-/// Reads a checkpoint in pieces. Nothing of it may be trusted before [`Reader::end`] has succeeded.
+/// Reads a checkpoint in pieces. Nothing of it may be trusted before [`Reader::verify_trailing_checksum`] has succeeded.
 pub(crate) struct Reader<R> {
     pub(crate) preface: Preface,
     window: FileWindow<R>,
-    directories: EntryContext,
+    directories: DecodedDirectoryNumbers,
     entries_left: u64,
 }
 
 /// Consecutive entries, which any thread can decode.
-pub(crate) struct Piece {
+pub(crate) struct EncodedEntryBatch {
     bytes: Vec<u8>,
     entries: usize,
-    directories: EntryContext,
+    directories: DecodedDirectoryNumbers,
 }
 
 impl<R: Read> Reader<R> {
     /// Reads up to the first entry.
     pub(crate) fn new(file: R) -> Result<Reader<R>> {
-        let mut window = FileWindow { file, has_ended: false, bytes: Vec::new(), at: 0, sum: Sum::default() };
-        let (mut preface, tenants) =
-            window.item(|rest| decode_preface(rest).map(|(preface, _, tenants)| (preface, tenants)))?.0;
+        let mut window =
+            FileWindow { file, has_ended: false, bytes: Vec::new(), at: 0, sum: RunningChecksum::default() };
+        let (mut preface, tenants) = window
+            .decode_next_item(|rest| decode_preface(rest).map(|(preface, _, tenants)| (preface, tenants)))?
+            .0;
         for _ in 0..tenants {
-            preface.tenants.push(window.item(decode_tenant)?.0);
+            preface.tenants.push(window.decode_next_item(decode_tenant)?.0);
         }
-        let directories = EntryContext::new(&preface.tenants, preface.handles);
+        let directories = DecodedDirectoryNumbers::new(&preface.tenants, preface.handles);
         Ok(Reader { entries_left: preface.entries, preface, window, directories })
     }
 
     /// Reads up to `most` entries, and calls `see` with each one's parent and whether it is a directory. Returns `None` after
     /// the last entry.
-    pub(crate) fn piece(
+    pub(crate) fn read_entry_batch(
         &mut self,
         most: usize,
         mut see: impl FnMut(u32, bool) -> Result<()>,
-    ) -> Result<Option<Piece>> {
+    ) -> Result<Option<EncodedEntryBatch>> {
         let entries = self.entries_left.min(most as u64) as usize;
-        let mut piece = Piece { bytes: Vec::new(), entries, directories: self.directories.clone() };
+        let mut piece =
+            EncodedEntryBatch { bytes: Vec::new(), entries, directories: self.directories.clone() };
         for _ in 0..entries {
             let skim = |rest: &mut &[u8]| {
-                decode_fields(rest, &mut self.directories)
+                decode_entry_without_name_check(rest, &mut self.directories)
                     .map(|entry| (entry.parent, entry.directory.is_some()))
             };
-            let ((parent, is_dir), bytes) = self.window.item(skim)?;
+            let ((parent, is_dir), bytes) = self.window.decode_next_item(skim)?;
             piece.bytes.extend_from_slice(bytes);
             see(parent, is_dir)?;
         }
@@ -451,9 +460,9 @@ impl<R: Read> Reader<R> {
     }
 
     /// Checks that the right checksum follows the last entry, and nothing else.
-    pub(crate) fn end(mut self) -> Result<()> {
+    pub(crate) fn verify_trailing_checksum(mut self) -> Result<()> {
         self.window.slide()?;
-        if self.window.bytes == self.window.sum.end() {
+        if self.window.bytes == self.window.sum.digest_bytes() {
             Ok(())
         } else {
             Err(corrupt("its checksum is wrong"))
@@ -461,13 +470,14 @@ impl<R: Read> Reader<R> {
     }
 }
 
-impl Piece {
+impl EncodedEntryBatch {
     /// The entries, in their order, and whether each is unverified.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<(CheckpointEntry<'_>, bool)>> {
         let mut rest = &*self.bytes;
         let mut directories = self.directories.clone();
         (0..self.entries).map(move |_| {
-            let is_unverified = rest.get(FLAGS_AT).is_some_and(|flags| flags & UNVERIFIED != 0);
+            let is_unverified =
+                rest.get(ENTRY_FLAGS_OFFSET).is_some_and(|flags| flags & CHECKSUM_UNVERIFIED_FLAG != 0);
             Ok((decode_entry(&mut rest, &mut directories)?, is_unverified))
         })
     }
@@ -476,7 +486,7 @@ impl Piece {
 impl<'a> Checkpoint<'a> {
     /// Decodes and validates a whole file. Anything that [`Writer::seal`] could not have made is [`Kind::Corrupt`].
     pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
-        let body = bytes.len().checked_sub(SUM_BYTES).ok_or_else(|| corrupt("it is truncated"))?;
+        let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| corrupt("it is truncated"))?;
         let (body, mut sum) = bytes.split_at(body);
         if decode_u64(&mut sum)? != xxh3_64(body) {
             return Err(corrupt("its checksum is wrong"));
@@ -485,7 +495,7 @@ impl<'a> Checkpoint<'a> {
         let (Preface { head, entries, handles, .. }, data, tenants) = decode_preface(&mut rest)?;
         let tenants: Vec<_> = (0..tenants).map(|_| decode_tenant(&mut rest)).collect::<Result<_>>()?;
         let found = Checkpoint { head, data, tenants, entries, handles, rest };
-        let mut directories = EntryContext::new(&found.tenants, handles);
+        let mut directories = DecodedDirectoryNumbers::new(&found.tenants, handles);
         for _ in 0..entries {
             decode_entry(&mut rest, &mut directories)?;
         }
@@ -495,7 +505,7 @@ impl<'a> Checkpoint<'a> {
     /// The entries, in their order.
     pub fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'a>>> + use<'a> {
         let mut rest = self.rest;
-        let mut directories = EntryContext::new(&self.tenants, self.handles);
+        let mut directories = DecodedDirectoryNumbers::new(&self.tenants, self.handles);
         (0..self.entries).map(move |_| decode_entry(&mut rest, &mut directories))
     }
 }
@@ -555,11 +565,11 @@ mod tests {
     fn read_in_pieces(bytes: &[u8]) -> Result<usize> {
         let mut reader = Reader::new(bytes)?;
         let mut pieces = Vec::new();
-        while let Some(piece) = reader.piece(2, |_, _| Ok(()))? {
+        while let Some(piece) = reader.read_entry_batch(2, |_, _| Ok(()))? {
             pieces.push(piece);
         }
-        reader.end()?;
-        let entries = pieces.iter().flat_map(Piece::entries).collect::<Result<Vec<_>>>()?;
+        reader.verify_trailing_checksum()?;
+        let entries = pieces.iter().flat_map(EncodedEntryBatch::entries).collect::<Result<Vec<_>>>()?;
         assert!(
             Checkpoint::decode(bytes)
                 .unwrap()
@@ -577,7 +587,7 @@ mod tests {
         let long =
             (1..name.len()).rev().step_by(1999).map(|n| CheckpointEntry { name: &name[..=n], ..entries[1] });
         let bytes = sealed(&head, &tenants, &long.collect::<Vec<_>>());
-        assert!(bytes.len() as u64 > 3 * READ_BYTES);
+        assert!(bytes.len() as u64 > 3 * READ_CHUNK_BYTES);
         assert_eq!(read_in_pieces(&bytes).unwrap(), 33);
         assert_refused(read_in_pieces(&[&bytes[..], &[0]].concat()), "checksum is wrong");
     }
@@ -617,7 +627,8 @@ mod tests {
 
     #[test]
     fn an_unverified_value_keeps_its_flag() {
-        let piece = Reader::new(WITH_UNVERIFIED).unwrap().piece(3, |_, _| Ok(())).unwrap().unwrap();
+        let piece =
+            Reader::new(WITH_UNVERIFIED).unwrap().read_entry_batch(3, |_, _| Ok(())).unwrap().unwrap();
         let unverified = piece.entries().flatten().filter(|(_, is_unverified)| *is_unverified);
         assert!(unverified.map(|(entry, _)| entry.name).eq([b"key"]));
     }
@@ -628,7 +639,9 @@ mod tests {
         entries.iter_mut().for_each(|entry| entry.handle = &[]);
         let bytes = sealed(&head, &tenants, &entries);
         // Cut out the data directory's handle, and the length byte of each value's empty handle.
-        let mut old = [&WITHOUT_HANDLES[..], &bytes[16..64], &bytes[67..bytes.len() - SUM_BYTES]].concat();
+        let mut old =
+            [&MAGIC_WITHOUT_FILE_HANDLES[..], &bytes[16..64], &bytes[67..bytes.len() - CHECKSUM_BYTES]]
+                .concat();
         for name in [&b"v\xff"[..], b"l"] {
             let at = old.windows(name.len() + 2).rposition(|w| w[0] == 0x23 && &w[2..] == name).unwrap();
             old.remove(at + 1);
@@ -662,7 +675,7 @@ mod tests {
             body.extend_from_slice(&sum.to_le_bytes());
             body
         };
-        let body = &bytes[..bytes.len() - SUM_BYTES];
+        let body = &bytes[..bytes.len() - CHECKSUM_BYTES];
         for n in 0..body.len() {
             assert_refused(Checkpoint::decode(&resealed(body[..n].to_vec())), "truncated");
         }

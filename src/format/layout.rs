@@ -9,9 +9,9 @@ pub const LOCK: &str = "lock";
 /// An attribute of [`LOCK`]: `0` while a daemon has the store open, and `1` once it has closed the store cleanly.
 pub const CLOSED_XATTR: &str = "user.fencefs.closed";
 /// The attribute of the lock file that says how far a long start or stop is.
-pub(crate) const PROGRESS_XATTR: &str = "user.fencefs.progress";
+pub(crate) const START_STOP_PROGRESS_XATTR: &str = "user.fencefs.progress";
 /// The attribute that opens a tenant's directories to its group. The mount shows its absence as `off`.
-pub(crate) const GROUP_DIRECTORIES: &str = "user.fencefs.group_directories";
+pub(crate) const GROUP_DIRECTORIES_XATTR: &str = "user.fencefs.group_directories";
 /// Eviction order at the last clean stop: a hint, never evidence that a key exists.
 pub const ORDER: &str = "order";
 /// The evidence, as of the last clean stop, of which records belong to their tenant. It saves a removal from opening them.
@@ -19,17 +19,17 @@ pub const PROVEN: &str = "proven";
 /// The index as of the last clean stop. A start uses it once, and only if the data directory has the same stop's mark.
 pub const CHECKPOINT: &str = "checkpoint";
 /// The retained keys of the checkpoint.
-pub(crate) const RETENTIONS: &str = "retentions";
+pub(crate) const RETAINED_KEYS_FILE: &str = "retentions";
 /// The files that programs have open: a hint for the next daemon.
-pub(crate) const OPEN: &str = "open-files";
+pub(crate) const OPEN_FILES_HINT_FILE: &str = "open-files";
 /// The tenants and upper directories: a hint for a stand-in.
-pub(crate) const OUTLINE: &str = "outline";
+pub(crate) const STAND_IN_DIRECTORY_HINT_FILE: &str = "outline";
 /// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.
-pub(crate) const SUPERSEDED: &str = "superseded";
+pub(crate) const SUPERSEDED_KEYS_FILE: &str = "superseded";
 /// Holds the path of the attached legacy directory, so that the removals that are pending at a start also clear it.
 pub const ATTACHED: &str = "attached";
 /// On ext4, XFS and btrfs, a file without content that reserves blocks, which the store frees when the disk is full.
-pub(crate) const SPARE: &str = "spare";
+pub(crate) const RESERVED_BLOCKS_FILE: &str = "spare";
 /// The database of the store's identity, removal requests and markers. It lies outside [`DATA`], which removals clear.
 pub const LEDGER: &str = "ledger.redb";
 /// The directory of all records. A removal touches nothing beside it in the store.
@@ -74,7 +74,7 @@ impl Shards {
     /// The names of the upper and the lower directory that hold a digest's record.
     pub fn levels(self, digest: Digest) -> [String; 2] {
         let number = self.of(digest);
-        let digits = self.digits();
+        let digits = self.hex_digits_per_level();
         [number >> self.level_bits, number & ((1 << self.level_bits) - 1)]
             .map(|level| format!("{level:0digits$x}"))
     }
@@ -86,13 +86,13 @@ impl Shards {
 
     /// The number of the shard whose two levels have these names.
     pub fn number(self, levels: [&[u8]; 2]) -> u16 {
-        let [upper, lower] = levels.map(|name| self.level(name).unwrap_or_default());
+        let [upper, lower] = levels.map(|name| self.parse_directory_name(name).unwrap_or_default());
         upper << self.level_bits | lower
     }
 
     /// Whether a directory of either level can have this name.
     pub fn is_level(self, name: &[u8]) -> bool {
-        self.level(name).is_some()
+        self.parse_directory_name(name).is_some()
     }
 
     /// The canonical path of a record, relative to the store.
@@ -100,14 +100,14 @@ impl Shards {
         format!("{DATA}/{TENANTS}/{tenant}/{epoch}/{}/{digest}", self.path(digest))
     }
 
-    fn digits(self) -> usize {
+    fn hex_digits_per_level(self) -> usize {
         self.level_bits.div_ceil(4) as usize
     }
 
     /// Parses the name of a shard directory, which must have exactly the level's number of lowercase hex digits.
-    fn level(self, name: &[u8]) -> Option<u16> {
-        let is_spelled =
-            name.len() == self.digits() && name.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    fn parse_directory_name(self, name: &[u8]) -> Option<u16> {
+        let is_spelled = name.len() == self.hex_digits_per_level()
+            && name.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         let number = std::str::from_utf8(name).ok().and_then(|name| u16::from_str_radix(name, 16).ok())?;
         (is_spelled && number < 1 << self.level_bits).then_some(number)
     }

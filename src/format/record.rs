@@ -17,12 +17,12 @@ pub const MAX_XATTR_BYTES: usize = 3900;
 /// The version of the attribute's format.
 pub const VERSION: u8 = 1;
 
-const EDITING: u8 = 1;
+const EDITED_IN_PLACE_FLAG: u8 = 1;
 const PINNED: u8 = 2;
-const CHECKSUM: u8 = 4;
-const ORIGIN: u8 = 8;
-const SYNCED: u8 = 16;
-const KNOWN_FLAGS: u8 = EDITING | PINNED | CHECKSUM | ORIGIN | SYNCED;
+const HAS_CHECKSUM_FLAG: u8 = 4;
+const HAS_ORIGIN_FLAG: u8 = 8;
+const SYNCED_FLAG: u8 = 16;
+const KNOWN_FLAGS: u8 = EDITED_IN_PLACE_FLAG | PINNED | HAS_CHECKSUM_FLAG | HAS_ORIGIN_FLAG | SYNCED_FLAG;
 const HEAD_BYTES: usize = 4 + 8 + 8;
 
 /// The length of a tenant's longest key that fits in an attribute of `attribute_bytes`, without a checksum or an origin.
@@ -66,11 +66,11 @@ impl Record {
         let flag = |on: bool, bit: u8| if on { bit } else { 0 };
         out.push(VERSION);
         out.push(
-            flag(self.editing, EDITING)
+            flag(self.editing, EDITED_IN_PLACE_FLAG)
                 | flag(self.pinned, PINNED)
-                | flag(self.synced, SYNCED)
-                | flag(self.checksum.is_some(), CHECKSUM)
-                | flag(self.origin.is_some(), ORIGIN),
+                | flag(self.synced, SYNCED_FLAG)
+                | flag(self.checksum.is_some(), HAS_CHECKSUM_FLAG)
+                | flag(self.origin.is_some(), HAS_ORIGIN_FLAG),
         );
         out.push(self.kind as u8);
         out.push(tenant.len() as u8);
@@ -112,7 +112,7 @@ impl Record {
             || -> Result<u64> { Ok(u64::from_le_bytes(take(8)?.try_into().expect("eight bytes"))) };
         let epoch = Epoch(u64_field()?);
         let payload_bytes = u64_field()?;
-        let checksum = if flags & CHECKSUM != 0 { Some(u64_field()?) } else { None };
+        let checksum = if flags & HAS_CHECKSUM_FLAG != 0 { Some(u64_field()?) } else { None };
         let key_bytes = u16::from_le_bytes(take(2)?.try_into().expect("two bytes")) as usize;
         let tenant =
             Tenant::new(take(head[3] as usize)?).map_err(|_| bad("record metadata has no valid tenant"))?;
@@ -120,7 +120,7 @@ impl Record {
             return Err(bad("record metadata lacks the NUL after its tenant"));
         }
         let key = Key::new(take(key_bytes)?).map_err(|_| bad("record metadata has no valid key"))?;
-        let origin = if flags & ORIGIN != 0 {
+        let origin = if flags & HAS_ORIGIN_FLAG != 0 {
             Some(Key::new(rest).map_err(|_| bad("record metadata has no valid origin"))?)
         } else if rest.is_empty() {
             None
@@ -129,9 +129,9 @@ impl Record {
         };
         Ok(Record {
             kind,
-            editing: flags & EDITING != 0,
+            editing: flags & EDITED_IN_PLACE_FLAG != 0,
             pinned: flags & PINNED != 0,
-            synced: flags & SYNCED != 0,
+            synced: flags & SYNCED_FLAG != 0,
             epoch,
             payload_bytes,
             checksum,

@@ -13,7 +13,7 @@ pub const MAX_BYTES: usize = EPOCH_TAG.len() + 8 + 6 + 2 * crate::key::MAX_KEY_B
 /// In the attribute, these bytes precede the epoch in which the rename was made.
 const EPOCH_TAG: &[u8] = &[0, 0, 3];
 /// The temporary key of one of two directories that are exchanged. No path can name it, and it makes no key longer.
-const PARKING: &[u8] = b"\0";
+const EXCHANGE_TEMPORARY_KEY: &[u8] = b"\0";
 
 /// What the new name of a renamed directory referred to before the rename.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,15 +53,15 @@ pub struct Move {
 impl Move {
     /// A record's key after the move, or `None` if the move does not affect the record.
     pub fn apply(&self, key: &Key, kind: RecordKind) -> Option<Key> {
-        self.map(key, kind, (&self.from, &self.to))
+        self.renamed_key(key, kind, (&self.from, &self.to))
     }
 
     /// The key of a record before the move; `None` where the move does not lead to this key.
     pub fn undo(&self, key: &Key, kind: RecordKind) -> Option<Key> {
-        self.map(key, kind, (&self.to, &self.from))
+        self.renamed_key(key, kind, (&self.to, &self.from))
     }
 
-    fn map(&self, key: &Key, kind: RecordKind, (from, to): (&Key, &Key)) -> Option<Key> {
+    fn renamed_key(&self, key: &Key, kind: RecordKind, (from, to): (&Key, &Key)) -> Option<Key> {
         // A directory and a value of the same key are two records.
         let is_the_value = kind != RecordKind::Directory && key == from;
         if is_the_value == self.is_directory { None } else { key.renamed(from, to).ok()? }
@@ -73,7 +73,7 @@ impl DirectoryRename {
     pub fn moves(&self) -> Result<Vec<Move>> {
         let a = &self.from;
         let b = &self.to;
-        let parking = &Key::new(PARKING)?;
+        let parking = &Key::new(EXCHANGE_TEMPORARY_KEY)?;
         let all: &[_] = match self.target {
             Target::Replaced => &[(a, b, true)],
             Target::ExchangedDirectory => &[(a, parking, true), (b, a, true), (parking, b, true)],

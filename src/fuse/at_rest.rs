@@ -12,26 +12,26 @@ use std::time::{Duration, Instant};
 use fuser::ReplyXattr;
 
 use crate::fuse::publisher::ValuePublisher;
-use crate::store::keeper::Keeper;
+use crate::store::keeper::BackgroundKeeper;
 use crate::store::write_watch::WriteWatch;
-use crate::tables::census::{Census, Sizes};
+use crate::tables::census::{Census, RowCountsByTable};
 use crate::workers::Workers;
 
 /// Reading this attribute blocks until the mount is at rest. Every inode has it, and its value is empty.
-pub(super) const ATTRIBUTE: &str = "user.fencefs.at_rest";
+pub(super) const WAIT_FOR_IDLE_XATTR: &str = "user.fencefs.at_rest";
 
 /// Another attribute of every inode. Its value is the number of rows in each of the daemon's tables, as JSON.
-pub(super) const TABLES: &str = "user.fencefs.tables";
+pub(super) const TABLE_ROW_COUNTS_XATTR: &str = "user.fencefs.tables";
 
 const REST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
 /// The write watch takes one step with a discarded value in each round: it refuses its writes, revokes its descriptors,
 /// truncates it, and counts it anew.
-const WATCH_ROUNDS: usize = 4;
-const OWN_THREAD: &str = "fencefs-at-rest";
+const WRITE_WATCH_ROUNDS_TO_AWAIT: usize = 4;
+const IDLE_WAITER_THREAD_NAME: &str = "fencefs-at-rest";
 /// The periodic threads, which never come to rest. Their names are cut to 15 bytes, as in /proc.
 const PERIODIC_THREADS: [&str; 10] = [
-    OWN_THREAD,
+    IDLE_WAITER_THREAD_NAME,
     "fencefs-timer",
     "fencefs-watch",
     "fencefs-horizon",
@@ -48,9 +48,9 @@ const TEMPORARY_THREADS: [&str; 5] =
     ["fencefs-backing", "fencefs-misses", "fencefs-inherit", "fencefs-trash", "fencefs-walk"];
 
 /// Answers once the mount is at rest, or with ETIMEDOUT.
-pub(super) fn answer(
+pub(super) fn reply_once_mount_is_idle(
     watch: &Arc<WriteWatch>,
-    keeper: &Arc<Keeper>,
+    keeper: &Arc<BackgroundKeeper>,
     workers: &Arc<Workers>,
     publisher: &Arc<ValuePublisher>,
     size: u32,
@@ -60,8 +60,8 @@ pub(super) fn answer(
     let keeper = Arc::clone(keeper);
     let workers = Arc::clone(workers);
     let publisher = Arc::clone(publisher);
-    let started = crate::sync::spawn(OWN_THREAD, move || {
-        match (comes_to_rest(&watch, &keeper, &workers, &publisher), size) {
+    let started = crate::sync::spawn(IDLE_WAITER_THREAD_NAME, move || {
+        match (wait_until_mount_is_idle(&watch, &keeper, &workers, &publisher), size) {
             (false, _) => reply.error(fuser::Errno::ETIMEDOUT),
             (true, 0) => reply.size(0),
             (true, _) => reply.data(&[]),
@@ -72,9 +72,9 @@ pub(super) fn answer(
     }
 }
 
-/// Answers with the value of [`TABLES`].
-pub(super) fn answer_with_tables(root: &impl Census, size: u32, reply: ReplyXattr) {
-    let mut sizes = Sizes::new();
+/// Answers with the value of [`TABLE_ROW_COUNTS_XATTR`].
+pub(super) fn reply_with_table_row_counts(root: &impl Census, size: u32, reply: ReplyXattr) {
+    let mut sizes = RowCountsByTable::new();
     root.count_rows("fs", &mut sizes);
     let json = serde_json::to_vec(&sizes).unwrap_or_default();
     match size {
@@ -84,33 +84,33 @@ pub(super) fn answer_with_tables(root: &impl Census, size: u32, reply: ReplyXatt
     }
 }
 
-fn comes_to_rest(
+fn wait_until_mount_is_idle(
     watch: &Arc<WriteWatch>,
-    keeper: &Keeper,
+    keeper: &BackgroundKeeper,
     workers: &Workers,
     publisher: &Arc<ValuePublisher>,
 ) -> bool {
     let deadline = Instant::now() + REST_TIMEOUT;
-    if !all_threads_sleep_by(deadline) {
+    if !wait_until_all_threads_sleep(deadline) {
         return false;
     }
     publisher.publish_all_deferred();
-    workers.settle(REST_TIMEOUT);
-    for _ in 0..WATCH_ROUNDS {
+    workers.wait_for_submitted_jobs(REST_TIMEOUT);
+    for _ in 0..WRITE_WATCH_ROUNDS_TO_AWAIT {
         watch.sample_writes();
-        if !all_threads_sleep_by(deadline) {
+        if !wait_until_all_threads_sleep(deadline) {
             return false;
         }
     }
-    keeper.hasten_keeper();
-    all_threads_sleep_by(deadline)
+    keeper.drop_precreated_files_and_wake();
+    wait_until_all_threads_sleep(deadline)
 }
 
 /// Waits for a moment at which all threads sleep. /proc is read thread by thread, so two readings in a row must be equal.
-fn all_threads_sleep_by(deadline: Instant) -> bool {
+fn wait_until_all_threads_sleep(deadline: Instant) -> bool {
     while Instant::now() < deadline {
-        let first = sleeping_threads();
-        if first.is_some() && first == sleeping_threads() {
+        let first = sleep_counts_if_all_threads_sleep();
+        if first.is_some() && first == sleep_counts_if_all_threads_sleep() {
             return true;
         }
         std::thread::sleep(POLL);
@@ -119,7 +119,7 @@ fn all_threads_sleep_by(deadline: Instant) -> bool {
 }
 
 /// How often each thread has gone to sleep, by its id. `None` if a thread is at work.
-fn sleeping_threads() -> Option<BTreeMap<OsString, u64>> {
+fn sleep_counts_if_all_threads_sleep() -> Option<BTreeMap<OsString, u64>> {
     let mut sleeps = BTreeMap::new();
     for thread in std::fs::read_dir("/proc/self/task").ok()?.flatten() {
         let status = std::fs::read_to_string(thread.path().join("status")).ok()?;

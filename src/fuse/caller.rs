@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use lru::LruCache;
 
-use super::writes::ticket::{Arrival, Call};
+use super::writes::ticket::{RetriedCallKind, RouteToInode};
 use crate::config::limits;
-use crate::os::idmap::{self, Container, UNKNOWN_ID};
-use crate::os::process::{self, ClosingThread, Process, Statm, ThreadInfo};
+use crate::os::idmap::{self, ContainerMountNamespace, UNKNOWN_ID};
+use crate::os::process::{self, ClosingThread, OpenStatmFile, Process, ThreadInfo};
 use crate::store::Opener;
 use crate::sync::Mutex;
 
@@ -18,18 +18,18 @@ use crate::sync::Mutex;
 pub(crate) struct Caller {
     pub(crate) uid: u32,
     pub(crate) gid: u32,
-    pub(crate) ids: Ids,
+    pub(crate) ids: CallerIdMapping,
     /// The thread's id, or 0 if the thread is outside the daemon's PID namespace.
     pub(crate) tid: u32,
     /// The kernel's unique id of the FUSE request.
     pub(crate) request: u64,
-    pub(crate) call: Call,
-    pub(crate) arrival: Arrival,
+    pub(crate) call: RetriedCallKind,
+    pub(crate) arrival: RouteToInode,
 }
 
 /// Says how to interpret a caller's `uid` and `gid` (`identify.rs`).
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Ids {
+pub(crate) enum CallerIdMapping {
     OfHost,
     /// The kernel sent no ids (`--allow-idmap`). They are unknown, or name the owner of the file that the request creates.
     Withheld {
@@ -37,29 +37,37 @@ pub(crate) enum Ids {
     },
     /// The host's ids of a caller in a container. The container's mounts of this connection may translate them.
     InContainer {
-        container: Container,
+        container: ContainerMountNamespace,
         connection: u32,
     },
 }
 
 impl Caller {
     pub(crate) const fn new(uid: u32, gid: u32, tid: u32) -> Caller {
-        Caller { uid, gid, ids: Ids::OfHost, tid, request: 0, call: Call::Other, arrival: Arrival::First }
+        Caller {
+            uid,
+            gid,
+            ids: CallerIdMapping::OfHost,
+            tid,
+            request: 0,
+            call: RetriedCallKind::Other,
+            arrival: RouteToInode::First,
+        }
     }
 }
 
 /// Caches the process of each recent caller. /proc is read at most once a request for each fact, never under a lock.
-pub(crate) struct Processes {
+pub(crate) struct CallerProcessCache {
     threads: Mutex<LruCache<u32, CachedThread>>,
     /// The open `statm` files of the threads that most recently closed a written file.
-    writers: Mutex<LruCache<u32, Statm>>,
+    writers: Mutex<LruCache<u32, OpenStatmFile>>,
 }
 
-tables!(Processes { threads, writers });
+tables!(CallerProcessCache { threads, writers });
 
-/// At most this many `statm` files stay open, and at most one for every `LIMIT_FOR_A_WRITER` descriptors of the limit.
-const MOST_WRITERS: u64 = 128;
-const LIMIT_FOR_A_WRITER: u64 = 256;
+/// At most this many `statm` files stay open, and at most one for every `FD_LIMIT_PER_OPEN_STATM_FILE` descriptors of the limit.
+const MAX_OPEN_STATM_FILES: u64 = 128;
+const FD_LIMIT_PER_OPEN_STATM_FILE: u64 = 256;
 
 #[derive(Clone)]
 struct CachedThread {
@@ -73,27 +81,27 @@ struct CachedThread {
     uid: Option<u32>,
 }
 
-impl Default for Processes {
+impl Default for CallerProcessCache {
     fn default() -> Self {
         let at_least_one = |entries| NonZeroUsize::new(entries).unwrap_or(NonZeroUsize::MIN);
-        let writers = (process::descriptor_limit() / LIMIT_FOR_A_WRITER).min(MOST_WRITERS);
-        Processes {
+        let writers = (process::descriptor_limit() / FD_LIMIT_PER_OPEN_STATM_FILE).min(MAX_OPEN_STATM_FILES);
+        CallerProcessCache {
             threads: Mutex::new(LruCache::new(at_least_one(limits::THREADS_REMEMBERED))),
             writers: Mutex::new(LruCache::new(at_least_one(writers as usize))),
         }
     }
 }
 
-impl Processes {
+impl CallerProcessCache {
     /// The caller's process as cached. It may be outdated, which is good enough for statistics and saves system calls.
-    pub(crate) fn recent(&self, who: Caller) -> Process {
-        self.thread(who).info.process
+    pub(crate) fn unverified_process(&self, who: Caller) -> Process {
+        self.cached_or_read_thread(who).info.process
     }
 
     /// The caller's user as cached. It may be outdated, so use it only for statistics.
-    pub(crate) fn recent_user(&self, who: Caller) -> u32 {
-        let Ids::Withheld { .. } = who.ids else { return who.uid };
-        let thread = self.thread(who);
+    pub(crate) fn unverified_uid(&self, who: Caller) -> u32 {
+        let CallerIdMapping::Withheld { .. } = who.ids else { return who.uid };
+        let thread = self.cached_or_read_thread(who);
         thread.uid.unwrap_or_else(|| {
             let uid = idmap::ids_of(who.tid).map_or(UNKNOWN_ID, |(uid, _)| uid);
             self.remember(who, CachedThread { uid: Some(uid), ..thread });
@@ -102,17 +110,17 @@ impl Processes {
     }
 
     /// The caller's process, after checking that the cached thread id still belongs to it.
-    pub(crate) fn of(&self, who: Caller) -> Process {
+    pub(crate) fn verified_process(&self, who: Caller) -> Process {
         self.verified_thread(who).info.process
     }
 
     /// The caller's process and thread, for the eviction order. `None` if the caller is outside the daemon's PID namespace.
-    pub(crate) fn opener(&self, who: Caller) -> Option<Opener> {
-        (who.tid != 0).then(|| Opener::thread_of(self.recent(who).pid, who.tid))
+    pub(crate) fn opener_for_eviction_order(&self, who: Caller) -> Option<Opener> {
+        (who.tid != 0).then(|| Opener::thread_of(self.unverified_process(who).pid, who.tid))
     }
 
     pub(crate) fn is_io_worker(&self, who: Caller) -> bool {
-        self.thread(who).info.is_io_worker
+        self.cached_or_read_thread(who).info.is_io_worker
     }
 
     /// The ids of the processes whose descriptors the caller may have inherited.
@@ -126,10 +134,11 @@ impl Processes {
     }
 
     /// The state of a caller that closes a written file. Its `statm` stays open for its next close.
-    pub(crate) fn closer(&self, who: Caller) -> ClosingThread {
-        let read = |statm: Statm| Some((statm.closer()?, statm));
+    pub(crate) fn closing_process_state(&self, who: Caller) -> ClosingThread {
+        let read = |statm: OpenStatmFile| Some((statm.closing_thread_state()?, statm));
         let kept = self.writers.lock().pop(&who.tid);
-        let Some((closer, statm)) = kept.and_then(read).or_else(|| read(Statm::open(who.tid)?)) else {
+        let Some((closer, statm)) = kept.and_then(read).or_else(|| read(OpenStatmFile::open(who.tid)?))
+        else {
             return ClosingThread::unknown(who.tid);
         };
         let _oldest = self.writers.lock().push(who.tid, statm);
@@ -137,29 +146,29 @@ impl Processes {
     }
 
     /// Closes the cached `statm` files.
-    pub(crate) fn forget_writers(&self) {
+    pub(crate) fn close_statm_files(&self) {
         self.writers.lock().clear();
     }
 
-    fn thread(&self, who: Caller) -> CachedThread {
+    fn cached_or_read_thread(&self, who: Caller) -> CachedThread {
         let known = self.threads.lock().get(&who.tid).cloned();
         known
             .filter(|thread| thread.since.elapsed() < limits::THREAD_REMEMBERED)
-            .unwrap_or_else(|| self.read(who))
+            .unwrap_or_else(|| self.read_thread_from_proc(who))
     }
 
     fn verified_thread(&self, who: Caller) -> CachedThread {
-        let thread = self.thread(who);
+        let thread = self.cached_or_read_thread(who);
         if thread.request == who.request || who.tid == 0 {
             thread
         } else if process::same_process(thread.info.process.pid, who.tid) {
             self.remember(who, CachedThread { request: who.request, ancestors: None, ..thread })
         } else {
-            self.read(who)
+            self.read_thread_from_proc(who)
         }
     }
 
-    fn read(&self, who: Caller) -> CachedThread {
+    fn read_thread_from_proc(&self, who: Caller) -> CachedThread {
         let info = ThreadInfo::of(who.tid);
         let thread =
             CachedThread { info, since: Instant::now(), request: who.request, ancestors: None, uid: None };
@@ -178,30 +187,30 @@ mod tests {
 
     #[test]
     fn a_reused_thread_number_is_not_taken_for_its_old_process() {
-        let processes = Processes::default();
+        let processes = CallerProcessCache::default();
         let me = Caller::new(0, 0, std::process::id());
         let info = ThreadInfo::of(process::parent(me.tid).unwrap());
         processes.remember(
             me,
             CachedThread { info, since: Instant::now(), request: 1, ancestors: None, uid: None },
         );
-        assert_eq!(processes.of(Caller { request: 2, ..me }).pid, me.tid);
+        assert_eq!(processes.verified_process(Caller { request: 2, ..me }).pid, me.tid);
     }
 
     #[test]
     fn a_kept_descriptor_shows_that_its_writer_was_killed() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let processes = Processes::default();
+        let processes = CallerProcessCache::default();
         let who = Caller::new(0, 0, child.id());
-        assert_eq!(processes.closer(who).signal(), None);
+        assert_eq!(processes.closing_process_state(who).signal(), None);
         assert_eq!(processes.writers.lock().len(), 1);
         child.kill().unwrap();
         while process::has_memory(who.tid) == Some(true) {
             std::thread::yield_now();
         }
-        assert_eq!(processes.closer(who).signal(), Some(libc::SIGKILL));
+        assert_eq!(processes.closing_process_state(who).signal(), Some(libc::SIGKILL));
         child.wait().unwrap();
-        assert_eq!(processes.closer(who).signal(), None);
+        assert_eq!(processes.closing_process_state(who).signal(), None);
         assert!(processes.writers.lock().is_empty());
     }
 }

@@ -9,18 +9,18 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use fuser::{InitFlags, KernelConfig};
 
-use super::caller::{Caller, Ids};
+use super::caller::{Caller, CallerIdMapping};
 use crate::os::access::Credentials;
-use crate::os::idmap::{self, Container, UNKNOWN_ID};
+use crate::os::idmap::{self, ContainerMountNamespace, UNKNOWN_ID};
 
 /// Whether the connection allows idmapped mounts.
 #[derive(Default)]
-pub(super) struct Idmap {
+pub(super) struct IdmappedMountSupport {
     is_allowed: AtomicBool,
     connection: AtomicU32,
 }
 
-impl Idmap {
+impl IdmappedMountSupport {
     /// Records that `--allow-idmap` is on. Call this before the kernel's INIT.
     pub(super) fn allow(&self) {
         self.is_allowed.store(true, Ordering::Relaxed);
@@ -48,7 +48,10 @@ impl Idmap {
         let unknown =
             Caller { request: req.request_id().0, ..Caller::new(UNKNOWN_ID, UNKNOWN_ID, req.pid()) };
         if self.is_allowed.load(Ordering::Relaxed) {
-            Caller { ids: Ids::Withheld { connection: self.connection.load(Ordering::Relaxed) }, ..unknown }
+            Caller {
+                ids: CallerIdMapping::Withheld { connection: self.connection.load(Ordering::Relaxed) },
+                ..unknown
+            }
         } else {
             Caller { uid: req.uid().unwrap_or(UNKNOWN_ID), gid: req.gid().unwrap_or(UNKNOWN_ID), ..unknown }
         }
@@ -58,26 +61,29 @@ impl Idmap {
 impl Caller {
     /// Returns the caller with its user and group on the host. This is safe to call while serving a close.
     pub(in crate::fuse) fn with_host_ids(self) -> Caller {
-        let Ids::Withheld { .. } = self.ids else { return self };
+        let CallerIdMapping::Withheld { .. } = self.ids else { return self };
         let (uid, gid) = idmap::ids_of(self.tid).unwrap_or((UNKNOWN_ID, UNKNOWN_ID));
-        Caller { uid, gid, ids: Ids::OfHost, ..self }
+        Caller { uid, gid, ids: CallerIdMapping::OfHost, ..self }
     }
 
-    /// Like `with_host_ids`, and also finds the caller's container. Never call it for a close: see [`Container::of`].
-    pub(in crate::fuse) fn identified(self) -> Caller {
-        let Ids::Withheld { connection } = self.ids else { return self };
-        let ids = Container::of(self.tid)
-            .map_or(Ids::OfHost, |container| Ids::InContainer { container, connection });
+    /// Like `with_host_ids`, and also finds the caller's container. Never call it for a close: see [`ContainerMountNamespace::of`].
+    pub(in crate::fuse) fn with_host_ids_and_container(self) -> Caller {
+        let CallerIdMapping::Withheld { connection } = self.ids else { return self };
+        let ids = ContainerMountNamespace::of(self.tid).map_or(CallerIdMapping::OfHost, |container| {
+            CallerIdMapping::InContainer { container, connection }
+        });
         Caller { ids, ..self.with_host_ids() }
     }
 
     /// The caller's credentials, for the permission checks that the daemon makes itself.
     pub(in crate::fuse) fn credentials(self) -> Credentials {
-        let who = self.identified();
+        let who = self.with_host_ids_and_container();
         let mapping = match who.ids {
-            Ids::InContainer { container, connection } => container.mapping(connection),
-            Ids::OfHost | Ids::Withheld { .. } => None,
+            CallerIdMapping::InContainer { container, connection } => {
+                container.idmap_of_fuse_mounts(connection)
+            }
+            CallerIdMapping::OfHost | CallerIdMapping::Withheld { .. } => None,
         };
-        Credentials::through(mapping, who.uid, who.gid, who.tid)
+        Credentials::through_idmap(mapping, who.uid, who.gid, who.tid)
     }
 }

@@ -27,34 +27,34 @@ use std::time::{Duration, Instant};
 use fuser::INodeNo;
 
 use super::caller::Caller;
-use super::inodes::Inodes;
-use super::writes::ticket::Call;
-use crate::store::{Backlog, NodeId};
+use super::inodes::InodeNumberMap;
+use super::writes::ticket::RetriedCallKind;
+use crate::store::{NameChangePrework, NodeId};
 use crate::sync::Mutex;
 
 /// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
-pub(super) const RETRY_LIFE: Duration = Duration::from_secs(5);
+pub(super) const EXPECTED_RETRY_LIFETIME: Duration = Duration::from_secs(5);
 
 /// A request for which the kernel has locked directories.
 #[derive(Clone, Copy)]
-pub(super) struct LockedRequest {
+pub(super) struct DirectoryLockingRequest {
     pub(super) who: Caller,
     /// The locked directories: the same one twice, or the two of a rename.
     pub(super) dirs: [INodeNo; 2],
     /// False if the request is a retry already, since the kernel retries a call only once.
     pub(super) may_retry: bool,
     /// The request that the retry sends if the name exists by then. For a CREATE, that is an OPEN.
-    pub(super) call: Call,
+    pub(super) call: RetriedCallKind,
 }
 
-pub(super) enum Obstacle {
+pub(super) enum RequestHoldCause {
     /// A removal has closed the fence of this directory's tenant.
     Fence(INodeNo),
-    Backlog(Backlog),
+    Backlog(NameChangePrework),
 }
 
-pub(super) enum RetryStage {
-    Sent(Obstacle),
+pub(super) enum EstaleRetryStage {
+    Sent(RequestHoldCause),
     /// The request got ESTALE because of a hand-over, and its retry will wait at the gate.
     SentFromGate,
     /// The retry has waited for all of `--fence-wait`.
@@ -63,22 +63,22 @@ pub(super) enum RetryStage {
     Walking,
 }
 
-impl RetryStage {
+impl EstaleRetryStage {
     /// Whether the first request of the retry has yet to come.
-    pub(super) fn is_sent(&self) -> bool {
-        matches!(self, RetryStage::Sent(_) | RetryStage::SentFromGate)
+    pub(super) fn is_awaiting_first_request(&self) -> bool {
+        matches!(self, EstaleRetryStage::Sent(_) | EstaleRetryStage::SentFromGate)
     }
 }
 
-pub(super) struct Retry {
-    pub(super) locked: LockedRequest,
-    pub(super) stage: RetryStage,
+pub(super) struct LockingRequestRetry {
+    pub(super) locked: DirectoryLockingRequest,
+    pub(super) stage: EstaleRetryStage,
     until: Instant,
 }
 
-pub(super) struct LockedDirs {
+pub(super) struct DirectoryLockRetryTracker {
     /// The retries that are expected or under way, by thread id.
-    retries: Mutex<HashMap<u32, Retry>>,
+    retries: Mutex<HashMap<u32, LockingRequestRetry>>,
     /// Spares most requests the lock of `retries`.
     has_retries: AtomicBool,
     /// Directories in which a wait timed out, each with the time until which requests skip the wait, having queued already.
@@ -86,17 +86,17 @@ pub(super) struct LockedDirs {
     begun: Instant,
 }
 
-tables!(LockedDirs { retries, timed_out });
+tables!(DirectoryLockRetryTracker { retries, timed_out });
 
-impl LockedDirs {
-    pub(super) fn new() -> LockedDirs {
+impl DirectoryLockRetryTracker {
+    pub(super) fn new() -> DirectoryLockRetryTracker {
         let (retries, has_retries, timed_out) = Default::default();
-        LockedDirs { retries, has_retries, timed_out, begun: Instant::now() }
+        DirectoryLockRetryTracker { retries, has_retries, timed_out, begun: Instant::now() }
     }
 
     pub(super) fn with_retries<T>(
         &self,
-        change: impl FnOnce(&mut HashMap<u32, Retry>) -> Option<T>,
+        change: impl FnOnce(&mut HashMap<u32, LockingRequestRetry>) -> Option<T>,
     ) -> Option<T> {
         if !self.has_retries.load(Ordering::Acquire) {
             return None;
@@ -108,26 +108,31 @@ impl LockedDirs {
         change(&mut retries)
     }
 
-    pub(super) fn expect(&self, locked: LockedRequest, stage: RetryStage) {
+    pub(super) fn expect_retry(&self, locked: DirectoryLockingRequest, stage: EstaleRetryStage) {
         let mut retries = self.retries.lock();
-        retries.insert(locked.who.tid, Retry { locked, stage, until: Instant::now() + RETRY_LIFE });
+        retries.insert(
+            locked.who.tid,
+            LockingRequestRetry { locked, stage, until: Instant::now() + EXPECTED_RETRY_LIFETIME },
+        );
         self.has_retries.store(true, Ordering::Release);
     }
 
-    pub(super) fn has_timed_out(&self, dir: INodeNo) -> bool {
+    pub(super) fn has_recent_timeout_in(&self, dir: INodeNo) -> bool {
         let mut timed_out = self.timed_out.lock();
         timed_out.retain(|_, until| Instant::now() < *until);
         timed_out.contains_key(&dir)
     }
 
     /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
-    pub(super) fn expects_retry_in(&self, inodes: &Inodes, dir: NodeId) -> bool {
-        let is_sent = |retry: &Retry| retry.stage.is_sent() && retry.locked.dirs[0] == inodes.number(dir);
+    pub(super) fn expects_retry_in(&self, inodes: &InodeNumberMap, dir: NodeId) -> bool {
+        let is_sent = |retry: &LockingRequestRetry| {
+            retry.stage.is_awaiting_first_request() && retry.locked.dirs[0] == inodes.number(dir)
+        };
         self.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
     /// Makes requests that have `dir` locked fail instead of waiting, until the time `until`.
-    pub(super) fn note_timed_out(&self, dir: INodeNo, until: Instant) {
+    pub(super) fn fail_waits_in_directory_until(&self, dir: INodeNo, until: Instant) {
         self.timed_out.lock().insert(dir, until);
     }
 

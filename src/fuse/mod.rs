@@ -56,22 +56,22 @@ pub use crate::channels::threads::HELD_THREADS;
 pub use crate::os::{fusermount, mounts::detach};
 pub use inodes::incarnation::Incarnation;
 
-pub(crate) use inodes::inherited::MakeDirectory;
-pub(crate) use kernel_cache::declared_tenants::TenantDeclarer;
+pub(crate) use inodes::inherited::MissingDirectoryCreator;
+pub(crate) use kernel_cache::declared_tenants::TenantsFileApplier;
 pub use mount::{Mount, Stopper};
 pub use takeover::connection::Connection;
 pub use takeover::take::{ConnectionInfo, Takeover};
 
 /// How long the kernel may cache entries and attributes. The daemon invalidates what changes.
 const CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
-const NO_CACHE: Duration = Duration::ZERO;
+const ZERO_TTL: Duration = Duration::ZERO;
 /// The kernel's clock is coarse, so a cached entry may outlive its timeout by this much.
-const CLOCK_TICK: Duration = Duration::from_millis(20);
+const KERNEL_CLOCK_GRANULARITY: Duration = Duration::from_millis(20);
 /// The kernel's longest WRITE.
 const MAX_WRITE_BYTES: u32 = 1 << 20;
 
 /// What an inode number stands for: a node of the store, or a file in `.fencefs`.
-enum Inode {
+enum NodeOrVirtualInode {
     Node(NodeId),
     Virtual(VirtualIno),
 }

@@ -54,7 +54,7 @@ pub(super) fn negotiate(config: &mut KernelConfig, is_store_stacked: bool) -> bo
 }
 
 /// Registers a backing file with a connection, releases it again, and returns the number that it had.
-pub(super) fn try_file(connection: impl AsFd, file: &File) -> Result<u32> {
+pub(super) fn try_register_backing_file(connection: impl AsFd, file: &File) -> Result<u32> {
     let number = BackingId::create_raw(&connection, file).map_err(|e| match e.raw_os_error() {
         Some(libc::EPERM) => Error::new(Kind::NotPermitted, "it needs root, with CAP_SYS_ADMIN"),
         _ => Error::os("the kernel refuses the store's files", e),
@@ -68,24 +68,27 @@ pub(super) fn try_file(connection: impl AsFd, file: &File) -> Result<u32> {
 
 /// Tries passthrough on a temporary, detached mount. The number of event loops depends on the result, and must be chosen
 /// before the real connection exists.
-pub(super) fn will_work(store: &Path, disk: &Disk, writer: &ValueWriter) -> bool {
+pub(super) fn probe_on_temporary_mount(store: &Path, disk: &Disk, writer: &ValueWriter) -> bool {
     let tried = || {
         let device = device::open_device()?;
-        let _mount = mounts::detached(&device, store, &MountSettings::default())
+        let _mount = mounts::create_detached_mount(&device, store, &MountSettings::default())
             .map_err(|e| Error::os("cannot mount", e))?;
-        let trial = Trial { is_store_stacked: disk.is_stacked() };
+        let trial = InitOnlyFilesystem { is_store_stacked: disk.may_be_on_stacked_filesystem() };
         let session = Session::from_fd(trial, device, SessionACL::Owner, Config::default());
-        try_file(session.map_err(|e| Error::os("cannot answer the kernel", e))?, &writer.probe_file()?)
+        try_register_backing_file(
+            session.map_err(|e| Error::os("cannot answer the kernel", e))?,
+            &writer.create_unlinked_probe_file()?,
+        )
     };
     tried().inspect_err(|e| log::debug!("a trial of passthrough failed: {e}")).is_ok()
 }
 
 /// A filesystem that only answers INIT.
-struct Trial {
+struct InitOnlyFilesystem {
     is_store_stacked: bool,
 }
 
-impl Filesystem for Trial {
+impl Filesystem for InitOnlyFilesystem {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
         negotiate(config, self.is_store_stacked);
         Ok(())

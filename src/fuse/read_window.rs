@@ -12,21 +12,23 @@ use super::MAX_WRITE_BYTES;
 use crate::os::kernel;
 
 /// The kernel's default read-ahead window. The answer to INIT can only lower it.
-const DEFAULT_KIB: u32 = 128;
-const WIDE_KIB: u32 = MAX_WRITE_BYTES >> 10;
+const DEFAULT_READ_AHEAD_KIB: u32 = 128;
+const WIDE_READ_AHEAD_KIB: u32 = MAX_WRITE_BYTES >> 10;
 
 /// Widens the read-ahead window of a connection, if the kernel needs that. Returns whether the window is wide.
-pub(super) fn widen(connection: u32) -> bool {
+pub(super) fn widen_read_ahead_if_needed(connection: u32) -> bool {
     if kernel::limits().sends_long_reads {
         return false;
     }
     let setting = format!("/sys/class/bdi/0:{connection}/read_ahead_kb");
     let present_kib = fs::read_to_string(&setting).ok().and_then(|text| text.trim().parse().ok());
-    if present_kib != Some(DEFAULT_KIB) {
-        return present_kib >= Some(WIDE_KIB);
+    if present_kib != Some(DEFAULT_READ_AHEAD_KIB) {
+        return present_kib >= Some(WIDE_READ_AHEAD_KIB);
     }
-    let written = fs::write(&setting, WIDE_KIB.to_string());
+    let written = fs::write(&setting, WIDE_READ_AHEAD_KIB.to_string());
     written
-        .inspect_err(|e| log::info!("buffered loads stay at {DEFAULT_KIB} KiB a request: {setting}: {e}"))
+        .inspect_err(|e| {
+            log::info!("buffered loads stay at {DEFAULT_READ_AHEAD_KIB} KiB a request: {setting}: {e}")
+        })
         .is_ok()
 }

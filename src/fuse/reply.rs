@@ -17,7 +17,7 @@ use crate::store::disk_check::DiskCheck;
 static DISK_CHECK: Mutex<Weak<DiskCheck>> = Mutex::new(Weak::new());
 
 /// Makes [`errno`] report disk errors to `disk_check`.
-pub(in crate::fuse) fn report_errors_to(disk_check: &Arc<DiskCheck>) {
+pub(in crate::fuse) fn report_disk_errors_to(disk_check: &Arc<DiskCheck>) {
     *DISK_CHECK.lock() = Arc::downgrade(disk_check);
 }
 
@@ -73,22 +73,22 @@ impl TimedAttr {
     }
 
     /// Whether this is a negative entry, which says that the name does not exist.
-    pub(crate) fn is_absent(&self) -> bool {
+    pub(crate) fn is_negative_entry(&self) -> bool {
         self.attr.ino == INodeNo(0)
     }
 
-    pub(crate) fn at_most(self, ttl: Duration) -> TimedAttr {
+    pub(crate) fn with_ttl_capped(self, ttl: Duration) -> TimedAttr {
         TimedAttr { ttl: self.ttl.min(ttl), ..self }
     }
 }
 
 /// The attributes of a negative entry.
-pub(in crate::fuse) fn negative() -> FileAttr {
-    FileAttr { nlink: 0, ..plain(INodeNo(0), FileType::RegularFile, &Attr::default()) }
+pub(in crate::fuse) fn negative_entry_attr() -> FileAttr {
+    FileAttr { nlink: 0, ..fuse_attr_without_overrides(INodeNo(0), FileType::RegularFile, &Attr::default()) }
 }
 
 /// Converts the store's attributes to FUSE's, without any of the mount's overrides of owner and mode.
-pub(in crate::fuse) fn plain(ino: INodeNo, kind: FileType, a: &Attr) -> FileAttr {
+pub(in crate::fuse) fn fuse_attr_without_overrides(ino: INodeNo, kind: FileType, a: &Attr) -> FileAttr {
     let mtime = a.mtime.to_system_time();
     FileAttr {
         ino,
@@ -110,10 +110,13 @@ pub(in crate::fuse) fn plain(ino: INodeNo, kind: FileType, a: &Attr) -> FileAttr
 }
 
 /// Attributes of a virtual file, whose times are always now.
-pub(in crate::fuse) fn current(ino: INodeNo, kind: FileType, attr: Attr) -> FileAttr {
+pub(in crate::fuse) fn attr_with_current_times(ino: INodeNo, kind: FileType, attr: Attr) -> FileAttr {
     let now = Timespec::now();
     let nlink = if kind == FileType::Directory { 2 } else { 1 };
-    FileAttr { nlink, ..plain(ino, kind, &Attr { atime: now, mtime: now, ctime: now, ..attr }) }
+    FileAttr {
+        nlink,
+        ..fuse_attr_without_overrides(ino, kind, &Attr { atime: now, mtime: now, ctime: now, ..attr })
+    }
 }
 
 pub(in crate::fuse) fn kind_of(kind: RecordKind) -> FileType {

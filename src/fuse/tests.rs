@@ -6,11 +6,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::event_loops::Loops;
+use super::event_loops::EventLoopCounts;
 use super::file_io::FileIo;
-use super::inodes::Inodes;
+use super::inodes::InodeNumberMap;
 use super::mount::TestFs;
-use super::scheduler::schedule::Plan;
+use super::scheduler::schedule::SchedulingPlan;
 use crate::at_once::may_wait;
 use crate::config::{Coordinator, MountSettings, StoreSettings};
 use crate::control::removals::Removals;
@@ -25,10 +25,14 @@ pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
     let path = dir.path().join("store");
     let settings = StoreSettings::default();
     let removals = Removals::open(&path, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
-    removals.store().lifecycle().stop_keeper();
+    removals.store().lifecycle().stop_periodic_threads();
     let top = removals.store().tree().tenant_node(&Tenant::default_tenant()).unwrap();
-    let inodes = Inodes::new(removals.store(), top);
-    (dir, TestFs::new(removals, &MountSettings::default(), inodes, Loops::new(None, 1, false)).unwrap())
+    let inodes = InodeNumberMap::new(removals.store(), top);
+    (
+        dir,
+        TestFs::new(removals, &MountSettings::default(), inodes, EventLoopCounts::new(None, 1, false))
+            .unwrap(),
+    )
 }
 
 #[test]
@@ -44,8 +48,8 @@ fn who_waits_for_the_disk_holds_up_nobody() {
         assert!(read.lock().recv().is_err());
         Ok("cold")
     };
-    fs.scheduler.schedule(&fs.io, Plan::READ, reply.clone(), cold, tell);
-    fs.scheduler.schedule(&fs.io, Plan::READ, reply, |_, _| Ok("warm"), tell);
+    fs.scheduler.schedule(&fs.io, SchedulingPlan::READ, reply.clone(), cold, tell);
+    fs.scheduler.schedule(&fs.io, SchedulingPlan::READ, reply, |_, _| Ok("warm"), tell);
     assert_eq!(answers.try_recv().unwrap(), "warm", "it is answered before the other, and at once");
     drop(disk);
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");

@@ -23,14 +23,14 @@ use redb::{BackendError, StorageBackend};
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 
-use super::commit_slot::{HEADER_BYTES, follow_newest};
+use super::commit_slot::{HEADER_BYTES, point_flags_at_newest_commit};
 use crate::error::Result;
 
 /// The margin that is preallocated beyond twice the length. A small ledger halves between commits, and then grows twice.
 const PREALLOCATION_MARGIN_BYTES: u64 = 256 << 10;
 const BLOCK_BYTES: u64 = 4096;
 /// The number of fallocate(2) calls into which a preallocation is divided.
-const PREALLOCATION_PIECES: u64 = 32;
+const FALLOCATE_CALLS_PER_PREALLOCATION: u64 = 32;
 /// The limit of [`read_ahead`]. A ledger with a full history is smaller.
 const MOST_READ_AHEAD_BYTES: u64 = 64 << 20;
 /// The size of one read-ahead request. The kernel cuts a request to its read-ahead window, which is rarely smaller.
@@ -48,7 +48,7 @@ pub(super) fn read_ahead(file: &File) {
 
 /// An open file. Its space is reserved before it grows, so that a commit on a full disk has room for what it writes.
 #[derive(Debug)]
-pub(super) struct Backend {
+pub(super) struct PreallocatingRedbFile {
     file: File,
     /// Whether the preallocation for the next growth has failed. The next sync then tries it again.
     lacks_preallocation: AtomicBool,
@@ -56,25 +56,25 @@ pub(super) struct Backend {
     pub(super) faults: Arc<super::tests::Faults>,
 }
 
-impl Backend {
+impl PreallocatingRedbFile {
     /// Drops the file from the page cache first, since a failed sync may have left pages there that are not on the disk.
     pub(super) fn new(file: File) -> Self {
         if let Err(errno) = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed) {
             log::debug!("cannot drop the ledger's file from the page cache: {errno}");
         }
         read_ahead(&file);
-        let backend = Backend {
+        let backend = PreallocatingRedbFile {
             file,
             lacks_preallocation: AtomicBool::new(true),
             #[cfg(test)]
             faults: Arc::default(),
         };
-        backend.keep_room();
+        backend.preallocate_next_growth();
         backend
     }
 
     /// Preallocates the blocks for the next growth beyond the end of the file, if the disk has room for them now.
-    fn keep_room(&self) {
+    fn preallocate_next_growth(&self) {
         let lacks_preallocation = match self.file.metadata().map(|found| found.len()) {
             // The file is being created, and its length is not known yet.
             Ok(0) => false,
@@ -101,7 +101,8 @@ impl Backend {
             Err(errno) => return Err(errno),
         }
         // Piece by piece: XFS gives all of a range or nothing, and when the file shrinks btrfs frees only whole pieces.
-        let mut step = (len / PREALLOCATION_PIECES).next_multiple_of(BLOCK_BYTES).max(BLOCK_BYTES);
+        let mut step =
+            (len / FALLOCATE_CALLS_PER_PREALLOCATION).next_multiple_of(BLOCK_BYTES).max(BLOCK_BYTES);
         while owned < len {
             match allocate(owned, step) {
                 Ok(()) => owned += step,
@@ -126,7 +127,7 @@ fn disk_fail_point() -> Result<()> {
     Ok(())
 }
 
-impl StorageBackend for Backend {
+impl StorageBackend for PreallocatingRedbFile {
     fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
@@ -134,7 +135,7 @@ impl StorageBackend for Backend {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, offset)?;
         if offset == 0 && out.len() >= HEADER_BYTES {
-            follow_newest(out);
+            point_flags_at_newest_commit(out);
         }
         Ok(())
     }
@@ -149,14 +150,14 @@ impl StorageBackend for Backend {
         }
         self.file.set_len(len)?;
         // Shrinking the file frees its preallocated blocks.
-        self.keep_room();
+        self.preallocate_next_growth();
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.check_injected_fault()?;
         if self.lacks_preallocation.load(Ordering::Relaxed) {
-            self.keep_room();
+            self.preallocate_next_growth();
         }
         self.file.sync_data()
     }

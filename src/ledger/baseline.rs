@@ -37,7 +37,7 @@ use crate::key::Tenant;
 use crate::scope::Generation;
 
 /// The key under which `generation` is stored among the tenants' names. No tenant can have this name.
-const UNNAMED: &str = "*";
+const OTHER_TENANTS_KEY: &str = "*";
 
 /// The lowest epoch that programs can see for each tenant name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl Baseline {
 
 impl From<BTreeMap<String, u64>> for Baseline {
     fn from(rows: BTreeMap<String, u64>) -> Baseline {
-        let generation = Generation(rows.get(UNNAMED).copied().unwrap_or(0));
+        let generation = Generation(rows.get(OTHER_TENANTS_KEY).copied().unwrap_or(0));
         let to_tenant =
             |(name, own): (String, u64)| Some((Tenant::new(name.as_bytes()).ok()?, Generation(own)));
         Baseline { generation, named: rows.into_iter().filter_map(to_tenant).collect() }
@@ -77,7 +77,7 @@ impl From<BTreeMap<String, u64>> for Baseline {
 impl From<Baseline> for BTreeMap<String, u64> {
     fn from(baseline: Baseline) -> Self {
         let named = baseline.named.into_iter().map(|(tenant, own)| (tenant.to_string(), own.0));
-        named.chain([(UNNAMED.to_owned(), baseline.generation.0)]).collect()
+        named.chain([(OTHER_TENANTS_KEY.to_owned(), baseline.generation.0)]).collect()
     }
 }
 

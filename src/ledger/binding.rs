@@ -15,12 +15,12 @@ use super::{Ledger, last_requests, row, tables};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::scope::Generation;
 
-/// Stores the [`Binding`], under the keys `ledger`, `name`, `registered` and `bumped`. Missing with a local ledger.
-const COORDINATOR: TableDefinition<&str, &str> = TableDefinition::new("coordinator");
+/// Stores the [`JoinedFleetLedger`], under the keys `ledger`, `name`, `registered` and `bumped`. Missing with a local ledger.
+const FLEET_BINDING: TableDefinition<&str, &str> = TableDefinition::new("coordinator");
 
 /// The fleet's ledger that a storage has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Binding {
+struct JoinedFleetLedger {
     ledger: Uuid,
     name: String,
     registered: bool,
@@ -28,8 +28,8 @@ struct Binding {
     bumped: Generation,
 }
 
-fn read_binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
-    let table = match tx.open_table(COORDINATOR) {
+fn read_binding(tx: &ReadTransaction) -> Result<Option<JoinedFleetLedger>> {
+    let table = match tx.open_table(FLEET_BINDING) {
         // The store has never had a coordinator.
         Err(TableError::TableDoesNotExist(_)) => return Ok(None),
         opened => opened?,
@@ -40,7 +40,7 @@ fn read_binding(tx: &ReadTransaction) -> Result<Option<Binding>> {
         Uuid::parse_str(&ledger).map_err(|_| corrupt(format!("its ledger ID {ledger:?} is invalid")))?;
     let name = text("name")?.unwrap_or_default();
     let bumped = text("bumped")?.and_then(|text| text.parse().ok()).map(Generation).unwrap_or_default();
-    Ok(Some(Binding { ledger, name, registered: text("registered")?.is_some(), bumped }))
+    Ok(Some(JoinedFleetLedger { ledger, name, registered: text("registered")?.is_some(), bumped }))
 }
 
 impl StorageFile {
@@ -51,11 +51,11 @@ impl StorageFile {
     /// [`Kind::Invalid`] if a fleet's storage is given a local ledger, or would join a fleet with local removals pending;
     /// [`Kind::Stale`] for another fleet's ledger, or one that went backwards; the errors of [`Ledger::register`].
     pub fn take_part(&self, ledger: &dyn Ledger) -> Result<()> {
-        self.take_part_by(ledger, || self.register_with(ledger))
+        self.join_fleet_with(ledger, || self.register_with(ledger))
     }
 
     /// Like [`StorageFile::take_part`], but the caller does the step of registering.
-    pub(super) fn take_part_by(
+    pub(super) fn join_fleet_with(
         &self,
         ledger: &dyn Ledger,
         register: impl FnOnce() -> Result<()>,
@@ -83,27 +83,27 @@ impl StorageFile {
             (Some(_), Some(bound)) => {
                 let bumped = ledger.bumped()?;
                 // After a new bump above all that this storage knows, no old marker can cover a future request.
-                let is_vouched_for = bumped > bound.bumped && bumped >= self.highest_known()?;
+                let is_vouched_for = bumped > bound.bumped && bumped >= self.highest_known_generation()?;
                 if !is_vouched_for {
                     self.refuse_outdated_ledger(ledger, bound.registered)?;
                 }
                 register()?;
-                self.bind(ledger, bound.ledger, Some(bumped))
+                self.record_joined_ledger(ledger, bound.ledger, Some(bumped))
             }
             (Some(id), None) => {
-                self.refuse_open_requests()?;
-                ledger.raise(self.highest_known()?)?;
+                self.refuse_pending_local_removals()?;
+                ledger.raise(self.highest_known_generation()?)?;
                 // Bind first, so that the local ledger is never used again, even if the registration fails.
-                self.bind(ledger, id, None)?;
+                self.record_joined_ledger(ledger, id, None)?;
                 let bumped = ledger.bumped()?;
                 register()?;
-                self.bind(ledger, id, Some(bumped))
+                self.record_joined_ledger(ledger, id, Some(bumped))
             }
         }
     }
 
     /// Whether this storage has joined a fleet's ledger.
-    pub(super) fn is_bound(&self) -> Result<bool> {
+    pub(super) fn has_joined_fleet(&self) -> Result<bool> {
         Ok(self.database().read(read_binding)?.is_some())
     }
 
@@ -113,10 +113,15 @@ impl StorageFile {
     }
 
     /// Records the binding on the disk. Once the storage has registered, `registered` is the ledger's last bump.
-    fn bind(&self, ledger: &dyn Ledger, id: Uuid, registered: Option<Generation>) -> Result<()> {
+    fn record_joined_ledger(
+        &self,
+        ledger: &dyn Ledger,
+        id: Uuid,
+        registered: Option<Generation>,
+    ) -> Result<()> {
         let is_bumped = self.database().write(|tx| {
             let mut is_bumped = false;
-            let mut table = tx.open_table(COORDINATOR)?;
+            let mut table = tx.open_table(FLEET_BINDING)?;
             table.insert("ledger", id.to_string().as_str())?;
             table.insert("name", ledger.coordinator().as_str())?;
             if let Some(bumped) = registered {
@@ -137,7 +142,7 @@ impl StorageFile {
             Ok(WriteOutcome::Changed(is_bumped))
         })?;
         if is_bumped {
-            self.last_requests().retain(|_, (_, mark)| *mark == last_requests::MISSED_MARK);
+            self.last_requests().retain(|_, (_, mark)| *mark == last_requests::MISSED_REMOVAL_MARK);
         }
         Ok(())
     }
@@ -158,7 +163,7 @@ impl StorageFile {
     /// Refuses a ledger that lacks a request or a generation which this storage knows.
     pub(super) fn require_up_to_date(&self, ledger: &dyn Ledger, standing: &StorageProgress) -> Result<()> {
         self.require_no_loss(ledger, standing)?;
-        let known = self.highest_known()?;
+        let known = self.highest_known_generation()?;
         if standing.highest < known {
             let what =
                 format!("its latest generation is {}, but this store has seen {known}", standing.highest);
@@ -167,7 +172,7 @@ impl StorageFile {
         Ok(())
     }
 
-    fn refuse_open_requests(&self) -> Result<()> {
+    fn refuse_pending_local_removals(&self) -> Result<()> {
         let own = LocalLedger::new(self.database().clone());
         match own.poll(self.identity()) {
             Err(e) if e.kind() == Kind::NotFound => Ok(()),
@@ -182,7 +187,7 @@ impl StorageFile {
     }
 
     /// The highest generation that this storage has applied, or has seen requested.
-    pub(super) fn highest_known(&self) -> Result<Generation> {
+    pub(super) fn highest_known_generation(&self) -> Result<Generation> {
         let own = LocalLedger::new(self.database().clone()).highest()?;
         let applied = self.applied();
         Ok(applied.tenants.values().copied().fold(applied.global.max(own), Generation::max))

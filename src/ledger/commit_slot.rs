@@ -10,27 +10,27 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 /// Length of the header, at the start of the file.
 pub(super) const HEADER_BYTES: usize = 320;
 
-const FLAGS: usize = 9;
+const FLAGS_OFFSET: usize = 9;
 const SECOND_IS_PRIMARY: u8 = 1;
 const TWO_PHASE_COMMIT: u8 = 4;
-const SLOTS: [usize; 2] = [64, 192];
+const SLOT_OFFSETS: [usize; 2] = [64, 192];
 /// The positions of two fields within a commit slot.
 const TRANSACTION_ID: std::ops::Range<usize> = 104..112;
 const CHECKSUM: std::ops::Range<usize> = 112..128;
 
 /// Edits a copy of the header so that redb chooses the newest commit, if the flags point to an older one.
-pub(super) fn follow_newest(header: &mut [u8]) {
-    let primary = usize::from(header[FLAGS] & SECOND_IS_PRIMARY);
+pub(super) fn point_flags_at_newest_commit(header: &mut [u8]) {
+    let primary = usize::from(header[FLAGS_OFFSET] & SECOND_IS_PRIMARY);
     let named = slot(header, primary);
     let other = slot(header, primary ^ 1);
     if has_valid_checksum(named) && has_valid_checksum(other) && transaction_id(other) > transaction_id(named)
     {
-        header[FLAGS] &= !TWO_PHASE_COMMIT;
+        header[FLAGS_OFFSET] &= !TWO_PHASE_COMMIT;
     }
 }
 
 fn slot(header: &[u8], n: usize) -> &[u8] {
-    &header[SLOTS[n]..SLOTS[n] + CHECKSUM.end]
+    &header[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + CHECKSUM.end]
 }
 
 fn has_valid_checksum(slot: &[u8]) -> bool {

@@ -10,7 +10,7 @@ use parking_lot::{MappedRwLockReadGuard, RwLock, RwLockReadGuard, RwLockWriteGua
 use redb::{Builder, Durability, ReadTransaction, ReadableDatabase, WriteTransaction};
 use uuid::Uuid;
 
-use super::backend::Backend;
+use super::backend::PreallocatingRedbFile;
 use super::failure::{catching_redb_panic, corrupt, is_caused_by_earlier_error};
 use super::tables;
 use crate::config::limits;
@@ -68,8 +68,8 @@ impl Database {
         if length > 0 {
             return Err(Error::new(Kind::Exists, "a new ledger needs an empty file"));
         }
-        let database = builder().create_with_backend(Backend::new(file))?;
-        let tx = begin(&database)?;
+        let database = redb_builder().create_with_backend(PreallocatingRedbFile::new(file))?;
+        let tx = begin_durable_write(&database)?;
         tables::create_tables(&tx, storage)?;
         tx.commit()?;
         Ok(database.close()?)
@@ -86,12 +86,12 @@ impl Database {
         storage: Uuid,
         source: impl Fn() -> Result<File> + Send + Sync + 'static,
     ) -> Result<Arc<Database>> {
-        Database::open_with(path, storage, source, tables::check)
+        Database::open_with(path, storage, source, tables::check_tables_decode)
     }
 
     /// Like [`Database::open`], for a ledger that is new or has just passed [`super::look`] under the store's lock.
     /// It does not decode the kept requests again, since clients wait for a start.
-    pub(crate) fn open_after_look(
+    pub(crate) fn open_already_checked(
         path: &Path,
         storage: Uuid,
         source: impl Fn() -> Result<File> + Send + Sync + 'static,
@@ -115,7 +115,7 @@ impl Database {
             #[cfg(test)]
             faults: Arc::default(),
         };
-        database.transact(|_| Ok(()), Ok)?;
+        database.transact_reopening_on_error(|_| Ok(()), Ok)?;
         Ok(Arc::new(database))
     }
 
@@ -131,7 +131,12 @@ impl Database {
     /// Runs `work` in a read transaction. If another transaction's I/O error makes it fail, it runs once more, so that the
     /// caller gets either a result or an error of its own.
     pub(super) fn read<T>(&self, work: impl Fn(&ReadTransaction) -> Result<T>) -> Result<T> {
-        let run = || self.transact(|database| database.begin_read().map_err(Into::into), |tx| work(&tx));
+        let run = || {
+            self.transact_reopening_on_error(
+                |database| database.begin_read().map_err(Into::into),
+                |tx| work(&tx),
+            )
+        };
         match run() {
             Err(e) if is_caused_by_earlier_error(&e) => run(),
             done => done,
@@ -144,8 +149,8 @@ impl Database {
         &self,
         work: impl FnOnce(&WriteTransaction) -> Result<WriteOutcome<T>>,
     ) -> Result<T> {
-        self.require_in_place()?;
-        let value = self.transact(begin, |tx| match work(&tx)? {
+        self.require_file_not_replaced()?;
+        let value = self.transact_reopening_on_error(begin_durable_write, |tx| match work(&tx)? {
             WriteOutcome::Changed(value) => {
                 tx.commit()?;
                 Ok(value)
@@ -156,13 +161,13 @@ impl Database {
             }
         })?;
         // Check again: the file may have been unlinked meanwhile, and success promises that the next start sees the change.
-        self.require_in_place()?;
+        self.require_file_not_replaced()?;
         Ok(value)
     }
 
     /// Fails unless the path still leads to the file that was opened first. That file stays open even then, because it may
     /// be the only copy of the recorded requests.
-    fn require_in_place(&self) -> Result<()> {
+    fn require_file_not_replaced(&self) -> Result<()> {
         let opened = self.file.get().copied();
         match (self.source)().and_then(|file| device_and_inode_of(&file)) {
             Ok(named) if opened.is_none_or(|opened| opened == named) => Ok(()),
@@ -185,7 +190,7 @@ impl Database {
 
     /// Begins a transaction and runs `work` in it. If the transaction cannot begin because of an earlier I/O error, the
     /// file is reopened and the transaction is begun once more.
-    fn transact<X, T>(
+    fn transact_reopening_on_error<X, T>(
         &self,
         begin: impl Fn(&redb::Database) -> Result<X>,
         work: impl FnOnce(X) -> Result<T>,
@@ -230,7 +235,7 @@ impl Database {
             let mut slot = self.open.write();
             if slot.is_none() {
                 if self.file.get().is_some() {
-                    self.require_in_place()?;
+                    self.require_file_not_replaced()?;
                 }
                 let explained =
                     |e: Error| if e.kind() == Kind::Corrupt { damaged_error(&self.path, &e) } else { e };
@@ -249,13 +254,13 @@ impl Database {
             return Err(corrupt("it is empty"));
         }
         #[allow(unused_mut)]
-        let mut backend = Backend::new(file);
+        let mut backend = PreallocatingRedbFile::new(file);
         #[cfg(test)]
         {
             backend.faults = self.faults.clone();
         }
-        let database = builder().create_with_backend(backend)?;
-        let check = if self.file.get().is_none() { self.first_check } else { tables::check };
+        let database = redb_builder().create_with_backend(backend)?;
+        let check = if self.file.get().is_none() { self.first_check } else { tables::check_tables_decode };
         check(&database.begin_read()?, self.storage)?;
         self.file.get_or_init(|| identity);
         Ok(database)
@@ -296,13 +301,13 @@ fn device_and_inode_of(file: &File) -> Result<(u64, u64)> {
     Ok((found.dev(), found.ino()))
 }
 
-pub(super) fn builder() -> Builder {
+pub(super) fn redb_builder() -> Builder {
     let mut builder = Builder::new();
     builder.set_cache_size(limits::LEDGER_CACHE_BYTES).set_check_integrity_on_open(true);
     builder
 }
 
-fn begin(database: &redb::Database) -> Result<WriteTransaction> {
+fn begin_durable_write(database: &redb::Database) -> Result<WriteTransaction> {
     let mut tx = database.begin_write()?;
     tx.set_two_phase_commit(true);
     tx.set_durability(Durability::Immediate)?;

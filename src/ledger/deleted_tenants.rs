@@ -9,7 +9,7 @@ use redb::ReadableTable;
 use super::baseline::Baseline;
 use super::database::WriteOutcome;
 use super::fleet::StorageProgress;
-use super::last_requests::MISSED_MARK;
+use super::last_requests::MISSED_REMOVAL_MARK;
 use super::local::LocalLedger;
 use super::request::Pending;
 use super::storage::StorageFile;
@@ -21,7 +21,7 @@ use crate::scope::{Generation, Mode, Scope};
 impl StorageFile {
     /// Records the pending requests of `standing` on the disk, and adopts the ledger's baseline. Adds to `standing` the
     /// removals that this disk has not applied although the ledger has dropped them. Returns whether the baseline was new.
-    pub(crate) fn follow(
+    pub(crate) fn sync_requests_and_baseline(
         &self,
         ledger: &dyn Ledger,
         standing: &mut StorageProgress,
@@ -32,13 +32,13 @@ impl StorageFile {
         if is_new {
             let baseline = ledger.baseline()?;
             // This comes first, because recording newer requests would hide how outdated the disk is.
-            self.note_missed(&baseline, standing.joined_after, tenants)?;
+            self.record_missed_removals(&baseline, standing.joined_after, tenants)?;
             self.raise_baseline(&baseline)?;
             standing.baseline = standing.baseline.max(baseline.generation);
             *followed = standing.baseline_mark;
         }
         self.drop_applied_requests(standing.baseline)?;
-        self.acknowledge_dropped(ledger, standing);
+        self.acknowledge_dropped_markers(ledger, standing);
         self.add_missed_removals(standing);
         self.note_asked(standing)?;
         Ok(is_new)
@@ -46,9 +46,10 @@ impl StorageFile {
 
     /// Takes the removals out of `standing` whose marker this disk has dropped, and only acknowledges them. A restored
     /// ledger asks for them again, although their tenant may have returned with new values.
-    fn acknowledge_dropped(&self, ledger: &dyn Ledger, standing: &mut StorageProgress) {
-        let is_dropped =
-            |p: &mut Pending| self.is_over(&p.scope, p.generation) && !self.covers(&p.scope, p.generation);
+    fn acknowledge_dropped_markers(&self, ledger: &dyn Ledger, standing: &mut StorageProgress) {
+        let is_dropped = |p: &mut Pending| {
+            self.has_finished_removal(&p.scope, p.generation) && !self.covers(&p.scope, p.generation)
+        };
         for Pending { scope, generation, .. } in standing.pending.extract_if(.., is_dropped) {
             if let Err(e) = ledger.ack(self.identity(), &scope, generation) {
                 log::warn!("cannot acknowledge removal {generation} of {scope} again yet: {e}");
@@ -57,13 +58,13 @@ impl StorageFile {
     }
 
     /// Records a missed removal for each tenant whose baseline is above every generation that this disk knows.
-    fn note_missed(
+    fn record_missed_removals(
         &self,
         baseline: &Baseline,
         joined_after: Generation,
         tenants: impl FnOnce() -> Result<BTreeSet<Tenant>>,
     ) -> Result<()> {
-        let known = self.highest_known()?.max(joined_after);
+        let known = self.highest_known_generation()?.max(joined_after);
         if known >= baseline.generation {
             return Ok(());
         }
@@ -89,7 +90,7 @@ impl StorageFile {
     pub(crate) fn add_missed_removals(&self, standing: &mut StorageProgress) {
         for (scope, (generation, mark)) in self.last_requests().iter() {
             let is_pending = |pending: &Pending| pending.scope == *scope && pending.generation >= *generation;
-            if (*generation <= standing.baseline || *mark == MISSED_MARK)
+            if (*generation <= standing.baseline || *mark == MISSED_REMOVAL_MARK)
                 && !self.covers(scope, *generation)
                 && !standing.pending.iter().any(is_pending)
             {
@@ -109,7 +110,7 @@ impl StorageFile {
     fn drop_applied_requests(&self, last: Generation) -> Result<()> {
         let mut asked = self.last_requests().clone();
         asked.retain(|scope, (generation, mark)| {
-            (*generation <= last || *mark == MISSED_MARK) && self.covers(scope, *generation)
+            (*generation <= last || *mark == MISSED_REMOVAL_MARK) && self.covers(scope, *generation)
         });
         if asked.is_empty() {
             return Ok(());
@@ -165,7 +166,7 @@ impl StorageFile {
     pub(crate) fn drop_tenants(&self, tenants: &[&Tenant]) -> Result<()> {
         let baseline = self.baseline();
         let dropped = self.database().write(|tx| {
-            let mut applied = tx.open_table(tables::APPLIED)?;
+            let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
             let mut floors = tx.open_table(tables::FLOORS)?;
             let mut watermarks = tx.open_table(tables::WATERMARKS)?;
             let mut asked = tx.open_table(tables::LAST_REQUESTS)?;

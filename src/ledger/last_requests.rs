@@ -19,11 +19,11 @@ use crate::error::{Error, Kind, Result};
 use crate::scope::{Generation, Scope};
 
 /// The mark of a removal that this disk has missed, and that the ledger had dropped when the disk noted it.
-pub(super) const MISSED_MARK: Uuid = Uuid::nil();
+pub(super) const MISSED_REMOVAL_MARK: Uuid = Uuid::nil();
 
 /// Forgets the recorded requests after a `fencefs bump`. Missed removals stay, because no ledger asks for them again.
 pub(super) fn forget_after_bump(tx: &WriteTransaction) -> Result<()> {
-    Ok(tx.open_table(LAST_REQUESTS)?.retain(|_, (_, mark)| mark == MISSED_MARK.as_u128())?)
+    Ok(tx.open_table(LAST_REQUESTS)?.retain(|_, (_, mark)| mark == MISSED_REMOVAL_MARK.as_u128())?)
 }
 
 impl StorageFile {
@@ -31,19 +31,19 @@ impl StorageFile {
     pub fn note_asked(&self, standing: &StorageProgress) -> Result<()> {
         let mut now = LastRequests::new();
         for pending in &standing.pending {
-            let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED_MARK);
+            let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED_REMOVAL_MARK);
             now.insert(pending.scope.clone(), (pending.generation, mark));
         }
         let is_known = |(scope, request): (&Scope, &(Generation, Uuid))| {
             self.last_requests().get(scope) == Some(request)
         };
-        if now.iter().all(is_known) || !self.is_bound()? {
+        if now.iter().all(is_known) || !self.has_joined_fleet()? {
             return Ok(());
         }
         self.database().write(|tx| {
-            let mut sequence = tx.open_table(tables::SEQUENCE)?;
+            let mut sequence = tx.open_table(tables::HIGHEST_GENERATION)?;
             let highest = now.values().map(|(generation, _)| *generation).max().unwrap_or_default();
-            if tables::sequence(&sequence)? < highest {
+            if tables::read_highest_generation(&sequence)? < highest {
                 sequence.insert((), highest.0)?;
             }
             for asked in &standing.pending {
@@ -67,7 +67,7 @@ impl StorageFile {
             .iter()
             .map(|(scope, (generation, _))| (scope.clone(), *generation))
             .collect();
-        Ok(self.is_bound()?.then_some(asked))
+        Ok(self.has_joined_fleet()?.then_some(asked))
     }
 
     /// Fails if the ledger has lost a request that this storage has recorded.
@@ -79,7 +79,7 @@ impl StorageFile {
         for (scope, (generation, mark)) in asked {
             if standing.acked.covers(&scope, generation)
                 || generation <= standing.baseline
-                || mark == MISSED_MARK
+                || mark == MISSED_REMOVAL_MARK
             {
                 continue;
             }

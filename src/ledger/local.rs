@@ -57,8 +57,8 @@ impl Ledger for LocalLedger {
 
     fn raise(&self, least: Generation) -> Result<()> {
         self.database.write(|tx| {
-            let mut sequence = tx.open_table(tables::SEQUENCE)?;
-            if tables::sequence(&sequence)? >= least {
+            let mut sequence = tx.open_table(tables::HIGHEST_GENERATION)?;
+            if tables::read_highest_generation(&sequence)? >= least {
                 return Ok(WriteOutcome::Unchanged(()));
             }
             sequence.insert((), least.0)?;
@@ -72,8 +72,8 @@ impl Ledger for LocalLedger {
             let before = tables::member(&storages, storage)?;
             if before.is_none() {
                 // A new storage has no values that earlier requests remove, so it counts as having acknowledged them.
-                let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
-                let key = (storage.as_u128(), tables::GLOBAL);
+                let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
+                let key = (storage.as_u128(), tables::GLOBAL_SCOPE_KEY);
                 tx.open_table(tables::WATERMARKS)?.insert(key, highest.0)?;
             }
             let member = Member::after_registration(before, known, next)?;
@@ -87,24 +87,29 @@ impl Ledger for LocalLedger {
         rules::check_id(id)?;
         let submitted = self.database.write(|tx| {
             if let Some(id) = id {
-                let tables = [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID]
-                    .map(|table| tx.open_table(table));
-                if let Some(request) = request_by_id(&tx.open_table(tables::IDS)?, tables, id)? {
-                    return Ok(WriteOutcome::Unchanged(rules::answered(request, scope, mode)?));
+                let tables =
+                    [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS, tables::DROPPED_WITH_ID]
+                        .map(|table| tx.open_table(table));
+                if let Some(request) =
+                    request_by_id(&tx.open_table(tables::GENERATION_BY_REQUEST_ID)?, tables, id)?
+                {
+                    return Ok(WriteOutcome::Unchanged(rules::answer_repeated_submission(
+                        request, scope, mode,
+                    )?));
                 }
             }
-            let mut sequence = tx.open_table(tables::SEQUENCE)?;
-            let generation = Generation(tables::sequence(&sequence)?.0 + 1);
+            let mut sequence = tx.open_table(tables::HIGHEST_GENERATION)?;
+            let generation = Generation(tables::read_highest_generation(&sequence)?.0 + 1);
             sequence.insert((), generation.0)?;
             raise_floor(tx, scope, mode, generation)?;
             if let Some(id) = id {
-                tx.open_table(tables::IDS)?.insert(id, generation.0)?;
+                tx.open_table(tables::GENERATION_BY_REQUEST_ID)?.insert(id, generation.0)?;
             }
             let scope = scope.clone();
             let id = id.map(ToOwned::to_owned);
-            let request = Request::new(generation, scope, mode, id, targets(tx)?, now_ms());
+            let request = Request::new(generation, scope, mode, id, active_storages(tx)?, now_ms());
             RequestTables::open(tx)?.put(&request)?;
-            drop_oldest(tx, self.kept)?;
+            drop_oldest_complete_requests(tx, self.kept)?;
             step!("ledger.submit");
             Ok(WriteOutcome::Changed(Submitted { request, fresh: true }))
         })?;
@@ -121,8 +126,8 @@ impl Ledger for LocalLedger {
                 floors.push((tables::to_scope(scope.value())?, to_floor(floor.value())));
             }
             let acked = tables::watermarks(&tx.open_table(tables::WATERMARKS)?, storage)?;
-            let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
-            let pending = rules::pending(&floors, &acked);
+            let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
+            let pending = rules::pending_removals(&floors, &acked);
             Ok(StorageProgress { highest, acked, pending, ..StorageProgress::default() })
         })
     }
@@ -130,18 +135,18 @@ impl Ledger for LocalLedger {
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
         self.database.write(|tx| {
             Member::require_active(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
-            let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
+            let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
             let mut watermarks = tx.open_table(tables::WATERMARKS)?;
             let marks = covering_watermarks(&watermarks, storage, scope)?;
             let mut requests = RequestTables::open(tx)?;
             let kept = requests.get(generation)?;
-            if !rules::advances(scope, generation, highest, kept.as_ref(), &marks)? {
+            if !rules::ack_raises_watermark(scope, generation, highest, kept.as_ref(), &marks)? {
                 return Ok(WriteOutcome::Unchanged(()));
             }
             watermarks.insert((storage.as_u128(), tables::scope_key(scope)), generation.0)?;
             // The requests up to the previous watermark were acknowledged earlier, so only the later ones need an update.
             let after = marks.of(scope).max(marks.global);
-            for mut request in requests.waiting_between(after, generation)? {
+            for mut request in requests.incomplete_between(after, generation)? {
                 if scope.includes(&request.scope) && request.waits_for(storage) {
                     request.acknowledge(storage, now_ms());
                     requests.put(&request)?;
@@ -156,7 +161,7 @@ impl Ledger for LocalLedger {
 
     fn note_failure(&self, generation: Generation, error: &str) -> Result<()> {
         self.database.write(|tx| {
-            let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
+            let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
             let mut requests = RequestTables::open(tx)?;
             match requests.get(generation)? {
                 Some(mut request) if request.state != RequestState::Complete => {
@@ -176,17 +181,19 @@ impl Ledger for LocalLedger {
     fn request(&self, name: &RequestName) -> Result<Request> {
         self.database.read(|tx| match name {
             RequestName::Id(id) => {
-                let tables = [tables::WAITING, tables::COMPLETE, tables::DROPPED_WITH_ID]
-                    .map(|table| tx.open_table(table));
-                request_by_id(&tx.open_table(tables::IDS)?, tables, id)?.ok_or_else(|| rules::no_such_id(id))
+                let tables =
+                    [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS, tables::DROPPED_WITH_ID]
+                        .map(|table| tx.open_table(table));
+                request_by_id(&tx.open_table(tables::GENERATION_BY_REQUEST_ID)?, tables, id)?
+                    .ok_or_else(|| rules::no_such_id(id))
             }
             RequestName::Generation(generation) => {
-                for table in [tables::WAITING, tables::COMPLETE] {
+                for table in [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS] {
                     if let Some(request) = get(&tx.open_table(table)?, *generation)? {
                         return Ok(request);
                     }
                 }
-                let highest = tables::sequence(&tx.open_table(tables::SEQUENCE)?)?;
+                let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
                 Err(if *generation > highest || *generation == Generation(0) {
                     rules::no_such_generation(*generation)
                 } else {
@@ -200,7 +207,7 @@ impl Ledger for LocalLedger {
     fn requests(&self) -> Result<Vec<Request>> {
         self.database.read(|tx| {
             let mut found = Vec::new();
-            for table in [tables::WAITING, tables::COMPLETE] {
+            for table in [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS] {
                 for request in tables::requests_in(tx.open_table(table)?.iter()?) {
                     found.push(request?);
                 }
@@ -212,7 +219,7 @@ impl Ledger for LocalLedger {
 
     fn unfinished(&self) -> Result<BTreeMap<Generation, Scope>> {
         self.database.read(|tx| {
-            let waiting = tx.open_table(tables::WAITING)?;
+            let waiting = tx.open_table(tables::INCOMPLETE_REQUESTS)?;
             tables::requests_in(waiting.iter()?)
                 .map(|request| request.map(|r| (r.generation, r.scope)))
                 .collect()
@@ -220,7 +227,7 @@ impl Ledger for LocalLedger {
     }
 
     fn highest(&self) -> Result<Generation> {
-        self.database.read(|tx| tables::sequence(&tx.open_table(tables::SEQUENCE)?))
+        self.database.read(|tx| tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?))
     }
 
     fn forget(&self, storage: Uuid) -> Result<()> {
@@ -233,9 +240,9 @@ impl Ledger for LocalLedger {
             let retired = row::to_text(&Member { retired: true, ..member });
             storages.insert(storage.as_u128(), retired.as_str())?;
             let mut requests = RequestTables::open(tx)?;
-            for mut request in requests.waiting_between(Generation(0), Generation(u64::MAX))? {
+            for mut request in requests.incomplete_between(Generation(0), Generation(u64::MAX))? {
                 if request.waits_for(storage) {
-                    request.retire(storage, now_ms());
+                    request.note_target_retired(storage, now_ms());
                     requests.put(&request)?;
                 }
             }
@@ -254,8 +261,8 @@ struct RequestTables<'tx> {
 impl<'tx> RequestTables<'tx> {
     fn open(tx: &'tx WriteTransaction) -> Result<Self> {
         Ok(RequestTables {
-            waiting: tx.open_table(tables::WAITING)?,
-            complete: tx.open_table(tables::COMPLETE)?,
+            waiting: tx.open_table(tables::INCOMPLETE_REQUESTS)?,
+            complete: tx.open_table(tables::COMPLETE_REQUESTS)?,
         })
     }
 
@@ -279,7 +286,7 @@ impl<'tx> RequestTables<'tx> {
     }
 
     /// The incomplete requests whose generation is greater than `above` and at most `last`.
-    fn waiting_between(&self, above: Generation, last: Generation) -> Result<Vec<Request>> {
+    fn incomplete_between(&self, above: Generation, last: Generation) -> Result<Vec<Request>> {
         tables::requests_in(self.waiting.range(above.0.saturating_add(1)..=last.0)?).collect()
     }
 }
@@ -327,7 +334,7 @@ pub(super) fn raise_floor(
 }
 
 /// Every storage that is registered and not retired.
-fn targets(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
+fn active_storages(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
     let mut targets = Vec::new();
     for entry in tx.open_table(tables::STORAGES)?.iter()? {
         let (storage, text) = entry?;
@@ -354,10 +361,10 @@ fn covering_watermarks(
 }
 
 /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all.
-fn drop_oldest(tx: &WriteTransaction, kept: HistoryLimits) -> Result<()> {
-    let mut complete = tx.open_table(tables::COMPLETE)?;
+fn drop_oldest_complete_requests(tx: &WriteTransaction, kept: HistoryLimits) -> Result<()> {
+    let mut complete = tx.open_table(tables::COMPLETE_REQUESTS)?;
     let mut past = tx.open_table(tables::DROPPED_WITH_ID)?;
-    let mut ids = tx.open_table(tables::IDS)?;
+    let mut ids = tx.open_table(tables::GENERATION_BY_REQUEST_ID)?;
     for _ in 0..limits::DROPPED_AT_ONCE {
         let Some(request) = pop_oldest_over_limit(&mut complete, kept.requests)? else { break };
         if request.id.is_some() {

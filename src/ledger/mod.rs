@@ -65,7 +65,7 @@ pub use local::LocalLedger;
 pub use markers::Applied;
 pub use request::{Pending, Request, RequestName, RequestState, Submitted};
 pub use storage::StorageFile;
-pub(crate) use summary::look_in_place;
+pub(crate) use summary::summarise_without_copy;
 pub use summary::{LedgerSummary, look};
 pub use trouble::{Lasting, Trouble};
 

@@ -13,13 +13,13 @@ const BLOCK_BYTES: u64 = 4096;
 
 /// A file with changes that exist only in memory. Nobody may write the file itself meanwhile.
 #[derive(Debug)]
-pub(super) struct Overlay {
+pub(super) struct CopyOnWriteFileView {
     file: File,
-    changes: Mutex<Changes>,
+    changes: Mutex<InMemoryFileChanges>,
 }
 
 #[derive(Debug)]
-struct Changes {
+struct InMemoryFileChanges {
     length: u64,
     /// The file's bytes from this offset on read as zeros, because the view was once truncated to this length.
     file_end: u64,
@@ -28,15 +28,19 @@ struct Changes {
 }
 
 /// The part of a read or write that lies in one block.
-struct Piece {
+struct BlockSlice {
     block: u64,
     in_block: Range<usize>,
     in_buffer: Range<usize>,
 }
 
-impl Changes {
+impl InMemoryFileChanges {
     /// Divides a read or write into blocks. Fails if it reaches beyond the end.
-    fn pieces(&self, offset: u64, bytes: usize) -> io::Result<impl Iterator<Item = Piece> + use<>> {
+    fn split_into_blocks(
+        &self,
+        offset: u64,
+        bytes: usize,
+    ) -> io::Result<impl Iterator<Item = BlockSlice> + use<>> {
         let end = offset.checked_add(bytes as u64).filter(|end| *end <= self.length);
         let end =
             end.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "beyond the end of the file"))?;
@@ -45,7 +49,7 @@ impl Changes {
             let from = offset.max(block_start);
             let to = end.min(block_start + BLOCK_BYTES);
             let relative_to = |start: u64| (from - start) as usize..(to - start) as usize;
-            Piece { block, in_block: relative_to(block_start), in_buffer: relative_to(offset) }
+            BlockSlice { block, in_block: relative_to(block_start), in_buffer: relative_to(offset) }
         }))
     }
 
@@ -58,20 +62,23 @@ impl Changes {
     }
 }
 
-impl Overlay {
-    pub(super) fn new(file: File, length: u64) -> Overlay {
-        Overlay { file, changes: Mutex::new(Changes { length, file_end: length, blocks: BTreeMap::new() }) }
+impl CopyOnWriteFileView {
+    pub(super) fn new(file: File, length: u64) -> CopyOnWriteFileView {
+        CopyOnWriteFileView {
+            file,
+            changes: Mutex::new(InMemoryFileChanges { length, file_end: length, blocks: BTreeMap::new() }),
+        }
     }
 }
 
-impl StorageBackend for Overlay {
+impl StorageBackend for CopyOnWriteFileView {
     fn len(&self) -> io::Result<u64> {
         Ok(self.changes.lock().length)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let changes = self.changes.lock();
-        let pieces = changes.pieces(offset, out.len())?;
+        let pieces = changes.split_into_blocks(offset, out.len())?;
         changes.read_file(&self.file, offset, out)?;
         for piece in pieces {
             if let Some(block) = changes.blocks.get(&piece.block) {
@@ -98,7 +105,7 @@ impl StorageBackend for Overlay {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut changes = self.changes.lock();
-        for piece in changes.pieces(offset, data.len())? {
+        for piece in changes.split_into_blocks(offset, data.len())? {
             let mut block = vec![0; BLOCK_BYTES as usize];
             changes.read_file(&self.file, piece.block * BLOCK_BYTES, &mut block)?;
             let block = changes.blocks.entry(piece.block).or_insert(block);
@@ -123,7 +130,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&original, 0).unwrap();
         for _ in 0..50 {
-            let overlay = Overlay::new(file.try_clone().unwrap(), 10_000);
+            let overlay = CopyOnWriteFileView::new(file.try_clone().unwrap(), 10_000);
             let copy = InMemoryBackend::new();
             copy.set_len(10_000).unwrap();
             copy.write(0, &original).unwrap();

@@ -86,7 +86,7 @@ impl Floor {
 /// may succeed while another tenant blocks the global one. Acknowledging a global request acknowledges every earlier
 /// request, so the global removal is physical if any physical floor is pending. Otherwise a logical global request would
 /// report a tenant's files as deleted.
-pub(super) fn pending(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending> {
+pub(super) fn pending_removals(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending> {
     let open = |scope: &Scope, generation| !marks.covers(scope, generation);
     let any_physical = floors.iter().any(|(scope, floor)| open(scope, floor.physical));
     let mut found: Vec<Pending> = floors
@@ -104,7 +104,7 @@ pub(super) fn pending(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending
 
 /// Returns whether an acknowledgement raises a watermark, or an error if it is invalid. `kept` is the request of that
 /// generation, or `None` if it was dropped, which happens only after all its targets have acknowledged it.
-pub(super) fn advances(
+pub(super) fn ack_raises_watermark(
     scope: &Scope,
     generation: Generation,
     highest: Generation,
@@ -164,7 +164,7 @@ fn is_invisible(c: char) -> bool {
 }
 
 /// Answers a submission whose id belongs to an existing `request`. Fails if the scope or the mode differs.
-pub(super) fn answered(request: Request, scope: &Scope, mode: Mode) -> Result<Submitted> {
+pub(super) fn answer_repeated_submission(request: Request, scope: &Scope, mode: Mode) -> Result<Submitted> {
     if request.scope != *scope || request.mode != mode {
         return Err(invalid(format!(
             "this id was already used for generation {}, a {} removal of {}; use another id",
@@ -201,7 +201,7 @@ impl Request {
             submitted_ms: now_ms,
             completed_ms: None,
         };
-        request.settle(now_ms);
+        request.complete_if_no_target_waits(now_ms);
         request
     }
 
@@ -209,15 +209,15 @@ impl Request {
     pub(super) fn acknowledge(&mut self, storage: Uuid, now_ms: u64) {
         if self.waits_for(storage) {
             self.acked.push(storage);
-            self.settle(now_ms);
+            self.complete_if_no_target_waits(now_ms);
         }
     }
 
     /// Records that the target `storage` was retired and will never apply this request, which may complete it.
-    pub(super) fn retire(&mut self, storage: Uuid, now_ms: u64) {
+    pub(super) fn note_target_retired(&mut self, storage: Uuid, now_ms: u64) {
         if self.waits_for(storage) {
             self.retired.push(storage);
-            self.settle(now_ms);
+            self.complete_if_no_target_waits(now_ms);
         }
     }
 
@@ -244,7 +244,7 @@ impl Request {
         self.targets.contains(&storage) && !self.acked.contains(&storage) && !self.retired.contains(&storage)
     }
 
-    fn settle(&mut self, now_ms: u64) {
+    fn complete_if_no_target_waits(&mut self, now_ms: u64) {
         if !self.targets.iter().any(|target| self.waits_for(*target)) {
             self.state = RequestState::Complete;
             (self.last_error, self.failed_ms) = (None, None);

@@ -28,14 +28,14 @@ pub struct StorageFile {
     baseline: RwLock<Arc<Baseline>>,
     /// The mark (random ID) of the fleet's baseline that this process adopted last. Locked while it adopts one.
     pub(super) followed_baseline: Mutex<Option<Uuid>>,
-    tokens: Mutex<Tokens>,
+    tokens: Mutex<RegistrationTokens>,
     /// The last request of the fleet for each scope: a copy of the table `LAST_REQUESTS`.
     last_requests: Mutex<LastRequests>,
 }
 
 /// Every token that the ledger may have for this storage, oldest first. There are several if replies were lost.
 #[derive(Debug)]
-struct Tokens {
+struct RegistrationTokens {
     known: Vec<Token>,
     /// Whether this process made the last token, and may therefore offer it again.
     last_is_own: bool,
@@ -49,9 +49,13 @@ impl StorageFile {
             for entry in tx.open_table(tables::TOKENS)?.iter()? {
                 known.push(Uuid::from_u128(entry?.1.value()));
             }
-            Ok((tables::applied(&tx.open_table(tables::APPLIED)?)?, known, tables::last_requests(tx)?))
+            Ok((
+                tables::read_applied_markers(&tx.open_table(tables::APPLIED_MARKERS)?)?,
+                known,
+                tables::last_requests(tx)?,
+            ))
         })?;
-        let tokens = Mutex::new(Tokens { known, last_is_own: false });
+        let tokens = Mutex::new(RegistrationTokens { known, last_is_own: false });
         let identity = database.read(tables::new_identity)?.unwrap_or(database.storage());
         Ok(StorageFile {
             identity: RwLock::new(identity),
@@ -79,7 +83,7 @@ impl StorageFile {
             replace_tokens(tx, &[token])?;
             Ok(WriteOutcome::Changed(()))
         })?;
-        *tokens = Tokens { known: vec![token], last_is_own: false };
+        *tokens = RegistrationTokens { known: vec![token], last_is_own: false };
         *self.identity.write() = identity;
         Ok(())
     }
@@ -111,7 +115,7 @@ impl StorageFile {
     }
 
     /// The epoch that programs see for a tenant whose epoch on this disk is `stored`. It is the same on all hosts.
-    pub(crate) fn shown_epoch(&self, tenant: &Tenant, stored: Epoch) -> Epoch {
+    pub(crate) fn epoch_shown_to_programs(&self, tenant: &Tenant, stored: Epoch) -> Epoch {
         // Read the baseline last, because it is raised before the numbers that it replaces are dropped.
         let removed = self.before_joining.read().epoch_of(tenant).max(stored);
         removed.max(self.baseline.read().of(tenant).into())
@@ -148,7 +152,7 @@ impl StorageFile {
     }
 
     /// Whether a request has been applied, also if its marker was dropped since.
-    pub(crate) fn is_over(&self, scope: &Scope, generation: Generation) -> bool {
+    pub(crate) fn has_finished_removal(&self, scope: &Scope, generation: Generation) -> bool {
         let is_dropped =
             |tenant| generation <= self.baseline().of(tenant) && !self.last_requests().contains_key(scope);
         self.covers(scope, generation) || scope.tenant().is_some_and(is_dropped)
@@ -162,14 +166,14 @@ impl StorageFile {
     /// Raises the marker of `scope`, on the disk first and then in memory. `deleted` counts the removal's records.
     pub fn mark(&self, scope: &Scope, generation: Generation, deleted: u64) -> Result<()> {
         self.database.write(|tx| {
-            let mut applied = tx.open_table(tables::APPLIED)?;
+            let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
             let key = tables::scope_key(scope);
             let before = applied.get(key)?.map_or(0, |entry| entry.value());
             if before >= generation.0 {
                 return Ok(WriteOutcome::Unchanged(()));
             }
             applied.insert(key, generation.0)?;
-            tables::note_deleted(tx, scope, generation, deleted)?;
+            tables::record_deleted_count(tx, scope, generation, deleted)?;
             step!("ledger.marker");
             Ok(WriteOutcome::Changed(()))
         })?;
@@ -179,14 +183,14 @@ impl StorageFile {
     }
 
     /// Writes the markers of several removals in one transaction. The store must hold no value that they would remove.
-    pub(crate) fn mark_all(&self, removed: &Applied) -> Result<()> {
+    pub(crate) fn write_applied_markers(&self, removed: &Applied) -> Result<()> {
         let mut newer = removed.scopes();
         newer.retain(|(scope, generation)| !self.covers(scope, *generation));
         if newer.is_empty() {
             return Ok(());
         }
         self.database.write(|tx| {
-            let mut applied = tx.open_table(tables::APPLIED)?;
+            let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
             for (scope, generation) in &newer {
                 applied.insert(tables::scope_key(scope), generation.0)?;
             }
@@ -229,7 +233,7 @@ impl StorageFile {
         let next = Uuid::new_v4();
         let known: Vec<Token> = tokens.known.iter().copied().chain([next]).collect();
         self.write_tokens(&known)?;
-        *tokens = Tokens { known, last_is_own: true };
+        *tokens = RegistrationTokens { known, last_is_own: true };
         Ok(next)
     }
 
@@ -238,7 +242,7 @@ impl StorageFile {
         let mut tokens = self.tokens.lock();
         self.write_tokens(&[token])?;
         // The next registration must offer a new token, so that a copy of the disk with this one is detected.
-        *tokens = Tokens { known: vec![token], last_is_own: false };
+        *tokens = RegistrationTokens { known: vec![token], last_is_own: false };
         Ok(())
     }
 

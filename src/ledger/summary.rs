@@ -11,16 +11,16 @@ use uuid::Uuid;
 
 use super::backend::read_ahead;
 use super::baseline::Baseline;
-use super::commit_slot::{HEADER_BYTES, follow_newest};
-use super::database::{builder, damaged_error};
+use super::commit_slot::{HEADER_BYTES, point_flags_at_newest_commit};
+use super::database::{damaged_error, redb_builder};
 use super::failure::{catching_redb_panic, corrupt};
 use super::markers::Applied;
-use super::overlay::Overlay;
+use super::overlay::CopyOnWriteFileView;
 use super::tables;
 use crate::error::{Error, Kind, Result};
 
 /// The file is copied in pieces, because a second buffer of its size would double the page faults.
-const PIECE_BYTES: usize = 64 << 10;
+const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 /// The removals that a ledger's file records, and whether its storage has ever been in use.
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
 }
 
 /// Like [`look`], without the cost of a copy. The caller must hold the store's lock, so that nobody writes the file.
-pub(crate) fn look_in_place(path: &Path, storage: Uuid, file: File) -> Result<LedgerSummary> {
+pub(crate) fn summarise_without_copy(path: &Path, storage: Uuid, file: File) -> Result<LedgerSummary> {
     summarise(path, storage, || overlay_of(file))
 }
 
@@ -52,7 +52,7 @@ fn summarise<B: StorageBackend>(
     view: impl FnOnce() -> Result<B>,
 ) -> Result<LedgerSummary> {
     let seen = catching_redb_panic(|| {
-        let database = builder().create_with_backend(view()?)?;
+        let database = redb_builder().create_with_backend(view()?)?;
         read_summary(&database, storage)
     });
     seen.map_err(|e| if e.kind() == Kind::Corrupt { damaged_error(path, &e) } else { e })
@@ -66,14 +66,14 @@ fn length_of(file: &File) -> Result<u64> {
     Ok(length)
 }
 
-fn overlay_of(file: File) -> Result<Overlay> {
+fn overlay_of(file: File) -> Result<CopyOnWriteFileView> {
     let length = length_of(&file)?;
     read_ahead(&file);
-    let overlay = Overlay::new(file, length);
+    let overlay = CopyOnWriteFileView::new(file, length);
     let unreadable = |e| Error::os("cannot read the ledger", e);
     let mut header = [0; HEADER_BYTES];
     overlay.read(0, &mut header).map_err(unreadable)?;
-    follow_newest(&mut header);
+    point_flags_at_newest_commit(&mut header);
     overlay.write(0, &header).map_err(unreadable)?;
     Ok(overlay)
 }
@@ -83,12 +83,12 @@ fn copy_of(file: &File) -> Result<InMemoryBackend> {
     let not_copied = |e| corrupt(format!("it cannot be copied: {e}"));
     let copy = InMemoryBackend::new();
     copy.set_len(length).map_err(not_copied)?;
-    let mut buffer = vec![0; PIECE_BYTES];
-    for offset in (0..length).step_by(PIECE_BYTES) {
-        let piece = &mut buffer[..PIECE_BYTES.min((length - offset) as usize)];
+    let mut buffer = vec![0; COPY_CHUNK_BYTES];
+    for offset in (0..length).step_by(COPY_CHUNK_BYTES) {
+        let piece = &mut buffer[..COPY_CHUNK_BYTES.min((length - offset) as usize)];
         file.read_exact_at(piece, offset).map_err(|e| Error::os("cannot read the ledger", e))?;
         if offset == 0 {
-            follow_newest(piece);
+            point_flags_at_newest_commit(piece);
         }
         copy.write(offset, piece).map_err(not_copied)?;
     }
@@ -97,7 +97,7 @@ fn copy_of(file: &File) -> Result<InMemoryBackend> {
 
 fn read_summary(database: &redb::Database, storage: Uuid) -> Result<LedgerSummary> {
     let tx = database.begin_read()?;
-    tables::check(&tx, storage)?;
+    tables::check_tables_decode(&tx, storage)?;
     let removed = tables::latest_removals(&tx)?;
     let baseline = tables::baseline(&tx)?;
     Ok(LedgerSummary { removed, baseline, registered: !tx.open_table(tables::STORAGES)?.is_empty()? })

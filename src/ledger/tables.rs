@@ -26,10 +26,10 @@ pub(super) const NEW_IDENTITY: &str = "member";
 /// The storage's tokens, oldest first.
 pub(super) const TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
 /// The storage's markers: maps a scope to the highest generation applied.
-pub(super) const APPLIED: TableDefinition<&str, u64> = TableDefinition::new("applied");
+pub(super) const APPLIED_MARKERS: TableDefinition<&str, u64> = TableDefinition::new("applied");
 
 /// The highest generation that was assigned to a request.
-pub(super) const SEQUENCE: TableDefinition<(), u64> = TableDefinition::new("sequence");
+pub(super) const HIGHEST_GENERATION: TableDefinition<(), u64> = TableDefinition::new("sequence");
 /// Every storage that ever registered.
 pub(super) const STORAGES: TableDefinition<u128, &str> = TableDefinition::new("storages");
 /// Maps a scope to its floor: the highest generations of its physical and of its logical requests.
@@ -37,29 +37,29 @@ pub(super) const FLOORS: TableDefinition<&str, (u64, u64)> = TableDefinition::ne
 /// Maps a storage and a scope to the highest generation that the storage has acknowledged.
 pub(super) const WATERMARKS: TableDefinition<(u128, &str), u64> = TableDefinition::new("watermarks");
 /// The incomplete requests, by generation. They are never dropped.
-pub(super) const WAITING: TableDefinition<u64, &str> = TableDefinition::new("waiting");
+pub(super) const INCOMPLETE_REQUESTS: TableDefinition<u64, &str> = TableDefinition::new("waiting");
 /// The complete requests, by generation. The oldest are dropped.
-pub(super) const COMPLETE: TableDefinition<u64, &str> = TableDefinition::new("complete");
-/// The reduced form of the requests that were dropped from [`COMPLETE`] and had an id.
+pub(super) const COMPLETE_REQUESTS: TableDefinition<u64, &str> = TableDefinition::new("complete");
+/// The reduced form of the requests that were dropped from [`COMPLETE_REQUESTS`] and had an id.
 pub(super) const DROPPED_WITH_ID: TableDefinition<u64, &str> = TableDefinition::new("past");
 /// Maps a request's id to its generation.
-pub(super) const IDS: TableDefinition<&str, u64> = TableDefinition::new("ids");
+pub(super) const GENERATION_BY_REQUEST_ID: TableDefinition<&str, u64> = TableDefinition::new("ids");
 
 /// The format that this build writes.
 const FORMAT: &str = "1";
 
 /// The key of the global scope: no tenant has this name.
-pub(super) const GLOBAL: &str = "*";
+pub(super) const GLOBAL_SCOPE_KEY: &str = "*";
 /// Sorts after the key of every scope, and so serves as the end of a range.
 const AFTER_ALL_SCOPES: &str = "\x7f";
 
 pub(super) fn scope_key(scope: &Scope) -> &str {
-    scope.tenant().map_or(GLOBAL, Tenant::as_str)
+    scope.tenant().map_or(GLOBAL_SCOPE_KEY, Tenant::as_str)
 }
 
 pub(super) fn to_scope(key: &str) -> Result<Scope> {
     match key {
-        GLOBAL => Ok(Scope::Global),
+        GLOBAL_SCOPE_KEY => Ok(Scope::Global),
         name => Tenant::new(name.as_bytes()).map(Scope::Tenant).map_err(|e| corrupt(e.to_string())),
     }
 }
@@ -69,29 +69,29 @@ pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> 
     let mut identity = tx.open_table(IDENTITY)?;
     identity.insert("format", FORMAT)?;
     identity.insert("storage", storage.to_string().as_str())?;
-    tx.open_table(SEQUENCE)?.insert((), 0)?;
+    tx.open_table(HIGHEST_GENERATION)?.insert((), 0)?;
     tx.open_table(TOKENS)?;
-    tx.open_table(APPLIED)?;
+    tx.open_table(APPLIED_MARKERS)?;
     tx.open_table(STORAGES)?;
     tx.open_table(FLOORS)?;
     tx.open_table(WATERMARKS)?;
-    tx.open_table(WAITING)?;
-    tx.open_table(COMPLETE)?;
+    tx.open_table(INCOMPLETE_REQUESTS)?;
+    tx.open_table(COMPLETE_REQUESTS)?;
     tx.open_table(DROPPED_WITH_ID)?;
-    tx.open_table(IDS)?;
+    tx.open_table(GENERATION_BY_REQUEST_ID)?;
     Ok(())
 }
 
 /// Decodes the entries of the tables, so that damage is found at the open and not during a removal.
-pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
+pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     check_identity(tx, storage)?;
     new_identity(tx)?;
     baseline(tx)?;
     for entry in tx.open_table(TOKENS)?.iter()? {
         entry?;
     }
-    applied(&tx.open_table(APPLIED)?)?;
-    let highest = sequence(&tx.open_table(SEQUENCE)?)?;
+    read_applied_markers(&tx.open_table(APPLIED_MARKERS)?)?;
+    let highest = read_highest_generation(&tx.open_table(HIGHEST_GENERATION)?)?;
     for entry in tx.open_table(STORAGES)?.iter()? {
         row::from_text::<Member>(entry?.1.value())?;
     }
@@ -108,10 +108,10 @@ pub(super) fn check(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     for entry in tx.open_table(WATERMARKS)?.iter()? {
         to_scope(entry?.0.value().1)?;
     }
-    for table in [WAITING, COMPLETE, DROPPED_WITH_ID] {
+    for table in [INCOMPLETE_REQUESTS, COMPLETE_REQUESTS, DROPPED_WITH_ID] {
         requests_in(tx.open_table(table)?.iter()?).try_for_each(|request| request.map(drop))?;
     }
-    for entry in tx.open_table(IDS)?.iter()? {
+    for entry in tx.open_table(GENERATION_BY_REQUEST_ID)?.iter()? {
         entry?;
     }
     Ok(())
@@ -144,14 +144,14 @@ pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> 
     Ok(())
 }
 
-/// Reads the highest assigned generation from [`SEQUENCE`].
-pub(super) fn sequence(table: &impl ReadableTable<(), u64>) -> Result<Generation> {
+/// Reads the highest assigned generation from [`HIGHEST_GENERATION`].
+pub(super) fn read_highest_generation(table: &impl ReadableTable<(), u64>) -> Result<Generation> {
     let entry = table.get(())?.ok_or_else(|| corrupt("it has no generation counter"))?;
     Ok(Generation(entry.value()))
 }
 
-/// Reads the storage's markers from [`APPLIED`].
-pub(super) fn applied(table: &impl ReadableTable<&'static str, u64>) -> Result<Applied> {
+/// Reads the storage's markers from [`APPLIED_MARKERS`].
+pub(super) fn read_applied_markers(table: &impl ReadableTable<&'static str, u64>) -> Result<Applied> {
     let mut applied = Applied::default();
     for entry in table.iter()? {
         let (scope, generation) = entry?;
@@ -162,7 +162,7 @@ pub(super) fn applied(table: &impl ReadableTable<&'static str, u64>) -> Result<A
 
 /// The highest generation that was applied or requested for each scope.
 pub(super) fn latest_removals(tx: &ReadTransaction) -> Result<Applied> {
-    let mut removed = applied(&tx.open_table(APPLIED)?)?;
+    let mut removed = read_applied_markers(&tx.open_table(APPLIED_MARKERS)?)?;
     for entry in tx.open_table(FLOORS)?.iter()? {
         let (scope, floor) = entry?;
         let (physical, logical) = floor.value();
@@ -171,7 +171,7 @@ pub(super) fn latest_removals(tx: &ReadTransaction) -> Result<Applied> {
     Ok(removed)
 }
 
-/// The requests in a range of [`WAITING`], [`COMPLETE`] or [`DROPPED_WITH_ID`].
+/// The requests in a range of [`INCOMPLETE_REQUESTS`], [`COMPLETE_REQUESTS`] or [`DROPPED_WITH_ID`].
 pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<Item = Result<Request>> {
     range.map(|entry| {
         let (generation, text) = entry?;
@@ -225,7 +225,7 @@ pub(super) fn last_requests(tx: &ReadTransaction) -> Result<LastRequests> {
 pub(super) const DELETED_COUNTS: TableDefinition<u64, (&str, u64)> = TableDefinition::new("deleted");
 
 /// Records how many records a removal has deleted, and drops the oldest counts beyond the limit.
-pub(super) fn note_deleted(
+pub(super) fn record_deleted_count(
     tx: &WriteTransaction,
     scope: &Scope,
     generation: Generation,

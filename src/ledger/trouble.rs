@@ -37,12 +37,12 @@ impl Lasting {
     /// Records the operation's latest result, and logs when a failure begins or ends. `what` has the form "cannot ...".
     pub fn note<T>(&self, what: &str, done: &Result<T>) {
         match done {
-            Ok(_) => self.end(what),
-            Err(e) => self.begin(what, e),
+            Ok(_) => self.note_recovery(what),
+            Err(e) => self.note_failure(what, e),
         }
     }
 
-    fn begin(&self, what: &str, e: &Error) {
+    fn note_failure(&self, what: &str, e: &Error) {
         let mut known = self.0.lock();
         let since_ms = known.as_ref().filter(|known| known.kind == e.kind()).map(|known| known.since_ms);
         if since_ms.is_none() {
@@ -52,7 +52,7 @@ impl Lasting {
         *known = Some(Trouble { kind: e.kind(), why: e.to_string(), since_ms });
     }
 
-    fn end(&self, what: &str) {
+    fn note_recovery(&self, what: &str) {
         if let Some(over) = self.0.lock().take() {
             log::warn!("resolved after {} s: {what}", now_ms().saturating_sub(over.since_ms) / 1000);
         }

@@ -5,7 +5,7 @@
 //! alone, or a removal. The rules are those of Linux's generic_permission().
 
 use super::acl::Acl;
-use super::idmap::Mapping;
+use super::idmap::MountIdmap;
 use super::thread_status::ThreadStatus;
 
 /// Permission to read. These constants are the `rwx` bits of one class of a mode.
@@ -31,7 +31,7 @@ pub struct Credentials {
     /// The effective capabilities. Only root's count, since another user's may apply only in a user namespace.
     capabilities: u64,
     /// The mapping of an idmapped mount. It translates the IDs above, which are the host's, to those on files.
-    mapping: Option<Mapping>,
+    mapping: Option<MountIdmap>,
 }
 
 /// The attributes of a file that decide who may access it.
@@ -50,17 +50,17 @@ pub struct Guard<'a> {
 impl Credentials {
     /// The credentials of the thread `tid` that sent a request. Its groups and capabilities are read from /proc.
     pub fn of(uid: u32, gid: u32, tid: u32) -> Credentials {
-        Credentials::through(None, uid, gid, tid)
+        Credentials::through_idmap(None, uid, gid, tid)
     }
 
     /// Like [`Credentials::of`], for a request that may have come through an idmapped mount with this `mapping`.
-    pub(crate) fn through(mapping: Option<Mapping>, uid: u32, gid: u32, tid: u32) -> Credentials {
+    pub(crate) fn through_idmap(mapping: Option<MountIdmap>, uid: u32, gid: u32, tid: u32) -> Credentials {
         let status = ThreadStatus::of(tid);
         let groups = status.numbers("Groups");
         let effective = status.mask("CapEff");
         let capabilities = match &mapping {
             None if uid == 0 => effective.unwrap_or(u64::MAX),
-            Some(mapping) if mapping.users.on_files(uid) == 0 => effective.unwrap_or(0),
+            Some(mapping) if mapping.users.host_id_to_file_id(uid) == 0 => effective.unwrap_or(0),
             _ => 0,
         };
         Credentials { uid, gid, groups, capabilities, mapping }
@@ -81,21 +81,23 @@ impl Credentials {
     /// The known groups, in the IDs that files have.
     pub(crate) fn groups_on_files(&self) -> Vec<u32> {
         let groups = std::iter::once(&self.gid).chain(self.groups.iter().flatten());
-        groups.map(|gid| self.mapping.as_ref().map_or(*gid, |map| map.groups.on_files(*gid))).collect()
+        groups
+            .map(|gid| self.mapping.as_ref().map_or(*gid, |map| map.groups.host_id_to_file_id(*gid)))
+            .collect()
     }
 
     pub(crate) fn uid_on_files(&self) -> u32 {
-        self.mapping.as_ref().map_or(self.uid, |mapping| mapping.users.on_files(self.uid))
+        self.mapping.as_ref().map_or(self.uid, |mapping| mapping.users.host_id_to_file_id(self.uid))
     }
 
     /// Whether capabilities apply to a file with this owner. In a container they apply only to IDs that its mapping covers.
     fn capabilities_apply_to(&self, uid: u32, gid: Option<u32>) -> bool {
-        let covers = |map: &Mapping| map.users.covers(uid) && gid.is_none_or(|gid| map.groups.covers(gid));
+        let covers = |map: &MountIdmap| map.users.covers(uid) && gid.is_none_or(|gid| map.groups.covers(gid));
         self.mapping.as_ref().is_none_or(covers)
     }
 
     /// Whether a capability lets this user search directories whatever their permissions are.
-    pub(crate) fn searches_everywhere(&self) -> bool {
+    pub(crate) fn can_bypass_search_permission(&self) -> bool {
         self.capability_overrides(SEARCH, libc::S_IFDIR)
     }
 
@@ -105,7 +107,8 @@ impl Credentials {
 
     /// Whether the caller is a member of a group. If its supplementary groups are unknown, `if_unknown` is assumed.
     fn is_in_group(&self, gid: u32, if_unknown: bool) -> bool {
-        let is_it = |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.on_files(*own)) == gid;
+        let is_it =
+            |own: &u32| self.mapping.as_ref().map_or(*own, |map| map.groups.host_id_to_file_id(*own)) == gid;
         is_it(&self.gid) || self.groups.as_ref().map_or(if_unknown, |groups| groups.iter().any(is_it))
     }
 
@@ -196,7 +199,7 @@ mod tests {
     #[test]
     fn an_idmapped_mount_translates_users_and_groups() {
         let map = crate::os::idmap::IdMap(vec![[0, 100_000, 2000]]);
-        let mapping = Some(Mapping { users: map.clone(), groups: map });
+        let mapping = Some(MountIdmap { users: map.clone(), groups: map });
         let mapped = |who| Credentials { mapping: mapping.clone(), ..who };
         assert!(mapped(user(101_000, 7, &[])).may(WRITE, guard(0o600)));
         assert!(mapped(user(7, 7, &[100_050])).may(WRITE, guard(0o060)));

@@ -89,7 +89,7 @@ impl Acl {
 
     /// The nine permission bits that stat(2) shows for this ACL. If it has a mask, the mask gives the group's bits.
     pub fn to_mode_bits(&self) -> u32 {
-        let group = self.group_class();
+        let group = self.tag_for_group_mode_bits();
         let bits = |entry: &AclEntry| Some(u32::from(entry.perm) << shift_in_mode(entry.tag, group)?);
         self.entries.iter().filter_map(bits).sum()
     }
@@ -104,7 +104,7 @@ impl Acl {
     /// group's bits in place of the owning group.
     #[must_use]
     pub fn with_mode(mut self, mode: u32) -> Acl {
-        let group = self.group_class();
+        let group = self.tag_for_group_mode_bits();
         for entry in &mut self.entries {
             entry.perm = shift_in_mode(entry.tag, group).map_or(entry.perm, |shift| perm_of(mode, shift));
         }
@@ -140,7 +140,7 @@ impl Acl {
     }
 
     /// The tag of the entry that the group's bits of a mode stand for: the mask if there is one, or else the owning group.
-    fn group_class(&self) -> Tag {
+    fn tag_for_group_mode_bits(&self) -> Tag {
         if self.entries.iter().any(|e| e.tag == Tag::Mask) { Tag::Mask } else { Tag::GroupObj }
     }
 }

@@ -25,7 +25,7 @@ impl Below {
     }
 
     /// The path, from `above`, of the entry `name` in this directory.
-    fn at(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
+    fn path_of_entry(&self, name: impl AsRef<[u8]>) -> Vec<u8> {
         [self.path.as_bytes(), b"/", name.as_ref()].concat()
     }
 
@@ -36,32 +36,32 @@ impl Below {
 
     /// As [`Dir::open_file`].
     pub fn open_file(&self, name: impl AsRef<[u8]>, write: bool) -> Result<Option<std::fs::File>> {
-        self.above.open_file(self.at(name), write)
+        self.above.open_file(self.path_of_entry(name), write)
     }
 
     /// As [`Dir::open_known`].
     pub fn open_known(&self, name: impl AsRef<[u8]>) -> Result<Option<std::fs::File>> {
-        self.above.open_known(self.at(name))
+        self.above.open_known(self.path_of_entry(name))
     }
 
     /// As [`Dir::open_known_dir`].
     pub fn open_known_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
-        self.above.open_known_dir(self.at(name))
+        self.above.open_known_dir(self.path_of_entry(name))
     }
 
     /// As [`Dir::open_dir_if_any`].
     pub fn open_dir_if_any(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
-        self.above.open_dir_if_any(self.at(name))
+        self.above.open_dir_if_any(self.path_of_entry(name))
     }
 
     /// As [`Dir::ensure_dir`]; [`crate::Kind::NotFound`] where the directory itself is not there.
     pub fn ensure_dir(&self, name: impl AsRef<[u8]>, mode: u32) -> Result<Dir> {
-        self.above.ensure_dir(self.at(name), mode)
+        self.above.ensure_dir(self.path_of_entry(name), mode)
     }
 
     /// As [`Dir::rmdir`].
     pub fn rmdir(&self, name: impl AsRef<[u8]>) -> Result<bool> {
-        self.above.rmdir(self.at(name))
+        self.above.rmdir(self.path_of_entry(name))
     }
 
     /// All entries except `.` and `..`. The list is empty if the directory does not exist.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::mountinfo::MountEntry;
 
 /// The fields of a device's statistics that count completed writes, discards and flushes (the kernel's `block/stat.rst`).
-const COMPLETED: [usize; 3] = [4, 11, 15];
+const COMPLETED_WRITE_STAT_FIELDS: [usize; 3] = [4, 11, 15];
 /// The field that counts the requests in flight.
 const IN_FLIGHT: usize = 8;
 
@@ -28,7 +28,9 @@ impl BlockDevices {
         let source = fs::canonicalize(&mount.source).unwrap_or_else(|_| mount.source.clone());
         let mut filesystems =
             entries(&sysfs.join("fs/btrfs")).into_iter().map(|it| entries(&it.join("devices")));
-        BlockDevices(filesystems.find(|all| all.iter().any(|it| is_named(it, &source))).unwrap_or_default())
+        BlockDevices(
+            filesystems.find(|all| all.iter().any(|it| matches_device_file(it, &source))).unwrap_or_default(),
+        )
     }
 
     /// The sum of the devices' completed writes, discards and flushes. `None` unless all devices are known to count.
@@ -38,17 +40,17 @@ impl BlockDevices {
             let statistics = fs::read_to_string(device.join("stat")).ok()?;
             let field =
                 |at| statistics.split_whitespace().nth(at).and_then(|word| word.parse().ok()).unwrap_or(0);
-            if !is_counting(device, field(IN_FLIGHT)) {
+            if !has_iostats_enabled(device, field(IN_FLIGHT)) {
                 return None;
             }
-            sum = COMPLETED.map(field).into_iter().fold(sum, u64::wrapping_add);
+            sum = COMPLETED_WRITE_STAT_FIELDS.map(field).into_iter().fold(sum, u64::wrapping_add);
         }
         (sum > 0).then_some(sum)
     }
 }
 
 /// Whether a device's statistics are running. Writing 0 to `queue/iostats` stops them, but keeps their values.
-fn is_counting(device: &Path, in_flight: u64) -> bool {
+fn has_iostats_enabled(device: &Path, in_flight: u64) -> bool {
     let disk = if device.join("partition").exists() { device.join("..") } else { device.to_owned() };
     let is_on = fs::read_to_string(disk.join("queue/iostats")).is_ok_and(|switch| switch.trim() == "1");
     // A stacked device, which has no `mq`, may count even with `iostats` off. A counted request in flight shows that.
@@ -60,7 +62,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Whether the sysfs `device` is the device file `node`. A container may lack the link in /dev/mapper, so dm names count.
-fn is_named(device: &Path, node: &Path) -> bool {
+fn matches_device_file(device: &Path, node: &Path) -> bool {
     let mapped = fs::read_to_string(device.join("dm/name"));
     device.file_name() == node.file_name() || mapped.is_ok_and(|name| node.ends_with(name.trim_end()))
 }

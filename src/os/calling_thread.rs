@@ -7,8 +7,8 @@ use super::thread_status::ThreadStatus;
 
 pub(super) const CAP_SYS_ADMIN: u32 = 21;
 /// How many times, and at what interval, to poll a thread that has sent its request but is not asleep yet.
-const SLEEP_LOOKS: u32 = 1000;
-const SLEEP_PAUSE: Duration = Duration::from_micros(100);
+const MOST_POLLS_UNTIL_ASLEEP: u32 = 1000;
+const ASLEEP_POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Whether a thread has `CAP_SYS_ADMIN` in the daemon's user namespace; `None` if that cannot be known.
 ///
@@ -47,13 +47,13 @@ fn pending_signals(tid: u32) -> Option<u64> {
 }
 
 /// Whether a thread is in read(2), which is where fanotify(7) opens a file for its listener. It can wait, like [`system_call`].
-pub(crate) fn is_reading(tid: u32) -> bool {
+pub(crate) fn is_in_read_syscall(tid: u32) -> bool {
     system_call(tid).is_some_and(|(call, _)| [libc::SYS_read, libc::SYS_readv].contains(&call))
 }
 
 /// The purpose of the system call for which a thread resolves a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum PathWalkPurpose {
     Unlink,
     RemoveDirectory,
     /// opendir(3) or fts(3). Their flags tell them from other opens of a directory, such as those of `mkdir -p`.
@@ -62,20 +62,20 @@ pub(crate) enum Purpose {
 }
 
 /// The purpose of a thread's system call; `None` if that cannot be known. It can wait, like [`system_call`].
-pub(crate) fn purpose(tid: u32) -> Option<Purpose> {
+pub(crate) fn path_walk_purpose(tid: u32) -> Option<PathWalkPurpose> {
     const OPENDIR: i32 = libc::O_DIRECTORY | libc::O_NONBLOCK | libc::O_CLOEXEC;
     let (call, arguments) = system_call(tid)?;
     let has_flags = |at: usize, flags: i32| arguments.get(at).is_some_and(|it| *it as i32 & flags == flags);
     Some(match call {
-        libc::SYS_unlinkat if has_flags(2, libc::AT_REMOVEDIR) => Purpose::RemoveDirectory,
-        libc::SYS_unlinkat => Purpose::Unlink,
-        libc::SYS_openat if has_flags(2, OPENDIR) => Purpose::List,
+        libc::SYS_unlinkat if has_flags(2, libc::AT_REMOVEDIR) => PathWalkPurpose::RemoveDirectory,
+        libc::SYS_unlinkat => PathWalkPurpose::Unlink,
+        libc::SYS_openat if has_flags(2, OPENDIR) => PathWalkPurpose::List,
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_unlink => Purpose::Unlink,
+        libc::SYS_unlink => PathWalkPurpose::Unlink,
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_rmdir => Purpose::RemoveDirectory,
+        libc::SYS_rmdir => PathWalkPurpose::RemoveDirectory,
         libc::SYS_io_uring_enter => return None,
-        _ => Purpose::Other,
+        _ => PathWalkPurpose::Other,
     })
 }
 
@@ -93,12 +93,12 @@ pub(crate) fn is_unlinking(tid: u32) -> Option<bool> {
 ///
 /// It waits until the thread sleeps, so never call it on an event loop, or for a FLUSH, which may come from execve(2).
 fn system_call(tid: u32) -> Option<(libc::c_long, Vec<u64>)> {
-    for _ in 0..SLEEP_LOOKS {
+    for _ in 0..MOST_POLLS_UNTIL_ASLEEP {
         let text = fs::read_to_string(format!("/proc/{tid}/syscall")).ok()?;
         let mut words = text.split_whitespace();
         let argument = |word: &str| u64::from_str_radix(word.strip_prefix("0x")?, 16).ok();
         match words.next()? {
-            "running" => std::thread::sleep(SLEEP_PAUSE),
+            "running" => std::thread::sleep(ASLEEP_POLL_INTERVAL),
             number => return Some((number.parse().ok()?, words.map_while(argument).collect())),
         }
     }

@@ -15,23 +15,23 @@ use crate::os::process::descriptor_limit;
 
 /// The process and user that have opened a file. Process 0 means that the process is unknown.
 #[derive(Clone, Copy)]
-pub(crate) struct Client {
+pub(crate) struct FileOpenerIdentity {
     pub(crate) process: u32,
     pub(crate) uid: u32,
 }
 
 /// The numbers of open files, by process and by user.
 #[derive(Default)]
-pub(crate) struct Clients {
+pub(crate) struct OpenFileCounts {
     processes: HashMap<u32, u64>,
     users: HashMap<u32, u64>,
     /// The daemon's RLIMIT_NOFILE as last read. It is read again once half is in use, so that prlimit(1) can raise it.
     limit: u64,
 }
 
-tables!(Clients { processes, users });
+tables!(OpenFileCounts { processes, users });
 
-impl Clients {
+impl OpenFileCounts {
     /// How many descriptors are free after `newest` was opened, without a spare for closes. Fails with EMFILE if none is.
     pub(crate) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
         // The kernel assigns the lowest free number, so all numbers below `newest` are in use.
@@ -48,7 +48,7 @@ impl Clients {
     }
 
     /// Counts an open (1) or a close (-1).
-    pub(crate) fn count(&mut self, who: Client, change: i64) {
+    pub(crate) fn adjust_count(&mut self, who: FileOpenerIdentity, change: i64) {
         for (counts, of) in [(&mut self.processes, who.process), (&mut self.users, who.uid)] {
             let count = counts.remove(&of).unwrap_or(0).saturating_add_signed(change);
             counts.extend((count > 0).then_some((of, count)));
@@ -56,7 +56,7 @@ impl Clients {
     }
 
     /// Fails with EMFILE if the client's process or user already has more than its share, given `free` descriptors.
-    pub(crate) fn may_open(&self, who: Client, free: u64) -> Result<()> {
+    pub(crate) fn may_open(&self, who: FileOpenerIdentity, free: u64) -> Result<()> {
         let has = |counts: &HashMap<u32, u64>, of| counts.get(&of).copied().unwrap_or(0);
         let by_process = has(&self.processes, who.process);
         let by_user = has(&self.users, who.uid);
@@ -82,14 +82,14 @@ mod tests {
 
     #[test]
     fn whoever_has_most_open_leaves_some_to_the_others() {
-        let mut clients = Clients::default();
+        let mut clients = OpenFileCounts::default();
         let mut open = Vec::new();
-        let who = |uid, n: u32| Client { uid, process: 1 + n };
+        let who = |uid, n: u32| FileOpenerIdentity { uid, process: 1 + n };
         // Opens files until it is refused, out of 20,000 descriptors, and returns how many it has opened.
         let mut open_all = |who| {
             let before = open.len();
             while open.len() < 20_000 && clients.may_open(who, 20_000 - open.len() as u64).is_ok() {
-                clients.count(who, 1);
+                clients.adjust_count(who, 1);
                 open.push(who);
             }
             open.len() - before
@@ -105,7 +105,7 @@ mod tests {
         assert!(other > 500, "another user: {other}");
         assert!(open_all(who(3, 101)) > 20);
         assert_refused(clients.may_open(who(1, 0), 100), "kept for others");
-        open.into_iter().for_each(|who| clients.count(who, -1));
+        open.into_iter().for_each(|who| clients.adjust_count(who, -1));
         assert!(clients.may_open(who(1, 0), 0).is_ok(), "it has nothing open");
         assert!(clients.processes.is_empty() && clients.users.is_empty());
     }

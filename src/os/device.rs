@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 /// The path of the FUSE device.
 pub const DEVICE: &str = "/dev/fuse";
 /// The usual mountpoint of fusectl, the kernel's list of FUSE connections.
-const CONNECTIONS: &str = "/sys/fs/fuse/connections";
+const FUSECTL_MOUNTPOINT: &str = "/sys/fs/fuse/connections";
 
 /// `FUSE_DEV_IOC_CLONE`, which is `_IOR(229, 0, uint32_t)`.
 const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
@@ -43,7 +43,7 @@ pub(crate) fn duplicate(of: impl AsFd) -> Result<OwnedFd> {
 /// Opens a connection's `abort` file in fusectl. A write to it ends the connection, or does nothing if that is gone.
 pub fn abort_file(connection: u32) -> Result<File> {
     let name = format!("{connection}/abort");
-    if let Ok(file) = OpenOptions::new().write(true).open(Path::new(CONNECTIONS).join(&name)) {
+    if let Ok(file) = OpenOptions::new().write(true).open(Path::new(FUSECTL_MOUNTPOINT).join(&name)) {
         return Ok(file);
     }
     // fusectl is not mounted at its usual place, so use a detached mount that only this process sees.
@@ -95,18 +95,18 @@ impl Number {
     ///
     /// Afterwards the thread must not use or drop any other descriptor. That holds after an error too, so it must then end.
     pub fn part_from_process(self) -> Result<()> {
-        self.unshare_keeping(self)
+        self.unshare_fd_table_keeping(self)
     }
 
     /// Like [`Number::part_from_process`], but the thread also keeps its copy of the descriptor `other`.
-    pub(crate) fn unshare_keeping(self, other: Number) -> Result<()> {
+    pub(crate) fn unshare_fd_table_keeping(self, other: Number) -> Result<()> {
         unshare_descriptors()?;
         self.becomes(self.clone_connection()?.as_fd())?;
         close_all_but(self.0.min(other.0), self.0.max(other.0))
     }
 
     /// Like [`Number::part_from_process`], but the thread keeps only its copy of this descriptor, and no connection.
-    pub(crate) fn unshare_keeping_only(self) -> Result<()> {
+    pub(crate) fn unshare_fd_table_keeping_only_self(self) -> Result<()> {
         unshare_descriptors()?;
         close_all_but(self.0, self.0)
     }
@@ -125,7 +125,10 @@ fn unshare_descriptors() -> Result<()> {
 /// Closes all descriptors but two, in a thread that has its own table.
 fn close_all_but(low: RawFd, high: RawFd) -> Result<()> {
     let gaps = [(0, low - 1), (low + 1, high - 1), (high + 1, RawFd::MAX)];
-    gaps.into_iter().filter(|(first, last)| first <= last).try_for_each(close).map_err(unshare_error)
+    gaps.into_iter()
+        .filter(|(first, last)| first <= last)
+        .try_for_each(close_descriptor_range)
+        .map_err(unshare_error)
 }
 
 /// Closes the descriptors with the numbers from `first` to `last`.
@@ -135,7 +138,7 @@ fn close_all_but(low: RawFd, high: RawFd) -> Result<()> {
     unsafe_code,
     reason = "rustix has no close_range, and leaves it to the caller who knows the descriptors"
 )]
-fn close((first, last): (RawFd, RawFd)) -> std::io::Result<()> {
+fn close_descriptor_range((first, last): (RawFd, RawFd)) -> std::io::Result<()> {
     let [first, last] = [first, last].map(libc::c_long::from);
     // SAFETY: it touches no memory, and by the invariant takes nothing from anybody.
     let done = unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
@@ -164,7 +167,7 @@ impl Inherited {
     /// Closes the descriptors, so that no process that waits for a pipe's end or for a lock has to wait for this one.
     pub fn close(self) {
         for number in self.0 {
-            if let Err(e) = close((number, number)) {
+            if let Err(e) = close_descriptor_range((number, number)) {
                 log::debug!("cannot close an inherited descriptor: {e}");
             }
         }

@@ -9,9 +9,9 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, RenameFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use super::failed::{failed, path_of};
+use super::failed::{error_with_path, path_of};
 use super::file::{Attr, FsSpace};
-use super::owner::{widened, with_true_modes};
+use super::owner::{retry_with_widened_mode, while_no_mode_is_widened};
 use super::reopen::reopen;
 use crate::error::{Error, Result};
 
@@ -56,9 +56,9 @@ const BENEATH: ResolveFlags = ResolveFlags::BENEATH
     .union(ResolveFlags::NO_SYMLINKS)
     .union(ResolveFlags::NO_MAGICLINKS)
     .union(ResolveFlags::NO_XDEV);
-const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
+const DIRECTORY_OPEN_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// How a file is opened, read-only unless an access mode is added. The open never blocks on a FIFO that somebody put there.
-const FILE: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::CLOEXEC);
+const FILE_OPEN_FLAGS: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::CLOEXEC);
 
 impl AsFd for Dir {
     fn as_fd(&self) -> BorrowedFd<'_> {
@@ -79,15 +79,15 @@ impl Dir {
         format!("{}/{}", path_of(self), name.escape_ascii())
     }
 
-    fn failed(&self, what: &str, name: &[u8], e: Errno) -> Error {
+    fn error_for_name(&self, what: &str, name: &[u8], e: Errno) -> Error {
         Error::os(format!("{what} {}", self.path_of(name)), e)
     }
 
     /// The result of a call on a name in this directory, which is `None` if the name does not exist.
-    fn if_any<T>(&self, what: &str, name: &[u8], done: rustix::io::Result<T>) -> Result<Option<T>> {
+    fn none_if_missing<T>(&self, what: &str, name: &[u8], done: rustix::io::Result<T>) -> Result<Option<T>> {
         match done {
             Err(Errno::NOENT) => Ok(None),
-            done => done.map(Some).map_err(|e| self.failed(what, name, e)),
+            done => done.map(Some).map_err(|e| self.error_for_name(what, name, e)),
         }
     }
 
@@ -105,7 +105,7 @@ impl Dir {
     /// Opens the root of a store by its path. That path may contain symbolic links, but no link below it is followed.
     pub fn open_root(path: &Path) -> Result<Dir> {
         call!("open");
-        rustix::fs::open(path, DIRECTORY, Mode::empty())
+        rustix::fs::open(path, DIRECTORY_OPEN_FLAGS, Mode::empty())
             .map(Dir)
             .map_err(|e| Error::os(format!("cannot open directory {}", path.display()), e))
     }
@@ -113,14 +113,20 @@ impl Dir {
     /// Opens a directory below this one.
     pub fn open_dir(&self, name: impl AsRef<[u8]>) -> Result<Dir> {
         self.open_dir_if_any(name.as_ref())?
-            .ok_or_else(|| self.failed("cannot open directory", name.as_ref(), Errno::NOENT))
+            .ok_or_else(|| self.error_for_name("cannot open directory", name.as_ref(), Errno::NOENT))
     }
 
     /// Opens a directory below this one; `None` when there is none.
     pub fn open_dir_if_any(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
         call!("open");
         let name = name.as_ref();
-        Ok(self.if_any("cannot open directory", name, self.open_beneath(name, DIRECTORY, BENEATH))?.map(Dir))
+        Ok(self
+            .none_if_missing(
+                "cannot open directory",
+                name,
+                self.open_beneath(name, DIRECTORY_OPEN_FLAGS, BENEATH),
+            )?
+            .map(Dir))
     }
 
     /// Opens a directory below this one, making it when it is missing.
@@ -132,7 +138,7 @@ impl Dir {
         call!("mkdir");
         match rustix::fs::mkdirat(&self.0, OsStr::from_bytes(name), Mode::from_raw_mode(mode)) {
             Ok(()) | Err(Errno::EXIST) => self.open_dir(name),
-            Err(e) => Err(self.failed("cannot make directory", name, e)),
+            Err(e) => Err(self.error_for_name("cannot make directory", name, e)),
         }
     }
 
@@ -141,34 +147,33 @@ impl Dir {
     pub fn open_file(&self, name: impl AsRef<[u8]>, write: bool) -> Result<Option<File>> {
         call!("open");
         let name = name.as_ref();
-        let flags = FILE | if write { OFlags::RDWR } else { OFlags::RDONLY };
+        let flags = FILE_OPEN_FLAGS | if write { OFlags::RDWR } else { OFlags::RDONLY };
         let open = |flags| self.open_beneath(name, flags, BENEATH);
         let opened = match open(flags) {
-            Err(Errno::ACCESS) => {
-                open(OFlags::PATH | OFlags::CLOEXEC).and_then(|denied| widened(denied, || open(flags)))
-            }
+            Err(Errno::ACCESS) => open(OFlags::PATH | OFlags::CLOEXEC)
+                .and_then(|denied| retry_with_widened_mode(denied, || open(flags))),
             opened => opened,
         };
-        Ok(self.if_any("cannot open", name, opened)?.map(File::from))
+        Ok(self.none_if_missing("cannot open", name, opened)?.map(File::from))
     }
 
     /// Opens a regular file for reading, like [`Dir::open_file`], but only from the kernel's cache of names
     /// (RESOLVE_CACHED). Returns `None` if the file does not exist, or if finding it would need the disk.
     pub fn open_known(&self, name: impl AsRef<[u8]>) -> Result<Option<File>> {
-        Ok(self.open_cached(name.as_ref(), FILE)?.map(File::from))
+        Ok(self.open_if_dentry_cached(name.as_ref(), FILE_OPEN_FLAGS)?.map(File::from))
     }
 
     /// Like [`Dir::open_known`], for a directory.
     pub fn open_known_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
-        Ok(self.open_cached(name.as_ref(), DIRECTORY)?.map(Dir))
+        Ok(self.open_if_dentry_cached(name.as_ref(), DIRECTORY_OPEN_FLAGS)?.map(Dir))
     }
 
-    fn open_cached(&self, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>> {
+    fn open_if_dentry_cached(&self, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>> {
         call!("open");
         match self.open_beneath(name, flags, BENEATH | ResolveFlags::CACHED) {
             // A kernel before 5.12 does not know RESOLVE_CACHED, and answers EINVAL.
             Err(Errno::AGAIN | Errno::INVAL) => Ok(None),
-            opened => self.if_any("cannot open", name, opened),
+            opened => self.none_if_missing("cannot open", name, opened),
         }
     }
 
@@ -176,24 +181,28 @@ impl Dir {
     /// [`Dir::read_dir`] and [`Dir::read_file`] open the names below it in the same way.
     pub fn open_unmarked(path: &Path) -> Result<Dir> {
         call!("open");
-        with_noatime(DIRECTORY, |flags| rustix::fs::open(path, flags, Mode::empty()))
+        with_noatime(DIRECTORY_OPEN_FLAGS, |flags| rustix::fs::open(path, flags, Mode::empty()))
             .map(Dir)
             .map_err(|e| Error::os(format!("cannot open directory {}", path.display()), e))
     }
 
     /// Like [`Dir::open_dir_if_any`], with O_NOATIME where that is allowed.
     pub fn read_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
-        Ok(self.read_below(name.as_ref(), DIRECTORY)?.map(Dir))
+        Ok(self.open_beneath_noatime(name.as_ref(), DIRECTORY_OPEN_FLAGS)?.map(Dir))
     }
 
     /// Like [`Dir::open_file`] for reading, with O_NOATIME where that is allowed.
     pub fn read_file(&self, name: impl AsRef<[u8]>) -> Result<Option<File>> {
-        Ok(self.read_below(name.as_ref(), FILE)?.map(File::from))
+        Ok(self.open_beneath_noatime(name.as_ref(), FILE_OPEN_FLAGS)?.map(File::from))
     }
 
-    fn read_below(&self, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>> {
+    fn open_beneath_noatime(&self, name: &[u8], flags: OFlags) -> Result<Option<OwnedFd>> {
         call!("open");
-        self.if_any("cannot open", name, with_noatime(flags, |flags| self.open_beneath(name, flags, BENEATH)))
+        self.none_if_missing(
+            "cannot open",
+            name,
+            with_noatime(flags, |flags| self.open_beneath(name, flags, BENEATH)),
+        )
     }
 
     /// Makes a new file, open for reading and writing; a name that is taken is [`crate::Kind::Exists`].
@@ -204,7 +213,7 @@ impl Dir {
         let mode = Mode::from_raw_mode(mode & 0o7777);
         rustix::fs::openat2(&self.0, OsStr::from_bytes(name), flags, mode, BENEATH)
             .map(File::from)
-            .map_err(|e| self.failed("cannot create", name, e))
+            .map_err(|e| self.error_for_name("cannot create", name, e))
     }
 
     /// Creates a file without a name (O_TMPFILE), which is deleted when it is closed.
@@ -212,21 +221,21 @@ impl Dir {
         call!("create");
         let flags = OFlags::RDWR | OFlags::TMPFILE | OFlags::CLOEXEC;
         let made = rustix::fs::openat(&self.0, c".", flags, Mode::from_raw_mode(0o600));
-        made.map(File::from).map_err(|e| failed("cannot create a file in", self, e))
+        made.map(File::from).map_err(|e| error_with_path("cannot create a file in", self, e))
     }
 
     /// Opens a name with O_PATH, if it can. The kernel drops the dentry of a name that is deleted while it is open.
     /// Otherwise it would keep a negative dentry, until memory runs short or this directory is deleted (`d_delete`).
-    pub(crate) fn keep_open(&self, name: impl AsRef<[u8]>) -> Option<OwnedFd> {
+    pub(crate) fn open_o_path(&self, name: impl AsRef<[u8]>) -> Option<OwnedFd> {
         self.open_beneath(name.as_ref(), OFlags::PATH | OFlags::CLOEXEC, BENEATH).ok()
     }
 
-    /// [`Dir::stat`] and [`Dir::keep_open`] with one lookup of the name.
-    pub(crate) fn stat_and_keep_open(
+    /// [`Dir::stat`] and [`Dir::open_o_path`] with one lookup of the name.
+    pub(crate) fn stat_and_open_o_path(
         &self,
         name: impl AsRef<[u8]>,
     ) -> Result<Option<(Attr, Option<OwnedFd>)>> {
-        let Some(kept_open) = self.keep_open(&name) else {
+        let Some(kept_open) = self.open_o_path(&name) else {
             return Ok(self.stat(name)?.map(|attr| (attr, None)));
         };
         call!("stat");
@@ -240,14 +249,14 @@ impl Dir {
 
     /// Removes an empty directory, and returns whether it existed.
     pub fn rmdir(&self, name: impl AsRef<[u8]>) -> Result<bool> {
-        let _kept_open = self.keep_open(&name);
+        let _kept_open = self.open_o_path(&name);
         self.remove(name.as_ref(), AtFlags::REMOVEDIR)
     }
 
     fn remove(&self, name: &[u8], flags: AtFlags) -> Result<bool> {
         call!("unlink");
         let removed = rustix::fs::unlinkat(&self.0, OsStr::from_bytes(name), flags);
-        Ok(self.if_any("cannot remove", name, removed)?.is_some())
+        Ok(self.none_if_missing("cannot remove", name, removed)?.is_some())
     }
 
     /// Renames `name` of this directory to `to_name` of `to`.
@@ -277,16 +286,16 @@ impl Dir {
         call!("stat");
         let name = name.as_ref();
         let stat = || rustix::fs::statat(&self.0, OsStr::from_bytes(name), AtFlags::SYMLINK_NOFOLLOW);
-        Ok(self.if_any("cannot stat", name, with_true_modes(stat))?.map(Attr::from))
+        Ok(self.none_if_missing("cannot stat", name, while_no_mode_is_widened(stat))?.map(Attr::from))
     }
 
     /// All names but `.` and `..`.
     pub fn entries(&self) -> Result<Vec<DirEntry>> {
-        match rustix::fs::openat(&self.0, c".", DIRECTORY, Mode::empty()) {
+        match rustix::fs::openat(&self.0, c".", DIRECTORY_OPEN_FLAGS, Mode::empty()) {
             Ok(fd) => self.list(fd),
             // The directory was removed after it was opened, so it was empty.
             Err(Errno::NOENT) => Ok(Vec::new()),
-            Err(e) => Err(failed("cannot list directory", self, e)),
+            Err(e) => Err(error_with_path("cannot list directory", self, e)),
         }
     }
 
@@ -303,7 +312,7 @@ impl Dir {
         while let Some(entry) = iter.next() {
             let entry = match entry {
                 Err(Errno::NOENT) => break,
-                entry => entry.map_err(|e| failed("cannot list directory", self, e))?,
+                entry => entry.map_err(|e| error_with_path("cannot list directory", self, e))?,
             };
             let name = entry.file_name().to_bytes();
             if name == b"." || name == b".." {
@@ -335,34 +344,34 @@ impl Dir {
 
     /// Makes the directory's entries durable.
     pub fn sync(&self) -> Result<()> {
-        crate::at_once::blocks("fsync");
+        crate::at_once::assert_off_event_loop("fsync");
         call!("fsync");
-        rustix::fs::fsync(&self.0).map_err(|e| failed("cannot sync directory", self, e))
+        rustix::fs::fsync(&self.0).map_err(|e| error_with_path("cannot sync directory", self, e))
     }
 
     /// Makes everything durable that is on the filesystem of this directory.
     pub fn sync_filesystem(&self) -> Result<()> {
-        crate::at_once::blocks("syncfs");
+        crate::at_once::assert_off_event_loop("syncfs");
         call!("syncfs");
-        rustix::fs::syncfs(&self.0).map_err(|e| failed("cannot sync the filesystem of", self, e))
+        rustix::fs::syncfs(&self.0).map_err(|e| error_with_path("cannot sync the filesystem of", self, e))
     }
 
     /// Space of the filesystem that holds this directory.
     pub fn space(&self) -> Result<FsSpace> {
         call!("statfs");
-        let st =
-            rustix::fs::fstatvfs(&self.0).map_err(|e| failed("cannot read the free space of", self, e))?;
+        let st = rustix::fs::fstatvfs(&self.0)
+            .map_err(|e| error_with_path("cannot read the free space of", self, e))?;
         Ok(FsSpace {
             total_bytes: st.f_blocks.saturating_mul(st.f_frsize),
-            available_bytes: plausible_free(st.f_bavail, st.f_blocks).saturating_mul(st.f_frsize),
+            available_bytes: clamp_wrapped_free_count(st.f_bavail, st.f_blocks).saturating_mul(st.f_frsize),
             total_inodes: st.f_files,
-            available_inodes: plausible_free(st.f_favail, st.f_files),
+            available_inodes: clamp_wrapped_free_count(st.f_favail, st.f_files),
         })
     }
 }
 
 /// The free part of `total`. A full XFS briefly reports a negative number, which wraps to more than the total.
-fn plausible_free(free: u64, total: u64) -> u64 {
+fn clamp_wrapped_free_count(free: u64, total: u64) -> u64 {
     if free > total { 0 } else { free }
 }
 
@@ -372,7 +381,10 @@ mod tests {
 
     #[test]
     fn a_negative_number_of_free_blocks_is_none() {
-        assert_eq!([0, 7, 100, (-32_i64) as u64].map(|free| plausible_free(free, 100)), [0, 7, 100, 0]);
+        assert_eq!(
+            [0, 7, 100, (-32_i64) as u64].map(|free| clamp_wrapped_free_count(free, 100)),
+            [0, 7, 100, 0]
+        );
     }
 
     #[test]

@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use rustix::fs::OFlags;
 
 /// Alignment of memory, offset and length. It satisfies every device with sectors of up to 4 KiB.
-const BLOCK: usize = 4096;
+const DIRECT_IO_ALIGNMENT: usize = 4096;
 /// An [`AlignedBuffer`] is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for each transfer, and with
 /// small pages that and the longer scatter lists are a third of the daemon's time for a get.
 const HUGE_PAGE: usize = 2 << 20;
 /// A write shorter than this is copied to the heap, since it would leave most of a huge page unused.
-const LONG_WRITE_BYTES: usize = 256 << 10;
+const LEAST_HUGE_PAGE_WRITE_BYTES: usize = 256 << 10;
 /// How long a buffer is kept for reuse. A new one must be cleared, which costs more than the copy into it.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const IDLE_BUFFER_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The unused buffers, in the order of their last use.
 static SPARE: Mutex<Vec<(Instant, MmapMut)>> = Mutex::new(Vec::new());
@@ -29,7 +29,7 @@ static SPARE: Mutex<Vec<(Instant, MmapMut)>> = Mutex::new(Vec::new());
 /// Frees the buffers that have been unused for a while.
 pub(crate) fn free_unused_buffers(now: Instant) {
     let mut spare = SPARE.lock();
-    let count = spare.partition_point(|(used_at, _)| *used_at + KEPT_FOR <= now);
+    let count = spare.partition_point(|(used_at, _)| *used_at + IDLE_BUFFER_LIFETIME <= now);
     let _unused = Vec::from_iter(spare.drain(..count));
     // Unmapping is slow, so release the lock before the buffers are dropped.
     drop(spare);
@@ -46,7 +46,7 @@ impl AlignedBuffer {
     /// Allocates a buffer for the whole blocks that cover `length` bytes at `offset`.
     fn new(offset: u64, length: usize) -> io::Result<AlignedBuffer> {
         // One more huge page, since Linux before 6.7 does not align a mapping. Pages that are never touched take no memory.
-        let mapped_bytes = (within_block(offset) + length).next_multiple_of(HUGE_PAGE) + HUGE_PAGE;
+        let mapped_bytes = (offset_within_block(offset) + length).next_multiple_of(HUGE_PAGE) + HUGE_PAGE;
         let spare =
             SPARE.lock().pop().map(|(_, memory)| memory).filter(|memory| memory.len() >= mapped_bytes);
         let memory = match spare {
@@ -54,7 +54,7 @@ impl AlignedBuffer {
             // A kernel without huge pages refuses the advice.
             None => MmapMut::map_anon(mapped_bytes).inspect(|memory| _ = memory.advise(Advice::HugePage))?,
         };
-        let start = memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE + within_block(offset);
+        let start = memory.as_ptr().addr().wrapping_neg() % HUGE_PAGE + offset_within_block(offset);
         Ok(AlignedBuffer { memory: Some(memory), content: start..start + length })
     }
 
@@ -90,17 +90,17 @@ pub(crate) enum WriteBuffer {
 impl WriteBuffer {
     /// The memory that a copy of `length` bytes for `offset` takes.
     pub(crate) fn memory_for(offset: u64, length: usize) -> usize {
-        if length < LONG_WRITE_BYTES {
-            return length + BLOCK;
+        if length < LEAST_HUGE_PAGE_WRITE_BYTES {
+            return length + DIRECT_IO_ALIGNMENT;
         }
-        (within_block(offset) + length).next_multiple_of(HUGE_PAGE)
+        (offset_within_block(offset) + length).next_multiple_of(HUGE_PAGE)
     }
 
     /// Copies data that will be written at `offset`.
     pub(crate) fn copy_of(data: &[u8], offset: u64) -> io::Result<WriteBuffer> {
-        if data.len() < LONG_WRITE_BYTES {
+        if data.len() < LEAST_HUGE_PAGE_WRITE_BYTES {
             let mut bytes: Vec<u8> = Vec::with_capacity(WriteBuffer::memory_for(offset, data.len()));
-            let start = within_block(offset).wrapping_sub(bytes.as_ptr().addr()) % BLOCK;
+            let start = offset_within_block(offset).wrapping_sub(bytes.as_ptr().addr()) % DIRECT_IO_ALIGNMENT;
             bytes.resize(start, 0);
             bytes.extend_from_slice(data);
             return Ok(WriteBuffer::Short { bytes, start });
@@ -122,32 +122,34 @@ impl Deref for WriteBuffer {
     }
 }
 
-fn within_block(offset: u64) -> usize {
-    (offset % BLOCK as u64) as usize
+fn offset_within_block(offset: u64) -> usize {
+    (offset % DIRECT_IO_ALIGNMENT as u64) as usize
 }
 
 /// The part of `length` bytes at `offset` that consists of whole blocks.
 pub(crate) fn whole_blocks(offset: u64, length: usize) -> Range<usize> {
-    let start = within_block(offset.wrapping_neg()).min(length);
-    start..start + (length - start) / BLOCK * BLOCK
+    let start = offset_within_block(offset.wrapping_neg()).min(length);
+    start..start + (length - start) / DIRECT_IO_ALIGNMENT * DIRECT_IO_ALIGNMENT
 }
 
 /// Opens a file again with O_DIRECT; `None` where its filesystem refuses that, or no descriptor is free.
-fn reopen(file: &File, access: OFlags) -> Option<File> {
+fn reopen_with_o_direct(file: &File, access: OFlags) -> Option<File> {
     super::reopen::reopen(file, access | OFlags::DIRECT).ok()
 }
 
-/// Whether a direct transfer failed because the filesystem needs another alignment than [`BLOCK`].
+/// Whether a direct transfer failed because the filesystem needs another alignment than [`DIRECT_IO_ALIGNMENT`].
 fn is_misaligned(e: &io::Error) -> bool {
     e.raw_os_error() == Some(libc::EINVAL)
 }
 
 /// Writes all of `data`. Unless that is in a [`WriteBuffer`], it may go through the page cache.
 pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<()> {
-    let Some(direct) = reopen(file, OFlags::WRONLY) else { return file.write_all_at(data, offset) };
+    let Some(direct) = reopen_with_o_direct(file, OFlags::WRONLY) else {
+        return file.write_all_at(data, offset);
+    };
     let Range { start, end } = whole_blocks(offset, data.len());
     if start < end {
-        crate::at_once::blocks("a direct write");
+        crate::at_once::assert_off_event_loop("a direct write");
     }
     file.write_all_at(&data[..start], offset)?;
     let rest = match direct.write_all_at(&data[start..end], offset + start as u64) {
@@ -160,12 +162,12 @@ pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<
 
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<AlignedBuffer> {
-    crate::at_once::blocks("a direct read");
+    crate::at_once::assert_off_event_loop("a direct read");
     let mut buffer = AlignedBuffer::new(offset, length)?;
-    let head = within_block(offset);
+    let head = offset_within_block(offset);
     let first = buffer.content.start - head;
-    let blocks = buffer.part(first..first + (head + length).next_multiple_of(BLOCK));
-    let mut direct = reopen(file, OFlags::RDONLY);
+    let blocks = buffer.part(first..first + (head + length).next_multiple_of(DIRECT_IO_ALIGNMENT));
+    let mut direct = reopen_with_o_direct(file, OFlags::RDONLY);
     let mut filled = 0;
     while filled < head + length {
         match direct
@@ -209,13 +211,19 @@ mod tests {
 
     #[test]
     fn a_copy_of_any_length_is_aligned_as_its_offset() {
-        for length in [1, BLOCK, LONG_WRITE_BYTES - 1, LONG_WRITE_BYTES, 1 << 20] {
+        for length in
+            [1, DIRECT_IO_ALIGNMENT, LEAST_HUGE_PAGE_WRITE_BYTES - 1, LEAST_HUGE_PAGE_WRITE_BYTES, 1 << 20]
+        {
             let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8).collect();
             for offset in [0, 1, 4095, 12_345] {
                 let copy = WriteBuffer::copy_of(&data, offset).unwrap();
                 assert!(*copy == data, "{length} at {offset}");
-                assert_eq!(copy.as_ptr().addr() % BLOCK, within_block(offset), "{length} at {offset}");
-                assert!(WriteBuffer::memory_for(offset, length) <= 8 * length + BLOCK);
+                assert_eq!(
+                    copy.as_ptr().addr() % DIRECT_IO_ALIGNMENT,
+                    offset_within_block(offset),
+                    "{length} at {offset}"
+                );
+                assert!(WriteBuffer::memory_for(offset, length) <= 8 * length + DIRECT_IO_ALIGNMENT);
             }
         }
     }
@@ -227,7 +235,7 @@ mod tests {
         let mut random = Random(35);
         for round in 0..200_u8 {
             let mut near_a_block =
-                |blocks| (random.below(blocks) * BLOCK + random.below(3)).saturating_sub(1);
+                |blocks| (random.below(blocks) * DIRECT_IO_ALIGNMENT + random.below(3)).saturating_sub(1);
             let at = near_a_block(8);
             let length = near_a_block(4).max(1);
             let data: Vec<u8> = (0..length).map(|n| (n % 251) as u8 ^ round).collect();

@@ -14,6 +14,6 @@ pub(super) fn path_of(open: impl AsFd) -> String {
 }
 
 /// The error of the action `what` on a descriptor, with the file's path.
-pub(super) fn failed(what: impl Display, open: impl AsFd, e: Errno) -> Error {
+pub(super) fn error_with_path(what: impl Display, open: impl AsFd, e: Errno) -> Error {
     Error::os(format!("{what} {}", path_of(open)), e)
 }

@@ -7,15 +7,15 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::{AtFlags, Gid, Mode, SeekFrom, StatxFlags, StatxTimestamp, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
 
-use super::failed::failed;
-use super::owner::{as_owner, with_true_modes};
+use super::failed::error_with_path;
+use super::owner::{while_no_mode_is_widened, with_owner_access};
 use super::privileges::is_root;
 use super::speculation;
 use crate::error::{Error, Result};
 
-/// The first pause, and the limit of the doubling pauses, with which `stat` waits for a file that `lacks_blocks`.
-const FIRST_PAUSE: Duration = Duration::from_micros(10);
-const LAST_PAUSE: Duration = Duration::from_millis(20);
+/// The first pause, and the limit of the doubling pauses, with which `stat` waits for a file that `is_ext4_allocating_delayed_blocks`.
+const FIRST_STAT_RETRY_PAUSE: Duration = Duration::from_micros(10);
+const LONGEST_STAT_RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The magic number of ext2, ext3 and ext4.
 const EXT4: u64 = 0xEF53;
 /// The usual size of a block of XFS.
@@ -164,23 +164,25 @@ pub enum SetTime {
 /// Like [`stat`], but never waits. While ext4 writes a file back, the result may therefore have too few blocks.
 pub fn stat_unsettled(fd: impl AsFd) -> Result<Attr> {
     call!("stat");
-    fstat(&fd).and_then(|attr| without_speculation(&fd, attr))
+    fstat(&fd).and_then(|attr| without_speculative_blocks(&fd, attr))
 }
 
 pub(super) fn fstat(fd: impl AsFd) -> Result<Attr> {
-    with_true_modes(|| rustix::fs::fstat(&fd)).map(Attr::from).map_err(|e| failed("cannot stat", &fd, e))
+    while_no_mode_is_widened(|| rustix::fs::fstat(&fd))
+        .map(Attr::from)
+        .map_err(|e| error_with_path("cannot stat", &fd, e))
 }
 
 /// Whether a file has more blocks than its content needs, plus one block for its extended attributes.
-pub(crate) fn is_allocated_ahead(blocks: u64, size_bytes: u64) -> bool {
+pub(crate) fn has_excess_blocks(blocks: u64, size_bytes: u64) -> bool {
     (blocks * 512).div_ceil(BLOCK_BYTES) > size_bytes.div_ceil(BLOCK_BYTES) + 1
 }
 
 /// Subtracts the blocks that XFS has preallocated speculatively from a file's attributes (`speculation.rs`).
-fn without_speculation(fd: impl AsFd, attr: Attr) -> Result<Attr> {
+fn without_speculative_blocks(fd: impl AsFd, attr: Attr) -> Result<Attr> {
     let content_bytes = attr.size_bytes.next_multiple_of(BLOCK_BYTES);
-    let has_excess = attr.is_file() && is_allocated_ahead(attr.blocks, attr.size_bytes);
-    if !has_excess || !speculation::is_speculative(fd.as_fd()) {
+    let has_excess = attr.is_file() && has_excess_blocks(attr.blocks, attr.size_bytes);
+    if !has_excess || !speculation::is_speculatively_preallocated(fd.as_fd()) {
         return Ok(attr);
     }
     let Some(excess_bytes) = speculation::allocated_bytes_from(fd.as_fd(), content_bytes) else {
@@ -199,16 +201,23 @@ pub fn born(fd: impl AsFd) -> Result<Timespec> {
 }
 
 /// [`stat`] and [`born`] in one system call.
-pub(crate) fn stat_and_born(fd: impl AsFd) -> Result<(Attr, Timespec)> {
+pub(crate) fn stat_and_birth_time(fd: impl AsFd) -> Result<(Attr, Timespec)> {
     let (attr, born) = statx(&fd)?;
-    Ok((if lacks_blocks(&fd, &attr) { stat(&fd)? } else { without_speculation(&fd, attr)? }, born))
+    Ok((
+        if is_ext4_allocating_delayed_blocks(&fd, &attr) {
+            stat(&fd)?
+        } else {
+            without_speculative_blocks(&fd, attr)?
+        },
+        born,
+    ))
 }
 
 fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
     call!("stat");
     let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
-    let found = with_true_modes(|| rustix::fs::statx(&fd, c"", AtFlags::EMPTY_PATH, wanted))
-        .map_err(|e| failed("cannot stat", &fd, e))?;
+    let found = while_no_mode_is_widened(|| rustix::fs::statx(&fd, c"", AtFlags::EMPTY_PATH, wanted))
+        .map_err(|e| error_with_path("cannot stat", &fd, e))?;
     let time = |at: StatxTimestamp| Timespec { sec: at.tv_sec, nsec: at.tv_nsec };
     let attr = Attr {
         mode: found.stx_mode.into(),
@@ -231,8 +240,8 @@ fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
 pub fn stat(fd: impl AsFd) -> Result<Attr> {
     let ask = || stat_unsettled(&fd);
     let mut attr = ask()?;
-    let mut pause = FIRST_PAUSE;
-    while pause < LAST_PAUSE && lacks_blocks(&fd, &attr) {
+    let mut pause = FIRST_STAT_RETRY_PAUSE;
+    while pause < LONGEST_STAT_RETRY_PAUSE && is_ext4_allocating_delayed_blocks(&fd, &attr) {
         std::thread::sleep(pause);
         pause *= 2;
         attr = ask()?;
@@ -243,7 +252,7 @@ pub fn stat(fd: impl AsFd) -> Result<Attr> {
 /// Whether ext4 is allocating a file's delayed blocks right now. They then count as neither reserved nor allocated, so a
 /// file of a megabyte may report no blocks. On other filesystems, or with holes, a file can really have fewer blocks than
 /// its length needs.
-fn lacks_blocks(fd: impl AsFd, attr: &Attr) -> bool {
+fn is_ext4_allocating_delayed_blocks(fd: impl AsFd, attr: &Attr) -> bool {
     attr.is_file()
         // A short file may be inline in its inode, which ext4 reports as some sectors.
         && (attr.size_bytes > 4096 || attr.blocks == 0)
@@ -271,8 +280,8 @@ fn has_no_hole(fd: impl AsFd, size_bytes: u64) -> rustix::io::Result<bool> {
 /// Sets permission bits.
 pub fn chmod(fd: impl AsFd, mode: u32) -> Result<()> {
     call!("chmod");
-    with_true_modes(|| rustix::fs::fchmod(&fd, Mode::from_raw_mode(mode & 0o7777)))
-        .map_err(|e| failed("cannot change the mode of", &fd, e))
+    while_no_mode_is_widened(|| rustix::fs::fchmod(&fd, Mode::from_raw_mode(mode & 0o7777)))
+        .map_err(|e| error_with_path("cannot change the mode of", &fd, e))
 }
 
 /// Sets owner and group; `None` leaves one as it is.
@@ -283,8 +292,8 @@ pub fn chown(fd: impl AsFd, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
     if (uid.unwrap_or(0), gid.unwrap_or(0)) == (0, 0) && !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    with_true_modes(|| rustix::fs::fchown(&fd, uid.map(Uid::from_raw), gid.map(Gid::from_raw)))
-        .map_err(|e| failed("cannot change the owner of", &fd, e))
+    while_no_mode_is_widened(|| rustix::fs::fchown(&fd, uid.map(Uid::from_raw), gid.map(Gid::from_raw)))
+        .map_err(|e| error_with_path("cannot change the owner of", &fd, e))
 }
 
 /// Sets access and modification times.
@@ -296,20 +305,21 @@ pub fn set_times(fd: impl AsFd, atime: SetTime, mtime: SetTime) -> Result<()> {
         SetTime::At(t) => rustix::fs::Timespec { tv_sec: t.sec, tv_nsec: i64::from(t.nsec) },
     };
     let times = Timestamps { last_access: spec(atime), last_modification: spec(mtime) };
-    rustix::fs::futimens(&fd, &times).map_err(|e| failed("cannot set the times of", &fd, e))
+    rustix::fs::futimens(&fd, &times).map_err(|e| error_with_path("cannot set the times of", &fd, e))
 }
 
 /// Sets the length of a file.
 pub fn truncate(fd: impl AsFd, size_bytes: u64) -> Result<()> {
     call!("truncate");
-    rustix::fs::ftruncate(&fd, size_bytes).map_err(|e| failed("cannot truncate", &fd, e))
+    rustix::fs::ftruncate(&fd, size_bytes).map_err(|e| error_with_path("cannot truncate", &fd, e))
 }
 
 /// fallocate(2) with raw mode bits.
 pub fn fallocate(fd: impl AsFd, mode: i32, offset: u64, length: u64) -> Result<()> {
     call!("fallocate");
     let flags = rustix::fs::FallocateFlags::from_bits_retain(mode as u32);
-    rustix::fs::fallocate(&fd, flags, offset, length).map_err(|e| failed("cannot allocate space in", &fd, e))
+    rustix::fs::fallocate(&fd, flags, offset, length)
+        .map_err(|e| error_with_path("cannot allocate space in", &fd, e))
 }
 
 /// Which boundary a seek looks for.
@@ -327,31 +337,31 @@ pub fn seek_hole(fd: impl AsFd, what: Hole, offset: u64) -> Result<u64> {
         Hole::Hole => SeekFrom::Hole(offset),
         Hole::Data => SeekFrom::Data(offset),
     };
-    rustix::fs::seek(&fd, from).map_err(|e| failed("cannot seek in", &fd, e))
+    rustix::fs::seek(&fd, from).map_err(|e| error_with_path("cannot seek in", &fd, e))
 }
 
 /// Copies up to `length` bytes inside the kernel, and returns how many it has copied.
 pub fn copy_range(from: &File, from_offset: u64, to: &File, to_offset: u64, length: usize) -> Result<usize> {
-    crate::at_once::blocks("copy");
+    crate::at_once::assert_off_event_loop("copy");
     call!("copy");
     let mut a = from_offset;
     let mut b = to_offset;
     rustix::fs::copy_file_range(from, Some(&mut a), to, Some(&mut b), length)
-        .map_err(|e| failed("cannot copy a range to", to, e))
+        .map_err(|e| error_with_path("cannot copy a range to", to, e))
 }
 
 /// Makes content and metadata durable.
 pub fn sync_file(fd: impl AsFd) -> Result<()> {
-    crate::at_once::blocks("fsync");
+    crate::at_once::assert_off_event_loop("fsync");
     call!("fsync");
-    rustix::fs::fsync(&fd).map_err(|e| failed("cannot sync", &fd, e))
+    rustix::fs::fsync(&fd).map_err(|e| error_with_path("cannot sync", &fd, e))
 }
 
 /// Makes content durable.
 pub fn sync_data(fd: impl AsFd) -> Result<()> {
-    crate::at_once::blocks("fdatasync");
+    crate::at_once::assert_off_event_loop("fdatasync");
     call!("fdatasync");
-    rustix::fs::fdatasync(&fd).map_err(|e| failed("cannot sync", &fd, e))
+    rustix::fs::fdatasync(&fd).map_err(|e| error_with_path("cannot sync", &fd, e))
 }
 
 /// Creates an anonymous file in memory (memfd_create(2)).
@@ -366,7 +376,7 @@ pub fn lock_exclusive(fd: impl AsFd) -> Result<bool> {
     match rustix::fs::flock(&fd, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => Ok(true),
         Err(Errno::WOULDBLOCK) => Ok(false),
-        Err(e) => Err(failed("cannot lock", &fd, e)),
+        Err(e) => Err(error_with_path("cannot lock", &fd, e)),
     }
 }
 
@@ -382,13 +392,13 @@ pub enum XattrMode {
 }
 
 /// Calls `call` with an xattr's name. Before Linux 6.6 tmpfs refuses `user.` names, so root prefixes `trusted.` there.
-fn with_xattr_name<T>(
+fn with_trusted_xattr_fallback<T>(
     fd: impl AsFd,
     name: &str,
     mut call: impl FnMut(&str) -> rustix::io::Result<T>,
 ) -> rustix::io::Result<T> {
     let is_tmpfs = || rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type == libc::TMPFS_MAGIC);
-    match as_owner(&fd, || call(name)) {
+    match with_owner_access(&fd, || call(name)) {
         Err(Errno::OPNOTSUPP) if name.starts_with("user.") && is_root() && is_tmpfs() => {
             call(&format!("{TRUSTED}{name}"))
         }
@@ -402,12 +412,12 @@ const TRUSTED: &str = "trusted.";
 pub fn xattr_get(fd: impl AsFd, name: &str, max_bytes: usize) -> Result<Option<Vec<u8>>> {
     call!("getxattr");
     let mut buf = Vec::with_capacity(max_bytes);
-    match with_xattr_name(&fd, name, |name| {
+    match with_trusted_xattr_fallback(&fd, name, |name| {
         rustix::fs::fgetxattr(&fd, name, rustix::buffer::spare_capacity(&mut buf))
     }) {
         Ok(_) => Ok(Some(buf)),
         Err(Errno::NODATA) => Ok(None),
-        Err(e) => Err(failed(format!("cannot read attribute {name} of"), &fd, e)),
+        Err(e) => Err(error_with_path(format!("cannot read attribute {name} of"), &fd, e)),
     }
 }
 
@@ -419,8 +429,8 @@ pub fn xattr_set(fd: impl AsFd, name: &str, value: &[u8], mode: XattrMode) -> Re
         XattrMode::Create => XattrFlags::CREATE,
         XattrMode::Replace => XattrFlags::REPLACE,
     };
-    with_xattr_name(&fd, name, |name| rustix::fs::fsetxattr(&fd, name, value, flags))
-        .map_err(|e| failed(format!("cannot set attribute {name} of"), &fd, e))
+    with_trusted_xattr_fallback(&fd, name, |name| rustix::fs::fsetxattr(&fd, name, value, flags))
+        .map_err(|e| error_with_path(format!("cannot set attribute {name} of"), &fd, e))
 }
 
 /// The allocated bytes of a file that has been unlinked; 0 if it still has a name.
@@ -433,7 +443,7 @@ pub fn xattr_list(fd: impl AsFd) -> Result<Vec<String>> {
     call!("listxattr");
     let mut buf = Vec::with_capacity(64 * 1024);
     rustix::fs::flistxattr(&fd, rustix::buffer::spare_capacity(&mut buf))
-        .map_err(|e| failed("cannot list the attributes of", &fd, e))?;
+        .map_err(|e| error_with_path("cannot list the attributes of", &fd, e))?;
     Ok(buf
         .split(|b| *b == 0)
         .filter(|n| !n.is_empty())
@@ -445,10 +455,10 @@ pub fn xattr_list(fd: impl AsFd) -> Result<Vec<String>> {
 /// Removes an extended attribute, and returns whether it was set.
 pub fn xattr_remove(fd: impl AsFd, name: &str) -> Result<bool> {
     call!("removexattr");
-    match with_xattr_name(&fd, name, |name| rustix::fs::fremovexattr(&fd, name)) {
+    match with_trusted_xattr_fallback(&fd, name, |name| rustix::fs::fremovexattr(&fd, name)) {
         Ok(()) => Ok(true),
         Err(Errno::NODATA) => Ok(false),
-        Err(e) => Err(failed(format!("cannot remove attribute {name} of"), &fd, e)),
+        Err(e) => Err(error_with_path(format!("cannot remove attribute {name} of"), &fd, e)),
     }
 }
 

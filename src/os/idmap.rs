@@ -19,7 +19,7 @@ use super::thread_status::ThreadStatus;
 /// The ID of a user or group that is not known. No file has it.
 pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
 /// A container with this many mounts or more gets no mapping.
-const MOST_MOUNTS: usize = 1024;
+const MOST_CONTAINER_MOUNTS: usize = 1024;
 /// Room for about a hundred ranges of IDs.
 const MOST_MAP_BYTES: usize = 4096;
 
@@ -34,21 +34,21 @@ pub(crate) fn ids_of(tid: u32) -> Option<(u32, u32)> {
 }
 
 /// Whether /proc belongs to this process's PID namespace. Otherwise [`ids_of`] would read the wrong thread's status.
-pub(crate) fn has_own_proc() -> bool {
+pub(crate) fn is_proc_of_own_pid_namespace() -> bool {
     ThreadStatus::own().numbers("NSpid").is_some_and(|numbers| numbers.len() == 1)
 }
 
 /// The mount namespace of a container that root started in a user namespace of its own.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Container(u64);
+pub(crate) struct ContainerMountNamespace(u64);
 
-impl Container {
+impl ContainerMountNamespace {
     /// The container of a thread. `None` for a namespace that a user other than root has made: that user could hide the
     /// mount that a request came through, and so choose the mapping.
     ///
     /// Blocks while the thread is in execve(2), so it must not be called for a close.
     #[expect(unsafe_code, reason = "rustix does not have these ioctls")]
-    pub(crate) fn of(tid: u32) -> Option<Container> {
+    pub(crate) fn of(tid: u32) -> Option<ContainerMountNamespace> {
         let mounts = File::open(format!("/proc/{tid}/ns/mnt")).ok()?;
         // SAFETY: NS_GET_USERNS takes no argument.
         let fd = unsafe { libc::ioctl(mounts.as_raw_fd(), libc::NS_GET_USERNS) };
@@ -64,17 +64,18 @@ impl Container {
             libc::ioctl(users.as_raw_fd(), libc::NS_GET_OWNER_UID, &raw mut creator) == 0
                 && libc::ioctl(mounts.as_raw_fd(), libc::NS_GET_MNTNS_ID, &raw mut id) == 0
         };
-        (is_answered && creator == 0).then_some(Container(id))
+        (is_answered && creator == 0).then_some(ContainerMountNamespace(id))
     }
 
     /// The mapping of the container's mounts of the FUSE connection with this number, if all have the same one (Linux 6.15). A request
     /// does not say which mount it came through.
-    pub(crate) fn mapping(self, connection: u32) -> Option<Mapping> {
+    pub(crate) fn idmap_of_fuse_mounts(self, connection: u32) -> Option<MountIdmap> {
         let mut found = None;
         for mount in self.mounts()? {
-            let device = self.describe(mount, STATMOUNT_SB_BASIC)?.head;
+            let device = self.statmount(mount, STATMOUNT_SB_BASIC)?.head;
             if (device.sb_dev_major, device.sb_dev_minor) == (0, connection) {
-                let mapping = self.describe(mount, STATMOUNT_MNT_UIDMAP | STATMOUNT_MNT_GIDMAP)?.mapping()?;
+                let mapping =
+                    self.statmount(mount, STATMOUNT_MNT_UIDMAP | STATMOUNT_MNT_GIDMAP)?.mapping()?;
                 if *found.get_or_insert_with(|| mapping.clone()) != mapping {
                     return None;
                 }
@@ -83,24 +84,24 @@ impl Container {
         found
     }
 
-    fn request(self, mount: u64, param: u64) -> mnt_id_req {
+    fn mount_id_request(self, mount: u64, param: u64) -> mnt_id_req {
         mnt_id_req { size: MNT_ID_REQ_SIZE_VER1, spare: 0, mnt_id: mount, param, mnt_ns_id: self.0 }
     }
 
     #[expect(unsafe_code, reason = "rustix does not have listmount(2)")]
     fn mounts(self) -> Option<Vec<u64>> {
-        let request = self.request(i64::from(LSMT_ROOT).cast_unsigned(), 0);
-        let mut ids = vec![0_u64; MOST_MOUNTS];
+        let request = self.mount_id_request(i64::from(LSMT_ROOT).cast_unsigned(), 0);
+        let mut ids = vec![0_u64; MOST_CONTAINER_MOUNTS];
         // SAFETY: listmount reads the request, and writes at most the given number of IDs.
         let count =
             unsafe { libc::syscall(__NR_listmount as _, &raw const request, ids.as_mut_ptr(), ids.len(), 0) };
-        ids.truncate(usize::try_from(count).ok().filter(|count| *count < MOST_MOUNTS)?);
+        ids.truncate(usize::try_from(count).ok().filter(|count| *count < MOST_CONTAINER_MOUNTS)?);
         Some(ids)
     }
 
     #[expect(unsafe_code, reason = "rustix does not have statmount(2)")]
-    fn describe(self, mount: u64, wanted: u32) -> Option<StatmountReply> {
-        let request = self.request(mount, wanted.into());
+    fn statmount(self, mount: u64, wanted: u32) -> Option<StatmountReply> {
+        let request = self.mount_id_request(mount, wanted.into());
         // SAFETY: the reply consists of integers, so any bytes are valid. statmount writes at most the given size.
         unsafe {
             let mut reply: StatmountReply = std::mem::zeroed();
@@ -125,12 +126,12 @@ struct StatmountReply {
 
 impl StatmountReply {
     /// `None` for a mount that is not idmapped.
-    fn mapping(&self) -> Option<Mapping> {
+    fn mapping(&self) -> Option<MountIdmap> {
         let map = |offset: u32, count: u32| {
             let ranges = self.strings.get(offset as usize..)?.split(|byte| *byte == 0).take(count as usize);
             IdMap::parse(ranges).filter(|_| count > 0)
         };
-        Some(Mapping {
+        Some(MountIdmap {
             users: map(self.head.mnt_uidmap, self.head.mnt_uidmap_num)?,
             groups: map(self.head.mnt_gidmap, self.head.mnt_gidmap_num)?,
         })
@@ -139,7 +140,7 @@ impl StatmountReply {
 
 /// How an idmapped mount translates between the IDs that files have and those of the host's processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mapping {
+pub(crate) struct MountIdmap {
     pub(super) users: IdMap,
     pub(super) groups: IdMap,
 }
@@ -158,7 +159,7 @@ impl IdMap {
     }
 
     /// Translates an ID of the host to the ID on files, or to `UNKNOWN_ID` if no range has it.
-    pub(super) fn on_files(&self, host_id: u32) -> u32 {
+    pub(super) fn host_id_to_file_id(&self, host_id: u32) -> u32 {
         let translate = |&[on_files, on_host, count]: &[u32; 3]| {
             on_files.checked_add(host_id.checked_sub(on_host).filter(|offset| *offset < count)?)
         };

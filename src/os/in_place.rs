@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use rustix::fs::IFlags;
 
-use super::failed::failed;
+use super::failed::error_with_path;
 use crate::error::Result;
 
 /// The magic number of btrfs.
@@ -27,9 +27,9 @@ pub fn keep_in_place(file: &File) -> Result<()> {
         return Ok(());
     }
     rustix::fs::ioctl_setflags(file, flags(file)? | IFlags::NOCOW)
-        .map_err(|e| failed("cannot set the flags of", file, e))
+        .map_err(|e| error_with_path("cannot set the flags of", file, e))
 }
 
 fn flags(file: &File) -> Result<IFlags> {
-    rustix::fs::ioctl_getflags(file).map_err(|e| failed("cannot read the flags of", file, e))
+    rustix::fs::ioctl_getflags(file).map_err(|e| error_with_path("cannot read the flags of", file, e))
 }

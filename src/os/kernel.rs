@@ -23,7 +23,7 @@ use crate::error::{Error, Kind, Result};
 
 /// A feature of FUSE that a mount uses if the kernel has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Feature {
+pub(crate) enum FuseKernelFeature {
     Passthrough,
     Resend,
     Epoch,
@@ -34,8 +34,8 @@ pub(crate) enum Feature {
     Invalidation,
 }
 
-impl Feature {
-    pub(crate) const ALL: [Feature; 6] = [
+impl FuseKernelFeature {
+    pub(crate) const ALL: [FuseKernelFeature; 6] = [
         Self::Passthrough,
         Self::Resend,
         Self::Epoch,
@@ -75,19 +75,19 @@ impl Feature {
 }
 
 /// The features that the mount has found missing. Distributions backport features, so the release number does not tell.
-static MISSING: [AtomicBool; Feature::ALL.len()] = [const { AtomicBool::new(false) }; _];
+static MISSING: [AtomicBool; FuseKernelFeature::ALL.len()] = [const { AtomicBool::new(false) }; _];
 
 /// Records that the kernel lacks a feature.
-pub(crate) fn note_missing(feature: Feature) {
+pub(crate) fn note_missing(feature: FuseKernelFeature) {
     MISSING[feature as usize].store(true, Ordering::Relaxed);
 }
 
-pub(crate) fn lacks(feature: Feature) -> bool {
+pub(crate) fn lacks(feature: FuseKernelFeature) -> bool {
     MISSING[feature as usize].load(Ordering::Relaxed)
 }
 
-pub(crate) fn missing() -> Vec<Feature> {
-    Feature::ALL.into_iter().filter(|feature| lacks(*feature)).collect()
+pub(crate) fn missing() -> Vec<FuseKernelFeature> {
+    FuseKernelFeature::ALL.into_iter().filter(|feature| lacks(*feature)).collect()
 }
 
 /// Refuses a kernel without openat2(2), through which the store opens every file.
@@ -119,7 +119,7 @@ pub(crate) fn boot_id() -> String {
 
 /// How FUSE behaves in this kernel, apart from its features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Limits {
+pub(crate) struct FuseKernelLimits {
     /// A name can be as long as a path (Linux 6.15).
     pub(crate) takes_long_names: bool,
     /// A long read fills the page cache with long requests, whatever the read-ahead window is (Linux 7.3).
@@ -128,16 +128,16 @@ pub(crate) struct Limits {
     pub(crate) asks_for_root_acl: bool,
 }
 
-static LIMITS: OnceLock<Limits> = OnceLock::new();
+static LIMITS: OnceLock<FuseKernelLimits> = OnceLock::new();
 
 /// Records the limits that the daemon's probe of the kernel has found. Only the first call counts.
-pub(crate) fn note_limits(limits: Limits) {
+pub(crate) fn note_limits(limits: FuseKernelLimits) {
     LIMITS.get_or_init(|| limits);
 }
 
 /// The kernel's limits. If they could not be probed, they are those of the mainline release.
-pub(crate) fn limits() -> Limits {
-    LIMITS.get().copied().unwrap_or_else(|| Limits {
+pub(crate) fn limits() -> FuseKernelLimits {
+    LIMITS.get().copied().unwrap_or_else(|| FuseKernelLimits {
         takes_long_names: release() >= (6, 15),
         sends_long_reads: release() >= (7, 3),
         asks_for_root_acl: release() >= (7, 2),
@@ -145,19 +145,19 @@ pub(crate) fn limits() -> Limits {
 }
 
 /// The longest name that every kernel's FUSE carries.
-pub(crate) const SHORT_NAME_BYTES: usize = 1024;
+pub(crate) const PORTABLE_FUSE_NAME_BYTES: usize = 1024;
 
 /// The longest name that FUSE carries.
 pub fn longest_fuse_name() -> usize {
-    if limits().takes_long_names { 4095 } else { SHORT_NAME_BYTES }
+    if limits().takes_long_names { 4095 } else { PORTABLE_FUSE_NAME_BYTES }
 }
 
 /// The major and minor number of the kernel's release; 0 for a number that cannot be parsed.
 pub(super) fn release() -> (u32, u32) {
-    numbers_of(&release_name())
+    parse_major_minor(&release_name())
 }
 
-fn numbers_of(release: &str) -> (u32, u32) {
+fn parse_major_minor(release: &str) -> (u32, u32) {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|n| n.parse().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
 }
@@ -178,10 +178,10 @@ mod tests {
 
     #[test]
     fn releases_are_compared_by_number() {
-        assert_eq!(numbers_of("6.18.44-fc"), (6, 18));
-        assert_eq!(numbers_of("6.9.0"), (6, 9));
-        assert_eq!(numbers_of("7.0-rc1"), (7, 0));
-        assert_eq!(numbers_of(""), (0, 0));
+        assert_eq!(parse_major_minor("6.18.44-fc"), (6, 18));
+        assert_eq!(parse_major_minor("6.9.0"), (6, 9));
+        assert_eq!(parse_major_minor("7.0-rc1"), (7, 0));
+        assert_eq!(parse_major_minor(""), (0, 0));
         assert!((6, 9) < (6, 14) && (6, 14) < (7, 0));
     }
 }

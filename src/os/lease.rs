@@ -19,7 +19,7 @@ pub(super) fn fcntl(file: &File, command: libc::c_int, argument: libc::c_int) ->
 }
 
 /// Whether a lease of this type conflicts with another open of the file; `false` if the filesystem has no leases.
-fn conflicts(file: &File, lease: libc::c_int) -> bool {
+fn lease_conflicts_with_other_open(file: &File, lease: libc::c_int) -> bool {
     // An open during the lease signals its holder. SIGIO would kill the daemon, so use SIGURG, which is ignored.
     let asked = fcntl(file, F_SETSIG, libc::SIGURG).and_then(|()| fcntl(file, libc::F_SETLEASE, lease));
     match asked {
@@ -35,12 +35,12 @@ fn conflicts(file: &File, lease: libc::c_int) -> bool {
 
 /// Whether any process has the file open for writing. `file` itself must be read-only.
 pub fn is_written(file: &File) -> bool {
-    conflicts(file, libc::F_RDLCK)
+    lease_conflicts_with_other_open(file, libc::F_RDLCK)
 }
 
 /// Whether the file is open other than through `file`, which must be open for reading and writing.
 pub fn is_open_elsewhere(file: &File) -> bool {
-    conflicts(file, libc::F_WRLCK)
+    lease_conflicts_with_other_open(file, libc::F_WRLCK)
 }
 
 /// The type of a lock on a byte range of a file.

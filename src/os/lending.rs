@@ -16,7 +16,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 use super::calling_thread::CAP_SYS_ADMIN;
 use super::dir::Dir;
 use super::handle::Handles;
-use super::idmap::has_own_proc;
+use super::idmap::is_proc_of_own_pid_namespace;
 use super::thread_status::ThreadStatus;
 use crate::error::{Error, Kind, Result};
 
@@ -28,7 +28,7 @@ pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
     1 << 31 | random.unwrap_or(u32::MAX) >> 2
 });
 /// The capabilities that bar a borrower: `CAP_DAC_READ_SEARCH` opens any file by handle, `CAP_LEASE` leases any file.
-const BARRED_CAPABILITIES: u64 = 1 << 2 | 1 << 28;
+const CAPABILITIES_BARRING_BORROWERS: u64 = 1 << 2 | 1 << 28;
 
 /// The user namespace that defines the mount's idmapping.
 pub(crate) struct LendingNamespace(File);
@@ -37,7 +37,7 @@ impl LendingNamespace {
     /// Needs `CAP_SETUID` and `CAP_SETGID`, so call it before the daemon drops them.
     #[expect(unsafe_code, reason = "rustix does not have clone(2)")]
     pub(crate) fn new() -> Result<LendingNamespace> {
-        if !super::privileges::is_root() || !has_own_proc() {
+        if !super::privileges::is_root() || !is_proc_of_own_pid_namespace() {
             return Err(Error::new(Kind::Unsupported, "it needs root, and the daemon's own /proc"));
         }
         let failed = |e| Error::os("cannot create a user namespace", e);
@@ -99,7 +99,7 @@ impl LendingNamespace {
 
 /// Fails if a file's owner can take a lease on it `through` a lending mount. Before Linux 6.3 leases ignored a mount's idmapping, unless
 /// the kernel has a backport of the fix. Such a kernel is tried with a temporary file in `dir`.
-pub(crate) fn require_no_leases(through: &Handles, dir: &Dir) -> Result<()> {
+pub(crate) fn require_owner_cannot_lease(through: &Handles, dir: &Dir) -> Result<()> {
     if super::kernel::release() >= (6, 3) {
         return Ok(());
     }
@@ -125,7 +125,7 @@ fn is_denied_a_lease(file: &File) -> Result<bool> {
 
 /// Whether a Unix socket has sent a message that its peer has neither read nor discarded.
 #[expect(unsafe_code, reason = "rustix does not have SIOCOUTQ")]
-pub(crate) fn has_unread(socket: &OwnedFd) -> bool {
+pub(crate) fn has_message_unread_by_peer(socket: &OwnedFd) -> bool {
     let mut bytes: libc::c_int = 0;
     // SAFETY: the request, which is SIOCOUTQ for a socket, writes one integer.
     let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
@@ -137,7 +137,7 @@ pub(crate) fn may_borrow(tid: u32) -> bool {
     let status = ThreadStatus::of(tid);
     let Some((permitted, effective)) = status.mask("CapPrm").zip(status.mask("CapEff")) else { return false };
     // With CAP_SYS_ADMIN a thread is an administrator, or has its capabilities only in a user namespace of its own.
-    permitted & BARRED_CAPABILITIES == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
+    permitted & CAPABILITIES_BARRING_BORROWERS == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
 }
 
 #[cfg(test)]

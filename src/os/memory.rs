@@ -63,15 +63,15 @@ pub(crate) fn tune_allocator() {
 
 /// The lowest of the machine's memory and the limits of this process's cgroup and its ancestors.
 pub(crate) fn limit() -> Option<MemoryLimit> {
-    limit_below(Path::new("/"), "self")
+    limit_from_proc_and_cgroups(Path::new("/"), "self")
 }
 
 /// The [`limit`] of another process.
 pub(crate) fn limit_of(pid: u32) -> Option<MemoryLimit> {
-    limit_below(Path::new("/"), &pid.to_string())
+    limit_from_proc_and_cgroups(Path::new("/"), &pid.to_string())
 }
 
-fn limit_below(root: &Path, process: &str) -> Option<MemoryLimit> {
+fn limit_from_proc_and_cgroups(root: &Path, process: &str) -> Option<MemoryLimit> {
     let source = root.join("proc/meminfo");
     let mut limits =
         Vec::from_iter(field_bytes(&source, "MemTotal:").map(|bytes| MemoryLimit { bytes, source }));
@@ -107,7 +107,7 @@ mod tests {
             let path = root.path().join(file);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(&path, text).unwrap();
-            limit_below(root.path(), "self").map(|limit| (limit.bytes, limit.source == path))
+            limit_from_proc_and_cgroups(root.path(), "self").map(|limit| (limit.bytes, limit.source == path))
         };
         assert_eq!(limit_with("proc/self/cgroup", "5:memory:/old\n0::/pod/a\n"), None);
         assert_eq!(

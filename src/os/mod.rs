@@ -50,7 +50,7 @@ pub use file::{
     lock_exclusive, memory_file, seek_hole, set_times, stat, stat_unsettled, sync_data, sync_file, truncate,
     unlinked_bytes, xattr_get, xattr_list, xattr_remove, xattr_set,
 };
-pub(crate) use file::{has_hole, is_allocated_ahead, is_ext4, stat_and_born};
+pub(crate) use file::{has_excess_blocks, has_hole, is_ext4, stat_and_birth_time};
 #[cfg(test)]
 pub(crate) use handle::can_open_by_handle;
 pub use handle::{FileHandle, Handles};

@@ -38,7 +38,7 @@ impl MountEntry {
     }
 
     /// Whether this is a fencefs mount of `store`.
-    pub(crate) fn is_of(&self, store: &Path) -> bool {
+    pub(crate) fn is_mount_of_store(&self, store: &Path) -> bool {
         self.is_fencefs() && self.source == store
     }
 
@@ -68,13 +68,13 @@ pub(crate) fn topmost<'a>(mounts: &'a [MountEntry], mountpoint: &Path) -> Option
 }
 
 /// Like [`topmost`], but reads the current mounts.
-pub(crate) fn at(mountpoint: &Path) -> Result<Option<MountEntry>> {
+pub(crate) fn read_topmost_at(mountpoint: &Path) -> Result<Option<MountEntry>> {
     Ok(topmost(&read()?, mountpoint).cloned())
 }
 
 /// The mount that is now visible at exactly this path, if it is a fencefs mount.
 pub(crate) fn fencefs_at(mountpoint: &Path) -> Result<Option<MountEntry>> {
-    Ok(at(mountpoint)?.filter(MountEntry::is_fencefs))
+    Ok(read_topmost_at(mountpoint)?.filter(MountEntry::is_fencefs))
 }
 
 /// The innermost mount at or above a canonical path.

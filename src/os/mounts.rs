@@ -20,7 +20,7 @@ const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
 const SUPERBLOCK_OPTIONS: [&str; 3] = ["ro", "sync", "dirsync"];
 
 /// Creates a FUSE mount for the connection `device` that is not attached to any mountpoint yet.
-pub(crate) fn detached(
+pub(crate) fn create_detached_mount(
     device: &OwnedFd,
     store: &Path,
     settings: &MountSettings,
@@ -54,7 +54,7 @@ pub(crate) fn detached(
 
 /// The number of the FUSE connection that is mounted at `mountpoint`, which is the minor number of its device.
 pub(crate) fn connection_at(mountpoint: &Path) -> rustix::io::Result<u32> {
-    number_of(&root_of(mountpoint)?)
+    connection_number_of(&root_of(mountpoint)?)
 }
 
 /// Opens the root of the mount at `mountpoint` with O_PATH, which needs no live daemon.
@@ -63,7 +63,7 @@ fn root_of(mountpoint: &Path) -> rustix::io::Result<OwnedFd> {
 }
 
 /// The number of a mount's FUSE connection. This sends no request, since the mount may have no daemon.
-pub(crate) fn number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
+pub(crate) fn connection_number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
     let stat = rustix::fs::statx(mount, "", flags, StatxFlags::TYPE)?;
     // A FUSE mount has the major number 0, unlike a filesystem on a block device.
@@ -72,7 +72,11 @@ pub(crate) fn number_of(mount: &OwnedFd) -> rustix::io::Result<u32> {
 
 /// Attaches a mount at `mountpoint`, on top of what is there, or in place of the dead mount of the connection `replaced`.
 /// From Linux 6.5 the new mount goes beneath the dead one first, so the directory below is never visible.
-pub(crate) fn put_in_place(mount: OwnedFd, mountpoint: &Path, replaced: Option<u32>) -> Result<()> {
+pub(crate) fn attach_or_replace_mount(
+    mount: OwnedFd,
+    mountpoint: &Path,
+    replaced: Option<u32>,
+) -> Result<()> {
     let place = |flags: MoveMountFlags| {
         let flags = flags | MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
         move_mount(&mount, "", CWD, mountpoint, flags)
@@ -98,7 +102,7 @@ pub(crate) fn drop_unused_entries(mountpoint: &Path, connection: u32) -> Result<
     let what = format!("cannot drop the kernel's cached names of {}", mountpoint.display());
     let failed = |e| Error::os(what.clone(), e);
     let root = root_of(mountpoint).map_err(failed)?;
-    if number_of(&root) != Ok(connection) {
+    if connection_number_of(&root) != Ok(connection) {
         return Err(Error::new(Kind::NotFound, format!("{what}: it is unmounted or covered here")));
     }
     let context = fspick(&root, "", FsPickFlags::FSPICK_EMPTY_PATH | FsPickFlags::FSPICK_CLOEXEC);
@@ -111,7 +115,7 @@ pub(crate) fn drop_unused_entries(mountpoint: &Path, connection: u32) -> Result<
 /// other mount that covers it or has replaced it stays.
 pub fn detach(mountpoint: &Path, connection: u32) -> rustix::io::Result<bool> {
     let root = root_of(mountpoint)?;
-    if number_of(&root) != Ok(connection) {
+    if connection_number_of(&root) != Ok(connection) {
         return Ok(false);
     }
     // Unmount through the descriptor, because another mount may be at the path by now.

@@ -6,7 +6,7 @@ use std::os::fd::BorrowedFd;
 
 use rustix::io::Errno;
 
-use super::kernel::{self, Feature};
+use super::kernel::{self, FuseKernelFeature};
 use crate::error::{Error, Result};
 
 const INVAL_INODE: i32 = 2;
@@ -50,7 +50,11 @@ pub(crate) fn refuse_interrupts(device: BorrowedFd<'_>, request: u64) -> Result<
 pub(crate) fn raise_epoch(device: BorrowedFd<'_>) -> Result<()> {
     step!("kernel.epoch");
     // A kernel may accept this notification without any effect, so the probe's finding counts, not the write's result.
-    let sent = if kernel::lacks(Feature::Epoch) { Err(Errno::INVAL) } else { send(device, INC_EPOCH, &[]) };
+    let sent = if kernel::lacks(FuseKernelFeature::Epoch) {
+        Err(Errno::INVAL)
+    } else {
+        send(device, INC_EPOCH, &[])
+    };
     sent.map_err(|e| Error::os("cannot invalidate all cached entries", e))
 }
 

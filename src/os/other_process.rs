@@ -58,7 +58,7 @@ impl OtherProcess {
     }
 
     /// Duplicates the descriptor through which the process has `file` open.
-    pub(crate) fn descriptor_of(&self, file: &Path) -> Option<OwnedFd> {
+    pub(crate) fn duplicate_descriptor_for(&self, file: &Path) -> Option<OwnedFd> {
         pidfd_getfd(&self.pidfd, descriptor_number(self.pid, file)?, PidfdGetfdFlags::empty()).ok()
     }
 }

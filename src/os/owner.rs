@@ -16,21 +16,21 @@ use rustix::io::{Errno, Result};
 static MODES: RwLock<()> = RwLock::new(());
 
 /// Makes a call that reads or sets a mode, while no file's mode is temporarily widened.
-pub(super) fn with_true_modes<T>(call: impl FnOnce() -> T) -> T {
+pub(super) fn while_no_mode_is_widened<T>(call: impl FnOnce() -> T) -> T {
     let _unwidened = MODES.read();
     call()
 }
 
 /// Makes a call on an open file, whatever the file's mode denies its owner.
-pub(super) fn as_owner<T>(file: impl AsFd, mut call: impl FnMut() -> Result<T>) -> Result<T> {
+pub(super) fn with_owner_access<T>(file: impl AsFd, mut call: impl FnMut() -> Result<T>) -> Result<T> {
     match call() {
-        Err(Errno::ACCESS) => widened(file, call),
+        Err(Errno::ACCESS) => retry_with_widened_mode(file, call),
         done => done,
     }
 }
 
 /// Repeats a denied call with the owner's read and write bits added to the file's mode. `file` may be open with O_PATH.
-pub(super) fn widened<T>(file: impl AsFd, call: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(super) fn retry_with_widened_mode<T>(file: impl AsFd, call: impl FnOnce() -> Result<T>) -> Result<T> {
     let _alone = MODES.write();
     let stat = rustix::fs::fstat(&file)?;
     let mode = Mode::from_raw_mode(stat.st_mode);

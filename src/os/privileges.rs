@@ -27,7 +27,7 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 /// `SYS_ADMIN` registers passthrough files and unmounts. `SYS_PTRACE` shows how a caller ended, `SYS_RESOURCE` gives the
 /// store a full disk's reserved blocks, and `SYS_NICE` raises a thread's priority. `LEASE` tells whether another user's
 /// file has stayed open from the last daemon, and `LINUX_IMMUTABLE` stops its writer.
-const USED: CapabilitySet = CapabilitySet::CHOWN
+const DAEMON_CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::DAC_READ_SEARCH)
     .union(CapabilitySet::FOWNER)
@@ -39,17 +39,21 @@ const USED: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_PTRACE)
     .union(CapabilitySet::SYS_RESOURCE);
 /// Needed for a hand-over, whose answers pass through a socket with a buffer above the system's limit (SO_SNDBUFFORCE).
-const USED_FOR_HAND_OVER: CapabilitySet = CapabilitySet::NET_ADMIN;
+const HAND_OVER_CAPABILITIES: CapabilitySet = CapabilitySet::NET_ADMIN;
 /// The options of `docker run` that let a container mount. Docker's AppArmor profile forbids all mounts.
 /// The last two capabilities let the daemon recognise a killed writer, and hand its mount over.
-pub(crate) const CONTAINER_OPTIONS: &str = "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cap-add SYS_PTRACE --cap-add NET_ADMIN";
+pub(crate) const DOCKER_RUN_MOUNT_OPTIONS: &str = "--device /dev/fuse --cap-add SYS_ADMIN --security-opt apparmor=unconfined --cap-add SYS_PTRACE --cap-add NET_ADMIN";
 
 /// Drops the other capabilities, and makes the process undumpable, since its memory has values and perhaps a password. An
 /// ordinary user's daemon has no capabilities to drop, and must not set no_new_privs: it unmounts through set-uid
 /// fusermount3.
-pub(crate) fn keep_what_a_daemon_uses(is_supervised: bool) {
+pub(crate) fn drop_unneeded_privileges(is_supervised: bool) {
     if is_root() {
-        keep(if is_supervised { USED | USED_FOR_HAND_OVER } else { USED });
+        drop_capabilities_except(if is_supervised {
+            DAEMON_CAPABILITIES | HAND_OVER_CAPABILITIES
+        } else {
+            DAEMON_CAPABILITIES
+        });
     }
     warn_on_failure(
         "cannot turn off core dumps",
@@ -73,12 +77,12 @@ pub(crate) fn helper_can_mount() -> bool {
 }
 
 /// Drops all capabilities.
-pub(crate) fn keep_none() {
-    keep(CapabilitySet::empty());
+pub(crate) fn drop_all_capabilities() {
+    drop_capabilities_except(CapabilitySet::empty());
 }
 
 /// Drops all capabilities except `used`, and sets no_new_privs, so that no program started later gains any.
-fn keep(used: CapabilitySet) {
+fn drop_capabilities_except(used: CapabilitySet) {
     warn_on_failure("cannot set no_new_privs", rustix::thread::set_no_new_privs(true));
     let kept = rustix::thread::capabilities(None).and_then(|has| {
         let kept = has.permitted & used;

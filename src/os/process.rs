@@ -125,7 +125,7 @@ pub(super) fn open_pidfd(pid: u32) -> Option<OwnedFd> {
 
 /// The program that a closing process runs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Program {
+pub(crate) struct ClosingProgram {
     pub(crate) name: String,
     /// The process has executed nothing since its fork.
     pub(crate) is_fork: bool,
@@ -142,19 +142,19 @@ pub(crate) struct ClosingThread {
 }
 
 /// A thread's open `statm` in /proc. Reading it again costs a fraction of opening it.
-pub(crate) struct Statm {
+pub(crate) struct OpenStatmFile {
     tid: u32,
     file: File,
 }
 
-impl Statm {
+impl OpenStatmFile {
     /// `None` for a thread that is gone, and for thread 0: a caller in a foreign PID namespace.
-    pub(crate) fn open(tid: u32) -> Option<Statm> {
-        File::open(format!("/proc/{tid}/statm")).ok().map(|file| Statm { tid, file })
+    pub(crate) fn open(tid: u32) -> Option<OpenStatmFile> {
+        File::open(format!("/proc/{tid}/statm")).ok().map(|file| OpenStatmFile { tid, file })
     }
 
     /// The thread's state now. `None` once it is gone, even if another thread has its id.
-    pub(crate) fn closer(&self) -> Option<ClosingThread> {
+    pub(crate) fn closing_thread_state(&self) -> Option<ClosingThread> {
         let mut bytes = [0; STATM_BYTES];
         let length = self.file.read_at(&mut bytes, 0).ok()?;
         let has_pages = |field| bytes[..length].split(|b| *b == b' ').nth(field).map(|pages| pages != b"0");
@@ -164,7 +164,9 @@ impl Statm {
 
 impl ClosingThread {
     pub(crate) fn of(tid: u32) -> ClosingThread {
-        Statm::open(tid).and_then(|statm| statm.closer()).unwrap_or(ClosingThread::unknown(tid))
+        OpenStatmFile::open(tid)
+            .and_then(|statm| statm.closing_thread_state())
+            .unwrap_or(ClosingThread::unknown(tid))
     }
 
     /// A thread that /proc does not show.
@@ -172,7 +174,7 @@ impl ClosingThread {
         ClosingThread { tid, has_memory: None, has_code: false }
     }
 
-    fn fate(&self) -> ThreadExit {
+    fn exit_kind(&self) -> ThreadExit {
         let is_dying = self.has_memory == Some(false);
         let Some(stat) = is_dying.then(|| Stat::of(self.tid)).flatten() else { return ThreadExit::Ordinary };
         let flags = stat.field(9).unwrap_or(0);
@@ -185,14 +187,14 @@ impl ClosingThread {
 
     /// The signal that is ending the thread.
     pub(crate) fn signal(&self) -> Option<i32> {
-        if let ThreadExit::Killed { signal, .. } = self.fate() { Some(signal) } else { None }
+        if let ThreadExit::Killed { signal, .. } = self.exit_kind() { Some(signal) } else { None }
     }
 
     /// The program of the thread's `process`, which closes `file_name`.
     ///
     /// `None` in the middle of an exec, when `stat` would block: the thread then has memory but no code. No other thread can get that
     /// far in an exec while this one is alive.
-    pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<Program> {
+    pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<ClosingProgram> {
         let tid = self.tid;
         let has_memory = self.has_memory?;
         if has_memory && !self.has_code {
@@ -207,7 +209,7 @@ impl ClosingThread {
             name == file_name || name.strip_suffix(b" (deleted)") == Some(file_name)
         };
         let has_file_as_output = has_memory && !is_fork && (is_file(1) || is_file(2));
-        Some(Program { name: stat.program().to_owned(), is_fork, has_file_as_output })
+        Some(ClosingProgram { name: stat.program().to_owned(), is_fork, has_file_as_output })
     }
 }
 
@@ -299,7 +301,7 @@ pub(crate) fn is_running(pid: u32) -> Option<bool> {
 /// Whether a signal is ending thread `tid`. A killed process closes its descriptors like any other, so FUSE's requests do
 /// not show the difference.
 pub fn fate(tid: u32) -> ThreadExit {
-    ClosingThread::of(tid).fate()
+    ClosingThread::of(tid).exit_kind()
 }
 
 /// The text of `/proc/TID/stat`.
@@ -349,7 +351,7 @@ pub fn is_held(pid: u32, thread_name: &str) -> bool {
 }
 
 /// The device that limits the processors' wake-up latency to the microseconds written to it, as long as it stays open.
-const WAKE_LATENCY: &str = "/dev/cpu_dma_latency";
+const CPU_DMA_LATENCY_DEVICE: &str = "/dev/cpu_dma_latency";
 
 /// A text that changes whenever the page cache of the disk `dev` may have lost unwritten data: at each boot, and when the
 /// disk is detached and attached again.
@@ -363,13 +365,13 @@ pub fn life_of_cache(dev: u64) -> String {
 
 /// Keeps idle processors from sleeping as long as the returned file stays open.
 pub fn keep_processors_awake() -> Result<File> {
-    let open = OpenOptions::new().write(true).open(WAKE_LATENCY);
+    let open = OpenOptions::new().write(true).open(CPU_DMA_LATENCY_DEVICE);
     let hold = open.and_then(|mut file| file.write_all(&0_i32.to_ne_bytes()).map(|()| file));
-    hold.map_err(|e| Error::os(format!("cannot keep processors awake through {WAKE_LATENCY}"), e))
+    hold.map_err(|e| Error::os(format!("cannot keep processors awake through {CPU_DMA_LATENCY_DEVICE}"), e))
 }
 
 /// Whether the machine has so few processors that all may be kept awake, however few of them the daemon may use.
-pub(crate) fn is_small_machine() -> bool {
+pub(crate) fn has_few_processors() -> bool {
     const MOST_PROCESSORS: u32 = 8;
     fail::fail_point!("machine.large", |_| false);
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();

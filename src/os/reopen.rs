@@ -6,13 +6,14 @@ use std::os::unix::fs::FileExt;
 
 use rustix::fs::{Mode, OFlags};
 
-use super::owner::as_owner;
+use super::owner::with_owner_access;
 use crate::error::{Error, Result};
 
 /// Opens a file once more with `flags`, whatever the file's mode denies its owner.
 pub(super) fn reopen(file: &File, flags: OFlags) -> rustix::io::Result<File> {
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-    as_owner(file, || rustix::fs::open(&path, flags | OFlags::CLOEXEC, Mode::empty())).map(File::from)
+    with_owner_access(file, || rustix::fs::open(&path, flags | OFlags::CLOEXEC, Mode::empty()))
+        .map(File::from)
 }
 
 /// Opens a file once more, for reading and writing.

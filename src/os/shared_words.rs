@@ -9,16 +9,16 @@ use crate::error::{Error, Result};
 
 /// A mapping of the start of a file in memory. No process may shorten that file.
 #[derive(Debug)]
-pub(crate) struct SharedWords(MmapRaw);
+pub(crate) struct SharedAtomicMapping(MmapRaw);
 
-impl SharedWords {
+impl SharedAtomicMapping {
     /// Maps the first `bytes` of a file, and extends the file if it is shorter.
-    pub(crate) fn map(file: &File, bytes: u64) -> Result<SharedWords> {
+    pub(crate) fn map(file: &File, bytes: u64) -> Result<SharedAtomicMapping> {
         if super::stat(file)?.size_bytes < bytes {
             super::truncate(file, bytes)?;
         }
         let map = MmapOptions::new().len(bytes as usize).map_raw(file);
-        map.map(SharedWords).map_err(|e| Error::os("cannot map a file in memory", e))
+        map.map(SharedAtomicMapping).map_err(|e| Error::os("cannot map a file in memory", e))
     }
 
     #[expect(unsafe_code, reason = "a map gives only a pointer")]

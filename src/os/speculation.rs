@@ -10,7 +10,7 @@ use rustix::ioctl::opcode;
 use super::spare::is_xfs;
 
 /// `FS_XFLAG_PREALLOC`, which fallocate(2) sets on a file of XFS.
-const WAS_ALLOCATED: u32 = 2;
+const XFS_PREALLOC_FLAG: u32 = 2;
 /// The most extents beyond a file's end that are left out. XFS allocates ahead in one or a few.
 const MOST_EXTENTS: usize = 32;
 
@@ -38,12 +38,12 @@ struct Extent {
 }
 
 /// Whether all blocks beyond a file's end were preallocated by XFS itself, and none by fallocate(2).
-pub(super) fn is_speculative(file: BorrowedFd<'_>) -> bool {
-    is_xfs(file) && flags(file).is_some_and(|flags| flags & WAS_ALLOCATED == 0)
+pub(super) fn is_speculatively_preallocated(file: BorrowedFd<'_>) -> bool {
+    is_xfs(file) && xfs_xflags(file).is_some_and(|flags| flags & XFS_PREALLOC_FLAG == 0)
 }
 
 #[expect(unsafe_code, reason = "rustix has this ioctl only as a declaration that is no safer")]
-fn flags(file: BorrowedFd<'_>) -> Option<u32> {
+fn xfs_xflags(file: BorrowedFd<'_>) -> Option<u32> {
     let mut attributes = [0_u32; 7];
     let request = opcode::read::<[u32; 7]>(b'X', 31) as libc::Ioctl;
     // SAFETY: FS_IOC_FSGETXATTR writes one `struct fsxattr` at the address, which has the size of `attributes`.

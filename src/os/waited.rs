@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// After this many operations in a row without a wait, the next is expected not to wait.
-const SLOW_AFTER_WAIT: u32 = 16;
+const WAITLESS_RUNS_TO_PREDICT_FAST: u32 = 16;
 /// After this many brief operations in a row, only the clock is read, which saves the calls of getrusage(2).
-const WATCHED_AFTER_LONG: u32 = 16;
+const BRIEF_RUNS_TO_SKIP_RUSAGE: u32 = 16;
 /// Without getrusage(2), an operation counts as having waited if it took this many times the `brief` duration.
-const SURE_WAIT_FACTOR: u32 = 8;
+const DURATION_FACTOR_IMPLYING_WAIT: u32 = 8;
 
 /// The recent history of one kind of operation, which predicts whether the next will wait.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ fn count_down(counter: &AtomicU32) {
 impl Pace {
     /// An operation that ends within `brief` does not count as a wait, even if it slept on a lock.
     pub fn new(brief: Duration) -> Pace {
-        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(WATCHED_AFTER_LONG) }
+        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(BRIEF_RUNS_TO_SKIP_RUSAGE) }
     }
 
     /// Whether the next operation is likely to finish without a wait.
@@ -40,7 +40,7 @@ impl Pace {
 
     /// Records that an operation has waited, or is still waiting.
     pub fn note_wait(&self) {
-        self.slow.store(SLOW_AFTER_WAIT, Ordering::Relaxed);
+        self.slow.store(WAITLESS_RUNS_TO_PREDICT_FAST, Ordering::Relaxed);
     }
 
     /// Runs one operation, and records whether it had to wait.
@@ -51,13 +51,13 @@ impl Pace {
         let took = begun.elapsed();
         let is_long = took > self.brief;
         if is_long {
-            self.watched.store(WATCHED_AFTER_LONG, Ordering::Relaxed);
+            self.watched.store(BRIEF_RUNS_TO_SKIP_RUSAGE, Ordering::Relaxed);
         } else {
             count_down(&self.watched);
         }
         let has_waited = || match before {
             Some(before) => voluntary_switches() != before,
-            None => took / SURE_WAIT_FACTOR > self.brief,
+            None => took / DURATION_FACTOR_IMPLYING_WAIT > self.brief,
         };
         if is_long && has_waited() {
             self.note_wait();
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn the_first_wait_after_a_long_calm_counts() {
         let mut pace = Pace::new(Duration::MAX);
-        (0..WATCHED_AFTER_LONG).for_each(|_| pace.of(|| ()));
+        (0..BRIEF_RUNS_TO_SKIP_RUSAGE).for_each(|_| pace.of(|| ()));
         assert_eq!(*pace.watched.get_mut(), 0);
         pace.brief = Duration::ZERO;
         pace.of(wait);
@@ -110,7 +110,7 @@ mod tests {
         pace.of(|| ());
         assert!(pace.is_quick());
         pace.of(wait);
-        for _ in 0..SLOW_AFTER_WAIT {
+        for _ in 0..WAITLESS_RUNS_TO_PREDICT_FAST {
             assert!(!pace.is_quick());
             pace.of(|| ());
         }

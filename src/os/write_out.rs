@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd, AsRawFd};
 
-use super::failed::failed;
+use super::failed::error_with_path;
 use super::file::sync_data;
 use crate::error::{Error, Result};
 
@@ -14,11 +14,13 @@ const JOURNALED_FILESYSTEMS: [i64; 2] = [0xEF53, 0x5846_5342];
 /// journal keeps that order, so no commit is needed. Other filesystems get an fdatasync(2).
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 pub fn write_out(fd: impl AsFd) -> Result<()> {
-    let kind = rustix::fs::fstatfs(&fd).map_err(|e| failed("cannot query the filesystem of", &fd, e))?.f_type;
+    let kind = rustix::fs::fstatfs(&fd)
+        .map_err(|e| error_with_path("cannot query the filesystem of", &fd, e))?
+        .f_type;
     if !JOURNALED_FILESYSTEMS.contains(&(kind as i64)) {
         return sync_data(fd);
     }
-    crate::at_once::blocks("fdatasync");
+    crate::at_once::assert_off_event_loop("fdatasync");
     call!("fdatasync");
     let all =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;

@@ -16,7 +16,7 @@ use crate::store::attributes::change::SetAttr;
 use crate::store::counters::Counters;
 use crate::store::counting::shared::{HasCounters, SharedCounters};
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::disk::owner::Owner;
 use crate::store::disk_check::DiskCheck;
 use crate::store::editing::ValueEditor;
@@ -26,17 +26,17 @@ use crate::store::eviction::Evicting;
 use crate::store::hits::HitCounter;
 use crate::store::importing::Importer;
 use crate::store::index::NodeId;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::listing::Listing;
 use crate::store::index::open_nodes::OpenGuard;
-use crate::store::keeper::Keeper;
+use crate::store::keeper::BackgroundKeeper;
 use crate::store::lifecycle::Lifecycle;
-use crate::store::lifecycle::opening::open_base;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::lifecycle::opening::mark_open_and_build_components;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::namespace::Namespace;
-use crate::store::open_writes::Writes;
+use crate::store::namespace::NamespaceEditor;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
@@ -45,18 +45,18 @@ use crate::store::records::tenant_limits::TenantLimits;
 use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
 use crate::store::removal::remove::{ForgetNames, Removal, ScopeState};
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
-use crate::store::report::sizing::Sizing;
-use crate::store::reporting::Reporter;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
+use crate::store::report::sizing::SharedHitRatioEstimator;
+use crate::store::reporting::StatusReporter;
 use crate::store::reporting::status::{SpaceReport, StoreStatus};
-use crate::store::root::run_state::RunState;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::store::space::growth::Allocation;
-use crate::store::stand_in::StandInState;
-use crate::store::survivors::Survivors;
-use crate::store::tenants::Tenants;
+use crate::store::stand_in::StandInTransfer;
+use crate::store::survivors::InheritedOpenFileTracker;
+use crate::store::tenants::TenantManager;
 use crate::store::tree::KeyTree;
 use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::write_watch::WriteWatch;
@@ -67,17 +67,17 @@ use crate::store::{Event, Outline};
 /// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
 pub struct Store {
     lifecycle: Arc<Lifecycle>,
-    keeper: Arc<Keeper>,
-    reporter: Arc<Reporter>,
+    keeper: Arc<BackgroundKeeper>,
+    reporter: Arc<StatusReporter>,
     importer: Arc<Importer>,
     recovery: Arc<Recovery>,
-    stand_in_state: Arc<StandInState>,
+    stand_in_state: Arc<StandInTransfer>,
     disk_check: Arc<DiskCheck>,
-    namespace: Arc<Namespace>,
-    tenants: Arc<Tenants>,
+    namespace: Arc<NamespaceEditor>,
+    tenants: Arc<TenantManager>,
     writer: Arc<ValueWriter>,
     watch: Arc<WriteWatch>,
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
     mover: Arc<RecordMover>,
@@ -87,18 +87,18 @@ pub struct Store {
     removing: Arc<Removing>,
     capacity: Arc<Capacity>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    events: Arc<Events>,
-    errors: Arc<Errors>,
-    sizing: Arc<Sizing>,
-    run_state: Arc<RunState>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    events: Arc<StoreEventChannels>,
+    errors: Arc<BackgroundErrorLog>,
+    sizing: Arc<SharedHitRatioEstimator>,
+    run_state: Arc<StartupRecoveryState>,
     settings: Arc<StoreSettings>,
     shared_counters: Arc<SharedCounters>,
     /// Counters since the store was opened.
@@ -123,7 +123,7 @@ impl HasCounters for Store {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        self.lifecycle.stop_keeper();
+        self.lifecycle.stop_periodic_threads();
         self.disk.join_read_ahead();
     }
 }
@@ -138,8 +138,8 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_keeper(root, settings, pending, progress)?;
-        store.stand_in_state.change_back(None, &Outline::default())?;
-        store.removing.count_old_trash();
+        store.stand_in_state.take_over_from_stand_in(None, &Outline::default())?;
+        store.removing.count_trash_bytes_from_before_start();
         store.keeper.start_keeper()?;
         Ok(store)
     }
@@ -152,12 +152,12 @@ impl Store {
         pending: &[Pending],
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
-        let (base, opening) = open_base(root, settings, pending)?;
+        let (base, opening) = mark_open_and_build_components(root, settings, pending)?;
         // Each room is given only rooms that were built before it.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
-        let lifetimes = Arc::new(Lifetimes::new(&base, &records, &quotas, &meter)?);
+        let lifetimes = Arc::new(TtlAndRetentionManager::new(&base, &records, &quotas, &meter)?);
         let evicting = Arc::new(Evicting::new(&base, &records, &quotas, &meter, &lifetimes));
         let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &evicting));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
@@ -178,14 +178,21 @@ impl Store {
             &mover,
             &attributes,
         ));
-        let survivors =
-            Arc::new(Survivors::new(&base, &records, &meter, &evicting, &capacity, &attributes, &editor)?);
+        let survivors = Arc::new(InheritedOpenFileTracker::new(
+            &base,
+            &records,
+            &meter,
+            &evicting,
+            &capacity,
+            &attributes,
+            &editor,
+        )?);
         let watch = Arc::new(WriteWatch::new(&base, &quotas, &meter, &capacity, &attributes, &survivors));
         let writer = Arc::new(ValueWriter::new(
             &base, &records, &quotas, &meter, &lifetimes, &evicting, &capacity, &tree, &hits, &reader,
             &mover, &editor, &survivors, &watch,
         ));
-        let tenants = Arc::new(Tenants::new(
+        let tenants = Arc::new(TenantManager::new(
             &base,
             &records,
             &quotas,
@@ -195,11 +202,11 @@ impl Store {
             &tree,
             &attributes,
         ));
-        let namespace = Arc::new(Namespace::new(
+        let namespace = Arc::new(NamespaceEditor::new(
             &base, &records, &quotas, &meter, &evicting, &hits, &mover, &writer, &tenants,
         ));
         let disk_check = Arc::new(DiskCheck::new(&base, &records, &capacity, &removing, &tree, &attributes));
-        let stand_in_state = Arc::new(StandInState::new(
+        let stand_in_state = Arc::new(StandInTransfer::new(
             &base,
             &records,
             &quotas,
@@ -217,7 +224,7 @@ impl Store {
             Arc::new(Recovery::new(&base, &records, &lifetimes, &removing, &mover, &survivors, &tenants));
         let importer =
             Arc::new(Importer::new(&base, &records, &quotas, &removing, &tree, &reader, &writer, &tenants));
-        let reporter = Arc::new(Reporter::new(
+        let reporter = Arc::new(StatusReporter::new(
             &base,
             &records,
             &quotas,
@@ -228,7 +235,7 @@ impl Store {
             &disk_check,
             &recovery,
         ));
-        let keeper = Arc::new(Keeper::new(
+        let keeper = Arc::new(BackgroundKeeper::new(
             &base, &records, &quotas, &meter, &lifetimes, &evicting, &removing, &mover, &survivors, &tenants,
             &recovery,
         ));
@@ -286,7 +293,7 @@ impl Store {
             counters: Counters::default(),
             root: base.root,
         });
-        store.shared_counters.bind(&store);
+        store.shared_counters.set_owner(&store);
         store.lifecycle.start(opening.stop, opening.has_room, progress)?;
         Ok(store)
     }
@@ -307,7 +314,7 @@ impl Store {
         &self.meter
     }
 
-    pub(crate) fn lifetimes(&self) -> &Arc<Lifetimes> {
+    pub(crate) fn lifetimes(&self) -> &Arc<TtlAndRetentionManager> {
         &self.lifetimes
     }
 
@@ -347,7 +354,7 @@ impl Store {
         &self.editor
     }
 
-    pub(crate) fn survivors(&self) -> &Arc<Survivors> {
+    pub(crate) fn survivors(&self) -> &Arc<InheritedOpenFileTracker> {
         &self.survivors
     }
 
@@ -359,11 +366,11 @@ impl Store {
         &self.writer
     }
 
-    pub(crate) fn tenants(&self) -> &Arc<Tenants> {
+    pub(crate) fn tenants(&self) -> &Arc<TenantManager> {
         &self.tenants
     }
 
-    pub(crate) fn namespace(&self) -> &Arc<Namespace> {
+    pub(crate) fn namespace(&self) -> &Arc<NamespaceEditor> {
         &self.namespace
     }
 
@@ -371,7 +378,7 @@ impl Store {
         &self.disk_check
     }
 
-    pub(crate) fn stand_in_state(&self) -> &Arc<StandInState> {
+    pub(crate) fn stand_in_state(&self) -> &Arc<StandInTransfer> {
         &self.stand_in_state
     }
 
@@ -383,11 +390,11 @@ impl Store {
         &self.importer
     }
 
-    pub(crate) fn reporter(&self) -> &Arc<Reporter> {
+    pub(crate) fn reporter(&self) -> &Arc<StatusReporter> {
         &self.reporter
     }
 
-    pub(crate) fn keeper(&self) -> &Arc<Keeper> {
+    pub(crate) fn keeper(&self) -> &Arc<BackgroundKeeper> {
         &self.keeper
     }
 
@@ -399,29 +406,29 @@ impl Store {
         &self.disk
     }
 
-    pub(crate) fn horizon(&self) -> &Arc<Horizon> {
+    pub(crate) fn horizon(&self) -> &Arc<SyncHorizon> {
         &self.horizon
     }
 
     #[cfg(test)]
-    pub(crate) fn index(&self) -> &Arc<Checked> {
+    pub(crate) fn index(&self) -> &Arc<CheckedIndexLock> {
         &self.index
     }
 
     #[cfg(test)]
-    pub(crate) fn writes(&self) -> &Arc<Writes> {
+    pub(crate) fn writes(&self) -> &Arc<OpenWriteTable> {
         &self.writes
     }
 
-    pub(crate) fn events(&self) -> &Arc<Events> {
+    pub(crate) fn events(&self) -> &Arc<StoreEventChannels> {
         &self.events
     }
 
-    pub(crate) fn errors(&self) -> &Arc<Errors> {
+    pub(crate) fn errors(&self) -> &Arc<BackgroundErrorLog> {
         &self.errors
     }
 
-    pub(crate) fn run_state(&self) -> &Arc<RunState> {
+    pub(crate) fn run_state(&self) -> &Arc<StartupRecoveryState> {
         &self.run_state
     }
 
@@ -447,7 +454,7 @@ impl Store {
 
     /// Returns whether the store's filesystem may be stacked on another one, as overlayfs is.
     pub fn is_stacked(&self) -> bool {
-        self.disk.is_stacked()
+        self.disk.may_be_on_stacked_filesystem()
     }
 
     /// The store's persistent identity, and its markers of applied removals.
@@ -481,7 +488,7 @@ impl Store {
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
     /// wait until the removal ends. Nothing is deleted yet.
     ///
-    /// The keys are hidden by closing their tenants' fences (`Index::is_hidden`), so the call cannot fail.
+    /// The keys are hidden by closing their tenants' fences (`ParsedBucketIndex::is_hidden_by_removal`), so the call cannot fail.
     /// It visits every key of the scope, unless the kernel can drop all its cached names at once.
     pub fn accept_removal(&self, removal: &Removal) {
         self.removing.accept_removal(removal)
@@ -494,7 +501,7 @@ impl Store {
 
     /// Sets the callback that invalidates cached names when a removal is accepted.
     pub fn on_accepted(&self, forget_names: ForgetNames) {
-        self.removing.on_accepted(forget_names)
+        self.removing.set_removal_accepted_callback(forget_names)
     }
 
     /// Makes one attempt to carry out a removal. The call may be repeated, even after a restart. The removal's tenants
@@ -531,7 +538,7 @@ impl Store {
 
     /// The number of records that the removal of this scope and generation has deleted so far.
     pub fn removed_records(&self, scope: &Scope, generation: Generation) -> u64 {
-        self.removing.removed_records(scope, generation)
+        self.removing.deleted_record_count(scope, generation)
     }
 
     /// Deletes the files in the trash, and returns whether there were any. Logical removals and interrupted removals
@@ -559,19 +566,19 @@ impl Store {
     /// Checks that there is room for a staged value to grow to `bytes`.
     #[deprecated(note = "the store checks the room for a staged value itself")]
     pub fn room_to_stage(&self, bytes: u64) -> Result<()> {
-        self.capacity.room_to_stage(bytes)
+        self.capacity.check_staged_size_publishable(bytes)
     }
 
     /// Checks that there is room for a value that is edited in place to grow to offset `end`. If there is no room, the
     /// call fails, and a value that would outgrow the quota is evicted.
     pub fn room_to_edit(&self, id: NodeId, file: &File, end: u64) -> Result<()> {
-        self.capacity.room_to_edit(id, file, end, false)
+        self.capacity.check_edit_growth_or_evict_value(id, file, end, false)
     }
 
     /// Checks that a value has survived being edited in place. If an edit made the value outgrow the quota, evicts the
     /// value and fails with [`NoSpace`](crate::error::Kind::NoSpace).
     pub fn keeps_edit(&self, id: NodeId) -> Result<()> {
-        self.capacity.keeps_edit(id)
+        self.capacity.require_edited_value_within_quota(id)
     }
 
     /// Returns whether a node's tenant never evicts, so that [`Store::grant`] must be called before its file
@@ -587,7 +594,7 @@ impl Store {
     /// [`TenantQuota`](crate::error::Kind::TenantQuota); [`NoSpace`](crate::error::Kind::NoSpace) if the
     /// store or its disk has no room.
     pub fn grant(&self, id: NodeId, file: &File, end: u64) -> Result<bool> {
-        self.capacity.grant(id, file, end)
+        self.capacity.grant_space_up_to_offset(id, file, end)
     }
 
     /// Calls `truncate` to set the length of a file that is open for writing, and adjusts the file's grant of
@@ -599,7 +606,7 @@ impl Store {
         size_bytes: u64,
         truncate: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        self.capacity.resize(id, file, size_bytes, truncate)
+        self.capacity.truncate_and_adjust_grant(id, file, size_bytes, truncate)
     }
 
     /// The store's quota in bytes.
@@ -610,7 +617,7 @@ impl Store {
     /// The most bytes that one value may allocate, which is as much as eviction can free.
     #[deprecated(note = "the store refuses a larger value itself; see `Store::quota_bytes`")]
     pub fn largest_value_bytes(&self) -> u64 {
-        self.meter.largest_value_bytes()
+        self.meter.max_allowed_value_bytes()
     }
 
     /// Returns whether keys would have to be evicted before another `bytes` can be published.
@@ -625,12 +632,12 @@ impl Store {
 
     /// The time at which a linked value expires; `None` if it has no time to live.
     pub fn deadline(&self, id: NodeId) -> Option<Timespec> {
-        self.lifetimes.deadline(id)
+        self.lifetimes.expiry_deadline(id)
     }
 
     /// The time until a linked value expires; `None` if it has no time to live.
     pub fn time_left(&self, id: NodeId) -> Option<Duration> {
-        self.lifetimes.time_left(id)
+        self.lifetimes.time_until_expiry(id)
     }
 
     /// Returns whether a linked value has expired. Lookups miss such a value until the keeper deletes it.
@@ -641,7 +648,7 @@ impl Store {
     /// Sets or clears the time to live on a file that is staged or already unlinked. Returns whether the file had its own
     /// time to live before.
     pub fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
-        self.lifetimes.set_ttl_of(file, seconds)
+        self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds)
     }
 
     /// Returns the allocated bytes, the number of keys and the quota of one tenant, or of the whole store for
@@ -667,7 +674,7 @@ impl Store {
 
     /// A node's parent directory and name; for an unlinked node, the last ones that it had.
     pub fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
-        self.records.last_place(id)
+        self.records.last_parent_and_name(id)
     }
 
     /// Returns whether a node, linked or not, is a directory.
@@ -697,19 +704,19 @@ impl Store {
 
     /// Returns whether a completely written value must be synced before it is published.
     pub fn syncs(&self, file: &File) -> Result<bool> {
-        self.horizon.syncs(file)
+        self.horizon.must_sync_before_publishing(file)
     }
 
     /// Returns whether a file created at about the time `created` would have to be synced before it is published. This
     /// predicts [`Store::syncs`] without a system call.
     pub fn is_behind_horizon(&self, created: Timespec) -> bool {
-        self.horizon.is_behind_horizon(created)
+        self.horizon.predicts_sync_before_publishing(created)
     }
 
     /// Makes all changes so far durable and advances the horizon, for an fsync of a directory. Callers that
     /// arrive during a sync share the next one.
     pub fn sync_names(&self) -> Result<()> {
-        self.horizon.sync_names()
+        self.horizon.sync_filesystem_and_advance()
     }
 
     /// The longest key that a tenant can have here, in bytes.
@@ -725,7 +732,7 @@ impl Store {
 
     /// Notes that records of the store may have ACLs from now on. The note persists across restarts.
     pub fn note_acls(&self) {
-        self.disk.note_acls();
+        self.disk.mark_store_as_having_acls();
     }
 
     /// Records a background error, which the status shows as the last error.
@@ -736,18 +743,18 @@ impl Store {
     /// Records the result of a recurring task. The status shows a failure until the task next succeeds.
     /// `what` begins the message, as in "cannot ...".
     pub fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
-        self.errors.note_work(what, done)
+        self.errors.note_task_outcome(what, done)
     }
 
     /// Returns whether readdir cookies given out before the store's last stop are still valid, which is so if the index
     /// was loaded from a checkpoint. The root directory's cookies never survive a stop.
     pub fn keeps_cookies(&self) -> bool {
-        self.tree.keeps_cookies()
+        self.tree.are_old_readdir_cookies_valid()
     }
 
     /// Returns a value's readdir cookie. A staged value is assigned the cookie that it will have once published.
     pub fn place_in_listing(&self, id: NodeId) -> Result<u64> {
-        self.tree.place_in_listing(id)
+        self.tree.readdir_cookie_of(id)
     }
 
     /// Lists up to `max` entries of `dir` after `cookie`.
@@ -769,13 +776,13 @@ impl Store {
 
     /// The parent directory and name of a linked node.
     pub fn place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
-        self.tree.place(id)
+        self.tree.parent_and_name(id)
     }
 
     /// Finds the node that has replaced the unlinked node `id`. A replacement of another kind is ignored, because
     /// the kernel treats an inode whose file type changes as bad.
     pub fn successor(&self, id: NodeId) -> Option<NodeId> {
-        self.tree.successor(id)
+        self.tree.replacing_node_of_same_kind(id)
     }
 
     /// Finds the value that has overwritten this one, which clients see as the same file. `None` if there is
@@ -792,12 +799,12 @@ impl Store {
     /// Protects an open, empty value from eviction until a matching [`Store::let_go`]. Returns whether the
     /// value still has its name.
     pub fn hold(&self, id: NodeId) -> bool {
-        self.tree.hold(id)
+        self.tree.protect_empty_value_from_eviction(id)
     }
 
     /// Ends one [`Store::hold`].
     pub fn let_go(&self, id: NodeId) {
-        self.tree.let_go(id)
+        self.tree.end_eviction_protection(id)
     }
 
     /// Returns whether a node still has its name.
@@ -807,29 +814,29 @@ impl Store {
 
     /// Returns whether a node is a value that has not been published.
     pub fn is_pending(&self, id: NodeId) -> bool {
-        self.tree.is_pending(id)
+        self.tree.is_unpublished_value(id)
     }
 
     /// Updates a directory's times when a value is created in it. This cannot wait for the publication: the kernel
     /// rereads the times after the create, but not after the publication.
     pub fn note_create(&self, dir: NodeId) {
-        self.tree.note_create(dir)
+        self.tree.update_dir_times_for_create(dir)
     }
 
     /// The tenant and key of a node, and the location of its record.
     pub fn identity(&self, id: NodeId) -> Result<Identity> {
-        self.tree.identity(id)
+        self.tree.tenant_key_and_record_location(id)
     }
 
     /// Counts a reference to a node, to be given back with [`Store::release`].
     pub fn retain(&self, id: NodeId) -> Result<()> {
-        self.tree.retain(id)
+        self.tree.add_reference(id)
     }
 
     /// Adds so many references to a node that it is never freed. Used when the kernel's real count is
     /// unknown.
     pub fn retain_for_good(&self, id: NodeId) -> Result<()> {
-        self.tree.retain_for_good(id)
+        self.tree.add_permanent_references(id)
     }
 
     /// Returns whether there are references to a node.
@@ -839,12 +846,12 @@ impl Store {
 
     /// Releases `n` references to a node.
     pub fn release(&self, id: NodeId, n: u64) {
-        self.tree.release(id, n)
+        self.tree.release_references(id, n)
     }
 
     /// Returns whether `dir` is the parent directory of a node.
     pub fn stands_in(&self, id: NodeId, dir: NodeId) -> bool {
-        self.tree.stands_in(id, dir)
+        self.tree.is_entry_of(id, dir)
     }
 
     /// A linked node's parent directory.
@@ -856,39 +863,39 @@ impl Store {
     /// An expired or hidden name can reappear without the kernel being told, so the kernel must not cache it as
     /// missing.
     pub fn is_absent(&self, parent: NodeId, name: &[u8]) -> bool {
-        self.tree.is_absent(parent, name)
+        self.tree.is_absent_rather_than_hidden(parent, name)
     }
 
     /// The directory and name that a key has, or would have if it existed.
     pub fn place_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
-        self.tree.place_of_key(tenant, key)
+        self.tree.parent_and_name_of_key(tenant, key)
     }
 
     /// The directory node that holds a tenant's pathless keys, which no path can name.
     pub fn unspelled(&self, tenant: &Tenant) -> Result<NodeId> {
-        self.tree.unspelled(tenant)
+        self.tree.pathless_keys_directory(tenant)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the
     /// directory of pathless keys, where it is the tenant's directory.
     pub fn governing(&self, dir: NodeId) -> NodeId {
-        self.tree.governing(dir)
+        self.tree.access_controlling_directory(dir)
     }
 
     /// Returns whether a node still exists but is hidden by a removal.
     pub fn is_hidden(&self, id: NodeId) -> bool {
-        self.tree.is_hidden(id)
+        self.tree.is_hidden_by_removal(id)
     }
 
     /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
     /// on meanwhile.
     pub fn check(&self) -> Vec<String> {
-        self.tree.check()
+        self.tree.check_index_consistency()
     }
 
     /// Counts a node's file as open until the returned guard is dropped.
     pub fn keep_open(self: &Arc<Self>, id: NodeId) -> OpenGuard {
-        self.tree.keep_open(id)
+        self.tree.count_as_open(id)
     }
 
     /// The directory node of a tenant.
@@ -921,7 +928,7 @@ impl Store {
     /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes
     /// read.
     pub fn touch(&self, id: NodeId, opener: Option<Opener>) {
-        self.hits.touch(id, opener)
+        self.hits.record_use_and_count_hit(id, opener)
     }
 
     /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has
@@ -933,13 +940,13 @@ impl Store {
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
     /// another thread holds its key's lock.
     pub fn is_cold(&self, id: NodeId) -> bool {
-        self.reader.is_cold(id)
+        self.reader.is_change_likely_to_block(id)
     }
 
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
     /// writer, to copy it out of the attached directory.
     pub fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
-        self.reader.prepares_first(id, writes)
+        self.reader.must_read_whole_value_before_open(id, writes)
     }
 
     /// The target of a symbolic link.
@@ -950,7 +957,7 @@ impl Store {
     /// Lists all values below the directory `at`, starting with the one that would be evicted last. If `at` is a
     /// value, lists only that value.
     pub fn hottest(&self, at: NodeId) -> Vec<NodeId> {
-        self.reader.hottest(at)
+        self.reader.values_hottest_first(at)
     }
 
     /// Opens a value without counting a hit or a use. `None` if it is gone.
@@ -966,19 +973,19 @@ impl Store {
     /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
     /// record never gets a checksum.
     pub fn note_unseen(&self, id: NodeId) {
-        self.reader.note_unseen(id)
+        self.reader.note_untracked_writes_possible(id)
     }
 
     /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
     /// take long.
     pub fn verifies_first(&self, id: NodeId) -> bool {
-        self.reader.verifies_first(id)
+        self.reader.needs_verification_before_use(id)
     }
 
     /// Copies a value from the attached legacy directory into a record of the store. Does nothing if the node is gone
     /// or its value is not in that directory.
     pub fn migrate(&self, id: NodeId) -> Result<()> {
-        self.mover.migrate(id)
+        self.mover.copy_attached_value_into_store(id)
     }
 
     /// Changes attributes of a linked node.
@@ -989,7 +996,7 @@ impl Store {
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
     /// and for tenant directories.
     pub fn attribute_file(&self, id: NodeId) -> Result<Option<File>> {
-        self.attributes.attribute_file(id)
+        self.attributes.open_attribute_file(id)
     }
 
     /// Pins a linked value without an end, or ends its pin and its retention, durably.
@@ -1012,14 +1019,14 @@ impl Store {
         attribute: (&str, &[u8]),
         mode: XattrMode,
     ) -> Result<()> {
-        self.attributes.set_attribute(id, file, attribute, mode)
+        self.attributes.set_xattr_on_open_record(id, file, attribute, mode)
     }
 
     /// Writes an extended attribute to a file, without updating the store's usage. Fails with
     /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the disk has room but the file cannot hold any more
     /// attribute data.
     pub fn write_attribute(&self, file: &File, attribute: (&str, &[u8]), mode: XattrMode) -> Result<()> {
-        self.attributes.write_attribute(file, attribute, mode)
+        self.attributes.write_xattr_without_accounting(file, attribute, mode)
     }
 
     /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
@@ -1048,19 +1055,19 @@ impl Store {
     /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
     /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
     pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
-        self.editor.closes_edit(id, file)
+        self.editor.enforce_limits_at_edit_close(id, file)
     }
 
     /// Flags an unlinked value as being edited before its length changes, so that [`is_sound`] does not take
     /// the change for damage.
     pub fn flag_nameless(&self, file: &File) -> Result<()> {
-        self.editor.flag_nameless(file)
+        self.editor.flag_unlinked_value_as_edited(file)
     }
 
     /// Begins an edit of an unlinked value, under the write watch like any other. End it with
     /// [`Store::end_edit`].
     pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
-        self.editor.begin_nameless_edit(id, file)
+        self.editor.begin_edit_of_unlinked_value(id, file)
     }
 
     /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
@@ -1081,7 +1088,7 @@ impl Store {
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
     /// up the room that the record's metadata needs.
     pub fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
-        self.writer.hold_room_for_record(id, file)
+        self.writer.reserve_xattr_room_for_metadata(id, file)
     }
 
     /// Makes a staged value the value of its key, and returns the node that it replaced, if any. On an error
@@ -1107,17 +1114,17 @@ impl Store {
 
     /// Ends the edit of a value that was published while still open, once its last writer has closed it.
     pub fn end_writing(&self, staged: &Staged) -> Result<()> {
-        self.writer.end_writing(staged)
+        self.writer.end_edit_of_published(staged)
     }
 
     /// Moves a staged value to the entry `name` of `parent` before it is published.
     pub fn retarget(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
-        self.writer.retarget(staged, parent, name)
+        self.writer.move_staged_to_entry(staged, parent, name)
     }
 
     /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
     pub fn probe_file(&self) -> Result<std::fs::File> {
-        self.writer.probe_file()
+        self.writer.create_unlinked_probe_file()
     }
 
     /// Makes a tenant, with its directory's mode and owner. A failure removes the directories again.
@@ -1175,7 +1182,7 @@ impl Store {
     /// Deletes the entry `name` of `parent` if it is an expired value, so that the name can be used again. Fails
     /// while the disk has failed, since the name may then belong to a value that is only hidden.
     pub fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        self.namespace.give_way(parent, name)
+        self.namespace.delete_entry_if_expired(parent, name)
     }
 
     /// Renames a linked node within its tenant; a directory moves with its contents. `from` and `to` are each
@@ -1198,13 +1205,13 @@ impl Store {
         how: RenameHow,
         opener: Option<Opener>,
     ) -> Result<Option<NodeId>> {
-        self.namespace.rename_by(from, to, how, opener)
+        self.namespace.rename_for_client(from, to, how, opener)
     }
 
     /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
     /// and at each removal. `None` if no directory is attached.
     pub fn left_alone(&self) -> Option<u64> {
-        self.recovery.left_alone()
+        self.recovery.attached_entries_kept_by_removals()
     }
 
     /// The status as one tenant sees it: with its own usage, counters and errors.
@@ -1223,7 +1230,7 @@ impl Store {
     /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
     /// mount is a view, and the whole store otherwise.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
-        self.reporter.space_report(at, is_view)
+        self.reporter.statfs_figures(at, is_view)
     }
 
     /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.

@@ -5,25 +5,25 @@ use std::sync::Arc;
 use crate::config::StoreSettings;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::index::check::Checked;
-use crate::store::open_writes::Writes;
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
-use crate::store::report::sizing::Sizing;
-use crate::store::root::run_state::RunState;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::open_writes::OpenWriteTable;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
+use crate::store::report::sizing::SharedHitRatioEstimator;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 
 /// The parts from which each room's constructor takes those that it uses. This struct exists only while the store is built.
-pub(super) struct BaseParts {
+pub(super) struct SharedStoreComponents {
     pub(super) disk: Arc<Disk>,
-    pub(super) horizon: Arc<Horizon>,
-    pub(super) index: Arc<Checked>,
-    pub(super) writes: Arc<Writes>,
-    pub(super) events: Arc<Events>,
-    pub(super) errors: Arc<Errors>,
-    pub(super) sizing: Arc<Sizing>,
-    pub(super) run_state: Arc<RunState>,
+    pub(super) horizon: Arc<SyncHorizon>,
+    pub(super) index: Arc<CheckedIndexLock>,
+    pub(super) writes: Arc<OpenWriteTable>,
+    pub(super) events: Arc<StoreEventChannels>,
+    pub(super) errors: Arc<BackgroundErrorLog>,
+    pub(super) sizing: Arc<SharedHitRatioEstimator>,
+    pub(super) run_state: Arc<StartupRecoveryState>,
     pub(super) counters: Arc<SharedCounters>,
     pub(super) settings: Arc<StoreSettings>,
     pub(super) root: Arc<StoreRoot>,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use crate::channels::pipe::{self, Line};
+use crate::channels::pipe::{self, DaemonMessage};
 use crate::channels::threads;
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OtherProcess;
@@ -20,17 +20,17 @@ use crate::sync::spawn;
 const BLOCKED_THREADS_WAIT: Duration = Duration::from_millis(50);
 /// How long a killed daemon gets to end, if its drive may hang.
 const KILL_WAIT: Duration = Duration::from_secs(1);
-const END_POLL: Duration = Duration::from_millis(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What the listening thread tells the supervisor about a daemon: a line from its pipe, or its end.
-pub(super) enum Report {
-    WroteLine(Line),
+pub(super) enum DaemonReport {
+    WroteLine(DaemonMessage),
     /// The daemon is gone. It has no exit status yet if one of its threads is still blocked in the kernel.
     Ended(Option<ExitStatus>),
 }
 
 /// A running daemon or interim daemon.
-pub(super) struct Child {
+pub(super) struct DaemonChild {
     pub(super) process: OtherProcess,
     socket: UnixStream,
     pub(super) live_since: Option<Instant>,
@@ -43,20 +43,22 @@ pub(super) struct Child {
     pub(super) is_killed: bool,
 }
 
-impl Child {
+impl DaemonChild {
     /// Starts a daemon with the connection `device` on its stdin, and a thread that passes its ID and its reports to `tell`.
     pub(super) fn start(
         mut command: Command,
         device: BorrowedFd<'_>,
-        tell: impl Fn(u32, Report) + Send + 'static,
-    ) -> Result<Child> {
+        tell: impl Fn(u32, DaemonReport) + Send + 'static,
+    ) -> Result<DaemonChild> {
         let what = format!("cannot start {}", command.get_program().display());
         let failed = |e| Error::os(what.clone(), e);
         let (socket, stdout) = UnixStream::pair().map_err(failed)?;
         let heard = socket.try_clone().map_err(failed)?;
         // Start the listening thread first, so that a limit on tasks cannot leave a daemon whose pipe nobody reads.
         let (send, started) = channel();
-        spawn("daemon", move || started.into_iter().for_each(|child| listen(child, &heard, &tell)))?;
+        spawn("daemon", move || {
+            started.into_iter().for_each(|child| forward_lines_and_exit(child, &heard, &tell))
+        })?;
         command.stdin(device.try_clone_to_owned().map_err(failed)?).stdout(OwnedFd::from(stdout));
         let child = command.spawn().map_err(failed)?;
         // The pid is still the child's, since only the listening thread reaps it, and that has not received it yet.
@@ -64,7 +66,7 @@ impl Child {
         let process =
             process.ok_or_else(|| Error::new(Kind::NotFound, format!("{what}: it has no pidfd")))?;
         drop(send.send(child));
-        Ok(Child {
+        Ok(DaemonChild {
             process,
             socket,
             live_since: None,
@@ -76,7 +78,7 @@ impl Child {
     }
 
     /// Sends a line to the daemon. A failed write is ignored, since the listening thread reports the daemon's death.
-    pub(super) fn say(&self, line: &str) {
+    pub(super) fn send_line(&self, line: &str) {
         drop((&self.socket).write_all(format!("{line}\n").as_bytes()));
     }
 
@@ -95,12 +97,12 @@ impl Child {
     }
 }
 
-fn listen(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, Report)) {
+fn forward_lines_and_exit(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, DaemonReport)) {
     let pid = child.id();
-    for line in pipe::lines(heard) {
-        tell(pid, Report::WroteLine(line));
+    for line in pipe::read_daemon_messages(heard) {
+        tell(pid, DaemonReport::WroteLine(line));
     }
-    let told = end_of(&mut child).map(|status| tell(pid, Report::Ended(status)));
+    let told = wait_for_exit_status(&mut child).map(|status| tell(pid, DaemonReport::Ended(status)));
     if let Err(e) = told.and_then(|()| child.wait()) {
         log::error!("cannot wait for the daemon: {e}");
     }
@@ -108,17 +110,17 @@ fn listen(mut child: process::Child, heard: &UnixStream, tell: &impl Fn(u32, Rep
 
 /// Waits for the exit status of a daemon that has closed its pipe. Returns `None` if only threads are left that are blocked
 /// in the kernel behind unanswered FUSE requests. Those threads end once the next daemon answers the requests.
-fn end_of(daemon: &mut process::Child) -> std::io::Result<Option<ExitStatus>> {
+fn wait_for_exit_status(daemon: &mut process::Child) -> std::io::Result<Option<ExitStatus>> {
     let mut blocked_since = None;
     loop {
         if let Some(status) = daemon.try_wait()? {
             return Ok(Some(status));
         }
-        if !threads::only_blocked_ones_remain(daemon.id()) {
+        if !threads::is_dead_but_for_blocked_threads(daemon.id()) {
             blocked_since = None;
         } else if blocked_since.get_or_insert_with(Instant::now).elapsed() >= BLOCKED_THREADS_WAIT {
             return Ok(None);
         }
-        std::thread::sleep(END_POLL);
+        std::thread::sleep(EXIT_POLL_INTERVAL);
     }
 }

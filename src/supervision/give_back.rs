@@ -4,38 +4,38 @@
 
 use std::time::{Duration, Instant};
 
-use crate::channels::offer::Predecessor;
+use crate::channels::offer::OldSupervisorClaim;
 use crate::error::Result;
 
 /// How long the predecessor gets to claim the mount. That covers kubelet's first four pauses before a restart.
-const CLAIM_WAIT: Duration = Duration::from_secs(120);
+const PREDECESSOR_CLAIM_WAIT: Duration = Duration::from_secs(120);
 
 /// Tracks whether, and since when, this supervisor has been waiting for its predecessor to take the mount back.
 #[derive(Default)]
-pub(super) struct GiveBack {
+pub(super) struct MountGiveBack {
     recalled_at: Option<Instant>,
 }
 
-impl GiveBack {
-    pub(super) fn has_recalled(&self) -> bool {
+impl MountGiveBack {
+    pub(super) fn has_asked_predecessor(&self) -> bool {
         self.recalled_at.is_some()
     }
 
     /// Asks the predecessor to take the mount over, unless it was asked before.
-    pub(super) fn recall(&mut self, predecessor: &Predecessor) -> Result<()> {
+    pub(super) fn ask_predecessor_to_take_over(&mut self, predecessor: &OldSupervisorClaim) -> Result<()> {
         if self.recalled_at.is_none() && self.may_still_claim(predecessor) {
             log::warn!("the supervisor from which the mount was taken still runs, so it gets the mount back");
             self.recalled_at = Some(Instant::now());
-            predecessor.recall()?;
+            predecessor.ask_to_take_mount_back()?;
         }
         Ok(())
     }
 
     /// Whether the predecessor may yet claim the mount. Up to version 0.5 it exits, and claims once kubelet restarts it.
-    pub(super) fn may_still_claim(&self, predecessor: &Predecessor) -> bool {
+    pub(super) fn may_still_claim(&self, predecessor: &OldSupervisorClaim) -> bool {
         let runs = !predecessor.process.has_ended(Duration::ZERO);
         let Some(recalled_at) = self.recalled_at else { return runs };
         let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
-        (runs || is_in_pod) && recalled_at.elapsed() < CLAIM_WAIT
+        (runs || is_in_pod) && recalled_at.elapsed() < PREDECESSOR_CLAIM_WAIT
     }
 }

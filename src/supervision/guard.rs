@@ -23,21 +23,21 @@ use std::time::{Duration, Instant};
 use rustix::process::set_parent_process_death_signal;
 
 use super::service;
-use crate::channels::memory::RunningMark;
+use crate::channels::memory::DaemonRunningMark;
 use crate::channels::{signals, threads};
 use crate::error::{Error, Result};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
 use crate::os::{device, mountinfo, privileges};
 
 /// How long the threads of a dead supervised daemon get to end, before the guard considers aborting the connection.
-const GRACE: Duration = Duration::from_secs(2);
-/// Like [`GRACE`], for a daemon that only has to finish a call to the disk, or to release its memory.
-const LONG_GRACE: Duration = Duration::from_secs(60);
+const THREAD_EXIT_GRACE: Duration = Duration::from_secs(2);
+/// Like [`THREAD_EXIT_GRACE`], for a daemon that only has to finish a call to the disk, or to release its memory.
+const LONG_THREAD_EXIT_GRACE: Duration = Duration::from_secs(60);
 /// How often the guard checks whether the dead daemon is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The daemon's log file, and whether it logs to syslog.
-type Log<'a> = (Option<&'a File>, bool);
+type LogDestination<'a> = (Option<&'a File>, bool);
 
 /// Starts a mount's guard, and only logs a failure. Call it on the main thread, since the guard waits for the calling
 /// thread's death. `connection` is set for a supervised daemon, whose death the supervisor logs. Otherwise the guard logs
@@ -46,15 +46,15 @@ pub(crate) fn start(
     mountpoint: &Path,
     connection: Option<u32>,
     may_stay: bool,
-    log: Log<'_>,
-) -> Option<RunningMark> {
-    let start = || -> Result<Option<RunningMark>> {
-        let mounted = mountinfo::at(mountpoint)?.map(|mount| mount.device.1);
+    log: LogDestination<'_>,
+) -> Option<DaemonRunningMark> {
+    let start = || -> Result<Option<DaemonRunningMark>> {
+        let mounted = mountinfo::read_topmost_at(mountpoint)?.map(|mount| mount.device.1);
         let Some(number) = connection.or(mounted) else { return Ok(None) };
-        let mark = connection.is_none().then(RunningMark::new).transpose()?;
+        let mark = connection.is_none().then(DaemonRunningMark::new).transpose()?;
         let [stdout, stderr] = [mark.as_ref().map(|mark| &mark.0), mark.as_ref().and(log.0)]
             .map(|file| file.and_then(|file| file.try_clone().ok()).map_or_else(Stdio::null, Stdio::from));
-        let mut command = service::without_manager(Path::new(OWN_PROGRAM));
+        let mut command = service::command_without_manager_env(Path::new(OWN_PROGRAM));
         command.arg0("fencefs").args(["guard", &format!("--daemon={}", std::process::id())]);
         command.args(connection.map(|_| format!("--supervisor={}", parent_id())));
         command.args(may_stay.then_some("--may-stay"));
@@ -72,11 +72,14 @@ fn can_be_replaced(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may
     let died = Instant::now();
     while !daemon.has_ended(POLL_INTERVAL) {
         let hinders = threads::any_waits_for_own_mount(daemon.pid)
-            || (died.elapsed() >= LONG_GRACE && !threads::only_blocked_ones_remain(daemon.pid));
-        if died.elapsed() >= GRACE && (hinders || supervisor.is_none_or(|it| it.has_ended(Duration::ZERO))) {
+            || (died.elapsed() >= LONG_THREAD_EXIT_GRACE
+                && !threads::is_dead_but_for_blocked_threads(daemon.pid));
+        if died.elapsed() >= THREAD_EXIT_GRACE
+            && (hinders || supervisor.is_none_or(|it| it.has_ended(Duration::ZERO)))
+        {
             return false;
         }
-        if died.elapsed() >= GRACE && may_stay {
+        if died.elapsed() >= THREAD_EXIT_GRACE && may_stay {
             break;
         }
     }
@@ -84,20 +87,24 @@ fn can_be_replaced(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may
 }
 
 /// Waits for the daemon's death and aborts its connection. Returns whether the guard must log that the daemon was killed or has crashed.
-pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Result<bool> {
-    privileges::keep_none();
+pub(crate) fn abort_connection_on_daemon_death(
+    daemon: u32,
+    supervisor: Option<u32>,
+    may_stay: bool,
+) -> Result<bool> {
+    privileges::drop_all_capabilities();
     // With another name, the guard survives `pkill fencefs`, and can clean up after the processes that it kills.
     if let Err(e) = rustix::thread::set_name(c"fuse-guard") {
         log::debug!("cannot rename the guard process: {e}");
     }
-    let mut caught = signals::catch(&[signals::HAND_OVER])?;
+    let mut caught = signals::catch_stop_signals_and(&[signals::HAND_OVER])?;
     set_parent_process_death_signal(Some(signals::HAND_OVER))
         .map_err(|e| Error::os("cannot watch for the daemon's exit", e))?;
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
     // Open the pidfds now, since the pids may be reused once the processes have died.
     let watched = supervisor.map(|supervisor| [daemon, supervisor].map(OtherProcess::open));
     if parent_id() == daemon {
-        signals::received(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
+        signals::iter_caught_signals(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
     }
     if watched.is_some_and(|[daemon, supervisor]| {
         daemon.is_none_or(|it| can_be_replaced(&it, supervisor.as_ref(), may_stay))
@@ -110,5 +117,5 @@ pub(crate) fn run(daemon: u32, supervisor: Option<u32>, may_stay: bool) -> Resul
     if let Err(e) = File::from(abort).write_all(b"1") {
         log::debug!("nothing to abort: {e}");
     }
-    Ok(RunningMark::shows_crash())
+    Ok(DaemonRunningMark::shows_crash())
 }

@@ -23,7 +23,8 @@ use std::time::Duration;
 use stateright::{Checker, Model, Property};
 
 use super::state::{
-    Action, DaemonEnd, Event, Exit, Interim, Options, PolledFacts, Reload, Start, SupervisorState,
+    DaemonEnd, DaemonStartPlan, InterimDaemonPhase, PolledMountState, ReloadProgress, SupervisedMountOptions,
+    SupervisorAction, SupervisorEvent, SupervisorExitReason, SupervisorState,
 };
 
 const ONE_DAEMON: &str = "one daemon serves at a time";
@@ -42,10 +43,10 @@ const FEW_FAILURES: u8 = 1;
 
 /// The options of reload `number`. Those of the mount have the number 0.
 /// In a mount that `has_stand_in`, the reload takes `--max-wait` away, as a downgrade does.
-fn options(number: u8, has_stand_in: bool, has_probation: bool) -> Options {
+fn options(number: u8, has_stand_in: bool, has_probation: bool) -> SupervisedMountOptions {
     let max_wait = (has_stand_in && number == 0).then_some(Duration::ZERO);
     let probation = has_probation.then_some(Duration::ZERO);
-    Options {
+    SupervisedMountOptions {
         argv: vec![number.to_string().into()],
         watchdog: None,
         max_wait,
@@ -56,7 +57,7 @@ fn options(number: u8, has_stand_in: bool, has_probation: bool) -> Options {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Daemon {
-    options: Options,
+    options: SupervisedMountOptions,
     serves: bool,
     has_opened: bool,
     has_connection: bool,
@@ -89,7 +90,7 @@ struct World {
     has_probation: bool,
     daemon: Option<Daemon>,
     /// The interim daemon's true state, not the supervisor's view. `Impossible` lasts until the next daemon's start.
-    interim: Interim,
+    interim: InterimDaemonPhase,
     has_failed_drive: bool,
     /// The connection has been replaced, and no daemon has served the new one.
     is_unseen: bool,
@@ -100,7 +101,7 @@ struct World {
     is_waiting: bool,
     /// The supervisor has taken a request, and has not answered it.
     owes_answer: bool,
-    refused: Vec<Options>,
+    refused: Vec<SupervisedMountOptions>,
     has_signal: bool,
     /// An administrator has sent SIGUSR1 without a request.
     was_signalled: bool,
@@ -186,43 +187,49 @@ enum Fault {
 struct Supervision(Option<Fault>);
 
 impl Supervision {
-    fn decide(&self, state: &mut SupervisorState, mut event: Event) -> Vec<Action> {
+    fn decide(&self, state: &mut SupervisorState, mut event: SupervisorEvent) -> Vec<SupervisorAction> {
         match (self.0, &mut event) {
-            (Some(Fault::IgnoresClaim), Event::Polled(look)) => look.is_claimed = false,
-            (Some(Fault::ForgetsSignal), Event::Ended(_)) => state.has_pending_signal = false,
+            (Some(Fault::IgnoresClaim), SupervisorEvent::Polled(look)) => look.is_claimed = false,
+            (Some(Fault::ForgetsSignal), SupervisorEvent::Ended(_)) => state.has_pending_signal = false,
             (Some(Fault::AlwaysAppliesTenants), _) => state.is_next_requested = true,
-            (Some(Fault::EndsWithDaemon), Event::Ended(end)) => state.is_stopping |= end.is_in_order,
+            (Some(Fault::EndsWithDaemon), SupervisorEvent::Ended(end)) => {
+                state.is_stopping |= end.is_in_order
+            }
             (Some(Fault::KeepsFailedTakeOver), _) => state.is_on_probation = false,
-            (Some(Fault::TrustsEarly), Event::Ended(end)) if end.served.is_some() => {
+            (Some(Fault::TrustsEarly), SupervisorEvent::Ended(end)) if end.served.is_some() => {
                 state.is_on_probation = false
             }
-            (Some(Fault::IgnoresLostPredecessor), Event::ProbationOver) => return Vec::new(),
-            (Some(Fault::IgnoresHeir), Event::Stop { has_heir }) => *has_heir = false,
-            (Some(Fault::ForgetsInterim), Event::Opened) => state.interim = Interim::None,
-            (Some(Fault::IgnoresRelease), Event::Released) => return Vec::new(),
-            (Some(Fault::ForgetsOutage), Event::Polled(_)) => state.outage = None,
-            (Some(Fault::IgnoresDisk), Event::Frozen { waits_for_disk, .. }) => *waits_for_disk = false,
-            (Some(Fault::IgnoresLostPlace), Event::Ready { has_lost_mountpoint }) => {
+            (Some(Fault::IgnoresLostPredecessor), SupervisorEvent::ProbationOver) => return Vec::new(),
+            (Some(Fault::IgnoresHeir), SupervisorEvent::Stop { has_heir }) => *has_heir = false,
+            (Some(Fault::ForgetsInterim), SupervisorEvent::Opened) => {
+                state.interim = InterimDaemonPhase::None
+            }
+            (Some(Fault::IgnoresRelease), SupervisorEvent::Released) => return Vec::new(),
+            (Some(Fault::ForgetsOutage), SupervisorEvent::Polled(_)) => state.outage = None,
+            (Some(Fault::IgnoresDisk), SupervisorEvent::Frozen { waits_for_disk, .. }) => {
+                *waits_for_disk = false
+            }
+            (Some(Fault::IgnoresLostPlace), SupervisorEvent::Ready { has_lost_mountpoint }) => {
                 *has_lost_mountpoint = false
             }
             _ => {}
         }
-        let is_end = matches!(event, Event::Ended(_));
+        let is_end = matches!(event, SupervisorEvent::Ended(_));
         let mut actions = state.step(event);
         match (self.0, &state.reload) {
-            (Some(Fault::AnswersTwice), Reload::Failed(why)) if is_end => {
-                actions.push(Action::Answer(Some(why.clone())))
+            (Some(Fault::AnswersTwice), ReloadProgress::Failed(why)) if is_end => {
+                actions.push(SupervisorAction::Answer(Some(why.clone())))
             }
-            (Some(Fault::AdoptsEarly), Reload::Starting(options)) => state.options = options.clone(),
+            (Some(Fault::AdoptsEarly), ReloadProgress::Starting(options)) => state.options = options.clone(),
             _ => {}
         }
         actions
     }
 
-    fn tell(&self, world: &mut World, event: Event) {
+    fn tell(&self, world: &mut World, event: SupervisorEvent) {
         let has_no_way_back =
             world.state.serves_on_probation() && (!world.has_predecessor || world.is_claimed());
-        let first = has_no_way_back.then_some(Event::ProbationOver);
+        let first = has_no_way_back.then_some(SupervisorEvent::ProbationOver);
         let actions: Vec<_> =
             first.into_iter().chain([event]).flat_map(|it| self.decide(&mut world.state, it)).collect();
         for action in actions {
@@ -241,7 +248,7 @@ impl Supervision {
         let served = serves.then_some(Duration::ZERO);
         self.tell(
             world,
-            Event::Ended(DaemonEnd {
+            SupervisorEvent::Ended(DaemonEnd {
                 served,
                 is_in_order,
                 has_unmounted: false,
@@ -263,7 +270,7 @@ impl World {
             has_stand_in,
             has_probation,
             daemon: None,
-            interim: Interim::None,
+            interim: InterimDaemonPhase::None,
             has_failed_drive: false,
             is_unseen: false,
             successor: Successor::Absent,
@@ -297,7 +304,7 @@ impl World {
         self.broken = self.broken.or((!holds).then_some(rule));
     }
 
-    fn options(&self, number: u8) -> Options {
+    fn options(&self, number: u8) -> SupervisedMountOptions {
         options(number, self.has_stand_in, self.has_probation)
     }
 
@@ -310,7 +317,11 @@ impl World {
         let is_covered = self.has_stand_in && self.reloads == 0 && !self.is_unseen;
         let is_ending = self.was_stopped || self.has_exited;
         let is_served = self.daemon.as_ref().is_some_and(|daemon| daemon.has_connection);
-        is_covered && !is_ending && !is_served && self.interim == Interim::None && self.failed_starts < 4
+        is_covered
+            && !is_ending
+            && !is_served
+            && self.interim == InterimDaemonPhase::None
+            && self.failed_starts < 4
     }
 
     fn is_claimed(&self) -> bool {
@@ -327,9 +338,9 @@ impl World {
         serves && !self.has_signal && !self.has_trial && !self.is_claimed()
     }
 
-    fn carry_out(&mut self, action: Action) -> Option<Event> {
+    fn carry_out(&mut self, action: SupervisorAction) -> Option<SupervisorEvent> {
         match action {
-            Action::Start(Start { options: given, applies_tenants, outage, .. }) => {
+            SupervisorAction::Start(DaemonStartPlan { options: given, applies_tenants, outage, .. }) => {
                 self.require(ONE_DAEMON, self.daemon.is_none() && !self.is_claimed());
                 let is_reload = self.is_awaited() && given == self.options(self.reloads);
                 self.require(NO_CHANGE, !self.refused.contains(&given));
@@ -338,9 +349,9 @@ impl World {
                 let has_failed_drive = std::mem::take(&mut self.has_failed_drive);
                 self.require(STAND_IN, outage.is_some() || !has_failed_drive);
                 let has_connection = given.max_wait.is_none();
-                self.require(ONE_DAEMON, !(has_connection && self.interim.runs()));
-                if has_connection || self.interim == Interim::Impossible {
-                    self.interim = Interim::None;
+                self.require(ONE_DAEMON, !(has_connection && self.interim.is_running()));
+                if has_connection || self.interim == InterimDaemonPhase::Impossible {
+                    self.interim = InterimDaemonPhase::None;
                 }
                 let has_opened = has_connection;
                 self.daemon = Some(Daemon {
@@ -351,60 +362,63 @@ impl World {
                     is_leaving: false,
                 });
             }
-            Action::GiveTurn => {
-                self.require(ONE_DAEMON, !self.interim.runs());
-                self.interim = Interim::None;
+            SupervisorAction::GiveTurn => {
+                self.require(ONE_DAEMON, !self.interim.is_running());
+                self.interim = InterimDaemonPhase::None;
                 self.daemon.as_mut()?.has_connection = true;
             }
-            Action::SetAlarm(_) => self.interim = Interim::Due,
-            Action::StartInterim(_) => {
+            SupervisorAction::SetAlarm(_) => self.interim = InterimDaemonPhase::Due,
+            SupervisorAction::StartInterim(_) => {
                 let is_connection_taken = self.daemon.as_ref().is_some_and(|daemon| daemon.has_connection);
-                self.require(ONE_DAEMON, !is_connection_taken && !self.is_claimed() && !self.interim.runs());
-                self.interim = Interim::Starting;
+                self.require(
+                    ONE_DAEMON,
+                    !is_connection_taken && !self.is_claimed() && !self.interim.is_running(),
+                );
+                self.interim = InterimDaemonPhase::Starting;
             }
-            Action::DismissInterim => self.interim = Interim::Leaving,
-            Action::Announce | Action::AnnounceInterim => {
+            SupervisorAction::DismissInterim => self.interim = InterimDaemonPhase::Leaving,
+            SupervisorAction::Announce | SupervisorAction::AnnounceInterim => {
                 self.require(NO_UNMOUNT, !self.has_lost_mountpoint());
-                self.require(NO_UNMOUNT, action == Action::Announce || !self.has_predecessor);
+                self.require(NO_UNMOUNT, action == SupervisorAction::Announce || !self.has_predecessor);
                 self.was_live = true;
                 self.has_predecessor &= self.state.is_on_probation;
                 self.is_unseen = false;
             }
-            Action::Confirm => self.has_predecessor = false,
-            Action::GiveBack => self.repeats_stop = true,
-            Action::Kill(_) => self.require(NO_KILL, false),
-            Action::ReadMailbox => {
+            SupervisorAction::Confirm => self.has_predecessor = false,
+            SupervisorAction::GiveBack => self.repeats_stop = true,
+            SupervisorAction::Kill(_) => self.require(NO_KILL, false),
+            SupervisorAction::ReadMailbox => {
                 let is_new = self.is_waiting && self.mailbox == Mailbox::Requested(self.reloads);
                 if is_new {
                     (self.mailbox, self.owes_answer) = (Mailbox::Taken(self.reloads), true);
                 }
-                return Some(Event::MailboxRead(is_new.then(|| self.options(self.reloads))));
+                return Some(SupervisorEvent::MailboxRead(is_new.then(|| self.options(self.reloads))));
             }
-            Action::TryOut(_) => self.has_trial = true,
-            Action::Answer(refusal) => self.answer(refusal.is_some()),
-            Action::HandOver => self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true),
-            Action::Stop => {
+            SupervisorAction::TryOut(_) => self.has_trial = true,
+            SupervisorAction::Answer(refusal) => self.answer(refusal.is_some()),
+            SupervisorAction::HandOver => self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true),
+            SupervisorAction::Stop => {
                 let is_asked = self.was_stopped && !self.has_heir && !self.is_claimed();
                 self.require(NO_UNMOUNT, is_asked || self.has_lost_mountpoint());
                 self.daemon.iter_mut().for_each(|daemon| daemon.is_leaving = true);
             }
-            Action::Reconnect => {
+            SupervisorAction::Reconnect => {
                 let least_failures = if self.has_stand_in { 4 } else { 2 };
                 self.require(NO_UNMOUNT, self.failed_starts >= least_failures && !self.has_predecessor);
                 self.is_unseen = true;
             }
-            Action::Exit(exit) => {
+            SupervisorAction::Exit(exit) => {
                 // `Over` and `NotMounted` abort the connection. `GivenBack` and `TakenOver` leave it to another supervisor.
                 let is_right = match exit {
-                    Exit::Unmounted { unmounts } => {
+                    SupervisorExitReason::Unmounted { unmounts } => {
                         let is_asked = self.is_unmounted || unmounts && self.was_stopped && !self.has_heir;
                         is_asked && !self.is_claimed() && !self.has_predecessor
                     }
-                    Exit::NotMounted(_) => !self.was_live,
-                    Exit::GivenBack(_) => {
+                    SupervisorExitReason::NotMounted(_) => !self.was_live,
+                    SupervisorExitReason::GivenBack(_) => {
                         self.has_predecessor && !(self.state.serves_on_probation() && self.is_claimed())
                     }
-                    Exit::TakenOver => self.is_claimed(),
+                    SupervisorExitReason::TakenOver => self.is_claimed(),
                 };
                 self.require(NO_UNMOUNT, is_right);
                 // A reload command that is still waiting notices the supervisor's exit, which counts as its answer.
@@ -478,9 +492,9 @@ impl Model for Supervision {
             (Move::Leave, is_leaving),
             (Move::FailDrive, daemon.is_some() && may_fail && world.has_stand_in),
             (Move::WaitForDisk, daemon.is_some() && !(serves && has_connection)),
-            (Move::Alarm, world.state.interim == Interim::Due),
-            (Move::InterimReady, world.interim == Interim::Starting),
-            (Move::EndInterim, world.interim.runs()),
+            (Move::Alarm, world.state.interim == InterimDaemonPhase::Due),
+            (Move::InterimReady, world.interim == InterimDaemonPhase::Starting),
+            (Move::EndInterim, world.interim.is_running()),
             (Move::Die { is_killed: false }, daemon.is_some() && may_fail),
             (Move::Die { is_killed: true }, daemon.is_some() && may_fail),
             (Move::Freeze, daemon.is_some() && may_fail && !waits_for_turn),
@@ -489,7 +503,7 @@ impl Model for Supervision {
             (Move::Look, daemon.is_none()),
             (
                 Move::Succeed(Successor::Waiting),
-                world.successor == Successor::Absent && serves && !world.interim.runs(),
+                world.successor == Successor::Absent && serves && !world.interim.is_running(),
             ),
             (Move::Succeed(Successor::Starting), world.successor == Successor::Waiting && !has_connection),
             (Move::Succeed(Successor::Serving), world.successor == Successor::Starting),
@@ -513,73 +527,79 @@ impl Model for Supervision {
             Move::Signal => (world.was_signalled, world.has_signal) = (true, true),
             Move::DeliverSignal => {
                 world.has_signal = false;
-                self.tell(&mut world, Event::Asked);
+                self.tell(&mut world, SupervisorEvent::Asked);
             }
             Move::Stop => {
                 world.was_stopped = true;
                 world.repeats_stop = false;
                 let has_heir = world.has_heir || world.is_claimed();
-                self.tell(&mut world, Event::Stop { has_heir });
+                self.tell(&mut world, SupervisorEvent::Stop { has_heir });
             }
             Move::EndHeir => world.has_heir = false,
             Move::EndPredecessor => (world.has_predecessor, world.has_heir) = (false, false),
-            Move::PassProbation => self.tell(&mut world, Event::ProbationOver),
+            Move::PassProbation => self.tell(&mut world, SupervisorEvent::ProbationOver),
             Move::Open => {
                 world.daemon.as_mut()?.has_opened = true;
-                self.tell(&mut world, Event::Opened);
+                self.tell(&mut world, SupervisorEvent::Opened);
             }
             Move::Release => {
                 world.daemon.as_mut()?.has_connection = false;
-                self.tell(&mut world, Event::Released);
+                self.tell(&mut world, SupervisorEvent::Released);
             }
             Move::FailDrive => {
                 world.has_failed_drive = true;
-                self.tell(&mut world, Event::Outage(String::new()));
+                self.tell(&mut world, SupervisorEvent::Outage(String::new()));
                 self.end_daemon(&mut world, false, true);
             }
             Move::WaitForDisk => {
                 let daemon = world.daemon.as_ref()?;
                 let waits_for_turn = daemon.has_opened && !daemon.has_connection && !daemon.serves;
-                let frozen = Event::Frozen { has_let_go: daemon.serves, waits_for_disk: !waits_for_turn };
+                let frozen =
+                    SupervisorEvent::Frozen { has_let_go: daemon.serves, waits_for_disk: !waits_for_turn };
                 self.tell(&mut world, frozen);
             }
             Move::Alarm => {
-                world.interim = Interim::Impossible;
+                world.interim = InterimDaemonPhase::Impossible;
                 let is_free = !world.is_claimed();
-                self.tell(&mut world, Event::Alarm { is_free });
+                self.tell(&mut world, SupervisorEvent::Alarm { is_free });
             }
             Move::InterimReady => {
-                world.interim = Interim::Serving;
+                world.interim = InterimDaemonPhase::Serving;
                 let has_lost_mountpoint = world.has_lost_mountpoint();
-                self.tell(&mut world, Event::InterimReady { has_lost_mountpoint });
+                self.tell(&mut world, SupervisorEvent::InterimReady { has_lost_mountpoint });
             }
             Move::EndInterim => {
-                world.interim =
-                    if world.interim == Interim::Starting { Interim::Impossible } else { Interim::None };
-                self.tell(&mut world, Event::InterimEnded);
+                world.interim = if world.interim == InterimDaemonPhase::Starting {
+                    InterimDaemonPhase::Impossible
+                } else {
+                    InterimDaemonPhase::None
+                };
+                self.tell(&mut world, SupervisorEvent::InterimEnded);
             }
             Move::Unmount => world.is_unmounted = true,
             Move::Ready => {
                 (world.daemon.as_mut()?.serves, world.failed_starts) = (true, 0);
                 let has_lost_mountpoint = world.has_lost_mountpoint();
-                self.tell(&mut world, Event::Ready { has_lost_mountpoint });
+                self.tell(&mut world, SupervisorEvent::Ready { has_lost_mountpoint });
             }
             Move::Leave => self.end_daemon(&mut world, true, false),
             Move::Die { is_killed } => self.end_daemon(&mut world, false, is_killed),
             Move::Freeze => {
-                let actions =
-                    self.decide(&mut world.state, Event::Frozen { has_let_go: false, waits_for_disk: false });
-                assert!(matches!(actions[..], [Action::Kill(_)]), "{actions:?}");
+                let actions = self.decide(
+                    &mut world.state,
+                    SupervisorEvent::Frozen { has_let_go: false, waits_for_disk: false },
+                );
+                assert!(matches!(actions[..], [SupervisorAction::Kill(_)]), "{actions:?}");
                 self.end_daemon(&mut world, false, true);
             }
             Move::EndTrial { passes } => {
                 world.has_trial = false;
                 world.failures += u8::from(!passes);
                 world.may_apply_tenants |= passes;
-                self.tell(&mut world, Event::TrialEnded((!passes).then(String::new)));
+                self.tell(&mut world, SupervisorEvent::TrialEnded((!passes).then(String::new)));
             }
             Move::Look => {
-                let look = PolledFacts {
+                let look = PolledMountState {
                     is_claimed: world.is_claimed(),
                     is_taken: world.successor == Successor::Serving,
                     has_recalled: world.repeats_stop && world.has_heir,
@@ -588,7 +608,7 @@ impl Model for Supervision {
                     is_awaited: world.is_awaited(),
                     is_due: true,
                 };
-                self.tell(&mut world, Event::Polled(look));
+                self.tell(&mut world, SupervisorEvent::Polled(look));
             }
             Move::Succeed(successor) => {
                 world.successor = successor;

@@ -20,14 +20,14 @@ pub(crate) struct MountPaths {
 impl MountPaths {
     /// Whether `mount` is the mount that is to be replaced. The store is compared too, since the kernel reuses a
     /// connection's number once its mount is gone.
-    pub(crate) fn is_replaced(&self, mount: &MountEntry) -> bool {
-        mount.is_of(&self.store) && self.replaced == Some(mount.device.1)
+    pub(crate) fn is_mount_to_replace(&self, mount: &MountEntry) -> bool {
+        mount.is_mount_of_store(&self.store) && self.replaced == Some(mount.device.1)
     }
 
     /// Whether the mount that is to be replaced is at the mountpoint. Fails if another filesystem covers it.
-    pub(super) fn has_own_mount(&self) -> Result<bool> {
-        match mountinfo::at(&self.mountpoint)? {
-            Some(other) if !other.is_of(&self.store) => {
+    pub(super) fn is_mount_to_replace_present(&self) -> Result<bool> {
+        match mountinfo::read_topmost_at(&self.mountpoint)? {
+            Some(other) if !other.is_mount_of_store(&self.store) => {
                 let at = self.mountpoint.display();
                 let what = other.fstype;
                 let why = format!(
@@ -36,7 +36,7 @@ impl MountPaths {
                 Err(Error::new(Kind::Busy, why))
             }
             // Another mount of the same store may have come since ours was unmounted.
-            top => Ok(top.is_some_and(|mount| self.is_replaced(&mount))),
+            top => Ok(top.is_some_and(|mount| self.is_mount_to_replace(&mount))),
         }
     }
 
@@ -45,7 +45,7 @@ impl MountPaths {
     pub(super) fn refuse_mounts_inside(&self) -> Result<()> {
         let mounts = mountinfo::read()?;
         let is_inside = |inner: &&MountEntry| {
-            let mut outer = mounts.iter().filter(|m| self.is_replaced(m));
+            let mut outer = mounts.iter().filter(|m| self.is_mount_to_replace(m));
             outer.any(|outer| inner.parent == outer.id && inner.mountpoint != outer.mountpoint)
         };
         let Some(inside) = mounts.iter().find(is_inside) else { return Ok(()) };
@@ -63,7 +63,7 @@ mod tests {
         let place = MountPaths { store: "/srv/a".into(), mountpoint: "/mnt/a".into(), replaced: Some(98) };
         let is_ours = |store: &str| {
             let line = format!("36 35 0:98 / /mnt/a rw,nosuid shared:1 - fuse.fencefs {store} rw\n");
-            place.is_replaced(&mountinfo::parse(line.as_bytes())[0])
+            place.is_mount_to_replace(&mountinfo::parse(line.as_bytes())[0])
         };
         assert!(is_ours("/srv/a"));
         assert!(!is_ours("/srv/b"));

@@ -59,7 +59,7 @@ use std::time::Duration;
 use super::running_daemon::RunningDaemon;
 use super::trial;
 use crate::channels::lock_file::{OnProgress, StallLimit};
-use crate::channels::mailbox::{Answer, Mailbox};
+use crate::channels::mailbox::{ReloadAnswer, ReloadMailbox};
 use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
@@ -67,14 +67,18 @@ use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
 /// How long the old daemon may make no progress towards its exit. The time for the new program's self-check counts too.
 const RELEASE_WAIT: Duration = Duration::from_secs(90);
 /// The daemons that a reload may need: the new one, and two attempts with the old options.
-const DAEMONS_NEEDED: usize = 3;
-const POLL: Duration = Duration::from_millis(20);
+const DAEMON_STARTS_PER_RELOAD: usize = 3;
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Refuses a hand-over that could use up the 128 daemons that a supervisor up to version 0.4 can start.
-pub(crate) fn require_daemons_left(daemon: &RunningDaemon) -> Result<()> {
+pub(crate) fn require_daemon_starts_left(daemon: &RunningDaemon) -> Result<()> {
     let mut next = std::iter::successors(Some(daemon.handed.incarnation), |daemon| daemon.next());
-    let has_limit = memory::find(supervisor(daemon, Duration::ZERO)?.pid, memory::NO_LIMIT).is_none();
-    if has_limit && next.nth(DAEMONS_NEEDED).is_none() {
+    let has_limit = memory::open_memfd_of_process(
+        require_live_supervisor(daemon, Duration::ZERO)?.pid,
+        memory::UNLIMITED_DAEMONS_MEMFD,
+    )
+    .is_none();
+    if has_limit && next.nth(DAEMON_STARTS_PER_RELOAD).is_none() {
         let why = "its supervisor is of version 0.4 or older and can start only 128 daemons, so a further reload could replace the \
                    mount under its users (restart the service, or use --take-over outside systemd)";
         return Err(Error::new(Kind::Unsupported, why));
@@ -83,17 +87,21 @@ pub(crate) fn require_daemons_left(daemon: &RunningDaemon) -> Result<()> {
 }
 
 /// Asks the daemon to apply its tenants file. Returns `false` if the reload needs a hand-over.
-pub(crate) fn in_place(daemon: &RunningDaemon, argv: &[OsString], tell: OnProgress) -> Result<bool> {
-    let Some(mailbox) = Mailbox::of_process(daemon.process.pid) else { return Ok(false) };
-    mailbox.request(argv)?;
+pub(crate) fn try_reload_in_place(
+    daemon: &RunningDaemon,
+    argv: &[OsString],
+    tell: OnProgress,
+) -> Result<bool> {
+    let Some(mailbox) = ReloadMailbox::of_process(daemon.process.pid) else { return Ok(false) };
+    mailbox.post_request(argv)?;
     daemon.process.signal(signals::RELOAD_IN_PLACE)?;
     let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
     loop {
         let has_ended = daemon.is_gone();
-        match mailbox.outcome()? {
+        match mailbox.poll_answer()? {
             Some(answer) => return is_applied(answer),
             None if has_ended => return Ok(false),
-            None if limit.is_over(tell) => {
+            None if limit.has_expired_without_progress(tell) => {
                 let why = format!(
                     "its daemon (process {}) did not apply the tenants file within {RELEASE_WAIT:?} of its last progress (its log says why)",
                     daemon.process.pid
@@ -106,50 +114,50 @@ pub(crate) fn in_place(daemon: &RunningDaemon, argv: &[OsString], tell: OnProgre
 }
 
 /// Leaves `argv` in the mailbox of the daemon's supervisor, and waits for the answer. The daemons' progress goes to `tell`.
-pub(crate) fn request(
+pub(crate) fn request_reload_from_supervisor(
     daemon: &RunningDaemon,
-    mailbox: &Mailbox,
+    mailbox: &ReloadMailbox,
     argv: &[OsString],
     tell: OnProgress,
 ) -> Result<()> {
-    mailbox.request(argv)?;
-    supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?;
+    mailbox.post_request(argv)?;
+    require_live_supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?;
     let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
     loop {
-        if let Some(answer) = mailbox.outcome()? {
+        if let Some(answer) = mailbox.poll_answer()? {
             return is_applied(answer).map(drop);
         }
-        supervisor(daemon, POLL)?;
-        if limit.is_over(tell) && !daemon.is_gone() {
-            return Err(daemon.not_released(RELEASE_WAIT));
+        require_live_supervisor(daemon, RELOAD_POLL_INTERVAL)?;
+        if limit.has_expired_without_progress(tell) && !daemon.is_gone() {
+            return Err(daemon.not_released_error(RELEASE_WAIT));
         }
     }
 }
 
-fn is_applied(answer: Answer) -> Result<bool> {
+fn is_applied(answer: ReloadAnswer) -> Result<bool> {
     match answer {
-        Answer::Applied => Ok(true),
-        Answer::NeedsHandOver => Ok(false),
-        Answer::Refused(why) => Err(Error::new(Kind::Invalid, why)),
+        ReloadAnswer::Applied => Ok(true),
+        ReloadAnswer::NeedsHandOver => Ok(false),
+        ReloadAnswer::Refused(why) => Err(Error::new(Kind::Invalid, why)),
     }
 }
 
 /// Reloads under an old supervisor that has no mailbox, which can only start the installed program with its old options.
 /// Such a supervisor gives no answer, so this checks the program of the daemon that `next` finds once one serves.
-pub(crate) fn upgrade_only(
+pub(crate) fn reload_with_old_options(
     daemon: &RunningDaemon,
     argv: &[OsString],
     tell: OnProgress,
     next: &dyn Fn() -> Option<RunningDaemon>,
 ) -> Result<()> {
-    trial::run(Command::new(OWN_PROGRAM).args(argv))?;
+    trial::run_self_check(Command::new(OWN_PROGRAM).args(argv))?;
     match daemon.can_hand_over() {
-        true => supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?,
-        false => daemon.dismiss()?,
+        true => require_live_supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?,
+        false => daemon.make_close_store_and_exit()?,
     }
     daemon.wait_for_end(RELEASE_WAIT, tell)?;
     let next = loop {
-        if let Some(next) = supervisor(daemon, POLL).map(|_| next())? {
+        if let Some(next) = require_live_supervisor(daemon, RELOAD_POLL_INTERVAL).map(|_| next())? {
             break next.process.pid;
         }
     };
@@ -162,7 +170,7 @@ pub(crate) fn upgrade_only(
 }
 
 /// Returns the daemon's supervisor, after waiting `wait` for its exit. Fails if it has exited.
-fn supervisor(daemon: &RunningDaemon, wait: Duration) -> Result<&OtherProcess> {
+fn require_live_supervisor(daemon: &RunningDaemon, wait: Duration) -> Result<&OtherProcess> {
     let alive = daemon.supervisor.as_ref().filter(|supervisor| !supervisor.has_ended(wait));
     alive.ok_or_else(|| Error::new(Kind::NotFound, "its supervisor has exited"))
 }

@@ -13,10 +13,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::place::MountPaths;
-use super::state::LOOK_PAUSE;
+use super::state::POLL_INTERVAL_WITHOUT_DAEMON;
 use super::trial;
 use crate::channels::lock_file::{OnProgress, StallLimit};
-use crate::channels::offer::Predecessor;
+use crate::channels::offer::OldSupervisorClaim;
 use crate::channels::{launch, memory, signals, threads};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, ConnectionInfo};
@@ -26,9 +26,9 @@ use crate::os::{device, lock_exclusive, mountinfo, process};
 use crate::printable::shell_word;
 
 /// How often to check whether a daemon is gone, apart from threads that are blocked in the kernel.
-const END_POLL: Duration = Duration::from_millis(50);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the daemon of a mount that is taken over may make no progress in letting go of it and closing the store.
-const LETTING_GO_WAIT: Duration = Duration::from_secs(60);
+const MOUNT_RELEASE_WAIT: Duration = Duration::from_secs(60);
 
 /// A daemon whose mount this process may reload or take over.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl RunningDaemon {
 
     /// Makes the daemon close the store and exit. If it cannot hand over, its connection is aborted, which leaves the dead
     /// mount in place until it is replaced.
-    pub(crate) fn dismiss(&self) -> Result<()> {
+    pub(crate) fn make_close_store_and_exit(&self) -> Result<()> {
         if self.can_hand_over() {
             return self.process.signal(signals::HAND_OVER);
         }
@@ -63,9 +63,12 @@ impl RunningDaemon {
     }
 
     /// Keeps other processes from taking this daemon's mount over. Returns the claim on its supervisor, if it has one.
-    fn claim(&self) -> Result<Option<Predecessor>> {
-        let predecessor =
-            self.supervisor.as_ref().map(|it| Predecessor::claim(it.pid, self.process.pid)).transpose()?;
+    fn claim_mount_for_takeover(&self) -> Result<Option<OldSupervisorClaim>> {
+        let predecessor = self
+            .supervisor
+            .as_ref()
+            .map(|it| OldSupervisorClaim::acquire(it.pid, self.process.pid))
+            .transpose()?;
         let why = match predecessor {
             None if !lock_exclusive(&self.journal)? => "another process is about to supervise it",
             // Before the claim, a supervisor may have started a daemon that this process knows nothing of.
@@ -77,7 +80,8 @@ impl RunningDaemon {
 
     /// Waits a moment, and returns whether the daemon is gone. Threads that wait for the next daemon do not count.
     pub(super) fn is_gone(&self) -> bool {
-        self.process.has_ended(END_POLL) || threads::only_blocked_ones_remain(self.process.pid)
+        self.process.has_ended(EXIT_POLL_INTERVAL)
+            || threads::is_dead_but_for_blocked_threads(self.process.pid)
     }
 
     /// Waits for the daemon's end, and passes its progress to `tell`. Fails once it has made no progress for `limit`.
@@ -86,7 +90,7 @@ impl RunningDaemon {
     }
 
     /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
-    fn has_let_go(&self) -> bool {
+    fn is_gone_or_has_released_mount(&self) -> bool {
         // Read the journal before `is_gone` waits, since the daemon sends two more notifications after ending it.
         let has_ended_journal = Connection::is_let_go(&self.journal);
         self.is_gone() || has_ended_journal
@@ -95,14 +99,14 @@ impl RunningDaemon {
     fn wait_until(&self, is_done: impl Fn() -> bool, limit: Duration, tell: OnProgress) -> Result<()> {
         let mut stall = StallLimit::new(&self.place.store, limit);
         while !is_done() {
-            if stall.is_over(tell) {
-                return Err(self.not_released(limit));
+            if stall.has_expired_without_progress(tell) {
+                return Err(self.not_released_error(limit));
             }
         }
         Ok(())
     }
 
-    pub(super) fn not_released(&self, limit: Duration) -> Error {
+    pub(super) fn not_released_error(&self, limit: Duration) -> Error {
         let pid = self.process.pid;
         let why = format!(
             "its daemon (process {pid}) did not release it within {limit:?} of its last progress (its log says why)"
@@ -117,19 +121,20 @@ impl RunningDaemon {
         mut next: Command,
         bounds_wait: bool,
         tell: OnProgress,
-    ) -> Result<(Connection, Option<Predecessor>)> {
+    ) -> Result<(Connection, Option<OldSupervisorClaim>)> {
         let at = self.place.mountpoint.display().to_string();
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
-        let predecessor = self.claim().map_err(stays)?;
-        trial::run(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
-        self.dismiss().map_err(stays)?;
-        let is_free = || if bounds_wait { self.has_let_go() } else { self.is_gone() };
-        self.wait_until(is_free, LETTING_GO_WAIT, tell).map_err(stays)?;
+        let predecessor = self.claim_mount_for_takeover().map_err(stays)?;
+        trial::run_self_check(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
+        self.make_close_store_and_exit().map_err(stays)?;
+        let is_free = || if bounds_wait { self.is_gone_or_has_released_mount() } else { self.is_gone() };
+        self.wait_until(is_free, MOUNT_RELEASE_WAIT, tell).map_err(stays)?;
         // From here on, no other process serves the mount.
         let is_handed_over = self.can_hand_over();
-        let predecessor = predecessor.map(Predecessor::displace).transpose()?.flatten();
+        let predecessor =
+            predecessor.map(OldSupervisorClaim::keep_or_kill_if_no_offer).transpose()?.flatten();
         let connection = Connection::inherit(self.device, self.handed, self.init_reply, self.journal);
-        if (is_handed_over && !connection.is_alive()) || !self.place.has_own_mount()? {
+        if (is_handed_over && !connection.is_alive()) || !self.place.is_mount_to_replace_present()? {
             return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
         }
         log::info!("the mount at {at} is taken over from another supervisor");
@@ -142,27 +147,28 @@ impl RunningDaemon {
 ///
 /// # Errors
 /// [`Kind::Unsupported`] if such a daemon runs, but its mount cannot be taken over.
-pub(crate) fn find(
+pub(crate) fn find_supervised_daemon(
     store: PathBuf,
     mountpoint: PathBuf,
     tenant: Option<&Tenant>,
     is_wanted: bool,
     tell: OnProgress,
 ) -> Result<Option<RunningDaemon>> {
-    let ours = mountinfo::at(&mountpoint)?.filter(|mount| mount.is_of(&store));
+    let ours = mountinfo::read_topmost_at(&mountpoint)?.filter(|mount| mount.is_mount_of_store(&store));
     let Some(number) = ours.map(|mount| mount.device.1) else { return Ok(None) };
     // Any user can fake a command line. And the kernel reuses an unmounted connection's number while that daemon still closes its store.
     let is_ours =
         |pid| process::is_of_root(pid) && command_line(pid).get(2).is_some_and(|word| *word == store);
-    let has_interim =
-        other_process::pids().any(|pid| launch::option_of(pid, launch::INTERIM).is_some() && is_ours(pid));
+    let has_interim = other_process::pids().any(|pid| {
+        launch::command_line_option_of(pid, launch::INTERIM_CONNECTION_OPTION).is_some() && is_ours(pid)
+    });
     let mut daemons = other_process::pids()
-        .filter_map(|pid| Some((pid, handed_to(pid).filter(|h| h.connection() == number)?)));
+        .filter_map(|pid| Some((pid, connection_passed_to(pid).filter(|h| h.connection() == number)?)));
     let Some((pid, handed)) = daemons.find(|(pid, _)| is_ours(*pid)) else {
         if is_wanted && has_interim {
             // The supervisor is about to start the next daemon.
-            std::thread::sleep(LOOK_PAUSE);
-            return find(store, mountpoint, tenant, is_wanted, tell);
+            std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
+            return find_supervised_daemon(store, mountpoint, tenant, is_wanted, tell);
         }
         return Ok(None);
     };
@@ -176,21 +182,25 @@ pub(crate) fn find(
         Error::new(Kind::Unsupported, format!("the mount at {at} cannot be taken over: {why} ({cure})"))
     };
     let process = OtherProcess::open(pid).ok_or_else(|| cannot("its daemon has just ended"))?;
-    let shown = launch::option_of(pid, "--tenant=").and_then(|name| Tenant::new(name.as_bytes()).ok());
+    let shown =
+        launch::command_line_option_of(pid, "--tenant=").and_then(|name| Tenant::new(name.as_bytes()).ok());
     if shown.as_ref() != tenant {
         return Err(cannot("--tenant differs, and its users would see other tenants' keys"));
     }
-    if launch::option_of(pid, "--max-wait=").is_some() && !wait_for_start(&process, &store, tell)? {
-        std::thread::sleep(LOOK_PAUSE);
-        return find(store, mountpoint, tenant, is_wanted, tell);
+    if launch::command_line_option_of(pid, "--max-wait=").is_some()
+        && !wait_for_start(&process, &store, tell)?
+    {
+        std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
+        return find_supervised_daemon(store, mountpoint, tenant, is_wanted, tell);
     }
-    let journal = memory::find(pid, memory::JOURNAL)
+    let journal = memory::open_memfd_of_process(pid, memory::JOURNAL_MEMFD)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
     let mut init_reply = Vec::new();
-    let read = memory::find(pid, memory::ANSWER).map(|mut file| file.read_to_end(&mut init_reply));
+    let read = memory::open_memfd_of_process(pid, memory::INIT_REPLY_MEMFD)
+        .map(|mut file| file.read_to_end(&mut init_reply));
     let init_reply = matches!(read, Some(Ok(1..))).then_some(init_reply);
     // Only a later daemon can still be starting: the first saves its FUSE_INIT reply, if ever, before the mount appears.
-    if init_reply.is_none() && handed.was_served() {
+    if init_reply.is_none() && handed.had_earlier_daemon() {
         let why = "its daemon is still starting (try again)";
         return Err(Error::new(Kind::Busy, format!("the mount at {at} cannot be taken over yet: {why}")));
     }
@@ -198,7 +208,7 @@ pub(crate) fn find(
         let why = "its daemon is too old to hand it over on this kernel; add --take-over to replace it";
         return Err(cannot(why));
     }
-    let served = process.descriptor_of(device::DEVICE.as_ref());
+    let served = process.duplicate_descriptor_for(device::DEVICE.as_ref());
     let served = served.ok_or_else(|| cannot("the kernel does not allow access to its FUSE connection"))?;
     // Use a clone of the device, so that the requests which the daemon has read and not answered fail when it dies.
     let device = device::clone_connection(served.as_fd())?;
@@ -208,12 +218,12 @@ pub(crate) fn find(
 
 /// Waits for a daemon with `--max-wait`, whose mount is ready before its store, to serve. Returns `false` if it ends.
 fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: OnProgress) -> Result<bool> {
-    let mut stall = StallLimit::new(store, LETTING_GO_WAIT);
-    while memory::find(daemon.pid, memory::ANSWER).is_none() {
-        if daemon.has_ended(END_POLL) || process::is_running(daemon.pid) != Some(true) {
+    let mut stall = StallLimit::new(store, MOUNT_RELEASE_WAIT);
+    while memory::open_memfd_of_process(daemon.pid, memory::INIT_REPLY_MEMFD).is_none() {
+        if daemon.has_ended(EXIT_POLL_INTERVAL) || process::is_running(daemon.pid) != Some(true) {
             return Ok(false);
         }
-        if stall.is_over(tell) {
+        if stall.has_expired_without_progress(tell) {
             let why = format!("its daemon (process {}) makes no progress in opening the store", daemon.pid);
             return Err(Error::new(Kind::Busy, why));
         }
@@ -222,8 +232,8 @@ fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: OnProgress) -> Resu
 }
 
 /// The pidfds of the daemon with this ID and of its supervisor, as far as they live.
-pub(crate) fn with_supervisor(daemon: u32) -> Vec<OtherProcess> {
-    let supervisor = handed_to(daemon).and_then(|handed| supervisor_of(daemon, &handed));
+pub(crate) fn pidfds_of_daemon_and_supervisor(daemon: u32) -> Vec<OtherProcess> {
+    let supervisor = connection_passed_to(daemon).and_then(|handed| supervisor_of(daemon, &handed));
     OtherProcess::open(daemon).into_iter().chain(supervisor).collect()
 }
 
@@ -232,6 +242,6 @@ fn supervisor_of(daemon: u32, handed: &ConnectionInfo) -> Option<OtherProcess> {
 }
 
 /// The connection that a supervisor has passed to the process `pid`. `None` unless that is a supervised daemon.
-fn handed_to(pid: u32) -> Option<ConnectionInfo> {
-    launch::option_of(pid, launch::HANDED)?.parse().ok()
+fn connection_passed_to(pid: u32) -> Option<ConnectionInfo> {
+    launch::command_line_option_of(pid, launch::HANDED_CONNECTION_OPTION)?.parse().ok()
 }

@@ -15,51 +15,51 @@ use parking_lot::Mutex;
 use crate::printable::one_line;
 use crate::store::StandInCause;
 
-const SOCKET: &str = "NOTIFY_SOCKET";
+const NOTIFY_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 /// The environment variable with the timeout of the service manager's watchdog, in microseconds.
-const WATCHDOG: &str = "WATCHDOG_USEC";
+const WATCHDOG_TIMEOUT_VARIABLE: &str = "WATCHDOG_USEC";
 /// The environment variable with the pid of the process that must send the watchdog's pings.
-const WATCHDOG_PROCESS: &str = "WATCHDOG_PID";
+const WATCHDOG_PID_VARIABLE: &str = "WATCHDOG_PID";
 /// The time by which each report of progress extends the manager's timeout for a start, reload or stop.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(30);
 
 /// Builds a command whose environment lacks the service manager's socket and watchdog timeout.
-pub(super) fn without_manager(program: &Path) -> Command {
+pub(super) fn command_without_manager_env(program: &Path) -> Command {
     let mut command = Command::new(program);
-    command.env_remove(SOCKET).env_remove(WATCHDOG);
+    command.env_remove(NOTIFY_SOCKET_VARIABLE).env_remove(WATCHDOG_TIMEOUT_VARIABLE);
     command
 }
 
 /// The service manager, if one started this process.
 #[derive(Debug, Default)]
-pub(crate) struct Service {
+pub(crate) struct ServiceNotifier {
     socket: Option<(UnixDatagram, SocketAddr)>,
     /// The suffix of each status line while a stand-in serves. It is empty otherwise.
     stand_in: Mutex<String>,
 }
 
-impl Service {
+impl ServiceNotifier {
     /// Uses the socket that `NOTIFY_SOCKET` names. Without a usable name, the result sends nothing.
-    pub(crate) fn from_environment() -> Service {
-        Service::with_socket(std::env::var_os(SOCKET))
+    pub(crate) fn from_environment() -> ServiceNotifier {
+        ServiceNotifier::with_socket(std::env::var_os(NOTIFY_SOCKET_VARIABLE))
     }
 
-    fn with_socket(name: Option<OsString>) -> Service {
-        let Some(name) = name.filter(|name| !name.is_empty()) else { return Service::default() };
+    fn with_socket(name: Option<OsString>) -> ServiceNotifier {
+        let Some(name) = name.filter(|name| !name.is_empty()) else { return ServiceNotifier::default() };
         let address = match name.as_bytes() {
             [b'@', rest @ ..] => SocketAddr::from_abstract_name(rest),
             _ => SocketAddr::from_pathname(&name),
         };
         let socket = address.and_then(|address| Ok((UnixDatagram::unbound()?, address)));
         let warn = |e: &_| log::warn!("cannot connect to the service manager at {}: {e}", name.display());
-        Service { socket: socket.inspect_err(warn).ok(), ..Service::default() }
+        ServiceNotifier { socket: socket.inspect_err(warn).ok(), ..ServiceNotifier::default() }
     }
 
     /// How often to ping the manager's watchdog, which is half its timeout. `None` if it expects no pings from us.
     pub(crate) fn ping_interval(&self) -> Option<Duration> {
         let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-        let meant = number(WATCHDOG_PROCESS).is_none_or(|pid| pid == u64::from(std::process::id()));
-        let usec = number(WATCHDOG).filter(|usec| *usec > 0)?;
+        let meant = number(WATCHDOG_PID_VARIABLE).is_none_or(|pid| pid == u64::from(std::process::id()));
+        let usec = number(WATCHDOG_TIMEOUT_VARIABLE).filter(|usec| *usec > 0)?;
         (meant && self.socket.is_some()).then(|| Duration::from_micros(usec / 2))
     }
 
@@ -130,7 +130,7 @@ mod tests {
             let length = manager.recv(&mut bytes).unwrap();
             String::from_utf8(bytes[..length].to_vec()).unwrap()
         };
-        let service = Service::with_socket(Some(path.clone().into()));
+        let service = ServiceNotifier::with_socket(Some(path.clone().into()));
         service.progress("re\ncover", 7);
         assert_eq!(heard(), "STATUS=re; cover: 7\nEXTEND_TIMEOUT_USEC=30000000\nWATCHDOG=1");
         service.ready(Path::new("/m"));
@@ -143,7 +143,7 @@ mod tests {
     fn a_socket_may_have_no_file() {
         let name = format!("fencefs-test-{}", std::process::id());
         let manager = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        Service::with_socket(Some(format!("@{name}").into())).ping_watchdog();
+        ServiceNotifier::with_socket(Some(format!("@{name}").into())).ping_watchdog();
         let mut bytes = [0; 64];
         let length = manager.recv(&mut bytes).unwrap();
         assert_eq!(&bytes[..length], b"WATCHDOG=1");
@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn nobody_is_told_where_nobody_listens() {
         for name in [None, Some(OsString::new()), Some("/no/such/socket".into())] {
-            Service::with_socket(name).ping_watchdog();
+            ServiceNotifier::with_socket(name).ping_watchdog();
         }
     }
 }

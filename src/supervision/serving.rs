@@ -1,15 +1,15 @@
 //! The rule for what serves a mount: while the store cannot, a stand-in does, as far as the options allow it.
 //!
-//! The supervisor, its daemons and their trials all ask [`choose`].
+//! The supervisor, its daemons and their trials all ask [`choose_store_or_stand_in`].
 
 use std::time::Duration;
 
 /// The time until a drive is tried again that passes its checks, but whose store did not open.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_secs(60);
+pub(crate) const DRIVE_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// What answers the mount's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Server {
+pub(crate) enum StoreOrStandIn {
     /// The real store serves, however long it takes to open. If it does not open, the daemon's start fails.
     Store,
     StandIn,
@@ -17,17 +17,17 @@ pub(crate) enum Server {
 
 /// The facts about a mount that decide whether the store or a stand-in serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Situation {
+pub(crate) struct StandInConditions {
     /// The mount has `--serve-without-drive`, and `--require-drive` names a drive.
     pub(crate) may_lack_drive: bool,
     /// The mount has `--max-wait`.
     pub(crate) bounds_wait: bool,
     /// A stand-in would have neither an outline nor a tenants file, so the tenants' volumes would fail.
     pub(crate) lacks_tenants: bool,
-    pub(crate) occasion: Occasion,
+    pub(crate) occasion: DaemonStartReason,
 }
 
-impl Situation {
+impl StandInConditions {
     pub(crate) fn allows_stand_in(self) -> bool {
         self.may_lack_drive || self.bounds_wait
     }
@@ -35,7 +35,7 @@ impl Situation {
 
 /// Why a daemon is started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) enum Occasion {
+pub(crate) enum DaemonStartReason {
     NewMount,
     /// A reload or take-over of a store that works. If it fails, the store goes on with the old options.
     Reload,
@@ -44,26 +44,26 @@ pub(crate) enum Occasion {
     Restart,
 }
 
-impl Occasion {
+impl DaemonStartReason {
     /// `has_served` says that a store or a stand-in has served the mount. `is_requested` says that somebody has asked for
     /// this daemon in place of one that served the store.
-    pub(crate) fn of_daemon(has_served: bool, is_requested: bool) -> Occasion {
+    pub(crate) fn of_daemon(has_served: bool, is_requested: bool) -> DaemonStartReason {
         match (has_served, is_requested) {
-            (false, _) => Occasion::NewMount,
-            (true, true) => Occasion::Reload,
-            (true, false) => Occasion::Restart,
+            (false, _) => DaemonStartReason::NewMount,
+            (true, true) => DaemonStartReason::Reload,
+            (true, false) => DaemonStartReason::Restart,
         }
     }
 
     /// The occasion of the daemon that a reload is about to start. If a stand-in serves now, that counts as a restart.
-    pub(crate) fn of_reload(has_stand_in: bool) -> Occasion {
-        Occasion::of_daemon(true, !has_stand_in)
+    pub(crate) fn of_reload(has_stand_in: bool) -> DaemonStartReason {
+        DaemonStartReason::of_daemon(true, !has_stand_in)
     }
 }
 
 /// What keeps the store from serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Obstacle {
+pub(crate) enum StoreObstacle {
     /// The store is being closed by the last daemon, or opened by the next.
     Opening,
     /// The store's drive has failed or hangs, or the store is damaged or deleted.
@@ -75,14 +75,17 @@ pub(crate) enum Obstacle {
 }
 
 /// Decides what serves while the store has an obstacle.
-pub(crate) fn choose(situation: Situation, obstacle: Obstacle) -> Server {
+pub(crate) fn choose_store_or_stand_in(
+    situation: StandInConditions,
+    obstacle: StoreObstacle,
+) -> StoreOrStandIn {
     let has_stand_in = match (obstacle, situation.occasion) {
-        (Obstacle::Opening, _) => situation.bounds_wait,
+        (StoreObstacle::Opening, _) => situation.bounds_wait,
         // A mistake in a command must not replace a store that works.
-        (Obstacle::Locked | Obstacle::Refused, Occasion::Reload) => false,
-        (Obstacle::Drive, Occasion::Reload) if situation.lacks_tenants => false,
-        (Obstacle::Locked, Occasion::NewMount) => false,
+        (StoreObstacle::Locked | StoreObstacle::Refused, DaemonStartReason::Reload) => false,
+        (StoreObstacle::Drive, DaemonStartReason::Reload) if situation.lacks_tenants => false,
+        (StoreObstacle::Locked, DaemonStartReason::NewMount) => false,
         _ => situation.may_lack_drive,
     };
-    if has_stand_in { Server::StandIn } else { Server::Store }
+    if has_stand_in { StoreOrStandIn::StandIn } else { StoreOrStandIn::Store }
 }

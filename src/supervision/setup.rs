@@ -7,23 +7,23 @@ use std::process::Command;
 use std::sync::Arc;
 
 use super::place::MountPaths;
-use super::service::{self, Service};
-use super::state::Options;
+use super::service::{self, ServiceNotifier};
+use super::state::SupervisedMountOptions;
 use crate::channels::launch;
 use crate::config::MountSettings;
 use crate::error::Result;
 use crate::os::device::Inherited;
 use crate::os::other_process::OWN_PROGRAM;
 
-pub(crate) struct Setup<'a> {
+pub(crate) struct SupervisorSetup<'a> {
     pub(crate) audience: &'a dyn Audience,
-    pub(crate) service: Arc<Service>,
+    pub(crate) service: Arc<ServiceNotifier>,
     pub(crate) place: MountPaths,
     pub(crate) settings: MountSettings,
     /// The path by which this program was started. If that file is replaced, the next daemon runs the new program.
     pub(crate) program: PathBuf,
     /// Splits the arguments of a mount or reload into the daemon's command line and the supervisor's own options.
-    pub(crate) options_of: fn(&[OsString]) -> Options,
+    pub(crate) options_of: fn(&[OsString]) -> SupervisedMountOptions,
     pub(crate) in_background: bool,
     /// Whether this process stays after another supervisor has taken its mount over, until it is stopped or the successor
     /// ends. A container that exits would be restarted, and would take the mount back.
@@ -40,13 +40,15 @@ pub(crate) trait Audience {
     fn live(&self, mountpoint: &Path) -> Result<()>;
 }
 
-impl Setup<'_> {
+impl SupervisorSetup<'_> {
     /// Builds the command that starts a daemon, with absolute paths. `is_own_program` selects our own executable.
-    pub(super) fn command(&self, options: &Options, is_own_program: bool) -> Command {
+    pub(super) fn daemon_command(&self, options: &SupervisedMountOptions, is_own_program: bool) -> Command {
         let program = if is_own_program { Path::new(OWN_PROGRAM) } else { &self.program };
-        let mut command = service::without_manager(program);
+        let mut command = service::command_without_manager_env(program);
         command.arg0(&self.program).arg("mount").args([&self.place.store, &self.place.mountpoint]);
-        command.args(options.argv.iter().skip(3)).args((!self.in_background).then_some(launch::KEEP_STDERR));
+        command
+            .args(options.argv.iter().skip(3))
+            .args((!self.in_background).then_some(launch::KEEP_STDERR_OPTION));
         command
     }
 }

@@ -13,29 +13,31 @@ use std::ffi::OsString;
 use std::mem::{replace, take};
 use std::time::Duration;
 
-use super::serving::{Obstacle, RETRY_PAUSE, Server, Situation, choose};
-use crate::channels::launch::{NO_DAEMON, Outage};
+use super::serving::{
+    DRIVE_RETRY_PAUSE, StandInConditions, StoreObstacle, StoreOrStandIn, choose_store_or_stand_in,
+};
+use crate::channels::launch::{DriveOutage, NO_DAEMON_CAUSE_PREFIX};
 
 /// The pause before a restart after the second death in a row. Each further death doubles it.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LAST_PAUSE: Duration = Duration::from_secs(10);
+const FIRST_RESTART_PAUSE: Duration = Duration::from_millis(100);
+const MAX_RESTART_PAUSE: Duration = Duration::from_secs(10);
 /// If a daemon has served for this long, its death counts as the first in a row again.
 const DEATHS_RESET_AFTER: Duration = Duration::from_secs(60);
 /// How long a drive stays unused after its second outage in a row. Each further one doubles it, as a return costs a scan.
 const FIRST_OUTAGE_PAUSE: Duration = Duration::from_secs(5);
-const LAST_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
+const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
 /// If a daemon has served for this long, the drive's next outage counts as the first in a row again.
 const OUTAGES_RESET_AFTER: Duration = Duration::from_secs(3600);
 /// After this many failed starts in a row, programs' calls fail instead of waiting. The second start uses our own program.
-const PATIENT_STARTS: u32 = 2;
+const FAILED_STARTS_BEFORE_CALLS_FAIL: u32 = 2;
 /// This many more starts may fail if the daemon was killed, as for lack of memory, or had a reload's new options.
-const EXCUSED_STARTS: u32 = 2;
+const MAX_EXCUSED_FAILED_STARTS: u32 = 2;
 /// How often a supervisor without a daemon looks at the mount and at its offer.
-pub(super) const LOOK_PAUSE: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL_WITHOUT_DAEMON: Duration = Duration::from_millis(100);
 
 /// The options of a mount or of a reload.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Options {
+pub(crate) struct SupervisedMountOptions {
     /// The daemon's arguments, which begin with `mount STORE MOUNTPOINT`.
     pub(crate) argv: Vec<OsString>,
     pub(crate) watchdog: Option<Duration>,
@@ -45,27 +47,30 @@ pub(crate) struct Options {
     pub(crate) may_lack_drive: bool,
 }
 
-impl Options {
-    fn has_stand_in(&self, obstacle: Obstacle) -> bool {
+impl SupervisedMountOptions {
+    fn allows_stand_in_for(&self, obstacle: StoreObstacle) -> bool {
         let bounds_wait = self.max_wait.is_some();
-        let situation =
-            Situation { may_lack_drive: self.may_lack_drive, bounds_wait, ..Situation::default() };
-        choose(situation, obstacle) == Server::StandIn
+        let situation = StandInConditions {
+            may_lack_drive: self.may_lack_drive,
+            bounds_wait,
+            ..StandInConditions::default()
+        };
+        choose_store_or_stand_in(situation, obstacle) == StoreOrStandIn::StandIn
     }
 }
 
 /// What happens to a supervisor.
-pub(super) enum Event {
-    /// A signal asks the supervisor to end. It is repeated after [`Action::GiveBack`]. `has_heir` says that another
+pub(super) enum SupervisorEvent {
+    /// A signal asks the supervisor to end. It is repeated after [`SupervisorAction::GiveBack`]. `has_heir` says that another
     /// supervisor is taking the mount over, or may take it back.
     Stop {
         has_heir: bool,
     },
     /// A signal asks for a new daemon.
     Asked,
-    /// The result of [`Action::ReadMailbox`]: the options of a reload, if one waits.
-    MailboxRead(Option<Options>),
-    /// The result of [`Action::TryOut`]: the self-check's error, if any. It is dropped if the daemon ends first.
+    /// The result of [`SupervisorAction::ReadMailbox`]: the options of a reload, if one waits.
+    MailboxRead(Option<SupervisedMountOptions>),
+    /// The result of [`SupervisorAction::TryOut`]: the self-check's error, if any. It is dropped if the daemon ends first.
     TrialEnded(Option<String>),
     /// The daemon has opened its store, and asks for the connection.
     Opened,
@@ -73,11 +78,11 @@ pub(super) enum Event {
     Released,
     /// The daemon says why its drive cannot serve.
     Outage(String),
-    /// The time of [`Action::SetAlarm`] has passed. The connection `is_free` unless it has ended or another supervisor claims it.
+    /// The time of [`SupervisorAction::SetAlarm`] has passed. The connection `is_free` unless it has ended or another supervisor claims it.
     Alarm {
         is_free: bool,
     },
-    /// The interim daemon has begun to serve. `has_lost_mountpoint` means the same as in [`Event::Ready`].
+    /// The interim daemon has begun to serve. `has_lost_mountpoint` means the same as in [`SupervisorEvent::Ready`].
     InterimReady {
         has_lost_mountpoint: bool,
     },
@@ -96,7 +101,7 @@ pub(super) enum Event {
     /// The daemon is gone.
     Ended(DaemonEnd),
     /// The supervisor has no daemon, and has polled the state of the mount, the offer and the mailbox.
-    Polled(PolledFacts),
+    Polled(PolledMountState),
 }
 
 /// How a daemon has ended.
@@ -115,7 +120,7 @@ pub(super) struct DaemonEnd {
 }
 
 /// What a supervisor without a daemon finds when it polls the mount, the offer and the mailbox.
-pub(super) struct PolledFacts {
+pub(super) struct PolledMountState {
     /// Another supervisor is taking the mount over, or has taken it and still runs.
     pub(super) is_claimed: bool,
     /// This supervisor has asked its predecessor to take the mount back, and so stays until that has succeeded.
@@ -128,18 +133,18 @@ pub(super) struct PolledFacts {
     pub(super) has_lost_mountpoint: bool,
     /// The command that asked for the last reload is still waiting for its answer.
     pub(super) is_awaited: bool,
-    /// The time of the last [`Action::Wait`] has passed.
+    /// The time of the last [`SupervisorAction::Wait`] has passed.
     pub(super) is_due: bool,
 }
 
 /// What a supervisor must do.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Action {
-    Start(Start),
+pub(super) enum SupervisorAction {
+    Start(DaemonStartPlan),
     /// Lets the daemon take the connection.
     GiveTurn,
     SetAlarm(Duration),
-    StartInterim(Start),
+    StartInterim(DaemonStartPlan),
     /// Attaches the mount at its mountpoint while the interim daemon serves it, and reports that it is live.
     AnnounceInterim,
     /// Asks the interim daemon to release the connection.
@@ -152,7 +157,7 @@ pub(super) enum Action {
     Watch(Option<Duration>),
     ReadMailbox,
     /// Runs the installed program's self-check with these options, to see whether it could serve the mount.
-    TryOut(Options),
+    TryOut(SupervisedMountOptions),
     /// Asks the daemon to release the mount.
     HandOver,
     /// Reports why the daemon is not asked to release the mount.
@@ -161,7 +166,7 @@ pub(super) enum Action {
     Answer(Option<String>),
     /// Tells the daemon, if there is one, and the service manager that the mount is ending.
     Stop,
-    /// Keeps the mount served, asks the predecessor to take it back, and schedules another [`Event::Stop`].
+    /// Keeps the mount served, asks the predecessor to take it back, and schedules another [`SupervisorEvent::Stop`].
     GiveBack,
     /// Kills the daemon to release a drive that has this fault. The daemon could not close the store on such a drive.
     LetDriveGo(String),
@@ -177,23 +182,23 @@ pub(super) enum Action {
     ReportDeath(&'static str, String, Duration),
     Wait(Duration),
     /// Ends the interim daemon, if there is one, and then the supervisor.
-    Exit(Exit),
+    Exit(SupervisorExitReason),
 }
 
 /// How to start a daemon.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Start {
-    pub(super) options: Options,
+pub(super) struct DaemonStartPlan {
+    pub(super) options: SupervisedMountOptions,
     pub(super) applies_tenants: bool,
     /// The installed program has failed to start, so the supervisor's own is used, which has served before.
     pub(super) is_own_program: bool,
     /// Set if the daemon is to serve a stand-in, without a look at the drive.
-    pub(super) outage: Option<Outage>,
+    pub(super) outage: Option<DriveOutage>,
 }
 
 /// Why a supervisor ends.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum Exit {
+pub(super) enum SupervisorExitReason {
     /// The mount has been unmounted, or must be now because of a signal.
     Unmounted {
         unmounts: bool,
@@ -206,7 +211,7 @@ pub(super) enum Exit {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) enum Phase {
+pub(super) enum DaemonPhase {
     #[default]
     Starting,
     Serving,
@@ -220,7 +225,7 @@ pub(super) enum Phase {
 
 /// Whether the daemon lacks the FUSE connection, has asked for it, or has it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) enum ConnectionTurn {
+pub(super) enum DaemonConnectionAccess {
     #[default]
     Without,
     Asked,
@@ -228,10 +233,10 @@ pub(super) enum ConnectionTurn {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) enum Interim {
+pub(super) enum InterimDaemonPhase {
     #[default]
     None,
-    /// The interim daemon starts when the time of [`Action::SetAlarm`] has passed.
+    /// The interim daemon starts when the time of [`SupervisorAction::SetAlarm`] has passed.
     Due,
     Starting,
     Serving,
@@ -240,21 +245,24 @@ pub(super) enum Interim {
     Impossible,
 }
 
-impl Interim {
-    pub(super) fn runs(self) -> bool {
-        matches!(self, Interim::Starting | Interim::Serving | Interim::Leaving)
+impl InterimDaemonPhase {
+    pub(super) fn is_running(self) -> bool {
+        matches!(
+            self,
+            InterimDaemonPhase::Starting | InterimDaemonPhase::Serving | InterimDaemonPhase::Leaving
+        )
     }
 }
 
 /// The progress of a reload that has not been answered yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) enum Reload {
+pub(super) enum ReloadProgress {
     #[default]
     None,
     /// The next daemon gets these options.
-    Proposed(Options),
+    Proposed(SupervisedMountOptions),
     /// The daemon that is starting has these options. They come into force once it serves.
-    Starting(Options),
+    Starting(SupervisedMountOptions),
     /// The reload's daemon did not start. The command gets this reason once the next daemon serves, or has failed too.
     Failed(String),
 }
@@ -262,14 +270,14 @@ pub(super) enum Reload {
 /// All that a supervisor remembers for its decisions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct SupervisorState {
-    pub(super) phase: Phase,
-    pub(super) turn: ConnectionTurn,
-    pub(super) interim: Interim,
+    pub(super) phase: DaemonPhase,
+    pub(super) turn: DaemonConnectionAccess,
+    pub(super) interim: InterimDaemonPhase,
     /// Why the next daemon serves a stand-in.
-    pub(super) outage: Option<Outage>,
+    pub(super) outage: Option<DriveOutage>,
     /// The options in force.
-    pub(super) options: Options,
-    pub(super) reload: Reload,
+    pub(super) options: SupervisedMountOptions,
+    pub(super) reload: ReloadProgress,
     /// The mount has been live at least once.
     pub(super) has_served: bool,
     /// The mount is being taken over, and its old supervisor resumes if this one exits.
@@ -288,17 +296,17 @@ pub(super) struct SupervisorState {
     pub(super) deaths: u32,
     /// The number of daemons in a row that have ended before they served.
     pub(super) failed_starts: u32,
-    /// How many of the failed starts count towards [`EXCUSED_STARTS`].
+    /// How many of the failed starts count towards [`MAX_EXCUSED_FAILED_STARTS`].
     pub(super) excused_starts: u32,
 }
 
 impl SupervisorState {
     /// The first state and actions. `has_served` says that the mount is taken over from a daemon that has released it.
     pub(super) fn begin(
-        options: Options,
+        options: SupervisedMountOptions,
         has_served: bool,
         is_on_probation: bool,
-    ) -> (SupervisorState, Vec<Action>) {
+    ) -> (SupervisorState, Vec<SupervisorAction>) {
         let mut state = SupervisorState {
             options,
             has_served,
@@ -306,268 +314,293 @@ impl SupervisorState {
             is_next_requested: true,
             ..SupervisorState::default()
         };
-        let mut actions = vec![state.start()];
-        actions.extend(state.pass_connection());
+        let mut actions = vec![state.start_daemon()];
+        actions.extend(state.advance_connection_transfer());
         (state, actions)
     }
 
     pub(super) fn has_daemon(&self) -> bool {
-        matches!(self.phase, Phase::Starting | Phase::Serving)
+        matches!(self.phase, DaemonPhase::Starting | DaemonPhase::Serving)
     }
 
     /// Whether a daemon serves, but its take-over is not confirmed yet.
     pub(super) fn serves_on_probation(&self) -> bool {
-        self.is_on_probation && self.phase == Phase::Serving
+        self.is_on_probation && self.phase == DaemonPhase::Serving
     }
 
     /// Advances the state by one event, and returns the actions in their order.
-    pub(super) fn step(&mut self, event: Event) -> Vec<Action> {
-        self.has_pending_signal |= matches!(event, Event::Asked);
+    pub(super) fn step(&mut self, event: SupervisorEvent) -> Vec<SupervisorAction> {
+        self.has_pending_signal |= matches!(event, SupervisorEvent::Asked);
         let mut actions = match event {
-            Event::Stop { has_heir } => self.stop(has_heir),
-            Event::Ready { has_lost_mountpoint: true } => self.stop(false),
-            Event::Opened => {
-                self.turn = ConnectionTurn::Asked;
+            SupervisorEvent::Stop { has_heir } => self.on_stop_signal(has_heir),
+            SupervisorEvent::Ready { has_lost_mountpoint: true } => self.on_stop_signal(false),
+            SupervisorEvent::Opened => {
+                self.turn = DaemonConnectionAccess::Asked;
                 Vec::new()
             }
-            Event::Released => {
-                self.turn = ConnectionTurn::Without;
+            SupervisorEvent::Released => {
+                self.turn = DaemonConnectionAccess::Without;
                 Vec::new()
             }
-            Event::Outage(cause) => self.lose_drive(cause),
-            Event::Alarm { is_free } => self.start_interim(is_free),
-            Event::InterimReady { has_lost_mountpoint } => self.serve_interim(has_lost_mountpoint),
-            Event::InterimEnded => {
-                self.interim =
-                    if self.interim == Interim::Starting { Interim::Impossible } else { Interim::None };
+            SupervisorEvent::Outage(cause) => self.on_drive_outage(cause),
+            SupervisorEvent::Alarm { is_free } => self.start_interim(is_free),
+            SupervisorEvent::InterimReady { has_lost_mountpoint } => {
+                self.on_interim_ready(has_lost_mountpoint)
+            }
+            SupervisorEvent::InterimEnded => {
+                self.interim = if self.interim == InterimDaemonPhase::Starting {
+                    InterimDaemonPhase::Impossible
+                } else {
+                    InterimDaemonPhase::None
+                };
                 Vec::new()
             }
-            Event::Asked => Vec::new(),
-            Event::MailboxRead(options) => self.take_request(options),
-            Event::TrialEnded(refusal) => self.end_trial(refusal),
+            SupervisorEvent::Asked => Vec::new(),
+            SupervisorEvent::MailboxRead(options) => self.on_new_daemon_request(options),
+            SupervisorEvent::TrialEnded(refusal) => self.on_self_check_ended(refusal),
             // A stop came during the probation, so the daemon has already been asked to release the mount.
-            Event::Ready { .. } if self.is_on_probation && self.is_stopping => Vec::new(),
-            Event::Ready { .. } => self.serve(),
-            Event::ProbationOver => self.end_probation(),
-            Event::Frozen { has_let_go, waits_for_disk } => match self.phase {
-                Phase::Serving if self.turn == ConnectionTurn::Granted && !has_let_go => {
-                    vec![Action::Kill("not answered")]
+            SupervisorEvent::Ready { .. } if self.is_on_probation && self.is_stopping => Vec::new(),
+            SupervisorEvent::Ready { .. } => self.on_daemon_ready(),
+            SupervisorEvent::ProbationOver => self.end_probation(),
+            SupervisorEvent::Frozen { has_let_go, waits_for_disk } => match self.phase {
+                DaemonPhase::Serving if self.turn == DaemonConnectionAccess::Granted && !has_let_go => {
+                    vec![SupervisorAction::Kill("not answered")]
                 }
-                _ if waits_for_disk || self.turn == ConnectionTurn::Asked => vec![Action::RestartWatchdog],
-                _ => vec![Action::Kill("made no progress")],
+                _ if waits_for_disk || self.turn == DaemonConnectionAccess::Asked => {
+                    vec![SupervisorAction::RestartWatchdog]
+                }
+                _ => vec![SupervisorAction::Kill("made no progress")],
             },
-            Event::Ended(end) => self.lose_daemon(end),
-            Event::Polled(look) => self.decide_without_daemon(&look),
+            SupervisorEvent::Ended(end) => self.on_daemon_ended(end),
+            SupervisorEvent::Polled(look) => self.decide_without_daemon(&look),
         };
         // Put a request off while a daemon starts: it handles no signal yet, and its program may have been replaced since.
-        if matches!(self.phase, Phase::Serving | Phase::Pausing) && take(&mut self.has_pending_signal) {
-            actions.extend(self.answer_failure().into_iter().chain([Action::ReadMailbox]));
+        if matches!(self.phase, DaemonPhase::Serving | DaemonPhase::Pausing)
+            && take(&mut self.has_pending_signal)
+        {
+            actions.extend(self.answer_failed_reload().into_iter().chain([SupervisorAction::ReadMailbox]));
         }
-        actions.extend(self.pass_connection());
+        actions.extend(self.advance_connection_transfer());
         actions
     }
 
-    fn stop(&mut self, has_heir: bool) -> Vec<Action> {
+    fn on_stop_signal(&mut self, has_heir: bool) -> Vec<SupervisorAction> {
         if self.is_on_probation {
             self.is_stopping = true;
             // The hand-over signal ends a daemon that does not serve yet. Unlike SIGTERM, it never makes a daemon unmount.
-            return vec![Action::HandOver];
+            return vec![SupervisorAction::HandOver];
         }
         if has_heir && !self.is_stopping {
             self.is_giving_back = true;
-            return vec![Action::GiveBack];
+            return vec![SupervisorAction::GiveBack];
         }
         self.is_stopping = true;
-        vec![Action::Stop]
+        vec![SupervisorAction::Stop]
     }
 
-    fn end_probation(&mut self) -> Vec<Action> {
+    fn end_probation(&mut self) -> Vec<SupervisorAction> {
         self.is_on_probation = false;
         // An exit no longer gives the mount back, so a stop that is under way begins again.
-        let stop = if take(&mut self.is_stopping) { self.stop(true) } else { Vec::new() };
-        [Action::Confirm].into_iter().chain(stop).collect()
+        let stop = if take(&mut self.is_stopping) { self.on_stop_signal(true) } else { Vec::new() };
+        [SupervisorAction::Confirm].into_iter().chain(stop).collect()
     }
 
-    fn lose_drive(&mut self, cause: String) -> Vec<Action> {
-        self.outage = Some(Outage { cause: cause.clone(), pause: Duration::ZERO });
-        vec![Action::LetDriveGo(cause)]
+    fn on_drive_outage(&mut self, cause: String) -> Vec<SupervisorAction> {
+        self.outage = Some(DriveOutage { cause: cause.clone(), pause: Duration::ZERO });
+        vec![SupervisorAction::LetDriveGo(cause)]
     }
 
     /// The options of the daemon that is starting, or else of the next one.
-    fn next_options(&self) -> &Options {
+    fn next_options(&self) -> &SupervisedMountOptions {
         match &self.reload {
-            Reload::Proposed(options) | Reload::Starting(options) => options,
+            ReloadProgress::Proposed(options) | ReloadProgress::Starting(options) => options,
             _ => &self.options,
         }
     }
 
     /// Takes the next step in passing the connection between the daemon and the interim daemon.
-    fn pass_connection(&mut self) -> Option<Action> {
-        let is_unserved = self.turn == ConnectionTurn::Without && !self.is_stopping && !self.has_given_up();
-        let needs_interim = is_unserved && self.next_options().has_stand_in(Obstacle::Opening);
+    fn advance_connection_transfer(&mut self) -> Option<SupervisorAction> {
+        let is_unserved = self.turn == DaemonConnectionAccess::Without
+            && !self.is_stopping
+            && !self.has_given_up_on_connection();
+        let needs_interim = is_unserved && self.next_options().allows_stand_in_for(StoreObstacle::Opening);
         match (self.interim, needs_interim) {
-            (Interim::None, true) => {
-                self.interim = Interim::Due;
-                return self.next_options().max_wait.map(Action::SetAlarm);
+            (InterimDaemonPhase::None, true) => {
+                self.interim = InterimDaemonPhase::Due;
+                return self.next_options().max_wait.map(SupervisorAction::SetAlarm);
             }
-            (Interim::Serving, false) => {
-                self.interim = Interim::Leaving;
-                return Some(Action::DismissInterim);
+            (InterimDaemonPhase::Serving, false) => {
+                self.interim = InterimDaemonPhase::Leaving;
+                return Some(SupervisorAction::DismissInterim);
             }
-            (Interim::Due | Interim::Impossible, false) => self.interim = Interim::None,
+            (InterimDaemonPhase::Due | InterimDaemonPhase::Impossible, false) => {
+                self.interim = InterimDaemonPhase::None
+            }
             _ => {}
         }
-        if self.turn != ConnectionTurn::Asked || self.interim.runs() || self.is_stopping {
+        if self.turn != DaemonConnectionAccess::Asked || self.interim.is_running() || self.is_stopping {
             return None;
         }
-        self.turn = ConnectionTurn::Granted;
-        Some(Action::GiveTurn)
+        self.turn = DaemonConnectionAccess::Granted;
+        Some(SupervisorAction::GiveTurn)
     }
 
-    fn start_interim(&mut self, is_free: bool) -> Vec<Action> {
+    fn start_interim(&mut self, is_free: bool) -> Vec<SupervisorAction> {
         if !is_free {
-            self.interim = Interim::Impossible;
+            self.interim = InterimDaemonPhase::Impossible;
             return Vec::new();
         }
-        self.interim = Interim::Starting;
+        self.interim = InterimDaemonPhase::Starting;
         // The tenants file of a reload counts only once its daemon has applied it.
-        let start = Start {
+        let start = DaemonStartPlan {
             options: self.next_options().clone(),
             applies_tenants: !self.has_served,
-            is_own_program: self.distrusts_program(),
+            is_own_program: self.should_fall_back_to_own_program(),
             outage: None,
         };
-        vec![Action::StartInterim(start)]
+        vec![SupervisorAction::StartInterim(start)]
     }
 
-    fn serve_interim(&mut self, has_lost_mountpoint: bool) -> Vec<Action> {
-        self.interim = Interim::Serving;
+    fn on_interim_ready(&mut self, has_lost_mountpoint: bool) -> Vec<SupervisorAction> {
+        self.interim = InterimDaemonPhase::Serving;
         if has_lost_mountpoint {
-            return self.stop(false);
+            return self.on_stop_signal(false);
         }
         // A take-over counts only once the store is open, so that the old supervisor stays until then.
         if self.is_on_probation || self.is_stopping {
             return Vec::new();
         }
         self.has_served = true;
-        vec![Action::AnnounceInterim]
+        vec![SupervisorAction::AnnounceInterim]
     }
 
     /// Whether so many starts have failed in a row that programs should no longer wait for the store.
-    fn is_out_of_patience(&self) -> bool {
-        self.failed_starts >= PATIENT_STARTS + self.excused_starts
+    fn has_too_many_failed_starts(&self) -> bool {
+        self.failed_starts >= FAILED_STARTS_BEFORE_CALLS_FAIL + self.excused_starts
     }
 
     /// Whether so many starts have failed that the connection is ended. If allowed, two stand-ins are tried first.
-    fn has_given_up(&self) -> bool {
-        let of_stand_ins = if self.options.has_stand_in(Obstacle::Refused) { PATIENT_STARTS } else { 0 };
-        self.failed_starts >= PATIENT_STARTS + self.excused_starts + of_stand_ins
+    fn has_given_up_on_connection(&self) -> bool {
+        let of_stand_ins = if self.options.allows_stand_in_for(StoreObstacle::Refused) {
+            FAILED_STARTS_BEFORE_CALLS_FAIL
+        } else {
+            0
+        };
+        self.failed_starts >= FAILED_STARTS_BEFORE_CALLS_FAIL + self.excused_starts + of_stand_ins
     }
 
-    fn distrusts_program(&self) -> bool {
+    fn should_fall_back_to_own_program(&self) -> bool {
         !self.failed_starts.is_multiple_of(2)
     }
 
-    fn take_request(&mut self, options: Option<Options>) -> Vec<Action> {
-        self.reload = options.map_or(take(&mut self.reload), Reload::Proposed);
+    fn on_new_daemon_request(&mut self, options: Option<SupervisedMountOptions>) -> Vec<SupervisorAction> {
+        self.reload = options.map_or(take(&mut self.reload), ReloadProgress::Proposed);
         match &self.reload {
             // A signal during the pause ends the pause, since it suggests that somebody has mended the fault.
-            _ if self.phase == Phase::Pausing => vec![Action::Wait(Duration::ZERO)],
+            _ if self.phase == DaemonPhase::Pausing => vec![SupervisorAction::Wait(Duration::ZERO)],
             // Requests that come during a trial share its result.
             _ if replace(&mut self.is_trying, true) => Vec::new(),
-            Reload::Proposed(options) => vec![Action::TryOut(options.clone())],
-            _ => vec![Action::TryOut(self.options.clone())],
+            ReloadProgress::Proposed(options) => vec![SupervisorAction::TryOut(options.clone())],
+            _ => vec![SupervisorAction::TryOut(self.options.clone())],
         }
     }
 
-    fn end_trial(&mut self, refusal: Option<String>) -> Vec<Action> {
+    fn on_self_check_ended(&mut self, refusal: Option<String>) -> Vec<SupervisorAction> {
         self.is_trying = false;
         let Some(why) = refusal else {
             self.is_next_requested = true;
-            return vec![Action::HandOver];
+            return vec![SupervisorAction::HandOver];
         };
-        let answer = Action::Answer(Some(format!("the old daemon goes on: {why}")));
-        let answer = (take(&mut self.reload) != Reload::None).then_some(answer);
-        [Action::Decline(why)].into_iter().chain(answer).collect()
+        let answer = SupervisorAction::Answer(Some(format!("the old daemon goes on: {why}")));
+        let answer = (take(&mut self.reload) != ReloadProgress::None).then_some(answer);
+        [SupervisorAction::Decline(why)].into_iter().chain(answer).collect()
     }
 
-    fn serve(&mut self) -> Vec<Action> {
-        (self.phase, self.has_served) = (Phase::Serving, true);
+    fn on_daemon_ready(&mut self) -> Vec<SupervisorAction> {
+        (self.phase, self.has_served) = (DaemonPhase::Serving, true);
         self.is_on_probation &= self.options.probation.is_some();
         (self.failed_starts, self.excused_starts) = (0, 0);
         match take(&mut self.reload) {
-            Reload::Starting(options) => {
+            ReloadProgress::Starting(options) => {
                 self.options = options;
-                vec![Action::Watch(self.options.watchdog), Action::Announce, Action::Answer(None)]
+                vec![
+                    SupervisorAction::Watch(self.options.watchdog),
+                    SupervisorAction::Announce,
+                    SupervisorAction::Answer(None),
+                ]
             }
-            Reload::Failed(why) => vec![Action::Announce, Action::Answer(Some(why))],
-            _ => vec![Action::Announce],
+            ReloadProgress::Failed(why) => {
+                vec![SupervisorAction::Announce, SupervisorAction::Answer(Some(why))]
+            }
+            _ => vec![SupervisorAction::Announce],
         }
     }
 
-    fn lose_daemon(&mut self, end: DaemonEnd) -> Vec<Action> {
-        self.turn = ConnectionTurn::Without;
+    fn on_daemon_ended(&mut self, end: DaemonEnd) -> Vec<SupervisorAction> {
+        self.turn = DaemonConnectionAccess::Without;
         // A daemon that leaves in order, as for a reload or an unmount, has not failed its probation.
         let has_passed = self.serves_on_probation() && end.is_in_order && !self.is_stopping;
         let confirmation = if has_passed { self.end_probation() } else { Vec::new() };
         self.is_stopping |= end.has_unmounted;
         if self.is_on_probation {
-            return vec![Action::Exit(Exit::GivenBack(end.cause))];
+            return vec![SupervisorAction::Exit(SupervisorExitReason::GivenBack(end.cause))];
         }
-        let answer = self.answer_failure();
-        let is_reload = matches!(self.reload, Reload::Starting(_));
+        let answer = self.answer_failed_reload();
+        let is_reload = matches!(self.reload, ReloadProgress::Starting(_));
         if is_reload {
             let why = format!("the new daemon did not start, so the old options stay: {}", end.cause);
-            self.reload = Reload::Failed(why);
+            self.reload = ReloadProgress::Failed(why);
         }
         if end.served.is_none() {
             self.failed_starts = self.failed_starts.saturating_add(1);
             self.excused_starts =
-                EXCUSED_STARTS.min(self.excused_starts + u32::from(end.was_killed || is_reload));
+                MAX_EXCUSED_FAILED_STARTS.min(self.excused_starts + u32::from(end.was_killed || is_reload));
         }
-        (self.phase, self.is_trying) = (Phase::Ended(end), false);
-        confirmation.into_iter().chain(answer).chain([Action::Wait(Duration::ZERO)]).collect()
+        (self.phase, self.is_trying) = (DaemonPhase::Ended(end), false);
+        confirmation.into_iter().chain(answer).chain([SupervisorAction::Wait(Duration::ZERO)]).collect()
     }
 
-    fn answer_failure(&mut self) -> Option<Action> {
-        let Reload::Failed(why) = self.reload.clone() else { return None };
-        self.reload = Reload::None;
-        Some(Action::Answer(Some(why)))
+    fn answer_failed_reload(&mut self) -> Option<SupervisorAction> {
+        let ReloadProgress::Failed(why) = self.reload.clone() else { return None };
+        self.reload = ReloadProgress::None;
+        Some(SupervisorAction::Answer(Some(why)))
     }
 
-    fn decide_without_daemon(&mut self, look: &PolledFacts) -> Vec<Action> {
+    fn decide_without_daemon(&mut self, look: &PolledMountState) -> Vec<SupervisorAction> {
         // The interim daemon may be answering FUSE_INIT, and the next daemon must be told of that reply.
-        if self.interim == Interim::Starting {
-            return vec![Action::Wait(LOOK_PAUSE)];
+        if self.interim == InterimDaemonPhase::Starting {
+            return vec![SupervisorAction::Wait(POLL_INTERVAL_WITHOUT_DAEMON)];
         }
         let is_over = self.is_stopping || self.has_served && look.is_unmounted;
         let is_taken = look.is_taken
             || look.is_claimed && (self.is_stopping || self.is_giving_back && !look.has_recalled);
         vec![match self.phase.clone() {
-            Phase::Ended(_) | Phase::StandingBy(_) if is_taken => Action::Exit(Exit::TakenOver),
-            Phase::Ended(end) | Phase::StandingBy(end) if look.is_claimed => {
-                self.phase = Phase::StandingBy(end);
-                Action::Wait(LOOK_PAUSE)
+            DaemonPhase::Ended(_) | DaemonPhase::StandingBy(_) if is_taken => {
+                SupervisorAction::Exit(SupervisorExitReason::TakenOver)
             }
-            Phase::StandingBy(end) => {
-                self.phase = Phase::Ended(end);
-                Action::Resume
+            DaemonPhase::Ended(end) | DaemonPhase::StandingBy(end) if look.is_claimed => {
+                self.phase = DaemonPhase::StandingBy(end);
+                SupervisorAction::Wait(POLL_INTERVAL_WITHOUT_DAEMON)
+            }
+            DaemonPhase::StandingBy(end) => {
+                self.phase = DaemonPhase::Ended(end);
+                SupervisorAction::Resume
             }
             _ if is_over || look.has_lost_mountpoint => {
-                Action::Exit(Exit::Unmounted { unmounts: self.is_stopping })
+                SupervisorAction::Exit(SupervisorExitReason::Unmounted { unmounts: self.is_stopping })
             }
-            Phase::Ended(end) if !self.has_served && self.outage.is_none() => {
+            DaemonPhase::Ended(end) if !self.has_served && self.outage.is_none() => {
                 let what = if end.is_explained { "" } else { "the daemon died: " };
-                Action::Exit(Exit::NotMounted(format!("{what}{}", end.cause)))
+                SupervisorAction::Exit(SupervisorExitReason::NotMounted(format!("{what}{}", end.cause)))
             }
-            Phase::Ended(end) => return self.pause(end),
-            _ if look.is_due => self.start_if_free(look.is_awaited),
+            DaemonPhase::Ended(end) => return self.begin_restart_pause(end),
+            _ if look.is_due => self.start_daemon_or_wait_for_interim(look.is_awaited),
             _ => return Vec::new(),
         }]
     }
 
-    fn pause(&mut self, end: DaemonEnd) -> Vec<Action> {
-        self.phase = Phase::Pausing;
+    fn begin_restart_pause(&mut self, end: DaemonEnd) -> Vec<SupervisorAction> {
+        self.phase = DaemonPhase::Pausing;
         self.deaths = match end.served {
             Some(_) if end.is_in_order || self.outage.is_some() => 0,
             Some(served) if served >= DEATHS_RESET_AFTER => 1,
@@ -578,58 +611,61 @@ impl SupervisorState {
         }
         if let Some(outage) = &mut self.outage {
             outage.pause = self.outage_pause;
-            self.outage_pause = (2 * outage.pause).clamp(FIRST_OUTAGE_PAUSE, LAST_OUTAGE_PAUSE);
+            self.outage_pause = (2 * outage.pause).clamp(FIRST_OUTAGE_PAUSE, MAX_OUTAGE_PAUSE);
         }
-        let pause = pause_after(self.deaths);
+        let pause = restart_pause_after(self.deaths);
         let what = end.served.map_or("did not start", |_| "died");
-        if self.is_out_of_patience() {
-            let cause = format!("{NO_DAEMON}{}", end.cause);
-            self.outage.get_or_insert(Outage { cause, pause: RETRY_PAUSE });
+        if self.has_too_many_failed_starts() {
+            let cause = format!("{NO_DAEMON_CAUSE_PREFIX}{}", end.cause);
+            self.outage.get_or_insert(DriveOutage { cause, pause: DRIVE_RETRY_PAUSE });
         }
-        let complaint = (self.deaths > 0).then_some(Action::ReportDeath(what, end.cause, pause));
-        let reconnect = self.has_given_up().then_some(Action::Reconnect);
-        complaint.into_iter().chain(reconnect).chain([Action::Wait(pause)]).collect()
+        let complaint = (self.deaths > 0).then_some(SupervisorAction::ReportDeath(what, end.cause, pause));
+        let reconnect = self.has_given_up_on_connection().then_some(SupervisorAction::Reconnect);
+        complaint.into_iter().chain(reconnect).chain([SupervisorAction::Wait(pause)]).collect()
     }
 
     /// Starts the next daemon, unless that would take the connection from an interim daemon.
-    fn start_if_free(&mut self, is_awaited: bool) -> Action {
+    fn start_daemon_or_wait_for_interim(&mut self, is_awaited: bool) -> SupervisorAction {
         // A reload whose command no longer waits is void.
-        if matches!(self.reload, Reload::Proposed(_)) && !is_awaited {
-            self.reload = Reload::None;
+        if matches!(self.reload, ReloadProgress::Proposed(_)) && !is_awaited {
+            self.reload = ReloadProgress::None;
             self.is_next_requested = false;
         }
-        if self.interim.runs() && self.next_options().max_wait.is_none() {
-            return Action::Wait(LOOK_PAUSE);
+        if self.interim.is_running() && self.next_options().max_wait.is_none() {
+            return SupervisorAction::Wait(POLL_INTERVAL_WITHOUT_DAEMON);
         }
-        self.start()
+        self.start_daemon()
     }
 
-    fn start(&mut self) -> Action {
+    fn start_daemon(&mut self) -> SupervisorAction {
         let options = self.next_options().clone();
-        let is_reload = matches!(self.reload, Reload::Proposed(_));
+        let is_reload = matches!(self.reload, ReloadProgress::Proposed(_));
         if is_reload {
-            self.reload = Reload::Starting(options.clone());
+            self.reload = ReloadProgress::Starting(options.clone());
         }
-        self.phase = Phase::Starting;
-        self.turn =
-            if options.max_wait.is_some() { ConnectionTurn::Without } else { ConnectionTurn::Granted };
-        if self.interim == Interim::Impossible {
-            self.interim = Interim::None;
+        self.phase = DaemonPhase::Starting;
+        self.turn = if options.max_wait.is_some() {
+            DaemonConnectionAccess::Without
+        } else {
+            DaemonConnectionAccess::Granted
+        };
+        if self.interim == InterimDaemonPhase::Impossible {
+            self.interim = InterimDaemonPhase::None;
         }
-        Action::Start(Start {
+        SupervisorAction::Start(DaemonStartPlan {
             applies_tenants: take(&mut self.is_next_requested) || is_reload,
-            is_own_program: self.distrusts_program() && !is_reload,
-            outage: self.outage.take().filter(|_| options.has_stand_in(Obstacle::Drive)),
+            is_own_program: self.should_fall_back_to_own_program() && !is_reload,
+            outage: self.outage.take().filter(|_| options.allows_stand_in_for(StoreObstacle::Drive)),
             options,
         })
     }
 }
 
 /// The pause before a restart after this many deaths in a row. There is none after the first death.
-fn pause_after(deaths: u32) -> Duration {
+fn restart_pause_after(deaths: u32) -> Duration {
     match deaths.checked_sub(2) {
         None => Duration::ZERO,
-        Some(more) => FIRST_PAUSE.saturating_mul(1 << more.min(16)).min(LAST_PAUSE),
+        Some(more) => FIRST_RESTART_PAUSE.saturating_mul(1 << more.min(16)).min(MAX_RESTART_PAUSE),
     }
 }
 
@@ -641,8 +677,8 @@ mod tests {
     fn repeated_outages_back_off_until_the_drive_has_been_steady() {
         let mut state = SupervisorState::default();
         let pauses = [9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 3600, 9].map(|seconds| {
-            state.lose_drive(String::new());
-            state.pause(DaemonEnd {
+            state.on_drive_outage(String::new());
+            state.begin_restart_pause(DaemonEnd {
                 served: Some(Duration::from_secs(seconds)),
                 is_in_order: false,
                 has_unmounted: false,
@@ -657,7 +693,8 @@ mod tests {
 
     #[test]
     fn pauses_grow_and_end() {
-        let pauses = [0, 1, 2, 3, 4, 7, 8, 100, u32::MAX].map(|deaths| pause_after(deaths).as_millis());
+        let pauses =
+            [0, 1, 2, 3, 4, 7, 8, 100, u32::MAX].map(|deaths| restart_pause_after(deaths).as_millis());
         assert_eq!(pauses, [0, 0, 100, 200, 400, 3200, 6400, 10_000, 10_000]);
     }
 }

@@ -26,44 +26,48 @@ pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Resu
     rustix::stdio::dup2_stdin(dev_null()?).map_err(failed)?;
     // A supervisor's first daemon starts before its mount appears. A later one finds the live mount, or the dead one that it replaces.
     let is_mounted = mountinfo::fencefs_at(mountpoint)?.is_some();
-    Ok(handed.take_at(kept, Some(mountpoint))?.continuing(is_mounted))
+    Ok(handed.take_over_at_mountpoint(kept, Some(mountpoint))?.with_existing_mount(is_mounted))
 }
 
 /// A file that the supervisor of this daemon keeps in memory. An older supervisor may not have it.
-pub(crate) fn file_of_supervisor(name: &str) -> Option<File> {
-    memory::find(std::os::unix::process::parent_id(), name)
+pub(crate) fn supervisor_memfd(name: &str) -> Option<File> {
+    memory::open_memfd_of_process(std::os::unix::process::parent_id(), name)
 }
 
 /// Whether the supervisor is known not to be stopping, so that a signal to stop must have come from somebody else.
-pub(crate) fn supervisor_runs_on() -> bool {
-    file_of_supervisor(memory::STOPPING)
+pub(crate) fn is_supervisor_known_not_stopping() -> bool {
+    supervisor_memfd(memory::STOP_NOTICE_MEMFD)
         .and_then(|file| file.metadata().ok())
         .is_some_and(|meta| meta.len() == 0)
 }
 
 /// Opens a pidfd of this daemon's supervisor, which is its parent.
-pub(crate) fn supervisor() -> Result<OtherProcess> {
+pub(crate) fn open_supervisor_pidfd() -> Result<OtherProcess> {
     OtherProcess::open(std::os::unix::process::parent_id())
         .ok_or_else(|| Error::new(Kind::NotFound, "cannot watch the supervisor process"))
 }
 
 /// Has this daemon release the mount, if the installed program shows that it could serve. The supervisor then starts the
 /// next daemon as after a crash, whereas a signal to the supervisor would be a reload.
-pub(crate) fn make_way() -> Result<()> {
+pub(crate) fn release_mount_for_next_daemon() -> Result<()> {
     // The self-check looks for this file in its parent, which is this process, so keep it open meanwhile.
-    let _files = file_of_supervisor(memory::FILES);
+    let _files = supervisor_memfd(memory::CONFIG_FILES_MEMFD);
     let mut words = std::env::args_os();
     let mut command = Command::new(words.next().unwrap_or_default());
-    command.args(words.filter(|word| !word.as_encoded_bytes().starts_with(launch::HANDED.as_bytes())));
-    command.env(launch::APPLIES_TENANTS, "false");
-    trial::run(&mut command).map_err(|e| e.context("the installed program could not serve the mount"))?;
+    command
+        .args(words.filter(|word| {
+            !word.as_encoded_bytes().starts_with(launch::HANDED_CONNECTION_OPTION.as_bytes())
+        }));
+    command.env(launch::APPLIES_TENANTS_VARIABLE, "false");
+    trial::run_self_check(&mut command)
+        .map_err(|e| e.context("the installed program could not serve the mount"))?;
     rustix::process::kill_process(rustix::process::getpid(), signals::HAND_OVER)
         .map_err(|e| Error::os("cannot release the mount", e))
 }
 
 /// Ends an interim daemon when its supervisor dies, since no store would follow it.
-pub(crate) fn end_with_supervisor() -> Result<()> {
-    let watched = supervisor()?;
+pub(crate) fn exit_when_supervisor_dies() -> Result<()> {
+    let watched = open_supervisor_pidfd()?;
     spawn("fencefs-parent", move || {
         while !watched.has_ended(Duration::MAX) {}
         std::process::exit(1);
@@ -73,7 +77,7 @@ pub(crate) fn end_with_supervisor() -> Result<()> {
 /// Says, in the log and in the status, when the supervisor of this daemon dies. On probation the daemon ends instead, since the
 /// old supervisor then starts one of its own.
 pub(crate) fn watch_supervisor(store: &Arc<Store>, place: &MountPaths, probation: Probation) -> Result<()> {
-    let watched = supervisor()?;
+    let watched = open_supervisor_pidfd()?;
     let store = Arc::downgrade(store);
     let place = place.clone();
     spawn("fencefs-parent", move || {

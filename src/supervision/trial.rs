@@ -10,19 +10,23 @@ use crate::os::other_process::describe_exit;
 use crate::sync::spawn;
 
 /// How long a program's self-check may take.
-const TRIAL_WAIT: Duration = Duration::from_secs(30);
+const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `command` with `--trial`. Fails unless the program reports in time that it could serve the mount.
-pub(super) fn run(command: &mut Command) -> Result<()> {
+pub(super) fn run_self_check(command: &mut Command) -> Result<()> {
     let failed = |e| Error::os("it cannot be started", e);
-    let mut child =
-        command.arg(launch::TRIAL).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(failed)?;
+    let mut child = command
+        .arg(launch::TRIAL_RUN_OPTION)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(failed)?;
     let stdout = child.stdout.take().expect("stdout is piped");
     let (sender, receiver) = channel();
     spawn("trial", move || drop(sender.send(pipe::read_outcome(stdout, |_, _| {}))))?;
-    let Ok(outcome) = receiver.recv_timeout(TRIAL_WAIT) else {
+    let Ok(outcome) = receiver.recv_timeout(SELF_CHECK_TIMEOUT) else {
         child.kill().map_err(failed)?;
-        let why = format!("its self-check did not finish within {TRIAL_WAIT:?}");
+        let why = format!("its self-check did not finish within {SELF_CHECK_TIMEOUT:?}");
         return Err(Error::new(Kind::NoAnswer, why));
     };
     let status = child.wait().map_err(failed)?;
@@ -47,7 +51,7 @@ mod tests {
         let says = |script: &str| {
             let mut command = Command::new("sh");
             command.args(["-c", script]);
-            run(&mut command).map_err(|e| e.to_string())
+            run_self_check(&mut command).map_err(|e| e.to_string())
         };
         assert_eq!(says("echo progress x 1; echo ready"), Ok(()));
         assert_eq!(says("echo error: no such store; exit 1"), Err("no such store".to_owned()));

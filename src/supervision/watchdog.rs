@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
-use super::service::Service;
+use super::service::ServiceNotifier;
 use crate::error::Result;
 use crate::sync::spawn;
 
 /// The longest pause between two checks for a frozen daemon. The next constant limits the pause between two probe requests.
-const LONGEST_TICK: Duration = Duration::from_secs(1);
-const LONGEST_ASK_PAUSE: Duration = Duration::from_secs(5);
+const MAX_FREEZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tracks how long the daemon has neither answered a request nor reported progress.
 pub(super) struct Watchdog {
@@ -25,7 +25,7 @@ pub(super) struct Watchdog {
 
 /// What the watchdog expects of the daemon.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Expect {
+pub(super) enum WatchdogExpectation {
     Nothing,
     /// The daemon must report progress. The limit doubles with each failed start in a row, so a slow start can finish.
     Progress {
@@ -35,7 +35,7 @@ pub(super) enum Expect {
 }
 
 struct SilenceClock {
-    expected: Expect,
+    expected: WatchdogExpectation,
     /// When the expectation began, or the daemon last made progress.
     since: Instant,
     asked_at: Option<Instant>,
@@ -47,15 +47,16 @@ impl Watchdog {
     pub(super) fn start(
         mountpoint: PathBuf,
         limit: Option<Duration>,
-        service: Arc<Service>,
+        service: Arc<ServiceNotifier>,
         on_frozen: impl Fn() + Send + 'static,
     ) -> Result<Arc<Watchdog>> {
-        let times = SilenceClock { expected: Expect::Nothing, since: Instant::now(), asked_at: None };
+        let times =
+            SilenceClock { expected: WatchdogExpectation::Nothing, since: Instant::now(), asked_at: None };
         let watchdog = Arc::new(Watchdog { limit, times: Mutex::new(times) });
         let ping_interval = service.ping_interval();
         let pauses = [ping_interval, limit.map(|limit| limit / 4)];
         let Some(pause) = pauses.into_iter().flatten().min() else { return Ok(watchdog) };
-        repeat("watchdog-ask", pause.min(LONGEST_ASK_PAUSE), &watchdog, move |asker| {
+        spawn_periodic_thread("watchdog-ask", pause.min(MAX_PROBE_INTERVAL), &watchdog, move |asker| {
             if asker.expects_answers() {
                 asker.times.lock().asked_at = Some(Instant::now());
                 // Any reply shows that the daemon is alive, even an error.
@@ -65,10 +66,11 @@ impl Watchdog {
                 log::debug!("the mount answers the watchdog: {:?}", answer.err());
             }
         })?;
-        let tick = pause.min(LONGEST_TICK);
-        repeat("watchdog", tick, &watchdog, move |timer| {
+        let tick = pause.min(MAX_FREEZE_CHECK_INTERVAL);
+        spawn_periodic_thread("watchdog", tick, &watchdog, move |timer| {
             // A restart by the service manager ends the mount, so stop pinging only if we will not replace the daemon.
-            let needs_manager = limit.is_none() && timer.expects_answers() && timer.silence() >= tick;
+            let needs_manager =
+                limit.is_none() && timer.expects_answers() && timer.silence_duration() >= tick;
             if ping_interval.is_some() && !needs_manager {
                 service.ping_watchdog();
             }
@@ -83,13 +85,13 @@ impl Watchdog {
         self.limit
     }
 
-    pub(super) fn expect(&self, expected: Expect) {
+    pub(super) fn set_expectation(&self, expected: WatchdogExpectation) {
         let mut times = self.times.lock();
         (times.expected, times.since) = (expected, Instant::now());
     }
 
     fn expects_answers(&self) -> bool {
-        self.times.lock().expected == Expect::Answers
+        self.times.lock().expected == WatchdogExpectation::Answers
     }
 
     /// Restarts the time for which the daemon has been silent.
@@ -100,25 +102,25 @@ impl Watchdog {
     /// Whether the daemon has been silent for the limit.
     pub(super) fn is_frozen(&self) -> bool {
         let factor = match self.times.lock().expected {
-            Expect::Progress { failed_starts } => 2_u32.saturating_pow(failed_starts),
-            Expect::Nothing | Expect::Answers => 1,
+            WatchdogExpectation::Progress { failed_starts } => 2_u32.saturating_pow(failed_starts),
+            WatchdogExpectation::Nothing | WatchdogExpectation::Answers => 1,
         };
-        self.limit.is_some_and(|limit| self.silence() >= limit.saturating_mul(factor))
+        self.limit.is_some_and(|limit| self.silence_duration() >= limit.saturating_mul(factor))
     }
 
     /// How long the daemon has not answered or made progress. A probe's wait counts only since this daemon began serving.
-    pub(super) fn silence(&self) -> Duration {
+    pub(super) fn silence_duration(&self) -> Duration {
         let times = self.times.lock();
         match (times.expected, times.asked_at) {
-            (Expect::Progress { .. }, _) => times.since.elapsed(),
-            (Expect::Answers, Some(asked)) => times.since.max(asked).elapsed(),
+            (WatchdogExpectation::Progress { .. }, _) => times.since.elapsed(),
+            (WatchdogExpectation::Answers, Some(asked)) => times.since.max(asked).elapsed(),
             _ => Duration::ZERO,
         }
     }
 }
 
 /// Runs `work` on a thread of its own until the watchdog is dropped.
-fn repeat(
+fn spawn_periodic_thread(
     name: &str,
     pause: Duration,
     watchdog: &Arc<Watchdog>,

@@ -15,7 +15,7 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, MaxSteps, Runner};
 
 /// The most points of one schedule. A run that passes more is taken to be waiting for something that never happens.
-const MOST_POINTS: usize = 20_000;
+const MAX_SWITCH_POINTS: usize = 20_000;
 /// How long a thread really blocks on a lock that it has tried many times. The lock's holder may be a preempted thread
 /// outside the schedule, and the schedule would use up its points meanwhile.
 const OUTSIDE_HOLDER_WAIT: Duration = Duration::from_millis(300);
@@ -30,7 +30,7 @@ pub fn turn() -> usize {
 }
 
 /// Lets the scheduler switch to another thread of the schedule.
-pub(crate) fn point() {
+pub(crate) fn allow_thread_switch() {
     if is_scheduled() && !std::thread::panicking() {
         // shuttle's sleep takes no time, but lets the scheduler choose the next thread.
         shuttle::thread::sleep(Duration::ZERO);
@@ -38,7 +38,7 @@ pub(crate) fn point() {
 }
 
 /// Fails inside a schedule, because the scheduler could not control a new system thread.
-pub(super) fn refuse_threads() -> std::io::Result<()> {
+pub(super) fn refuse_spawn_inside_schedule() -> std::io::Result<()> {
     if is_scheduled() {
         Err(std::io::Error::other("a schedule has the threads that it began with"))
     } else {
@@ -61,9 +61,9 @@ impl<T> Mutex<T> {
 
 impl<T: ?Sized> Mutex<T> {
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        point();
+        allow_thread_switch();
         for tries in (1..).take_while(|_| is_scheduled()) {
-            let waits = tries % (MOST_POINTS / 10) == 0;
+            let waits = tries % (MAX_SWITCH_POINTS / 10) == 0;
             match if waits { self.0.try_lock_for(OUTSIDE_HOLDER_WAIT) } else { self.0.try_lock() } {
                 Some(guard) => return guard,
                 None => shuttle::thread::yield_now(),
@@ -73,7 +73,7 @@ impl<T: ?Sized> Mutex<T> {
     }
 
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
-        point();
+        allow_thread_switch();
         self.0.try_lock()
     }
 }
@@ -105,7 +105,7 @@ impl Condvar {
     }
 
     pub fn notify_all(&self) {
-        point();
+        allow_thread_switch();
         self.notifications.fetch_add(1, Ordering::SeqCst);
         self.waiting.notify_all();
     }
@@ -147,30 +147,30 @@ impl<T> Deref for Atomic<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        point();
+        allow_thread_switch();
         &self.0
     }
 }
 
 /// Runs `run` in `orders` interleavings, times `FENCEFS_TEST_SCHEDULES`. In half of them any point may switch threads. In
 /// the others only two or three points do, which finds bugs that need a long run of one thread.
-pub(crate) fn explore(orders: usize, run: impl Fn() + Send + Sync + 'static) {
+pub(crate) fn explore_interleavings(orders: usize, run: impl Fn() + Send + Sync + 'static) {
     let more = std::env::var("FENCEFS_TEST_SCHEDULES").map_or(1, |n| n.parse().expect("a number of times"));
-    explore_exactly(orders * more, &(Arc::new(run) as Arc<dyn Fn() + Send + Sync>));
+    explore_exact_interleaving_count(orders * more, &(Arc::new(run) as Arc<dyn Fn() + Send + Sync>));
 }
 
-/// Like [`explore`], for code with a planted bug. Returns the panic message of the first interleaving that shows it.
-pub(crate) fn find(orders: usize, run: impl Fn() + Send + Sync + 'static) -> String {
+/// Like [`explore_interleavings`], for code with a planted bug. Returns the panic message of the first interleaving that shows it.
+pub(crate) fn find_failing_interleaving(orders: usize, run: impl Fn() + Send + Sync + 'static) -> String {
     let run = Arc::new(run) as Arc<dyn Fn() + Send + Sync>;
-    let found = catch_unwind(AssertUnwindSafe(|| explore_exactly(orders, &run)));
+    let found = catch_unwind(AssertUnwindSafe(|| explore_exact_interleaving_count(orders, &run)));
     let panic = found.expect_err("the bug that was planted was not found");
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string())).unwrap_or_default()
 }
 
-fn explore_exactly(orders: usize, run: &Arc<dyn Fn() + Send + Sync>) {
+fn explore_exact_interleaving_count(orders: usize, run: &Arc<dyn Fn() + Send + Sync>) {
     let mut config = Config::new();
-    config.max_steps = MaxSteps::FailAfter(MOST_POINTS);
+    config.max_steps = MaxSteps::FailAfter(MAX_SWITCH_POINTS);
     // Fixed seeds give the same interleavings on every machine.
     let random: Box<dyn Scheduler + Send> = Box::new(RandomScheduler::new_from_seed(1, orders / 2));
     let few_changes = Box::new(PctScheduler::new_from_seed(1, 3, orders - orders / 2));

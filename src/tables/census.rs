@@ -6,21 +6,21 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
 use std::sync::{Arc, OnceLock};
 
-use super::{Chunked, ChunkedQueue, Sparse, SplitMap, SplitTable};
+use super::{ChunkedQueue, ChunkedVec, SparseArray, SplitMap, SplitTable};
 
 /// The number of rows in each table, by the path of fields that leads to the table.
-pub(crate) type Sizes = BTreeMap<String, usize>;
+pub(crate) type RowCountsByTable = BTreeMap<String, usize>;
 
 /// A table, or a type that contains tables.
 pub(crate) trait Census {
     /// Adds the row counts of this value's tables to `sizes`. `name` is the path of fields that leads to this value.
-    fn count_rows(&self, name: &str, sizes: &mut Sizes);
+    fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable);
 }
 
 macro_rules! collections {
     ($([$($generics:tt)*] $table:ty,)*) => {$(
         impl<$($generics)*> Census for $table {
-            fn count_rows(&self, name: &str, sizes: &mut Sizes) {
+            fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable) {
                 *sizes.entry(name.to_owned()).or_default() += self.len();
             }
         }
@@ -37,9 +37,9 @@ collections! {
     [T] hashbrown::HashSet<T>,
     [K, V] hashbrown::HashMap<K, V>,
     [K: Hash + Eq, V] lru::LruCache<K, V>,
-    [T] Chunked<T>,
+    [T] ChunkedVec<T>,
     [T] ChunkedQueue<T>,
-    [T] Sparse<T>,
+    [T] SparseArray<T>,
     [T] SplitTable<T>,
     [K: Hash + Eq, V] SplitMap<K, V>,
 }
@@ -48,7 +48,7 @@ macro_rules! holders {
     ($($(#[$only:meta])? $holder:ty: $it:ident => $parts:expr,)*) => {$(
         $(#[$only])?
         impl<T: Census> Census for $holder {
-            fn count_rows(&self, name: &str, sizes: &mut Sizes) {
+            fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable) {
                 let $it = self;
                 $parts.into_iter().for_each(|part| T::count_rows(&part, name, sizes));
             }
@@ -69,7 +69,7 @@ holders! {
 }
 
 impl<T: Census, const N: usize> Census for [T; N] {
-    fn count_rows(&self, name: &str, sizes: &mut Sizes) {
+    fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable) {
         self.iter().for_each(|part| part.count_rows(name, sizes));
     }
 }

@@ -6,38 +6,38 @@ use std::ops::{Index, IndexMut};
 use super::count_access;
 
 /// The number of entries in a chunk.
-const CHUNK: usize = 1 << 13;
+const ENTRIES_PER_CHUNK: usize = 1 << 13;
 
 /// Creates the chunk with this number. The first one grows with its entries, so that a small table stays small.
 fn new_chunk<T>(number: usize) -> Vec<T> {
-    Vec::with_capacity(if number == 0 { 0 } else { CHUNK })
+    Vec::with_capacity(if number == 0 { 0 } else { ENTRIES_PER_CHUNK })
 }
 
 /// A vector. INVARIANT: no chunk is empty, and all but the last are full.
 #[derive(Debug)]
-pub(crate) struct Chunked<T> {
+pub(crate) struct ChunkedVec<T> {
     chunks: Vec<Vec<T>>,
 }
 
-impl<T> Default for Chunked<T> {
+impl<T> Default for ChunkedVec<T> {
     fn default() -> Self {
-        Chunked { chunks: Vec::new() }
+        ChunkedVec { chunks: Vec::new() }
     }
 }
 
-impl<T> Chunked<T> {
+impl<T> ChunkedVec<T> {
     pub(crate) fn len(&self) -> usize {
-        self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * CHUNK + last.len())
+        self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * ENTRIES_PER_CHUNK + last.len())
     }
 
     #[inline]
     pub(crate) fn get(&self, at: usize) -> Option<&T> {
         count_access();
-        self.chunks.get(at / CHUNK)?.get(at % CHUNK)
+        self.chunks.get(at / ENTRIES_PER_CHUNK)?.get(at % ENTRIES_PER_CHUNK)
     }
 
     pub(crate) fn push(&mut self, value: T) {
-        if self.chunks.last().is_none_or(|last| last.len() == CHUNK) {
+        if self.chunks.last().is_none_or(|last| last.len() == ENTRIES_PER_CHUNK) {
             self.chunks.push(new_chunk(self.chunks.len()));
         }
         let last = self.chunks.len() - 1;
@@ -46,12 +46,12 @@ impl<T> Chunked<T> {
 
     /// How many more entries fill the last chunk of a vector of this length, or a new chunk.
     pub(crate) fn room_in_chunk(len: usize) -> usize {
-        CHUNK - len % CHUNK
+        ENTRIES_PER_CHUNK - len % ENTRIES_PER_CHUNK
     }
 
     /// Appends `values`. A whole chunk of them is taken without a copy, if the last chunk is full.
     pub(crate) fn append(&mut self, values: Vec<T>) {
-        match values.len() == CHUNK && self.len().is_multiple_of(CHUNK) {
+        match values.len() == ENTRIES_PER_CHUNK && self.len().is_multiple_of(ENTRIES_PER_CHUNK) {
             true => self.chunks.push(values),
             false => values.into_iter().for_each(|value| self.push(value)),
         }
@@ -64,62 +64,62 @@ impl<T> Chunked<T> {
     }
 }
 
-impl<T> Index<usize> for Chunked<T> {
+impl<T> Index<usize> for ChunkedVec<T> {
     type Output = T;
 
     #[inline]
     fn index(&self, at: usize) -> &T {
         count_access();
-        &self.chunks[at / CHUNK][at % CHUNK]
+        &self.chunks[at / ENTRIES_PER_CHUNK][at % ENTRIES_PER_CHUNK]
     }
 }
 
-impl<T> IndexMut<usize> for Chunked<T> {
+impl<T> IndexMut<usize> for ChunkedVec<T> {
     #[inline]
     fn index_mut(&mut self, at: usize) -> &mut T {
         count_access();
-        &mut self.chunks[at / CHUNK][at % CHUNK]
+        &mut self.chunks[at / ENTRIES_PER_CHUNK][at % ENTRIES_PER_CHUNK]
     }
 }
 
 /// An array of unbounded length. Only the chunks that were written take memory.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sparse<T> {
+pub(crate) struct SparseArray<T> {
     chunks: Vec<Vec<T>>,
 }
 
 #[cfg(feature = "failpoints")]
-impl<T> Sparse<T> {
+impl<T> SparseArray<T> {
     /// How many entries take memory.
     pub(crate) fn len(&self) -> usize {
         self.chunks.iter().map(Vec::len).sum()
     }
 }
 
-impl<T: Clone + Default> Sparse<T> {
+impl<T: Clone + Default> SparseArray<T> {
     /// The entry at `at`. One that was never written is `None` or the default.
     #[inline]
     pub(crate) fn get(&self, at: usize) -> Option<&T> {
         count_access();
-        self.chunks.get(at / CHUNK)?.get(at % CHUNK)
+        self.chunks.get(at / ENTRIES_PER_CHUNK)?.get(at % ENTRIES_PER_CHUNK)
     }
 
     /// The entry at `at`, which is the default if it was never written.
     #[inline]
     pub(crate) fn at_mut(&mut self, at: usize) -> &mut T {
         if self.get(at).is_none() {
-            self.fill_up_to(at);
+            self.allocate_chunk_for(at);
         }
-        &mut self.chunks[at / CHUNK][at % CHUNK]
+        &mut self.chunks[at / ENTRIES_PER_CHUNK][at % ENTRIES_PER_CHUNK]
     }
 
     #[cold]
-    fn fill_up_to(&mut self, at: usize) {
-        let number = at / CHUNK;
+    fn allocate_chunk_for(&mut self, at: usize) {
+        let number = at / ENTRIES_PER_CHUNK;
         if number >= self.chunks.len() {
             self.chunks.resize_with(number + 1, Vec::new);
         }
-        let length = if number == 0 { (at + 1).next_power_of_two() } else { CHUNK };
+        let length = if number == 0 { (at + 1).next_power_of_two() } else { ENTRIES_PER_CHUNK };
         self.chunks[number].resize(length, T::default());
     }
 }
@@ -141,7 +141,7 @@ impl<T> ChunkedQueue<T> {
     }
 
     pub(crate) fn push_back(&mut self, value: T) {
-        if self.chunks.back().is_none_or(|last| last.len() == CHUNK) {
+        if self.chunks.back().is_none_or(|last| last.len() == ENTRIES_PER_CHUNK) {
             self.chunks.push_back(new_chunk(self.chunks.len()).into());
         }
         let last = self.chunks.len() - 1;
@@ -176,14 +176,14 @@ mod tests {
 
     #[test]
     fn the_vector_and_the_queue_agree_with_plain_ones_across_chunks() {
-        let mut vector = Chunked::default();
+        let mut vector = ChunkedVec::default();
         let mut plain_vector = Vec::new();
         let mut queue = ChunkedQueue::default();
         let mut plain_queue = VecDeque::new();
         let mut random = Random(3);
-        for step in 0..16 * CHUNK {
+        for step in 0..16 * ENTRIES_PER_CHUNK {
             // Grow by more than two chunks, shrink to nothing, and do both again.
-            if random.below(10) < if (step / (4 * CHUNK)).is_multiple_of(2) { 8 } else { 1 } {
+            if random.below(10) < if (step / (4 * ENTRIES_PER_CHUNK)).is_multiple_of(2) { 8 } else { 1 } {
                 vector.push(step);
                 plain_vector.push(step);
                 queue.push_back(step);
@@ -203,11 +203,11 @@ mod tests {
 
     #[test]
     fn a_sparse_array_allocates_only_the_chunks_that_are_written() {
-        let mut array = Sparse::<usize>::default();
-        let places = [100 * CHUNK + 5, 2, CHUNK - 1, 7 * CHUNK];
+        let mut array = SparseArray::<usize>::default();
+        let places = [100 * ENTRIES_PER_CHUNK + 5, 2, ENTRIES_PER_CHUNK - 1, 7 * ENTRIES_PER_CHUNK];
         places.into_iter().for_each(|at| *array.at_mut(at) += at);
         assert_eq!(places.map(|at| array.get(at).copied()), places.map(Some));
-        assert_eq!([3, CHUNK, usize::MAX].map(|at| array.get(at)), [Some(&0), None, None]);
-        assert_eq!(array.chunks.iter().map(Vec::capacity).sum::<usize>(), 3 * CHUNK);
+        assert_eq!([3, ENTRIES_PER_CHUNK, usize::MAX].map(|at| array.get(at)), [Some(&0), None, None]);
+        assert_eq!(array.chunks.iter().map(Vec::capacity).sum::<usize>(), 3 * ENTRIES_PER_CHUNK);
     }
 }

@@ -9,8 +9,8 @@ mod split;
 #[cfg(test)]
 pub(crate) mod work;
 
-pub(crate) use chunked::{Chunked, ChunkedQueue, Sparse};
-pub(crate) use split::{Share, SplitMap, SplitTable};
+pub(crate) use chunked::{ChunkedQueue, ChunkedVec, SparseArray};
+pub(crate) use split::{SplitMap, SplitTable, ThreadTableShare};
 
 /// Names the fields of a type that are or contain tables, for `census.rs`. The fields after `except` are counted elsewhere,
 /// never change, or are not tables.
@@ -18,7 +18,7 @@ macro_rules! tables {
     ($type:ident $(<$generic:ident $(: $bound:ident)?>)? { $($field:tt),* $(,)? } $(except { $($other:tt),* $(,)? })?) => {
         #[cfg(feature = "failpoints")]
         impl$(<$generic $(: $bound)?>)? $crate::tables::census::Census for $type$(<$generic>)? {
-            fn count_rows(&self, name: &str, sizes: &mut $crate::tables::census::Sizes) {
+            fn count_rows(&self, name: &str, sizes: &mut $crate::tables::census::RowCountsByTable) {
                 $(self.$field.count_rows(&format!("{name}.{}", stringify!($field)), sizes);)*
                 $($(let _ = &self.$other;)*)?
             }
@@ -30,5 +30,5 @@ macro_rules! tables {
 #[inline]
 fn count_access() {
     #[cfg(test)]
-    work::count();
+    work::count_entry_access();
 }

@@ -9,15 +9,15 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use super::count_access;
 
 /// The capacity of a part: seven eighths of 2,048 buckets.
-const PART: usize = 1792;
+const SUBTABLE_CAPACITY: usize = 1792;
 /// A part with fewer entries than this is full only because deleted entries still occupy buckets. It is rebuilt instead
 /// of split.
-const SPLIT_FROM: usize = PART / 8 * 7;
+const MIN_ENTRIES_TO_SPLIT: usize = SUBTABLE_CAPACITY / 8 * 7;
 /// The lowest of the hash's *choosing bits*, which select the part. A part's own table uses the lowest and top 7 bits.
-const FIRST_BIT: u32 = 25;
+const FIRST_SUBTABLE_HASH_BIT: u32 = 25;
 
 #[derive(Debug)]
-struct Part<T> {
+struct Subtable<T> {
     /// How many of the choosing bits all its entries have in common.
     bits: u32,
     entries: HashTable<T>,
@@ -27,7 +27,7 @@ struct Part<T> {
 /// entries whose hashes agree cannot be split.
 #[derive(Debug)]
 pub(crate) struct SplitTable<T> {
-    parts: Vec<Part<T>>,
+    parts: Vec<Subtable<T>>,
     /// The number of the part for each value of the choosing bits. Its length is a power of two.
     directory: Vec<u32>,
     len: usize,
@@ -35,16 +35,20 @@ pub(crate) struct SplitTable<T> {
 
 impl<T> Default for SplitTable<T> {
     fn default() -> Self {
-        SplitTable { parts: vec![Part { bits: 0, entries: HashTable::new() }], directory: vec![0], len: 0 }
+        SplitTable {
+            parts: vec![Subtable { bits: 0, entries: HashTable::new() }],
+            directory: vec![0],
+            len: 0,
+        }
     }
 }
 
-fn choosing_bits(hash: u64) -> usize {
-    (hash >> FIRST_BIT) as usize
+fn subtable_selector_bits(hash: u64) -> usize {
+    (hash >> FIRST_SUBTABLE_HASH_BIT) as usize
 }
 
-fn part_of(directory: &[u32], hash: u64) -> usize {
-    directory[choosing_bits(hash) & (directory.len() - 1)] as usize
+fn subtable_index_of(directory: &[u32], hash: u64) -> usize {
+    directory[subtable_selector_bits(hash) & (directory.len() - 1)] as usize
 }
 
 impl<T> SplitTable<T> {
@@ -55,17 +59,18 @@ impl<T> SplitTable<T> {
     #[inline]
     pub(crate) fn find(&self, hash: u64, is_it: impl FnMut(&T) -> bool) -> Option<&T> {
         count_access();
-        self.parts[part_of(&self.directory, hash)].entries.find(hash, is_it)
+        self.parts[subtable_index_of(&self.directory, hash)].entries.find(hash, is_it)
     }
 
     pub(crate) fn find_mut(&mut self, hash: u64, is_it: impl FnMut(&T) -> bool) -> Option<&mut T> {
         count_access();
-        self.parts[part_of(&self.directory, hash)].entries.find_mut(hash, is_it)
+        self.parts[subtable_index_of(&self.directory, hash)].entries.find_mut(hash, is_it)
     }
 
     pub(crate) fn remove(&mut self, hash: u64, is_it: impl FnMut(&T) -> bool) -> Option<T> {
         count_access();
-        let found = self.parts[part_of(&self.directory, hash)].entries.find_entry(hash, is_it).ok()?;
+        let found =
+            self.parts[subtable_index_of(&self.directory, hash)].entries.find_entry(hash, is_it).ok()?;
         self.len -= 1;
         Some(found.remove().0)
     }
@@ -76,17 +81,17 @@ impl<T> SplitTable<T> {
             count_access();
             hash_of(entry)
         };
-        let number = part_of(&self.directory, hash);
+        let number = subtable_index_of(&self.directory, hash);
         let entries = &mut self.parts[number].entries;
-        if entries.len() == entries.capacity() && entries.len() >= SPLIT_FROM {
-            self.split(choosing_bits(hash), hash_of);
-        } else if entries.len() == entries.capacity() && entries.len() > PART / 2 {
+        if entries.len() == entries.capacity() && entries.len() >= MIN_ENTRIES_TO_SPLIT {
+            self.split(subtable_selector_bits(hash), hash_of);
+        } else if entries.len() == entries.capacity() && entries.len() > SUBTABLE_CAPACITY / 2 {
             // Rebuild the part without its deleted entries, or hashbrown would double it.
-            for entry in std::mem::replace(entries, HashTable::with_capacity(PART)) {
+            for entry in std::mem::replace(entries, HashTable::with_capacity(SUBTABLE_CAPACITY)) {
                 entries.insert_unique(hash_of(&entry), entry, hash_of);
             }
         }
-        self.parts[part_of(&self.directory, hash)].entries.insert_unique(hash, value, hash_of);
+        self.parts[subtable_index_of(&self.directory, hash)].entries.insert_unique(hash, value, hash_of);
         self.len += 1;
     }
 
@@ -98,12 +103,13 @@ impl<T> SplitTable<T> {
         if bit == self.directory.len() {
             self.directory.extend_from_within(..);
         }
-        let half = || Part { bits: bits + 1, entries: HashTable::with_capacity(PART) };
+        let half = || Subtable { bits: bits + 1, entries: HashTable::with_capacity(SUBTABLE_CAPACITY) };
         let old = std::mem::replace(&mut self.parts[number], half());
         let mut upper = half();
         for entry in old.entries {
             let hash = hash_of(&entry);
-            let half = if choosing_bits(hash) & bit == 0 { &mut self.parts[number] } else { &mut upper };
+            let half =
+                if subtable_selector_bits(hash) & bit == 0 { &mut self.parts[number] } else { &mut upper };
             half.entries.insert_unique(hash, entry, &hash_of);
         }
         let first = chosen & (bit - 1) | bit;
@@ -113,9 +119,13 @@ impl<T> SplitTable<T> {
 
     /// Splits the parts ahead of time, so that about `more` further entries split none.
     pub(crate) fn reserve(&mut self, more: usize, hash_of: impl Fn(&T) -> u64) {
-        let parts = (self.len + more).div_ceil(SPLIT_FROM).next_power_of_two();
+        let parts = (self.len + more).div_ceil(MIN_ENTRIES_TO_SPLIT).next_power_of_two();
         for chosen in 0..parts {
-            while 1 << self.parts[part_of(&self.directory, (chosen as u64) << FIRST_BIT)].bits < parts {
+            while 1
+                << self.parts[subtable_index_of(&self.directory, (chosen as u64) << FIRST_SUBTABLE_HASH_BIT)]
+                    .bits
+                < parts
+            {
                 self.split(chosen, &hash_of);
             }
         }
@@ -123,11 +133,16 @@ impl<T> SplitTable<T> {
 
     /// Divides the table into up to `count` shares, which `fill` may give to a thread each. Shares split no part, so call
     /// [`SplitTable::reserve`] first.
-    pub(crate) fn fill_in_shares<R>(&mut self, count: usize, fill: impl FnOnce(Vec<Share<'_, T>>) -> R) -> R {
+    pub(crate) fn fill_in_parallel_shares<R>(
+        &mut self,
+        count: usize,
+        fill: impl FnOnce(Vec<ThreadTableShare<'_, T>>) -> R,
+    ) -> R {
         let size = self.parts.len().div_ceil(count);
         let directory = &*self.directory;
         let shares = self.parts.chunks_mut(size).zip((0..).step_by(size));
-        let filled = fill(shares.map(|(parts, first)| Share { parts, first, directory }).collect());
+        let filled =
+            fill(shares.map(|(parts, first)| ThreadTableShare { parts, first, directory }).collect());
         self.len = self.parts.iter().map(|part| part.entries.len()).sum();
         filled
     }
@@ -139,14 +154,14 @@ impl<T> SplitTable<T> {
 }
 
 /// Some parts of a [`SplitTable`], to be filled by one thread.
-pub(crate) struct Share<'a, T> {
-    parts: &'a mut [Part<T>],
+pub(crate) struct ThreadTableShare<'a, T> {
+    parts: &'a mut [Subtable<T>],
     /// The number of the first of these parts.
     first: usize,
     directory: &'a [u32],
 }
 
-impl<T> Share<'_, T> {
+impl<T> ThreadTableShare<'_, T> {
     /// Inserts an entry unless the table has an equal one, and returns whether it did. Returns `None` if the entry belongs to
     /// another share.
     #[inline]
@@ -157,7 +172,7 @@ impl<T> Share<'_, T> {
         is_it: impl FnMut(&T) -> bool,
         hash_of: impl Fn(&T) -> u64,
     ) -> Option<bool> {
-        let part = self.parts.get_mut(part_of(self.directory, hash).wrapping_sub(self.first))?;
+        let part = self.parts.get_mut(subtable_index_of(self.directory, hash).wrapping_sub(self.first))?;
         let Entry::Vacant(place) = part.entries.entry(hash, is_it, hash_of) else { return Some(false) };
         place.insert(value);
         Some(true)
@@ -215,7 +230,7 @@ mod tests {
 
     use super::*;
     use crate::random::Random;
-    use crate::tables::work::accesses;
+    use crate::tables::work::thread_access_count;
 
     #[test]
     fn a_map_agrees_with_a_plain_one_and_no_insertion_moves_more_than_a_part() {
@@ -225,9 +240,9 @@ mod tests {
         for step in 0..200_000 {
             // Most keys are new, so deleted entries pile up in the parts while the size levels off.
             let key = step - random.below(step.min(50) + 1);
-            let before = accesses();
+            let before = thread_access_count();
             map.insert(key, step);
-            assert!(accesses() - before <= PART as u64 + 2, "step {step}");
+            assert!(thread_access_count() - before <= SUBTABLE_CAPACITY as u64 + 2, "step {step}");
             plain.insert(key, step);
             let old = step.wrapping_sub(38_000);
             assert_eq!(map.remove(&old), plain.remove(&old));
@@ -235,8 +250,12 @@ mod tests {
         }
         assert!(plain.iter().all(|(key, value)| map.get(key) == Some(value)));
         assert_eq!(map.iter().count(), plain.len());
-        assert!(map.table.parts.iter().all(|part| part.entries.capacity() <= PART));
-        assert!(map.table.parts.len() <= 2 * plain.len() / (PART / 2), "{}", map.table.parts.len());
+        assert!(map.table.parts.iter().all(|part| part.entries.capacity() <= SUBTABLE_CAPACITY));
+        assert!(
+            map.table.parts.len() <= 2 * plain.len() / (SUBTABLE_CAPACITY / 2),
+            "{}",
+            map.table.parts.len()
+        );
     }
 
     #[test]

@@ -6,11 +6,11 @@ thread_local! {
     static ACCESSES: Cell<u64> = const { Cell::new(0) };
 }
 
-pub(super) fn count() {
+pub(super) fn count_entry_access() {
     ACCESSES.set(ACCESSES.get() + 1);
 }
 
 /// The accesses of this thread so far.
-pub(crate) fn accesses() -> u64 {
+pub(crate) fn thread_access_count() -> u64 {
     ACCESSES.get()
 }

@@ -35,7 +35,7 @@ const BURST_WINDOW: Duration = Duration::from_millis(20);
 /// Which processors stay awake between requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum KeepAwake {
+pub(crate) enum CpusKeptAwake {
     All,
     EventLoop,
     /// No processor is kept awake. A command also reads a newer daemon's unknown word as this.
@@ -43,23 +43,23 @@ pub(crate) enum KeepAwake {
     None,
 }
 
-impl KeepAwake {
-    pub(super) fn choose(is_wanted: bool, least_loops: usize) -> KeepAwake {
-        use os::process::{has_idle_driver, is_small_machine, keep_processors_awake};
+impl CpusKeptAwake {
+    pub(super) fn choose(is_wanted: bool, least_loops: usize) -> CpusKeptAwake {
+        use os::process::{has_few_processors, has_idle_driver, keep_processors_awake};
         let has_processors = std::thread::available_parallelism().is_ok_and(|n| n.get() > 1);
         // Without a cpuidle driver, as in many virtual machines, an idle processor halts whatever latency is asked for.
-        if is_wanted && is_small_machine() && has_idle_driver() && keep_processors_awake().is_ok() {
-            KeepAwake::All
+        if is_wanted && has_few_processors() && has_idle_driver() && keep_processors_awake().is_ok() {
+            CpusKeptAwake::All
         } else if is_wanted && has_processors && least_loops == 1 {
-            KeepAwake::EventLoop
+            CpusKeptAwake::EventLoop
         } else {
-            KeepAwake::None
+            CpusKeptAwake::None
         }
     }
 }
 
 /// Counts requests, and keeps processors awake while they come quickly.
-pub(super) struct WakeKeeper {
+pub(super) struct CpuWakeKeeper {
     created_at: Instant,
     /// When the last group of [`BURST_REQUESTS`] requests was complete, in microseconds since this value was created.
     burst_ended: AtomicU64,
@@ -68,23 +68,23 @@ pub(super) struct WakeKeeper {
     may_begin: AtomicBool,
 }
 
-impl WakeKeeper {
-    pub(super) fn new(wanted: bool) -> WakeKeeper {
+impl CpuWakeKeeper {
+    pub(super) fn new(wanted: bool) -> CpuWakeKeeper {
         let (burst_ended, served) = Default::default();
-        WakeKeeper { created_at: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
+        CpuWakeKeeper { created_at: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
     }
 
-    /// Counts a request. Returns whether the caller must now call [`WakeKeeper::keep`].
-    pub(super) fn count(&self) -> bool {
+    /// Counts a request. Returns whether the caller must now call [`CpuWakeKeeper::keep_awake_during_burst`].
+    pub(super) fn count_request(&self) -> bool {
         let served = self.served.fetch_add(1, Ordering::Relaxed) + 1;
         served.is_multiple_of(BURST_REQUESTS)
             && self.may_begin.load(Ordering::Relaxed)
-            && self.is_quick(self.created_at.elapsed())
+            && self.end_group_and_check_burst(self.created_at.elapsed())
             && self.may_begin.swap(false, Ordering::Relaxed)
     }
 
     /// Keeps processors awake until requests slow down. If the kernel refuses, this is never tried again.
-    pub(super) fn keep(self: &Arc<Self>, timer: &Timer) {
+    pub(super) fn keep_awake_during_burst(self: &Arc<Self>, timer: &Timer) {
         let awake = Arc::clone(self);
         let mut kept_open = None;
         let mut before = 0;
@@ -110,12 +110,12 @@ impl WakeKeeper {
         });
     }
 
-    pub(super) fn served_until_now(&self) -> u64 {
+    pub(super) fn request_count(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
     }
 
     /// Notes that a group of requests is complete at `now`, and returns whether it took less than [`BURST_WINDOW`].
-    fn is_quick(&self, now: Duration) -> bool {
+    fn end_group_and_check_burst(&self, now: Duration) -> bool {
         let now = now.as_micros() as u64;
         let before = self.burst_ended.swap(now, Ordering::Relaxed);
         now.saturating_sub(before) < BURST_WINDOW.as_micros() as u64
@@ -128,20 +128,22 @@ mod tests {
 
     #[test]
     fn quick_requests_are_told_of_and_slow_ones_are_not() {
-        let awake =
-            WakeKeeper { created_at: Instant::now() - Duration::from_secs(60), ..WakeKeeper::new(true) };
-        assert!(!(0..BURST_REQUESTS).any(|_| awake.count()), "they came within a minute");
+        let awake = CpuWakeKeeper {
+            created_at: Instant::now() - Duration::from_secs(60),
+            ..CpuWakeKeeper::new(true)
+        };
+        assert!(!(0..BURST_REQUESTS).any(|_| awake.count_request()), "they came within a minute");
         awake.burst_ended.store(u64::MAX, Ordering::Relaxed);
-        assert!(!(1..BURST_REQUESTS).any(|_| awake.count()), "there are too few");
-        assert!(awake.count());
-        assert!(!(0..BURST_REQUESTS).any(|_| awake.count()), "it is known");
+        assert!(!(1..BURST_REQUESTS).any(|_| awake.count_request()), "there are too few");
+        assert!(awake.count_request());
+        assert!(!(0..BURST_REQUESTS).any(|_| awake.count_request()), "it is known");
     }
 
     #[test]
     fn a_burst_is_quick_or_slow() {
-        let awake = WakeKeeper::new(false);
+        let awake = CpuWakeKeeper::new(false);
         let at = Duration::from_millis;
-        let quick: Vec<bool> = [100, 119, 140, 159].map(|ms| awake.is_quick(at(ms))).into();
+        let quick: Vec<bool> = [100, 119, 140, 159].map(|ms| awake.end_group_and_check_burst(at(ms))).into();
         assert_eq!(quick, [false, true, false, true]);
     }
 }

@@ -106,37 +106,37 @@ use std::time::Duration;
 
 use crate::error::Result;
 use crate::os::{Pace, process};
-use budget::Budget;
+use budget::MemoryBudget;
 use busy_poll::{BusyPoll, has_unread_request};
-pub(crate) use cpu_latency::KeepAwake;
-use cpu_latency::WakeKeeper;
-use parked::Parked;
-use pool::{Pool, Work};
-use request::Context;
-use shares::Depth;
-use standby::{Checks, Standby};
+use cpu_latency::CpuWakeKeeper;
+pub(crate) use cpu_latency::CpusKeptAwake;
+use parked::ParkedJobQueue;
+use pool::{Pool, PoolJobKind};
+use request::RequestContext;
+use shares::TenantConcurrency;
+use standby::{EventLoopStandby, RequestBacklogChecker};
 use timer::Timer;
 
 /// The most threads that rerun requests after a removal has opened their fence. Thousands may wake at once.
-const FENCE_THREADS: usize = 2;
+const MAX_FENCE_RETRY_THREADS: usize = 2;
 /// A change that takes longer than this has probably waited for the disk. It is a few times the time of a cached change.
-pub(crate) const BRIEF_CHANGE: Duration = Duration::from_micros(250);
+pub(crate) const SLOW_CHANGE_THRESHOLD: Duration = Duration::from_micros(250);
 
 /// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
 pub(crate) struct Workers {
     timer: Arc<Timer>,
-    depth: Depth,
-    write_budget: Arc<Budget>,
+    depth: TenantConcurrency,
+    write_budget: Arc<MemoryBudget>,
     pool: Pool,
     waiters: Pool,
-    fences: Parked,
+    fences: ParkedJobQueue,
     pace: Arc<Pace>,
     /// Its reference count, less one, is the number of slow changes under way.
     slow_changes: Arc<()>,
-    awake: Arc<WakeKeeper>,
-    keep_awake: KeepAwake,
+    awake: Arc<CpuWakeKeeper>,
+    keep_awake: CpusKeptAwake,
     busy_poll: BusyPoll,
-    standby: Arc<Standby>,
+    standby: Arc<EventLoopStandby>,
     /// The FUSE device. The reference is weak, because an open descriptor keeps the connection alive.
     device: OnceLock<Weak<OwnedFd>>,
 }
@@ -147,19 +147,20 @@ impl Workers {
     /// Starts the timer and the first worker. At least `least_loops` event loops always stay active.
     pub(crate) fn start(keep_awake: bool, least_loops: usize) -> Result<Workers> {
         let timer = Timer::start()?;
-        let depth = Depth::of_host();
+        let depth = TenantConcurrency::of_host();
         Ok(Workers {
             depth,
-            write_budget: Arc::new(Budget::new(depth.write_bytes)),
-            pool: Pool::start("fencefs-work", depth.threads)?.with_depth(Work::Load, depth.buffers),
+            write_budget: Arc::new(MemoryBudget::new(depth.write_bytes)),
+            pool: Pool::start("fencefs-work", depth.threads)?
+                .with_tenant_job_limit(PoolJobKind::Load, depth.buffers),
             waiters: Pool::on_demand("fencefs-close", depth.threads),
-            fences: Parked::new("fencefs-fence", FENCE_THREADS, &timer),
-            pace: Arc::new(Pace::new(BRIEF_CHANGE)),
+            fences: ParkedJobQueue::new("fencefs-fence", MAX_FENCE_RETRY_THREADS, &timer),
+            pace: Arc::new(Pace::new(SLOW_CHANGE_THRESHOLD)),
             slow_changes: Arc::default(),
-            awake: Arc::new(WakeKeeper::new(keep_awake && process::is_small_machine())),
-            keep_awake: KeepAwake::choose(keep_awake, least_loops),
+            awake: Arc::new(CpuWakeKeeper::new(keep_awake && process::has_few_processors())),
+            keep_awake: CpusKeptAwake::choose(keep_awake, least_loops),
             busy_poll: BusyPoll::default(),
-            standby: Arc::new(Standby::new(least_loops)),
+            standby: Arc::new(EventLoopStandby::new(least_loops)),
             device: OnceLock::new(),
             timer,
         })
@@ -167,40 +168,44 @@ impl Workers {
 
     /// Runs a change that may wait for the disk, or for room.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.run_as(Work::Change, job);
+        self.run_as(PoolJobKind::Change, job);
     }
 
     /// Runs a job of any kind, within the share of the current request's tenant.
-    pub(crate) fn run_as(&self, work: Work, job: impl FnOnce() + Send + 'static) {
-        self.pool.run_for(Context::current().tenant(), work, request::carry(job));
+    pub(crate) fn run_as(&self, work: PoolJobKind, job: impl FnOnce() + Send + 'static) {
+        self.pool.run_for(RequestContext::current().tenant(), work, request::bind_to_current_request(job));
     }
 
-    pub(crate) fn depth(&self) -> Depth {
+    pub(crate) fn tenant_concurrency(&self) -> TenantConcurrency {
         self.depth
     }
 
     /// The budget for the copies of writes that are handed to the pool.
-    pub(crate) fn write_budget(&self) -> &Arc<Budget> {
+    pub(crate) fn write_budget(&self) -> &Arc<MemoryBudget> {
         &self.write_budget
     }
 
-    /// Whether so many changes are running that giving each writer a second thread and buffer would exceed the [`Depth`].
-    pub(crate) fn is_busy_changing(&self) -> bool {
-        self.pool.running(Work::Change) > self.depth.buffers / 2
+    /// Whether so many changes are running that giving each writer a second thread and buffer would exceed the [`TenantConcurrency`].
+    pub(crate) fn has_many_running_changes(&self) -> bool {
+        self.pool.running(PoolJobKind::Change) > self.depth.buffers / 2
     }
 
     /// Runs a job that waits for another request. It uses a separate pool, to leave that request the threads it needs.
-    pub(crate) fn run_waiting(&self, job: impl FnOnce() + Send + 'static) {
-        self.waiters.run_for(Context::current().tenant(), Work::Change, request::carry(job));
+    pub(crate) fn run_job_that_waits_for_request(&self, job: impl FnOnce() + Send + 'static) {
+        self.waiters.run_for(
+            RequestContext::current().tenant(),
+            PoolJobKind::Change,
+            request::bind_to_current_request(job),
+        );
     }
 
     /// The queue of the requests that wait for a removal to open their tenant's fence.
-    pub(crate) fn fences(&self) -> &Parked {
+    pub(crate) fn fence_wait_queue(&self) -> &ParkedJobQueue {
         &self.fences
     }
 
     /// The record of whether recent changes had to wait for the disk.
-    pub(crate) fn pace(&self) -> &Pace {
+    pub(crate) fn disk_wait_history(&self) -> &Pace {
         &self.pace
     }
 
@@ -221,27 +226,27 @@ impl Workers {
     /// Counts a request that a client waits for. At an event loop's first request, this also raises the loop's priority.
     pub(crate) fn count_request(&self) {
         priority::raise_event_loop();
-        if self.awake.count() {
-            self.awake.keep(&self.timer);
+        if self.awake.count_request() {
+            self.awake.keep_awake_during_burst(&self.timer);
         }
     }
 
     /// Called by an event loop that has read a request.
     pub(crate) fn begin_request(&self) {
         if self.standby.begin_request() {
-            self.start_checks();
+            self.start_backlog_checks();
         }
     }
 
     /// Called by an event loop after a request. Returns when it should read the next one. `may_follow`: one is likely soon.
     pub(crate) fn end_request(&self, may_follow: bool) {
         if self.standby.end_request() {
-            return self.standby.stand_by(|| self.start_checks());
+            return self.standby.stand_by(|| self.start_backlog_checks());
         }
         // Spin only as the sole active loop. With several, the kernel would give the next request to one that sleeps.
         if may_follow
-            && self.keep_awake == KeepAwake::EventLoop
-            && self.standby.is_alone()
+            && self.keep_awake == CpusKeptAwake::EventLoop
+            && self.standby.has_one_active_loop()
             && let Some(device) = self.device.get().and_then(Weak::upgrade)
             && self.pool.is_idle()
         {
@@ -249,8 +254,8 @@ impl Workers {
         }
     }
 
-    fn start_checks(&self) {
-        let mut checks = Checks::new(&self.standby);
+    fn start_backlog_checks(&self) {
+        let mut checks = RequestBacklogChecker::new(&self.standby);
         let pace = Arc::clone(&self.pace);
         let device = self.device.get().cloned().unwrap_or_default();
         self.timer.repeat(move || {
@@ -263,32 +268,32 @@ impl Workers {
     }
 
     /// Sets the FUSE device from which the event loops read.
-    pub(crate) fn connect(&self, device: &Arc<OwnedFd>) {
+    pub(crate) fn set_fuse_device(&self, device: &Arc<OwnedFd>) {
         self.device.get_or_init(|| Arc::downgrade(device));
     }
 
-    pub(crate) fn standby(&self) -> &Arc<Standby> {
+    pub(crate) fn standby(&self) -> &Arc<EventLoopStandby> {
         &self.standby
     }
 
-    pub(crate) fn keep_awake(&self) -> KeepAwake {
+    pub(crate) fn cpus_kept_awake(&self) -> CpusKeptAwake {
         self.keep_awake
     }
 
     /// The number of calls of [`Workers::count_request`] so far.
-    pub(crate) fn requests(&self) -> u64 {
-        self.awake.served_until_now()
+    pub(crate) fn request_count(&self) -> u64 {
+        self.awake.request_count()
     }
 
     /// Waits at most `wait` for the jobs that were given to the main pool until now.
-    pub(crate) fn settle_pool(&self, wait: Duration) {
-        self.pool.settle(wait);
+    pub(crate) fn wait_for_main_pool_jobs(&self, wait: Duration) {
+        self.pool.wait_for_submitted_jobs(wait);
     }
 
-    /// Like [`Workers::settle_pool`], but first waits for the jobs of [`Workers::run_waiting`], which may add more.
-    pub(crate) fn settle(&self, wait: Duration) {
-        self.waiters.settle(wait);
-        self.pool.settle(wait);
+    /// Like [`Workers::wait_for_main_pool_jobs`], but first waits for the jobs of [`Workers::run_job_that_waits_for_request`], which may add more.
+    pub(crate) fn wait_for_submitted_jobs(&self, wait: Duration) {
+        self.waiters.wait_for_submitted_jobs(wait);
+        self.pool.wait_for_submitted_jobs(wait);
     }
 }
 
@@ -303,9 +308,9 @@ mod tests {
         let meeting = Arc::new(Barrier::new(workers.depth.threads + 1));
         let (sender, receiver) = mpsc::channel();
         let meet = move || sender.send(meeting.wait()).unwrap();
-        (0..workers.depth.threads).for_each(|_| workers.run_waiting(meet.clone()));
+        (0..workers.depth.threads).for_each(|_| workers.run_job_that_waits_for_request(meet.clone()));
         workers.run(meet);
-        workers.settle(Duration::from_secs(60));
+        workers.wait_for_submitted_jobs(Duration::from_secs(60));
         assert_eq!(receiver.try_iter().count(), workers.depth.threads + 1);
     }
 }

@@ -12,46 +12,46 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::pool::Pool;
-use super::request::Context;
-use super::timer::{Alarm, Timer};
+use super::request::RequestContext;
+use super::timer::{Timer, TimerTaskKey};
 
 /// A job that returns whether it is done. Its argument is `true` at the last attempt, in which it must finish.
 pub(crate) type ParkedJob = Box<dyn FnMut(bool) -> bool + Send>;
 
 #[derive(Default)]
-struct WaitState {
+struct ParkedJobsState {
     /// The parked jobs, by deadline and then by order of arrival.
     waiting: BTreeMap<(Instant, u64), ParkedJob>,
     arrivals: u64,
     /// Whether something has changed since the jobs last ran, so that all of them must run again.
     changed: bool,
     /// The timer's next wake-up for this queue.
-    alarm: Option<Alarm>,
+    alarm: Option<TimerTaskKey>,
     ended: bool,
     /// Whether parked jobs are leaked instead of dropped, because dropping a job answers its request with an error.
     abandoned: bool,
 }
 
-tables!(WaitState { waiting });
+tables!(ParkedJobsState { waiting });
 
-struct WaitQueue {
-    state: Mutex<WaitState>,
+struct SharedParkedJobs {
+    state: Mutex<ParkedJobsState>,
     changes: AtomicU64,
     timer: Arc<Timer>,
     pool: Pool,
 }
 
-tables!(WaitQueue { state, pool } except { timer });
+tables!(SharedParkedJobs { state, pool } except { timer });
 
 /// A queue of parked jobs.
-pub(crate) struct Parked(Arc<WaitQueue>);
+pub(crate) struct ParkedJobQueue(Arc<SharedParkedJobs>);
 
-tables!(Parked { 0 });
+tables!(ParkedJobQueue { 0 });
 
-impl Parked {
+impl ParkedJobQueue {
     /// The timer wakes jobs up; up to `threads` threads of this name run them.
-    pub(crate) fn new(name: &str, threads: usize, timer: &Arc<Timer>) -> Parked {
-        Parked(Arc::new(WaitQueue {
+    pub(crate) fn new(name: &str, threads: usize, timer: &Arc<Timer>) -> ParkedJobQueue {
+        ParkedJobQueue(Arc::new(SharedParkedJobs {
             state: Mutex::default(),
             changes: AtomicU64::new(0),
             timer: Arc::clone(timer),
@@ -59,23 +59,23 @@ impl Parked {
         }))
     }
 
-    /// The number of changes so far. Read it before an attempt, and pass it to [`Parked::park`] if the attempt fails, so
+    /// The number of changes so far. Read it before an attempt, and pass it to [`ParkedJobQueue::park`] if the attempt fails, so
     /// that no change in between is missed.
-    pub(crate) fn changes(&self) -> u64 {
+    pub(crate) fn change_count(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
 
     /// Reports that something has changed, so that all parked jobs run again.
-    pub(crate) fn change(&self) {
+    pub(crate) fn notify_change(&self) {
         self.0.changes.fetch_add(1, Ordering::AcqRel);
         let mut state = self.0.state.lock();
         state.changed = !state.waiting.is_empty();
         self.0.set_alarm(&mut state);
     }
 
-    /// Parks a job whose attempt has failed. `seen` is the result of [`Parked::changes`] from before that attempt.
+    /// Parks a job whose attempt has failed. `seen` is the result of [`ParkedJobQueue::change_count`] from before that attempt.
     pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
-        let context = Context::current();
+        let context = RequestContext::current();
         let timed = move |is_last| {
             let _request = context.clone().enter();
             attempt(is_last)
@@ -84,16 +84,16 @@ impl Parked {
     }
 
     /// Leaves all parked requests unanswered, for the next daemon to serve. Waits at most `wait` for the running jobs.
-    pub(crate) fn abandon(&self, wait: Duration) {
+    pub(crate) fn leave_unanswered_for_next_daemon(&self, wait: Duration) {
         let mut state = self.0.state.lock();
         (state.ended, state.abandoned) = (true, true);
         std::mem::forget(std::mem::take(&mut state.waiting));
         drop(state);
-        self.0.pool.settle(wait);
+        self.0.pool.wait_for_submitted_jobs(wait);
     }
 
     /// Drops all parked jobs and any that come later, because nobody waits for their answers any more.
-    pub(crate) fn end(&self) {
+    pub(crate) fn close_and_drop_jobs(&self) {
         let mut state = self.0.state.lock();
         state.ended = true;
         let dropped = std::mem::take(&mut state.waiting);
@@ -102,13 +102,13 @@ impl Parked {
     }
 }
 
-impl Drop for Parked {
+impl Drop for ParkedJobQueue {
     fn drop(&mut self) {
-        self.end();
+        self.close_and_drop_jobs();
     }
 }
 
-impl WaitQueue {
+impl SharedParkedJobs {
     fn park(self: &Arc<Self>, seen: u64, deadline: Instant, attempt: ParkedJob) {
         let mut state = self.state.lock();
         if state.ended {
@@ -125,21 +125,23 @@ impl WaitQueue {
     }
 
     /// Sets the timer to wake the queue at once after a change, and otherwise at the first deadline.
-    fn set_alarm(self: &Arc<Self>, state: &mut WaitState) {
+    fn set_alarm(self: &Arc<Self>, state: &mut ParkedJobsState) {
         let Some(((deadline, _), _)) = state.waiting.first_key_value() else { return };
         let due = if state.changed { Instant::now() } else { *deadline };
         if state.alarm.is_some_and(|alarm| alarm.due() <= due) {
             return;
         }
         let queue = Arc::downgrade(self);
-        let alarm = self.timer.once(due, move || queue.upgrade().iter().for_each(WaitQueue::wake));
+        let alarm = self
+            .timer
+            .once(due, move || queue.upgrade().iter().for_each(SharedParkedJobs::dispatch_due_jobs));
         if let Some(later) = state.alarm.replace(alarm) {
             self.timer.cancel(later);
         }
     }
 
     /// Hands the jobs that are due to the pool.
-    fn wake(self: &Arc<Self>) {
+    fn dispatch_due_jobs(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let due = if std::mem::take(&mut state.changed) {
             std::mem::take(&mut state.waiting)
@@ -152,11 +154,11 @@ impl WaitQueue {
         drop(state);
         for ((deadline, _), attempt) in due {
             let queue = Arc::clone(self);
-            self.pool.run(move || queue.run(deadline, attempt));
+            self.pool.run(move || queue.retry_or_park_again(deadline, attempt));
         }
     }
 
-    fn run(self: &Arc<Self>, deadline: Instant, mut attempt: ParkedJob) {
+    fn retry_or_park_again(self: &Arc<Self>, deadline: Instant, mut attempt: ParkedJob) {
         let seen = self.changes.load(Ordering::Acquire);
         if !attempt(Instant::now() >= deadline) {
             self.park(seen, deadline, attempt);
@@ -182,28 +184,28 @@ mod tests {
 
     #[test]
     fn a_job_is_run_again_when_something_changes_and_not_once_it_is_done() {
-        let parked = Parked::new("test", 1, &Timer::start().unwrap());
+        let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let open = Arc::new(AtomicU64::new(0));
         let opened = Arc::clone(&open);
         let attempt = job(sender, move || opened.load(Ordering::SeqCst) == 1);
-        parked.park(parked.changes(), Instant::now() + LONG, attempt);
+        parked.park(parked.change_count(), Instant::now() + LONG, attempt);
         assert_eq!(receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
-        parked.change();
+        parked.notify_change();
         assert!(!receiver.recv().unwrap());
         open.store(1, Ordering::SeqCst);
-        parked.change();
+        parked.notify_change();
         assert!(!receiver.recv().unwrap());
-        parked.change();
+        parked.notify_change();
         assert!(receiver.recv().is_err(), "the job and its channel are gone");
     }
 
     #[test]
     fn a_change_between_an_attempt_and_its_parking_is_not_missed() {
-        let parked = Parked::new("test", 1, &Timer::start().unwrap());
+        let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
-        let seen = parked.changes();
-        parked.change();
+        let seen = parked.change_count();
+        parked.notify_change();
         // The change must count even if the queue has finished handling it long before the job is parked.
         std::thread::sleep(Duration::from_millis(20));
         parked.park(seen, Instant::now() + LONG, job(sender, || true));
@@ -212,12 +214,12 @@ mod tests {
 
     #[test]
     fn the_last_attempt_is_at_the_deadline() {
-        let parked = Parked::new("test", 2, &Timer::start().unwrap());
+        let parked = ParkedJobQueue::new("test", 2, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let begun = Instant::now();
         for ms in [60, 20] {
             let attempt = job(sender.clone(), || false);
-            parked.park(parked.changes(), begun + Duration::from_millis(ms), attempt);
+            parked.park(parked.change_count(), begun + Duration::from_millis(ms), attempt);
         }
         assert!(receiver.recv_timeout(LONG).unwrap());
         assert!(begun.elapsed() >= Duration::from_millis(20));
@@ -227,38 +229,38 @@ mod tests {
 
     #[test]
     fn thousands_wait_on_no_thread_and_all_come_back() {
-        let parked = Parked::new("test", 2, &Timer::start().unwrap());
+        let parked = ParkedJobQueue::new("test", 2, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
         let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
         let before = threads();
-        let seen = parked.changes();
+        let seen = parked.change_count();
         for _ in 0..5000 {
             parked.park(seen, Instant::now() + LONG, job(sender.clone(), || true));
         }
         assert!(threads() < before + 200, "other tests have threads of their own, but not thousands");
-        parked.change();
+        parked.notify_change();
         drop(sender);
         assert_eq!(receiver.iter().count(), 5000);
     }
 
     #[test]
     fn the_end_drops_what_waits_and_what_comes_later() {
-        let parked = Parked::new("test", 1, &Timer::start().unwrap());
+        let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
-        parked.park(parked.changes(), Instant::now() + LONG, job(sender.clone(), || true));
-        parked.end();
-        parked.park(parked.changes(), Instant::now(), job(sender, || true));
+        parked.park(parked.change_count(), Instant::now() + LONG, job(sender.clone(), || true));
+        parked.close_and_drop_jobs();
+        parked.park(parked.change_count(), Instant::now(), job(sender, || true));
         assert!(receiver.recv_timeout(LONG).is_err_and(|e| e == mpsc::RecvTimeoutError::Disconnected));
     }
 
     #[test]
     fn what_is_abandoned_is_neither_tried_nor_dropped() {
-        let parked = Parked::new("test", 1, &Timer::start().unwrap());
+        let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
-        parked.park(parked.changes(), Instant::now() + LONG, job(sender.clone(), || true));
-        parked.abandon(LONG);
-        parked.park(parked.changes(), Instant::now(), job(sender, || true));
-        parked.end();
+        parked.park(parked.change_count(), Instant::now() + LONG, job(sender.clone(), || true));
+        parked.leave_unanswered_for_next_daemon(LONG);
+        parked.park(parked.change_count(), Instant::now(), job(sender, || true));
+        parked.close_and_drop_jobs();
         assert_eq!(receiver.recv_timeout(Duration::from_millis(20)), Err(mpsc::RecvTimeoutError::Timeout));
     }
 }

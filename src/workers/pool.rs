@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-use super::shares::Shares;
+use super::shares::FairJobSlots;
 use crate::error::Result;
 use crate::sync::spawn;
 
 /// How long a thread waits for another job before it ends.
-const LINGER: Duration = Duration::from_secs(10);
+const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// The kinds of job. A pool limits the running jobs (*places*) of each kind separately, so no kind queues behind another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Work {
+pub(crate) enum PoolJobKind {
     /// A look-up, a listing, an open for reading or a short buffered read.
     Lookup,
     /// A long or direct read, which takes a buffer.
@@ -54,8 +54,8 @@ tables!(SharedPool { state });
 struct PoolState {
     /// The jobs that their tenant's share has admitted, and that wait for a thread.
     waiting: VecDeque<QueuedJob>,
-    /// The tenants' shares of the running jobs, for each kind of [`Work`].
-    shares: Vec<Shares<QueuedJob>>,
+    /// The tenants' shares of the running jobs, for each kind of [`PoolJobKind`].
+    shares: Vec<FairJobSlots<QueuedJob>>,
     arrivals: u64,
     /// For each unfinished job's number, the count of its unfinished parts: itself, and the jobs that it submitted.
     unfinished: BTreeMap<u64, usize>,
@@ -69,7 +69,7 @@ tables!(PoolState { waiting, shares, unfinished, idle });
 
 struct QueuedJob {
     number: u64,
-    work: Work,
+    work: PoolJobKind,
     tenant: Option<u32>,
     job: Job,
 }
@@ -92,31 +92,41 @@ impl Pool {
     /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
     pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
         let state = PoolState {
-            shares: [most; Work::Change as usize + 1].map(Shares::new).into(),
+            shares: [most; PoolJobKind::Change as usize + 1].map(FairJobSlots::new).into(),
             ..PoolState::default()
         };
         let shared = SharedPool { state: Mutex::new(state), done: Condvar::new() };
-        Pool { name: name.to_owned(), has_resident: false, linger: LINGER, shared: Arc::new(shared) }
+        Pool {
+            name: name.to_owned(),
+            has_resident: false,
+            linger: IDLE_THREAD_TIMEOUT,
+            shared: Arc::new(shared),
+        }
     }
 
     /// Lets a tenant run `depth` jobs of one kind at once, instead of the pool's general limit.
-    pub(super) fn with_depth(self, work: Work, depth: usize) -> Pool {
-        self.shared.state.lock().shares[work as usize] = Shares::new(depth);
+    pub(super) fn with_tenant_job_limit(self, work: PoolJobKind, depth: usize) -> Pool {
+        self.shared.state.lock().shares[work as usize] = FairJobSlots::new(depth);
         self
     }
 
     /// Starts a thread that the caller has already counted in `threads`.
     fn spawn(&self, number: usize, linger: Duration) -> Result<()> {
         let shared = Arc::clone(&self.shared);
-        spawn(&format!("{}-{number}", self.name), move || shared.work(linger))
+        spawn(&format!("{}-{number}", self.name), move || shared.run_jobs_until_idle(linger))
     }
 
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.run_for(None, Work::Change, job);
+        self.run_for(None, PoolJobKind::Change, job);
     }
 
     /// Runs a job within its tenant's share of the threads.
-    pub(crate) fn run_for(&self, tenant: Option<u32>, work: Work, job: impl FnOnce() + Send + 'static) {
+    pub(crate) fn run_for(
+        &self,
+        tenant: Option<u32>,
+        work: PoolJobKind,
+        job: impl FnOnce() + Send + 'static,
+    ) {
         let mut state = self.shared.state.lock();
         // A job that a job of this pool submits gets the same number, so that `settle` waits for both.
         let above = CURRENT_JOB
@@ -129,9 +139,9 @@ impl Pool {
         });
         *state.unfinished.entry(number).or_default() += 1;
         let given = QueuedJob { number, work, tenant, job: Box::new(job) };
-        let Some(given) = state.shares[work as usize].enter(tenant, given) else { return };
+        let Some(given) = state.shares[work as usize].admit_or_queue(tenant, given) else { return };
         state.waiting.push_back(given);
-        let places = state.shares.iter().map(Shares::taken).sum();
+        let places = state.shares.iter().map(FairJobSlots::taken).sum();
         let is_short = state.threads < places;
         state.threads += usize::from(is_short);
         let threads = state.threads;
@@ -145,12 +155,12 @@ impl Pool {
             if self.has_resident {
                 self.shared.state.lock().threads -= 1;
             } else {
-                self.shared.work(Duration::ZERO);
+                self.shared.run_jobs_until_idle(Duration::ZERO);
             }
         }
     }
 
-    pub(super) fn running(&self, work: Work) -> usize {
+    pub(super) fn running(&self, work: PoolJobKind) -> usize {
         self.shared.state.lock().shares[work as usize].taken()
     }
 
@@ -159,7 +169,7 @@ impl Pool {
     }
 
     /// Waits at most `wait` until all jobs that were submitted before this call are done.
-    pub(crate) fn settle(&self, wait: Duration) {
+    pub(crate) fn wait_for_submitted_jobs(&self, wait: Duration) {
         let mut state = self.shared.state.lock();
         let last = state.arrivals;
         let is_unsettled = |state: &mut PoolState| {
@@ -183,7 +193,7 @@ impl Drop for Pool {
 
 impl SharedPool {
     /// Runs jobs until none has come for `linger`.
-    fn work(&self, linger: Duration) {
+    fn run_jobs_until_idle(&self, linger: Duration) {
         let given = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
@@ -193,7 +203,7 @@ impl SharedPool {
                 job();
                 CURRENT_JOB.set(outer);
                 state = self.state.lock();
-                let next = state.shares[work as usize].leave(tenant);
+                let next = state.shares[work as usize].release_and_admit_next(tenant);
                 state.waiting.extend(next);
                 let parts = state.unfinished.entry(number).or_insert(1);
                 *parts -= 1;
@@ -265,7 +275,7 @@ mod tests {
             pool.run(move || _ = meeting.wait());
         }
         let next_thread = || {
-            pool.settle(LONG);
+            pool.wait_for_submitted_jobs(LONG);
             let (tell, told) = mpsc::channel();
             pool.run(move || tell.send(std::thread::current().id()).unwrap());
             told.recv_timeout(LONG).unwrap()
@@ -282,17 +292,22 @@ mod tests {
             let tell = tell.clone();
             pool.run_for(Some(tenant), work, move || tell.send(name).unwrap());
         };
-        pool.run_for(Some(1), Work::Change, move || _ = gate.recv());
-        run(1, Work::Change, "second");
-        run(1, Work::Change, "third");
-        for (tenant, work) in [(2, Work::Change), (1, Work::Load), (1, Work::Lookup), (1, Work::Name)] {
+        pool.run_for(Some(1), PoolJobKind::Change, move || _ = gate.recv());
+        run(1, PoolJobKind::Change, "second");
+        run(1, PoolJobKind::Change, "third");
+        for (tenant, work) in [
+            (2, PoolJobKind::Change),
+            (1, PoolJobKind::Load),
+            (1, PoolJobKind::Lookup),
+            (1, PoolJobKind::Name),
+        ] {
             run(tenant, work, "other");
             assert_eq!(told.recv_timeout(LONG), Ok("other"));
         }
         drop(open);
-        pool.settle(LONG);
+        pool.wait_for_submitted_jobs(LONG);
         assert_eq!(Vec::from_iter(told.try_iter()), ["second", "third"]);
-        assert_eq!(pool.running(Work::Change), 0);
+        assert_eq!(pool.running(PoolJobKind::Change), 0);
     }
 
     #[test]
@@ -300,11 +315,11 @@ mod tests {
         let pool = Pool::start("test", MOST).unwrap();
         let (open, gate) = mpsc::channel::<()>();
         pool.run(move || assert!(gate.recv().is_err()));
-        pool.settle(Duration::from_millis(1));
+        pool.wait_for_submitted_jobs(Duration::from_millis(1));
         assert_eq!(pool.shared.state.lock().unfinished.len(), 1, "it is cut off, and goes on");
         let (finish, last) = mpsc::channel::<()>();
         drop(open);
-        pool.settle(LONG);
+        pool.wait_for_submitted_jobs(LONG);
         pool.run(move || assert!(last.recv().is_err()));
         assert_eq!(pool.shared.state.lock().unfinished.len(), 1, "nobody waits for what comes later");
         drop(finish);
@@ -322,10 +337,10 @@ mod tests {
         });
         told.recv_timeout(LONG).unwrap();
         assert_eq!(pool.shared.state.lock().arrivals, 1, "it is a part of the first");
-        pool.settle(Duration::from_millis(1));
+        pool.wait_for_submitted_jobs(Duration::from_millis(1));
         assert!(!pool.shared.state.lock().unfinished.is_empty());
         drop(finish);
-        pool.settle(LONG);
+        pool.wait_for_submitted_jobs(LONG);
         assert!(pool.shared.state.lock().unfinished.is_empty());
     }
 }

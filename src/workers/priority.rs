@@ -5,7 +5,7 @@
 
 use std::cell::Cell;
 
-use crate::at_once::EVENT_LOOPS;
+use crate::at_once::EVENT_LOOP_THREAD_PREFIX;
 use crate::os::process;
 
 const EVENT_LOOP_NICE: i32 = -15;
@@ -17,7 +17,7 @@ thread_local! {
 /// Raises the calling thread's priority once, if it is an event loop. That needs CAP_SYS_NICE or RLIMIT_NICE.
 pub(super) fn raise_event_loop() {
     if !IS_DECIDED.replace(true)
-        && std::thread::current().name().is_some_and(|name| name.starts_with(EVENT_LOOPS))
+        && std::thread::current().name().is_some_and(|name| name.starts_with(EVENT_LOOP_THREAD_PREFIX))
         && let Err(e) = process::raise_thread_priority(EVENT_LOOP_NICE)
     {
         log::debug!("cannot raise the event loop's priority: {e}");

@@ -3,30 +3,30 @@
 use std::fs::{read_dir, read_to_string};
 use std::path::PathBuf;
 
-use crate::at_once::EVENT_LOOPS;
+use crate::at_once::EVENT_LOOP_THREAD_PREFIX;
 
 /// A thread of this process, as the path of its directory in /proc.
-pub(crate) struct Thread(PathBuf);
+pub(crate) struct ProcThread(PathBuf);
 
 #[derive(PartialEq)]
-enum Activity {
+enum ThreadActivity {
     Running,
     AwaitingRequest,
     Waiting,
 }
 
-impl Thread {
+impl ProcThread {
     /// A daemon that is neither root nor dumpable cannot open its own `syscall`. `wchan` then names the kernel function that it sleeps in.
-    fn activity(&self) -> Option<Activity> {
+    fn activity(&self) -> Option<ThreadActivity> {
         let text =
             read_to_string(self.0.join("syscall")).or_else(|_| read_to_string(self.0.join("wchan"))).ok()?;
         Some(match text.split_once(' ').map_or(text.trim(), |(call, _)| call) {
-            "running" => Activity::Running,
-            "0" if !text.contains(' ') => Activity::Running,
+            "running" => ThreadActivity::Running,
+            "0" if !text.contains(' ') => ThreadActivity::Running,
             call if call == libc::SYS_read.to_string() || call.starts_with("fuse_dev") => {
-                Activity::AwaitingRequest
+                ThreadActivity::AwaitingRequest
             }
-            _ => Activity::Waiting,
+            _ => ThreadActivity::Waiting,
         })
     }
 
@@ -36,31 +36,32 @@ impl Thread {
 
     /// Also true of a thread that an event loop has just started: it has the loop's name until it first runs.
     fn is_event_loop(&self) -> bool {
-        read_to_string(self.0.join("comm")).is_ok_and(|name| name.starts_with(EVENT_LOOPS))
+        read_to_string(self.0.join("comm")).is_ok_and(|name| name.starts_with(EVENT_LOOP_THREAD_PREFIX))
     }
 
     /// Whether the thread is an event loop that is not waiting in read(2) for the next request.
     pub(crate) fn may_have_request(&self) -> bool {
-        self.activity().is_some_and(|activity| activity != Activity::AwaitingRequest) && self.is_event_loop()
+        self.activity().is_some_and(|activity| activity != ThreadActivity::AwaitingRequest)
+            && self.is_event_loop()
     }
 
     /// Whether the thread sleeps for another reason than the next request. Waiting for a processor does not count.
     pub(crate) fn is_blocked(&self) -> bool {
-        self.activity() == Some(Activity::Waiting)
+        self.activity() == Some(ThreadActivity::Waiting)
     }
 }
 
 /// The calling thread's id, as /proc has it. That may be the /proc of another PID namespace.
-pub(super) fn own_id() -> u32 {
-    let shown = std::fs::read_link("/proc/thread-self").ok().and_then(|path| Thread(path).id());
+pub(super) fn own_thread_id() -> u32 {
+    let shown = std::fs::read_link("/proc/thread-self").ok().and_then(|path| ProcThread(path).id());
     shown.unwrap_or_else(|| rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned())
 }
 
 /// The threads that are named as event loops.
-pub(crate) fn event_loops() -> Vec<Thread> {
+pub(crate) fn event_loops() -> Vec<ProcThread> {
     let threads =
-        read_dir("/proc/self/task").into_iter().flatten().flatten().map(|thread| Thread(thread.path()));
-    threads.filter(Thread::is_event_loop).collect()
+        read_dir("/proc/self/task").into_iter().flatten().flatten().map(|thread| ProcThread(thread.path()));
+    threads.filter(ProcThread::is_event_loop).collect()
 }
 
 #[cfg(test)]
@@ -70,7 +71,7 @@ mod tests {
     #[test]
     fn a_loop_is_seen_without_its_syscall_file() {
         let dir = tempfile::tempdir().unwrap();
-        let thread = Thread(dir.path().to_owned());
+        let thread = ProcThread(dir.path().to_owned());
         std::fs::write(dir.path().join("comm"), "fuser-0\n").unwrap();
         for (file, text, awaits, is_blocked) in [
             ("wchan", "0".to_owned(), false, false),
@@ -88,7 +89,7 @@ mod tests {
     #[test]
     fn a_new_worker_is_not_waited_for_once_it_has_its_own_name() {
         let dir = tempfile::tempdir().unwrap();
-        let thread = Thread(dir.path().to_owned());
+        let thread = ProcThread(dir.path().to_owned());
         std::fs::write(dir.path().join("syscall"), "running\n").unwrap();
         for (name, may_have_request) in [("fuser-0\n", true), ("fencefs-work-2\n", false)] {
             std::fs::write(dir.path().join("comm"), name).unwrap();

@@ -15,38 +15,38 @@ thread_local! {
 
 /// The request that a thread works for, if any.
 #[derive(Clone)]
-pub(crate) struct Context(Option<Arc<dyn Request>>);
+pub(crate) struct RequestContext(Option<Arc<dyn Request>>);
 
 /// Makes a request the current one of its thread until it is dropped.
-pub(crate) struct Entered(Option<Arc<dyn Request>>);
+pub(crate) struct CurrentRequestGuard(Option<Arc<dyn Request>>);
 
-impl Context {
-    pub(crate) fn begin(request: impl Request + 'static) -> Context {
-        Context(Some(Arc::new(request)))
+impl RequestContext {
+    pub(crate) fn begin(request: impl Request + 'static) -> RequestContext {
+        RequestContext(Some(Arc::new(request)))
     }
 
-    pub(crate) fn current() -> Context {
-        Context(CURRENT.with_borrow(Clone::clone))
+    pub(crate) fn current() -> RequestContext {
+        RequestContext(CURRENT.with_borrow(Clone::clone))
     }
 
     pub(super) fn tenant(&self) -> Option<u32> {
         self.0.as_ref()?.tenant()
     }
 
-    pub(crate) fn enter(self) -> Entered {
-        Entered(CURRENT.replace(self.0))
+    pub(crate) fn enter(self) -> CurrentRequestGuard {
+        CurrentRequestGuard(CURRENT.replace(self.0))
     }
 }
 
-impl Drop for Entered {
+impl Drop for CurrentRequestGuard {
     fn drop(&mut self) {
         CURRENT.set(self.0.take());
     }
 }
 
 /// Wraps a job so that it runs with the caller's current request, on whichever thread.
-pub(crate) fn carry(job: impl FnOnce() + Send + 'static) -> impl FnOnce() + Send + 'static {
-    let context = Context::current();
+pub(crate) fn bind_to_current_request(job: impl FnOnce() + Send + 'static) -> impl FnOnce() + Send + 'static {
+    let context = RequestContext::current();
     move || {
         let _request = context.enter();
         job();

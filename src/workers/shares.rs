@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 /// The depth allows one transfer buffer for each so many bytes of the daemon's memory limit.
-const MEMORY_FOR_A_BUFFER: u64 = 64 << 20;
+const MEMORY_LIMIT_PER_BUFFER: u64 = 64 << 20;
 
 /// How many threads and buffers one tenant may use at once on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Depth {
+pub(crate) struct TenantConcurrency {
     pub(crate) threads: usize,
     /// The number of transfers, of up to 1 MiB each, that the daemon copies at once.
     pub(crate) buffers: usize,
@@ -19,43 +19,43 @@ pub(crate) struct Depth {
     pub(crate) write_bytes: usize,
 }
 
-impl Depth {
-    pub(crate) fn of_host() -> Depth {
-        fail::fail_point!("workers.little_memory", |_| Depth::new(1, 0));
+impl TenantConcurrency {
+    pub(crate) fn of_host() -> TenantConcurrency {
+        fail::fail_point!("workers.little_memory", |_| TenantConcurrency::new(1, 0));
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Depth::new(processors, crate::os::memory::limit().map_or(u64::MAX, |limit| limit.bytes))
+        TenantConcurrency::new(processors, crate::os::memory::limit().map_or(u64::MAX, |limit| limit.bytes))
     }
 
-    fn new(processors: usize, memory_bytes: u64) -> Depth {
+    fn new(processors: usize, memory_bytes: u64) -> TenantConcurrency {
         let threads = (8 * processors).clamp(64, 256);
-        let buffers = (memory_bytes / MEMORY_FOR_A_BUFFER).clamp(16, threads as u64) as usize;
+        let buffers = (memory_bytes / MEMORY_LIMIT_PER_BUFFER).clamp(16, threads as u64) as usize;
         let write_bytes = (memory_bytes / 8).clamp(32 << 20, 2 << 30) as usize;
-        Depth { threads, buffers, write_bytes }
+        TenantConcurrency { threads, buffers, write_bytes }
     }
 }
 
 /// Returns whether a tenant that has `own` of the `taken` places gets another.
-pub(crate) fn may_take(depth: usize, own: usize, taken: usize) -> bool {
+pub(crate) fn may_tenant_take_slot(depth: usize, own: usize, taken: usize) -> bool {
     own + taken < 2 * depth
 }
 
 /// The places for one kind of job, and the jobs that wait for one.
-pub(super) struct Shares<Job> {
+pub(super) struct FairJobSlots<Job> {
     depth: usize,
     taken: usize,
     arrivals: u64,
-    tenants: BTreeMap<Option<u32>, Share<Job>>,
+    tenants: BTreeMap<Option<u32>, TenantJobSlots<Job>>,
 }
 
-struct Share<Job> {
+struct TenantJobSlots<Job> {
     taken: usize,
     /// The jobs without a place, with the numbers of their arrival.
     held: VecDeque<(u64, Job)>,
 }
 
-impl<Job> Shares<Job> {
+impl<Job> FairJobSlots<Job> {
     pub(super) fn new(depth: usize) -> Self {
-        Shares { depth, taken: 0, arrivals: 0, tenants: BTreeMap::new() }
+        FairJobSlots { depth, taken: 0, arrivals: 0, tenants: BTreeMap::new() }
     }
 
     pub(super) fn taken(&self) -> usize {
@@ -63,9 +63,10 @@ impl<Job> Shares<Job> {
     }
 
     /// Returns the job if it gets a place now, and otherwise holds it.
-    pub(super) fn enter(&mut self, tenant: Option<u32>, job: Job) -> Option<Job> {
-        let share = self.tenants.entry(tenant).or_insert_with(|| Share { taken: 0, held: VecDeque::new() });
-        if !may_take(self.depth, share.taken, self.taken) {
+    pub(super) fn admit_or_queue(&mut self, tenant: Option<u32>, job: Job) -> Option<Job> {
+        let share =
+            self.tenants.entry(tenant).or_insert_with(|| TenantJobSlots { taken: 0, held: VecDeque::new() });
+        if !may_tenant_take_slot(self.depth, share.taken, self.taken) {
             self.arrivals += 1;
             share.held.push_back((self.arrivals, job));
             return None;
@@ -76,15 +77,16 @@ impl<Job> Shares<Job> {
     }
 
     /// Frees a tenant's place. Returns the job that gets it: the oldest held job of the tenant with the fewest places.
-    pub(super) fn leave(&mut self, tenant: Option<u32>) -> Option<Job> {
+    pub(super) fn release_and_admit_next(&mut self, tenant: Option<u32>) -> Option<Job> {
         let share = self.tenants.get_mut(&tenant)?;
         share.taken -= 1;
         self.taken -= 1;
         if share.taken == 0 && share.held.is_empty() {
             self.tenants.remove(&tenant);
         }
-        let is_due =
-            |share: &&mut Share<Job>| !share.held.is_empty() && may_take(self.depth, share.taken, self.taken);
+        let is_due = |share: &&mut TenantJobSlots<Job>| {
+            !share.held.is_empty() && may_tenant_take_slot(self.depth, share.taken, self.taken)
+        };
         let next =
             self.tenants.values_mut().filter(is_due).min_by_key(|share| (share.taken, share.held[0].0))?;
         next.taken += 1;
@@ -106,18 +108,21 @@ mod tests {
             (384, 128, 256, 16, 32),
         ] {
             let write_bytes = write_mib << 20;
-            assert_eq!(Depth::new(processors, mib << 20), Depth { threads, buffers, write_bytes });
+            assert_eq!(
+                TenantConcurrency::new(processors, mib << 20),
+                TenantConcurrency { threads, buffers, write_bytes }
+            );
         }
     }
 
     #[test]
     fn busy_tenants_come_to_equal_shares_and_leave_room_for_another() {
-        let mut shares = Shares::new(12);
+        let mut shares = FairJobSlots::new(12);
         let mut running = VecDeque::new();
         let places =
             |running: &VecDeque<u32>| [0, 1, 2].map(|n| running.iter().filter(|it| **it == n).count());
         for tenant in 0..3 {
-            running.extend((0..100).filter_map(|_| shares.enter(Some(tenant), tenant)));
+            running.extend((0..100).filter_map(|_| shares.admit_or_queue(Some(tenant), tenant)));
         }
         assert_eq!(places(&running), [12, 6, 3]);
         for ended in 0..300 {
@@ -125,8 +130,8 @@ mod tests {
                 assert_eq!(places(&running), [6, 6, 6]);
             }
             let tenant = running.pop_front().unwrap();
-            running.extend(shares.leave(Some(tenant)));
-            assert!(may_take(12, 0, shares.taken()));
+            running.extend(shares.release_and_admit_next(Some(tenant)));
+            assert!(may_tenant_take_slot(12, 0, shares.taken()));
         }
         assert!(running.is_empty() && shares.tenants.is_empty());
     }

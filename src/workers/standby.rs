@@ -4,9 +4,9 @@
 //! processor, with cold caches. So the number of active loops follows the load:
 //!
 //! 1. Each loop counts the beginning and the end of its requests ([`LoopCounts`]).
-//! 2. Once most loops have been idle for a while ([`SurplusScore`]), one *stands by*: it sleeps instead of reading requests.
-//! 3. While a loop stands by, the timer checks whether requests queue up, and wakes one loop if they do ([`Checks`]).
-//! 4. The checks end while no requests come, and the next request restarts them ([`RestartFlag`]).
+//! 2. Once most loops have been idle for a while ([`SurplusLoopScore`]), one *stands by*: it sleeps instead of reading requests.
+//! 3. While a loop stands by, the timer checks whether requests queue up, and wakes one loop if they do ([`RequestBacklogChecker`]).
+//! 4. The checks end while no requests come, and the next request restarts them ([`RestartChecksFlag`]).
 
 use std::cell::OnceCell;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -16,35 +16,35 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::proc_task::{self, Thread};
+use super::proc_task::{self, ProcThread};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The time until the next check, after one that found requests queued.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// The checks end after this many in a row have seen no request.
-const QUIET_CHECKS: u32 = 20;
-/// A loop stands by at this score. A request adds 1 to it if most loops are idle, and else takes off `BUSY_PENALTY`.
-const MOST_SURPLUS: u32 = 32;
-const BUSY_PENALTY: u32 = 4;
+const IDLE_CHECKS_BEFORE_STOP: u32 = 20;
+/// A loop stands by at this score. A request adds 1 to it if most loops are idle, and else takes off `SURPLUS_PENALTY_WHEN_BUSY`.
+const SURPLUS_SCORE_TO_STAND_BY: u32 = 32;
+const SURPLUS_PENALTY_WHEN_BUSY: u32 = 4;
 
 /// Decides which event loops of a mount sleep. A request takes the lock only to restart the checks or to stand by.
-pub(crate) struct Standby {
+pub(crate) struct EventLoopStandby {
     /// This many loops never stand by.
     least_active: usize,
     counts: LoopCounts,
-    surplus: SurplusScore,
-    restart_flag: RestartFlag,
+    surplus: SurplusLoopScore,
+    restart_flag: RestartChecksFlag,
     state: Mutex<SleepingLoops>,
     woken: Condvar,
 }
 
-tables!(Standby { state });
+tables!(EventLoopStandby { state });
 
 #[derive(Default)]
 struct SleepingLoops {
     /// The thread ids of the loops that stand by, in the order in which they fell asleep.
     sleeping: Vec<u32>,
-    /// The number of [`Recall`]s. No loop stands by while there is one.
+    /// The number of [`AllLoopsAwakeGuard`]s. No loop stands by while there is one.
     recalls: usize,
     are_checks_running: bool,
 }
@@ -109,15 +109,16 @@ fn are_most_busy(busy_loops: usize, active_loops: usize) -> bool {
 
 /// A score that rises while there are more active loops than the requests need. Concurrent updates may be lost.
 #[derive(Default)]
-struct SurplusScore(AtomicU32);
+struct SurplusLoopScore(AtomicU32);
 
-impl SurplusScore {
-    /// Scores a request that has ended. Returns whether the score has reached [`MOST_SURPLUS`], and then restarts it.
+impl SurplusLoopScore {
+    /// Scores a request that has ended. Returns whether the score has reached [`SURPLUS_SCORE_TO_STAND_BY`], and then restarts it.
     fn score_request(&self, were_most_busy: bool) -> bool {
         let before = self.0.load(Relaxed);
-        let score = if were_most_busy { before.saturating_sub(BUSY_PENALTY) } else { before + 1 };
-        self.0.store(score % MOST_SURPLUS, Relaxed);
-        score == MOST_SURPLUS
+        let score =
+            if were_most_busy { before.saturating_sub(SURPLUS_PENALTY_WHEN_BUSY) } else { before + 1 };
+        self.0.store(score % SURPLUS_SCORE_TO_STAND_BY, Relaxed);
+        score == SURPLUS_SCORE_TO_STAND_BY
     }
 
     fn reset(&self) {
@@ -127,9 +128,9 @@ impl SurplusScore {
 
 /// Set when the checks end although a loop stands by. It spares all other requests the lock.
 #[derive(Default)]
-struct RestartFlag(AtomicBool);
+struct RestartChecksFlag(AtomicBool);
 
-impl RestartFlag {
+impl RestartChecksFlag {
     fn set(&self, must_restart: bool) {
         self.0.store(must_restart, SeqCst);
     }
@@ -145,20 +146,20 @@ impl RestartFlag {
 }
 
 /// Keeps all loops reading requests until it is dropped.
-pub(crate) struct Recall(Arc<Standby>);
+pub(crate) struct AllLoopsAwakeGuard(Arc<EventLoopStandby>);
 
-impl Drop for Recall {
+impl Drop for AllLoopsAwakeGuard {
     fn drop(&mut self) {
         self.0.state.lock().recalls -= 1;
     }
 }
 
 /// Wakes all loops for good when a loop's thread ends. That means that the connection has ended, which each must read.
-struct LoopExitGuard(Weak<Standby>);
+struct LoopExitGuard(Weak<EventLoopStandby>);
 
 impl Drop for LoopExitGuard {
     fn drop(&mut self) {
-        std::mem::forget(self.0.upgrade().map(Standby::recall_all));
+        std::mem::forget(self.0.upgrade().map(EventLoopStandby::keep_all_loops_awake));
     }
 }
 
@@ -166,19 +167,19 @@ thread_local! {
     static EXIT_GUARD: OnceCell<LoopExitGuard> = const { OnceCell::new() };
 }
 
-impl Standby {
-    pub(super) fn new(least_active: usize) -> Standby {
-        Standby {
+impl EventLoopStandby {
+    pub(super) fn new(least_active: usize) -> EventLoopStandby {
+        EventLoopStandby {
             least_active,
             counts: LoopCounts::default(),
-            surplus: SurplusScore::default(),
-            restart_flag: RestartFlag::default(),
+            surplus: SurplusLoopScore::default(),
+            restart_flag: RestartChecksFlag::default(),
             state: Mutex::default(),
             woken: Condvar::new(),
         }
     }
 
-    /// Notes that the calling loop has read a request. Returns whether the caller must start the [`Checks`].
+    /// Notes that the calling loop has read a request. Returns whether the caller must start the [`RequestBacklogChecker`].
     pub(super) fn begin_request(self: &Arc<Self>) -> bool {
         self.register_loop_once();
         self.counts.begin_request();
@@ -206,7 +207,7 @@ impl Standby {
 
     /// Puts the calling loop to sleep until it is woken, unless it is needed. Calls `start_checks` first if none run.
     pub(super) fn stand_by(&self, start_checks: impl FnOnce()) {
-        let own_id = proc_task::own_id();
+        let own_id = proc_task::own_thread_id();
         let mut state = self.state.lock();
         if state.recalls > 0 || self.counts.active() <= self.least_active {
             return;
@@ -229,12 +230,12 @@ impl Standby {
     }
 
     /// Wakes all loops, and keeps them reading requests until the result is dropped.
-    pub(crate) fn recall_all(self: Arc<Self>) -> Recall {
+    pub(crate) fn keep_all_loops_awake(self: Arc<Self>) -> AllLoopsAwakeGuard {
         let mut state = self.state.lock();
         state.recalls += 1;
         self.wake_loops(&mut state, usize::MAX);
         drop(state);
-        Recall(self)
+        AllLoopsAwakeGuard(self)
     }
 
     /// Ends the checks, unless a request has begun while a loop stands by. Returns whether they have ended.
@@ -247,19 +248,19 @@ impl Standby {
     }
 
     /// Whether only one loop reads from the connection.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn has_one_active_loop(&self) -> bool {
         self.counts.has_one_active()
     }
 
     /// Whether this event loop stands by, and so has no request.
-    pub(crate) fn is_standing_by(&self, event_loop: &Thread) -> bool {
+    pub(crate) fn is_standing_by(&self, event_loop: &ProcThread) -> bool {
         event_loop.id().is_some_and(|id| self.state.lock().sleeping.contains(&id))
     }
 }
 
 /// The timer's task that wakes a sleeping loop when requests queue up.
-pub(super) struct Checks {
-    standby: Arc<Standby>,
+pub(super) struct RequestBacklogChecker {
+    standby: Arc<EventLoopStandby>,
     progress: RequestProgress,
     /// Whether the last check found requests queued, and woke no loop.
     was_behind: bool,
@@ -288,19 +289,19 @@ impl RequestProgress {
         self.last_progress.elapsed() > RECHECK_INTERVAL
     }
 
-    fn is_at_rest(&self) -> bool {
-        self.quiet_checks >= QUIET_CHECKS
+    fn has_been_idle_long_enough(&self) -> bool {
+        self.quiet_checks >= IDLE_CHECKS_BEFORE_STOP
     }
 }
 
-impl Checks {
-    pub(super) fn new(standby: &Arc<Standby>) -> Checks {
+impl RequestBacklogChecker {
+    pub(super) fn new(standby: &Arc<EventLoopStandby>) -> RequestBacklogChecker {
         let progress = RequestProgress {
             ended_requests: standby.counts.ended_requests(),
             last_progress: Instant::now(),
             quiet_checks: 0,
         };
-        Checks { standby: Arc::clone(standby), progress, was_behind: false }
+        RequestBacklogChecker { standby: Arc::clone(standby), progress, was_behind: false }
     }
 
     /// Wakes a loop if two checks in a row find most loops busy and a request unread. Calls `on_stall` first if no
@@ -326,7 +327,7 @@ impl Checks {
         }
         self.was_behind = is_behind && !must_wake;
 
-        if state.sleeping.is_empty() || self.progress.is_at_rest() {
+        if state.sleeping.is_empty() || self.progress.has_been_idle_long_enough() {
             return if standby.try_end_checks(&mut state) { None } else { Some(CHECK_INTERVAL) };
         }
         Some(if is_behind { RECHECK_INTERVAL } else { CHECK_INTERVAL })
@@ -341,8 +342,8 @@ mod tests {
     use super::*;
 
     /// Makes two loops: the caller, and a thread that stands by. The thread ends once it is woken and the sender is dropped.
-    fn one_standing_by() -> (Arc<Standby>, JoinHandle<()>, mpsc::Sender<()>) {
-        let standby = Arc::new(Standby::new(1));
+    fn one_standing_by() -> (Arc<EventLoopStandby>, JoinHandle<()>, mpsc::Sender<()>) {
+        let standby = Arc::new(EventLoopStandby::new(1));
         standby.begin_request();
         assert!(!standby.end_request(), "the only loop stays");
         let own = Arc::clone(&standby);
@@ -350,20 +351,20 @@ mod tests {
         let (end, ended) = mpsc::channel();
         let other = std::thread::spawn(move || {
             let is_surplus = |_: &u32| !own.begin_request() && own.end_request();
-            assert_eq!((1..100).find(is_surplus), Some(MOST_SURPLUS));
+            assert_eq!((1..100).find(is_surplus), Some(SURPLUS_SCORE_TO_STAND_BY));
             own.stand_by(|| started.send(()).unwrap());
             ended.recv().unwrap_err();
         });
         sleeps.recv().unwrap();
-        assert!(standby.is_alone());
+        assert!(standby.has_one_active_loop());
         (standby, other, end)
     }
 
     #[test]
     fn a_loop_is_called_only_when_requests_queue_behind_a_busy_one() {
         let (standby, other, end) = one_standing_by();
-        let mut checks = Checks::new(&standby);
-        let mut check = |has_unread| (checks.run(|| has_unread, || ()), standby.is_alone());
+        let mut checks = RequestBacklogChecker::new(&standby);
+        let mut check = |has_unread| (checks.run(|| has_unread, || ()), standby.has_one_active_loop());
         assert_eq!([true, true].map(&mut check), [(Some(CHECK_INTERVAL), true); 2], "the loop is waking");
         standby.begin_request();
         let [calm, behind] = [CHECK_INTERVAL, RECHECK_INTERVAL].map(|pause| (Some(pause), true));
@@ -376,11 +377,11 @@ mod tests {
     #[test]
     fn the_checks_end_at_rest_and_the_next_request_starts_them() {
         let (standby, other, end) = one_standing_by();
-        let mut checks = Checks::new(&standby);
+        let mut checks = RequestBacklogChecker::new(&standby);
         let pauses = std::iter::from_fn(|| checks.run(|| false, || ()));
-        assert_eq!(pauses.take(100).count() as u32, QUIET_CHECKS - 1);
+        assert_eq!(pauses.take(100).count() as u32, IDLE_CHECKS_BEFORE_STOP - 1);
         assert_eq!([(); 2].map(|()| standby.begin_request()), [true, false]);
-        drop((end, standby.recall_all()));
+        drop((end, standby.keep_all_loops_awake()));
         other.join().unwrap();
     }
 

@@ -14,32 +14,32 @@ type Task = Box<dyn FnMut() -> Option<Duration> + Send>;
 
 /// Identifies a scheduled task, and orders tasks by their time and then by their arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Alarm(Instant, u64);
+pub(crate) struct TimerTaskKey(Instant, u64);
 
-impl Alarm {
+impl TimerTaskKey {
     pub(super) fn due(self) -> Instant {
         self.0
     }
 }
 
 /// The handle of the timer's thread, which ends when this is dropped.
-pub(crate) struct Timer(Arc<(Mutex<Schedule>, Condvar)>);
+pub(crate) struct Timer(Arc<(Mutex<TimerSchedule>, Condvar)>);
 
 tables!(Timer { 0 });
 
 #[derive(Default)]
-struct Schedule {
-    tasks: BTreeMap<Alarm, Task>,
+struct TimerSchedule {
+    tasks: BTreeMap<TimerTaskKey, Task>,
     arrivals: u64,
     ended: bool,
 }
 
-tables!(Schedule { tasks });
+tables!(TimerSchedule { tasks });
 
-impl Schedule {
-    fn add(&mut self, due: Instant, task: Task) -> Alarm {
+impl TimerSchedule {
+    fn add(&mut self, due: Instant, task: Task) -> TimerTaskKey {
         self.arrivals += 1;
-        let alarm = Alarm(due, self.arrivals);
+        let alarm = TimerTaskKey(due, self.arrivals);
         self.tasks.insert(alarm, task);
         alarm
     }
@@ -53,7 +53,7 @@ impl Timer {
         Ok(Arc::new(timer))
     }
 
-    pub(crate) fn once(&self, due: Instant, job: impl FnOnce() + Send + 'static) -> Alarm {
+    pub(crate) fn once(&self, due: Instant, job: impl FnOnce() + Send + 'static) -> TimerTaskKey {
         let mut job = Some(job);
         self.add(
             due,
@@ -70,11 +70,11 @@ impl Timer {
     }
 
     /// Drops a job, unless it has begun.
-    pub(super) fn cancel(&self, alarm: Alarm) {
+    pub(super) fn cancel(&self, alarm: TimerTaskKey) {
         let _dropped_unlocked = self.0.0.lock().tasks.remove(&alarm);
     }
 
-    fn add(&self, due: Instant, task: Task) -> Alarm {
+    fn add(&self, due: Instant, task: Task) -> TimerTaskKey {
         let (schedule, changed) = &*self.0;
         let alarm = schedule.lock().add(due, task);
         changed.notify_one();
@@ -90,7 +90,7 @@ impl Drop for Timer {
     }
 }
 
-fn run(schedule: &Mutex<Schedule>, changed: &Condvar) {
+fn run(schedule: &Mutex<TimerSchedule>, changed: &Condvar) {
     let mut schedule = schedule.lock();
     while !schedule.ended {
         let Some(first) = schedule.tasks.first_entry() else {

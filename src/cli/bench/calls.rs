@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, RawDir, Stat};
 use rustix::io::Errno;
 
-use crate::cli::cannot;
+use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
 
 /// The alignment that O_DIRECT needs, and the size of a small read.
@@ -61,7 +61,7 @@ pub(super) struct Style {
 }
 
 /// One thread's buffers.
-pub(super) struct Client<'a> {
+pub(super) struct BenchWorker<'a> {
     style: Style,
     /// The content of every value. It is not empty.
     content: &'a [u8],
@@ -69,17 +69,17 @@ pub(super) struct Client<'a> {
     temporary: Vec<u8>,
 }
 
-impl<'a> Client<'a> {
+impl<'a> BenchWorker<'a> {
     /// Places an aligned copy of `content` in `memory`.
     pub(super) fn new(style: Style, content: &'a [u8], memory: &'a mut Vec<u8>) -> Self {
         *memory = vec![0; content.len() + PAGE_BYTES];
         let start = memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
         let buffer = &mut memory[start..start + content.len()];
         buffer.copy_from_slice(content);
-        Client { style, content, buffer, temporary: Vec::with_capacity(PAGE_BYTES) }
+        BenchWorker { style, content, buffer, temporary: Vec::with_capacity(PAGE_BYTES) }
     }
 
-    pub(super) fn call(&mut self, operation: Operation, key: &CStr) -> Result<()> {
+    pub(super) fn run_operation(&mut self, operation: Operation, key: &CStr) -> Result<()> {
         let path = path_of(key);
         match operation {
             Operation::Put => look_up_missing(key).and_then(|()| self.write(path)),
@@ -90,8 +90,8 @@ impl<'a> Client<'a> {
             Operation::Stat => self.check_length(stat(key), path),
             Operation::LookupMissing => look_up_missing(key),
             Operation::Readdir => {
-                let names = count_names(path).map_err(cannot("list", path))?;
-                require(names == self.style.names, path, "has the wrong number of names")
+                let names = count_names(path).map_err(os_error_mapper("list", path))?;
+                require_or_report_corrupt(names == self.style.names, path, "has the wrong number of names")
             }
             Operation::Unlink => unlink(path),
             Operation::CreateUnlink => {
@@ -101,7 +101,7 @@ impl<'a> Client<'a> {
     }
 
     /// Whether the whole of the last value that was read is right. A timed read compares only the last byte.
-    pub(super) fn is_intact(&self) -> bool {
+    pub(super) fn is_last_read_value_intact(&self) -> bool {
         self.buffer == self.content
     }
 
@@ -118,32 +118,37 @@ impl<'a> Client<'a> {
         self.temporary.extend_from_slice(b".tmp");
         let temporary = Path::new(OsStr::from_bytes(&self.temporary));
         let fd = create(temporary, self.flags())?;
-        let written = rustix::io::write(&fd, self.buffer).map_err(cannot("write", temporary))?;
-        require(written == self.buffer.len(), temporary, "was written only in part")?;
+        let written = rustix::io::write(&fd, self.buffer).map_err(os_error_mapper("write", temporary))?;
+        require_or_report_corrupt(written == self.buffer.len(), temporary, "was written only in part")?;
         if self.style.fsync {
-            rustix::fs::fsync(&fd).map_err(cannot("sync", temporary))?;
+            rustix::fs::fsync(&fd).map_err(os_error_mapper("sync", temporary))?;
         }
         close(fd, temporary)?;
-        fs::rename(temporary, path).map_err(cannot("rename", temporary))
+        fs::rename(temporary, path).map_err(os_error_mapper("rename", temporary))
     }
 
     fn read(&mut self, key: &CStr, fill: fn(&OwnedFd, &mut [u8]) -> io::Result<usize>) -> Result<()> {
         let path = path_of(key);
-        let fd = rustix::fs::openat(CWD, key, self.flags(), Mode::empty()).map_err(cannot("open", path))?;
+        let fd = rustix::fs::openat(CWD, key, self.flags(), Mode::empty())
+            .map_err(os_error_mapper("open", path))?;
         if self.style.fstat {
             self.check_length(fstat(&fd), path)?;
         }
         let last = self.content.len() - 1;
         self.buffer[last] = !self.content[last];
-        let length = fill(&fd, self.buffer).map_err(cannot("read", path))?;
+        let length = fill(&fd, self.buffer).map_err(os_error_mapper("read", path))?;
         let is_right = length == self.content.len() && self.buffer[last] == self.content[last];
-        require(is_right, path, "does not hold what was written")?;
+        require_or_report_corrupt(is_right, path, "does not hold what was written")?;
         close(fd, path)
     }
 
     fn check_length(&self, found: Result<Stat, Errno>, path: &Path) -> Result<()> {
-        let length = found.map_err(cannot("stat", path))?.st_size;
-        require(usize::try_from(length) == Ok(self.content.len()), path, "has the wrong length")
+        let length = found.map_err(os_error_mapper("stat", path))?.st_size;
+        require_or_report_corrupt(
+            usize::try_from(length) == Ok(self.content.len()),
+            path,
+            "has the wrong length",
+        )
     }
 }
 
@@ -151,7 +156,7 @@ fn path_of(key: &CStr) -> &Path {
     Path::new(OsStr::from_bytes(key.to_bytes()))
 }
 
-fn require(is_so: bool, path: &Path, fault: &str) -> Result<()> {
+fn require_or_report_corrupt(is_so: bool, path: &Path, fault: &str) -> Result<()> {
     if is_so { Ok(()) } else { Err(Error::new(Kind::Corrupt, format!("{} {fault}", path.display()))) }
 }
 
@@ -167,7 +172,7 @@ fn fstat(fd: &OwnedFd) -> Result<Stat, Errno> {
 fn look_up_missing(key: &CStr) -> Result<()> {
     match rustix::fs::access(key, Access::EXISTS) {
         Err(Errno::NOENT) => Ok(()),
-        found => Err(cannot("use the new key", path_of(key))(found.err().unwrap_or(Errno::EXIST))),
+        found => Err(os_error_mapper("use the new key", path_of(key))(found.err().unwrap_or(Errno::EXIST))),
     }
 }
 
@@ -180,17 +185,17 @@ fn make_directories(path: &Path) -> Result<()> {
     }
     match fs::create_dir(path) {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists && stat(path).is_ok() => Ok(()),
-        made => made.map_err(cannot("create", path)),
+        made => made.map_err(os_error_mapper("create", path)),
     }
 }
 
 fn create(path: &Path, flags: OFlags) -> Result<OwnedFd> {
     let flags = flags | OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY;
-    rustix::fs::openat(CWD, path, flags, Mode::from(0o644)).map_err(cannot("create", path))
+    rustix::fs::openat(CWD, path, flags, Mode::from(0o644)).map_err(os_error_mapper("create", path))
 }
 
 pub(super) fn unlink(path: &Path) -> Result<()> {
-    fs::remove_file(path).map_err(cannot("delete", path))
+    fs::remove_file(path).map_err(os_error_mapper("delete", path))
 }
 
 /// Closes the file. Unlike a drop, this returns the error of close(2), which says that the value was not stored.
@@ -198,7 +203,7 @@ pub(super) fn unlink(path: &Path) -> Result<()> {
 fn close(fd: OwnedFd, path: &Path) -> Result<()> {
     // SAFETY: the descriptor is owned, and is not used again.
     let result = unsafe { libc::close(fd.into_raw_fd()) };
-    if result == 0 { Ok(()) } else { Err(cannot("close", path)(io::Error::last_os_error())) }
+    if result == 0 { Ok(()) } else { Err(os_error_mapper("close", path)(io::Error::last_os_error())) }
 }
 
 fn read_pages(fd: &OwnedFd, buffer: &mut [u8]) -> io::Result<usize> {

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::calls::{self, Client, Operation, Style};
-use crate::cli::cannot;
+use super::calls::{self, BenchWorker, Operation, Style};
+use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
 
-pub(super) struct Load<'a> {
+pub(super) struct BenchWorkload<'a> {
     pub(super) operation: Operation,
     pub(super) style: Style,
     /// The size of each value. It must be a multiple of [`calls::PAGE_BYTES`], and above 0.
@@ -24,14 +24,14 @@ pub(super) struct Load<'a> {
     pub(super) paths: &'a [PathBuf],
     /// How often each path is visited.
     pub(super) repeats: usize,
-    pub(super) evictor: Option<Evictor<'a>>,
+    pub(super) evictor: Option<EvictionImitator<'a>>,
     /// Called before each operation. Its error ends the load.
     pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
 }
 
 /// An extra thread that imitates eviction. It deletes `batch` of the `old` values after every `batch` operations.
 #[derive(Clone, Copy)]
-pub(super) struct Evictor<'a> {
+pub(super) struct EvictionImitator<'a> {
     pub(super) old: &'a [PathBuf],
     pub(super) batch: usize,
 }
@@ -49,12 +49,13 @@ struct OperationCounts {
     ended: AtomicUsize,
 }
 
-impl Load<'_> {
+impl BenchWorkload<'_> {
     /// Runs the load. Its time leaves out the start and end of the threads, and the filling and checking of their buffers.
     pub(super) fn run(&self) -> Result<LoadTimes> {
-        let content = &content(self.value_bytes);
+        let content = &incompressible_bytes(self.value_bytes);
         let counts = &OperationCounts::default();
-        let key_of = |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(cannot("use", path));
+        let key_of =
+            |path: &PathBuf| CString::new(path.as_os_str().as_bytes()).map_err(os_error_mapper("use", path));
         let keys = &self.paths.iter().map(key_of).collect::<Result<Vec<_>>>()?;
         // Threads wait at a lock, and report by dropping a sender. A barrier would hang if one of them could not start.
         let start = &RwLock::new(());
@@ -70,16 +71,16 @@ impl Load<'_> {
                 let batch_due = batch_due.clone();
                 Builder::new().spawn_scoped(scope, move || {
                     let mut memory = Vec::new();
-                    let mut client = Client::new(self.style, content, &mut memory);
+                    let mut client = BenchWorker::new(self.style, content, &mut memory);
                     drop(preparing);
                     drop(start.read());
-                    let done = self.work(&mut client, keys, counts, &batch_due);
+                    let done = self.run_worker_thread(&mut client, keys, counts, &batch_due);
                     drop((batch_due, working));
                     drop(finish.read());
                     done?;
                     let wrong =
                         || Error::new(Kind::Corrupt, "a value that was read differs from what was written");
-                    client.is_intact().then_some(()).ok_or_else(wrong)
+                    client.is_last_read_value_intact().then_some(()).ok_or_else(wrong)
                 })
             });
             let evictor = self.evictor.map(|evictor| {
@@ -107,9 +108,9 @@ impl Load<'_> {
         })
     }
 
-    fn work(
+    fn run_worker_thread(
         &self,
-        client: &mut Client,
+        client: &mut BenchWorker,
         keys: &[CString],
         counts: &OperationCounts,
         batch_due: &Sender<()>,
@@ -121,7 +122,7 @@ impl Load<'_> {
                 return Ok(());
             }
             (self.may_go_on)()
-                .and_then(|()| client.call(self.operation, &keys[next % keys.len()]))
+                .and_then(|()| client.run_operation(self.operation, &keys[next % keys.len()]))
                 .inspect_err(|_| counts.begun.store(total, Ordering::Relaxed))?;
             if let Some(evictor) = self.evictor {
                 let ended = counts.ended.fetch_add(1, Ordering::Relaxed) + 1;
@@ -134,7 +135,7 @@ impl Load<'_> {
     }
 }
 
-impl Evictor<'_> {
+impl EvictionImitator<'_> {
     fn run(self, due_batches: &Receiver<()>) -> Result<()> {
         let mut due = self.old.chunks(self.batch).zip(due_batches).flat_map(|(batch, ())| batch);
         due.try_for_each(|path| calls::unlink(path))
@@ -142,7 +143,7 @@ impl Evictor<'_> {
 }
 
 /// Makes a value's content: pseudo-random bytes that are the same in every run, and that no disk can compress.
-fn content(bytes: usize) -> Vec<u8> {
+fn incompressible_bytes(bytes: usize) -> Vec<u8> {
     let mut content = vec![0; bytes];
     let mut state = 1_u64;
     for word in content.as_chunks_mut().0 {

@@ -11,12 +11,12 @@ use clap::Args;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::report::Report;
-use self::rounds::{Rounds, VALUE_BYTES};
-use self::scratch::Scratch;
-use self::target::Target;
+use self::rounds::{RoundRunner, VALUE_BYTES};
+use self::scratch::ScratchDirs;
+use self::target::MeasuredMount;
 use super::shared::debug_build;
 use super::shared::progress::Progress;
-use super::{Stop, complain, print};
+use super::{EarlyExit, print, print_to_stderr};
 use crate::config::{self, format_size};
 use crate::error::{Error, Kind, Result};
 
@@ -58,9 +58,9 @@ fn parse_token_bytes(text: &str) -> Result<NonZeroU64> {
     NonZeroU64::new(bytes).ok_or_else(|| Error::new(Kind::Invalid, "a token takes at least one byte"))
 }
 
-pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
-    let target = Target::open(&args.mountpoint)?;
-    scratch::delete_all(&target)?;
+pub(super) fn run(args: &BenchArgs) -> Result<(), EarlyExit> {
+    let target = MeasuredMount::open(&args.mountpoint)?;
+    scratch::delete_scratch_dirs_of_all_runs(&target)?;
     let caught = Arc::new(AtomicUsize::new(0));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register_usize(signal, Arc::clone(&caught), signal as usize)
@@ -70,18 +70,23 @@ pub(super) fn run(args: &BenchArgs) -> Result<(), Stop> {
         0 => Ok(()),
         _ => Err(Error::new(Kind::Io(libc::EINTR), "the benchmark was interrupted")),
     });
-    let deleted = scratch::delete_all(&target)
-        .inspect_err(|e| complain(&format!("{e} (the next fencefs bench deletes what this one has left)")));
+    let deleted = scratch::delete_scratch_dirs_of_all_runs(&target).inspect_err(|e| {
+        print_to_stderr(&format!("{e} (the next fencefs bench deletes what this one has left)"))
+    });
     if let signal @ 1.. = caught.load(Ordering::Relaxed) {
         // Die of the signal, since only that makes a calling shell abort its script.
         signal_hook::low_level::emulate_default_handler(signal as i32)
             .map_err(|e| Error::os("cannot exit", e))?;
     }
     print(if args.json { report?.json(&target) } else { report?.text(&target) })?;
-    if deleted.is_ok() { Ok(()) } else { Err(Stop::Status(1)) }
+    if deleted.is_ok() { Ok(()) } else { Err(EarlyExit::Status(1)) }
 }
 
-fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()> + Sync)) -> Result<Report> {
+fn measure(
+    args: &BenchArgs,
+    target: &MeasuredMount,
+    may_go_on: &(dyn Fn() -> Result<()> + Sync),
+) -> Result<Report> {
     let began = Instant::now();
     let mut progress = Progress::new();
     // Sync first, so that the first measurement does not pay for other programs' dirty pages.
@@ -89,17 +94,17 @@ fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()
     target.disk.sync_filesystem()?;
     let room = room::measure(target, VALUE_BYTES[0])?;
     if room.values == 0 {
-        return Err(no_room(target, room.limit));
+        return Err(no_room_error(target, room.limit));
     }
     let status = target.status()?;
-    let scratch = Scratch::make(target)?;
+    let scratch = ScratchDirs::make(target)?;
     let mut rows = Vec::new();
     let mut notes = BTreeSet::new();
     let has_direct_io = scratch.has_direct_io();
     if let Some(warning) = debug_build::warning(Some(&status)) {
-        notes.insert(format!("Do not rely on these figures: {warning} ({}).", debug_build::CURE));
+        notes.insert(format!("Do not rely on these figures: {warning} ({}).", debug_build::DEBUG_BUILD_CURE));
     }
-    notes.extend(target.cost_to_other_users(&status));
+    notes.extend(target.root_acl_cost_note(&status));
     if !has_direct_io {
         notes.insert(
             "The store's filesystem refuses O_DIRECT, so vLLM's calls were made without it.".to_owned(),
@@ -112,8 +117,8 @@ fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()
         let size = format_size(value_bytes as u64);
         let phase = format!("timing {} with values of {size}, step", engine.name);
         let time = args.time.saturating_sub(began.elapsed()) / (steps - done);
-        let measured = Rounds { scratch: &scratch, engine, value_bytes, may_go_on }
-            .run(time, || progress.update_of(&phase, (done + 1).into(), Some(steps.into())))?;
+        let measured = RoundRunner { scratch: &scratch, engine, value_bytes, may_go_on }
+            .run(time, || progress.update_with_total(&phase, (done + 1).into(), Some(steps.into())))?;
         notes.extend(measured.cramped_by.map(|limit| match measured.rows[0].values {
             0 => format!("Values of {size} were left out: {limit} leaves no room for them without evicting."),
             _ => {
@@ -123,13 +128,13 @@ fn measure(args: &BenchArgs, target: &Target, may_go_on: &(dyn Fn() -> Result<()
         rows.extend(measured.rows.into_iter().filter(|row| row.values > 0));
     }
     if rows.is_empty() {
-        return Err(no_room(target, room.limit));
+        return Err(no_room_error(target, room.limit));
     }
     rows.sort_by_key(|row| row.operation);
     Ok(Report { status, bytes_per_token: args.bytes_per_token, rows, notes })
 }
 
-fn no_room(target: &Target, limit: &str) -> Error {
+fn no_room_error(target: &MeasuredMount, limit: &str) -> Error {
     let sentence = format!(
         "cannot measure {} without evicting keys: {limit} leaves no room (raise that limit, or free some room with fencefs evict)",
         target.directory.display()

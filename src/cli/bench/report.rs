@@ -16,14 +16,14 @@ use indicatif::HumanCount;
 use serde::Serialize;
 use serde_json::json;
 
-use super::rounds::Row;
-use super::scratch::Side;
-use super::target::Target;
+use super::rounds::OperationTotals;
+use super::scratch::MeasuredFilesystem;
+use super::target::MeasuredMount;
 use crate::config::format_size;
 use crate::control::status::Status;
 use crate::printable;
 
-const WHICH_RATE: &str = "\
+const RATES_EXPLANATION: &str = "\
 One prompt gets the rate of 1 thread with vLLM's fs tier, and with SGLang's file backends at their defaults.
 The rate of many threads is the sum over many prompts at once. One prompt gets it only from a backend that reads in
 parallel: the fencefs adapters, SGLang's fast_file with read_workers, or LMCache's fs_native.";
@@ -32,7 +32,7 @@ pub(super) struct Report {
     /// The mount's status before the first round.
     pub(super) status: Status,
     pub(super) bytes_per_token: Option<NonZeroU64>,
-    pub(super) rows: Vec<Row>,
+    pub(super) rows: Vec<OperationTotals>,
     /// Sentences on what was left out, or may have skewed the figures.
     pub(super) notes: BTreeSet<String>,
 }
@@ -48,7 +48,7 @@ struct Rates {
 }
 
 impl Report {
-    fn rates(&self, row: &Row, side: Side) -> Rates {
+    fn rates(&self, row: &OperationTotals, side: MeasuredFilesystem) -> Rates {
         let seconds = row.times[side as usize].as_secs_f64();
         let values_per_second = row.values as f64 / seconds;
         let bytes_per_second = values_per_second * row.value_bytes as f64;
@@ -61,15 +61,15 @@ impl Report {
         }
     }
 
-    pub(super) fn json(&self, target: &Target) -> String {
-        let row = |row: &Row| {
+    pub(super) fn json(&self, target: &MeasuredMount) -> String {
+        let row = |row: &OperationTotals| {
             json!({
                 "engine": row.engine,
                 "operation": row.operation,
                 "value_bytes": row.value_bytes,
                 "threads": row.threads,
-                "mount": self.rates(row, Side::Mount),
-                "filesystem": self.rates(row, Side::Filesystem),
+                "mount": self.rates(row, MeasuredFilesystem::Mount),
+                "filesystem": self.rates(row, MeasuredFilesystem::Filesystem),
             })
         };
         let rows = |parallel| {
@@ -79,7 +79,7 @@ impl Report {
             "ok": true,
             "store": target.store.to_string_lossy(),
             "passthrough": self.status.passthrough == Some(true),
-            "in_memory": target.is_in_memory(),
+            "in_memory": target.is_store_in_memory(),
             "quota_bytes": self.status.quota_bytes,
             "bytes_per_token": self.bytes_per_token,
             "quota_tokens": self.bytes_per_token.map(|bytes| self.status.quota_bytes / bytes),
@@ -90,13 +90,13 @@ impl Report {
         format!("{object}\n")
     }
 
-    pub(super) fn text(&self, target: &Target) -> String {
+    pub(super) fn text(&self, target: &MeasuredMount) -> String {
         let passthrough = if self.status.passthrough == Some(true) { "on" } else { "off" };
         let store = target.store.to_string_lossy();
         let mut lines = vec![
             format!("Store {}, passthrough {passthrough}\n", printable::line(&store)),
             format!("{:29}{:>19}{:>19}", "", "mount", "plain filesystem"),
-            table_line(
+            format_table_line(
                 ["", "value", "threads", "GB/s", "values/s", "GB/s", "values/s", "mount/plain"]
                     .map(String::from),
             ),
@@ -104,8 +104,8 @@ impl Report {
         lines.extend(self.rows.iter().map(|row| self.row_line(row)));
         lines.push(String::new());
         lines.extend(self.token_lines());
-        lines.push(WHICH_RATE.to_owned());
-        lines.push(String::from(if target.is_in_memory() {
+        lines.push(RATES_EXPLANATION.to_owned());
+        lines.push(String::from(if target.is_store_in_memory() {
             "The store is on tmpfs, so these are speeds of memory and not of a drive."
         } else {
             "Puts include a sync, and no get comes from the page cache. A cache in or below the drive counts."
@@ -113,17 +113,17 @@ impl Report {
         lines.iter().chain(&self.notes).map(|line| format!("{line}\n")).collect()
     }
 
-    fn row_line(&self, row: &Row) -> String {
-        let mount = self.rates(row, Side::Mount);
-        let plain = self.rates(row, Side::Filesystem);
-        table_line([
+    fn row_line(&self, row: &OperationTotals) -> String {
+        let mount = self.rates(row, MeasuredFilesystem::Mount);
+        let plain = self.rates(row, MeasuredFilesystem::Filesystem);
+        format_table_line([
             format!("{} {}", row.engine, row.operation),
             format_size(row.value_bytes as u64),
             row.threads.to_string(),
             format!("{:.3}", mount.gb_per_second),
-            whole(mount.values_per_second),
+            format_whole_number(mount.values_per_second),
             format!("{:.3}", plain.gb_per_second),
-            whole(plain.values_per_second),
+            format_whole_number(plain.values_per_second),
             format!("{:.0} %", 100.0 * mount.gb_per_second / plain.gb_per_second),
         ])
     }
@@ -141,7 +141,11 @@ impl Report {
         let gets = |parallel| {
             self.rows.iter().filter(move |row| row.operation == "get" && row.is_parallel_get == parallel)
         };
-        let tokens = |row: &Row| whole(self.rates(row, Side::Mount).tokens_per_second.unwrap_or_default());
+        let tokens = |row: &OperationTotals| {
+            format_whole_number(
+                self.rates(row, MeasuredFilesystem::Mount).tokens_per_second.unwrap_or_default(),
+            )
+        };
         lines.extend(gets(false).zip(gets(true)).map(|(one, many)| {
             let engine = one.engine;
             let size = format_size(one.value_bytes as u64);
@@ -157,10 +161,12 @@ impl Report {
     }
 }
 
-fn table_line([work, size, threads, gb, values, plain_gb, plain_values, share]: [String; 8]) -> String {
+fn format_table_line(
+    [work, size, threads, gb, values, plain_gb, plain_values, share]: [String; 8],
+) -> String {
     format!("{work:10}{size:>10}{threads:>9}{gb:>9}{values:>10}{plain_gb:>9}{plain_values:>10}{share:>13}")
 }
 
-fn whole(number: f64) -> String {
+fn format_whole_number(number: f64) -> String {
     HumanCount(number.round() as u64).to_string()
 }

@@ -2,20 +2,20 @@
 //!
 //! A store evicts above the high watermark of any limit (`store/quotas/limit.rs`), so the benchmark stays well below all of them.
 
-use super::target::Target;
+use super::target::MeasuredMount;
 use crate::config::{self, Quota};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::store::{free_floor, free_inodes_floor};
 
 /// The most inodes that one value needs: its record, three directories of its key, and two shards.
-const FILES_A_VALUE: u64 = 6;
+const MAX_INODES_PER_VALUE: u64 = 6;
 /// The space that those inodes take in addition to the value's own bytes.
-const OVERHEAD_BYTES: u64 = FILES_A_VALUE * 4096;
+const OVERHEAD_BYTES_PER_VALUE: u64 = MAX_INODES_PER_VALUE * 4096;
 /// The benchmark uses a quota's free room divided by this. The rest is for other writers and XFS's preallocated blocks.
-const QUOTA_PARTS: u64 = 2;
-/// Like [`QUOTA_PARTS`], for the disk. It frees blocks late, and the daemon keeps room there for open files to double.
-const DISK_PARTS: u64 = 4;
+const QUOTA_ROOM_DIVISOR: u64 = 2;
+/// Like [`QUOTA_ROOM_DIVISOR`], for the disk. It frees blocks late, and the daemon keeps room there for open files to double.
+const DISK_ROOM_DIVISOR: u64 = 4;
 
 /// How many values fit under the tightest limit, and the name of that limit.
 pub(super) struct FreeRoom {
@@ -24,14 +24,14 @@ pub(super) struct FreeRoom {
 }
 
 /// Measures the room for values of this size.
-pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<FreeRoom> {
+pub(super) fn measure(target: &MeasuredMount, value_bytes: usize) -> Result<FreeRoom> {
     let status = target.status()?;
     if status.options.is_none() {
         let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
         return Err(Error::new(Kind::Unsupported, sentence));
     }
-    let watermark = |name| status.option(name).map(config::parse_percent).transpose();
-    let max_keys = status.option("--max-keys").map(config::parse_whole).transpose()?;
+    let watermark = |name| status.mount_option_value(name).map(config::parse_percent).transpose();
+    let max_keys = status.mount_option_value("--max-keys").map(config::parse_whole).transpose()?;
     let high =
         Quota::new(None, None, watermark("--high-watermark")?, watermark("--low-watermark")?)?.high_percent;
     let below_high =
@@ -46,11 +46,12 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<FreeRoom> {
     let files = keys + directories;
 
     let space = target.disk.space()?;
-    let min_free = status.option("--min-free").map(config::parse_disk_amount).transpose()?;
+    let min_free = status.mount_option_value("--min-free").map(config::parse_disk_amount).transpose()?;
     let min_free = min_free.map_or(0, |amount| amount.bytes_of(space.total_bytes));
     let floor = free_floor(&FsSpace { total_bytes: space.total_bytes.saturating_sub(min_free), ..space });
     let disk_bytes = (used + space.available_bytes).saturating_sub(min_free).saturating_sub(floor);
-    let min_free_inodes = status.option("--min-free-inodes").map(config::parse_percent).transpose()?;
+    let min_free_inodes =
+        status.mount_option_value("--min-free-inodes").map(config::parse_percent).transpose()?;
     let min_free_inodes = space.total_inodes / 100 * u64::from(min_free_inodes.unwrap_or(0));
     let kept_inodes = free_inodes_floor(&space).saturating_add(min_free_inodes);
     let inodes = match space.total_inodes {
@@ -59,16 +60,19 @@ pub(super) fn measure(target: &Target, value_bytes: usize) -> Result<FreeRoom> {
         _ => files.saturating_add(space.available_inodes).saturating_sub(kept_inodes),
     };
 
-    let bytes = value_bytes as u64 + OVERHEAD_BYTES;
+    let bytes = value_bytes as u64 + OVERHEAD_BYTES_PER_VALUE;
     let limits = [
-        ("the store's quota", below_high(quota, used + staged) / QUOTA_PARTS / bytes),
-        ("the tenant's quota", below_high(own_quota, own_used + staged) / QUOTA_PARTS / bytes),
-        ("--max-keys", below_high(max_keys.unwrap_or(u64::MAX), files) / QUOTA_PARTS / FILES_A_VALUE),
+        ("the store's quota", below_high(quota, used + staged) / QUOTA_ROOM_DIVISOR / bytes),
+        ("the tenant's quota", below_high(own_quota, own_used + staged) / QUOTA_ROOM_DIVISOR / bytes),
+        (
+            "--max-keys",
+            below_high(max_keys.unwrap_or(u64::MAX), files) / QUOTA_ROOM_DIVISOR / MAX_INODES_PER_VALUE,
+        ),
         (
             if min_free > 0 { "the disk's space above --min-free" } else { "the disk's free space" },
-            below_high(disk_bytes, used + staged) / DISK_PARTS / bytes,
+            below_high(disk_bytes, used + staged) / DISK_ROOM_DIVISOR / bytes,
         ),
-        ("the disk's number of inodes", below_high(inodes, files) / DISK_PARTS / FILES_A_VALUE),
+        ("the disk's number of inodes", below_high(inodes, files) / DISK_ROOM_DIVISOR / MAX_INODES_PER_VALUE),
     ];
     let (limit, values) = limits.into_iter().min_by_key(|&(_, values)| values).unwrap_or_default();
     Ok(FreeRoom { values: usize::try_from(values).unwrap_or(usize::MAX), limit })

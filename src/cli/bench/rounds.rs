@@ -11,23 +11,23 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::calls::{Operation, Style};
-use super::load::Load;
+use super::load::BenchWorkload;
 use super::room;
-use super::scratch::{self, Scratch, Side};
+use super::scratch::{self, MeasuredFilesystem, ScratchDirs};
 use crate::error::Result;
 
 /// The value sizes that are measured, smallest first. They are those of the manual's tables.
 pub(super) const VALUE_BYTES: [usize; 3] = [128 << 10, 2 << 20, 8 << 20];
 /// The engines' own backends read a prompt on one thread. This many stand for many prompts at once, or for a backend that reads in parallel.
-const PARALLEL_GETS: usize = 16;
+const PARALLEL_GET_THREADS: usize = 16;
 /// The number of values in the first round, one for each thread of the parallel gets.
-const FEWEST_VALUES: usize = PARALLEL_GETS;
+const FIRST_ROUND_VALUE_COUNT: usize = PARALLEL_GET_THREADS;
 const MOST_ROUND_BYTES: usize = 1 << 30;
 /// Rounds are sized so that about this many fit into the time.
-const ROUNDS: f64 = 5.0;
+const TARGET_ROUND_COUNT: f64 = 5.0;
 
 /// An engine's file backend, with the layout of `scripts/benchlib/shapes.py` and the threads of the manual's tables.
-pub(super) struct Engine {
+pub(super) struct EngineProfile {
     pub(super) name: &'static str,
     style: Style,
     put_threads: usize,
@@ -35,9 +35,9 @@ pub(super) struct Engine {
     key: fn(&str) -> String,
 }
 
-pub(super) fn engines(has_direct_io: bool) -> [Engine; 2] {
+pub(super) fn engines(has_direct_io: bool) -> [EngineProfile; 2] {
     [
-        Engine {
+        EngineProfile {
             name: "vLLM",
             style: Style { direct: has_direct_io, makedirs: true, ..Style::default() },
             put_threads: 8,
@@ -45,7 +45,7 @@ pub(super) fn engines(has_direct_io: bool) -> [Engine; 2] {
                 format!("Qwen_Qwen3-32B_0123456789ab_r0/{}/{}_g0/{hash}.bin", &hash[..3], &hash[3..5])
             },
         },
-        Engine {
+        EngineProfile {
             name: "SGLang",
             style: Style { fstat: true, ..Style::default() },
             put_threads: 8,
@@ -56,7 +56,7 @@ pub(super) fn engines(has_direct_io: bool) -> [Engine; 2] {
 
 /// The totals of one operation over all rounds. The mount and the plain filesystem move the same number of values.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Row {
+pub(super) struct OperationTotals {
     pub(super) engine: &'static str,
     pub(super) operation: &'static str,
     /// Whether these are gets on many threads, rather than those of one prompt.
@@ -64,40 +64,36 @@ pub(super) struct Row {
     pub(super) value_bytes: usize,
     pub(super) threads: usize,
     pub(super) values: usize,
-    /// The time of each [`Side`].
+    /// The time of each [`MeasuredFilesystem`].
     pub(super) times: [Duration; 2],
 }
 
 pub(super) struct RoundResults {
     /// The puts, the gets of one prompt, and the parallel gets. Their `values` are 0 if not even one value had room.
-    pub(super) rows: [Row; 3],
+    pub(super) rows: [OperationTotals; 3],
     /// The limit that made a round smaller, if any did.
     pub(super) cramped_by: Option<&'static str>,
 }
 
-pub(super) struct Rounds<'a> {
-    pub(super) scratch: &'a Scratch<'a>,
-    pub(super) engine: &'a Engine,
+pub(super) struct RoundRunner<'a> {
+    pub(super) scratch: &'a ScratchDirs<'a>,
+    pub(super) engine: &'a EngineProfile,
     pub(super) value_bytes: usize,
     pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
 }
 
-impl Rounds<'_> {
+impl RoundRunner<'_> {
     /// Runs rounds for about `time`, and at least one if there is room. Calls `on_turn` before each side's turn.
     pub(super) fn run(&self, time: Duration, mut on_turn: impl FnMut()) -> Result<RoundResults> {
         let engine = self.engine.name;
         let value_bytes = self.value_bytes;
-        let blank = [("put", false), ("get", false), ("get", true)].map(|(operation, is_parallel_get)| Row {
-            engine,
-            operation,
-            is_parallel_get,
-            value_bytes,
-            ..Row::default()
+        let blank = [("put", false), ("get", false), ("get", true)].map(|(operation, is_parallel_get)| {
+            OperationTotals { engine, operation, is_parallel_get, value_bytes, ..OperationTotals::default() }
         });
         let mut measured = RoundResults { rows: blank.clone(), cramped_by: None };
         let began = Instant::now();
-        let mut wanted = FEWEST_VALUES;
-        let mut sides = [Side::Mount, Side::Filesystem];
+        let mut wanted = FIRST_ROUND_VALUE_COUNT;
+        let mut sides = [MeasuredFilesystem::Mount, MeasuredFilesystem::Filesystem];
         for round in 0_u64.. {
             let room = room::measure(self.scratch.target, value_bytes)?;
             let values = wanted.min(room.values);
@@ -114,7 +110,7 @@ impl Rounds<'_> {
             let round_began = Instant::now();
             for side in sides {
                 on_turn();
-                self.turn(side, values, &mut measured.rows)?;
+                self.measure_one_side(side, values, &mut measured.rows)?;
             }
             measured.rows.iter_mut().for_each(|row| row.values += values);
             sides.reverse();
@@ -122,19 +118,24 @@ impl Rounds<'_> {
             if began.elapsed() + took / 2 >= time {
                 break;
             }
-            let fitting = values as f64 * time.div_duration_f64(took) / ROUNDS;
-            wanted = (fitting as usize).clamp(FEWEST_VALUES, MOST_ROUND_BYTES / value_bytes);
+            let fitting = values as f64 * time.div_duration_f64(took) / TARGET_ROUND_COUNT;
+            wanted = (fitting as usize).clamp(FIRST_ROUND_VALUE_COUNT, MOST_ROUND_BYTES / value_bytes);
         }
         Ok(measured)
     }
 
-    fn turn(&self, side: Side, values: usize, [puts, gets, parallel]: &mut [Row; 3]) -> Result<()> {
+    fn measure_one_side(
+        &self,
+        side: MeasuredFilesystem,
+        values: usize,
+        [puts, gets, parallel]: &mut [OperationTotals; 3],
+    ) -> Result<()> {
         let directory = self.scratch.directory(side);
         let disk = &self.scratch.target.disk;
         let new_path = |_| directory.join((self.engine.key)(&Uuid::new_v4().simple().to_string().repeat(2)));
         let paths: Vec<PathBuf> = (0..values).map(new_path).collect();
-        let time = |operation, threads: usize, row: &mut Row| {
-            let load = Load {
+        let time = |operation, threads: usize, row: &mut OperationTotals| {
+            let load = BenchWorkload {
                 operation,
                 style: self.engine.style,
                 value_bytes: self.value_bytes,
@@ -151,8 +152,8 @@ impl Rounds<'_> {
         let written = Instant::now();
         disk.sync_filesystem()?;
         puts.times[side as usize] += written.elapsed();
-        for (threads, row) in [(1, gets), (PARALLEL_GETS, parallel)] {
-            self.scratch.uncache(side, &paths)?;
+        for (threads, row) in [(1, gets), (PARALLEL_GET_THREADS, parallel)] {
+            self.scratch.drop_from_page_cache(side, &paths)?;
             time(Operation::Get, threads, row)?;
         }
         scratch::delete_values(&directory, &paths)?;

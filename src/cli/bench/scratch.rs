@@ -12,52 +12,55 @@ use std::path::{Path, PathBuf};
 use rustix::fs::Advice;
 use uuid::Uuid;
 
-use super::target::Target;
-use crate::cli::cannot;
+use super::target::MeasuredMount;
+use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, RecordKind, Tenant};
 
-const PREFIX: &str = "fencefs-bench-";
+const SCRATCH_DIR_PREFIX: &str = "fencefs-bench-";
 
 /// Where a load runs: on the fencefs mount, or directly on the filesystem that holds the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Side {
+pub(super) enum MeasuredFilesystem {
     Mount,
     Filesystem,
 }
 
-pub(super) struct Scratch<'a> {
-    pub(super) target: &'a Target,
+pub(super) struct ScratchDirs<'a> {
+    pub(super) target: &'a MeasuredMount,
     name: String,
 }
 
-impl<'a> Scratch<'a> {
-    /// Makes both directories. In the root of a mount, that makes a tenant. [`delete_all`] undoes it, also after a failure.
-    pub(super) fn make(target: &'a Target) -> Result<Self> {
-        let scratch = Scratch { target, name: format!("{PREFIX}{}", Uuid::new_v4().simple()) };
-        for path in [Side::Filesystem, Side::Mount].map(|side| scratch.directory(side)) {
-            DirBuilder::new().mode(0o700).create(&path).map_err(cannot("create", &path))?;
+impl<'a> ScratchDirs<'a> {
+    /// Makes both directories. In the root of a mount, that makes a tenant. [`delete_scratch_dirs_of_all_runs`] undoes it, also after a failure.
+    pub(super) fn make(target: &'a MeasuredMount) -> Result<Self> {
+        let scratch =
+            ScratchDirs { target, name: format!("{SCRATCH_DIR_PREFIX}{}", Uuid::new_v4().simple()) };
+        for path in
+            [MeasuredFilesystem::Filesystem, MeasuredFilesystem::Mount].map(|side| scratch.directory(side))
+        {
+            DirBuilder::new().mode(0o700).create(&path).map_err(os_error_mapper("create", &path))?;
         }
         Ok(scratch)
     }
 
-    pub(super) fn directory(&self, side: Side) -> PathBuf {
+    pub(super) fn directory(&self, side: MeasuredFilesystem) -> PathBuf {
         match side {
-            Side::Mount => self.target.directory.join(&self.name),
-            Side::Filesystem => self.target.store.join(&self.name),
+            MeasuredFilesystem::Mount => self.target.directory.join(&self.name),
+            MeasuredFilesystem::Filesystem => self.target.store.join(&self.name),
         }
     }
 
     /// Whether the store's filesystem accepts O_DIRECT. tmpfs before Linux 6.6 does not.
     pub(super) fn has_direct_io(&self) -> bool {
-        let path = self.directory(Side::Filesystem).join("probe");
+        let path = self.directory(MeasuredFilesystem::Filesystem).join("probe");
         let opened = File::options().write(true).create_new(true).custom_flags(libc::O_DIRECT).open(path);
         !opened.is_err_and(|e| e.raw_os_error() == Some(libc::EINVAL))
     }
 
     /// Drops these synced values from the page cache, and nothing else.
-    pub(super) fn uncache(&self, side: Side, paths: &[PathBuf]) -> Result<()> {
-        if side == Side::Filesystem {
+    pub(super) fn drop_from_page_cache(&self, side: MeasuredFilesystem, paths: &[PathBuf]) -> Result<()> {
+        if side == MeasuredFilesystem::Filesystem {
             return paths.iter().try_for_each(|path| drop_pages(path));
         }
         let status = self.target.status()?;
@@ -70,7 +73,7 @@ impl<'a> Scratch<'a> {
             entry.ok_or_else(|| Error::new(Kind::NotFound, format!("{} was deleted", top.display())))?;
         let tenant = Tenant::new(entry.name.as_bytes())?;
         // The epoch in the status can be higher than the number of the tenant's directory.
-        let epoch = crate::cli::path::epoch(&self.target.store, &tenant)?;
+        let epoch = crate::cli::path::tenant_epoch_on_disk(&self.target.store, &tenant)?;
         let shards = crate::cli::path::shards(&self.target.store)?;
         for path in paths {
             if status.passthrough != Some(true) {
@@ -86,15 +89,16 @@ impl<'a> Scratch<'a> {
 }
 
 fn drop_pages(path: &Path) -> Result<()> {
-    let file = File::open(path).map_err(cannot("open", path))?;
-    rustix::fs::fadvise(file, 0, None, Advice::DontNeed).map_err(cannot("drop the cached pages of", path))
+    let file = File::open(path).map_err(os_error_mapper("open", path))?;
+    rustix::fs::fadvise(file, 0, None, Advice::DontNeed)
+        .map_err(os_error_mapper("drop the cached pages of", path))
 }
 
 /// Deletes the directories of this run and of all earlier ones.
-pub(super) fn delete_all(target: &Target) -> Result<()> {
+pub(super) fn delete_scratch_dirs_of_all_runs(target: &MeasuredMount) -> Result<()> {
     for plain in entries(&target.store)? {
         let name = plain.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if name.strip_prefix(PREFIX).is_none_or(|id| Uuid::try_parse(id).is_err()) {
+        if name.strip_prefix(SCRATCH_DIR_PREFIX).is_none_or(|id| Uuid::try_parse(id).is_err()) {
             continue;
         }
         // Fail if the mount has gone: the directory in the store must then stay, so that the next run can clean up.
@@ -128,10 +132,10 @@ fn delete(path: &Path) -> Result<bool> {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         _ => fs::remove_file(path),
     };
-    deleted.map(|()| true).map_err(cannot("delete", path))
+    deleted.map(|()| true).map_err(os_error_mapper("delete", path))
 }
 
 fn entries(directory: &Path) -> Result<Vec<PathBuf>> {
     let listed = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    listed.map_err(cannot("list", directory))
+    listed.map_err(os_error_mapper("list", directory))
 }

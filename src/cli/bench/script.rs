@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use clap::{Args, value_parser};
 
 use super::calls::{Operation, PAGE_BYTES, Style};
-use super::load::{Evictor, Load};
+use super::load::{BenchWorkload, EvictionImitator};
 use crate::cli::print;
 use crate::error::{Error, Result};
 
@@ -38,14 +38,14 @@ pub(in crate::cli) fn run(args: &LoadArgs) -> Result<()> {
     let lines = io::stdin().lock().split(b'\n').map(|line| Ok(PathBuf::from(OsString::from_vec(line?))));
     let all = lines.collect::<io::Result<Vec<_>>>().map_err(|e| Error::os("cannot read the paths", e))?;
     let (paths, old) = all.split_at(if args.evict.is_some() { all.len() / 2 } else { all.len() });
-    let load = Load {
+    let load = BenchWorkload {
         operation: args.operation,
         style: args.style,
         value_bytes: usize::from(args.pages) * PAGE_BYTES,
         threads: args.threads.into(),
         paths,
         repeats: args.repeat.into(),
-        evictor: args.evict.map(|batch| Evictor { old, batch: batch.get() }),
+        evictor: args.evict.map(|batch| EvictionImitator { old, batch: batch.get() }),
         may_go_on: &|| Ok(()),
     };
     let took = load.run()?;

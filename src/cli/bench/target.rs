@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::cli::cannot;
+use crate::cli::os_error_mapper;
 use crate::cli::shared::control_client;
 use crate::cli::shared::{mountpoint, root_acl};
 use crate::control::status::Status;
@@ -12,7 +12,7 @@ use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::{self, Dir};
 
-pub(super) struct Target {
+pub(super) struct MeasuredMount {
     /// What the user named: the mountpoint, or a tenant's directory.
     pub(super) directory: PathBuf,
     pub(super) mountpoint: PathBuf,
@@ -22,10 +22,10 @@ pub(super) struct Target {
     pub(super) disk: Dir,
 }
 
-impl Target {
-    pub(super) fn open(given: &Path) -> Result<Target> {
+impl MeasuredMount {
+    pub(super) fn open(given: &Path) -> Result<MeasuredMount> {
         // This read has a time limit, and explains a path that is no live mount.
-        control_client::tell_of_stand_in(&control_client::status(given)?);
+        control_client::warn_if_from_stand_in(&control_client::status(given)?);
         let directory = mountpoint::resolve(given)?;
         let mounts = mountinfo::read()?;
         let mount = mountinfo::containing(&mounts, &directory);
@@ -44,11 +44,11 @@ impl Target {
             return Err(Error::new(Kind::Locked, sentence));
         }
         let mountpoint = mount.mountpoint.clone();
-        Ok(Target { directory, mountpoint, store: mount.source.clone(), mount: mount.clone(), disk })
+        Ok(MeasuredMount { directory, mountpoint, store: mount.source.clone(), mount: mount.clone(), disk })
     }
 
     /// A note for the report, if other users' paths cost a FUSE request for the root's ACL that this user's paths do not.
-    pub(super) fn cost_to_other_users(&self, status: &Status) -> Option<String> {
+    pub(super) fn root_acl_cost_note(&self, status: &Status) -> Option<String> {
         let top = fs::metadata(&self.mountpoint).ok()?;
         let is_spared = top.uid() == rustix::process::geteuid().as_raw();
         let advice = root_acl::advice(status, &self.mount, top.mode()).filter(|_| is_spared)?;
@@ -73,13 +73,13 @@ impl Target {
         Ok(values)
     }
 
-    pub(super) fn is_in_memory(&self) -> bool {
+    pub(super) fn is_store_in_memory(&self) -> bool {
         rustix::fs::fstatfs(&self.disk)
             .is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC as rustix::fs::FsWord)
     }
 
     fn read(&self, virtual_file: &str) -> Result<String> {
         let path = self.directory.join(".fencefs").join(virtual_file);
-        fs::read_to_string(&path).map_err(cannot("read", &path))
+        fs::read_to_string(&path).map_err(os_error_mapper("read", &path))
     }
 }

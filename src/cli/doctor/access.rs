@@ -7,13 +7,13 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::live::{LiveMount, WAIT};
-use super::node::is_volume;
+use super::live::{ANSWER_TIMEOUT, LiveMount};
+use super::node::is_kubernetes_volume;
 use super::probe::{Rights, User};
 use super::report::{Finding, ok, problem, warning};
-use crate::cli::cannot;
-use crate::cli::shared::holders::abridged;
-use crate::cli::shared::patience::{Relay, Task};
+use crate::cli::os_error_mapper;
+use crate::cli::shared::holders::join_first_names_and_count_rest;
+use crate::cli::shared::patience::{RelayProcess, Task};
 use crate::cli::shared::root_acl;
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
@@ -42,8 +42,8 @@ pub(super) fn parse_user(text: &str) -> Result<User> {
 }
 
 /// Checks where the user `given`, or else the caller, can write. At the root of a mount, one writable tenant is enough.
-pub(super) fn check(live: &LiveMount, given: Option<&User>) -> Vec<Finding> {
-    let caller = caller();
+pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<Finding> {
+    let caller = calling_user();
     let user = given.unwrap_or(&caller);
     if live.mount.is_read_only {
         return vec![problem("the mount is read-only", "mount it without --read-only or ro")];
@@ -55,7 +55,7 @@ pub(super) fn check(live: &LiveMount, given: Option<&User>) -> Vec<Finding> {
         true => live.tenants().into_iter().map(|(dir, _)| dir).collect(),
         false => vec![live.place.to_owned()],
     };
-    let all = match probe_rights(dirs, user).and_then(|all| with_fs_groups(all, user)) {
+    let all = match probe_rights(dirs, user).and_then(|all| recheck_with_volume_groups(all, user)) {
         Ok(all) => all,
         Err(e) if e.kind() == Kind::NotPermitted => {
             return vec![problem(
@@ -65,22 +65,22 @@ pub(super) fn check(live: &LiveMount, given: Option<&User>) -> Vec<Finding> {
         }
         Err(e) => return vec![problem(e.to_string(), "name the mountpoint, or a tenant's directory in it")],
     };
-    let exposed = readable_by_others(live, &all);
+    let exposed = check_world_readable_tenants(live, &all);
     let mut found = write_access_findings(live, user, given.is_some(), all);
     found.extend(exposed);
-    found.extend(slow_paths(live));
+    found.extend(check_root_acl_cost(live));
     found
 }
 
 /// Notes if each path costs ordinary users a request for the root's ACL. It is no warning, as containers are spared.
-fn slow_paths(live: &LiveMount) -> Option<Finding> {
+fn check_root_acl_cost(live: &LiveMount) -> Option<Finding> {
     let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
-    let (_, rights) = probe_rights(vec![top], &caller()).ok()?.pop()?;
+    let (_, rights) = probe_rights(vec![top], &calling_user()).ok()?.pop()?;
     root_acl::advice(live.status, live.mount, rights.mode).map(ok)
 }
 
 /// Warns of the tenants among `dirs` that every user can enter, since engines make their files readable for all.
-fn readable_by_others(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Finding> {
+fn check_world_readable_tenants(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Finding> {
     // Every store has the tenant `default`, which exposes nothing until somebody uses it.
     let tenants = live.tenants().into_iter().filter(|(_, it)| it.name != DEFAULT_TENANT || it.keys != 0);
     let in_use: HashSet<_> = tenants.map(|(dir, _)| dir).collect();
@@ -88,8 +88,9 @@ fn readable_by_others(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Fi
         |(dir, rights): &&(PathBuf, Rights)| rights.mode & libc::S_IXOTH != 0 && in_use.contains(dir);
     let open: Vec<_> = dirs.iter().filter(is_open).collect();
     (!open.is_empty() && live.option("--no-allow-other").is_none()).then(|| {
-        let names =
-            abridged(open.iter().map(|(dir, it)| format!("{} (mode {:04o})", dir.display(), it.mode)));
+        let names = join_first_names_and_count_rest(
+            open.iter().map(|(dir, it)| format!("{} (mode {:04o})", dir.display(), it.mode)),
+        );
         warning(
             format!("other users can read the values in {names}"),
             "chmod o-rwx each, and declare mode = \"0700\" with --tenants",
@@ -97,16 +98,16 @@ fn readable_by_others(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Fi
     })
 }
 
-/// The directory and the name of each tenant that other users cannot enter. [`check`] reports a failure.
+/// The directory and the name of each tenant that other users cannot enter. [`check_user_access`] reports a failure.
 pub(super) fn private_tenants<'a>(live: &'a LiveMount) -> Vec<(PathBuf, &'a str)> {
     let tenants = live.tenants();
-    let found =
-        probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &caller()).unwrap_or_default();
+    let found = probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &calling_user())
+        .unwrap_or_default();
     let private = found.into_iter().zip(tenants).filter(|((_, rights), _)| rights.mode & libc::S_IXOTH == 0);
     private.map(|(_, (dir, tenant))| (dir, tenant.name.as_str())).collect()
 }
 
-fn caller() -> User {
+fn calling_user() -> User {
     User {
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),
@@ -123,7 +124,7 @@ fn write_access_findings(
 ) -> Vec<Finding> {
     let (open, closed): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|(_, rights)| rights.can_write);
     let ids = format!("{}:{}", user.uid, user.gid);
-    let refused = abridged(closed.iter().map(|(dir, Rights { owner, mode, .. })| {
+    let refused = join_first_names_and_count_rest(closed.iter().map(|(dir, Rights { owner, mode, .. })| {
         format!("{} (owner {}:{}, mode {mode:04o})", dir.display(), owner.0, owner.1)
     }));
     if open.is_empty() {
@@ -131,7 +132,7 @@ fn write_access_findings(
             _ if live.option("--no-allow-other").is_some() => {
                 "mount again without --no-allow-other".to_owned()
             }
-            _ if closed.iter().any(|(dir, _)| is_volume(dir)) => {
+            _ if closed.iter().any(|(dir, _)| is_kubernetes_volume(dir)) => {
                 "give the pod an fsGroup in its securityContext, and start it again".to_owned()
             }
             [(dir, rights)] if rights.owner.0 == user.uid => format!("chmod u+rwx {}", shell_word(dir)),
@@ -143,7 +144,7 @@ fn write_access_findings(
         let refused = if closed.is_empty() { "any tenant" } else { &refused };
         return vec![problem(format!("user {ids} cannot write to {refused}"), cure)];
     }
-    let names = abridged(open.iter().map(|(dir, rights)| match rights.fs_group {
+    let names = join_first_names_and_count_rest(open.iter().map(|(dir, rights)| match rights.fs_group {
         Some(group) => format!("{} (in a pod with fsGroup {group})", dir.display()),
         None => dir.display().to_string(),
     }));
@@ -151,13 +152,13 @@ fn write_access_findings(
     let hint = if is_given { "" } else { "; --user checks the engine's user" };
     let mut found = vec![ok(format!("user {ids} can write to {names}{others}{hint}"))];
     for child in open.iter().filter_map(|(dir, rights)| Some(dir.join(rights.closed_child.as_ref()?))) {
-        let cure = match child.parent().is_some_and(is_volume) {
+        let cure = match child.parent().is_some_and(is_kubernetes_volume) {
             true => "if the engine uses that directory, start its pod again with an fsGroup".to_owned(),
             false => format!("if the engine uses that directory, give it to {ids} with chown -R"),
         };
         found.push(warning(format!("user {ids} cannot write to {}", child.display()), cure));
     }
-    if open.iter().any(|(dir, rights)| !rights.can_reach && !is_volume(dir)) {
+    if open.iter().any(|(dir, rights)| !rights.can_reach && !is_kubernetes_volume(dir)) {
         found.push(warning(
             format!("user {ids} gets there only through a container's volume"),
             "for an engine on the host, chmod a+x the directories above",
@@ -167,9 +168,12 @@ fn write_access_findings(
 }
 
 /// Rechecks each Kubernetes volume that the user cannot write, adding the volume's group, which pods get as `fsGroup`.
-fn with_fs_groups(mut all: Vec<(PathBuf, Rights)>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
+fn recheck_with_volume_groups(
+    mut all: Vec<(PathBuf, Rights)>,
+    user: &User,
+) -> Result<Vec<(PathBuf, Rights)>> {
     for (dir, rights) in &mut all {
-        if !rights.can_write && is_volume(dir) && rights.mode & libc::S_ISGID != 0 {
+        if !rights.can_write && is_kubernetes_volume(dir) && rights.mode & libc::S_ISGID != 0 {
             let member = User { groups: [&user.groups[..], &[rights.owner.1]].concat(), ..*user };
             if let Some((_, with_group)) = probe_rights(vec![dir.clone()], &member)?.pop() {
                 *rights = Rights { fs_group: Some(rights.owner.1), ..with_group };
@@ -180,10 +184,10 @@ fn with_fs_groups(mut all: Vec<(PathBuf, Rights)>, user: &User) -> Result<Vec<(P
 }
 
 fn probe_rights(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
-    let mut relay = Relay::start(Task::Rights, &dirs)?;
+    let mut relay = RelayProcess::start(Task::Rights, &dirs)?;
     let ask_one = |dir: PathBuf| {
         relay.send_line(&serde_json::json!(user).to_string())?;
-        let rights = relay.receive(WAIT, &dir)?.map_err(cannot("check", &dir))?;
+        let rights = relay.receive(ANSWER_TIMEOUT, &dir)?.map_err(os_error_mapper("check", &dir))?;
         Ok((dir, rights))
     };
     dirs.into_iter().map(ask_one).collect()

@@ -5,7 +5,7 @@ use std::process::Command;
 use super::report::{Finding, warning};
 
 /// The services that start containers at boot.
-const STARTERS: [&str; 2] = ["docker.service", "podman-restart.service"];
+const CONTAINER_START_SERVICES: [&str; 2] = ["docker.service", "podman-restart.service"];
 
 /// Warns of each such service that is enabled and does not wait for the unit of `daemon`. Without systemd there is no finding.
 pub(super) fn check_start_order(daemon: u32) -> Vec<Finding> {
@@ -15,11 +15,12 @@ pub(super) fn check_start_order(daemon: u32) -> Vec<Finding> {
     let Some(unit) = cgroups.lines().filter_map(|line| line.rsplit('/').next()).find(is_unit) else {
         return Vec::new();
     };
-    let before = property(unit, "Before");
+    let before = systemd_unit_property(unit, "Before");
     let waits =
         |starter| before.split_whitespace().any(|later| later == starter || later == "local-fs.target");
-    let early =
-        STARTERS.into_iter().filter(|it| !waits(*it) && property(it, "UnitFileState").trim() == "enabled");
+    let early = CONTAINER_START_SERVICES
+        .into_iter()
+        .filter(|it| !waits(*it) && systemd_unit_property(it, "UnitFileState").trim() == "enabled");
     let warn = |starter| {
         warning(
             format!(
@@ -32,7 +33,7 @@ pub(super) fn check_start_order(daemon: u32) -> Vec<Finding> {
 }
 
 /// A property of a unit; empty if systemd does not answer.
-fn property(unit: &str, name: &str) -> String {
+fn systemd_unit_property(unit: &str, name: &str) -> String {
     let shown = Command::new("systemctl").args(["show", "--value", "--property", name, "--", unit]).output();
     String::from_utf8_lossy(&shown.map(|output| output.stdout).unwrap_or_default()).into_owned()
 }

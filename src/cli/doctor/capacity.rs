@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::live::LiveMount;
-use super::node::Node;
+use super::node::HostMachine;
 use super::probe::Disk;
 use super::report::{Finding, ok, problem, warning};
 use crate::config::{TenantEviction, format_size};
@@ -13,11 +13,11 @@ use crate::printable::shell_word;
 
 /// The daemon's memory in bytes for a key of 64 digits, including the eviction policy's history of evicted keys.
 const MEMORY_PER_KEY: u64 = 300;
-/// The assumed size of a value, until the store has [`SAMPLE_KEYS`] keys from which to take the mean.
+/// The assumed size of a value, until the store has [`MIN_KEYS_FOR_MEAN_SIZE`] keys from which to take the mean.
 const USUAL_VALUE_BYTES: u64 = 2 << 20;
-const SAMPLE_KEYS: u64 = 100;
+const MIN_KEYS_FOR_MEAN_SIZE: u64 = 100;
 
-pub(super) fn drive(
+pub(super) fn check_store_drive(
     mounts: &[MountEntry],
     store: &Path,
     disk: &Disk,
@@ -28,10 +28,11 @@ pub(super) fn drive(
     let size = format_size(disk.bytes);
     let free = format_size(disk.free_bytes);
     let facts = format!("{} on {} at {at}, {free} of {size} free", drive.fstype, drive.source.display());
-    let node = Node::detect(mounts);
+    let node = HostMachine::detect(mounts);
     let is_root_disk = node.root_device == Some(drive.device);
-    let is_unguarded =
-        |live: &LiveMount| live.status.options.is_some() && !live.is_one_tenant() && !live.requires_drive();
+    let is_unguarded = |live: &LiveMount| {
+        live.status.options.is_some() && !live.shows_single_tenant() && !live.requires_drive()
+    };
     let own_drive = "put the store on a drive of its own, with ext4 or XFS";
     Some(if drive.is_read_only {
         problem(format!("{facts}: it is read-only"), "see the kernel's log; repair it, and mount it again")
@@ -56,7 +57,7 @@ pub(super) fn drive(
     })
 }
 
-pub(super) fn space(live: &LiveMount, disk: &Disk) -> Vec<Finding> {
+pub(super) fn check_quota_fits_drive(live: &LiveMount, disk: &Disk) -> Vec<Finding> {
     let quota = live.status.quota_bytes;
     let used = live.status.used_bytes.unwrap_or(0);
     let occupied = [used, live.status.staged_bytes.unwrap_or(0), live.status.unlinked_bytes];
@@ -64,7 +65,7 @@ pub(super) fn space(live: &LiveMount, disk: &Disk) -> Vec<Finding> {
     let short =
         format!("the quota is {}, but the drive has room for {}", format_size(quota), format_size(room));
     let cure = "delete other files on the drive, or lower --size";
-    let mut found = vec![if live.is_one_tenant() || room >= quota / 10 * 9 {
+    let mut found = vec![if live.shows_single_tenant() || room >= quota / 10 * 9 {
         ok(format!("{} of the quota of {} in use", format_size(used), format_size(quota)))
     } else if quota > disk.bytes || room < quota / 2 {
         problem(short, cure)
@@ -92,7 +93,7 @@ pub(super) fn space(live: &LiveMount, disk: &Disk) -> Vec<Finding> {
     found
 }
 
-pub(super) fn memory(live: &LiveMount, daemon: Option<u32>) -> Finding {
+pub(super) fn check_memory_for_full_store(live: &LiveMount, daemon: Option<u32>) -> Finding {
     let Some(limit) = daemon.and_then(memory::limit_of) else {
         return warning(
             "not checked: the daemon's process cannot be seen",
@@ -111,7 +112,7 @@ pub(super) fn memory(live: &LiveMount, daemon: Option<u32>) -> Finding {
     );
     if keys > keys_that_fit {
         return problem(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"))
-            .in_pod(
+            .with_cure_for_pod(
                 "raise the chart's daemon.resources.limits.memory, which replaces a LimitRange's default, or lower drive.size",
             );
     }
@@ -121,7 +122,7 @@ pub(super) fn memory(live: &LiveMount, daemon: Option<u32>) -> Finding {
 fn keys_when_full(live: &LiveMount) -> u64 {
     let keys = live.status.keys.unwrap_or(0);
     let used = live.status.used_bytes.unwrap_or(0);
-    let value_bytes = if keys < SAMPLE_KEYS { USUAL_VALUE_BYTES } else { (used / keys).max(4096) };
+    let value_bytes = if keys < MIN_KEYS_FOR_MEAN_SIZE { USUAL_VALUE_BYTES } else { (used / keys).max(4096) };
     let max_keys = live.option("--max-keys").and_then(|n| crate::config::parse_whole(n).ok());
     (live.status.quota_bytes / value_bytes).min(max_keys.unwrap_or(u64::MAX)).max(keys)
 }

@@ -4,33 +4,35 @@ use std::path::Path;
 
 use super::live::LiveMount;
 use super::report::{Finding, ok, problem, warning};
-use crate::cli::shared::holders::proc_text;
-use crate::cli::shared::table::{counted, now_ms, since};
+use crate::cli::shared::holders::read_proc_file;
+use crate::cli::shared::table::{count_with_noun, format_time_ago, now_ms};
 use crate::cli::shared::unit_file;
-use crate::os::kernel::Feature;
+use crate::os::kernel::FuseKernelFeature;
 use crate::printable::shell_word;
 use crate::store::StandInCause;
-use crate::store::refused_loans::LoanRefusal;
-use crate::store::status::OPENING;
+use crate::store::refused_loans::DescriptorLoanRefusal;
+use crate::store::status::STATE_OPENING;
 
 /// A tenant with this many misses is taken to be in use by an engine, since a person causes fewer by hand.
-const ENGINE_MISSES: u64 = 20;
-const ADD_PRESET: &str =
+const MIN_MISSES_IMPLYING_ENGINE: u64 = 20;
+const ADD_PRESET_CURE: &str =
     "add --preset engines to the present options, remove those that cancel it, and reload";
-const UPGRADE: &str =
+const UPGRADE_CURE: &str =
     "systemctl reload fencefs@NAME; without the unit, repeat the whole mount command with --reload";
 
-pub(super) fn kernel(live: &LiveMount) -> Finding {
-    let lacking: String = live.status.lacking().map(|it| format!("; no {}", it.describe())).collect();
+pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
+    let lacking: String =
+        live.status.missing_kernel_features().map(|it| format!("; no {}", it.describe())).collect();
     let slow = format!("the kernel has passthrough, but the daemon copies all data{lacking}");
-    let is_defect = |feature| matches!(feature, Feature::MissInvalidation | Feature::Invalidation);
+    let is_defect =
+        |feature| matches!(feature, FuseKernelFeature::MissInvalidation | FuseKernelFeature::Invalidation);
     if live.status.passthrough == Some(true) {
         let message = format!("passthrough is in use{lacking}");
-        match live.status.lacking().any(is_defect) {
+        match live.status.missing_kernel_features().any(is_defect) {
             true => warning(message, "results are right, but slower; update the kernel"),
             false => ok(message),
         }
-    } else if live.status.lacking().any(|feature| feature == Feature::Passthrough) {
+    } else if live.status.missing_kernel_features().any(|feature| feature == FuseKernelFeature::Passthrough) {
         warning(
             format!("the kernel is supported{lacking}"),
             "boot Linux 6.9 or newer, such as Ubuntu's HWE kernel",
@@ -43,11 +45,11 @@ pub(super) fn kernel(live: &LiveMount) -> Finding {
 }
 
 /// Checks the lending of records. Only the client library borrows them, so a mount that cannot lend is no problem.
-pub(super) fn lending(live: &LiveMount) -> Vec<Finding> {
+pub(super) fn check_record_lending(live: &LiveMount) -> Vec<Finding> {
     let Some(serving) = &live.status.serving else { return Vec::new() };
     let mut found = Vec::new();
     for (_, tenant) in live.tenants() {
-        found.extend(tenant.refused_loans.reasons().map(|why| refused_loans(&tenant.name, why)));
+        found.extend(tenant.refused_loans.reasons().map(|why| refused_loans_finding(&tenant.name, why)));
     }
     let why = serving.lending_off_reason.as_deref().unwrap_or_default();
     match serving.lending {
@@ -57,27 +59,27 @@ pub(super) fn lending(live: &LiveMount) -> Vec<Finding> {
     }
 }
 
-fn refused_loans(tenant: &str, why: LoanRefusal) -> Finding {
+fn refused_loans_finding(tenant: &str, why: DescriptorLoanRefusal) -> Finding {
     let message = format!(
         "on, but gets of tenant {tenant} have gone without it since the daemon started: {}",
         why.describe()
     );
     match why {
-        LoanRefusal::Private => warning(
+        DescriptorLoanRefusal::Private => warning(
             message,
             "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a reload clears this warning",
         ),
-        LoanRefusal::Client => warning(
+        DescriptorLoanRefusal::Client => warning(
             message,
             "take those capabilities from the engine, and run the daemon in the host's PID namespace",
         ),
-        LoanRefusal::Attached | LoanRefusal::Unverified => ok(message),
+        DescriptorLoanRefusal::Attached | DescriptorLoanRefusal::Unverified => ok(message),
     }
 }
 
-fn stand_in(live: &LiveMount, cause: StandInCause) -> Finding {
+fn stand_in_finding(live: &LiveMount, cause: StandInCause) -> Finding {
     let why = live.status.stand_in.as_deref().or(live.status.disk_error.as_deref()).unwrap_or_default();
-    let message = format!("the mount serves {}: {why}", cause.circumstance());
+    let message = format!("the mount serves {}: {why}", cause.message_phrase());
     match cause {
         StandInCause::Opening => warning(
             format!("a stand-in serves, since {why}"),
@@ -87,7 +89,7 @@ fn stand_in(live: &LiveMount, cause: StandInCause) -> Finding {
             message,
             "mount the drive, after repairing or replacing it; the mount then uses it, and containers need no restart",
         )
-        .in_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
+        .with_cure_for_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
         StandInCause::Store => problem(
             message,
             "the drive works, so mend what the message names, and reload; only if a damaged store cannot be restored, delete it",
@@ -98,23 +100,23 @@ fn stand_in(live: &LiveMount, cause: StandInCause) -> Finding {
         ),
         StandInCause::Daemon => {
             problem(message, "see the log with journalctl -t fencefs; mend the program or its options, and reload")
-                .in_pod("see this pod's log with kubectl logs, and check its memory limit")
+                .with_cure_for_pod("see this pod's log with kubectl logs, and check its memory limit")
         }
     }
 }
 
-pub(super) fn state(live: &LiveMount) -> Vec<Finding> {
+pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
     let status = live.status;
     let at = shell_word(&live.mount.mountpoint);
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
-        "disk_failed" => match status.outage() {
-            Some(cause) => stand_in(live, cause),
+        "disk_failed" => match status.stand_in_outage_cause() {
+            Some(cause) => stand_in_finding(live, cause),
             None => problem(
                 format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
                 "see the kernel's log; unmount, repair or replace the drive, and mount again",
             ),
         },
-        OPENING => stand_in(live, StandInCause::Opening),
+        STATE_OPENING => stand_in_finding(live, StandInCause::Opening),
         "failed" => problem(
             "a removal has failed",
             format!("fencefs requests {at} says why; mend that, then fencefs retry {at}"),
@@ -134,29 +136,29 @@ pub(super) fn state(live: &LiveMount) -> Vec<Finding> {
     // Skip a last error which says that a tenant's declared limits do not fit, since the check of the tenants reports that.
     let is_misfit = || live.tenants().iter().any(|(_, tenant)| tenant.misfit == status.last_error);
     if let Some(error) = status.last_error.as_deref().filter(|_| !is_misfit()) {
-        let ago = since(status.last_error_ms.unwrap_or(0), now_ms());
+        let ago = format_time_ago(status.last_error_ms.unwrap_or(0), now_ms());
         let finding = warning(format!("an error {ago} ago: {error}"), "see the log: journalctl -t fencefs");
-        found.push(finding.in_pod("see this pod's log with kubectl logs"));
+        found.push(finding.with_cure_for_pod("see this pod's log with kubectl logs"));
     }
     if status.tells_clients_apart == Some(false) {
         let message =
             "the daemon cannot see its clients' processes, so a killed writer's partial value is published";
-        found.push(warning(message, "run its container with --pid host, or hostPID: true").in_pod(
+        found.push(warning(message, "run its container with --pid host, or hostPID: true").with_cure_for_pod(
             "this pod has hostPID, so the node is itself a container, as in kind; engines that rename their files are not affected",
         ));
     }
     if let Some(version) = status.version.as_deref().filter(|version| *version != env!("CARGO_PKG_VERSION")) {
-        let finding = warning(format!("the daemon runs version {version}"), UPGRADE);
-        found.push(
-            finding.in_pod("wait for the DaemonSet's rollout; if it has stopped, the new pod's log says why"),
-        );
+        let finding = warning(format!("the daemon runs version {version}"), UPGRADE_CURE);
+        found.push(finding.with_cure_for_pod(
+            "wait for the DaemonSet's rollout; if it has stopped, the new pod's log says why",
+        ));
     }
     found
 }
 
-pub(super) fn options(live: &LiveMount) -> Vec<Finding> {
+pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     let Some(given) = live.status.options.as_ref().map(|words| words.join(" ")) else {
-        return vec![warning("this daemon does not report its options", UPGRADE)];
+        return vec![warning("this daemon does not report its options", UPGRADE_CURE)];
     };
     let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
     if live.option("--supervise").is_none() {
@@ -165,21 +167,21 @@ pub(super) fn options(live: &LiveMount) -> Vec<Finding> {
             "mount again as root, with --preset engines",
         ));
     } else if live.option("--watchdog").is_none() {
-        found.push(problem("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET));
+        found.push(problem("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_CURE));
     }
     if live.option("--direct-io") != Some("native") || live.option("--defer-temp-files").is_none() {
         found.push(warning(
             "puts are slower without both --direct-io native and --defer-temp-files",
-            ADD_PRESET,
+            ADD_PRESET_CURE,
         ));
     }
     if live.option("--seal-mountpoint").is_none() {
         found.push(warning(
             "no --seal-mountpoint: while the mount is away, engines fill the disk below it",
-            ADD_PRESET,
+            ADD_PRESET_CURE,
         ));
     }
-    found.extend(stand_in_options(live));
+    found.extend(suggest_stand_in_options(live));
     if live.option("--log-level") == Some("debug") {
         found.push(warning("--log-level debug logs every request, which is slow", "remove it"));
     }
@@ -187,14 +189,14 @@ pub(super) fn options(live: &LiveMount) -> Vec<Finding> {
 }
 
 /// Suggests the options that let a stand-in serve. The check of the drive suggests `--require-drive`.
-fn stand_in_options(live: &LiveMount) -> Vec<Finding> {
+fn suggest_stand_in_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     if live.option("--max-wait").is_none() {
         let finding = warning(
             "no --max-wait: after a crash, engines wait for the scan of the whole store",
             "add --max-wait 1s, which needs --supervise, and reload",
         );
-        found.push(finding.in_pod("set the chart's daemon.maxWait to 1s"));
+        found.push(finding.with_cure_for_pod("set the chart's daemon.maxWait to 1s"));
     }
     if live.requires_drive() && live.option("--serve-without-drive").is_none() {
         found.push(warning(
@@ -206,8 +208,11 @@ fn stand_in_options(live: &LiveMount) -> Vec<Finding> {
 }
 
 /// Checks the unit's file as it is now, which the next start will read. No finding for a daemon without a unit.
-pub(super) fn unit(live: &LiveMount, daemon: u32) -> Vec<Finding> {
-    let file = unit_file::of_process(&proc_text(daemon, "environ"), &proc_text(daemon, "cgroup"));
+pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Finding> {
+    let file = unit_file::conf_path_of_process(
+        &read_proc_file(daemon, "environ"),
+        &read_proc_file(daemon, "cgroup"),
+    );
     // Another user's daemon must not choose the file that root reads.
     let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
     let mistakes = unit_file::check(Path::new(&file), live.status.options.as_deref().unwrap_or_default());
@@ -220,13 +225,13 @@ pub(super) fn unit(live: &LiveMount, daemon: u32) -> Vec<Finding> {
         .collect()
 }
 
-pub(super) fn traffic(live: &LiveMount) -> Vec<Finding> {
+pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut totals = [0; 3];
     for (dir, tenant) in live.tenants() {
         let counts = [tenant.hits, tenant.misses, tenant.written_bytes];
         totals = std::array::from_fn(|at| counts[at].saturating_add(totals[at]));
-        if let [hits, misses @ (ENGINE_MISSES..), 0] = counts {
+        if let [hits, misses @ (MIN_MISSES_IMPLYING_ENGINE..), 0] = counts {
             let message = format!("{} had {misses} misses, but nothing was written to it", dir.display());
             let cure = format!(
                 "see that the engine's volume is not read-only, and run fencefs doctor {} --user USER",
@@ -236,7 +241,7 @@ pub(super) fn traffic(live: &LiveMount) -> Vec<Finding> {
         }
     }
     if found.is_empty() {
-        let hits = counted(totals[0], "hit");
+        let hits = count_with_noun(totals[0], "hit");
         let written = crate::config::format_size(totals[2]);
         found
             .push(ok(format!("{hits}, {} missed and {written} written since the daemon's start", totals[1])));

@@ -1,16 +1,16 @@
 //! Checks for the stores of a fleet that keep its removals from completing.
 
-use super::live::{LiveMount, WAIT};
+use super::live::{ANSWER_TIMEOUT, LiveMount};
 use super::report::{Finding, ok, warning};
-use crate::cli::shared::patience::{Task, ask};
-use crate::cli::shared::removal::{MAX_NAMED_STORES, Storage, root_for_advice};
-use crate::cli::shared::table::{counted, now_ms};
+use crate::cli::shared::patience::{Task, ask_through_relay};
+use crate::cli::shared::removal::{MAX_NAMED_STORES, Storage, mount_root_for_forget_advice};
+use crate::cli::shared::table::{count_with_noun, now_ms};
 use crate::printable::shell_word;
 
 /// Gives no finding outside a fleet, in a mount of one tenant, or while the coordinator has an error.
-pub(super) fn absent_stores(live: &LiveMount) -> Vec<Finding> {
+pub(super) fn check_absent_stores(live: &LiveMount) -> Vec<Finding> {
     let has_coordinator = live.status.fleet_health.as_ref().is_some_and(|it| it.coordinator_error.is_none());
-    if !has_coordinator || live.is_one_tenant() {
+    if !has_coordinator || live.shows_single_tenant() {
         return Vec::new();
     }
     let see_status = format!("fencefs status {} lists the stores", shell_word(&live.mount.mountpoint));
@@ -22,21 +22,21 @@ pub(super) fn absent_stores(live: &LiveMount) -> Vec<Finding> {
     if absent.is_empty() {
         return vec![ok("no store is absent")];
     }
-    absent.sort_by_key(Storage::rank);
-    let root = root_for_advice(&live.mount.mountpoint);
+    absent.sort_by_key(Storage::urgency_sort_key);
+    let root = mount_root_for_forget_advice(&live.mount.mountpoint);
     let mut found = Vec::new();
     for store in absent.iter().take(MAX_NAMED_STORES) {
         let message = format!("every new removal waits for {}", store.described(now_ms()));
-        found.push(warning(message, store.cure(&root)));
+        found.push(warning(message, store.advice_for_absence(&root)));
     }
     if absent.len() > MAX_NAMED_STORES {
-        let more = counted((absent.len() - MAX_NAMED_STORES) as u64, "more absent store");
+        let more = count_with_noun((absent.len() - MAX_NAMED_STORES) as u64, "more absent store");
         found.push(warning(format!("removals wait for {more}"), see_status));
     }
     found
 }
 
 fn read_fleet(live: &LiveMount) -> Result<Vec<Storage>, Box<dyn std::error::Error>> {
-    let text = ask::<String>(Task::Fleet, &live.mount.mountpoint, WAIT)??;
+    let text = ask_through_relay::<String>(Task::Fleet, &live.mount.mountpoint, ANSWER_TIMEOUT)??;
     Ok(text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
 }

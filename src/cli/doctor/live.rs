@@ -7,7 +7,7 @@ use crate::control::status::{Status, TenantEntry};
 use crate::os::mountinfo::MountEntry;
 
 /// How long the doctor waits for one answer of a daemon or a drive.
-pub(super) const WAIT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct LiveMount<'a> {
     pub(super) mount: &'a MountEntry,
@@ -18,7 +18,7 @@ pub(super) struct LiveMount<'a> {
 
 impl LiveMount<'_> {
     pub(super) fn option(&self, name: &str) -> Option<&str> {
-        self.status.option(name)
+        self.status.mount_option_value(name)
     }
 
     /// Whether `--require-drive` names a drive. The unit passes an empty one for a store on the root disk.
@@ -27,14 +27,14 @@ impl LiveMount<'_> {
     }
 
     /// Whether the mount shows a single tenant, whose status has that tenant's sizes.
-    pub(super) fn is_one_tenant(&self) -> bool {
+    pub(super) fn shows_single_tenant(&self) -> bool {
         self.mount.root != Path::new("/") || self.option("--tenant").is_some()
     }
 
     /// Each tenant with its directory. If the user named a path below the mountpoint, only the tenant that has it.
     pub(super) fn tenants(&self) -> Vec<(PathBuf, &TenantEntry)> {
         let top = &self.mount.mountpoint;
-        let is_one = self.is_one_tenant();
+        let is_one = self.shows_single_tenant();
         let dir_of = |tenant: &TenantEntry| if is_one { top.clone() } else { top.join(&tenant.name) };
         let tenants = self.status.tenants.iter().map(|tenant| (dir_of(tenant), tenant));
         tenants.filter(|(dir, _)| self.place == top || self.place.starts_with(dir)).collect()

@@ -23,19 +23,19 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::shared::debug_build;
-use super::shared::patience::{Task, ask};
-use super::{Stop, cannot, print};
+use super::shared::patience::{Task, ask_through_relay};
+use super::{EarlyExit, os_error_mapper, print};
 use crate::control::status::Status;
 use crate::error::Result;
 use crate::os::kernel;
 use crate::os::mountinfo::{self, MountEntry};
 use crate::printable::shell_word;
-use live::{LiveMount, WAIT};
+use live::{ANSWER_TIMEOUT, LiveMount};
 use probe::{Disk, User};
 use report::{Finding, Report, ok, problem, warning};
 
 /// How long symbolic links may take to resolve, before the path counts as it is written.
-const RESOLVE_WAIT: Duration = Duration::from_secs(2);
+const SYMLINK_RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Check a mount and its host, and say how to fix each problem; the command changes nothing
 #[derive(Debug, Args)]
@@ -55,31 +55,31 @@ pub(super) struct DoctorArgs {
 }
 
 /// Runs every check that the mount's condition allows.
-pub(super) fn run(args: &DoctorArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &DoctorArgs) -> Result<(), EarlyExit> {
     let place = resolve(&args.mountpoint)?;
     let mounts = mountinfo::read()?;
     let mount = mountinfo::containing(&mounts, &place).filter(|mount| mount.is_fencefs());
     let mut report = Report::default();
-    report.add("version", [version()]);
+    report.add("version", [version_finding()]);
     let status = match mount {
-        Some(mount) => examine(&mut report, &mounts, mount, &place, args.user.as_ref()),
+        Some(mount) => check_existing_mount(&mut report, &mounts, mount, &place, args.user.as_ref()),
         None => {
-            report.add("build", build(None));
-            report.add("mount", [not_mounted(&mounts, &place)]);
-            report.add("kernel", [can_mount()]);
+            report.add("build", check_debug_build(None));
+            report.add("mount", [not_mounted_finding(&mounts, &place)]);
+            report.add("kernel", [check_kernel_can_mount()]);
             None
         }
     };
-    report.add("holders", holding::check(&mounts, &place, mount));
-    if node::is_daemon_set(&mounts) {
+    report.add("holders", holding::check_mount_holders(&mounts, &place, mount));
+    if node::runs_in_daemon_set_pod(&mounts) {
         report.use_cures_of_pod();
     }
     print(if args.json { report.json(status.as_ref()) } else { report.text() })?;
-    if report.is_ok() { Ok(()) } else { Err(Stop::Status(1)) }
+    if report.is_ok() { Ok(()) } else { Err(EarlyExit::Status(1)) }
 }
 
 /// Adds the checks of a mount that exists. Returns its status, if the daemon answers.
-fn examine(
+fn check_existing_mount(
     report: &mut Report,
     mounts: &[MountEntry],
     mount: &MountEntry,
@@ -87,56 +87,60 @@ fn examine(
     user: Option<&User>,
 ) -> Option<Value> {
     let (status, object) = read_status(mount).map_err(|finding| report.add("mount", [finding])).ok().unzip();
-    report.add("build", build(status.as_ref()));
+    report.add("build", check_debug_build(status.as_ref()));
     let live = status.as_ref().map(|status| LiveMount { mount, place, status });
     if let Some(live) = &live {
         let at = mount.mountpoint.display();
         let store = mount.source.display();
         report.add("mount", [ok(format!("{at} answers, with the store {store}"))]);
-        report.add("kernel", [daemon::kernel(live)]);
-        report.add("lending", daemon::lending(live));
-        report.add("state", daemon::state(live));
+        report.add("kernel", [daemon::check_kernel_features(live)]);
+        report.add("lending", daemon::check_record_lending(live));
+        report.add("state", daemon::check_daemon_state(live));
         // The other checks would judge the stand-in, or wait for the store.
-        if live.status.state.as_deref() == Some(crate::store::status::OPENING) {
+        if live.status.state.as_deref() == Some(crate::store::status::STATE_OPENING) {
             return object;
         }
-        if live.status.outage().is_some() {
-            report.add("options", daemon::options(live));
+        if live.status.stand_in_outage_cause().is_some() {
+            report.add("options", daemon::check_mount_options(live));
             return object;
         }
-        report.add("fleet", fleet::absent_stores(live));
-        report.add("options", daemon::options(live));
+        report.add("fleet", fleet::check_absent_stores(live));
+        report.add("options", daemon::check_mount_options(live));
     }
     let disk = read_disk(&mount.source).map_err(|finding| report.add("drive", [finding])).ok();
     if let Some(disk) = &disk {
-        report.add("drive", capacity::drive(mounts, &mount.source, disk, live.as_ref()));
+        report.add("drive", capacity::check_store_drive(mounts, &mount.source, disk, live.as_ref()));
     }
     let live = live?;
     if let Some(disk) = &disk {
         // The pid of a daemon in another PID namespace means nothing here.
         let daemon = disk.daemon.filter(|pid| crate::os::process::was_given(*pid, b"mount"));
-        report.add("space", capacity::space(&live, disk));
-        report.add("memory", [capacity::memory(&live, daemon)]);
-        report.add("unit", daemon.into_iter().flat_map(|pid| daemon::unit(&live, pid)));
+        report.add("space", capacity::check_quota_fits_drive(&live, disk));
+        report.add("memory", [capacity::check_memory_for_full_store(&live, daemon)]);
+        report.add("unit", daemon.into_iter().flat_map(|pid| daemon::check_unit_config_file(&live, pid)));
         report.add("unit", daemon.into_iter().flat_map(boot::check_start_order));
         report.add(
             "tenants",
-            daemon.into_iter().flat_map(|pid| tenants::file(&live, pid, &access::private_tenants(&live))),
+            daemon
+                .into_iter()
+                .flat_map(|pid| tenants::check_tenants_file(&live, pid, &access::private_tenants(&live))),
         );
     }
-    report.add("tenants", tenants::misfits(&live));
-    report.add("access", access::check(&live, user));
-    report.add("traffic", daemon::traffic(&live));
+    report.add("tenants", tenants::check_unapplied_limits(&live));
+    report.add("access", access::check_user_access(&live, user));
+    report.add("traffic", daemon::check_tenant_traffic(&live));
     object
 }
 
 fn resolve(path: &Path) -> Result<PathBuf> {
-    let absolute = std::path::absolute(path).map_err(cannot("find", path))?;
-    let answer = ask::<OsString>(Task::Resolve, &absolute, RESOLVE_WAIT).ok().and_then(|answer| answer.ok());
+    let absolute = std::path::absolute(path).map_err(os_error_mapper("find", path))?;
+    let answer = ask_through_relay::<OsString>(Task::Resolve, &absolute, SYMLINK_RESOLVE_TIMEOUT)
+        .ok()
+        .and_then(|answer| answer.ok());
     Ok(answer.map_or(absolute, PathBuf::from))
 }
 
-fn version() -> Finding {
+fn version_finding() -> Finding {
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let system = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     let system = system.map_or(String::new(), |name| format!(", {}", crate::config::typed(name)));
@@ -148,11 +152,11 @@ fn version() -> Finding {
     ))
 }
 
-fn build(daemon: Option<&Status>) -> Option<Finding> {
-    debug_build::warning(daemon).map(|message| warning(message, debug_build::CURE))
+fn check_debug_build(daemon: Option<&Status>) -> Option<Finding> {
+    debug_build::warning(daemon).map(|message| warning(message, debug_build::DEBUG_BUILD_CURE))
 }
 
-fn not_mounted(mounts: &[MountEntry], place: &Path) -> Finding {
+fn not_mounted_finding(mounts: &[MountEntry], place: &Path) -> Finding {
     let at = place.display();
     match mounts.iter().find(|m| m.is_fencefs() && (m.source == place || m.mountpoint == place)) {
         Some(mount) if mount.source == place => problem(
@@ -167,11 +171,13 @@ fn not_mounted(mounts: &[MountEntry], place: &Path) -> Finding {
             format!("no fencefs is mounted at {at}"),
             "fencefs list shows the mounts, and journalctl -u fencefs@NAME says why a unit did not start",
         )
-        .in_pod("fencefs list shows the mounts, and kubectl logs says why this pod's daemon did not start"),
+        .with_cure_for_pod(
+            "fencefs list shows the mounts, and kubectl logs says why this pod's daemon did not start",
+        ),
     }
 }
 
-fn can_mount() -> Finding {
+fn check_kernel_can_mount() -> Finding {
     match kernel::require_supported() {
         Err(e) => problem(e.to_string(), "use a kernel that offers openat2(2)"),
         Ok(()) if !Path::new("/dev/fuse").exists() => {
@@ -185,15 +191,15 @@ fn can_mount() -> Finding {
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let at = mount.mountpoint.display();
     let store = mount.source.display();
-    let answer = ask::<String>(Task::Status, &mount.mountpoint, WAIT).map_err(|e| {
-        if super::shared::patience::names_long_work(&e) {
+    let answer = ask_through_relay::<String>(Task::Status, &mount.mountpoint, ANSWER_TIMEOUT).map_err(|e| {
+        if super::shared::patience::is_store_open_or_close_timeout(&e) {
             return problem(e.to_string(), "wait; with --max-wait, engines would get misses meanwhile");
         }
         problem(
-            format!("the daemon of {at} did not answer within {WAIT:?}"),
+            format!("the daemon of {at} did not answer within {ANSWER_TIMEOUT:?}"),
             format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),
         )
-        .in_pod("see kubectl logs, and wait if it is starting or its disk hangs; the pod's watchdog replaces a frozen daemon")
+        .with_cure_for_pod("see kubectl logs, and wait if it is starting or its disk hangs; the pod's watchdog replaces a frozen daemon")
     })?;
     let object = answer.and_then(|text| Ok(text.parse::<Value>()?));
     let status = object.and_then(|object| Ok((Status::deserialize(&object)?, object)));
@@ -202,15 +208,15 @@ fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
             format!("the mount at {at} is dead: its daemon is gone"),
             format!("systemctl restart fencefs@NAME, or fencefs mount {} {} with its options; then restart its containers", shell_word(&mount.source), shell_word(&mount.mountpoint)),
         )
-        .in_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
+        .with_cure_for_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
         _ => problem(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
     })
 }
 
 fn read_disk(store: &Path) -> Result<Disk, Finding> {
     let at = store.display();
-    let answer = ask(Task::Disk, store, WAIT).map_err(|_| {
-        problem(format!("the drive of {at} did not answer within {WAIT:?}"), "see the kernel's log")
+    let answer = ask_through_relay(Task::Disk, store, ANSWER_TIMEOUT).map_err(|_| {
+        problem(format!("the drive of {at} did not answer within {ANSWER_TIMEOUT:?}"), "see the kernel's log")
     })?;
     answer.map_err(|e| {
         warning(

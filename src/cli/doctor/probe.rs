@@ -26,7 +26,7 @@ pub(super) struct Disk {
 }
 
 /// Measures the [`Disk`] of a store.
-pub(in crate::cli) fn disk(store: &Path) -> io::Result<Value> {
+pub(in crate::cli) fn probe_store_disk(store: &Path) -> io::Result<Value> {
     let stat = rustix::fs::statvfs(store)?;
     Ok(json!(Disk {
         bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
@@ -59,7 +59,7 @@ pub(super) struct Rights {
 }
 
 /// Asks the kernel for the [`Rights`] in `dir` of the [`User`] on the next line of stdin, so that ACLs and mount options count.
-pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
+pub(in crate::cli) fn probe_user_rights(dir: &Path) -> io::Result<Value> {
     let user: User = serde_json::from_str(&io::stdin().lines().next().transpose()?.unwrap_or_default())?;
     let opened = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let stat = rustix::fs::fstat(&opened)?;
@@ -79,7 +79,7 @@ pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
         Ok(json!(Rights {
             can_write,
             can_reach: rustix::fs::access(dir, Access::EXISTS).is_ok(),
-            closed_child: can_write.then(|| closed_child(&opened)).flatten(),
+            closed_child: can_write.then(|| find_unwritable_subdirectory(&opened)).flatten(),
             owner: (stat.st_uid, stat.st_gid),
             mode: stat.st_mode & 0o7777,
             fs_group: None,
@@ -92,7 +92,7 @@ pub(in crate::cli) fn rights(dir: &Path) -> io::Result<Value> {
 
 const WRITE: Access = Access::WRITE_OK.union(Access::EXEC_OK);
 
-fn closed_child(dir: &OwnedFd) -> Option<String> {
+fn find_unwritable_subdirectory(dir: &OwnedFd) -> Option<String> {
     let listed = rustix::fs::openat(dir, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let entries = Dir::new(listed).ok()?.map_while(Result::ok).take(SAMPLED_ENTRIES);
     entries

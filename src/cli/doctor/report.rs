@@ -7,7 +7,7 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::shared::table::counted;
+use crate::cli::shared::table::count_with_noun;
 use crate::printable::one_line;
 
 const PROBLEM: &str = "problem";
@@ -24,7 +24,7 @@ pub(super) struct Finding {
 
 impl Finding {
     /// Adds the cure for the DaemonSet's pod, where the usual one names systemd or a command of the host.
-    pub(super) fn in_pod(self, cure: &'static str) -> Finding {
+    pub(super) fn with_cure_for_pod(self, cure: &'static str) -> Finding {
         Finding { cure_in_pod: Some(cure), ..self }
     }
 }
@@ -73,7 +73,7 @@ impl Report {
             text += &format!("{level:9}{check:9}{}\n", one_line(message));
             text.extend(cure.iter().map(|cure| format!("{:18}cure: {}\n", "", one_line(cure))));
         }
-        let [problems, warnings] = [PROBLEM, WARNING].map(|level| counted(self.count(level), level));
+        let [problems, warnings] = [PROBLEM, WARNING].map(|level| count_with_noun(self.count(level), level));
         format!("{text}\n{problems}, {warnings}\n")
     }
 

@@ -10,16 +10,16 @@ use clap::{Arg, Args};
 use log::LevelFilter;
 
 use super::drive;
-use super::drive_check::{self, Drive, Fault};
+use super::drive_check::{self, Drive, DriveFault};
 use super::options::preset::{self, Preset};
-use crate::channels::launch::Outage;
-use crate::cli::cannot;
+use crate::channels::launch::DriveOutage;
+use crate::cli::os_error_mapper;
 use crate::cli::shared::coordinator::CoordinatorParser;
 use crate::cli::shared::progress::Progress;
-use crate::cli::shared::values::{OneOf, tenant};
+use crate::cli::shared::values::{NamedChoiceParser, parse_tenant};
 use crate::cli::shared::{coordinator, mountpoint};
 use crate::config::{
-    self, AttachLegacy, Checksum, Coordinator, CoordinatorWords, DirectIo, DiskAmount, Durability,
+    self, AttachLegacy, BytesOrDiskPercent, Checksum, Coordinator, CoordinatorWords, DirectIo, Durability,
     EvictOptions, MountSettings, Passthrough, PolicyName, Quota, StoreSettings,
 };
 use crate::error::{Error, Kind, Result};
@@ -27,12 +27,12 @@ use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::legacy::{TenantMap, TenantRule};
-use crate::store::{MountSizes, Outline};
+use crate::store::{MountSizeSettings, Outline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
-use crate::supervision::serving::{Occasion, Situation};
+use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
 /// How long a command, a supervisor or a trial waits for a check of the drive. Only the daemon's check decides what serves.
-const SHORT_CHECK_WAIT: Duration = Duration::from_secs(3);
+const SHORT_DRIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Mount a store, creating it if needed, and return once the mount is ready
 #[derive(Debug, Args)]
@@ -49,7 +49,7 @@ pub(in crate::cli) struct MountArgs {
     /// --make-mountpoint --seal-mountpoint --supervise --watchdog 20s --direct-io native --defer-temp-files.
     /// An option that you give yourself overrides the preset. For users other than root, the preset leaves
     /// out --seal-mountpoint, --supervise and --watchdog
-    #[arg(long, value_name = "NAME", value_parser = OneOf(&preset::NAMES), hide_possible_values = true)]
+    #[arg(long, value_name = "NAME", value_parser = NamedChoiceParser(&preset::NAMES), hide_possible_values = true)]
     pub(super) preset: Option<Preset>,
     /// Create and set up the tenants (top-level directories) that FILE declares, at each mount and reload.
     /// FILE is TOML, with a table for each tenant and any of these settings: owner = "1000:1000", mode =
@@ -109,7 +109,7 @@ pub(in crate::cli) struct MountArgs {
     pub(super) max_wait: Option<Duration>,
     /// Kill and restart the daemon if it has neither answered nor made progress for this long, such as 20s.
     /// This needs --supervise [default: never]
-    #[arg(long, value_name = "TIME", value_parser = watchdog)]
+    #[arg(long, value_name = "TIME", value_parser = parse_watchdog_limit)]
     watchdog: Option<WatchdogLimit>,
     /// Mount in this mount namespace, as mount(8) asks with -N
     #[arg(short = 'N', hide = true)]
@@ -134,149 +134,149 @@ pub(in crate::cli) struct MountArgs {
     quota: QuotaArgs,
     /// Free space to leave for other programs on the store's filesystem, such as 20% or 50G. The daemon
     /// evicts keys to keep this space free, and refuses writes that would use it [default: 0]
-    #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA)]
-    min_free: Option<DiskAmount>,
+    #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA_HEADING)]
+    min_free: Option<BytesOrDiskPercent>,
     /// The share of the filesystem's inodes to leave for other programs, such as 10%. The daemon evicts keys
     /// to keep these inodes free, and refuses new files that would use them [default: none]
-    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA)]
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA_HEADING)]
     min_free_inodes: Option<u8>,
     /// The policy that chooses which keys to evict. The policies that end in -chain evict the later blocks of
     /// a prompt before its earlier blocks
-    #[arg(long, value_name = "POLICY", value_parser = OneOf(&PolicyName::NAMES), default_value = "mq-chain", help_heading = QUOTA)]
+    #[arg(long, value_name = "POLICY", value_parser = NamedChoiceParser(&PolicyName::NAMES), default_value = "mq-chain", help_heading = QUOTA_HEADING)]
     evict: PolicyName,
     /// Number of queues for the policies mq and mq-chain. A key moves up one queue each time its use count
     /// doubles, and the lowest queue is evicted first [default: 4]
-    #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA)]
+    #[arg(long, value_name = "N", value_parser = config::parse_whole::<u8>, help_heading = QUOTA_HEADING)]
     evict_queues: Option<u8>,
     /// How long a key may go unused before the policies mq and mq-chain move it down one queue. The time is
     /// counted in accesses to the store, as a percentage of the number of keys: with 1,000 keys, 50 means 500
     /// accesses. A hit counts as 2.75 accesses, and a new key as 1/16 of an access [default: 50]
-    #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA_HEADING)]
     evict_lifetime: Option<u32>,
     /// How many evicted keys the policies mq and mq-chain remember, as a percentage of the stored keys: 200
     /// means twice as many as are stored. A remembered key gets its use count back if it is written again
     /// [default: 200]
-    #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA)]
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_whole::<u32>, help_heading = QUOTA_HEADING)]
     evict_ghosts: Option<u32>,
     /// How often to save the order in which keys will be evicted. A crash loses the changes to that order
     /// since the last save, but no keys [default: 5m]
-    #[arg(long, value_name = "TIME", value_parser = config::parse_order_interval, help_heading = QUOTA)]
+    #[arg(long, value_name = "TIME", value_parser = config::parse_order_interval, help_heading = QUOTA_HEADING)]
     order_interval: Option<Duration>,
 
     /// What a closed file survives. With `rename`, it survives a crash of the daemon. With `fsync`, it also
     /// survives a power loss, but closing a file is slower
-    #[arg(long, value_name = "HOW", value_parser = OneOf(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "HOW", value_parser = NamedChoiceParser(&Durability::NAMES), default_value = "rename", help_heading = BEHAVIOUR_HEADING)]
     durability: Durability,
     /// Store a checksum with each value. Writes must then go through the daemon, which is slower
-    #[arg(long, value_name = "MODE", value_parser = OneOf(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "MODE", value_parser = NamedChoiceParser(&Checksum::NAMES), default_value = "off", help_heading = BEHAVIOUR_HEADING)]
     checksum: Checksum,
     /// Let the kernel read and write values directly, without the daemon (FUSE passthrough). With `on`, the
     /// mount fails if the kernel cannot do that
-    #[arg(long, value_name = "WHEN", value_parser = OneOf(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "WHEN", value_parser = NamedChoiceParser(&Passthrough::NAMES), default_value = "auto", help_heading = BEHAVIOUR_HEADING)]
     pub(super) passthrough: Passthrough,
     /// How to treat writes with O_DIRECT. `lenient` accepts any length and alignment. `native` is faster, but
     /// an unaligned write can fail with EINVAL
-    #[arg(long, value_name = "RULES", value_parser = OneOf(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "RULES", value_parser = NamedChoiceParser(&DirectIo::NAMES), default_value = "lenient", help_heading = BEHAVIOUR_HEADING)]
     pub(super) direct_io: DirectIo,
     /// Without passthrough, speed up writes that lack O_DIRECT by keeping them out of the mount's page cache.
     /// This needs Linux 6.6. A write from memory that cannot be pinned, such as the host memory of some
     /// accelerators, then fails with EFAULT
-    #[arg(long, help_heading = BEHAVIOUR)]
+    #[arg(long, help_heading = BEHAVIOUR_HEADING)]
     pub(super) uncached_writes: bool,
     /// Speed up programs that write a temporary file and then rename it. When a new file with `.tmp` in its
     /// name is closed, the daemon waits up to 0.1 s for the rename before it publishes the file. A crash of
     /// the daemon during that wait can lose the file. Other processes can also stat such a file while it is
     /// being written
-    #[arg(long, help_heading = BEHAVIOUR)]
+    #[arg(long, help_heading = BEHAVIOUR_HEADING)]
     pub(super) defer_temp_files: bool,
     /// How many threads take requests from the kernel under heavy load, from 1 to 64 [default: one for every
     /// 4 processors that the daemon may use, but at least 2 and at most 16]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64), help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64), help_heading = BEHAVIOUR_HEADING)]
     pub(super) event_loops: Option<u8>,
     /// Do not pass read-only descriptors of stored values to the client library. The library must then open
     /// each key itself, so its reads are slower
-    #[arg(long, help_heading = BEHAVIOUR)]
+    #[arg(long, help_heading = BEHAVIOUR_HEADING)]
     pub(super) no_lending: bool,
     /// Let processors sleep between requests. This saves power, but requests take longer
-    #[arg(long, help_heading = BEHAVIOUR)]
+    #[arg(long, help_heading = BEHAVIOUR_HEADING)]
     no_keep_awake: bool,
     /// Where to keep the requests of remove-all. `local` keeps them in the store. With
     /// etcd://HOST:PORT[,HOST:PORT...]/PREFIX they are kept in etcd, and every host that uses this address
     /// carries them out. For TLS, append ?ca=FILE&cert=FILE&key=FILE [default: local]
-    #[arg(long, value_parser = CoordinatorParser, value_name = "LEDGER", help_heading = FLEET)]
+    #[arg(long, value_parser = CoordinatorParser, value_name = "LEDGER", help_heading = FLEET_HEADING)]
     coordinator: Option<CoordinatorWords>,
     /// Read the etcd address and credentials from this file. It has one setting on each line: coordinator=,
     /// ca=, cert=, key=, user= or password=
-    #[arg(long, value_name = "FILE", help_heading = FLEET)]
+    #[arg(long, value_name = "FILE", help_heading = FLEET_HEADING)]
     coordinator_file: Option<PathBuf>,
     /// Serve the values in this Mooncake storage directory without copying them first. They may be single
     /// files or buckets. A key moves into the store when it is rewritten
-    #[arg(long, value_name = "DIR", help_heading = LEGACY)]
+    #[arg(long, value_name = "DIR", help_heading = LEGACY_HEADING)]
     pub(super) attach_legacy: Vec<PathBuf>,
     /// Name of Mooncake's data directory inside the directory of --attach-legacy [default: file_per_key_dir]
-    #[arg(long, value_name = "NAME", help_heading = LEGACY)]
+    #[arg(long, value_name = "NAME", help_heading = LEGACY_HEADING)]
     legacy_fsdir: Option<PathBuf>,
     /// Show the keys of Mooncake's tenant OLD under the tenant NEW. You may give this option more than once
-    #[arg(long, value_name = "OLD=NEW", help_heading = LEGACY)]
+    #[arg(long, value_name = "OLD=NEW", help_heading = LEGACY_HEADING)]
     map_tenant: Vec<OsString>,
 
     /// Mount read-only. The daemon still evicts keys to stay within the quota
-    #[arg(long, help_heading = BEHAVIOUR)]
+    #[arg(long, help_heading = BEHAVIOUR_HEADING)]
     read_only: bool,
     /// How long a write waits while remove-all is clearing its tenant. If the removal takes longer, the write
     /// fails with EBUSY
-    #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait, default_value = "1s", help_heading = BEHAVIOUR)]
+    #[arg(long, value_name = "TIME", value_parser = config::parse_fence_wait, default_value = "1s", help_heading = BEHAVIOUR_HEADING)]
     fence_wait: Duration,
 
     /// Mount only this tenant, with its keys at the top of the mount
-    #[arg(long, value_name = "NAME", value_parser = tenant, help_heading = ACCESS)]
+    #[arg(long, value_name = "NAME", value_parser = parse_tenant, help_heading = ACCESS_HEADING)]
     pub(super) tenant: Option<Tenant>,
     /// Let other users access the mount, subject to file permissions [default: on when root mounts]
-    #[arg(long, overrides_with = "no_allow_other", help_heading = ACCESS)]
+    #[arg(long, overrides_with = "no_allow_other", help_heading = ACCESS_HEADING)]
     allow_other: bool,
     /// Let only the mounting user access the mount
-    #[arg(long, help_heading = ACCESS)]
+    #[arg(long, help_heading = ACCESS_HEADING)]
     pub(super) no_allow_other: bool,
     /// Allow idmapped mounts of this filesystem. Kubernetes pods with hostUsers: false need them. The daemon
     /// must be able to see the process IDs of the programs that use the mount
-    #[arg(long, help_heading = ACCESS)]
+    #[arg(long, help_heading = ACCESS_HEADING)]
     pub(super) allow_idmap: bool,
     /// Show this user ID as the owner of every file and directory
-    #[arg(long, value_name = "N", value_parser = config::parse_id, help_heading = ACCESS)]
+    #[arg(long, value_name = "N", value_parser = config::parse_uid_or_gid, help_heading = ACCESS_HEADING)]
     uid: Option<u32>,
     /// Show this group ID as the group of every file and directory
-    #[arg(long, value_name = "N", value_parser = config::parse_id, help_heading = ACCESS)]
+    #[arg(long, value_name = "N", value_parser = config::parse_uid_or_gid, help_heading = ACCESS_HEADING)]
     gid: Option<u32>,
     /// Show these permission bits on every file, such as 0640
-    #[arg(long, value_name = "MODE", value_parser = config::parse_mode, help_heading = ACCESS)]
+    #[arg(long, value_name = "MODE", value_parser = config::parse_mode, help_heading = ACCESS_HEADING)]
     file_mode: Option<u32>,
     /// Show these permission bits on every directory, such as 0750
-    #[arg(long, value_name = "MODE", value_parser = config::parse_mode, help_heading = ACCESS)]
+    #[arg(long, value_name = "MODE", value_parser = config::parse_mode, help_heading = ACCESS_HEADING)]
     dir_mode: Option<u32>,
 
     /// Log the messages of this level and of all more severe levels
-    #[arg(long, value_name = "LEVEL", value_parser = OneOf(&LEVELS), default_value = "warn", help_heading = LOGGING)]
+    #[arg(long, value_name = "LEVEL", value_parser = NamedChoiceParser(&LOG_LEVELS), default_value = "warn", help_heading = LOGGING_HEADING)]
     pub(super) log_level: LevelFilter,
     /// Append the log to this file [default: stderr in the foreground, else syslog or the journal]
-    #[arg(long, value_name = "FILE", help_heading = LOGGING)]
+    #[arg(long, value_name = "FILE", help_heading = LOGGING_HEADING)]
     pub(super) log_file: Option<PathBuf>,
 
     /// Serve Prometheus metrics at http://ADDRESS:PORT/metrics, without authentication
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_address, help_heading = LOGGING)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_address, help_heading = LOGGING_HEADING)]
     pub(super) metrics_listen: Option<SocketAddr>,
 
     /// Fail if MOUNTPOINT is missing, instead of creating it
-    #[arg(long, overrides_with = "make_mountpoint", help_heading = PRESET)]
+    #[arg(long, overrides_with = "make_mountpoint", help_heading = PRESET_HEADING)]
     no_make_mountpoint: bool,
     /// Do not make the directory that the mount covers immutable. If an earlier mount has made it immutable,
     /// it stays so
-    #[arg(long, overrides_with = "seal_mountpoint", help_heading = PRESET)]
+    #[arg(long, overrides_with = "seal_mountpoint", help_heading = PRESET_HEADING)]
     no_seal_mountpoint: bool,
     /// Run the daemon without a supervisor or watchdog
-    #[arg(long, overrides_with = "supervise", help_heading = PRESET)]
+    #[arg(long, overrides_with = "supervise", help_heading = PRESET_HEADING)]
     pub(super) no_supervise: bool,
     /// Publish a file with `.tmp` in its name as soon as it is closed, like any other file
-    #[arg(long, overrides_with = "defer_temp_files", help_heading = PRESET)]
+    #[arg(long, overrides_with = "defer_temp_files", help_heading = PRESET_HEADING)]
     no_defer_temp_files: bool,
 
     #[arg(skip)]
@@ -286,48 +286,48 @@ pub(in crate::cli) struct MountArgs {
     pub(super) remount: bool,
     /// The result of [`MountArgs::drive_fault`], so that a whole start goes by one check.
     #[arg(skip)]
-    drive_fault: OnceLock<Option<Fault>>,
+    drive_fault: OnceLock<Option<DriveFault>>,
 }
 
 /// How much a store may hold.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct QuotaArgs {
     /// Quota of the whole store: a size such as 100G, or a share of the store's filesystem such as 80% [default: 90%]
-    #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA)]
-    size: Option<DiskAmount>,
+    #[arg(long, value_name = "SIZE|PERCENT", value_parser = config::parse_disk_amount, help_heading = QUOTA_HEADING)]
+    size: Option<BytesOrDiskPercent>,
     /// Maximum number of keys [default: no limit]
-    #[arg(long, value_name = "N", value_parser = config::parse_whole::<u64>, help_heading = QUOTA)]
+    #[arg(long, value_name = "N", value_parser = config::parse_whole::<u64>, help_heading = QUOTA_HEADING)]
     max_keys: Option<u64>,
     /// Background eviction starts at this percentage of the quota [default: 97, or --low-watermark if that is higher]
-    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA)]
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA_HEADING)]
     high_watermark: Option<u8>,
     /// Background eviction stops at this percentage of the quota [default: 95, or --high-watermark if that is lower]
-    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA)]
+    #[arg(long, value_name = "PERCENT", value_parser = config::parse_percent, help_heading = QUOTA_HEADING)]
     low_watermark: Option<u8>,
 }
 
 impl QuotaArgs {
     /// The quota for the store at `store`. Fails if the options conflict, such as a low watermark above the high one.
     pub(in crate::cli) fn quota(&self, store: &Path) -> Result<Quota> {
-        self.quota_on(|| disk_bytes(store))
+        self.quota_for_disk_size(|| disk_bytes(store))
     }
 
-    fn quota_on(&self, disk_bytes: impl Fn() -> Result<u64>) -> Result<Quota> {
+    fn quota_for_disk_size(&self, disk_bytes: impl Fn() -> Result<u64>) -> Result<Quota> {
         let size = self.size.map(|size| bytes_of(size, disk_bytes)).transpose()?;
         Quota::new(size, self.max_keys, self.high_watermark, self.low_watermark)
     }
 }
 
-fn bytes_of(amount: DiskAmount, disk_bytes: impl Fn() -> Result<u64>) -> Result<u64> {
+fn bytes_of(amount: BytesOrDiskPercent, disk_bytes: impl Fn() -> Result<u64>) -> Result<u64> {
     match amount {
-        DiskAmount::Bytes(bytes) => Ok(bytes),
-        DiskAmount::Percent(_) => Ok(amount.bytes_of(disk_bytes()?)),
+        BytesOrDiskPercent::Bytes(bytes) => Ok(bytes),
+        BytesOrDiskPercent::Percent(_) => Ok(amount.bytes_of(disk_bytes()?)),
     }
 }
 
 /// The size of the filesystem that holds the store, or will hold it.
 fn disk_bytes(store: &Path) -> Result<u64> {
-    let store = mountpoint::resolve_new(store)?;
+    let store = mountpoint::resolve_possibly_missing(store)?;
     let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(&store);
     drive_check::size_of_filesystem(existing)
 }
@@ -336,7 +336,7 @@ fn disk_bytes(store: &Path) -> Result<u64> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WatchdogLimit(pub(super) Option<Duration>);
 
-pub(super) fn watchdog(text: &str) -> Result<WatchdogLimit> {
+pub(super) fn parse_watchdog_limit(text: &str) -> Result<WatchdogLimit> {
     if ["never", "none", "off"].iter().any(|word| config::typed(text).eq_ignore_ascii_case(word)) {
         return Ok(WatchdogLimit(None));
     }
@@ -368,13 +368,13 @@ fn shorten_help(arg: Arg) -> Arg {
     }
 }
 
-const QUOTA: &str = "Quota and eviction";
-const BEHAVIOUR: &str = "Behaviour";
-const PRESET: &str = "Turning off parts of a preset";
-const FLEET: &str = "Fleet";
-const ACCESS: &str = "Access";
-const LEGACY: &str = "Legacy directory";
-const LOGGING: &str = "Logging and metrics";
+const QUOTA_HEADING: &str = "Quota and eviction";
+const BEHAVIOUR_HEADING: &str = "Behaviour";
+const PRESET_HEADING: &str = "Turning off parts of a preset";
+const FLEET_HEADING: &str = "Fleet";
+const ACCESS_HEADING: &str = "Access";
+const LEGACY_HEADING: &str = "Legacy directory";
+const LOGGING_HEADING: &str = "Logging and metrics";
 
 const AFTER_SHORT_HELP: &str = "\
 In production: fencefs mount /srv/kv/store /mnt/cache --preset engines \\
@@ -387,7 +387,7 @@ Sizes need a unit: 100G and 100GiB use powers of 1024, and 100GB uses powers of 
 In fstab, the type is fuse.fencefs, and the options for production are
 preset=engines,max_wait=1s,require_drive=/srv/kv,serve_without_drive,tenants=/etc/fencefs/tenants.toml,nofail";
 
-const LEVELS: [(&str, LevelFilter); 4] = [
+const LOG_LEVELS: [(&str, LevelFilter); 4] = [
     ("error", LevelFilter::Error),
     ("warn", LevelFilter::Warn),
     ("info", LevelFilter::Info),
@@ -404,7 +404,7 @@ impl MountArgs {
     }
 
     /// Refuses combinations of options that are each valid alone, such as `--take-over` without `--supervise`.
-    pub(in crate::cli) fn check(&self) -> Result<()> {
+    pub(in crate::cli) fn refuse_conflicting_options(&self) -> Result<()> {
         if self.store.as_os_str().as_encoded_bytes().starts_with("\u{feff}".as_bytes()) {
             let sentence = "the store's path begins with a byte-order mark; save fstab, or the script, as UTF-8 without one";
             return Err(Error::new(Kind::Invalid, sentence));
@@ -415,7 +415,7 @@ impl MountArgs {
         }
         // A daemon's arguments lack --supervise, yet may have --take-over or --watchdog in `-o`.
         let is_unsupervised = !self.supervise && !self.ready_pipe && !self.reload;
-        if is_unsupervised && (self.take_over || self.watchdog().is_some()) {
+        if is_unsupervised && (self.take_over || self.watchdog_timeout().is_some()) {
             return Err(Error::new(Kind::Invalid, "--take-over and --watchdog need --supervise"));
         }
         if is_unsupervised && self.serve_without_drive {
@@ -438,32 +438,38 @@ impl MountArgs {
         if self.min_free_inodes == Some(100) {
             return Err(Error::new(Kind::Invalid, "--min-free-inodes of 100% leaves the store no inode"));
         }
-        self.quota.quota_on(|| self.disk_bytes()).map(drop)
+        self.quota.quota_for_disk_size(|| self.disk_bytes()).map(drop)
     }
 
     /// How long the daemon may be silent before its supervisor replaces it.
-    pub(super) fn watchdog(&self) -> Option<Duration> {
+    pub(super) fn watchdog_timeout(&self) -> Option<Duration> {
         self.watchdog?.0
     }
 
     /// The daemon that serves this store here, if its supervisor is gone or `--take-over` or `--reload` is given.
     pub(super) fn running_daemon(&self) -> Result<Option<RunningDaemon>> {
-        let store = mountpoint::resolve_new(&self.store)?;
+        let store = mountpoint::resolve_possibly_missing(&self.store)?;
         let at = mountpoint::resolve(&self.mountpoint)?;
         let mut shown = Progress::new();
         let tell = &mut |phase: &str, count| shown.update(phase, count);
-        running_daemon::find(store, at, self.tenant.as_ref(), self.take_over || self.reload, tell)
+        running_daemon::find_supervised_daemon(
+            store,
+            at,
+            self.tenant.as_ref(),
+            self.take_over || self.reload,
+            tell,
+        )
     }
 
     /// The connection that a supervisor has given to this process.
-    pub(super) fn connection(&self) -> Option<&ConnectionInfo> {
+    pub(super) fn handed_connection(&self) -> Option<&ConnectionInfo> {
         self.handed.as_ref().or(self.interim.as_ref())
     }
 
     /// The facts from these options that decide whether the store or a stand-in serves.
-    pub(super) fn situation(&self, occasion: Occasion) -> Situation {
-        Situation {
-            may_lack_drive: self.optional_drive().is_some(),
+    pub(super) fn facts_for_stand_in_choice(&self, occasion: DaemonStartReason) -> StandInConditions {
+        StandInConditions {
+            may_lack_drive: self.drive_if_optional().is_some(),
             bounds_wait: self.max_wait.is_some(),
             lacks_tenants: false,
             occasion,
@@ -472,45 +478,47 @@ impl MountArgs {
 
     /// The bytes of `--size`, or of its default.
     pub(super) fn quota_bytes(&self) -> Result<u64> {
-        bytes_of(self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA), || self.disk_bytes())
+        bytes_of(self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA), || self.disk_bytes())
     }
 
     /// The mountpoint of the drive on which the store must lie (`--require-drive`), if one is named.
-    pub(super) fn drive(&self) -> Option<&Path> {
+    pub(super) fn required_drive(&self) -> Option<&Path> {
         self.require_drive.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
 
     /// The drive, if the mount may serve without it.
-    pub(super) fn optional_drive(&self) -> Option<&Path> {
-        self.drive().filter(|_| self.serve_without_drive)
+    pub(super) fn drive_if_optional(&self) -> Option<&Path> {
+        self.required_drive().filter(|_| self.serve_without_drive)
     }
 
     /// What the check of the drive needs, with absolute paths. `None` unless the mount may serve without its drive.
     pub(super) fn drive_to_check(&self) -> Option<Drive> {
-        let given = self.optional_drive()?;
-        let path = mountpoint::resolve_new(given).ok().or_else(|| std::path::absolute(given).ok())?;
-        let min_free_bytes = if let Some(DiskAmount::Bytes(bytes)) = self.min_free { bytes } else { 0 };
+        let given = self.drive_if_optional()?;
+        let path =
+            mountpoint::resolve_possibly_missing(given).ok().or_else(|| std::path::absolute(given).ok())?;
+        let min_free_bytes =
+            if let Some(BytesOrDiskPercent::Bytes(bytes)) = self.min_free { bytes } else { 0 };
         Some(Drive { path, store: std::path::absolute(&self.store).ok()?, min_free_bytes })
     }
 
     /// Why this process must not use the store's drive, or `None` if it may. The first call checks an optional drive.
-    pub(super) fn drive_fault(&self) -> Option<&Fault> {
-        let unchecked = |cause| Some(Fault { cause, may_hang: true });
-        let find = || match (&self.handed, Outage::of_environment()) {
+    pub(super) fn drive_fault(&self) -> Option<&DriveFault> {
+        let unchecked = |cause| Some(DriveFault { cause, may_hang: true });
+        let find = || match (&self.handed, DriveOutage::of_environment()) {
             _ if self.interim.is_some() => unchecked("another daemon is opening the store".to_owned()),
             (Some(_), Some(outage)) => unchecked(outage.cause),
             // Only the daemon itself waits without a limit, not a command that has parsed that daemon's arguments.
             (Some(handed), None) if handed.keeper() == Some(std::os::unix::process::parent_id()) => {
-                self.drive_to_check()?.fault(Duration::MAX)
+                self.drive_to_check()?.find_fault_within(Duration::MAX)
             }
-            _ => self.drive_to_check()?.fault(SHORT_CHECK_WAIT),
+            _ => self.drive_to_check()?.find_fault_within(SHORT_DRIVE_CHECK_TIMEOUT),
         };
         self.drive_fault.get_or_init(find).as_ref()
     }
 
     /// The size of the store's filesystem. For a faulty drive it is a nominal size, since the disk below it is irrelevant.
     fn disk_bytes(&self) -> Result<u64> {
-        self.drive_fault().map_or_else(|| disk_bytes(&self.store), |_| Ok(drive::MISSING_BYTES))
+        self.drive_fault().map_or_else(|| disk_bytes(&self.store), |_| Ok(drive::MISSING_DRIVE_NOMINAL_BYTES))
     }
 
     /// The store's settings and sizes for a daemon. One that `continues` a mount keeps a quota set at run time.
@@ -519,18 +527,18 @@ impl MountArgs {
         &self,
         continues: bool,
         last: &Outline,
-    ) -> Result<(StoreSettings, MountSizes)> {
+    ) -> Result<(StoreSettings, MountSizeSettings)> {
         self.min_free_bytes()?;
         let continues = continues && self.drive_fault().is_none();
-        let size = self.quota.size.unwrap_or(DiskAmount::DEFAULT_QUOTA);
-        let sizes = MountSizes {
+        let size = self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA);
+        let sizes = MountSizeSettings {
             size,
             kept_quota: None,
-            min_free: self.min_free.unwrap_or(DiskAmount::Bytes(0)),
+            min_free: self.min_free.unwrap_or(BytesOrDiskPercent::Bytes(0)),
             min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
         };
-        let sizes =
-            if continues { sizes.continued(&self.store) } else { sizes }.or_quota_from(last.mount_quota());
+        let sizes = if continues { sizes.with_saved_runtime_quota(&self.store) } else { sizes }
+            .or_runtime_quota_from_text(last.mount_quota());
         let mut settings = self.store_settings()?;
         // Recovery and the declared tenants are checked against the kept quota.
         if let Some(quota) = sizes.kept_quota {
@@ -555,8 +563,9 @@ impl MountArgs {
         // An interim daemon must not drain a pipe, and ignores a mistake in the file. Both are left to the store's daemon.
         match self.interim {
             Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
-            Some(_) => Ok(coordinator::read_keeping(words, file, content).unwrap_or(Coordinator::Local)),
-            None => coordinator::read_keeping(words, file, content),
+            Some(_) => Ok(coordinator::load_coordinator_caching_file(words, file, content)
+                .unwrap_or(Coordinator::Local)),
+            None => coordinator::load_coordinator_caching_file(words, file, content),
         }
     }
 
@@ -565,7 +574,7 @@ impl MountArgs {
     }
 
     /// A warning for each `--attach-legacy` that a later one overrides.
-    pub(in crate::cli) fn unattached_warnings(&self) -> impl Iterator<Item = String> {
+    pub(in crate::cli) fn overridden_attach_warnings(&self) -> impl Iterator<Item = String> {
         let dropped = self.attach_legacy.iter().filter(|dir| Some(*dir) != self.attach_legacy.last());
         dropped.map(|dir| {
             format!(
@@ -578,10 +587,10 @@ impl MountArgs {
 
     /// The settings for `--attach-legacy`, with the directory's canonical path. Fails if the mountpoint and Mooncake's data
     /// directory lie inside one another.
-    pub(in crate::cli) fn attach(&self, mountpoint: &Path) -> Result<Option<AttachLegacy>> {
+    pub(in crate::cli) fn attach_legacy_settings(&self, mountpoint: &Path) -> Result<Option<AttachLegacy>> {
         let given = self.attach_legacy.last().filter(|_| self.drive_fault().is_none());
         let Some(given) = given else { return Ok(None) };
-        let dir = given.canonicalize().map_err(cannot("attach", given))?;
+        let dir = given.canonicalize().map_err(os_error_mapper("attach", given))?;
         let fsdir = self.legacy_fsdir.clone().unwrap_or_else(|| legacy::FSDIR.into());
         let inside = dir.join(&fsdir);
         let is_itself = dir.ends_with(&fsdir) && !inside.is_dir();
@@ -597,10 +606,10 @@ impl MountArgs {
         Ok(Some(AttachLegacy { dir, fsdir, tenants }))
     }
 
-    /// The settings of the store. `attach` is left empty, since [`MountArgs::attach`] needs the mountpoint to find it.
+    /// The settings of the store. `attach` is left empty, since [`MountArgs::attach_legacy_settings`] needs the mountpoint to find it.
     pub(in crate::cli) fn store_settings(&self) -> Result<StoreSettings> {
         Ok(StoreSettings {
-            quota: self.quota.quota_on(|| self.disk_bytes())?,
+            quota: self.quota.quota_for_disk_size(|| self.disk_bytes())?,
             policy: self.evict,
             evict: self.evict_options()?,
             order_interval: self.order_interval.unwrap_or(config::DEFAULT_ORDER_INTERVAL),

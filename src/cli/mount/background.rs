@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crate::channels::pipe;
 use crate::cli::shared::progress::Progress;
-use crate::cli::{cannot, complain};
+use crate::cli::{os_error_mapper, print_to_stderr};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process::{describe_exit, installed_program};
 use crate::supervision::place::MountPaths;
 
 /// How long the mount may take to answer, after the daemon has reported that it is live.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the end of the daemon's stderr.
 const STDERR_WAIT: Duration = Duration::from_millis(500);
 /// The most bytes of a daemon's stderr that are kept.
@@ -25,21 +25,21 @@ pub(super) fn start(place: &MountPaths, argv: &[std::ffi::OsString]) -> Result<(
     let mut command = Command::new(installed_program()?);
     let spawned =
         command.args(argv).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = spawned.map_err(cannot("start", command.get_program().as_ref()))?;
+    let mut child = spawned.map_err(os_error_mapper("start", command.get_program().as_ref()))?;
     let stdout = child.stdout.take().expect("stdout is piped");
-    let stderr = collect(child.stderr.take().expect("stderr is piped"));
+    let stderr = read_to_end_in_thread(child.stderr.take().expect("stderr is piped"));
     let mut shown = Progress::new();
     match pipe::read_outcome(stdout, move |phase, count| shown.update(phase, count)) {
         Some(Ok(())) => {}
         Some(Err(e)) => return wait(&mut child).and(Err(e)),
         None => {
             let status = wait(&mut child)?;
-            clean_up(place);
+            detach_failed_mount(place);
             return Err(death_error(status, &stderr.recv_timeout(STDERR_WAIT).unwrap_or_default()));
         }
     }
     if let Err(e) = wait_for_answer(place) {
-        clean_up(place);
+        detach_failed_mount(place);
         child.kill().map_err(|e| Error::os("cannot stop the daemon", e))?;
         return wait(&mut child).and(Err(e));
     }
@@ -50,7 +50,7 @@ pub(super) fn start(place: &MountPaths, argv: &[std::ffi::OsString]) -> Result<(
 }
 
 /// Collects a stream in a thread of its own: a full pipe would stop the daemon.
-fn collect(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
+fn read_to_end_in_thread(mut stream: impl Read + Send + 'static) -> Receiver<Vec<u8>> {
     let (send, receive) = channel();
     std::thread::spawn(move || {
         let mut kept = Vec::new();
@@ -81,22 +81,22 @@ fn wait_for_answer(place: &MountPaths) -> Result<()> {
     std::thread::spawn(move || drop(send.send(std::fs::metadata(mountpoint))));
     let at = place.mountpoint.display();
     let is_ours = |m: &MountEntry| m.is_fencefs() && m.mountpoint == place.mountpoint;
-    let (kind, why) = match receive.recv_timeout(ANSWER_WAIT) {
+    let (kind, why) = match receive.recv_timeout(FIRST_ANSWER_TIMEOUT) {
         Ok(Ok(_)) if mountinfo::read()?.iter().any(is_ours) => return Ok(()),
         Ok(Ok(_)) => (Kind::NotFound, "was unmounted by another process just after it was made".to_owned()),
         Ok(Err(e)) => return Err(Error::os(format!("the mount at {at} does not answer"), e)),
-        Err(_) => (Kind::Busy, format!("does not answer after {} seconds", ANSWER_WAIT.as_secs())),
+        Err(_) => (Kind::Busy, format!("does not answer after {} seconds", FIRST_ANSWER_TIMEOUT.as_secs())),
     };
     Err(Error::new(kind, format!("the mount at {at} {why}")))
 }
 
 /// Detaches the new mount, whose daemon has died or does not answer.
-fn clean_up(place: &MountPaths) {
-    let is_ours = |m: &MountEntry| m.is_of(&place.store) && !place.is_replaced(m);
+fn detach_failed_mount(place: &MountPaths) {
+    let is_ours = |m: &MountEntry| m.is_mount_of_store(&place.store) && !place.is_mount_to_replace(m);
     if let Some(Err(e)) =
-        mountinfo::at(&place.mountpoint).unwrap_or_default().filter(is_ours).map(|m| m.detach())
+        mountinfo::read_topmost_at(&place.mountpoint).unwrap_or_default().filter(is_ours).map(|m| m.detach())
     {
-        complain(&e.to_string());
+        print_to_stderr(&e.to_string());
     }
 }
 
@@ -115,6 +115,6 @@ mod tests {
         let e = death_error(ExitStatus::from_raw(9), b"\n  first\nsecond\nthird\n").to_string();
         assert!(e.contains("signal 9") && e.contains("first second (run"), "{e}");
         assert!(death_error(ExitStatus::from_raw(256), b"").to_string().contains("exit status 1"));
-        assert_eq!(collect(&b"abc"[..]).recv().unwrap(), b"abc");
+        assert_eq!(read_to_end_in_thread(&b"abc"[..]).recv().unwrap(), b"abc");
     }
 }

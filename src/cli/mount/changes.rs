@@ -1,15 +1,18 @@
 //! What a reload changes, as lines for people: options, and the settings of declared tenants.
 
-use super::options::table::{self, Reload};
+use super::options::table::{self, OptionReloadRule};
 use crate::cli::shared::tenant_changes::differences;
 use crate::config::{Declaration, TenantsFile};
 use crate::store::tenants::declared::TenantSettings;
 
 /// One line for each option that differs and has an effect on a running mount.
-pub(super) fn of_options(old: &[String], new: &[String]) -> Vec<String> {
+pub(super) fn describe_option_changes(old: &[String], new: &[String]) -> Vec<String> {
     let only_in = |one: &[String], other: &[String]| -> Vec<String> {
         one.iter()
-            .filter(|word| !other.contains(word) && !matches!(table::of_word(word).reload, Reload::Ignored))
+            .filter(|word| {
+                !other.contains(word)
+                    && !matches!(table::properties_of_argument(word).reload, OptionReloadRule::Ignored)
+            })
             .cloned()
             .collect()
     };
@@ -27,7 +30,7 @@ pub(super) fn of_options(old: &[String], new: &[String]) -> Vec<String> {
 }
 
 /// One line for each tenant of the file that was created or changed, from their settings before and after.
-pub(super) fn of_tenants(
+pub(super) fn describe_tenant_changes(
     file: &TenantsFile,
     before: &[Option<TenantSettings>],
     after: &[Option<TenantSettings>],

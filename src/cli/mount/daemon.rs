@@ -11,14 +11,14 @@ use super::args::MountArgs;
 use super::in_force::FilesInForce;
 use super::on_signal::SignalHandler;
 use super::options::spelled;
-use super::options::table::{self, Visibility};
-use super::outline_file::OutlineFile;
-use super::reporter::Reporter;
-use super::start::{Served, Start};
-use super::tenants::PendingTenants;
+use super::options::table::{self, OptionVisibility};
+use super::outline_file::StoreOutlineMemfd;
+use super::reporter::LifecycleReporter;
+use super::start::{DaemonStartup, ServedStore};
+use super::tenants::PendingTenantsFile;
 use super::tenants::in_place::InPlaceReloader;
 use super::{dead_mounts, drive_watch, logging, stand_in};
-use crate::channels::mailbox::Mailbox;
+use crate::channels::mailbox::ReloadMailbox;
 use crate::channels::{memory, signals};
 use crate::config::{Coordinator, StoreSettings};
 use crate::control::metrics_server::Listener;
@@ -30,7 +30,7 @@ use crate::os::lending::LendingNamespace;
 use crate::os::mountinfo;
 use crate::os::namespace;
 use crate::os::privileges::{self, is_root};
-use crate::store::{MountSizes, Store};
+use crate::store::{MountSizeSettings, Store};
 use crate::supervision::place::MountPaths;
 use crate::supervision::probation::Probation;
 use crate::supervision::setup::Audience;
@@ -39,17 +39,17 @@ use crate::supervision::{guard, supervised};
 /// A daemon that has opened its store or a stand-in, and is ready to mount it.
 struct Daemon<'a> {
     args: &'a MountArgs,
-    reporter: &'a Arc<Reporter>,
+    reporter: &'a Arc<LifecycleReporter>,
     place: &'a MountPaths,
-    served: &'a Served,
-    outline: Option<Arc<OutlineFile>>,
+    served: &'a ServedStore,
+    outline: Option<Arc<StoreOutlineMemfd>>,
     probation: Probation,
 }
 
 /// The settings that a daemon applies only once it has mounted, so that a failed start has evicted or changed nothing.
-struct LateSettings {
-    sizes: MountSizes,
-    tenants: PendingTenants,
+struct PostMountSettings {
+    sizes: MountSizeSettings,
+    tenants: PendingTenantsFile,
     users: Result<LendingNamespace>,
     coordinator: Coordinator,
     files: FilesInForce,
@@ -59,36 +59,37 @@ struct LateSettings {
 pub(super) fn serve(
     args: &MountArgs,
     argv: &[OsString],
-    reporter: &Arc<Reporter>,
+    reporter: &Arc<LifecycleReporter>,
     inherited: Inherited,
 ) -> Result<()> {
     logging::abort_on_panic();
-    let mut start = Start::new(args, reporter)?;
+    let mut start = DaemonStartup::new(args, reporter)?;
     let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.last_outline())?;
-    let settings = StoreSettings { attach: args.attach(&start.place.mountpoint)?, ..settings };
-    let mut files = FilesInForce::for_start();
+    let settings =
+        StoreSettings { attach: args.attach_legacy_settings(&start.place.mountpoint)?, ..settings };
+    let mut files = FilesInForce::inherited_if_restart();
     let coordinator = args.coordinator(&mut files.coordinator)?;
-    let tenants = PendingTenants::of_daemon(args, start.continues_mount, &mut files.tenants);
+    let tenants = PendingTenantsFile::of_daemon(args, start.continues_mount, &mut files.tenants);
     // Bind the metrics port before the store is touched, to fail early. But an interim daemon may need the port first.
-    let metrics = if start.waits_for_turn { None } else { listen(args)? };
+    let metrics = if start.waits_for_turn { None } else { bind_metrics_listener(args)? };
     raise_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
     let users = if args.no_lending { Err(is_off()) } else { LendingNamespace::new() };
-    privileges::keep_what_a_daemon_uses(args.connection().is_some());
+    privileges::drop_unneeded_privileges(args.handed_connection().is_some());
     // Clear our umask, so that only the callers' umask, which the kernel passes along, affects the modes of new files.
     rustix::process::umask(rustix::fs::Mode::empty());
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
 
-    let served = start.open(&settings, &coordinator)?;
+    let served = start.open_store_or_stand_in(&settings, &coordinator)?;
     // Close the inherited descriptors only now, since an option may have named one of them as a file to read.
     inherited.close();
-    let mut limits = LateSettings { sizes, tenants, users, coordinator, files };
+    let mut limits = PostMountSettings { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
         // Apply the tenants file before mounting, since containers have those tenants as volumes.
         limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
-        limits.sizes = stand_in::SIZES;
+        limits.sizes = stand_in::NOMINAL_SIZES;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
-    } else if start.last_outline().is_of_another(served.removals().store().root()) {
+    } else if start.last_outline().is_of_another_store(served.removals().store().root()) {
         limits.tenants.note_new_store();
     }
     let daemon = Daemon {
@@ -99,7 +100,7 @@ pub(super) fn serve(
         outline: start.outline.clone(),
         probation: Probation::new(args.probation),
     };
-    daemon.describe(argv);
+    daemon.add_options_to_status(argv);
     let ran = daemon.mount_and_run(start.takeover.take(), metrics, limits);
     let closed = reporter.with_progress(|| served.close());
     if closed.is_ok() && !served.is_stand_in() {
@@ -108,7 +109,7 @@ pub(super) fn serve(
     ran.and(closed)
 }
 
-fn listen(args: &MountArgs) -> Result<Option<Listener>> {
+fn bind_metrics_listener(args: &MountArgs) -> Result<Option<Listener>> {
     args.metrics_listen.map(Listener::bind).transpose()
 }
 
@@ -118,13 +119,14 @@ impl Daemon<'_> {
     }
 
     /// Adds to the status what only this layer knows, such as the options in force. Warns if we run in a PID namespace.
-    fn describe(&self, argv: &[OsString]) {
+    fn add_options_to_status(&self, argv: &[OsString]) {
         let removals = self.served.removals();
         removals.report_replaced_stores(&self.place.mountpoint);
         removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::DeadMountCounter::new(self.place.clone())));
-        let options = spelled::in_force(argv, self.args.connection().is_some()).into_iter();
-        *removals.options.lock() =
-            options.map(|word| (table::of_word(&word).shown == Visibility::Everybody, word)).collect();
+        let options = spelled::options_in_force(argv, self.args.handed_connection().is_some()).into_iter();
+        *removals.options.lock() = options
+            .map(|word| (table::properties_of_argument(&word).shown == OptionVisibility::Everybody, word))
+            .collect();
         if !namespace::numbers_every_process() {
             log::warn!(
                 "the daemon runs in a PID namespace and cannot identify programs outside it. If one of them is killed while writing, its \
@@ -138,19 +140,23 @@ impl Daemon<'_> {
         &self,
         takeover: Option<Takeover>,
         metrics: Option<Listener>,
-        limits: LateSettings,
+        limits: PostMountSettings,
     ) -> Result<()> {
-        let metrics = if metrics.is_none() { listen(self.args)? } else { metrics };
+        let metrics = if metrics.is_none() { bind_metrics_listener(self.args)? } else { metrics };
         let connection = takeover.as_ref().map(Takeover::connection);
         // Catch signals before mounting. Otherwise a signal in between would kill the daemon and leave its mount behind.
-        let caught =
-            signals::catch(connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]))?;
+        let caught = signals::catch_stop_signals_and(
+            connection.map_or(&[], |_| &[signals::HAND_OVER, signals::RELOAD_IN_PLACE]),
+        )?;
         let mount = self.mount(takeover)?;
         // Keep the reply to FUSE_INIT in a memfd until the mount ends, for a supervisor that takes the mount over.
-        let _answer = mount.answer().map(|answer| memory::keep(memory::ANSWER, answer)).transpose()?;
+        let _answer = mount
+            .answer()
+            .map(|answer| memory::create_memfd(memory::INIT_REPLY_MEMFD, answer))
+            .transpose()?;
         let log = (self.reporter.log_file.as_ref(), logging::uses_syslog());
-        let may_stay =
-            self.outline.is_some() && (self.args.optional_drive().is_some() || self.args.interim.is_some());
+        let may_stay = self.outline.is_some()
+            && (self.args.drive_if_optional().is_some() || self.args.interim.is_some());
         let _running = guard::start(&self.place.mountpoint, connection, may_stay, log);
         let stopper = mount.stopper()?;
         let signals = caught.handle();
@@ -159,7 +165,9 @@ impl Daemon<'_> {
         let text = move || report::metrics(&removals, facts(), None);
         let probation = self.probation.clone();
         let scrapes = metrics.map(|m| m.serve_with_probation(text, move || probation.is_over())).transpose();
-        let begun = scrapes.and_then(|scrapes| Ok((scrapes, self.begin(&mount, &stopper, caught, limits)?)));
+        let begun = scrapes.and_then(|scrapes| {
+            Ok((scrapes, self.start_threads_and_report_live(&mount, &stopper, caught, limits)?))
+        });
         let (scrapes, signal_thread) = match begun {
             Ok(begun) => begun,
             // The supervisor keeps the mount for the next daemon.
@@ -177,7 +185,9 @@ impl Daemon<'_> {
             log::error!("the signal thread panicked");
         }
         match (&self.reporter.parent, &self.outline) {
-            (Some(supervisor), _) if stopper.has_left() => supervisor.released(),
+            (Some(supervisor), _) if stopper.has_handed_over_connection() => {
+                supervisor.report_connection_released()
+            }
             (_, Some(outline)) if !self.served.is_stand_in() => outline.update(self.store(), true),
             _ => {}
         }
@@ -191,7 +201,7 @@ impl Daemon<'_> {
         let settings = args.mount_settings(is_root());
         let loops = args.event_loops.map(usize::from);
         let mount = self.reporter.with_progress(|| {
-            Mount::with_idmap(removals, at, &settings, takeover, args.allow_idmap, loops)
+            Mount::with_idmap_and_event_loops(removals, at, &settings, takeover, args.allow_idmap, loops)
         })?;
         mount.set_direct_io(args.direct_io);
         mount.set_uncached_writes(args.uncached_writes);
@@ -200,15 +210,15 @@ impl Daemon<'_> {
     }
 
     /// Applies the limits, starts the daemon's own threads and reports that the mount is live. Returns the thread for signals.
-    fn begin(
+    fn start_threads_and_report_live(
         &self,
         mount: &Mount,
         stopper: &Stopper,
         mut caught: Signals,
-        limits: LateSettings,
+        limits: PostMountSettings,
     ) -> Result<JoinHandle<()>> {
-        let in_place = self.reporter.with_progress(|| self.apply(mount, limits))?;
-        self.start_watches(stopper)?;
+        let in_place = self.reporter.with_progress(|| self.apply_post_mount_settings(mount, limits))?;
+        self.start_monitor_threads(stopper)?;
         let mut on_signal = SignalHandler {
             stopper: stopper.clone(),
             in_place,
@@ -217,28 +227,34 @@ impl Daemon<'_> {
             outline: self.outline.clone().filter(|_| !self.served.is_stand_in()),
         };
         let in_background = self.args.ready_pipe;
-        let listen =
-            move || signals::received(&mut caught, in_background).for_each(|signal| on_signal.obey(signal));
+        let listen = move || {
+            signals::iter_caught_signals(&mut caught, in_background)
+                .for_each(|signal| on_signal.handle(signal))
+        };
         let thread = std::thread::Builder::new().name("signals".into()).spawn(listen);
         let thread = thread.map_err(|e| Error::os("cannot start the signal thread", e))?;
         if let (Some(parent), Some(answer)) = (&self.reporter.parent, mount.answer()) {
-            parent.answered(answer);
+            parent.report_init_reply(answer);
         }
         self.reporter.live(&self.place.mountpoint)?;
         self.probation.begin();
         Ok(thread)
     }
 
-    fn apply(&self, mount: &Mount, mut limits: LateSettings) -> Result<InPlaceReloader> {
+    fn apply_post_mount_settings(
+        &self,
+        mount: &Mount,
+        mut limits: PostMountSettings,
+    ) -> Result<InPlaceReloader> {
         mount.set_lending(limits.users);
         if let Coordinator::Etcd(fleet) = &limits.coordinator
-            && let Served::Interim(stand_in) | Served::WithoutDrive(stand_in, ..) = self.served
-            && let Err(e) = stand_in.follow_fleet(fleet)
+            && let ServedStore::Interim(stand_in) | ServedStore::WithoutDrive(stand_in, ..) = self.served
+            && let Err(e) = stand_in.spawn_fleet_removal_follower(fleet)
         {
             log::error!("the stand-in does not hear of its fleet's removals: {e}");
         }
         let in_place = InPlaceReloader {
-            mailbox: Mailbox::new()?,
+            mailbox: ReloadMailbox::new()?,
             store: Arc::clone(self.store()),
             declarer: mount.tenant_declarer(),
             coordinator: limits.coordinator,
@@ -248,25 +264,28 @@ impl Daemon<'_> {
         self.store().quotas().set_mount_sizes(limits.sizes);
         self.store().keeper().start_keeper()?;
         if self.args.handed.is_some() {
-            in_place.files.keep();
+            in_place.files.save_with_supervisor();
         }
         Ok(in_place)
     }
 
-    fn start_watches(&self, stopper: &Stopper) -> Result<()> {
+    fn start_monitor_threads(&self, stopper: &Stopper) -> Result<()> {
         if self.args.handed.is_some() {
             supervised::watch_supervisor(self.store(), self.place, self.probation.clone())?;
         }
         match (self.served, self.outline.clone()) {
-            (Served::Store(removals), Some(outline)) => {
+            (ServedStore::Store(removals), Some(outline)) => {
                 let stopper = stopper.clone();
-                outline.keep_up_to_date(removals, move || !stopper.has_left())
+                outline.keep_up_to_date(removals, move || !stopper.has_handed_over_connection())
             }
-            (Served::Store(_), None) => Ok(()),
-            (Served::Interim(_), _) => supervised::end_with_supervisor(),
-            (Served::WithoutDrive(_, drive, pause), _) => {
-                drive_watch::await_return(drive.clone(), *pause, self.store(), self.reporter.parent.clone())
-            }
+            (ServedStore::Store(_), None) => Ok(()),
+            (ServedStore::Interim(_), _) => supervised::exit_when_supervisor_dies(),
+            (ServedStore::WithoutDrive(_, drive, pause), _) => drive_watch::spawn_drive_recovery_watcher(
+                drive.clone(),
+                *pause,
+                self.store(),
+                self.reporter.parent.clone(),
+            ),
         }
     }
 }
@@ -274,7 +293,8 @@ impl Daemon<'_> {
 /// The connection of the dead mount that the new one replaces. Only root can do that, so for others it is detached now.
 fn connection_to_replace(place: &MountPaths) -> Result<Option<u32>> {
     if place.replaced.is_some() && !is_root() {
-        let dead = mountinfo::at(&place.mountpoint)?.filter(|m| place.replaced == Some(m.device.1));
+        let dead =
+            mountinfo::read_topmost_at(&place.mountpoint)?.filter(|m| place.replaced == Some(m.device.1));
         dead.map_or(Ok(()), |mount| mount.detach())?;
         return Ok(None);
     }

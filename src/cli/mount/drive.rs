@@ -8,10 +8,10 @@ use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 
 /// The size that a missing drive is taken to have. Any tenant's reserve fits it.
-pub(super) const MISSING_BYTES: u64 = 1 << 50;
+pub(super) const MISSING_DRIVE_NOMINAL_BYTES: u64 = 1 << 50;
 
 /// Refuses unless a filesystem is mounted at `drive`, and `store` is below it.
-pub(super) fn require(drive: &Path, store: &Path) -> Result<()> {
+pub(super) fn require_store_on_mounted_drive(drive: &Path, store: &Path) -> Result<()> {
     // Opening the directory triggers an automount.
     drop(std::fs::read_dir(drive));
     let mounts = mountinfo::read()?;
@@ -21,12 +21,13 @@ pub(super) fn require(drive: &Path, store: &Path) -> Result<()> {
         let why = format!("no drive is mounted at {given}, which --require-drive names (mount it first)");
         return Err(Error::new(Kind::NotFound, why));
     };
-    require_below(&drive, store)
+    require_store_below_drive(&drive, store)
 }
 
 /// Refuses a store that is not below `drive`, whether or not that is mounted.
-pub(super) fn require_below(drive: &Path, store: &Path) -> Result<()> {
-    if mountpoint::resolve_new(store)?.starts_with(mountpoint::resolve_new(drive)?) {
+pub(super) fn require_store_below_drive(drive: &Path, store: &Path) -> Result<()> {
+    if mountpoint::resolve_possibly_missing(store)?.starts_with(mountpoint::resolve_possibly_missing(drive)?)
+    {
         return Ok(());
     }
     let why = format!("the store is not on the drive {}, which --require-drive names", drive.display());

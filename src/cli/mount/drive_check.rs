@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 
 use super::drive;
-use crate::cli::{cannot, print};
+use crate::cli::{os_error_mapper, print};
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
 use crate::os::block_progress::BlockDevices;
@@ -21,7 +21,7 @@ use crate::store::StoreRoot;
 /// A drive hangs if a check has taken this long while the drive has completed no write. The default watchdog waits longer.
 const HANG_LIMIT: Duration = Duration::from_secs(15);
 /// The limit for a drive without statistics, whose silence may be no more than a long writeback.
-const BLIND_HANG_LIMIT: Duration = Duration::from_secs(300);
+const HANG_LIMIT_WITHOUT_IO_STATS: Duration = Duration::from_secs(300);
 
 /// Print why a drive cannot serve a store (started by `mount`)
 #[derive(Debug, Clone, Args)]
@@ -36,7 +36,7 @@ pub(in crate::cli) struct Drive {
 
 /// Why a drive cannot serve.
 #[derive(Debug, Clone)]
-pub(super) struct Fault {
+pub(super) struct DriveFault {
     pub(super) cause: String,
     /// Whether a call that touches the drive may hang.
     pub(super) may_hang: bool,
@@ -45,11 +45,11 @@ pub(super) struct Fault {
 impl Drive {
     /// Runs `fencefs check-drive`, which prints why the drive cannot serve, or nothing if it can.
     pub(in crate::cli) fn print_fault(&self) -> Result<()> {
-        self.check_here().or_else(|e| print(e.to_string()))
+        self.check_in_this_process().or_else(|e| print(e.to_string()))
     }
 
-    fn check_here(&self) -> Result<()> {
-        drive::require(&self.path, &self.store)?;
+    fn check_in_this_process(&self) -> Result<()> {
+        drive::require_store_on_mounted_drive(&self.path, &self.store)?;
         drive::refuse_bind_mount(&self.path)?;
         let existing = self.store.ancestors().find(|dir| !matches!(dir.try_exists(), Ok(false)));
         let existing = existing.unwrap_or(&self.path);
@@ -62,17 +62,20 @@ impl Drive {
     }
 
     /// Checks the drive, and gives up when it hangs, or after `limit`.
-    pub(super) fn fault(&self, limit: Duration) -> Option<Fault> {
-        let Ok(mut check) = RunningCheck::start(self) else {
-            return self.check_here().err().map(|e| Fault { cause: e.to_string(), may_hang: false });
+    pub(super) fn find_fault_within(&self, limit: Duration) -> Option<DriveFault> {
+        let Ok(mut check) = DriveCheckProcess::start(self) else {
+            return self
+                .check_in_this_process()
+                .err()
+                .map(|e| DriveFault { cause: e.to_string(), may_hang: false });
         };
         let began = Instant::now();
         while !check.has_ended(Duration::from_millis(100)) {
-            if check.clock.has_run_out() || began.elapsed() >= limit {
-                return Some(Fault { cause: self.hang_message(), may_hang: true });
+            if check.clock.has_detected_hang() || began.elapsed() >= limit {
+                return Some(DriveFault { cause: self.hang_message(), may_hang: true });
             }
         }
-        check.cause().map(|cause| Fault { cause, may_hang: false })
+        check.into_printed_fault().map(|cause| DriveFault { cause, may_hang: false })
     }
 
     /// The message that says that this drive hangs.
@@ -81,13 +84,14 @@ impl Drive {
     }
 
     /// The mount that is at the drive's path now, if there is one.
-    pub(super) fn mount(&self) -> Option<MountEntry> {
-        mountinfo::at(&self.path).ok()?
+    pub(super) fn current_mount_entry(&self) -> Option<MountEntry> {
+        mountinfo::read_topmost_at(&self.path).ok()?
     }
 }
 
 pub(super) fn size_of_filesystem(dir: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(dir).map_err(cannot("find the size of the filesystem of", dir))?;
+    let disk =
+        rustix::fs::statvfs(dir).map_err(os_error_mapper("find the size of the filesystem of", dir))?;
     Ok(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
@@ -105,20 +109,24 @@ pub(super) fn require_room(min_free_bytes: u64, disk_bytes: u64) -> Result<()> {
 }
 
 /// A running `fencefs check-drive` process. Dropping it kills the process.
-pub(super) struct RunningCheck {
+pub(super) struct DriveCheckProcess {
     child: Child,
     process: Option<OtherProcess>,
-    pub(super) clock: HangClock,
+    pub(super) clock: DriveHangDetector,
 }
 
-impl RunningCheck {
-    pub(super) fn start(drive: &Drive) -> Result<RunningCheck> {
+impl DriveCheckProcess {
+    pub(super) fn start(drive: &Drive) -> Result<DriveCheckProcess> {
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("fencefs").arg("check-drive").args([&drive.path, &drive.store]);
         command.arg(drive.min_free_bytes.to_string());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let child = command.spawn().map_err(cannot("check the drive", &drive.path))?;
-        Ok(RunningCheck { process: OtherProcess::open(child.id()), child, clock: HangClock::start(drive) })
+        let child = command.spawn().map_err(os_error_mapper("check the drive", &drive.path))?;
+        Ok(DriveCheckProcess {
+            process: OtherProcess::open(child.id()),
+            child,
+            clock: DriveHangDetector::start(drive),
+        })
     }
 
     pub(super) fn has_ended(&self, wait: Duration) -> bool {
@@ -126,14 +134,14 @@ impl RunningCheck {
     }
 
     /// The fault that the finished check has printed, or `None` if the drive works.
-    pub(super) fn cause(mut self) -> Option<String> {
+    pub(super) fn into_printed_fault(mut self) -> Option<String> {
         let mut cause = String::new();
         self.child.stdout.take()?.read_to_string(&mut cause).ok()?;
         Some(cause).filter(|cause| !cause.is_empty())
     }
 }
 
-impl Drop for RunningCheck {
+impl Drop for DriveCheckProcess {
     fn drop(&mut self) {
         drop(self.child.kill());
         drop(self.child.try_wait());
@@ -141,22 +149,22 @@ impl Drop for RunningCheck {
 }
 
 /// Measures how long a drive has completed no write, to tell a hung drive from one that is only busy.
-pub(super) struct HangClock {
+pub(super) struct DriveHangDetector {
     devices: BlockDevices,
     writes: Option<u64>,
     looked_at: Instant,
     silence: Duration,
 }
 
-impl HangClock {
-    pub(super) fn start(drive: &Drive) -> HangClock {
-        let devices = drive.mount().map(|mount| BlockDevices::of(&mount)).unwrap_or_default();
+impl DriveHangDetector {
+    pub(super) fn start(drive: &Drive) -> DriveHangDetector {
+        let devices = drive.current_mount_entry().map(|mount| BlockDevices::of(&mount)).unwrap_or_default();
         let writes = devices.completed_writes();
-        HangClock { devices, writes, looked_at: Instant::now(), silence: Duration::ZERO }
+        DriveHangDetector { devices, writes, looked_at: Instant::now(), silence: Duration::ZERO }
     }
 
     /// Whether the drive has completed no write for so long that it counts as hung. Call it at least every two seconds.
-    pub(super) fn has_run_out(&mut self) -> bool {
+    pub(super) fn has_detected_hang(&mut self) -> bool {
         // Count at most two seconds, since a longer gap means that this process was frozen.
         self.silence += self.looked_at.elapsed().min(Duration::from_secs(2));
         self.looked_at = Instant::now();
@@ -165,7 +173,7 @@ impl HangClock {
             self.writes = writes;
             self.silence = Duration::ZERO;
         }
-        self.silence >= if writes.is_some() { hang_limit() } else { BLIND_HANG_LIMIT }
+        self.silence >= if writes.is_some() { hang_limit() } else { HANG_LIMIT_WITHOUT_IO_STATS }
     }
 }
 

@@ -17,25 +17,25 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use super::drive_check::{Drive, HangClock, RunningCheck};
-use super::outline_file::OutlineFile;
-use crate::channels::launch::DAMAGED_STORE;
+use super::drive_check::{Drive, DriveCheckProcess, DriveHangDetector};
+use super::outline_file::StoreOutlineMemfd;
+use crate::channels::launch::DAMAGED_STORE_CAUSE_PREFIX;
 use crate::channels::pipe::ParentPipe;
 use crate::error::Result;
 use crate::os::Timespec;
 use crate::store::{StandInCause, Store, StoreRoot};
-use crate::supervision::serving::RETRY_PAUSE;
+use crate::supervision::serving::DRIVE_RETRY_PAUSE;
 use crate::supervision::supervised;
 use crate::sync::spawn;
 
-const THREAD: &str = "fencefs-drive";
+const THREAD_NAME: &str = "fencefs-drive";
 const TICK: Duration = Duration::from_secs(1);
 /// The time between two checks of a drive that does not serve.
 const CHECK_PAUSE: Duration = Duration::from_secs(2);
 /// The number of ticks between two test writes to a drive that serves.
-const TICKS_FOR_A_WRITE: u64 = 5;
+const TICKS_BETWEEN_TEST_WRITES: u64 = 5;
 /// How long a failed disk gets to recover before it is released. Releasing it costs a scan of the store later.
-const FAILURE_MS: u64 = 3000;
+const DISK_FAILURE_GRACE_MS: u64 = 3000;
 
 /// The daemon's store, once it is open.
 pub(super) type WatchedStore = Arc<OnceLock<Weak<Store>>>;
@@ -43,7 +43,7 @@ pub(super) type WatchedStore = Arc<OnceLock<Weak<Store>>>;
 /// Tells the supervisor if the drive fails or hangs, or the store is deleted. The watch ends when the result is dropped.
 pub(super) fn watch_for_outage(
     drive: Drive,
-    outline: Arc<OutlineFile>,
+    outline: Arc<StoreOutlineMemfd>,
     supervisor: Arc<ParentPipe>,
 ) -> Result<WatchedStore> {
     let watched = WatchedStore::default();
@@ -51,42 +51,54 @@ pub(super) fn watch_for_outage(
     let for_report = Arc::downgrade(&watched);
     let (tell, results) = channel();
     let checked = drive.clone();
-    let device = drive.mount().map(|mount| mount.device);
-    spawn(THREAD, move || {
+    let device = drive.current_mount_entry().map(|mount| mount.device);
+    spawn(THREAD_NAME, move || {
         for tick in 1.. {
             std::thread::sleep(TICK);
-            let Some(store) = for_checks.upgrade().map(|watched| open_store(&watched)) else { return };
-            drop(tell.send(check(&checked, device, store.as_deref(), tick % TICKS_FOR_A_WRITE == 0)));
+            let Some(store) = for_checks.upgrade().map(|watched| store_if_open(&watched)) else { return };
+            drop(tell.send(find_outage_cause(
+                &checked,
+                device,
+                store.as_deref(),
+                tick % TICKS_BETWEEN_TEST_WRITES == 0,
+            )));
         }
     })?;
-    spawn(THREAD, move || {
+    spawn(THREAD_NAME, move || {
         let mut clock = None;
         let cause = loop {
             match results.recv_timeout(2 * TICK) {
                 _ if for_report.strong_count() == 0 => return,
                 Ok(Some(cause)) => break cause,
                 Ok(None) => clock = None,
-                Err(_) if clock.get_or_insert_with(|| HangClock::start(&drive)).has_run_out() => {
+                Err(_)
+                    if clock.get_or_insert_with(|| DriveHangDetector::start(&drive)).has_detected_hang() =>
+                {
                     break drive.hang_message();
                 }
                 Err(_) => {}
             }
         };
-        if let Some(store) = for_report.upgrade().and_then(|watched| open_store(&watched)) {
+        if let Some(store) = for_report.upgrade().and_then(|watched| store_if_open(&watched)) {
             outline.update_from_memory(store);
         }
-        supervisor.outage(&cause);
+        supervisor.report_drive_outage(&cause);
     })?;
     Ok(watched)
 }
 
-fn open_store(watched: &WatchedStore) -> Option<Arc<Store>> {
+fn store_if_open(watched: &WatchedStore) -> Option<Arc<Store>> {
     watched.get()?.upgrade()
 }
 
 /// Returns why the drive cannot serve, if so. Until the store is open, a failure is left to make the opening itself fail.
-fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, writes: bool) -> Option<String> {
-    if writes && drive.mount().zip(device).is_some_and(|(mount, first)| mount.device != first) {
+fn find_outage_cause(
+    drive: &Drive,
+    device: Option<(u32, u32)>,
+    store: Option<&Store>,
+    writes: bool,
+) -> Option<String> {
+    if writes && drive.current_mount_entry().zip(device).is_some_and(|(mount, first)| mount.device != first) {
         return Some(format!("another drive was mounted at {}", drive.path.display()));
     }
     // An open store probes its disk itself, so wait for that probe. Either call blocks for as long as the drive hangs.
@@ -94,25 +106,27 @@ fn check(drive: &Drive, device: Option<(u32, u32)>, store: Option<&Store>, write
         drop(StoreRoot::probe_disk(&drive.store));
     }
     let store = store?;
-    if let Err(e) = store.disk_check().require_parts() {
-        return Some(format!("{DAMAGED_STORE}{e}"));
+    if let Err(e) = store.disk_check().require_store_files_exist() {
+        return Some(format!("{DAMAGED_STORE_CAUSE_PREFIX}{e}"));
     }
     let failure = store.disk_check().disk_status().failure?;
-    let has_lasted = Timespec::now().millis().abs_diff(failure.since_ms) >= FAILURE_MS;
+    let has_lasted = Timespec::now().millis().abs_diff(failure.since_ms) >= DISK_FAILURE_GRACE_MS;
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
 
 /// Starts a thread that hands the mount to a new daemon once the drive works. Until then it reports the fault to `stand_in`
 /// and the supervisor. The store is tried only after `pause`, unless somebody has unmounted or replaced the drive.
-pub(super) fn await_return(
+pub(super) fn spawn_drive_recovery_watcher(
     drive: Drive,
     pause: Duration,
     stand_in: &Arc<Store>,
     parent: Option<Arc<ParentPipe>>,
 ) -> Result<()> {
-    let tell = move |cause: StandInCause| parent.iter().for_each(|parent| parent.stand_in(cause.name()));
+    let tell = move |cause: StandInCause| {
+        parent.iter().for_each(|parent| parent.report_stand_in_cause(cause.name()))
+    };
     stand_in.disk().stand_in_cause().into_iter().for_each(&tell);
-    let supervisor = supervised::supervisor()?;
+    let supervisor = supervised::open_supervisor_pidfd()?;
     let stand_in = Arc::downgrade(stand_in);
     let note = move |cause, why: &str| {
         let stand_in = stand_in.upgrade();
@@ -123,24 +137,24 @@ pub(super) fn await_return(
     };
     let report = move |cause: StandInCause, why: &str| {
         if note(cause, why) {
-            log::error!("the mount still serves {}: {why}", cause.circumstance());
+            log::error!("the mount still serves {}: {why}", cause.message_phrase());
             tell(cause);
         }
     };
-    spawn(THREAD, move || {
+    spawn(THREAD_NAME, move || {
         let mut due = Instant::now() + pause;
-        let mounted = || drive.mount().map(|mount| (mount.id, mount.device));
+        let mounted = || drive.current_mount_entry().map(|mount| (mount.id, mount.device));
         let mut last_mount = mounted();
         while !supervisor.has_ended(CHECK_PAUSE) {
             if mounted() != last_mount {
                 last_mount = mounted();
                 due = Instant::now();
             }
-            if let Some(why) = check_patiently(&drive, &|why| report(StandInCause::Drive, why)) {
+            if let Some(why) = check_drive_waiting_out_hang(&drive, &|why| report(StandInCause::Drive, why)) {
                 report(StandInCause::Drive, &why);
             } else if Instant::now() >= due {
-                due = Instant::now() + RETRY_PAUSE;
-                if let Err(e) = supervised::make_way() {
+                due = Instant::now() + DRIVE_RETRY_PAUSE;
+                if let Err(e) = supervised::release_mount_for_next_daemon() {
                     report(StandInCause::Daemon, &format!("the drive works, but {e}"));
                 }
             }
@@ -149,10 +163,10 @@ pub(super) fn await_return(
 }
 
 /// Runs one check and returns the fault. It waits out a hang until the drive is unmounted, as more checks would hang too.
-fn check_patiently(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
-    let mount_id = || drive.mount().map(|mount| mount.id);
+fn check_drive_waiting_out_hang(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
+    let mount_id = || drive.current_mount_entry().map(|mount| mount.id);
     let checked_mount = mount_id();
-    let mut check = match RunningCheck::start(drive) {
+    let mut check = match DriveCheckProcess::start(drive) {
         Ok(check) => check,
         Err(e) => return Some(e.to_string()),
     };
@@ -160,9 +174,9 @@ fn check_patiently(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
         if mount_id() != checked_mount {
             return Some(drive.hang_message());
         }
-        if check.clock.has_run_out() {
+        if check.clock.has_detected_hang() {
             report(&drive.hang_message());
         }
     }
-    check.cause()
+    check.into_printed_fault()
 }

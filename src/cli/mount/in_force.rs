@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::channels::launch::{self, APPLIES_TENANTS};
+use crate::channels::launch::{self, APPLIES_TENANTS_VARIABLE};
 use crate::channels::memory;
 use crate::cli::shared::coordinator::FileContent;
 use crate::os;
@@ -22,14 +22,16 @@ pub(super) struct FilesInForce {
 }
 
 /// Whether this process is a daemon that replaces another without a reload, as after a crash, or is the self-check for one.
-pub(super) fn is_recovery() -> bool {
-    launch::flag(APPLIES_TENANTS) == Some(false)
+pub(super) fn is_restart_without_reload() -> bool {
+    launch::read_bool_variable(APPLIES_TENANTS_VARIABLE) == Some(false)
 }
 
 impl FilesInForce {
     /// What this start uses in place of the files. It is empty unless the start is a recovery.
-    pub(super) fn for_start() -> FilesInForce {
-        let file = is_recovery().then(|| supervised::file_of_supervisor(memory::FILES)).flatten();
+    pub(super) fn inherited_if_restart() -> FilesInForce {
+        let file = is_restart_without_reload()
+            .then(|| supervised::supervisor_memfd(memory::CONFIG_FILES_MEMFD))
+            .flatten();
         let text = file.and_then(|file| os::read_all(&file).ok()).unwrap_or_default();
         // Parse only the first JSON value. The file is never truncated, so the tail of a longer, earlier text may follow.
         let first = serde_json::Deserializer::from_slice(&text).into_iter().next();
@@ -37,8 +39,8 @@ impl FilesInForce {
     }
 
     /// Leaves the files with the supervisor, for the next daemon.
-    pub(super) fn keep(&self) {
-        let Some(file) = supervised::file_of_supervisor(memory::FILES) else { return };
+    pub(super) fn save_with_supervisor(&self) {
+        let Some(file) = supervised::supervisor_memfd(memory::CONFIG_FILES_MEMFD) else { return };
         if let Err(e) = file.write_all_at(&serde_json::to_vec(self).unwrap_or_default(), 0) {
             log::warn!("cannot save the settings in force for the next daemon: {e}");
         }

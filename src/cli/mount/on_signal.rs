@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rustix::process::Signal;
 
-use super::outline_file::OutlineFile;
-use super::reporter::Reporter;
+use super::outline_file::StoreOutlineMemfd;
+use super::reporter::LifecycleReporter;
 use super::tenants::in_place::InPlaceReloader;
 use crate::channels::signals;
 use crate::cli::shared::containers;
@@ -18,23 +18,23 @@ use crate::supervision::supervised;
 pub(super) struct SignalHandler {
     pub(super) stopper: Stopper,
     pub(super) in_place: InPlaceReloader,
-    pub(super) reporter: Arc<Reporter>,
+    pub(super) reporter: Arc<LifecycleReporter>,
     pub(super) place: MountPaths,
     /// Set if the daemon serves the store, and a stand-in may follow.
-    pub(super) outline: Option<Arc<OutlineFile>>,
+    pub(super) outline: Option<Arc<StoreOutlineMemfd>>,
 }
 
 impl SignalHandler {
-    pub(super) fn obey(&mut self, signal: Signal) {
-        if self.stopper.has_left() {
+    pub(super) fn handle(&mut self, signal: Signal) {
+        if self.stopper.has_handed_over_connection() {
             // The mount may be another daemon's by now.
         } else if signal == signals::RELOAD_IN_PLACE {
-            if let Err(e) = self.in_place.answer(&self.reporter) {
+            if let Err(e) = self.in_place.answer_mailbox_request(&self.reporter) {
                 log::error!("cannot answer a reload: {e}");
             }
         } else if signal == signals::HAND_OVER || self.is_interim() {
             self.hand_over();
-        } else if supervised::supervisor_runs_on() && self.has_volumes() {
+        } else if supervised::is_supervisor_known_not_stopping() && self.has_bind_or_container_mounts() {
             log::warn!(
                 "signal {}: the mount has volumes, so a new daemon takes it over (to unmount, stop the supervisor)",
                 signal.as_raw()
@@ -48,7 +48,7 @@ impl SignalHandler {
     }
 
     fn is_interim(&self) -> bool {
-        self.in_place.store.disk().opening_store().is_some()
+        self.in_place.store.disk().path_of_store_being_opened().is_some()
     }
 
     fn hand_over(&self) {
@@ -57,17 +57,21 @@ impl SignalHandler {
         }
         self.reporter.with_progress(|| self.stopper.leave());
         // An interim daemon must make way even if it cannot do so in order, as when the mount is detached.
-        if self.is_interim() && !self.stopper.has_left() {
+        if self.is_interim() && !self.stopper.has_handed_over_connection() {
             std::process::exit(1);
         }
     }
 
     /// Whether a bind mount or a container would keep the connection after an unmount.
-    fn has_volumes(&self) -> bool {
+    fn has_bind_or_container_mounts(&self) -> bool {
         let mounts = mountinfo::read().unwrap_or_default();
-        let own = mountinfo::topmost(&mounts, &self.place.mountpoint).filter(|m| m.is_of(&self.place.store));
+        let own = mountinfo::topmost(&mounts, &self.place.mountpoint)
+            .filter(|m| m.is_mount_of_store(&self.place.store));
         let Some(own) = own else { return false };
         let is_bound = mounts.iter().any(|other| other.device == own.device && other.id != own.id);
-        is_bound || containers::volumes(&mounts, own).iter().any(|volume| volume.mount.device == own.device)
+        is_bound
+            || containers::container_volumes_of_store(&mounts, own)
+                .iter()
+                .any(|volume| volume.mount.device == own.device)
     }
 }

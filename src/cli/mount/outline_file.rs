@@ -17,18 +17,18 @@ use crate::store::{Outline, Store};
 use crate::supervision::supervised;
 use crate::sync::spawn;
 
-const THREAD: &str = "fencefs-outline";
-const LEAST_PAUSE: Duration = Duration::from_secs(2);
-/// The pause after an update is at least this many times as long as the update, up to [`LONGEST_PAUSE`].
-const PAUSE_FACTOR: u32 = 500;
-/// Like [`PAUSE_FACTOR`], for the least pause when removals follow each other and each asks for an update.
-const BUSY_PAUSE_FACTOR: u32 = 10;
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const THREAD_NAME: &str = "fencefs-outline";
+const MIN_UPDATE_PAUSE: Duration = Duration::from_secs(2);
+/// The pause after an update is at least this many times as long as the update, up to [`MAX_UPDATE_PAUSE`].
+const PAUSE_TO_UPDATE_TIME_RATIO: u32 = 500;
+/// Like [`PAUSE_TO_UPDATE_TIME_RATIO`], for the least pause when removals follow each other and each asks for an update.
+const BUSY_PAUSE_TO_UPDATE_TIME_RATIO: u32 = 10;
+const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
 const LAST_UPDATE_WAIT: Duration = Duration::from_secs(2);
 
 /// A daemon's handle on the supervisor's memfd that holds the outline.
-pub(super) struct OutlineFile {
+pub(super) struct StoreOutlineMemfd {
     file: File,
     /// The outline that this process has last read from the memfd or written to it.
     last: Mutex<Arc<Outline>>,
@@ -36,11 +36,11 @@ pub(super) struct OutlineFile {
     saved: Mutex<Arc<Outline>>,
 }
 
-impl OutlineFile {
+impl StoreOutlineMemfd {
     /// Opens the supervisor's outline file. Returns `None` under a supervisor up to version 0.5, which has none.
-    pub(super) fn of_supervisor() -> Option<Arc<OutlineFile>> {
-        let file = supervised::file_of_supervisor(memory::OUTLINE)?;
-        Some(Arc::new(OutlineFile { file, last: Mutex::default(), saved: Mutex::default() }))
+    pub(super) fn of_supervisor() -> Option<Arc<StoreOutlineMemfd>> {
+        let file = supervised::supervisor_memfd(memory::STORE_OUTLINE_MEMFD)?;
+        Some(Arc::new(StoreOutlineMemfd { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
     /// Reads the outline. It is empty if no daemon has written a complete one.
@@ -64,13 +64,13 @@ impl OutlineFile {
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
         let uses_disk = uses_disk && !store.disk().is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.stand_in_state().outline(&last, uses_disk));
+        self.write(store.stand_in_state().build_directory_outline(&last, uses_disk));
         if uses_disk {
-            self.save(store);
+            self.save_in_store_if_changed(store);
         }
     }
 
-    fn save(&self, store: &Store) {
+    fn save_in_store_if_changed(&self, store: &Store) {
         let mut saved = self.saved.lock();
         let outline = Arc::clone(&self.last.lock());
         if *saved != outline {
@@ -84,7 +84,7 @@ impl OutlineFile {
     /// Updates the outline of a store whose drive cannot serve.
     pub(super) fn update_from_memory(self: Arc<Self>, store: Arc<Store>) {
         let (done, is_done) = channel::<()>();
-        drop(spawn(THREAD, move || {
+        drop(spawn(THREAD_NAME, move || {
             self.update(&store, false);
             drop(done);
         }));
@@ -100,14 +100,16 @@ impl OutlineFile {
     ) -> Result<()> {
         let store = Arc::downgrade(removals.store());
         let outcomes = removals.outcomes();
-        spawn(THREAD, move || {
+        spawn(THREAD_NAME, move || {
             while let Some(store) = store.upgrade().filter(|_| serves()) {
                 let began = Instant::now();
                 self.update(&store, true);
                 drop(store);
                 let took = began.elapsed();
-                std::thread::sleep((took * BUSY_PAUSE_FACTOR).min(LEAST_PAUSE));
-                let heard = outcomes.recv_timeout((took * PAUSE_FACTOR).clamp(LEAST_PAUSE, LONGEST_PAUSE));
+                std::thread::sleep((took * BUSY_PAUSE_TO_UPDATE_TIME_RATIO).min(MIN_UPDATE_PAUSE));
+                let heard = outcomes.recv_timeout(
+                    (took * PAUSE_TO_UPDATE_TIME_RATIO).clamp(MIN_UPDATE_PAUSE, MAX_UPDATE_PAUSE),
+                );
                 if heard == Err(RecvTimeoutError::Disconnected) {
                     return;
                 }

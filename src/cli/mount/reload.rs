@@ -6,12 +6,12 @@ use std::ffi::OsString;
 use super::args::MountArgs;
 use super::changes;
 use super::options::spelled;
-use super::options::table::{self, Reload};
-use super::underlay::Underlay;
-use crate::channels::mailbox::Mailbox;
+use super::options::table::{self, OptionReloadRule};
+use super::underlay::MountpointPreparation;
+use crate::channels::mailbox::ReloadMailbox;
 use crate::cli::shared::progress::Progress;
 use crate::cli::shared::{control_client, mountpoint, shrink_warning, tenant_changes};
-use crate::cli::{complain, print};
+use crate::cli::{print, print_to_stderr};
 use crate::config::{TenantEviction, TenantsFile};
 use crate::control::status::{Status, TenantEntry};
 use crate::error::{Error, Kind, Result};
@@ -40,25 +40,26 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         return Err(Error::new(Kind::NotFound, why));
     };
     let (running, running_argv) = crate::cli::parse_mount(command_line(supervisor.pid))?;
-    if let Some(option) = table::changed_fixed_option(&running, args) {
+    if let Some(option) = table::changed_unreloadable_option(&running, args) {
         let why = format!(
             "{option} cannot change while it is mounted (restart the service, or unmount and mount again)"
         );
         return Err(Error::new(Kind::Unsupported, why));
     }
-    let mailbox = Mailbox::of_process(supervisor.pid);
-    mailbox.iter().try_for_each(Mailbox::lock)?;
+    let mailbox = ReloadMailbox::of_process(supervisor.pid);
+    mailbox.iter().try_for_each(ReloadMailbox::lock)?;
     let status = status_of(daemon);
-    let mut options = [running_options(daemon, &running_argv, &status), spelled::in_force(argv, true)];
+    let mut options =
+        [running_options(daemon, &running_argv, &status), spelled::options_in_force(argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut argv = argv.to_vec();
-    let mut underlay = Underlay::default();
+    let mut underlay = MountpointPreparation::default();
     if was_sealed {
         // A reload never unseals the mountpoint.
-        argv.push(spelled::SEALED.into());
+        argv.push(spelled::SEALED_MOUNTPOINT_ARG.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
     }
-    let mut changes = changes::of_options(&options[0], &options[1]);
+    let mut changes = changes::describe_option_changes(&options[0], &options[1]);
     // Without the drive, the tenants' stored settings cannot be read, so their changes are not reported.
     let has_drive = args.drive_fault().is_none() && status.missing_drive.is_none();
     let before = tenants
@@ -67,25 +68,26 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     // With the same `--size`, a quota that was set at run time stays.
     let [old_size, new_size] = options.each_ref().map(|all| all.iter().find(|o| o.starts_with("--size=")));
     if old_size != new_size {
-        shrink_warning::warn(status.used_bytes.unwrap_or(0), args.quota_bytes()?);
+        shrink_warning::warn_of_large_eviction(status.used_bytes.unwrap_or(0), args.quota_bytes()?);
     }
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
     // Prepare the seal only after the warnings, during which the user may press Ctrl-C.
     if args.seal_mountpoint && !was_sealed {
-        underlay.prepare(&daemon.place, true);
+        underlay.warn_of_hidden_files_and_plan_seal(&daemon.place, true);
     }
     let mut shown = Progress::new();
     let tell = &mut |phase: &str, count| shown.update(phase, count);
-    let is_in_place = tenants.is_some() && changes.is_empty() && reload::in_place(daemon, &argv, tell)?;
+    let is_in_place =
+        tenants.is_some() && changes.is_empty() && reload::try_reload_in_place(daemon, &argv, tell)?;
     if !is_in_place {
-        reload::require_daemons_left(daemon)?;
+        reload::require_daemon_starts_left(daemon)?;
         // If the search for the next daemon fails, that daemon is still starting.
         let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
         let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
         match &mailbox {
-            Some(mailbox) => reload::request(daemon, mailbox, &argv, tell)?,
-            None if options_of(&running_argv) == options_of(&argv) => {
-                reload::upgrade_only(daemon, &argv, tell, &next)?
+            Some(mailbox) => reload::request_reload_from_supervisor(daemon, mailbox, &argv, tell)?,
+            None if options_needing_new_daemon(&running_argv) == options_needing_new_daemon(&argv) => {
+                reload::reload_with_old_options(daemon, &argv, tell, &next)?
             }
             None => {
                 let why = "its supervisor is older than version 0.3 and keeps its options (restart the service to change them, or use --take-over outside systemd)";
@@ -96,8 +98,8 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     underlay.commit();
     if let Some((file, before)) = before {
         let after = tenant_changes::stored_settings(file, &daemon.place.store);
-        warn_of_misfits(file, &after, daemon, args.tenant.is_some())?;
-        changes.extend(changes::of_tenants(file, &before, &after));
+        warn_of_unapplied_settings(file, &after, daemon, args.tenant.is_some())?;
+        changes.extend(changes::describe_tenant_changes(file, &before, &after));
     }
     Ok(changes)
 }
@@ -107,13 +109,13 @@ fn status_of(daemon: &RunningDaemon) -> Status {
     control_client::status(&daemon.place.mountpoint).unwrap_or_default()
 }
 
-fn by_name(status: &Status) -> HashMap<&str, &TenantEntry> {
+fn tenants_by_name(status: &Status) -> HashMap<&str, &TenantEntry> {
     status.tenants.iter().map(|tenant| (tenant.name.as_str(), tenant)).collect()
 }
 
 /// Warns of each tenant whose stored settings still differ from the file, with the reason. Fails if the whole file was
 /// refused, since a daemon under a supervisor of version 0.3 serves on after such a refusal.
-fn warn_of_misfits(
+fn warn_of_unapplied_settings(
     file: &TenantsFile,
     stored: &[Option<TenantSettings>],
     daemon: &RunningDaemon,
@@ -123,13 +125,13 @@ fn warn_of_misfits(
     let mut differing =
         tenants.filter(|(it, stored)| tenant_changes::pending_settings(it, **stored).is_some()).peekable();
     let status = differing.peek().map(|_| status_of(daemon)).unwrap_or_default();
-    let entries = by_name(&status);
+    let entries = tenants_by_name(&status);
     for (declared, stored) in differing {
         match entries.get(declared.tenant.as_str()) {
-            Some(TenantEntry { misfit: Some(why), .. }) => complain(&format!("warning: {why}")),
+            Some(TenantEntry { misfit: Some(why), .. }) => print_to_stderr(&format!("warning: {why}")),
             // A view's status has no other tenant.
             None if is_view && stored.is_some() => {
-                complain(&format!(
+                print_to_stderr(&format!(
                     "warning: tenant {} differs from the tenants file (the log says why)",
                     declared.tenant
                 ));
@@ -146,11 +148,11 @@ fn warn_of_misfits(
 /// The options in force, read from the daemon's command line, since a view's status omits some. If this version cannot
 /// parse that line, it falls back on `first_argv`, the arguments with which the supervisor was started.
 fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Status) -> Vec<String> {
-    let first = spelled::in_force(first_argv, true);
+    let first = spelled::options_in_force(first_argv, true);
     let Ok((args, argv)) = crate::cli::parse_mount(command_line(daemon.process.pid)) else { return first };
-    let mut options = spelled::in_force(&argv, true);
+    let mut options = spelled::options_in_force(&argv, true);
     // A daemon of version 0.3 is not told of the watchdog.
-    if status.options.is_none() && args.watchdog().is_none() {
+    if status.options.is_none() && args.watchdog_timeout().is_none() {
         options.extend(first.into_iter().filter(|option| option.starts_with("--watchdog=")));
     }
     options
@@ -158,21 +160,26 @@ fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Sta
 
 /// Warns, as `fencefs quota` does, if the declared quotas would evict most of what their tenants hold.
 fn warn_of_evictions(file: &TenantsFile, status: &Status) {
-    let entries = by_name(status);
+    let entries = tenants_by_name(status);
     let never = TenantEviction::Never.as_str();
     for declared in &file.tenants {
         if let Some(entry) = entries.get(declared.tenant.as_str())
             && let Some(quota) = declared.settings.quota_bytes.flatten()
             && declared.settings.evict.map_or(entry.evict.as_str(), |mode| mode.as_str()) != never
         {
-            shrink_warning::warn(entry.bytes, quota);
+            shrink_warning::warn_of_large_eviction(entry.bytes, quota);
         }
     }
 }
 
 /// The options in `argv` whose change needs a new daemon, without the unit's watchdog, which must not prevent an upgrade.
-fn options_of(argv: &[OsString]) -> Vec<&OsString> {
+fn options_needing_new_daemon(argv: &[OsString]) -> Vec<&OsString> {
     let is_units = |word: &OsString| word == "--watchdog=20s" || word == "--options=watchdog=20s";
-    let is_of_start = |word| matches!(table::of_word(word).reload, Reload::Ignored | Reload::ByCommand);
+    let is_of_start = |word| {
+        matches!(
+            table::properties_of_argument(word).reload,
+            OptionReloadRule::Ignored | OptionReloadRule::ByCommand
+        )
+    };
     argv.iter().skip(3).filter(|word| !is_of_start(*word) && !is_units(word)).collect()
 }

@@ -11,18 +11,18 @@ use parking_lot::Mutex;
 
 use super::args::MountArgs;
 use super::logging;
-use super::underlay::Underlay;
+use super::underlay::MountpointPreparation;
 use crate::channels::lock_file::ProgressNote;
 use crate::channels::pipe::ParentPipe;
 use crate::cli::shared::progress::Progress;
 use crate::error::Result;
 use crate::long_step;
 use crate::os::other_process::is_same_file;
-use crate::supervision::service::Service;
+use crate::supervision::service::ServiceNotifier;
 use crate::supervision::setup::Audience;
 
 /// Reports for one daemon or supervisor, from any of its threads.
-pub(super) struct Reporter {
+pub(super) struct LifecycleReporter {
     store: PathBuf,
     /// Set while a stand-in serves. No progress is then written to the store's lock file, whose drive may hang.
     leaves_store_alone: AtomicBool,
@@ -31,21 +31,21 @@ pub(super) struct Reporter {
     keeps_stderr: bool,
     pub(super) log_file: Option<File>,
     log_path: Option<PathBuf>,
-    pub(super) service: Arc<Service>,
+    pub(super) service: Arc<ServiceNotifier>,
     /// Whether this process notifies the service manager. Only a supervisor does, or a daemon in the foreground.
     is_main_process: bool,
     progress_line: Mutex<Option<Progress>>,
-    underlay: Mutex<Underlay>,
+    underlay: Mutex<MountpointPreparation>,
 }
 
-impl Reporter {
+impl LifecycleReporter {
     /// Makes the reporter, and starts this process's logging.
     pub(super) fn new(
         args: &MountArgs,
         parent: Option<Arc<ParentPipe>>,
-        underlay: Underlay,
-    ) -> Result<Arc<Reporter>> {
-        Ok(Arc::new(Reporter {
+        underlay: MountpointPreparation,
+    ) -> Result<Arc<LifecycleReporter>> {
+        Ok(Arc::new(LifecycleReporter {
             // Make the path absolute now, since the daemon changes its directory later.
             store: std::path::absolute(&args.store).unwrap_or_else(|_| args.store.clone()),
             leaves_store_alone: AtomicBool::new(false),
@@ -54,7 +54,7 @@ impl Reporter {
             keeps_stderr: args.keep_stderr,
             log_file: logging::start(args)?,
             log_path: args.log_file.as_ref().and_then(|path| std::path::absolute(path).ok()),
-            service: Arc::new(Service::from_environment()),
+            service: Arc::new(ServiceNotifier::from_environment()),
             progress_line: Mutex::default(),
             underlay: underlay.into(),
         }))
@@ -67,7 +67,7 @@ impl Reporter {
     }
 
     /// Writes no more progress to the store's lock file.
-    pub(super) fn leave_store_alone(&self) {
+    pub(super) fn stop_writing_to_lock_file(&self) {
         self.leaves_store_alone.store(true, Ordering::Relaxed);
     }
 
@@ -75,7 +75,7 @@ impl Reporter {
     pub(super) fn with_progress<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         let reporter = Arc::clone(self);
         let mut note = ProgressNote::new(&self.store);
-        let listening = long_step::listen(move |phase, count| {
+        let listening = long_step::listen_to_progress(move |phase, count| {
             reporter.progress(phase, count);
             if !reporter.leaves_store_alone.load(Ordering::Relaxed) {
                 note.set(phase, count);
@@ -88,10 +88,10 @@ impl Reporter {
     }
 }
 
-impl Audience for Reporter {
+impl Audience for LifecycleReporter {
     fn progress(&self, phase: &str, count: u64) {
         match &self.parent {
-            Some(parent) => parent.progress(phase, count),
+            Some(parent) => parent.report_progress(phase, count),
             None => self.progress_line.lock().get_or_insert_with(Progress::new).update(phase, count),
         }
         if self.is_main_process {
@@ -105,7 +105,13 @@ impl Audience for Reporter {
         if self.is_main_process {
             self.service.ready(mountpoint);
         }
-        let Some(parent) = self.parent.as_ref().filter(|parent| parent.is_waiting()) else { return Ok(()) };
-        if self.keeps_stderr { parent.live_here() } else { parent.live(self.log_file.as_ref()) }
+        let Some(parent) = self.parent.as_ref().filter(|parent| parent.is_parent_awaiting_mount()) else {
+            return Ok(());
+        };
+        if self.keeps_stderr {
+            parent.report_live_without_detaching()
+        } else {
+            parent.detach_and_report_live(self.log_file.as_ref())
+        }
     }
 }

@@ -4,40 +4,45 @@ use std::time::Duration;
 
 use crate::channels::{claim, lock_file};
 use crate::cli::shared::closing;
-use crate::cli::shared::patience::{Task, ask};
+use crate::cli::shared::patience::{Task, ask_through_relay};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::supervision::place::MountPaths;
 
 /// How long another mount of the store may take to show that it is alive.
-const LOOK_WAIT: Duration = Duration::from_secs(2);
+const OTHER_MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails if another mount's supervisor claims the store, even while that mount changes its daemon.
-pub(super) fn refuse_claimed(place: &MountPaths) -> Result<()> {
+pub(super) fn refuse_if_supervisor_claims_store(place: &MountPaths) -> Result<()> {
     let own = mountinfo::fencefs_at(&place.mountpoint)?.map(|mount| mount.device);
-    match claim::holders(&place.store).find(|(_, mount)| Some(mount.device) != own) {
-        Some((supervisor, mount)) => Err(refusal(place, Some(supervisor), &mount)),
+    match claim::claiming_supervisors(&place.store).find(|(_, mount)| Some(mount.device) != own) {
+        Some((supervisor, mount)) => Err(second_mount_error(place, Some(supervisor), &mount)),
         None => Ok(()),
     }
 }
 
-/// Like [`refuse_claimed`], but also fails if the store is locked and has a live mount, which may be unsupervised.
-pub(super) fn refuse(place: &MountPaths) -> Result<()> {
-    if lock_file::is_free(&place.store)? == Some(false) {
-        let answers =
-            |mount: &MountEntry| matches!(ask::<()>(Task::Look, &mount.mountpoint, LOOK_WAIT), Ok(Ok(())));
+/// Like [`refuse_if_supervisor_claims_store`], but also fails if the store is locked and has a live mount, which may be unsupervised.
+pub(super) fn refuse_if_store_mounted_elsewhere(place: &MountPaths) -> Result<()> {
+    if lock_file::is_store_unlocked(&place.store)? == Some(false) {
+        let answers = |mount: &MountEntry| {
+            matches!(
+                ask_through_relay::<()>(Task::Look, &mount.mountpoint, OTHER_MOUNT_PROBE_TIMEOUT),
+                Ok(Ok(()))
+            )
+        };
         let mounts = mountinfo::read()?;
         let is_visible = |mount: &MountEntry| mountinfo::topmost(&mounts, &mount.mountpoint) == Some(mount);
-        if let Some(mount) = mounts.iter().find(|it| it.is_of(&place.store) && is_visible(it) && answers(it))
+        if let Some(mount) =
+            mounts.iter().find(|it| it.is_mount_of_store(&place.store) && is_visible(it) && answers(it))
         {
-            return Err(refusal(place, lock_file::last_holder(&place.store), mount));
+            return Err(second_mount_error(place, lock_file::last_holder(&place.store), mount));
         }
     }
-    refuse_claimed(place)
+    refuse_if_supervisor_claims_store(place)
 }
 
-fn refusal(place: &MountPaths, holder: Option<u32>, mount: &MountEntry) -> Error {
+fn second_mount_error(place: &MountPaths, holder: Option<u32>, mount: &MountEntry) -> Error {
     let holder = holder.map_or("another process".to_owned(), |pid| format!("pid {pid}"));
     let locked = format!("cannot open store {}: held by {holder} (unmount it first)", place.store.display());
-    closing::mounted_at(&Error::new(Kind::Locked, locked), mount)
+    closing::add_mountpoint_to_error(&Error::new(Kind::Locked, locked), mount)
 }

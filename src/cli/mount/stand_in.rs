@@ -6,25 +6,25 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::drive::MISSING_BYTES;
+use super::drive::MISSING_DRIVE_NOMINAL_BYTES;
 use crate::channels::lock_file;
 use crate::channels::stand_in::StandInDir;
-use crate::config::{Coordinator, DiskAmount, Durability, EtcdSettings, Quota, StoreSettings};
+use crate::config::{BytesOrDiskPercent, Coordinator, Durability, EtcdSettings, Quota, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
-use crate::store::{MissingDrive, MountSizes, Outline, StandInCause, Store, StoreRoot};
+use crate::store::{MissingDrive, MountSizeSettings, Outline, StandInCause, Store, StoreRoot};
 use crate::sync::spawn;
 
 /// The nominal quota of a stand-in, which is never reached. Its tmpfs is the real limit.
-pub(super) const SIZES: MountSizes = MountSizes {
-    size: DiskAmount::Bytes(MISSING_BYTES),
+pub(super) const NOMINAL_SIZES: MountSizeSettings = MountSizeSettings {
+    size: BytesOrDiskPercent::Bytes(MISSING_DRIVE_NOMINAL_BYTES),
     kept_quota: None,
-    min_free: DiskAmount::Bytes(0),
+    min_free: BytesOrDiskPercent::Bytes(0),
     min_free_inodes_percent: 0,
 };
 
-const LOST: &str = "the directories and files that were made in the stand-in are lost";
+const CONTENTS_LOST_MESSAGE: &str = "the directories and files that were made in the stand-in are lost";
 /// How long the last daemon may take to close the stand-in.
 const CLOSING_WAIT: Duration = Duration::from_secs(3);
 
@@ -37,13 +37,13 @@ pub(super) struct StandIn {
 }
 
 /// The stand-in that the supervisor of this process keeps, if one has served since the store last did.
-pub(super) fn of_supervisor() -> Option<StandInDir> {
+pub(super) fn supervisors_stand_in_dir() -> Option<StandInDir> {
     StandInDir::of_process(std::os::unix::process::parent_id())
 }
 
 impl StandIn {
     /// Opens the stand-in for a drive that cannot serve. A new stand-in gets the tenants and directories of `outline`.
-    pub(super) fn for_drive(
+    pub(super) fn open_for_drive_outage(
         drive: &Path,
         cause: StandInCause,
         why: &str,
@@ -52,7 +52,7 @@ impl StandIn {
     ) -> Result<StandIn> {
         log::error!(
             "the mount serves {}, so it stores no values and refuses removals: {why}",
-            cause.circumstance()
+            cause.message_phrase()
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
@@ -62,14 +62,14 @@ impl StandIn {
             why.to_owned(),
             !outline.is_empty(),
         ));
-        if let Err(e) = store.stand_in_state().adopt_outline(outline, is_new) {
+        if let Err(e) = store.stand_in_state().create_all_from_outline_once(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
     }
 
     /// Opens the stand-in for the store at `path`, which is being opened. Also returns the `known` outline, brought up to date.
-    pub(super) fn while_opening(
+    pub(super) fn open_while_store_opens(
         path: &Path,
         known: &Outline,
         has_attached: bool,
@@ -78,17 +78,17 @@ impl StandIn {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         let ledger = StoreRoot::removals_of(path)?;
-        store.stand_in_state().stand_in_while_opening(path, &ledger, has_attached)?;
-        let outline = match known.with_tenants_of(path)? {
+        store.stand_in_state().become_stand_in_for_opening_store(path, &ledger, has_attached)?;
+        let outline = match known.updated_from_tenants_on_disk(path)? {
             // The stand-in reads each of this store's directories at its first use.
             Some(mut outline) => {
                 outline.note_removals(ledger.removed.scopes());
                 outline.note_baseline(&ledger.baseline);
-                store.stand_in_state().adopt_tenants(&outline, is_new)?;
+                store.stand_in_state().create_tenants_from_outline(&outline, is_new)?;
                 outline
             }
             None => {
-                store.stand_in_state().adopt_outline(known, is_new)?;
+                store.stand_in_state().create_all_from_outline_once(known, is_new)?;
                 known.clone()
             }
         };
@@ -100,19 +100,24 @@ impl StandIn {
     }
 
     /// Starts a thread that applies the fleet's removals to the stand-in. It is no member, so no removal waits for it.
-    pub(super) fn follow_fleet(&self, settings: &EtcdSettings) -> Result<()> {
+    pub(super) fn spawn_fleet_removal_follower(&self, settings: &EtcdSettings) -> Result<()> {
         let ledger = EtcdLedger::new(settings)?;
         let open_store = Arc::clone(&self.open_store);
         spawn("fencefs-observe", move || {
             let mut known = None;
             loop {
-                let news = ledger.removals_since(known.as_ref());
-                let heard = known.as_ref().map(|known| known.highest()).unwrap_or_default();
+                let news = ledger.read_removals_if_changed(known.as_ref());
+                let heard =
+                    known.as_ref().map(|known| known.complete_through_generation()).unwrap_or_default();
                 let open = open_store.lock();
                 let Some(stand_in) = open.upgrade() else { return };
                 match news {
                     Ok(Some(fleet)) => {
-                        match stand_in.stand_in_state().raise_epochs(&fleet.removed, &fleet.baseline, heard) {
+                        match stand_in.stand_in_state().apply_unseen_removals(
+                            &fleet.removed,
+                            &fleet.baseline,
+                            heard,
+                        ) {
                             Ok(()) => known = Some(fleet),
                             Err(e) => log::error!("cannot carry out a removal in the stand-in: {e}"),
                         }
@@ -134,24 +139,24 @@ impl StandIn {
 
     /// Opens the earlier stand-in, or a new one if a stuck daemon keeps that locked. The flag is true for a new one.
     fn open_earlier_or_new(keep_awake: bool) -> Result<(StandIn, bool)> {
-        match of_supervisor().map(|dir| StandIn::open(dir, keep_awake)) {
+        match supervisors_stand_in_dir().map(|dir| StandIn::open(dir, keep_awake)) {
             Some(Ok(earlier)) => return Ok((earlier, false)),
-            Some(Err(e)) => log::warn!("{LOST}: {e}"),
+            Some(Err(e)) => log::warn!("{CONTENTS_LOST_MESSAGE}: {e}"),
             None => {}
         }
         Ok((StandIn::open(StandInDir::new()?, keep_awake)?, true))
     }
 
     fn open(dir: StandInDir, keep_awake: bool) -> Result<StandIn> {
-        let quota = Quota::new(Some(MISSING_BYTES), None, None, None)?;
+        let quota = Quota::new(Some(MISSING_DRIVE_NOMINAL_BYTES), None, None, None)?;
         // `Fsync` keeps changes off the event loops, since they may block in syncing the list of superseded keys.
         let settings =
             StoreSettings { quota, keep_awake, durability: Durability::Fsync, ..StoreSettings::default() };
         let began = Instant::now();
-        while lock_file::is_free(&dir.path())? == Some(false) && began.elapsed() < CLOSING_WAIT {
+        while lock_file::is_store_unlocked(&dir.path())? == Some(false) && began.elapsed() < CLOSING_WAIT {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let root = StoreRoot::lock_unmounted(dir.path())?;
+        let root = StoreRoot::lock_stand_in_directory(dir.path())?;
         let removals =
             Removals::open_without_keeper(root, &settings, &Coordinator::Local, &mut |_, _| {}, |_, _| {
                 Ok(())
@@ -162,19 +167,24 @@ impl StandIn {
 }
 
 /// Gives the real store what programs have made in the stand-in `dir`, which began with `outline`.
-pub(super) fn take_over(store: &Arc<Store>, dir: StandInDir, outline: &Outline) -> Result<()> {
+pub(super) fn carry_contents_over_to_store(
+    store: &Arc<Store>,
+    dir: StandInDir,
+    outline: &Outline,
+) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
     // The stand-in's files are outdated once the store serves, so it must never serve again.
-    dir.retire()?;
+    dir.rename_as_retired()?;
     let stand_in = match StandIn::open(dir, false) {
         Ok(stand_in) => stand_in,
         Err(e) => {
-            log::warn!("{LOST}: {e}");
-            return store.stand_in_state().change_back(None, outline);
+            log::warn!("{CONTENTS_LOST_MESSAGE}: {e}");
+            return store.stand_in_state().take_over_from_stand_in(None, outline);
         }
     };
-    let carried =
-        store.stand_in_state().change_back(Some(stand_in.removals.store().stand_in_state()), outline);
+    let carried = store
+        .stand_in_state()
+        .take_over_from_stand_in(Some(stand_in.removals.store().stand_in_state()), outline);
     if let Err(e) = stand_in.close() {
         log::debug!("cannot close the stand-in: {e}");
     }

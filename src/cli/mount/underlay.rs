@@ -10,37 +10,37 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, Dir, Mode, OFlags};
 use rustix::mount::OpenTreeFlags;
 
-use crate::cli::{cannot, complain};
+use crate::cli::{os_error_mapper, print_to_stderr};
 use crate::error::Result;
 use crate::os::mountinfo;
 use crate::supervision::place::MountPaths;
 
-/// A command's changes to the mountpoint. Dropping it without [`Underlay::commit`] leaves the mountpoint as it was.
+/// A command's changes to the mountpoint. Dropping it without [`MountpointPreparation::commit`] leaves the mountpoint as it was.
 #[derive(Default)]
-pub(super) struct Underlay {
+pub(super) struct MountpointPreparation {
     /// The directories that were made, innermost first.
     made: Vec<PathBuf>,
     to_seal: Option<(PathBuf, std::io::Result<OwnedFd>)>,
 }
 
-impl Underlay {
+impl MountpointPreparation {
     /// Makes the mountpoint and its parents where they are missing.
-    pub(super) fn make(&mut self, mountpoint: &Path) -> Result<()> {
+    pub(super) fn create_missing_dirs(&mut self, mountpoint: &Path) -> Result<()> {
         let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
         // Keep absolute paths, since the daemon changes its directory.
         self.made.extend(mountpoint.ancestors().take_while(is_missing).flat_map(std::path::absolute));
-        let failed = cannot("make the mountpoint", mountpoint);
+        let failed = os_error_mapper("make the mountpoint", mountpoint);
         // A dead mount at the mountpoint fails with ENOTCONN, so it does not count as missing.
         if is_missing(&mountpoint) { std::fs::create_dir_all(mountpoint).map_err(failed) } else { Ok(()) }
     }
 
     /// Warns of files that the mount hides. With `seal`, the commit seals the mountpoint.
-    pub(super) fn prepare(&mut self, place: &MountPaths, seal: bool) {
+    pub(super) fn warn_of_hidden_files_and_plan_seal(&mut self, place: &MountPaths, seal: bool) {
         let at = place.mountpoint.display();
-        let covered = open_covered(&place.mountpoint);
+        let covered = open_dir_under_mount(&place.mountpoint);
         if covered.as_ref().is_ok_and(has_entries) {
             let unseal = if seal { " run chattr -i on it," } else { "" };
-            complain(&format!(
+            print_to_stderr(&format!(
                 "warning: the mountpoint {at} is not empty: the mount hides what is there, and no quota or removal reaches it \
                  (unmount,{unseal} and delete what was written while the mount was away)"
             ));
@@ -54,7 +54,7 @@ impl Underlay {
         if let Some((mountpoint, covered)) = self.to_seal.take()
             && let Err(e) = covered.and_then(|dir| crate::os::set_immutable(&dir, true))
         {
-            complain(&format!(
+            print_to_stderr(&format!(
                 "warning: cannot seal the mountpoint {}: {e}; programs can write there while the mount is away \
                  (sealing needs root, and a filesystem that supports chattr +i)",
                 mountpoint.display()
@@ -63,7 +63,7 @@ impl Underlay {
     }
 }
 
-impl Drop for Underlay {
+impl Drop for MountpointPreparation {
     fn drop(&mut self) {
         // A directory that another program has filled or mounted on stays.
         self.made.iter().for_each(|dir| drop(std::fs::remove_dir(dir)));
@@ -74,7 +74,7 @@ impl Drop for Underlay {
 pub(super) fn warn_of_missing_parents(store: &Path) {
     let is_missing = |dir: &&Path| matches!(dir.try_exists(), Ok(false));
     if let Some(first) = store.ancestors().skip(1).take_while(is_missing).last() {
-        complain(&format!(
+        print_to_stderr(&format!(
             "warning: {} does not exist, and is created for the store {} (is its drive mounted, and the path right?)",
             first.display(),
             store.display()
@@ -83,7 +83,7 @@ pub(super) fn warn_of_missing_parents(store: &Path) {
 }
 
 /// Opens the directory that the mount will cover, also if an earlier fencefs mount covers it now.
-fn open_covered(mountpoint: &Path) -> std::io::Result<OwnedFd> {
+fn open_dir_under_mount(mountpoint: &Path) -> std::io::Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let is_covered = mountinfo::fencefs_at(mountpoint).map_err(std::io::Error::other)?.is_some();
     match mountpoint.parent().zip(mountpoint.file_name()).filter(|_| is_covered) {

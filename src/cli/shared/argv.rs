@@ -9,17 +9,17 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
 /// Rewrites the command line so that its subcommand comes first. Returns `None` if mount(8) asks for a fake mount (`-f`).
-pub(in crate::cli) fn normalise(mut argv: Vec<OsString>) -> Option<Vec<OsString>> {
+pub(in crate::cli) fn put_subcommand_first(mut argv: Vec<OsString>) -> Option<Vec<OsString>> {
     let program = argv.first().and_then(|a| Path::new(a).file_name());
     if program.is_some_and(|name| name.as_bytes().starts_with(b"mount.")) {
-        let has = |flag| argv.iter().skip(1).any(|a| is_flag_of_mount(a) && a.as_bytes().contains(&flag));
+        let has = |flag| argv.iter().skip(1).any(|a| is_mount_helper_flag(a) && a.as_bytes().contains(&flag));
         if has(b'f') {
             return None;
         }
         if has(b's') {
             argv.extend(["-o".into(), "sloppy".into()]);
         }
-        argv.retain(|a| !is_flag_of_mount(a));
+        argv.retain(|a| !is_mount_helper_flag(a));
         argv.insert(1, "mount".into());
     } else if argv.len() == 2 && argv[1] == "-v" {
         // Before a command, `-v` is meant as "verbose", and printing the version instead would pass for success.
@@ -46,7 +46,7 @@ fn without_suid(list: &OsString) -> OsString {
 }
 
 /// One of the flags that mount(8) hands to every helper: sloppy, fake, no mtab, verbose.
-fn is_flag_of_mount(arg: &OsString) -> bool {
+fn is_mount_helper_flag(arg: &OsString) -> bool {
     let bytes = arg.as_bytes();
     bytes.len() > 1 && bytes[0] == b'-' && bytes[1..].iter().all(|b| matches!(b, b's' | b'f' | b'n' | b'v'))
 }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     fn normalised(line: &[&str]) -> Option<Vec<OsString>> {
-        normalise(line.iter().map(OsString::from).collect())
+        put_subcommand_first(line.iter().map(OsString::from).collect())
     }
 
     fn run(line: &[&str]) -> Option<Vec<OsString>> {

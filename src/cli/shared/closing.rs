@@ -16,13 +16,16 @@ const CLOSING_WAIT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// [`Kind::Locked`] if the store is mounted, or is not closed in time. Any other error is that of `work`.
-pub(in crate::cli) fn wait<T>(store: &Path, work: impl FnMut() -> Result<T>) -> Result<T> {
+pub(in crate::cli) fn retry_while_store_closes<T>(
+    store: &Path,
+    work: impl FnMut() -> Result<T>,
+) -> Result<T> {
     let mut shown = Progress::new();
-    wait_telling(store, |_| true, |phase, count| shown.update(phase, count), work)
+    retry_while_closing_with_progress(store, |_| true, |phase, count| shown.update(phase, count), work)
 }
 
-/// Like [`wait`], but only a mount that `is_in_the_way` counts, and the other daemon's progress goes to `tell`.
-pub(in crate::cli) fn wait_telling<T>(
+/// Like [`retry_while_store_closes`], but only a mount that `is_in_the_way` counts, and the other daemon's progress goes to `tell`.
+pub(in crate::cli) fn retry_while_closing_with_progress<T>(
     store: &Path,
     is_in_the_way: impl Fn(&MountEntry) -> bool,
     mut tell: impl FnMut(&str, u64),
@@ -35,11 +38,11 @@ pub(in crate::cli) fn wait_telling<T>(
             other => return other,
         };
         let mounts = mountinfo::read()?;
-        let of_it = |m: &&MountEntry| m.is_of(store) && is_in_the_way(m);
+        let of_it = |m: &&MountEntry| m.is_mount_of_store(store) && is_in_the_way(m);
         if let Some(mount) = mounts.iter().find(of_it) {
-            return Err(mounted_at(&locked, mount));
+            return Err(add_mountpoint_to_error(&locked, mount));
         }
-        if limit.is_over(&mut tell) {
+        if limit.has_expired_without_progress(&mut tell) {
             return Err(locked);
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -47,7 +50,7 @@ pub(in crate::cli) fn wait_telling<T>(
 }
 
 /// Extends the error for a locked store by the place where that store is mounted.
-pub(in crate::cli) fn mounted_at(locked: &Error, mount: &MountEntry) -> Error {
+pub(in crate::cli) fn add_mountpoint_to_error(locked: &Error, mount: &MountEntry) -> Error {
     let there = mount.mountpoint.display();
     let word = shell_word(&mount.mountpoint);
     Error::new(Kind::Locked, format!("{locked}: it is mounted at {there} (fencefs umount {word})"))

@@ -10,14 +10,14 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::mountpoint;
-use super::patience::{ANSWER_WAIT, Relay, Task, ask, ask_patiently};
-use crate::cli::{Stop, complain, print};
+use super::patience::{ANSWER_WAIT, RelayProcess, Task, ask_through_relay, ask_while_store_progresses};
+use crate::cli::{EarlyExit, print, print_to_stderr};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 use crate::printable::shell_word;
 
 pub(in crate::cli) struct ControlClient {
-    relay: Relay,
+    relay: RelayProcess,
     mountpoint: PathBuf,
     /// How long a reply may take.
     limit: Duration,
@@ -53,12 +53,16 @@ impl<T> std::ops::Deref for Reply<T> {
 impl ControlClient {
     /// Opens the control file of the mount or tenant's directory at `mountpoint`. The open and each reply may take `limit`.
     pub(in crate::cli) fn open(mountpoint: &Path, limit: Duration) -> Result<Self> {
-        Self::open_with(mountpoint, limit, true)
+        Self::open_with_wait_policy(mountpoint, limit, true)
     }
 
     /// Like [`Self::open`], but progress in opening or closing the store renews the limit only with `awaits_store`.
-    pub(in crate::cli) fn open_with(mountpoint: &Path, limit: Duration, awaits_store: bool) -> Result<Self> {
-        let mut relay = Relay::start(Task::Control, [mountpoint])?;
+    pub(in crate::cli) fn open_with_wait_policy(
+        mountpoint: &Path,
+        limit: Duration,
+        awaits_store: bool,
+    ) -> Result<Self> {
+        let mut relay = RelayProcess::start(Task::Control, [mountpoint])?;
         relay.awaits_store = awaits_store;
         relay.receive::<()>(limit, mountpoint)?.map_err(|e| explain_file_error(mountpoint, e))?;
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
@@ -66,19 +70,19 @@ impl ControlClient {
 
     /// Sends a command and reads its reply. A refusal is returned as a reply too. An error means that no reply came.
     pub(in crate::cli) fn ask<T: DeserializeOwned>(&mut self, line: &str) -> Result<Reply<T>> {
-        self.ask_while(line, self.limit, &mut || false)
+        self.ask_while_progressing(line, self.limit, &mut || false)
     }
 
     /// Like [`ControlClient::ask`], but with another limit, which begins again whenever `advances` returns true.
-    pub(in crate::cli) fn ask_while<T: DeserializeOwned>(
+    pub(in crate::cli) fn ask_while_progressing<T: DeserializeOwned>(
         &mut self,
         line: &str,
         limit: Duration,
         advances: &mut dyn FnMut() -> bool,
     ) -> Result<Reply<T>> {
         self.relay.send_line(line)?;
-        match self.relay.receive_while(limit, &self.mountpoint, advances)? {
-            Ok(reply) => Reply::parse(&reply).inspect(|reply| _ = tell_of_stand_in(&reply.object)),
+        match self.relay.receive_while_progressing(limit, &self.mountpoint, advances)? {
+            Ok(reply) => Reply::parse(&reply).inspect(|reply| _ = warn_if_from_stand_in(&reply.object)),
             Err(e) if e.raw_os_error() == Some(0) => {
                 let sentence =
                     format!("the daemon at {} gave no reply to {line:?}", self.mountpoint.display());
@@ -99,7 +103,7 @@ impl ControlClient {
 /// (fuzzing) Returns whether `line` parses as a reply, and runs the code that would display it.
 pub(in crate::cli) fn parses(line: &str) -> bool {
     Reply::<super::removal::RemovalRequest>::parse(line)
-        .is_ok_and(|reply| reply.check("do it").is_ok() || !reply.json_line().is_empty())
+        .is_ok_and(|reply| reply.require_not_refused("do it").is_ok() || !reply.json_line().is_empty())
 }
 
 impl<T: DeserializeOwned> Reply<T> {
@@ -123,7 +127,7 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 
     /// This reply as a JSON line, turned into the failure `why`, for a request whose daemon has stopped answering.
-    pub(in crate::cli) fn unanswered(mut self, why: &Error) -> String {
+    pub(in crate::cli) fn into_no_answer_json(mut self, why: &Error) -> String {
         self.object["ok"] = false.into();
         self.object["error"] = why.errno_name().into();
         self.object["code"] = why.code().into();
@@ -132,7 +136,7 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 
     /// Copies the members `names` from an earlier reply, unless this reply has them.
-    pub(in crate::cli) fn with_members_of<const N: usize>(
+    pub(in crate::cli) fn with_missing_members_from<const N: usize>(
         mut self,
         earlier: &Self,
         names: [&str; N],
@@ -146,17 +150,17 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 
     /// Ends the command if the reply is a refusal. It says why, and with `is_json` also prints the reply.
-    pub(in crate::cli) fn stop_if_refused(&self, doing: &str, is_json: bool) -> Result<(), Stop> {
-        let Err(e) = self.check(doing) else { return Ok(()) };
+    pub(in crate::cli) fn stop_if_refused(&self, doing: &str, is_json: bool) -> Result<(), EarlyExit> {
+        let Err(e) = self.require_not_refused(doing) else { return Ok(()) };
         if is_json {
             print(self.json_line())?;
         }
-        complain(&e.to_string());
-        Err(Stop::Status(1))
+        print_to_stderr(&e.to_string());
+        Err(EarlyExit::Status(1))
     }
 
     /// Fails if the reply is a refusal. The error's message begins with `doing`.
-    pub(in crate::cli) fn check(&self, doing: &str) -> Result<()> {
+    pub(in crate::cli) fn require_not_refused(&self, doing: &str) -> Result<()> {
         let Outcome { ok: false, error, code, message } = &self.outcome else { return Ok(()) };
         let why = [message, code, error].into_iter().find(|text| !text.is_empty());
         let why = why.map_or("the daemon does not say why", String::as_str);
@@ -168,20 +172,23 @@ impl<T: DeserializeOwned> Reply<T> {
 }
 
 /// Says on stderr if a reply or a status comes from a stand-in, and returns whether it does.
-pub(in crate::cli) fn tell_of_stand_in(sent: &Value) -> bool {
+pub(in crate::cli) fn warn_if_from_stand_in(sent: &Value) -> bool {
     static TOLD: Once = Once::new();
     let Some(reason) = sent["stand_in"].as_str() else { return false };
-    TOLD.call_once(|| complain(&format!("warning: a stand-in answers in place of the store: {reason}")));
+    TOLD.call_once(|| {
+        print_to_stderr(&format!("warning: a stand-in answers in place of the store: {reason}"))
+    });
     if let Some(warning) = sent["warning"].as_str() {
-        complain(&format!("warning: {warning}"));
+        print_to_stderr(&format!("warning: {warning}"));
     }
     true
 }
 
-/// Like [`tell_of_stand_in`], for a command that reads no reply. It asks the mount for its status.
-pub(in crate::cli) fn ask_for_stand_in(mountpoint: &Path) -> bool {
-    let status = read_in_time(mountpoint, Task::Status).and_then(|text| parse_status(&text));
-    status.is_ok_and(|status| tell_of_stand_in(&status))
+/// Like [`warn_if_from_stand_in`], for a command that reads no reply. It asks the mount for its status.
+pub(in crate::cli) fn query_and_warn_if_stand_in(mountpoint: &Path) -> bool {
+    let status =
+        read_virtual_file_with_hard_timeout(mountpoint, Task::Status).and_then(|text| parse_status(&text));
+    status.is_ok_and(|status| warn_if_from_stand_in(&status))
 }
 
 /// Reads the members of `T` from what a daemon has sent.
@@ -192,7 +199,7 @@ pub(in crate::cli) fn deserialize_reply<T: DeserializeOwned>(sent: &Value) -> Re
 
 /// The status of the mount, as a [`Status`](crate::control::status::Status) or as the JSON that the daemon sent.
 pub(in crate::cli) fn status<T: DeserializeOwned>(mountpoint: &Path) -> Result<T> {
-    parse_status(&read(mountpoint, Task::Status)?)
+    parse_status(&read_virtual_file(mountpoint, Task::Status)?)
 }
 
 /// Parses the text of `.fencefs/status`, or a line of `.fencefs/fleet`.
@@ -202,13 +209,13 @@ pub(in crate::cli) fn parse_status<T: DeserializeOwned>(text: &str) -> Result<T>
 }
 
 /// The text of a virtual file of the mount.
-pub(in crate::cli) fn read(mountpoint: &Path, file: Task) -> Result<String> {
-    ask_patiently(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
+pub(in crate::cli) fn read_virtual_file(mountpoint: &Path, file: Task) -> Result<String> {
+    ask_while_store_progresses(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
 }
 
-/// Like [`read`], but gives up at the time limit even if the daemon is making progress in opening the store.
-pub(in crate::cli) fn read_in_time(mountpoint: &Path, file: Task) -> Result<String> {
-    ask(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
+/// Like [`read_virtual_file`], but gives up at the time limit even if the daemon is making progress in opening the store.
+pub(in crate::cli) fn read_virtual_file_with_hard_timeout(mountpoint: &Path, file: Task) -> Result<String> {
+    ask_through_relay(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
 }
 
 /// Explains why a virtual file of the mount could not be opened or read, and what to do about it.
@@ -280,7 +287,7 @@ mod tests {
     #[test]
     fn replies_are_objects() {
         let reply = Reply::<Value>::parse("{\"ok\":true,\"quota_bytes\":5}\n").unwrap();
-        assert!(reply.check("x").is_ok());
+        assert!(reply.require_not_refused("x").is_ok());
         assert_eq!(reply["quota_bytes"], 5);
         for bad in ["", "[1]\n", "ok\n", "{"] {
             assert_eq!(Reply::<Value>::parse(bad).unwrap_err().kind(), Kind::Corrupt);
@@ -289,8 +296,9 @@ mod tests {
 
     #[test]
     fn refusals_say_why() {
-        let why =
-            |line: &str| Reply::<Value>::parse(line).unwrap().check("cannot set").unwrap_err().to_string();
+        let why = |line: &str| {
+            Reply::<Value>::parse(line).unwrap().require_not_refused("cannot set").unwrap_err().to_string()
+        };
         assert_eq!(why(r#"{"ok":false,"error":"EINVAL","code":"EINVAL","message":"no"}"#), "cannot set: no");
         assert_eq!(why(r#"{"ok":false,"error":"EINVAL","message":""}"#), "cannot set: EINVAL");
         let unproven =

@@ -20,7 +20,7 @@ use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::cannot;
+use crate::cli::os_error_mapper;
 use crate::config::{Again, Coordinator, CoordinatorWords};
 use crate::error::{Error, Kind, Result};
 use crate::printable::shell_word;
@@ -56,8 +56,8 @@ pub(in crate::cli) struct FileContent {
 
 impl FileContent {
     fn read(path: &Path) -> Result<FileContent> {
-        let text = std::fs::read(path).map_err(cannot("read", path))?;
-        let mode = std::fs::metadata(path).map_err(cannot("read", path))?.permissions().mode();
+        let text = std::fs::read(path).map_err(os_error_mapper("read", path))?;
+        let mode = std::fs::metadata(path).map_err(os_error_mapper("read", path))?.permissions().mode();
         Ok(FileContent { text, mode })
     }
 }
@@ -66,19 +66,19 @@ impl FileContent {
 ///
 /// # Errors
 /// [`Kind::Invalid`] for invalid settings. [`Kind::AccessDenied`] for a file with a password that others may read.
-pub(in crate::cli) fn read(words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
-    read_keeping(words, file, &mut None)
+pub(in crate::cli) fn load_coordinator(words: CoordinatorWords, file: Option<&Path>) -> Result<Coordinator> {
+    load_coordinator_caching_file(words, file, &mut None)
 }
 
-/// Like [`read`], but reads the file only if `content` is empty, and leaves its content there.
-pub(in crate::cli) fn read_keeping(
+/// Like [`load_coordinator`], but reads the file only if `content` is empty, and leaves its content there.
+pub(in crate::cli) fn load_coordinator_caching_file(
     words: CoordinatorWords,
     file: Option<&Path>,
     content: &mut Option<FileContent>,
 ) -> Result<Coordinator> {
-    let absolute = |path: &PathBuf| std::path::absolute(path).map_err(cannot("find", path));
+    let absolute = |path: &PathBuf| std::path::absolute(path).map_err(os_error_mapper("find", path));
     let file = file.map(Path::to_owned).or_else(|| words.file()).as_ref().map(absolute).transpose()?;
-    let mut coordinator = read_once(words.clone(), file.as_deref(), content)?;
+    let mut coordinator = combine_option_and_file(words.clone(), file.as_deref(), content)?;
     if let Coordinator::Etcd(settings) = &mut coordinator {
         if let Some(tls) = &mut settings.tls {
             tls.ca = absolute(&tls.ca)?;
@@ -90,7 +90,7 @@ pub(in crate::cli) fn read_keeping(
         let tls = settings.tls.clone();
         settings.again = file.as_deref().is_none_or(is_rereadable).then(|| {
             Again::new(move || {
-                let mut again = read_once(words.clone(), file.as_deref(), &mut None)?;
+                let mut again = combine_option_and_file(words.clone(), file.as_deref(), &mut None)?;
                 if let Coordinator::Etcd(settings) = &mut again {
                     settings.tls.clone_from(&tls);
                 }
@@ -107,12 +107,12 @@ fn is_rereadable(path: &Path) -> bool {
         && !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|of_process| path.starts_with(of_process))
 }
 
-/// Whether [`read`] leaves the coordinator's file, if there is one, for another reader.
+/// Whether [`load_coordinator`] leaves the coordinator's file, if there is one, for another reader.
 pub(in crate::cli) fn can_be_read_twice(words: &CoordinatorWords, file: Option<&Path>) -> bool {
     file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_rereadable(&path))
 }
 
-fn read_once(
+fn combine_option_and_file(
     mut words: CoordinatorWords,
     file: Option<&Path>,
     content: &mut Option<FileContent>,
@@ -149,15 +149,17 @@ mod tests {
         let words: CoordinatorWords = "etcd://h:1/p".parse().unwrap();
         let mode = |mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
         mode(0o640);
-        let e = read(words.clone(), Some(&file)).unwrap_err();
+        let e = load_coordinator(words.clone(), Some(&file)).unwrap_err();
         assert_eq!(e.kind(), Kind::AccessDenied);
         assert!(e.to_string().contains("chmod 600"), "{e}");
         mode(0o600);
         std::fs::write(&file, "password=p\n").unwrap();
-        let refusal = read(words.clone(), Some(&file)).unwrap_err().to_string();
+        let refusal = load_coordinator(words.clone(), Some(&file)).unwrap_err().to_string();
         assert!(refusal.starts_with(&format!("{}: password= needs user=", file.display())), "{refusal}");
         std::fs::write(&file, "user=u\npassword=p\nca=some.pem\n").unwrap();
-        let Coordinator::Etcd(settings) = read(words.clone(), Some(&file)).unwrap() else { panic!("local") };
+        let Coordinator::Etcd(settings) = load_coordinator(words.clone(), Some(&file)).unwrap() else {
+            panic!("local")
+        };
         assert_eq!(settings.user.unwrap().password.expose(), "p");
         assert!(settings.tls.unwrap().ca.is_absolute());
         std::fs::write(&file, "user=u\npassword=q\nca=some.pem\n").unwrap();
@@ -167,10 +169,14 @@ mod tests {
         // A path in /dev/fd is not read again: by then the number may be another file's, or the pipe may be empty.
         let open = std::fs::File::open(&file).unwrap();
         let passed = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&open));
-        let Coordinator::Etcd(settings) = read(words.clone(), Some(Path::new(&passed))).unwrap() else {
+        let Coordinator::Etcd(settings) = load_coordinator(words.clone(), Some(Path::new(&passed))).unwrap()
+        else {
             panic!("local")
         };
         assert_eq!(settings.again, None);
-        assert_eq!(read(words, Some(&dir.path().join("none"))).unwrap_err().kind(), Kind::NotFound);
+        assert_eq!(
+            load_coordinator(words, Some(&dir.path().join("none"))).unwrap_err().kind(),
+            Kind::NotFound
+        );
     }
 }

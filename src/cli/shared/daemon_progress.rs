@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use super::control_client;
 use super::progress::Progress;
 use crate::control::status::Status;
-use crate::long_step::Phase;
+use crate::long_step::LongStepKind;
 
 /// How often the daemon's status is read. Work that ends sooner causes no read at all.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the given phases of a daemon's work through its status, and shows the one that advances. The control file cannot
 /// be asked, because the kernel blocks every write to it until a long command has returned.
 pub(in crate::cli) struct DaemonProgress<'a> {
     mountpoint: &'a Path,
-    phases: &'a [Phase],
+    phases: &'a [LongStepKind],
     /// Set if only the work for this tenant counts.
     tenant: Option<&'a str>,
     asked_at: Instant,
@@ -23,7 +23,11 @@ pub(in crate::cli) struct DaemonProgress<'a> {
 }
 
 impl<'a> DaemonProgress<'a> {
-    pub(in crate::cli) fn new(mountpoint: &'a Path, phases: &'a [Phase], tenant: Option<&'a str>) -> Self {
+    pub(in crate::cli) fn new(
+        mountpoint: &'a Path,
+        phases: &'a [LongStepKind],
+        tenant: Option<&'a str>,
+    ) -> Self {
         DaemonProgress {
             mountpoint,
             phases,
@@ -34,8 +38,8 @@ impl<'a> DaemonProgress<'a> {
     }
 
     /// Whether one of the phases advances. A daemon that is silent, or too old to tell, shows no progress.
-    pub(in crate::cli) fn advances(&mut self) -> bool {
-        if self.asked_at.elapsed() < ASK_EVERY {
+    pub(in crate::cli) fn poll_has_advanced(&mut self) -> bool {
+        if self.asked_at.elapsed() < STATUS_POLL_INTERVAL {
             return false;
         }
         let status: Status = control_client::status(self.mountpoint).unwrap_or_default();
@@ -43,10 +47,10 @@ impl<'a> DaemonProgress<'a> {
         let own = self.tenant.zip(status.tenant_steps.as_ref()).map(|(tenant, steps)| steps.get(tenant));
         // A daemon of version 0.4 has only the steps of all tenants.
         let steps = own.unwrap_or(Some(&status.steps));
-        let count_of = |phase: &Phase| Some((*phase, *steps?.get(phase.name())?));
+        let count_of = |phase: &LongStepKind| Some((*phase, *steps?.get(phase.name())?));
         let advancing = self.phases.iter().find_map(count_of);
         // Do not show the phase `Deleting`, since `remove-all` shows its own count of deleted records.
-        if let Some((phase, Some(count))) = advancing.filter(|(phase, _)| *phase != Phase::Deleting) {
+        if let Some((phase, Some(count))) = advancing.filter(|(phase, _)| *phase != LongStepKind::Deleting) {
             self.progress_line.update(phase.name(), count);
         }
         advancing.is_some()

@@ -2,15 +2,16 @@
 
 use crate::control::status::Status;
 
-pub(in crate::cli) const CURE: &str = "run cargo build --release --locked, and use target/release/fencefs";
+pub(in crate::cli) const DEBUG_BUILD_CURE: &str =
+    "run cargo build --release --locked, and use target/release/fencefs";
 
 /// A warning if the daemon or this command is a debug build. They can be different programs.
 pub(in crate::cli) fn warning(daemon: Option<&Status>) -> Option<String> {
     let is_daemon = daemon.is_some_and(|status| status.debug_build);
-    describe(is_daemon, cfg!(debug_assertions))
+    describe_debug_builds(is_daemon, cfg!(debug_assertions))
 }
 
-fn describe(is_daemon: bool, is_command: bool) -> Option<String> {
+fn describe_debug_builds(is_daemon: bool, is_command: bool) -> Option<String> {
     let subject = match (is_daemon, is_command) {
         (true, _) => "the daemon",
         (false, true) => "this command",
@@ -25,8 +26,8 @@ mod tests {
 
     #[test]
     fn only_two_release_builds_get_no_warning() {
-        assert_eq!(describe(false, false), None);
-        assert!(describe(true, false).unwrap().starts_with("the daemon is"));
-        assert!(describe(false, true).unwrap().starts_with("this command is"));
+        assert_eq!(describe_debug_builds(false, false), None);
+        assert!(describe_debug_builds(true, false).unwrap().starts_with("the daemon is"));
+        assert!(describe_debug_builds(false, true).unwrap().starts_with("this command is"));
     }
 }

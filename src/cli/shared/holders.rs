@@ -17,13 +17,13 @@ use crate::os::other_process::pids;
 /// The most processes or places that one message names.
 const MAX_NAMED: usize = 8;
 /// How long the inspection of one process may block, before another thread goes on with the next processes.
-const STUCK_WAIT: Duration = Duration::from_millis(100);
+const PER_PROCESS_STUCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long after its start the scan gives up on processes whose inspection blocks.
-const SCAN_WAIT: Duration = Duration::from_secs(2);
+const WHOLE_SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A process with something of the mount in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::cli) struct Holder {
+pub(in crate::cli) struct MountUsingProcess {
     pub(in crate::cli) pid: u32,
     name: String,
     /// The process is a relay whose command has exited. It may be in another mount, and ends once its daemon answers.
@@ -32,7 +32,7 @@ pub(in crate::cli) struct Holder {
 
 /// The processes that use something on `device`, sorted by pid. Other users' processes may be missed. So is a process that
 /// is stuck in exec on a filesystem that does not answer, since reading its files in /proc blocks.
-pub(in crate::cli) fn of_device(device: (u32, u32)) -> Vec<Holder> {
+pub(in crate::cli) fn processes_using_device(device: (u32, u32)) -> Vec<MountUsingProcess> {
     let pids: Arc<[u32]> = pids().collect();
     let next = Arc::new(AtomicUsize::new(0));
     let (tell, told) = channel();
@@ -51,9 +51,9 @@ pub(in crate::cli) fn of_device(device: (u32, u32)) -> Vec<Holder> {
     begin();
     let mut holders = Vec::new();
     let mut seen = 0;
-    let until = Instant::now() + SCAN_WAIT;
+    let until = Instant::now() + WHOLE_SCAN_TIMEOUT;
     while seen < pids.len() {
-        match told.recv_timeout(STUCK_WAIT) {
+        match told.recv_timeout(PER_PROCESS_STUCK_TIMEOUT) {
             Ok(found) => {
                 holders.extend(found);
                 seen += 1;
@@ -63,40 +63,45 @@ pub(in crate::cli) fn of_device(device: (u32, u32)) -> Vec<Holder> {
             Err(_) => drop(begin()),
         }
     }
-    holders.sort_by_key(|holder: &Holder| holder.pid);
+    holders.sort_by_key(|holder: &MountUsingProcess| holder.pid);
     holders.dedup();
     holders
 }
 
 /// Lists holders for a message, as in `pid 812 (bash), 900 (python3) and 3 more`.
-pub(in crate::cli) fn describe(holders: &[Holder]) -> String {
-    format!("pid {}", abridged(holders.iter().map(|h| format!("{} ({})", h.pid, h.name))))
+pub(in crate::cli) fn describe(holders: &[MountUsingProcess]) -> String {
+    format!(
+        "pid {}",
+        join_first_names_and_count_rest(holders.iter().map(|h| format!("{} ({})", h.pid, h.name)))
+    )
 }
 
 /// Joins the first [`MAX_NAMED`] names and counts the rest, as in `a, b and 3 more`.
-pub(in crate::cli) fn abridged(names: impl ExactSizeIterator<Item = String>) -> String {
+pub(in crate::cli) fn join_first_names_and_count_rest(
+    names: impl ExactSizeIterator<Item = String>,
+) -> String {
     let more = names.len().saturating_sub(MAX_NAMED);
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
     names.take(MAX_NAMED).collect::<Vec<_>>().join(", ") + &rest
 }
 
 /// Returns the process as a holder, if it uses `device`. For a relay, it returns the fencefs command that started it.
-fn holder_of(pid: u32, device: (u32, u32)) -> Option<Holder> {
+fn holder_of(pid: u32, device: (u32, u32)) -> Option<MountUsingProcess> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     let asker = command_pid_of_relay(&fs::read(process.join("cmdline")).unwrap_or_default());
     let is_abandoned_relay = asker.is_some() && asker != crate::os::process::parent(pid);
     // Count every abandoned relay: one that is stuck in an open keeps the mount busy, but shows no descriptor yet.
-    (is_abandoned_relay || holds(&process, device)).then(|| {
+    (is_abandoned_relay || process_uses_device(&process, device)).then(|| {
         let pid = asker.filter(|_| !is_abandoned_relay).unwrap_or(pid);
-        Holder { pid, name: name(pid), is_abandoned_relay }
+        MountUsingProcess { pid, name: process_name(pid), is_abandoned_relay }
     })
 }
 
-fn holds(process: &Path, device: (u32, u32)) -> bool {
+fn process_uses_device(process: &Path, device: (u32, u32)) -> bool {
     let mut places: Vec<PathBuf> = ["cwd", "root", "exe"].iter().map(|place| process.join(place)).collect();
     let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten();
     places.extend(descriptors.filter_map(|fd| fd.ok()).map(|fd| fd.path()));
-    places.iter().any(|place| on_device(place, device)) || maps(process, device)
+    places.iter().any(|place| on_device(place, device)) || has_mapping_on_device(process, device)
 }
 
 fn on_device(place: &Path, device: (u32, u32)) -> bool {
@@ -104,20 +109,20 @@ fn on_device(place: &Path, device: (u32, u32)) -> bool {
     found.is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
 }
 
-fn maps(process: &Path, device: (u32, u32)) -> bool {
+fn has_mapping_on_device(process: &Path, device: (u32, u32)) -> bool {
     let wanted = format!("{:02x}:{:02x}", device.0, device.1);
     let maps = fs::read(process.join("maps")).unwrap_or_default();
     maps.split(|b| *b == b'\n').any(|line| line.split(|b| *b == b' ').nth(3) == Some(wanted.as_bytes()))
 }
 
 /// The command name of a process, or `?` if it cannot be read.
-pub(in crate::cli) fn name(pid: u32) -> String {
-    let name = crate::printable::one_line(&proc_text(pid, "comm"));
+pub(in crate::cli) fn process_name(pid: u32) -> String {
+    let name = crate::printable::one_line(&read_proc_file(pid, "comm"));
     if name.is_empty() { "?".to_owned() } else { name }
 }
 
 /// The text of a file in a process's directory in /proc; empty if it cannot be read.
-pub(in crate::cli) fn proc_text(pid: u32, file: &str) -> String {
+pub(in crate::cli) fn read_proc_file(pid: u32, file: &str) -> String {
     String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default()).into_owned()
 }
 
@@ -130,16 +135,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = fs::File::create(dir.path().join("f")).unwrap();
         let stat = rustix::fs::statx(&file, "", AtFlags::EMPTY_PATH, StatxFlags::TYPE).unwrap();
-        let held = of_device((stat.stx_dev_major, stat.stx_dev_minor));
+        let held = processes_using_device((stat.stx_dev_major, stat.stx_dev_minor));
         assert!(held.iter().any(|h| h.pid == std::process::id()), "{held:?}");
-        assert!(of_device((0xfff, 0xfffff)).iter().all(|h| h.is_abandoned_relay));
+        assert!(processes_using_device((0xfff, 0xfffff)).iter().all(|h| h.is_abandoned_relay));
     }
 
     #[test]
     fn a_message_names_some() {
-        let holder = |pid| Holder { pid, name: "sh".into(), is_abandoned_relay: false };
+        let holder = |pid| MountUsingProcess { pid, name: "sh".into(), is_abandoned_relay: false };
         assert_eq!(describe(&[holder(1), holder(2)]), "pid 1 (sh), 2 (sh)");
-        let many: Vec<Holder> = (0..10).map(holder).collect();
+        let many: Vec<MountUsingProcess> = (0..10).map(holder).collect();
         assert!(describe(&many).ends_with("7 (sh) and 2 more"));
     }
 }

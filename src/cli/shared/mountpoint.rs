@@ -25,9 +25,9 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::patience::{ANSWER_WAIT, Task, ask};
-use crate::channels::lock_file::is_free;
-use crate::cli::cannot;
+use super::patience::{ANSWER_WAIT, Task, ask_through_relay};
+use crate::channels::lock_file::is_store_unlocked;
+use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::{device, fusermount, mountinfo};
@@ -41,12 +41,12 @@ const MAX_DEAD_MOUNTS: usize = 64;
 pub(in crate::cli) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     let what = format!("cannot mount at {}", mountpoint.display());
     let mountpoint = resolve(mountpoint)?;
-    let replaced = dead_mount(&mountpoint)?;
+    let replaced = unstack_and_find_dead_connection(&mountpoint)?;
     if replaced.is_none() {
         require_directory(&what, &mountpoint)?;
     }
-    let store = resolve_new(store)?;
-    refuse_a_list(&store)?;
+    let store = resolve_possibly_missing(store)?;
+    refuse_path_list_or_url(&store)?;
     refuse_a_device(&store)?;
     if let Some(mount) = mountinfo::fencefs_at(&mountpoint)?.filter(|_| replaced.is_none()) {
         let why = if mount.source == store {
@@ -61,12 +61,12 @@ pub(in crate::cli) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPa
         return Err(Error::new(Kind::Exists, format!("{what}: {why}")));
     }
     refuse_nesting(&what, &store, &mountpoint)?;
-    refuse_another_store(&what, &mountpoint)?;
+    refuse_mountpoint_in_store(&what, &mountpoint)?;
     Ok(MountPaths { store, mountpoint, replaced })
 }
 
 /// Refuses `/d1:/d2`, `/d1,/d2` and `s3://bucket`, which would otherwise become oddly named directories.
-fn refuse_a_list(store: &Path) -> Result<()> {
+fn refuse_path_list_or_url(store: &Path) -> Result<()> {
     let is_separated = |dir: &Path| matches!(dir.as_os_str().as_encoded_bytes().last(), Some(b':' | b','));
     if !store.ancestors().skip(1).any(|dir| is_separated(dir) && !dir.exists()) {
         return Ok(());
@@ -95,7 +95,7 @@ fn require_directory(what: &str, mountpoint: &Path) -> Result<()> {
 }
 
 /// Refuses a mountpoint that is a store or lies inside one. The user has probably swapped the two arguments.
-fn refuse_another_store(what: &str, mountpoint: &Path) -> Result<()> {
+fn refuse_mountpoint_in_store(what: &str, mountpoint: &Path) -> Result<()> {
     let Some(store) = mountpoint.ancestors().find(|dir| is_store(dir)) else { return Ok(()) };
     let why = if store == mountpoint {
         "it is a store itself".to_owned()
@@ -106,7 +106,7 @@ fn refuse_another_store(what: &str, mountpoint: &Path) -> Result<()> {
 }
 
 /// Refuses a path that is given as a store, but is a fencefs mount or lies inside one.
-pub(in crate::cli) fn refuse_a_mount(store: &Path) -> Result<()> {
+pub(in crate::cli) fn refuse_store_in_fencefs_mount(store: &Path) -> Result<()> {
     let mounts = mountinfo::read()?;
     // Only the innermost mount counts, since a disk may be mounted inside a fencefs mount.
     let around = mountinfo::containing(&mounts, store);
@@ -137,7 +137,7 @@ fn refuse_nesting(what: &str, store: &Path, mountpoint: &Path) -> Result<()> {
 
 /// The canonical path of a mountpoint. It works for a dead mount too, by resolving only the parent directory.
 pub(in crate::cli) fn resolve(mountpoint: &Path) -> Result<PathBuf> {
-    let failed = cannot("find", mountpoint);
+    let failed = os_error_mapper("find", mountpoint);
     if let Ok(path) = fs::canonicalize(mountpoint) {
         return Ok(path);
     }
@@ -149,8 +149,8 @@ pub(in crate::cli) fn resolve(mountpoint: &Path) -> Result<PathBuf> {
 }
 
 /// The canonical path of something that need not exist: its nearest existing ancestor, then what is missing.
-pub(in crate::cli) fn resolve_new(path: &Path) -> Result<PathBuf> {
-    let failed = cannot("find the store", path);
+pub(in crate::cli) fn resolve_possibly_missing(path: &Path) -> Result<PathBuf> {
+    let failed = os_error_mapper("find the store", path);
     let absolute = std::path::absolute(path).map_err(failed)?;
     for ancestor in absolute.ancestors() {
         match fs::canonicalize(ancestor) {
@@ -176,11 +176,11 @@ pub(in crate::cli) fn resolve_new(path: &Path) -> Result<PathBuf> {
 /// # Errors
 /// [`Kind::NoAnswer`] where the daemon lives and does not answer.
 pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
-    if mountinfo::at(mountpoint)?.is_none() {
+    if mountinfo::read_topmost_at(mountpoint)?.is_none() {
         return Ok(false);
     }
-    match ask::<()>(Task::Look, mountpoint, ANSWER_WAIT) {
-        Err(e) if e.kind() == Kind::NoAnswer && abort_if_abandoned(mountpoint)? => Ok(true),
+    match ask_through_relay::<()>(Task::Look, mountpoint, ANSWER_WAIT) {
+        Err(e) if e.kind() == Kind::NoAnswer && abort_connection_if_store_unlocked(mountpoint)? => Ok(true),
         answer => {
             Ok(answer?.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))))
         }
@@ -189,19 +189,19 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
 
 /// Aborts the connection of an unanswering mount if its store is not locked, and returns whether it did. The kernel keeps
 /// such a connection alive if the daemon and its guard were both killed while programs waited for the mount.
-fn abort_if_abandoned(mountpoint: &Path) -> Result<bool> {
+fn abort_connection_if_store_unlocked(mountpoint: &Path) -> Result<bool> {
     let Some(mount) = mountinfo::fencefs_at(mountpoint)? else { return Ok(false) };
-    if is_free(&mount.source)? != Some(true) {
+    if is_store_unlocked(&mount.source)? != Some(true) {
         return Ok(false);
     }
     let aborted = device::abort_file(mount.device.1)?.write_all(b"1");
-    aborted.map_err(cannot("abort the dead mount at", mountpoint))?;
+    aborted.map_err(os_error_mapper("abort the dead mount at", mountpoint))?;
     Ok(true)
 }
 
 /// The connection number of the dead fencefs mount at `mountpoint`, if there is one. Of a stack of dead mounts, all but the
 /// lowest are detached. A dead mount of another type is refused.
-fn dead_mount(mountpoint: &Path) -> Result<Option<u32>> {
+fn unstack_and_find_dead_connection(mountpoint: &Path) -> Result<Option<u32>> {
     let busy = |why: &str| Error::new(Kind::Busy, format!("cannot mount at {}: {why}", mountpoint.display()));
     for _ in 0..MAX_DEAD_MOUNTS {
         if !is_dead(mountpoint)? {
@@ -282,7 +282,7 @@ mod tests {
         fs::create_dir(root.join("store/m")).unwrap();
         std::os::unix::fs::symlink("store/m", root.join("link")).unwrap();
         assert_refused(prepare(&root.join("store"), &root.join("link")), "inside the store");
-        assert_eq!(resolve_new(&root.join("link/a/b")).unwrap(), root.join("store/m/a/b"));
-        assert_refused(resolve_new(&root.join("none/../store")), "cannot find the store");
+        assert_eq!(resolve_possibly_missing(&root.join("link/a/b")).unwrap(), root.join("store/m/a/b"));
+        assert_refused(resolve_possibly_missing(&root.join("none/../store")), "cannot find the store");
     }
 }

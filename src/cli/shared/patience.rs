@@ -27,8 +27,8 @@ pub(in crate::cli) const ANSWER_WAIT: Duration = Duration::from_secs(10);
 const PROGRESS_POLL: Duration = Duration::from_millis(250);
 
 /// How long a relay gets to exit, and so to release the mount, once its command has closed its stdin.
-const END_WAIT: Duration = Duration::from_secs(1);
-const LONG_WORK: &str = "the store's scan or hand-over";
+const RELAY_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const SCAN_OR_HAND_OVER_TEXT: &str = "the store's scan or hand-over";
 
 /// What a relay does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -64,10 +64,10 @@ pub(in crate::cli) enum Task {
 }
 
 /// A relay's answer. The outer error means that no answer came. The inner one is the error of the relay's system call.
-type Answer<T> = Result<io::Result<T>>;
+type RelayAnswer<T> = Result<io::Result<T>>;
 
 /// A command's handle on the `fencefs relay` process that it has started.
-pub(in crate::cli) struct Relay {
+pub(in crate::cli) struct RelayProcess {
     process: Child,
     words: Receiver<String>,
     /// An answer did not come in time. It may still come, and would then be mistaken for the answer to the next request.
@@ -78,18 +78,18 @@ pub(in crate::cli) struct Relay {
 
 /// Follows the start or stop of a mount's store. That takes a second relay, because the disk may hang.
 #[derive(Default)]
-struct StoreWork {
-    relay: Option<Relay>,
+struct StoreOpenCloseWatcher {
+    relay: Option<RelayProcess>,
     /// The phase and the count, if the work has been seen to advance and has not ended.
     last: Option<(String, u64)>,
     progress_line: Option<Progress>,
 }
 
-impl StoreWork {
+impl StoreOpenCloseWatcher {
     /// Whether the work has advanced since the last call.
-    fn advances(&mut self, place: &Path) -> bool {
+    fn poll_has_advanced(&mut self, place: &Path) -> bool {
         if self.relay.is_none() {
-            self.relay = Relay::start(Task::Progress, [place]).ok();
+            self.relay = RelayProcess::start(Task::Progress, [place]).ok();
         }
         let Some(relay) = &mut self.relay else { return false };
         let Some(word) = relay.send_line("").ok().and_then(|()| relay.words.try_iter().last()) else {
@@ -99,18 +99,18 @@ impl StoreWork {
         true
     }
 
-    fn show(&mut self) {
+    fn show_progress(&mut self) {
         if let Some((phase, count)) = &self.last {
-            let work = format!("waiting for {LONG_WORK}; {phase}");
+            let work = format!("waiting for {SCAN_OR_HAND_OVER_TEXT}; {phase}");
             self.progress_line.get_or_insert_with(Progress::new).update(&work, *count);
         }
     }
 
     /// The error for a wait that has timed out while the store was being opened or closed. `None` if no such work was seen.
-    fn unfinished(&self, limit: Duration, place: &Path) -> Option<Error> {
+    fn timeout_error_if_work_seen(&self, limit: Duration, place: &Path) -> Option<Error> {
         let (phase, count) = self.last.as_ref()?;
         let sentence = format!(
-            "{}: the daemon did not answer within {limit:?}, because it is in {LONG_WORK} \
+            "{}: the daemon did not answer within {limit:?}, because it is in {SCAN_OR_HAND_OVER_TEXT} \
              ({phase}: {count} so far); if that count stays the same, check the disk",
             place.display()
         );
@@ -119,15 +119,15 @@ impl StoreWork {
 }
 
 /// Whether a wait has ended because the daemon is opening or closing its store.
-pub(in crate::cli) fn names_long_work(error: &Error) -> bool {
-    error.to_string().contains(LONG_WORK)
+pub(in crate::cli) fn is_store_open_or_close_timeout(error: &Error) -> bool {
+    error.to_string().contains(SCAN_OR_HAND_OVER_TEXT)
 }
 
-impl Drop for Relay {
+impl Drop for RelayProcess {
     /// Waits for the relay to exit, so that it does not keep the mount busy if the next command unmounts.
     fn drop(&mut self) {
         drop(self.process.stdin.take());
-        let until = Instant::now() + END_WAIT;
+        let until = Instant::now() + RELAY_EXIT_TIMEOUT;
         while !self.has_overdue_answer
             && matches!(self.process.try_wait(), Ok(None))
             && Instant::now() < until
@@ -137,7 +137,7 @@ impl Drop for Relay {
     }
 }
 
-impl Relay {
+impl RelayProcess {
     pub(in crate::cli) fn start(
         task: Task,
         paths: impl IntoIterator<Item = impl AsRef<OsStr>>,
@@ -157,7 +157,7 @@ impl Relay {
         let said = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let listen = move || said.lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line));
         std::thread::Builder::new().spawn(listen).map_err(failed)?;
-        Ok(Relay { process, words, has_overdue_answer: false, awaits_store: true })
+        Ok(RelayProcess { process, words, has_overdue_answer: false, awaits_store: true })
     }
 
     /// Whether the relay still waits for the daemon's answer to an earlier request.
@@ -182,20 +182,20 @@ impl Relay {
         &mut self,
         limit: Duration,
         place: &Path,
-    ) -> Answer<T> {
-        let said = self.receive_while(limit, place, &mut || false)?;
+    ) -> RelayAnswer<T> {
+        let said = self.receive_while_progressing(limit, place, &mut || false)?;
         Ok(said.and_then(|said| Ok(serde_json::from_str(&said)?)))
     }
 
-    /// Like [`Relay::receive`], but the reply stays text, and the limit begins again whenever `advances` returns true.
-    pub(in crate::cli) fn receive_while(
+    /// Like [`RelayProcess::receive`], but the reply stays text, and the limit begins again whenever `advances` returns true.
+    pub(in crate::cli) fn receive_while_progressing(
         &mut self,
         limit: Duration,
         place: &Path,
         advances: &mut dyn FnMut() -> bool,
-    ) -> Answer<String> {
+    ) -> RelayAnswer<String> {
         let mut since = Instant::now();
-        let mut work = StoreWork::default();
+        let mut work = StoreOpenCloseWatcher::default();
         let word = loop {
             let left = limit.saturating_sub(since.elapsed());
             match self.words.recv_timeout(left.min(PROGRESS_POLL)) {
@@ -203,10 +203,12 @@ impl Relay {
                 Err(RecvTimeoutError::Disconnected) => break "failed 0".to_owned(),
                 Err(RecvTimeoutError::Timeout) if left.is_zero() => {
                     self.has_overdue_answer = true;
-                    return Err(work.unfinished(limit, place).unwrap_or_else(|| no_answer(limit, place)));
+                    return Err(work
+                        .timeout_error_if_work_seen(limit, place)
+                        .unwrap_or_else(|| no_answer_error(limit, place)));
                 }
-                Err(RecvTimeoutError::Timeout) if work.advances(place) && self.awaits_store => {
-                    work.show();
+                Err(RecvTimeoutError::Timeout) if work.poll_has_advanced(place) && self.awaits_store => {
+                    work.show_progress();
                     since = Instant::now();
                 }
                 Err(RecvTimeoutError::Timeout) if advances() => since = Instant::now(),
@@ -225,19 +227,23 @@ impl Relay {
 ///
 /// # Errors
 /// [`Kind::NoAnswer`] after `limit`. An error of the relay's own call is returned as the inner result.
-pub(in crate::cli) fn ask<T: DeserializeOwned>(task: Task, place: &Path, limit: Duration) -> Answer<T> {
-    let mut relay = Relay::start(task, [place])?;
+pub(in crate::cli) fn ask_through_relay<T: DeserializeOwned>(
+    task: Task,
+    place: &Path,
+    limit: Duration,
+) -> RelayAnswer<T> {
+    let mut relay = RelayProcess::start(task, [place])?;
     relay.awaits_store = false;
     relay.receive(limit, place)
 }
 
-/// Like [`ask`], but waits for as long as the store's start or stop advances.
-pub(in crate::cli) fn ask_patiently<T: DeserializeOwned>(
+/// Like [`ask_through_relay`], but waits for as long as the store's start or stop advances.
+pub(in crate::cli) fn ask_while_store_progresses<T: DeserializeOwned>(
     task: Task,
     place: &Path,
     limit: Duration,
-) -> Answer<T> {
-    Relay::start(task, [place])?.receive(limit, place)
+) -> RelayAnswer<T> {
+    RelayProcess::start(task, [place])?.receive(limit, place)
 }
 
 /// If `cmdline` is a relay's, returns the pid of the command that started it. That command may have exited since.
@@ -247,7 +253,7 @@ pub(super) fn command_pid_of_relay(cmdline: &[u8]) -> Option<u32> {
 }
 
 /// The error for a daemon that has not answered within `limit`.
-fn no_answer(limit: Duration, mountpoint: &Path) -> Error {
+fn no_answer_error(limit: Duration, mountpoint: &Path) -> Error {
     let at = mountpoint.display();
     let word = shell_word(mountpoint);
     Error::new(
@@ -272,7 +278,7 @@ mod tests {
 
     #[test]
     fn no_answer_is_an_error_of_its_own() {
-        let e = no_answer(Duration::from_millis(10), Path::new("/m"));
+        let e = no_answer_error(Duration::from_millis(10), Path::new("/m"));
         assert_eq!((e.kind(), e.errno()), (Kind::NoAnswer, libc::ETIMEDOUT));
         assert!(e.to_string().starts_with("/m: the daemon did not answer within 10ms"), "{e}");
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// The interval between two lines of progress if stderr is no terminal. Work that ends sooner prints none.
-const PLAIN_EVERY: Duration = Duration::from_secs(5);
+const NON_TERMINAL_PRINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Shows phases and counts on stderr. On a terminal, dropping it erases the line.
 pub(in crate::cli) struct Progress {
@@ -30,11 +30,11 @@ impl Progress {
 
     /// Shows that `phase` has reached `count`.
     pub(in crate::cli) fn update(&mut self, phase: &str, count: u64) {
-        self.update_of(phase, count, None);
+        self.update_with_total(phase, count, None);
     }
 
     /// Shows that `phase` has reached `count`, out of `total` if that is known.
-    pub(in crate::cli) fn update_of(&mut self, phase: &str, count: u64, total: Option<u64>) {
+    pub(in crate::cli) fn update_with_total(&mut self, phase: &str, count: u64, total: Option<u64>) {
         let of = total.map(|total| format!(" of {total}")).unwrap_or_default();
         if let Some(bar) = &self.bar {
             if bar.message() != phase {
@@ -44,9 +44,9 @@ impl Progress {
                 bar.set_prefix(of);
             }
             bar.set_position(count);
-        } else if self.last_plain.elapsed() >= PLAIN_EVERY {
+        } else if self.last_plain.elapsed() >= NON_TERMINAL_PRINT_INTERVAL {
             self.last_plain = Instant::now();
-            crate::cli::complain(&format!("{phase}: {count}{of} so far"));
+            crate::cli::print_to_stderr(&format!("{phase}: {count}{of} so far"));
         }
     }
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::patience::{ANSWER_WAIT, Task, ask_patiently};
-use super::table::{counted, since};
+use super::patience::{ANSWER_WAIT, Task, ask_while_store_progresses};
+use super::table::{count_with_noun, format_time_ago};
 use crate::os::mountinfo;
 use crate::printable::{one_line, shell_word};
 
@@ -65,13 +65,13 @@ pub(in crate::cli) struct Applied {
 
 impl RemovalRequest {
     /// What the removal has left in quarantines, a line for each store.
-    pub(in crate::cli) fn leftovers(&self) -> Vec<String> {
+    pub(in crate::cli) fn quarantine_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for Quarantined { host, files, path } in self.quarantined.iter().take(MAX_NAMED_STORES) {
             let host = host.as_ref().map_or(String::new(), |host| format!(" on host {host}"));
             lines.push(one_line(&format!(
                 "left in the quarantine{host}: {} that may hold values; check and delete {path} in the store",
-                counted(*files, "file")
+                count_with_noun(*files, "file")
             )));
         }
         if self.quarantined.len() > MAX_NAMED_STORES {
@@ -84,8 +84,8 @@ impl RemovalRequest {
     }
 
     /// The hosts that the request waits for, a line each. A store outside a fleet has none.
-    pub(in crate::cli) fn awaited(&self, now_ms: u64) -> Vec<String> {
-        let stores = self.awaited_in_fleet();
+    pub(in crate::cli) fn awaited_host_lines(&self, now_ms: u64) -> Vec<String> {
+        let stores = self.awaited_fleet_stores();
         let mut lines = Vec::new();
         for store in stores.iter().take(MAX_NAMED_STORES) {
             lines.push(format!("waits for {}", store.described(now_ms)));
@@ -96,27 +96,30 @@ impl RemovalRequest {
         lines
     }
 
-    /// Advice for each absent store that [`Self::awaited`] names. `root` is lazy, since finding it asks the mount.
-    pub(in crate::cli) fn cures(&self, root: &LazyCell<String, impl FnOnce() -> String>) -> Vec<String> {
-        let named = self.awaited_in_fleet().into_iter().take(MAX_NAMED_STORES);
-        named.filter(|store| store.is_absent()).map(|store| store.cure(root)).collect()
+    /// Advice for each absent store that [`Self::awaited_host_lines`] names. `root` is lazy, since finding it asks the mount.
+    pub(in crate::cli) fn advice_for_absent_stores(
+        &self,
+        root: &LazyCell<String, impl FnOnce() -> String>,
+    ) -> Vec<String> {
+        let named = self.awaited_fleet_stores().into_iter().take(MAX_NAMED_STORES);
+        named.filter(|store| store.is_absent()).map(|store| store.advice_for_absence(root)).collect()
     }
 
-    fn awaited_in_fleet(&self) -> Vec<&Storage> {
+    fn awaited_fleet_stores(&self) -> Vec<&Storage> {
         let mut stores: Vec<_> = self.waits_for.iter().filter(|store| store.host.is_some()).collect();
-        stores.sort_by_key(|store| store.rank());
+        stores.sort_by_key(|store| store.urgency_sort_key());
         stores
     }
 }
 
 /// The root of the mount that holds `place`, as a word of a `forget` command. A tenant's directory refuses that
 /// command, so a container that has only such a directory gets a placeholder.
-pub(in crate::cli) fn root_for_advice(place: &Path) -> String {
+pub(in crate::cli) fn mount_root_for_forget_advice(place: &Path) -> String {
     find_root(place).map_or_else(|| "MOUNTPOINT".to_owned(), |root| shell_word(&root).to_string())
 }
 
 fn find_root(place: &Path) -> Option<PathBuf> {
-    let resolved = ask_patiently::<OsString>(Task::Resolve, place, ANSWER_WAIT).ok()?.ok()?;
+    let resolved = ask_while_store_progresses::<OsString>(Task::Resolve, place, ANSWER_WAIT).ok()?.ok()?;
     let mounts = mountinfo::read().ok()?;
     let own = mountinfo::containing(&mounts, Path::new(&resolved))?;
     let mut candidates = [own].into_iter().chain(&mounts);
@@ -130,17 +133,22 @@ impl Storage {
     }
 
     /// A sort key that puts the stores which need an operator first: the replaced ones, then the other absent ones.
-    pub(in crate::cli) fn rank(&self) -> (bool, bool) {
+    pub(in crate::cli) fn urgency_sort_key(&self) -> (bool, bool) {
         (self.replaced_by.is_none(), !self.is_absent())
     }
 
     /// The store's identity, its host and its last contact.
     pub(in crate::cli) fn described(&self, now_ms: u64) -> String {
-        format!("{}, host {}: {}", one_line(&self.storage), self.host_name(), self.contact(now_ms))
+        format!(
+            "{}, host {}: {}",
+            one_line(&self.storage),
+            self.host_name(),
+            self.describe_last_contact(now_ms)
+        )
     }
 
-    /// Advice on how to end the wait for this absent store. `root` is from [`root_for_advice`].
-    pub(in crate::cli) fn cure(&self, root: &str) -> String {
+    /// Advice on how to end the wait for this absent store. `root` is from [`mount_root_for_forget_advice`].
+    pub(in crate::cli) fn advice_for_absence(&self, root: &str) -> String {
         let host = self.host_name();
         let forget = format!("fencefs forget {root} --storage {}", one_line(&self.storage));
         match &self.replaced_by {
@@ -159,10 +167,14 @@ impl Storage {
     }
 
     /// When the storage was last heard of, in words.
-    pub(in crate::cli) fn contact(&self, now_ms: u64) -> String {
+    pub(in crate::cli) fn describe_last_contact(&self, now_ms: u64) -> String {
         match self.state.as_str() {
             "present" => "present".to_owned(),
-            state => format!("{}, last contact {} ago", one_line(state), since(self.last_contact_ms, now_ms)),
+            state => format!(
+                "{}, last contact {} ago",
+                one_line(state),
+                format_time_ago(self.last_contact_ms, now_ms)
+            ),
         }
     }
 }

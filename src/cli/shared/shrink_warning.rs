@@ -10,40 +10,43 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::cli::complain;
+use crate::cli::print_to_stderr;
 use crate::config::format_size;
-use crate::format::checkpoint::{BEING_REMOVED, Reader};
+use crate::format::checkpoint::{REMOVED_TENANT_SHARD_COUNT, Reader};
 use crate::format::layout;
 use crate::os::Dir;
 
 /// How long a person at a terminal has to press Ctrl-C.
-const CANCEL_WAIT: Duration = Duration::from_secs(5);
+const CTRL_C_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Warns if a quota would evict more than half of what is used, and on a terminal waits.
-pub(in crate::cli) fn warn(used_bytes: u64, quota_bytes: u64) {
+pub(in crate::cli) fn warn_of_large_eviction(used_bytes: u64, quota_bytes: u64) {
     let Some(warning) = eviction_warning(used_bytes, quota_bytes) else { return };
     if std::io::stderr().is_terminal() {
-        complain(&format!("{warning}, in {} seconds (press Ctrl-C to cancel)", CANCEL_WAIT.as_secs()));
-        std::thread::sleep(CANCEL_WAIT);
+        print_to_stderr(&format!(
+            "{warning}, in {} seconds (press Ctrl-C to cancel)",
+            CTRL_C_GRACE_PERIOD.as_secs()
+        ));
+        std::thread::sleep(CTRL_C_GRACE_PERIOD);
     } else {
-        complain(&warning);
+        print_to_stderr(&warning);
     }
 }
 
-/// Like [`warn`], before a mount and only on a terminal. It needs the store's size, which only a clean stop records. In
+/// Like [`warn_of_large_eviction`], before a mount and only on a terminal. It needs the store's size, which only a clean stop records. In
 /// every case the daemon logs a warning when it begins to evict.
 pub(in crate::cli) fn warn_before_mount(store: &Path, quota_bytes: u64) {
     if std::io::stderr().is_terminal()
         && let Some(used_bytes) = bytes_at_last_stop(store)
     {
-        warn(used_bytes, quota_bytes);
+        warn_of_large_eviction(used_bytes, quota_bytes);
     }
 }
 
 fn bytes_at_last_stop(store: &Path) -> Option<u64> {
     let file = Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, false).ok()??;
     let tenants = Reader::new(file).ok()?.preface.tenants;
-    let kept = tenants.iter().filter(|tenant| tenant.shards != BEING_REMOVED);
+    let kept = tenants.iter().filter(|tenant| tenant.shards != REMOVED_TENANT_SHARD_COUNT);
     Some(kept.map(|tenant| tenant.bytes).fold(0, u64::saturating_add))
 }
 

@@ -8,7 +8,7 @@ use crate::printable::one_line;
 
 /// Lays rows out in columns that are two blanks apart. The columns in `figures` are aligned to the right. No line is padded at
 /// its end.
-pub(in crate::cli) fn columns<const N: usize>(rows: &[[String; N]], figures: Range<usize>) -> String {
+pub(in crate::cli) fn align_columns<const N: usize>(rows: &[[String; N]], figures: Range<usize>) -> String {
     let widths: [usize; N] =
         std::array::from_fn(|n| rows.iter().map(|row| row[n].chars().count()).max().unwrap_or(0));
     let line = |row: &[String; N]| {
@@ -24,7 +24,7 @@ pub(in crate::cli) fn columns<const N: usize>(rows: &[[String; N]], figures: Ran
 }
 
 /// Turns an optional text from the daemon into one printable line.
-pub(in crate::cli) fn text_of(text: &Option<String>) -> Option<String> {
+pub(in crate::cli) fn printable_line(text: &Option<String>) -> Option<String> {
     text.as_deref().map(one_line)
 }
 
@@ -34,12 +34,12 @@ pub(in crate::cli) fn or_dash(cell: Option<String>) -> String {
 }
 
 /// A count with its noun in the singular or plural, as in `1 key` and `2 keys`.
-pub(in crate::cli) fn counted(count: u64, noun: &str) -> String {
+pub(in crate::cli) fn count_with_noun(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 /// How long ago a moment was, in words.
-pub(in crate::cli) fn since(moment_ms: u64, now_ms: u64) -> String {
+pub(in crate::cli) fn format_time_ago(moment_ms: u64, now_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(moment_ms) / 1000;
     match seconds {
         0..=119 => format!("{seconds} s"),

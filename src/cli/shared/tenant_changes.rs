@@ -7,7 +7,10 @@ use crate::store::tenants::declared::TenantSettings;
 
 /// The stored settings of each tenant of the file, in its order. A tenant that does not exist has `None`.
 pub(in crate::cli) fn stored_settings(file: &TenantsFile, store: &Path) -> Vec<Option<TenantSettings>> {
-    file.tenants.iter().map(|declared| TenantSettings::stored(store, &declared.tenant).ok()).collect()
+    file.tenants
+        .iter()
+        .map(|declared| TenantSettings::read_from_store(store, &declared.tenant).ok())
+        .collect()
 }
 
 /// The settings that applying a declaration would give a tenant, if they differ from the `stored` ones.
@@ -15,7 +18,8 @@ pub(in crate::cli) fn pending_settings(
     declared: &Declaration,
     stored: Option<TenantSettings>,
 ) -> Option<TenantSettings> {
-    Some(stored.unwrap_or_default().with(&declared.settings)).filter(|wanted| stored != Some(*wanted))
+    Some(stored.unwrap_or_default().overridden_by(&declared.settings))
+        .filter(|wanted| stored != Some(*wanted))
 }
 
 /// Names each setting that differs, as in `quota from 1 GiB to 2 GiB`. Without `old` settings, it names those that are not the default.
@@ -35,8 +39,8 @@ fn named_settings(settings: TenantSettings) -> [(&'static str, String); 7] {
     [
         ("owner", format!("{uid}:{gid}")),
         ("mode", format!("{mode:04o}")),
-        ("quota", or_none(limits.quota_bytes.map(exact_size))),
-        ("reserve", or_none(limits.reserve_bytes.map(exact_size))),
+        ("quota", or_none(limits.quota_bytes.map(format_size_with_exact_bytes))),
+        ("reserve", or_none(limits.reserve_bytes.map(format_size_with_exact_bytes))),
         ("ttl", or_none(limits.ttl_seconds.map(|seconds| format!("{seconds}s")))),
         ("evict", limits.evict.as_str().to_owned()),
         ("keep_directories", keeps_directories.to_string()),
@@ -44,7 +48,7 @@ fn named_settings(settings: TenantSettings) -> [(&'static str, String); 7] {
 }
 
 /// Formats a size, and adds its exact bytes if the text is rounded, so that a small change shows.
-fn exact_size(bytes: u64) -> String {
+fn format_size_with_exact_bytes(bytes: u64) -> String {
     match format_size(bytes) {
         text if crate::config::parse_size(&text).is_ok_and(|parsed| parsed == bytes) => text,
         text => format!("{text} ({bytes} bytes)"),

@@ -25,46 +25,48 @@ use std::ffi::OsString;
 use std::io::Read;
 use std::path::Path;
 
-use crate::config::unusual_space;
+use crate::config::describe_non_ascii_space;
 
 /// The environment variable in which the unit names its file.
-const VARIABLE: &str = "FENCEFS_UNIT_FILE";
-const SETTINGS: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
+const CONF_PATH_VARIABLE: &str = "FENCEFS_UNIT_FILE";
+const KNOWN_SETTING_NAMES: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
 /// Prefixes of variables that the daemon or its libraries read.
-const ENVIRONMENT: [&str; 9] = ["FENCEFS_", "RUST_", "MALLOC_", "GLIBC_", "LD_", "LC_", "LANG", "TZ", "PATH"];
+const KNOWN_VARIABLE_PREFIXES: [&str; 9] =
+    ["FENCEFS_", "RUST_", "MALLOC_", "GLIBC_", "LD_", "LC_", "LANG", "TZ", "PATH"];
 const MAX_BYTES: u64 = 1 << 20;
 
 /// A part of the unit's file that systemd reads differently from what its author seems to mean.
 #[derive(Debug)]
-pub(in crate::cli) struct Mistake {
+pub(in crate::cli) struct ConfigMistake {
     /// Whether one of the unit's settings is lost or changed by it, so that the unit must not start.
     pub(in crate::cli) is_fatal: bool,
     pub(in crate::cli) message: String,
     pub(in crate::cli) cure: String,
 }
 
-fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) -> Mistake {
-    Mistake { is_fatal, message: message.into(), cure: cure.into() }
+fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) -> ConfigMistake {
+    ConfigMistake { is_fatal, message: message.into(), cure: cure.into() }
 }
 
-/// The file of the unit that runs a process, from its `environ` and `cgroup` in /proc. Units before 0.4.0 set no [`VARIABLE`].
-pub(in crate::cli) fn of_process(environment: &str, cgroups: &str) -> Option<String> {
-    let named = environment.split('\0').find_map(|entry| entry.strip_prefix(VARIABLE)?.strip_prefix('='));
+/// The file of the unit that runs a process, from its `environ` and `cgroup` in /proc. Units before 0.4.0 set no [`CONF_PATH_VARIABLE`].
+pub(in crate::cli) fn conf_path_of_process(environment: &str, cgroups: &str) -> Option<String> {
+    let named =
+        environment.split('\0').find_map(|entry| entry.strip_prefix(CONF_PATH_VARIABLE)?.strip_prefix('='));
     let instance =
         cgroups.split(['/', '\n']).find_map(|group| group.strip_prefix("fencefs@")?.strip_suffix(".service"));
     named.map(str::to_owned).or(instance.map(|name| format!("/etc/fencefs/{name}.conf")))
 }
 
 /// The mistakes in the unit's file, if `argv` is the unit's start or reload. A daemon's restart never depends on the file.
-pub(in crate::cli) fn check_command(argv: &[OsString]) -> Vec<Mistake> {
+pub(in crate::cli) fn check_file_if_started_by_unit(argv: &[OsString]) -> Vec<ConfigMistake> {
     let words: Vec<String> = argv.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let is_of_unit = words.get(1).is_some_and(|w| w == "mount") && !words.iter().any(|w| w == "--ready-pipe");
-    let file = std::env::var_os(VARIABLE).filter(|_| is_of_unit);
+    let file = std::env::var_os(CONF_PATH_VARIABLE).filter(|_| is_of_unit);
     file.map_or_else(Vec::new, |file| check(Path::new(&file), &words))
 }
 
 /// The mistakes in `file`. `words` are the mount's arguments, which a drop-in may take from elsewhere.
-pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<Mistake> {
+pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<ConfigMistake> {
     // systemd passes an unset `${STORE}` as an empty argument.
     let lacks_path = words.iter().any(String::is_empty);
     let example = "see /usr/share/doc/fencefs/examples/example.conf";
@@ -85,17 +87,20 @@ pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<Mistake> {
     found
 }
 
-fn check_text(text: &str, words: &[String]) -> Vec<Mistake> {
+fn check_text(text: &str, words: &[String]) -> Vec<ConfigMistake> {
     let entries = entries(text);
-    let last_entries = SETTINGS.map(|name| entries.iter().rfind(|e| e.name == name && e.value.is_some()));
-    let in_force: Vec<&Entry> = last_entries.into_iter().flatten().collect();
-    let judge = |entry: &Entry| {
+    let last_entries =
+        KNOWN_SETTING_NAMES.map(|name| entries.iter().rfind(|e| e.name == name && e.value.is_some()));
+    let in_force: Vec<&ConfLine> = last_entries.into_iter().flatten().collect();
+    let judge = |entry: &ConfLine| {
         let last = in_force.iter().find(|last| last.name == entry.name);
         let found = match (&entry.value, last) {
             (Some(value), _) if value.is_unclosed => {
                 let is_lost = match entry.name.as_str() {
                     "OPTIONS" => value.text.trim_end().contains('\n'),
-                    name => SETTINGS.iter().any(|it| name == *it || value.text.contains(&format!("\n{it}="))),
+                    name => KNOWN_SETTING_NAMES
+                        .iter()
+                        .any(|it| name == *it || value.text.contains(&format!("\n{it}="))),
                 };
                 Some(mistake(is_lost, "a quote is never closed", "close it"))
             }
@@ -113,14 +118,14 @@ fn check_text(text: &str, words: &[String]) -> Vec<Mistake> {
                 format!("line {} replaces this {}", last.line, entry.name),
                 "keep one line",
             )),
-            _ => check_name(entry, &in_force, words),
+            _ => check_unknown_setting(entry, &in_force, words),
         }?;
-        Some(Mistake { message: format!("line {}: {}", entry.line, found.message), ..found })
+        Some(ConfigMistake { message: format!("line {}: {}", entry.line, found.message), ..found })
     };
     entries.iter().filter_map(judge).collect()
 }
 
-fn check_value(name: &str, value: &Value) -> Option<Mistake> {
+fn check_value(name: &str, value: &ConfValue) -> Option<ConfigMistake> {
     let is_path = name != "OPTIONS";
     let (message, cure) = if value.has_comment {
         (format!("systemd takes the comment as part of {name}"), "put it on a line of its own")
@@ -128,7 +133,7 @@ fn check_value(name: &str, value: &Value) -> Option<Mistake> {
         (format!("systemd does not expand $ or ~ in {name}"), "write the value out")
     } else if value.text.starts_with(['\u{201c}', '\u{2018}', '\u{a0}']) {
         (format!("{name} begins with a typographic quote or space"), "remove it")
-    } else if let Some(space) = unusual_space(&value.text) {
+    } else if let Some(space) = describe_non_ascii_space(&value.text) {
         // A store is created under any name, so this is only a warning.
         return Some(mistake(
             false,
@@ -143,7 +148,11 @@ fn check_value(name: &str, value: &Value) -> Option<Mistake> {
 }
 
 /// Judges a line that assigns none of the settings.
-fn check_name(entry: &Entry, in_force: &[&Entry], words: &[String]) -> Option<Mistake> {
+fn check_unknown_setting(
+    entry: &ConfLine,
+    in_force: &[&ConfLine],
+    words: &[String],
+) -> Option<ConfigMistake> {
     let unmarked = entry.name.trim_start_matches('\u{feff}').trim_start();
     if unmarked.is_empty() || unmarked.starts_with(['#', ';']) {
         return None;
@@ -160,7 +169,7 @@ fn check_name(entry: &Entry, in_force: &[&Entry], words: &[String]) -> Option<Mi
     let is_passed = |part: &str| words.iter().any(|word| word.split(['=', ',']).any(|word| word == part));
     let is_used = value.is_some_and(|value| value.split_whitespace().all(is_passed));
     let is_set = in_force.iter().any(|last| last.name == meant);
-    let is_lost = SETTINGS.contains(&meant) && !is_used && (value.is_some() || !is_set);
+    let is_lost = KNOWN_SETTING_NAMES.contains(&meant) && !is_used && (value.is_some() || !is_set);
     let (message, cure) = if entry.name.starts_with('\u{feff}') {
         (
             format!("systemd ignores {name} after a byte-order mark"),
@@ -170,9 +179,9 @@ fn check_name(entry: &Entry, in_force: &[&Entry], words: &[String]) -> Option<Mi
         (format!("systemd ignores {name} after `export`"), "remove that word".into())
     } else if value.is_none() {
         ("systemd ignores a line without `=`".into(), "write NAME=VALUE, or begin a comment with #".into())
-    } else if is_used || ENVIRONMENT.iter().any(|prefix| name.starts_with(prefix)) {
+    } else if is_used || KNOWN_VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         return None;
-    } else if SETTINGS.contains(&meant) {
+    } else if KNOWN_SETTING_NAMES.contains(&meant) {
         (format!("the unit does not read {}", entry.name), format!("write {meant}="))
     } else {
         let cure = "it reads DRIVE, STORE, MOUNTPOINT and OPTIONS, as in OPTIONS=--size 2TiB";
@@ -182,23 +191,23 @@ fn check_name(entry: &Entry, in_force: &[&Entry], words: &[String]) -> Option<Mi
 }
 
 /// A line that is no comment, with its continuation lines.
-struct Entry {
+struct ConfLine {
     line: usize,
     /// All text before the `=`, which need not be a valid variable name.
     name: String,
-    value: Option<Value>,
+    value: Option<ConfValue>,
     follows_continued_comment: bool,
 }
 
 #[derive(Default)]
-struct Value {
+struct ConfValue {
     text: String,
     /// Whether a word outside quotes begins with `#` or `;`.
     has_comment: bool,
     is_unclosed: bool,
 }
 
-fn entries(text: &str) -> Vec<Entry> {
+fn entries(text: &str) -> Vec<ConfLine> {
     let mut entries = Vec::new();
     let mut rest = text;
     let mut line = 1;
@@ -213,7 +222,7 @@ fn entries(text: &str) -> Vec<Entry> {
                 end = name.len() + 1 + length;
                 (name, Some(value))
             });
-            entries.push(Entry {
+            entries.push(ConfLine {
                 line,
                 name: name.trim_ascii().to_owned(),
                 value,
@@ -228,8 +237,8 @@ fn entries(text: &str) -> Vec<Entry> {
 }
 
 /// Parses the value at the start of `text`, and returns it with the bytes consumed. Quotes count only before unquoted text.
-fn read_value(text: &str) -> (Value, usize) {
-    let mut value = Value::default();
+fn read_value(text: &str) -> (ConfValue, usize) {
+    let mut value = ConfValue::default();
     let mut quote = None;
     let mut is_bare = false;
     let mut end = text.len();
@@ -272,9 +281,9 @@ mod tests {
     #[test]
     fn an_older_units_file_follows_from_its_name() {
         let cgroups = "1:cpu:/\n0::/system.slice/system-fencefs.slice/fencefs@cache.service\n";
-        assert_eq!(of_process("DRIVE=\0", cgroups).as_deref(), Some("/etc/fencefs/cache.conf"));
-        assert_eq!(of_process("FENCEFS_UNIT_FILE=/other\0", cgroups).as_deref(), Some("/other"));
-        assert_eq!(of_process("DRIVE=\0", "0::/system.slice/ssh.service\n"), None);
+        assert_eq!(conf_path_of_process("DRIVE=\0", cgroups).as_deref(), Some("/etc/fencefs/cache.conf"));
+        assert_eq!(conf_path_of_process("FENCEFS_UNIT_FILE=/other\0", cgroups).as_deref(), Some("/other"));
+        assert_eq!(conf_path_of_process("DRIVE=\0", "0::/system.slice/ssh.service\n"), None);
     }
 
     #[test]

@@ -20,9 +20,9 @@ use crate::key::Tenant;
 
 /// A clap parser that accepts one of these names, leniently spelled (such as `_` for `-`), and returns its value.
 #[derive(Clone, Copy)]
-pub(in crate::cli) struct OneOf<T: 'static>(pub(in crate::cli) &'static [(&'static str, T)]);
+pub(in crate::cli) struct NamedChoiceParser<T: 'static>(pub(in crate::cli) &'static [(&'static str, T)]);
 
-impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
+impl<T: Copy + Send + Sync + 'static> TypedValueParser for NamedChoiceParser<T> {
     type Value = T;
 
     fn parse_ref(&self, of: &clap::Command, arg: Option<&clap::Arg>, text: &OsStr) -> Result<T, clap::Error> {
@@ -36,6 +36,6 @@ impl<T: Copy + Send + Sync + 'static> TypedValueParser for OneOf<T> {
     }
 }
 
-pub(in crate::cli) fn tenant(text: &str) -> Result<Tenant> {
+pub(in crate::cli) fn parse_tenant(text: &str) -> Result<Tenant> {
     Tenant::new(text.as_bytes())
 }

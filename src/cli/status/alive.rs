@@ -16,8 +16,9 @@ pub(super) fn probe(place: &Path) -> Result<()> {
     let mount =
         mounts.iter().rev().find(|mount| mount.is_fencefs() && resolved.starts_with(&mount.mountpoint));
     let mut limit = mount.map(|mount| StallLimit::new(&mount.source, Duration::ZERO));
-    let mut has_advanced = || limit.as_mut().is_some_and(|limit| !limit.is_over(&mut |_, _| {}));
-    match control_client::read_in_time(place, Task::Status) {
+    let mut has_advanced =
+        || limit.as_mut().is_some_and(|limit| !limit.has_expired_without_progress(&mut |_, _| {}));
+    match control_client::read_virtual_file_with_hard_timeout(place, Task::Status) {
         Err(e) if e.kind() == Kind::NoAnswer && has_advanced() => Ok(()),
         answer => answer.map(drop),
     }

@@ -22,22 +22,25 @@ use super::shared::control_client::{self, ControlClient, deserialize_reply, pars
 use super::shared::daemon_progress::DaemonProgress;
 use super::shared::patience::{ANSWER_WAIT, Task};
 use super::shared::removal::{Applied, Storage};
-use super::shared::table::{columns, counted, hit_percent, now_ms, or_dash, served_percent, since, text_of};
-use super::{Stop, print};
+use super::shared::table::{
+    align_columns, count_with_noun, format_time_ago, hit_percent, now_ms, or_dash, printable_line,
+    served_percent,
+};
+use super::{EarlyExit, print};
 use crate::config::{TenantEviction, format_size};
 use crate::control::status::{AttachedEntry, FleetHealth, Status, TenantEntry};
 use crate::error::{Error, Kind, Result};
-use crate::long_step::Phase;
+use crate::long_step::LongStepKind;
 use crate::printable::one_line;
 use crate::store::StandInCause;
-use crate::store::status::DISK_FAILED;
-use crate::workers::KeepAwake;
+use crate::store::status::STATE_DISK_FAILED;
+use crate::workers::CpusKeptAwake;
 
 /// How long a check may make no progress.
-const CHECK_WAIT: Duration = Duration::from_secs(60);
+const CHECK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The exit status if the store's disk has failed.
-const DISK_FAILED_STATUS: u8 = 4;
+const DISK_FAILED_EXIT_STATUS: u8 = 4;
 
 /// Show a mount's usage, hit ratio, evictions, errors and tenants
 #[derive(Debug, Args)]
@@ -82,27 +85,27 @@ struct Checked {
     faults: Option<Vec<String>>,
 }
 
-pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
+pub(super) fn run(args: &StatusArgs) -> Result<(), EarlyExit> {
     if args.check {
-        return check(args);
+        return request_store_check(args);
     }
     if args.alive {
         return Ok(alive::probe(&args.mountpoint)?);
     }
     if args.sizing {
         let status = control_client::status(&args.mountpoint)?;
-        control_client::tell_of_stand_in(&status);
+        control_client::warn_if_from_stand_in(&status);
         return Ok(print(sizing::render(&status, args.json)?)?);
     }
-    if args.watch && !args.json && watch::is_possible() {
+    if args.watch && !args.json && watch::terminal_supports_live_view() {
         return Ok(watch::run(&args.mountpoint)?);
     }
     loop {
         let mut object: Value = control_client::status(&args.mountpoint)?;
         let Status { coordinator, state, .. } = deserialize_reply(&object)?;
         if coordinator.is_some_and(|name| name != "local") {
-            match fleet(args) {
-                Ok(storages) => list_fleet(&mut object, storages)?,
+            match read_fleet_stores(args) {
+                Ok(storages) => add_fleet_to_status(&mut object, storages)?,
                 Err(e) => object["fleet_error"] = e.to_string().into(),
             }
         }
@@ -112,23 +115,25 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), Stop> {
             human_readable(&deserialize_reply(&object)?, now_ms())
         })?;
         if !args.watch {
-            let has_failed = state.as_deref() == Some(DISK_FAILED);
-            return if has_failed { Err(Stop::Status(DISK_FAILED_STATUS)) } else { Ok(()) };
+            let has_failed = state.as_deref() == Some(STATE_DISK_FAILED);
+            return if has_failed { Err(EarlyExit::Status(DISK_FAILED_EXIT_STATUS)) } else { Ok(()) };
         }
         std::thread::sleep(Duration::from_secs(1));
     }
 }
 
 /// Asks for a check of the whole store.
-fn check(args: &StatusArgs) -> Result<(), Stop> {
+fn request_store_check(args: &StatusArgs) -> Result<(), EarlyExit> {
     let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
-    let mut progress = DaemonProgress::new(&args.mountpoint, &[Phase::Checking], None);
-    let reply = control.ask_while::<Checked>("check", CHECK_WAIT, &mut || progress.advances())?;
+    let mut progress = DaemonProgress::new(&args.mountpoint, &[LongStepKind::Checking], None);
+    let reply = control.ask_while_progressing::<Checked>("check", CHECK_STALL_TIMEOUT, &mut || {
+        progress.poll_has_advanced()
+    })?;
     drop(progress);
     reply.stop_if_refused("cannot check the store", args.json)?;
     let (said, sound) = describe_check(&reply)?;
     print(if args.json { reply.json_line() } else { said })?;
-    if sound { Ok(()) } else { Err(Stop::Status(1)) }
+    if sound { Ok(()) } else { Err(EarlyExit::Status(1)) }
 }
 
 /// Formats the result of a check for people. The flag is true if the check found no fault.
@@ -145,7 +150,7 @@ fn describe_check(checked: &Checked) -> Result<(String, bool)> {
 }
 
 /// Adds the fleet's stores to the status, and counts the present and absent ones anew, since the daemon's counts are older.
-fn list_fleet(status: &mut Value, storages: Value) -> Result<()> {
+fn add_fleet_to_status(status: &mut Value, storages: Value) -> Result<()> {
     if let Some(storages) = deserialize_reply::<Option<Vec<Storage>>>(&storages)? {
         for (name, state) in [("storages_present", "present"), ("storages_absent", "absent")] {
             status[name] = storages.iter().filter(|storage| storage.state == state).count().into();
@@ -156,8 +161,8 @@ fn list_fleet(status: &mut Value, storages: Value) -> Result<()> {
 }
 
 /// Reads the list of the fleet's stores, which is null in a view. Fails if the coordinator cannot be asked.
-fn fleet(args: &StatusArgs) -> Result<Value> {
-    let text = match control_client::read(&args.mountpoint, Task::Fleet) {
+fn read_fleet_stores(args: &StatusArgs) -> Result<Value> {
+    let text = match control_client::read_virtual_file(&args.mountpoint, Task::Fleet) {
         Err(e) if e.kind() == Kind::NotFound => return Ok(Value::Null),
         text => text?,
     };
@@ -166,11 +171,11 @@ fn fleet(args: &StatusArgs) -> Result<Value> {
 
 /// Formats the status for people. Members that the daemon did not send are left out.
 fn human_readable(Listing { status, fleet, fleet_error }: &Listing, now_ms: u64) -> String {
-    let mut tables = vec![columns(&summary(status, now_ms), 0..0)];
+    let mut tables = vec![align_columns(&summary(status, now_ms), 0..0)];
     tables.extend((!status.tenants.is_empty()).then(|| tenant_table(&status.tenants)));
-    tables.extend(status.has_traffic().then(|| traffic_table(status)));
+    tables.extend(status.has_tenant_traffic_counts().then(|| traffic_table(status)));
     tables.extend(fleet.as_ref().map(|storages| fleet_table(storages, now_ms)));
-    tables.extend(text_of(fleet_error).map(|why| format!("the fleet cannot be shown: {why}\n")));
+    tables.extend(printable_line(fleet_error).map(|why| format!("the fleet cannot be shown: {why}\n")));
     tables.join("\n")
 }
 
@@ -178,18 +183,18 @@ fn human_readable(Listing { status, fleet, fleet_error }: &Listing, now_ms: u64)
 fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
     let mut rows = Vec::new();
     let mut row = |label: &str, value: Option<String>| rows.extend(value.map(|it| [label.to_owned(), it]));
-    let ago = |moment: Option<u64>| moment.map(|moment| since(moment, now_ms));
+    let ago = |moment: Option<u64>| moment.map(|moment| format_time_ago(moment, now_ms));
     let if_any = |n: u64| (n > 0).then_some(n);
-    row("state", text_of(&status.state));
-    let opening = text_of(&status.stand_in).filter(|_| status.missing_drive.is_none());
+    row("state", printable_line(&status.state));
+    let opening = printable_line(&status.stand_in).filter(|_| status.missing_drive.is_none());
     row("stand-in", opening.map(|why| format!("{why}; until then gets miss, puts fail and removals wait")));
     let failure = |cause| {
         let since = ago(status.disk_error_ms).unwrap_or_default();
-        match status.outage() {
+        match status.stand_in_outage_cause() {
             Some(outage) if outage != StandInCause::Drive => format!(
                 "unused for {since}, since the mount serves {}: {cause}; no value is stored, and removals fail. \
                  fencefs doctor names the cure",
-                outage.circumstance()
+                outage.message_phrase()
             ),
             Some(_) => format!(
                 "missing for {since}: {cause}; no value is stored, and removals fail. The mount uses the drive once it is back"
@@ -200,32 +205,35 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
             ),
         }
     };
-    row("disk", text_of(&status.disk_error).map(failure));
+    row("disk", printable_line(&status.disk_error).map(failure));
     let when = ago(status.last_error_ms).map_or(String::new(), |ago| format!(" ({ago} ago)"));
-    row("last error", text_of(&status.last_error).map(|e| e + &when));
-    row("used", status.used_bytes.map(|used| used_of(used, status.quota_bytes)));
+    row("last error", printable_line(&status.last_error).map(|e| e + &when));
+    row("used", status.used_bytes.map(|used| format_usage(used, status.quota_bytes)));
     row("keys", status.keys.map(|n| n.to_string()));
     let directories = |n| format!("{n} ({})", format_size(status.directory_bytes));
     row("directories", if_any(status.directories).map(directories));
     row("staged", status.staged_bytes.map(format_size));
     if let Some(served) = status.served.as_ref().map(|served| &served.whole) {
-        let hits = hits_of(served.hits, served.puts);
-        let puts = counted(served.puts, "put");
+        let hits = format_hit_ratio(served.hits, served.puts);
+        let puts = count_with_noun(served.puts, "put");
         row("hits", Some(format!("{hits} served, {puts}")));
-        row("misses", Some(counted(status.misses, "look-up") + " of missing names"));
+        row("misses", Some(count_with_noun(status.misses, "look-up") + " of missing names"));
     } else {
         // An older daemon does not report its puts, which the rows above need, so the hits are compared with the misses.
-        row("hits", status.hits.map(|hits| hits_of(hits, status.misses)));
+        row("hits", status.hits.map(|hits| format_hit_ratio(hits, status.misses)));
     }
-    let policy = text_of(&status.evict).map_or(String::new(), |policy| format!(" ({policy})"));
-    row("evicted", status.evicted_keys.map(|n| counted(n, "key") + &policy + &reasons_of(status)));
+    let policy = printable_line(&status.evict).map_or(String::new(), |policy| format!(" ({policy})"));
+    row(
+        "evicted",
+        status.evicted_keys.map(|n| count_with_noun(n, "key") + &policy + &format_eviction_reasons(status)),
+    );
     row("failed evictions", if_any(status.eviction_errors).map(|n| n.to_string()));
-    row("quarantined", status.quarantined.map(|n| counted(n, "invalid record")));
-    row("lost", if_any(status.lost_values).map(|n| counted(n, "possibly damaged value")));
-    row("attached", status.attached.as_ref().map(attached_of));
+    row("quarantined", status.quarantined.map(|n| count_with_noun(n, "invalid record")));
+    row("lost", if_any(status.lost_values).map(|n| count_with_noun(n, "possibly damaged value")));
+    row("attached", status.attached.as_ref().map(format_attached_directory));
     row("passthrough", status.passthrough.map(|on| if on { "on" } else { "off" }.to_owned()));
     if let Some(serving) = &status.serving {
-        let why_off = text_of(&serving.lending_off_reason).unwrap_or_default();
+        let why_off = printable_line(&serving.lending_off_reason).unwrap_or_default();
         row(
             "lending",
             serving.lending.map(|on| if on { "on".to_owned() } else { format!("off: {why_off}") }),
@@ -236,30 +244,30 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
             }
         }
         let awake = match serving.keeps_awake {
-            KeepAwake::All => "; bursts keep all processors awake",
-            KeepAwake::EventLoop => "; one polls after a request",
-            KeepAwake::None => "",
+            CpusKeptAwake::All => "; bursts keep all processors awake",
+            CpusKeptAwake::EventLoop => "; one polls after a request",
+            CpusKeptAwake::None => "",
         };
         row("event loops", Some(format!("{}{awake}", serving.event_loops)));
     }
-    status.lacking().for_each(|feature| row("kernel lacks", Some(feature.describe())));
+    status.missing_kernel_features().for_each(|feature| row("kernel lacks", Some(feature.describe())));
     let blind = "not told apart outside the daemon's PID namespace; if there are any, run it with --pid host or hostPID: true";
     row("clients", (status.tells_clients_apart == Some(false)).then(|| blind.to_owned()));
-    row("coordinator", text_of(&status.coordinator));
+    row("coordinator", printable_line(&status.coordinator));
     if let Some(fleet) = &status.fleet_health {
         let since = ago(fleet.coordinator_error_ms).unwrap_or_default();
-        let trouble = text_of(&fleet.coordinator_state).zip(text_of(&fleet.coordinator_error));
+        let trouble = printable_line(&fleet.coordinator_state).zip(printable_line(&fleet.coordinator_error));
         row("coordinator is", trouble.map(|(word, why)| format!("{word}, for {since}: {why}")));
-        row("to do", text_of(&fleet.coordinator_advice));
-        row("fleet", hosts_of(fleet));
+        row("to do", printable_line(&fleet.coordinator_advice));
+        row("fleet", format_store_presence(fleet));
     }
     row("generation", status.generation.map(|n| n.to_string()));
     row("removals pending", status.pending_requests.map(|n| n.to_string()));
     for (at, words) in option_lines(status).into_iter().enumerate() {
         row(if at == 0 { "options" } else { "" }, Some(words));
     }
-    row("storage", text_of(&status.storage_id));
-    row("version", text_of(&status.version));
+    row("storage", printable_line(&status.storage_id));
+    row("version", printable_line(&status.version));
     rows
 }
 
@@ -277,20 +285,20 @@ fn option_lines(status: &Status) -> Vec<String> {
 }
 
 /// `30 of 40 (75 %)`: the hits among all uses.
-fn hits_of(hits: u64, other_uses: u64) -> String {
+fn format_hit_ratio(hits: u64, other_uses: u64) -> String {
     let percent = hit_percent(hits, other_uses).unwrap_or(0);
     format!("{hits} of {} ({percent} %)", hits.saturating_add(other_uses))
 }
 
 /// Why keys were evicted: `: free space 1, quota 2`.
-fn reasons_of(status: &Status) -> String {
+fn format_eviction_reasons(status: &Status) -> String {
     let counts = status.evictions.iter().filter(|(_, n)| **n > 0);
     let reasons: Vec<_> = counts.map(|(reason, n)| format!("{} {n}", reason.replace('_', " "))).collect();
     if reasons.is_empty() { String::new() } else { format!(": {}", reasons.join(", ")) }
 }
 
 /// Says how many of the fleet's stores are present, and how many are absent.
-fn hosts_of(fleet: &FleetHealth) -> Option<String> {
+fn format_store_presence(fleet: &FleetHealth) -> Option<String> {
     Some(match (fleet.storages_present?, fleet.storages_absent?) {
         (present, 0) => format!("{present} present"),
         (present, absent) => format!("{present} present, {absent} absent: removals wait for them"),
@@ -298,7 +306,7 @@ fn hosts_of(fleet: &FleetHealth) -> Option<String> {
 }
 
 /// Describes the attached Mooncake directory: its path, and the records that it still serves.
-fn attached_of(AttachedEntry { path, records, bytes, rejected, .. }: &AttachedEntry) -> String {
+fn format_attached_directory(AttachedEntry { path, records, bytes, rejected, .. }: &AttachedEntry) -> String {
     let rejected = if *rejected > 0 { format!(", {rejected} rejected") } else { String::new() };
     format!("{} ({records} records, {}{rejected})", one_line(path), format_size(*bytes))
 }
@@ -306,13 +314,18 @@ fn attached_of(AttachedEntry { path, records, bytes, rejected, .. }: &AttachedEn
 fn fleet_table(storages: &[Storage], now_ms: u64) -> String {
     let mut rows = vec![["STORAGE", "HOST", "CONTACT", "APPLIED"].map(str::to_owned)];
     rows.extend(storages.iter().map(|it| {
-        [one_line(&it.storage), or_dash(text_of(&it.host)), it.contact(now_ms), applied_of(&it.applied)]
+        [
+            one_line(&it.storage),
+            or_dash(printable_line(&it.host)),
+            it.describe_last_contact(now_ms),
+            format_applied_generations(&it.applied),
+        ]
     }));
-    columns(&rows, 0..0)
+    align_columns(&rows, 0..0)
 }
 
 /// Formats the generations that a store has applied, globally and for each tenant, as in `global 7, a 9`.
-fn applied_of(applied: &Applied) -> String {
+fn format_applied_generations(applied: &Applied) -> String {
     let tenants = applied.tenants.iter().map(|(tenant, generation)| format!(", {tenant} {generation}"));
     format!("global {}{}", applied.global, tenants.collect::<String>())
 }
@@ -324,14 +337,15 @@ fn tenant_table(tenants: &[TenantEntry]) -> String {
             (t.evict == TenantEviction::Never.as_str()).then(|| "never evicts".to_owned()),
             (t.open_bytes > 0).then(|| format!("{} in open files", format_size(t.open_bytes))),
             (t.retained_bytes > 0).then(|| format!("{} retained", format_size(t.retained_bytes))),
-            (t.refused_retentions > 0).then(|| counted(t.refused_retentions, "retention") + " refused"),
+            (t.refused_retentions > 0)
+                .then(|| count_with_noun(t.refused_retentions, "retention") + " refused"),
         ];
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("  ");
         let used = format_size(t.bytes);
         let quota = or_dash(t.quota_bytes.map(format_size));
         [one_line(&t.name), one_line(&t.state), t.epoch.to_string(), t.keys.to_string(), used, quota, notes]
     }));
-    columns(&rows, 2..6)
+    align_columns(&rows, 2..6)
 }
 
 /// Each tenant's hits, bytes read and written, evictions and share served, a line each.
@@ -348,14 +362,14 @@ fn traffic_table(status: &Status) -> String {
             t.evicted_keys.to_string(),
             format_size(t.evicted_bytes),
             format_size(t.evicted_unread_bytes),
-            or_dash(t.eviction_age_seconds.map(|age| since(0, age.mean.saturating_mul(1000)))),
+            or_dash(t.eviction_age_seconds.map(|age| format_time_ago(0, age.mean.saturating_mul(1000)))),
             or_dash(served_percent(status, &t.name)),
         ]
     }));
-    columns(&rows, 1..9)
+    align_columns(&rows, 1..9)
 }
 
-fn used_of(used_bytes: u64, quota_bytes: u64) -> String {
+fn format_usage(used_bytes: u64, quota_bytes: u64) -> String {
     let used = format_size(used_bytes);
     match (u128::from(used_bytes) * 100).checked_div(quota_bytes.into()) {
         Some(percent) => format!("{used} of {} ({percent} %)", format_size(quota_bytes)),

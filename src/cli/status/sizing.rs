@@ -11,7 +11,7 @@ use crate::store::sizing::Estimates;
 
 const LEGEND: &str =
     "\nHits as a share of hits and puts, if the store's quota and the tenants' were all multiplied.\n";
-const NOT_FILLED: &str =
+const NOT_FILLED_FOOTNOTE: &str =
     "* A cache of this size would have evicted none of these keys yet, so the figure may still rise.\n";
 
 /// The member `sizing` of a status, as JSON or as a table.
@@ -29,15 +29,16 @@ pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
     let head = ["now", "x0.5", "x2", "x4", "x8"].map(|title| format!("{title:>8} ")).concat();
     let mut out = format!("{:width$}  {:>10}{}\n", "tenant", "quota", head.trim_end());
     for (name, of) in &rows {
-        let figures = of.and_then(figures).unwrap_or_else(|| "too little traffic to tell".to_owned());
+        let figures =
+            of.and_then(format_estimate_cells).unwrap_or_else(|| "too little traffic to tell".to_owned());
         out += &format!("{name:width$}  {}\n", figures.trim_end());
     }
     let has_mark = out.contains("%*");
-    Ok(out + LEGEND + if has_mark { NOT_FILLED } else { "" })
+    Ok(out + LEGEND + if has_mark { NOT_FILLED_FOOTNOTE } else { "" })
 }
 
 /// The cells of a row; `None` while there is too little traffic.
-fn figures(of: &Estimates) -> Option<String> {
+fn format_estimate_cells(of: &Estimates) -> Option<String> {
     let cell = |ratio: f64, filled| format!("{:>6.1} %{}", ratio * 100.0, if filled { ' ' } else { '*' });
     let others: String = of.estimates.iter().map(|it| cell(it.hit_ratio, it.filled)).collect();
     Some(format!("{:>10}{}{others}", format_size(of.quota_bytes), cell(of.hit_ratio?, true)))
@@ -61,7 +62,7 @@ mod tests {
                      (all)         1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      busy          1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      default  too little traffic to tell\n";
-        assert_eq!(render(&status, false).unwrap(), [table, LEGEND, NOT_FILLED].concat());
+        assert_eq!(render(&status, false).unwrap(), [table, LEGEND, NOT_FILLED_FOOTNOTE].concat());
         assert_eq!(render(&status, true).unwrap(), format!("{sizing}\n"));
         assert!(render(&json!({}), false).unwrap_err().to_string().contains("too old"));
     }

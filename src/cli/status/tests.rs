@@ -91,7 +91,7 @@ fleet           2 present, 1 absent: removals wait for them
 #[test]
 fn the_fleet_is_counted_as_it_is_listed() {
     let mut status = parse_status(r#"{"storages_present":2,"storages_absent":0}"#).unwrap();
-    list_fleet(
+    add_fleet_to_status(
         &mut status,
         parse_status(r#"[{"state":"present"},{"state":"absent"},{"state":"retired"}]"#).unwrap(),
     )

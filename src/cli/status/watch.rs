@@ -13,17 +13,17 @@ use rustix::termios::{self, LocalModes, OptionalActions, Termios};
 use signal_hook::consts::{SIGINT, SIGWINCH};
 
 use crate::channels::signals;
-use crate::cli::draw;
+use crate::cli::print_unescaped;
 use crate::cli::shared::control_client;
-use crate::cli::shared::table::{counted, or_dash, served_percent, text_of};
+use crate::cli::shared::table::{count_with_noun, or_dash, printable_line, served_percent};
 use crate::config::format_size;
 use crate::control::status::{Status, TenantEntry};
 use crate::error::{Error, Result};
 use crate::printable::one_line;
 
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The columns and rows that are assumed if the terminal does not report its size.
-const USUAL_SIZE: (usize, usize) = (80, 24);
+const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// The width of the longest label that is not a tenant's name.
 const LABEL_COLUMNS: usize = 9;
 /// The columns that a bar leaves for the text beside it, if the terminal is wide enough.
@@ -31,25 +31,25 @@ const TEXT_COLUMNS: usize = 54;
 const LEAST_TEXT_COLUMNS: usize = 30;
 const LEAST_BAR_COLUMNS: usize = 10;
 
-/// The escape sequence that switches to the alternate screen and hides the cursor. [`LEAVE`] undoes both.
-const ENTER: &str = "\x1b[?1049h\x1b[?25l";
-const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
+/// The escape sequence that switches to the alternate screen and hides the cursor. [`LEAVE_ALTERNATE_SCREEN`] undoes both.
+const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 
 /// How a frame is drawn.
 #[derive(Debug, Clone, Copy)]
-struct Style {
+struct TerminalStyle {
     colours: bool,
     /// The characters for the full and the empty part of a bar.
     bar: (char, char),
 }
 
-impl Style {
+impl TerminalStyle {
     fn of_environment() -> Self {
         let var = |name| std::env::var(name).unwrap_or_default();
         let locale = ["LC_ALL", "LC_CTYPE", "LANG"].map(var).into_iter().find(|v| !v.is_empty());
         let utf8 = locale.is_some_and(|l| l.to_ascii_uppercase().replace('-', "").contains("UTF8"));
         let bar = if utf8 { ('\u{2588}', '\u{2591}') } else { ('#', '.') };
-        Style { colours: std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty()), bar }
+        TerminalStyle { colours: std::env::var_os("NO_COLOR").is_none_or(|v| v.is_empty()), bar }
     }
 
     fn paint(self, code: u8, text: &str) -> String {
@@ -76,35 +76,41 @@ impl Style {
 }
 
 /// Whether stdout is a terminal that can show the live view.
-pub(super) fn is_possible() -> bool {
+pub(super) fn terminal_supports_live_view() -> bool {
     std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb")
 }
 
 /// Shows the live view until the user presses Ctrl-C or q, or the mount's status cannot be read.
 pub(super) fn run(mountpoint: &Path) -> Result<()> {
-    let mut signals = signals::catch(&[Signal::WINCH])?;
+    let mut signals = signals::catch_stop_signals_and(&[Signal::WINCH])?;
     let (sender, receiver) = channel();
-    let _keys = SavedTerminalMode::listen(sender.clone());
+    let _keys = SavedTerminalMode::save_and_forward_quit_key(sender.clone());
     let listen = move || signals.forever().try_for_each(|signal| sender.send(signal));
     let spawned = std::thread::Builder::new().spawn(listen);
     drop(spawned.map_err(|e| Error::os("cannot start a thread", e))?);
     // Read the status before switching screens, so that an error is printed below the user's command.
     let first = control_client::status(mountpoint)?;
-    draw(ENTER)?;
-    let shown = refresh(mountpoint, first, &receiver);
-    drop(draw(LEAVE));
+    print_unescaped(ENTER_ALTERNATE_SCREEN)?;
+    let shown = redraw_until_signal(mountpoint, first, &receiver);
+    drop(print_unescaped(LEAVE_ALTERNATE_SCREEN));
     shown
 }
 
 /// Draws a frame each second and after each change of size, until another signal comes.
-fn refresh(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Result<()> {
+fn redraw_until_signal(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Result<()> {
     let title = one_line(&mountpoint.display().to_string());
-    let style = Style::of_environment();
+    let style = TerminalStyle::of_environment();
     let mut at = Instant::now();
     let mut rates = Rates::default();
     loop {
-        draw(&on_screen(&frame(&title, &before, rates, size(), style)))?;
-        match signals.recv_timeout(EVERY.saturating_sub(at.elapsed())) {
+        print_unescaped(&frame_with_redraw_escapes(&render_frame(
+            &title,
+            &before,
+            rates,
+            terminal_size(),
+            style,
+        )))?;
+        match signals.recv_timeout(REFRESH_INTERVAL.saturating_sub(at.elapsed())) {
             Ok(SIGWINCH) => {}
             Err(RecvTimeoutError::Timeout) => {
                 let now = control_client::status(mountpoint)?;
@@ -122,7 +128,7 @@ struct SavedTerminalMode(Termios);
 
 impl SavedTerminalMode {
     /// Reports `q` as SIGINT. `None` where stdin is not a terminal that this process may read.
-    fn listen(tell: Sender<i32>) -> Option<SavedTerminalMode> {
+    fn save_and_forward_quit_key(tell: Sender<i32>) -> Option<SavedTerminalMode> {
         if termios::tcgetpgrp(stdin()).ok()? != rustix::process::getpgrp() {
             return None;
         }
@@ -147,15 +153,15 @@ impl Drop for SavedTerminalMode {
 }
 
 /// The terminal's columns and rows.
-fn size() -> (usize, usize) {
+fn terminal_size() -> (usize, usize) {
     match rustix::termios::tcgetwinsize(std::io::stdout()) {
         Ok(size) if size.ws_col > 0 && size.ws_row > 0 => (size.ws_col.into(), size.ws_row.into()),
-        _ => USUAL_SIZE,
+        _ => DEFAULT_TERMINAL_SIZE,
     }
 }
 
 /// Makes a frame overwrite the screen from the top. It erases only line ends and the rows below, which avoids flicker.
-fn on_screen(lines: &[String]) -> String {
+fn frame_with_redraw_escapes(lines: &[String]) -> String {
     format!("\x1b[H{}\x1b[K\x1b[J", lines.join("\x1b[K\r\n"))
 }
 
@@ -190,22 +196,22 @@ impl Rates {
 
 /// How the width is divided between labels, bars and text.
 #[derive(Debug, Clone, Copy)]
-struct Layout {
-    style: Style,
+struct ColumnLayout {
+    style: TerminalStyle,
     columns: usize,
     label_columns: usize,
     /// 0 where the terminal is too narrow for bars.
     bar_columns: usize,
 }
 
-impl Layout {
-    fn new(status: &Status, columns: usize, style: Style) -> Self {
+impl ColumnLayout {
+    fn new(status: &Status, columns: usize, style: TerminalStyle) -> Self {
         let longest = status.tenants.iter().map(|tenant| tenant.name.len()).max().unwrap_or(0);
         let label_columns = longest.min(columns / 3).max(LABEL_COLUMNS);
         let rest = columns.saturating_sub(label_columns + 4);
         let has_bars = rest >= LEAST_BAR_COLUMNS + LEAST_TEXT_COLUMNS;
         let bar_columns = if has_bars { rest.saturating_sub(TEXT_COLUMNS).max(LEAST_BAR_COLUMNS) } else { 0 };
-        Layout { style, columns, label_columns, bar_columns }
+        ColumnLayout { style, columns, label_columns, bar_columns }
     }
 
     /// The lines of a label, a bar (its share, and whether much is good) and a text. A long label stands above the rest.
@@ -222,16 +228,16 @@ impl Layout {
 
     /// Breaks a text after commas, else at blanks. Its first line follows `head`, and the others are indented as far.
     fn wrap(self, head: &str, text: &str) -> Vec<String> {
-        let indent = width(head);
+        let indent = visible_width(head);
         // The last column stays empty: erasing to the end of a full line would erase it.
-        let fits = |at: usize, part: &str| at + width(part.trim_end()) < self.columns;
+        let fits = |at: usize, part: &str| at + visible_width(part.trim_end()) < self.columns;
         let clauses = text.split_inclusive(", ");
         let parts =
             clauses.flat_map(|clause| clause.split_inclusive(if fits(indent, clause) { ", " } else { " " }));
         let mut lines = Vec::new();
         let mut line = head.to_owned();
         for part in parts {
-            if width(&line) > indent && !fits(width(&line), part) {
+            if visible_width(&line) > indent && !fits(visible_width(&line), part) {
                 lines.push(std::mem::replace(&mut line, " ".repeat(indent)).trim_end().to_owned());
             }
             line += part;
@@ -242,33 +248,34 @@ impl Layout {
 }
 
 /// The number of columns that a text takes, not counting its colour codes.
-fn width(text: &str) -> usize {
+fn visible_width(text: &str) -> usize {
     text.chars().count() - cut_to_columns(text, 0).len()
 }
 
 /// Renders the lines of one frame, cut to the terminal's columns and rows.
-fn frame(
+fn render_frame(
     at: &str,
     status: &Status,
     rates: Rates,
     (columns, rows): (usize, usize),
-    style: Style,
+    style: TerminalStyle,
 ) -> Vec<String> {
-    let [state, policy, version] = [&status.state, &status.evict, &status.version].map(text_of).map(or_dash);
+    let [state, policy, version] =
+        [&status.state, &status.evict, &status.version].map(printable_line).map(or_dash);
     let state_code = if state == "ready" { 32 } else { 31 };
     let copies = if status.passthrough == Some(true) { "passthrough" } else { "copying" };
-    let layout = Layout::new(status, columns, style);
+    let layout = ColumnLayout::new(status, columns, style);
     let title = style.paint_words(1, &format!("fencefs {at}"));
     let state = style.paint(state_code, &state);
     let mut lines = layout.wrap("", &format!("{title}  {state}  {copies}, {policy}, {version}"));
     lines.push(String::new());
     let used = status.used_bytes.unwrap_or(0);
     let quota = status.quota_bytes;
-    let holds = format!("{}, {}", usage_text(used, quota), counted(status.keys.unwrap_or(0), "key"));
+    let holds = format!("{}, {}", usage_text(used, quota), count_with_noun(status.keys.unwrap_or(0), "key"));
     lines.extend(layout.row("used", Some((share(used, quota), false)), &holds));
     let (ratio, served) = hit_ratio(status, rates);
     lines.extend(layout.row("hit ratio", Some((ratio, true)), &served));
-    if status.has_traffic() {
+    if status.has_tenant_traffic_counts() {
         let [read, written] = [rates.read_bytes, rates.written_bytes].map(|rate| format_size(rate as u64));
         lines.extend(layout.row("traffic", None, &format!("{read}/s read, {written}/s written")));
     }
@@ -285,11 +292,11 @@ fn frame(
     let pending = format!("{requests} pending");
     let pending = if requests > 0 { style.paint_words(33, &pending) } else { pending };
     lines.extend(layout.row("removals", None, &format!("{pending}, generation {generation}")));
-    if let Some(error) = text_of(&status.last_error) {
+    if let Some(error) = printable_line(&status.last_error) {
         lines.extend(layout.row("error", None, &style.paint_words(31, &error)));
     }
     lines.push(String::new());
-    lines.extend(tenants(status, rows.saturating_sub(lines.len() + 1), layout));
+    lines.extend(render_tenant_bars(status, rows.saturating_sub(lines.len() + 1), layout));
     lines.truncate(rows.saturating_sub(1));
     lines.push(style.paint(90, "Ctrl-C ends this"));
     lines.iter().map(|line| cut_to_columns(line, columns)).collect()
@@ -312,7 +319,7 @@ fn hit_ratio(status: &Status, rates: Rates) -> (f64, String) {
 }
 
 /// The tenants that use most, as many as fit, a bar each.
-fn tenants(status: &Status, rows: usize, layout: Layout) -> Vec<String> {
+fn render_tenant_bars(status: &Status, rows: usize, layout: ColumnLayout) -> Vec<String> {
     let mut tenants: Vec<_> = status.tenants.iter().collect();
     tenants.sort_by_key(|t| std::cmp::Reverse(t.bytes));
     let row = |t: &TenantEntry| {
@@ -324,7 +331,7 @@ fn tenants(status: &Status, rows: usize, layout: Layout) -> Vec<String> {
         };
         let of = t.quota_bytes.map_or_else(|| format_size(t.bytes), |own| usage_text(t.bytes, own));
         let served = served_percent(status, &t.name).map_or(String::new(), |it| format!(", {it} served"));
-        let text = format!("{of}, {}{served}{state}", counted(t.keys, "key"));
+        let text = format!("{of}, {}{served}{state}", count_with_noun(t.keys, "key"));
         layout.row(&one_line(&t.name), Some((share(t.bytes, quota), false)), &text)
     };
     let mut lines = Vec::new();
@@ -332,7 +339,7 @@ fn tenants(status: &Status, rows: usize, layout: Layout) -> Vec<String> {
         let row = row(tenant);
         let left = tenants.len() - shown;
         if lines.len() + row.len() + usize::from(left > 1) > rows {
-            lines.push(format!("and {}", counted(left as u64, "more tenant")));
+            lines.push(format!("and {}", count_with_noun(left as u64, "more tenant")));
             break;
         }
         lines.extend(row);
@@ -373,7 +380,7 @@ mod tests {
     use super::*;
     use crate::cli::shared::control_client::deserialize_reply;
 
-    const PLAIN: Style = Style { colours: false, bar: ('#', '.') };
+    const PLAIN: TerminalStyle = TerminalStyle { colours: false, bar: ('#', '.') };
 
     fn status() -> Status {
         deserialize_reply(&serde_json::json!({"version": "1", "state": "ready", "passthrough": true, "evict": "lru", "quota_bytes": 4096,
@@ -386,7 +393,7 @@ mod tests {
 
     #[test]
     fn a_frame_for_people() {
-        let lines = frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
+        let lines = render_frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
         assert_eq!(
             lines,
             [
@@ -411,7 +418,7 @@ mod tests {
         now.evicted_keys = Some(0);
         let rates = Rates::between(&status(), &now, 2.0);
         assert_eq!(rates, Rates { hits: 20.0, ..Rates::default() });
-        let line = &frame("/m", &now, rates, (91, 24), PLAIN)[3];
+        let line = &render_frame("/m", &now, rates, (91, 24), PLAIN)[3];
         assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
     }
 
@@ -421,7 +428,7 @@ mod tests {
             let tenant = serde_json::json!({"read_bytes": 3 * bytes, "written_bytes": bytes});
             deserialize_reply::<Status>(&serde_json::json!({"tenants": [tenant, tenant]})).unwrap()
         });
-        let lines = frame("/m", &now, Rates::between(&before, &now, 4.0), (91, 24), PLAIN);
+        let lines = render_frame("/m", &now, Rates::between(&before, &now, 4.0), (91, 24), PLAIN);
         assert_eq!(lines[4], "traffic    3 KiB/s read, 1 KiB/s written");
     }
 
@@ -432,7 +439,7 @@ mod tests {
             Status { served: deserialize_reply(&served).unwrap(), ..status() }
         };
         let before = with_puts(30);
-        let lines = frame("/m", &before, Rates::default(), (91, 24), PLAIN);
+        let lines = render_frame("/m", &before, Rates::default(), (91, 24), PLAIN);
         assert!(lines[3].ends_with("  50 % since the mount, 0 hits/s, 0 puts/s"), "{lines:?}");
         assert!(lines[8].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
         let now = Status { hits: Some(39), misses: 1000, ..with_puts(31) };
@@ -441,9 +448,9 @@ mod tests {
 
     #[test]
     fn a_frame_fits_its_terminal() {
-        let style = Style { colours: true, ..PLAIN };
+        let style = TerminalStyle { colours: true, ..PLAIN };
         for (columns, rows) in [(10, 3), (40, 8), (1, 1), (200, 50)] {
-            let lines = frame("/m", &status(), Rates::default(), (columns, rows), style);
+            let lines = render_frame("/m", &status(), Rates::default(), (columns, rows), style);
             assert!(lines.len() <= rows);
             for line in &lines {
                 let bare: String =
@@ -452,7 +459,9 @@ mod tests {
                 assert_eq!(line.matches("\x1b[0m").count() * 2, line.matches('\x1b').count(), "{line:?}");
             }
         }
-        assert!(frame("/m", &status(), Rates::default(), (80, 9), PLAIN)[7].contains("2 more tenants"));
+        assert!(
+            render_frame("/m", &status(), Rates::default(), (80, 9), PLAIN)[7].contains("2 more tenants")
+        );
     }
 
     #[test]
@@ -460,7 +469,7 @@ mod tests {
         let mut status = status();
         status.tenants[0].name = "a-tenant-of-long-name".into();
         status.last_error = Some("the disk of the store is full and nothing can be evicted".into());
-        let drawn = |columns| frame("/m", &status, Rates::default(), (columns, 60), PLAIN);
+        let drawn = |columns| render_frame("/m", &status, Rates::default(), (columns, 60), PLAIN);
         let words = |columns| drawn(columns).concat().replace([' ', '#', '.'], "");
         (24..200).for_each(|columns| assert_eq!(words(columns), words(200), "{columns}"));
         assert_eq!(drawn(200)[2].len() - drawn(120)[2].len(), 80);
@@ -468,8 +477,8 @@ mod tests {
 
     #[test]
     fn nothing_is_painted_where_nobody_wants_it() {
-        let lines = frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
+        let lines = render_frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
         assert!(!lines.iter().any(|l| l.contains('\x1b')));
-        assert_eq!(on_screen(&["a".into(), "b".into()]), "\x1b[Ha\x1b[K\r\nb\x1b[K\x1b[J");
+        assert_eq!(frame_with_redraw_escapes(&["a".into(), "b".into()]), "\x1b[Ha\x1b[K\r\nb\x1b[K\x1b[J");
     }
 }

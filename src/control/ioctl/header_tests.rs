@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::{QUERY, REMOVE_ALL, RemovalArgument};
 use crate::control::find_ioctl::{FIND, FindBatch};
-use crate::control::link_ioctl::{LINK, Link, LinkBatch};
+use crate::control::link_ioctl::{LINK, LinkBatch, TmpfileLink};
 use crate::control::load_ioctls::{self, BORROW, CONNECT, LOOK_UP};
 use crate::control::retain_ioctl::{RETAIN, RetainBatch};
 use crate::key::{Epoch, Tenant};
@@ -62,7 +62,7 @@ fn a_removal_has_the_daemons_layout() {
     assert_eq!(call.scope, Scope::Tenant(Tenant::new(b"ab").unwrap()));
     assert_eq!(call.generation, Generation(7));
     let answer = structure("remove_all", &format!("{asked}, .generation = 9, .state = FENCEFS_STATE_FAILED"));
-    assert_eq!(call.answer(Generation(9), RequestState::Failed)[..], answer);
+    assert_eq!(call.encode_reply(Generation(9), RequestState::Failed)[..], answer);
     let logical = structure("remove_all", &format!("{asked}, .flags = FENCEFS_REMOVE_LOGICAL"));
     assert_eq!(RemovalArgument::parse(&logical).unwrap().mode, Mode::Logical);
     let global = structure("remove_all", ".scope = FENCEFS_SCOPE_GLOBAL");
@@ -76,19 +76,19 @@ fn the_batches_have_the_daemons_layouts() {
 
     let bytes = structure("link", &format!(r#"{both}, .epoch = 7, .inode = {{8, 9}}, .names = "a\0b""#));
     let batch = LinkBatch::parse(&bytes).unwrap();
-    let links = (8..).zip(keys.clone()).map(|(inode, name)| Link { inode, name }).collect();
+    let links = (8..).zip(keys.clone()).map(|(inode, name)| TmpfileLink { inode, name }).collect();
     assert_eq!(batch, LinkBatch { epoch: Epoch(7), links });
-    assert!(bytes.starts_with(&batch.answer(&[5, 0])));
+    assert!(bytes.starts_with(&batch.encode_reply(&[5, 0])));
 
     let bytes =
         structure("find", &format!(r#"{both}, .flags = FENCEFS_FIND_USE, .has_ttl = 2, .keys = "a\0b""#));
     let batch = FindBatch::parse(&bytes).unwrap();
     assert_eq!(batch, FindBatch { is_use: true, keys: keys.clone() });
-    assert!(bytes.starts_with(&batch.answer(&[Err(5), Ok(true)])));
+    assert!(bytes.starts_with(&batch.encode_reply(&[Err(5), Ok(true)])));
     assert_eq!(load_ioctls::parse(&structure("find", ".has_ttl = 77")).unwrap().1, 77);
 
     let bytes = structure("retain", &format!(r#"{both}, .seconds = 60, .keys = "a\0b""#));
     let batch = RetainBatch::parse(&bytes).unwrap();
     assert_eq!(batch, RetainBatch { seconds: 60, keys });
-    assert!(bytes.starts_with(&batch.answer([5, 0].into_iter())));
+    assert!(bytes.starts_with(&batch.encode_reply([5, 0].into_iter())));
 }

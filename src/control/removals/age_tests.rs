@@ -47,12 +47,13 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
         assert!(wait_until(|| markers() <= KEPT + 1), "{} markers", markers());
         let agent = Cell::new(None);
         assert!(wait_until(|| {
-            agent.set(agent.get().or(host.agent.rows()));
+            agent.set(agent.get().or(host.agent.in_memory_entry_count()));
             agent.get().is_some()
         }));
         let mut sizes = rows_by_table(host.store.storage());
         sizes.insert("(agent)".to_owned(), agent.get().unwrap());
-        let outline = host.store.stand_in_state().outline(&Outline::default(), true).to_json();
+        let outline =
+            host.store.stand_in_state().build_directory_outline(&Outline::default(), true).to_json();
         sizes.insert("(outline)".to_owned(), outline.iter().filter(|byte| **byte == b':').count());
         sizes
     };

@@ -153,7 +153,7 @@ fn a_bump_does_not_cancel_a_removal_that_a_snapshot_has_missed() {
     let ledger = EtcdLedger::new(&settings).unwrap();
     let root = StoreRoot::lock(&snapshot).unwrap();
     let mut standing = ledger.standing(root.storage().identity()).unwrap();
-    root.storage().follow(&ledger, &mut standing, || root.tenants_on_disk()).unwrap();
+    root.storage().sync_requests_and_baseline(&ledger, &mut standing, || root.tenants_on_disk()).unwrap();
     drop(root);
     ledger.restore_for_a_test(&backup);
     bump_at(&settings).unwrap();
@@ -188,16 +188,22 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     let stand_in = &interim.store;
     stand_in
         .stand_in_state()
-        .stand_in_while_opening(&path, &StoreRoot::removals_of(&path).unwrap(), false)
+        .become_stand_in_for_opening_store(&path, &StoreRoot::removals_of(&path).unwrap(), false)
         .unwrap();
     stand_in
         .stand_in_state()
-        .adopt_tenants(&host.store.stand_in_state().outline(&Outline::default(), true), true)
+        .create_tenants_from_outline(
+            &host.store.stand_in_state().build_directory_outline(&Outline::default(), true),
+            true,
+        )
         .unwrap();
     let top = stand_in.child(ROOT, NAME.as_bytes()).unwrap();
-    stand_in.stand_in_state().supersede_name(top, b"key").unwrap();
+    stand_in.stand_in_state().note_unlink_of_real_store_name(top, b"key").unwrap();
     put(stand_in, top);
-    host.store.stand_in_state().change_back(Some(stand_in.stand_in_state()), &Outline::default()).unwrap();
+    host.store
+        .stand_in_state()
+        .take_over_from_stand_in(Some(stand_in.stand_in_state()), &Outline::default())
+        .unwrap();
     assert!(has_value(&host.store));
     [host, interim].into_iter().for_each(close);
 }
@@ -210,7 +216,7 @@ fn a_stand_in_clears_a_tenant_only_for_a_baseline_above_what_it_has_heard() {
     for (generation, stays) in [(64, true), (65, false)] {
         host.store
             .stand_in_state()
-            .raise_epochs(&Applied::default(), &baseline(generation), Generation(64))
+            .apply_unseen_removals(&Applied::default(), &baseline(generation), Generation(64))
             .unwrap();
         assert_eq!(has_value(&host.store), stays);
         assert_eq!(host.store.tree().shown_epoch(&host.store.home(&tenant()).unwrap()).0, generation);

@@ -11,28 +11,28 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, ParseFailure, Span, read_memory, split_failure};
+use super::fields::{FieldReader, ParseFailure, Span, pread_from_slice, split_io_error_from_malformed};
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::wire;
 
-const DATA_BYTES: u32 = 1;
-const KEY: u32 = 2;
-const PLACE: u32 = 3;
-const PLACE_OFFSET: u32 = 1;
-const PLACE_KEY_BYTES: u32 = 2;
-const PLACE_VALUE_BYTES: u32 = 3;
+const DATA_BYTES_FIELD: u32 = 1;
+const KEY_FIELD: u32 = 2;
+const PLACE_FIELD: u32 = 3;
+const PLACE_OFFSET_FIELD: u32 = 1;
+const PLACE_KEY_BYTES_FIELD: u32 = 2;
+const PLACE_VALUE_BYTES_FIELD: u32 = 3;
 const WINDOW_BYTES: usize = 8192;
 
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct ParsedBucketIndex {
     /// Each value, with the position of its key in the index file.
     pub(crate) entries: Vec<(Packed, Span)>,
     /// Whether the file also has erased entries.
     pub(crate) has_erased: bool,
 }
 
-impl Index {
+impl ParsedBucketIndex {
     fn into_values(self) -> Vec<Packed> {
         self.entries.into_iter().map(|(value, _)| value).collect()
     }
@@ -41,26 +41,34 @@ impl Index {
 /// Reads the index of a bucket file of `bucket_bytes` bytes, and returns its values. It checks that each value lies within
 /// the bucket and overlaps no other. It does not read the bucket to check that the keys are there.
 pub fn read_index(index: &File, bucket_bytes: u64) -> io::Result<Result<Vec<Packed>, Malformed>> {
-    Ok(read_entries(index, bucket_bytes)?.map(Index::into_values))
+    Ok(read_index_with_key_positions(index, bucket_bytes)?.map(ParsedBucketIndex::into_values))
 }
 
 /// Like [`read_index`], but also returns the keys' positions in the index file, which erasing an entry needs.
-pub(crate) fn read_entries(index: &File, bucket_bytes: u64) -> io::Result<Result<Index, Malformed>> {
+pub(crate) fn read_index_with_key_positions(
+    index: &File,
+    bucket_bytes: u64,
+) -> io::Result<Result<ParsedBucketIndex, Malformed>> {
     let index_bytes = index.metadata()?.len();
-    split_failure(read_values(&|buf, at| index.read_at(buf, at), index_bytes, bucket_bytes))
+    split_io_error_from_malformed(parse_bucket_index(
+        &|buf, at| index.read_at(buf, at),
+        index_bytes,
+        bucket_bytes,
+    ))
 }
 
 /// Like [`read_index`], for an index that is in memory.
 pub fn read_index_bytes(index: &[u8], bucket_bytes: u64) -> Result<Vec<Packed>, Malformed> {
-    let found = read_values(&|buf, at| Ok(read_memory(index, buf, at)), index.len() as u64, bucket_bytes);
-    split_failure(found).expect("memory does not fail").map(Index::into_values)
+    let found =
+        parse_bucket_index(&|buf, at| Ok(pread_from_slice(index, buf, at)), index.len() as u64, bucket_bytes);
+    split_io_error_from_malformed(found).expect("memory does not fail").map(ParsedBucketIndex::into_values)
 }
 
-fn read_values(
+fn parse_bucket_index(
     read: super::fields::ReadAt<'_>,
     index_bytes: u64,
     bucket_bytes: u64,
-) -> Result<Index, ParseFailure> {
+) -> Result<ParsedBucketIndex, ParseFailure> {
     if index_bytes == 0 {
         return Err(Malformed::Empty.into());
     }
@@ -69,16 +77,19 @@ fn read_values(
     let mut places = Vec::new();
     while let Some(field) = reader.next()? {
         match field.number {
-            KEY => keys.push((reader.read(field.bytes()?)?.into_boxed_slice(), field.bytes()?)),
-            PLACE => places.push(read_place(&reader.read(field.bytes()?)?)?),
-            DATA_BYTES => {}
+            KEY_FIELD => keys.push((
+                reader.read(field.require_byte_span()?)?.into_boxed_slice(),
+                field.require_byte_span()?,
+            )),
+            PLACE_FIELD => places.push(parse_offset_and_lengths(&reader.read(field.require_byte_span()?)?)?),
+            DATA_BYTES_FIELD => {}
             _ => return Err(field.unexpected_type()),
         }
     }
     if keys.len() != places.len() {
         return Err(Malformed::Uneven { keys: keys.len(), places: places.len() }.into());
     }
-    let mut index = Index::default();
+    let mut index = ParsedBucketIndex::default();
     let mut free = 0;
     for ((key, key_span), [key_at, key_bytes, value_bytes]) in keys.into_iter().zip(places) {
         let offset =
@@ -104,7 +115,7 @@ pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
     match why {
         // Only protobuf's valid wire types count. Any other type means damage, not a new field.
         Malformed::WireType { field, wire_type: 0 | 1 | 2 | 5, .. }
-            if field > PLACE.max(PLACE_VALUE_BYTES) =>
+            if field > PLACE_FIELD.max(PLACE_VALUE_BYTES_FIELD) =>
         {
             Some(field)
         }
@@ -113,13 +124,15 @@ pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
 }
 
 /// Parses the place of one value into the key's offset, the key's length and the value's length.
-fn read_place(message: &[u8]) -> Result<[u64; 3], ParseFailure> {
-    let read = |buf: &mut [u8], at| Ok(read_memory(message, buf, at));
+fn parse_offset_and_lengths(message: &[u8]) -> Result<[u64; 3], ParseFailure> {
+    let read = |buf: &mut [u8], at| Ok(pread_from_slice(message, buf, at));
     let mut reader = FieldReader::<32>::new(&read, Span { offset: 0, bytes: message.len() as u64 });
     let mut place = [0; 3];
     while let Some(field) = reader.next()? {
         match field.number {
-            PLACE_OFFSET..=PLACE_VALUE_BYTES => place[field.number as usize - 1] = field.value()?,
+            PLACE_OFFSET_FIELD..=PLACE_VALUE_BYTES_FIELD => {
+                place[field.number as usize - 1] = field.require_varint()?
+            }
             _ => return Err(field.unexpected_type()),
         }
     }
@@ -130,23 +143,23 @@ fn read_place(message: &[u8]) -> Result<[u64; 3], ParseFailure> {
 pub fn write_index(values: &[Packed]) -> Vec<u8> {
     let mut out = Vec::new();
     let data_bytes = values.iter().map(|v| v.place.value.end() - v.place.key_at).sum();
-    put_number(&mut out, DATA_BYTES, data_bytes);
+    put_varint_field_unless_zero(&mut out, DATA_BYTES_FIELD, data_bytes);
     for value in values {
-        wire::put_bytes(&mut out, KEY, &value.key);
+        wire::put_bytes(&mut out, KEY_FIELD, &value.key);
     }
     for Packed { key, place } in values {
         let mut message = Vec::new();
-        put_number(&mut message, PLACE_OFFSET, place.key_at);
-        put_number(&mut message, PLACE_KEY_BYTES, key.len() as u64);
-        put_number(&mut message, PLACE_VALUE_BYTES, place.value.bytes);
-        wire::put_bytes(&mut out, PLACE, &message);
+        put_varint_field_unless_zero(&mut message, PLACE_OFFSET_FIELD, place.key_at);
+        put_varint_field_unless_zero(&mut message, PLACE_KEY_BYTES_FIELD, key.len() as u64);
+        put_varint_field_unless_zero(&mut message, PLACE_VALUE_BYTES_FIELD, place.value.bytes);
+        wire::put_bytes(&mut out, PLACE_FIELD, &message);
     }
     out
 }
 
 /// Appends a varint field, unless its value is 0, which protobuf leaves out.
-fn put_number(out: &mut Vec<u8>, field: u32, value: u64) {
+fn put_varint_field_unless_zero(out: &mut Vec<u8>, field: u32, value: u64) {
     if value > 0 {
-        wire::put_field(out, field, wire::VARINT, value);
+        wire::put_tag_and_varint(out, field, wire::VARINT, value);
     }
 }

@@ -12,7 +12,7 @@ pub fn head(storage_key: &StorageKey, value_bytes: u64) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 * (1 + wire::MAX_VARINT_BYTES) + key.len());
     wire::put_bytes(&mut out, super::record::KEY_FIELD, key);
     if value_bytes > 0 {
-        wire::put_field(&mut out, super::record::VALUE_FIELD, wire::BYTES, value_bytes);
+        wire::put_tag_and_varint(&mut out, super::record::VALUE_FIELD, wire::LENGTH_DELIMITED, value_bytes);
     }
     out
 }

@@ -41,7 +41,9 @@ impl From<Malformed> for ParseFailure {
 }
 
 /// Splits a [`ParseFailure`] into two results: the outer error is a failed read, and the inner one a malformed message.
-pub(super) fn split_failure<T>(end: Result<T, ParseFailure>) -> io::Result<Result<T, Malformed>> {
+pub(super) fn split_io_error_from_malformed<T>(
+    end: Result<T, ParseFailure>,
+) -> io::Result<Result<T, Malformed>> {
     match end {
         Ok(found) => Ok(Ok(found)),
         Err(ParseFailure::Malformed(why)) => Ok(Err(why)),
@@ -61,26 +63,26 @@ pub(super) enum FieldContent {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Field {
+pub(super) struct ProtobufField {
     pub(super) number: u32,
     pub(super) content: FieldContent,
     at: u64,
     wire_type: u8,
 }
 
-impl Field {
+impl ProtobufField {
     /// The error for a field that is unknown, or that has an unexpected wire type.
     pub(super) fn unexpected_type(self) -> ParseFailure {
         Malformed::WireType { at: self.at, field: self.number, wire_type: self.wire_type }.into()
     }
 
     /// The position of the field's bytes. Fails if the field is not length-delimited.
-    pub(super) fn bytes(self) -> Result<Span, ParseFailure> {
+    pub(super) fn require_byte_span(self) -> Result<Span, ParseFailure> {
         if let FieldContent::Bytes(span) = self.content { Ok(span) } else { Err(self.unexpected_type()) }
     }
 
     /// The field's number value. Fails if the field is not a varint.
-    pub(super) fn value(self) -> Result<u64, ParseFailure> {
+    pub(super) fn require_varint(self) -> Result<u64, ParseFailure> {
         if let FieldContent::Number(number) = self.content { Ok(number) } else { Err(self.unexpected_type()) }
     }
 }
@@ -106,7 +108,7 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         FieldReader { read, end: message.end(), at, field_at: at, window, window_at: 0, window_bytes: 0 }
     }
 
-    pub(super) fn next(&mut self) -> Result<Option<Field>, ParseFailure> {
+    pub(super) fn next(&mut self) -> Result<Option<ProtobufField>, ParseFailure> {
         if self.at >= self.end {
             return Ok(None);
         }
@@ -115,14 +117,14 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         let content = match wire_type {
             wire::VARINT => FieldContent::Number(self.varint()?),
             wire::FIXED64 => self.skip(8).map(|_| FieldContent::Fixed)?,
-            wire::BYTES => {
+            wire::LENGTH_DELIMITED => {
                 let bytes = self.varint()?;
                 FieldContent::Bytes(self.skip(bytes)?)
             }
             wire::FIXED32 => self.skip(4).map(|_| FieldContent::Fixed)?,
             _ => return Err(Malformed::WireType { at: self.field_at, field: number, wire_type }.into()),
         };
-        Ok(Some(Field { number, content, at: self.field_at, wire_type }))
+        Ok(Some(ProtobufField { number, content, at: self.field_at, wire_type }))
     }
 
     fn truncation_error(&self) -> ParseFailure {
@@ -165,17 +167,17 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
 
     fn byte(&mut self) -> Result<u8, ParseFailure> {
         let span = self.skip(1)?;
-        if self.in_window(span).is_none() {
+        if self.buffered_bytes_of(span).is_none() {
             self.window_bytes =
-                read_some(self.read, &mut self.window, span.offset).map_err(ParseFailure::Io)?;
+                read_retrying_eintr(self.read, &mut self.window, span.offset).map_err(ParseFailure::Io)?;
             self.window_at = span.offset;
         }
         // The file may be shorter now than it was when the walk began.
-        self.in_window(span).map(|found| found[0]).ok_or_else(|| self.truncation_error())
+        self.buffered_bytes_of(span).map(|found| found[0]).ok_or_else(|| self.truncation_error())
     }
 
     /// The bytes of a span, when the window holds them all.
-    fn in_window(&self, span: Span) -> Option<&[u8]> {
+    fn buffered_bytes_of(&self, span: Span) -> Option<&[u8]> {
         let start = usize::try_from(span.offset.checked_sub(self.window_at)?).ok()?;
         let end = start.checked_add(usize::try_from(span.bytes).ok()?)?;
         self.window[..self.window_bytes].get(start..end)
@@ -183,11 +185,11 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
 
     /// Reads a field's bytes into memory. It allocates `span.bytes`, so the caller should check that length first.
     pub(super) fn read(&self, span: Span) -> Result<Vec<u8>, ParseFailure> {
-        if let Some(known) = self.in_window(span) {
+        if let Some(known) = self.buffered_bytes_of(span) {
             return Ok(known.to_vec());
         }
         let mut bytes = vec![0; span.bytes as usize];
-        match read_whole(self.read, &mut bytes, span.offset).map_err(ParseFailure::Io)? {
+        match fill_buffer_from_source(self.read, &mut bytes, span.offset).map_err(ParseFailure::Io)? {
             true => Ok(bytes),
             false => Err(Malformed::Cut { at: span.offset }.into()),
         }
@@ -195,7 +197,7 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
 }
 
 /// Like pread(2) on a slice: copies the bytes from offset `at` into `buf`, and returns their number.
-pub(super) fn read_memory(bytes: &[u8], buf: &mut [u8], at: u64) -> usize {
+pub(super) fn pread_from_slice(bytes: &[u8], buf: &mut [u8], at: u64) -> usize {
     let rest = usize::try_from(at).ok().and_then(|at| bytes.get(at..)).unwrap_or(&[]);
     let n = rest.len().min(buf.len());
     buf[..n].copy_from_slice(&rest[..n]);
@@ -203,10 +205,10 @@ pub(super) fn read_memory(bytes: &[u8], buf: &mut [u8], at: u64) -> usize {
 }
 
 /// Fills `buf` from offset `at`. Returns false if the source ends first.
-pub(super) fn read_whole(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<bool> {
+pub(super) fn fill_buffer_from_source(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<bool> {
     let mut done = 0;
     while done < buf.len() {
-        match read_some(read, &mut buf[done..], at + done as u64)? {
+        match read_retrying_eintr(read, &mut buf[done..], at + done as u64)? {
             0 => return Ok(false),
             n => done += n,
         }
@@ -215,12 +217,12 @@ pub(super) fn read_whole(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Resul
 }
 
 /// Fills `buf` from offset `at` of a file. Returns false if the file ends first.
-pub(super) fn read_exactly(file: &fs::File, buf: &mut [u8], at: u64) -> io::Result<bool> {
-    read_whole(&|buf, at| file.read_at(buf, at), buf, at)
+pub(super) fn fill_buffer_from_file(file: &fs::File, buf: &mut [u8], at: u64) -> io::Result<bool> {
+    fill_buffer_from_source(&|buf, at| file.read_at(buf, at), buf, at)
 }
 
 /// Makes one read, which it repeats after EINTR. Returns 0 at the end of the file.
-fn read_some(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<usize> {
+fn read_retrying_eintr(read: ReadAt<'_>, buf: &mut [u8], at: u64) -> io::Result<usize> {
     loop {
         match read(buf, at) {
             Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -235,9 +237,9 @@ mod tests {
 
     /// The varint at the start of `bytes`, and how many bytes were taken.
     fn take(bytes: &[u8]) -> (Result<u64, Malformed>, usize) {
-        let read = |buf: &mut [u8], at| Ok(read_memory(bytes, buf, at));
+        let read = |buf: &mut [u8], at| Ok(pread_from_slice(bytes, buf, at));
         let mut reader = FieldReader::<4>::new(&read, Span { offset: 0, bytes: bytes.len() as u64 });
-        (split_failure(reader.varint()).unwrap(), reader.at as usize)
+        (split_io_error_from_malformed(reader.varint()).unwrap(), reader.at as usize)
     }
 
     #[test]

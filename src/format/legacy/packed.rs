@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 
-use super::fields::{Span, read_exactly};
+use super::fields::{Span, fill_buffer_from_file};
 
 /// The position of a value and of its key in their file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,7 @@ impl Place {
     /// Whether the file really has `storage_key` at this place. If not, the bytes here are not that key's value.
     pub fn is_of(self, storage_key: &[u8], file: &File) -> io::Result<bool> {
         let mut found = vec![0; storage_key.len()];
-        Ok(read_exactly(file, &mut found, self.key_at)? && found == storage_key)
+        Ok(fill_buffer_from_file(file, &mut found, self.key_at)? && found == storage_key)
     }
 }
 

@@ -16,13 +16,13 @@ pub const STAGING: &str = ".staging";
 pub const MAX_NAME_BYTES: usize = 255;
 
 /// The seed that libstdc++ hashes strings with.
-const SEED: u64 = 0xc70f_6907;
+const LIBSTDCXX_HASH_SEED: u64 = 0xc70f_6907;
 
 /// The path below Mooncake's fsdir of `storage_key` (`tenant NUL key`); always three components.
 pub fn path(storage_key: &[u8]) -> Vec<u8> {
     let hash = hash_bytes(storage_key);
-    let mut path = vec![letter(hash), b'/', letter(hash >> 4), b'/'];
-    path.extend(storage_key.iter().map(|b| sanitise(*b)));
+    let mut path = vec![directory_letter_of_hash(hash), b'/', directory_letter_of_hash(hash >> 4), b'/'];
+    path.extend(storage_key.iter().map(|b| sanitise_file_name_byte(*b)));
     path
 }
 
@@ -57,8 +57,8 @@ impl LegacyPath {
         if parts.next().is_some() {
             return None;
         }
-        if is_letter(first) && is_letter(second) && fits(name) {
-            let sanitised = name.iter().all(|b| sanitise(*b) == *b);
+        if is_hash_directory_name(first) && is_hash_directory_name(second) && fits(name) {
+            let sanitised = name.iter().all(|b| sanitise_file_name_byte(*b) == *b);
             return sanitised.then(|| LegacyPath::Legacy(path.into()));
         }
         let digest = Digest::parse(name)?;
@@ -74,7 +74,7 @@ impl LegacyPath {
     }
 }
 
-fn is_letter(level: &[u8]) -> bool {
+fn is_hash_directory_name(level: &[u8]) -> bool {
     matches!(level, [b'a'..=b'p'])
 }
 
@@ -84,11 +84,11 @@ pub fn fits(storage_key: &[u8]) -> bool {
     (1..=MAX_NAME_BYTES).contains(&storage_key.len()) && storage_key != b"." && storage_key != b".."
 }
 
-fn letter(hash: u64) -> u8 {
+fn directory_letter_of_hash(hash: u64) -> u8 {
     b'a' + (hash & 0xf) as u8
 }
 
-fn sanitise(byte: u8) -> u8 {
+fn sanitise_file_name_byte(byte: u8) -> u8 {
     match byte {
         b'/' | b'\\' | b':' | b'*' | b'?' | b'"' | b'<' | b'>' | b'|' | 0 => b'_',
         other => other,
@@ -99,7 +99,7 @@ fn sanitise(byte: u8) -> u8 {
 fn hash_bytes(bytes: &[u8]) -> u64 {
     const MUL: u64 = 0xc6a4_a793_5bd1_e995;
     let shift_mix = |v: u64| v ^ (v >> 47);
-    let mut hash = SEED ^ (bytes.len() as u64).wrapping_mul(MUL);
+    let mut hash = LIBSTDCXX_HASH_SEED ^ (bytes.len() as u64).wrapping_mul(MUL);
     let (words, tail) = bytes.as_chunks::<8>();
     for word in words {
         let data = shift_mix(u64::from_le_bytes(*word).wrapping_mul(MUL)).wrapping_mul(MUL);

@@ -11,20 +11,20 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, ParseFailure, Span, read_exactly, split_failure};
+use super::fields::{FieldReader, ParseFailure, Span, fill_buffer_from_file, split_io_error_from_malformed};
 use super::malformed::Malformed;
 use super::packed::{Packed, Place};
 use super::storage_key::MAX_STORAGE_KEY_BYTES;
 
 const VERSION: u64 = 3;
 /// The state before the nodes: base, shift, capacity, allocated bytes and count; then size, nodes, most nodes, free, lists.
-const STATE_BYTES: usize = 40 + 20 + 32 + 4 * 256 + 4;
-const NODE_BYTES: usize = 28;
+const ALLOCATOR_STATE_BYTES: usize = 40 + 20 + 32 + 4 * 256 + 4;
+const ALLOCATOR_NODE_BYTES: usize = 28;
 /// How many of the allocator's nodes are read at once.
 const NODES_PER_READ: u32 = 16 * 1024;
-const HEAD_BYTES: usize = 24;
+const RECORD_HEADER_BYTES: usize = 24;
 /// How many bytes of a record's head its checksum covers.
-const SUMMED_HEAD_BYTES: usize = 20;
+const CHECKSUMMED_HEADER_BYTES: usize = 20;
 const HAS_CHECKSUM: u32 = 1;
 const VALUE_ALIGNMENT: u64 = 4096;
 const WINDOW_BYTES: usize = 8192;
@@ -73,24 +73,25 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
         let mut evicted = HashSet::new();
         while let Some(field) = reader.next()? {
             match field.number {
-                1 => version = field.value()?,
-                2 => state = Some(field.bytes()?),
-                3 => end = field.value()?,
-                5 => drop(evicted.insert(reader.read(field.bytes()?)?.into())),
+                1 => version = field.require_varint()?,
+                2 => state = Some(field.require_byte_span()?),
+                3 => end = field.require_varint()?,
+                5 => drop(evicted.insert(reader.read(field.require_byte_span()?)?.into())),
                 _ => {}
             }
         }
         if version != VERSION {
             return Err(Malformed::Version { found: version }.into());
         }
-        let state = state.filter(|s| s.bytes >= STATE_BYTES as u64).ok_or(Malformed::Cut { at: 0 })?;
-        let head = reader.read(Span { bytes: STATE_BYTES as u64, ..state })?;
+        let state =
+            state.filter(|s| s.bytes >= ALLOCATOR_STATE_BYTES as u64).ok_or(Malformed::Cut { at: 0 })?;
+        let head = reader.read(Span { bytes: ALLOCATOR_STATE_BYTES as u64, ..state })?;
         let shift = u64_at(&head, 8);
         let capacity = u64_at(&head, 16);
         let nodes = u32_at(&head, 44);
-        let nodes_at = state.offset + STATE_BYTES as u64;
+        let nodes_at = state.offset + ALLOCATOR_STATE_BYTES as u64;
         // The state ends with one u32 for each node.
-        if shift >= 32 || state.end() - nodes_at != u64::from(nodes) * (NODE_BYTES as u64 + 4) {
+        if shift >= 32 || state.end() - nodes_at != u64::from(nodes) * (ALLOCATOR_NODE_BYTES as u64 + 4) {
             return Err(Malformed::Cut { at: state.offset }.into());
         }
         if capacity != pool_bytes {
@@ -98,18 +99,22 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
         }
         Ok(PoolIndex { nodes_at, nodes, base: u64_at(&head, 0), shift: shift as u32, end, evicted })
     };
-    split_failure(found())
+    split_io_error_from_malformed(found())
 }
 
 impl PoolIndex {
     /// Reads the allocator's nodes in chunks, and yields the allocated extents of each chunk.
     pub fn extents(&self, index: &File) -> impl Iterator<Item = io::Result<Vec<Extent>>> {
         (0..self.nodes).step_by(NODES_PER_READ as usize).map(|first| {
-            let mut nodes = vec![0; NODE_BYTES * (self.nodes - first).min(NODES_PER_READ) as usize];
-            if !read_exactly(index, &mut nodes, self.nodes_at + u64::from(first) * NODE_BYTES as u64)? {
+            let mut nodes = vec![0; ALLOCATOR_NODE_BYTES * (self.nodes - first).min(NODES_PER_READ) as usize];
+            if !fill_buffer_from_file(
+                index,
+                &mut nodes,
+                self.nodes_at + u64::from(first) * ALLOCATOR_NODE_BYTES as u64,
+            )? {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let used = nodes.chunks_exact(NODE_BYTES).filter(|node| node[24] != 0).map(|node| {
+            let used = nodes.chunks_exact(ALLOCATOR_NODE_BYTES).filter(|node| node[24] != 0).map(|node| {
                 let [offset, bytes] = [0, 4].map(|at| u64::from(u32_at(node, at)) << self.shift);
                 Extent(Span { offset: self.base.saturating_add(offset), bytes })
             });
@@ -125,9 +130,11 @@ impl PoolIndex {
         Extent(extent): Extent,
         is_summed: &dyn Fn(&Packed) -> bool,
     ) -> io::Result<Result<Option<(u64, Packed)>, Malformed>> {
-        let mut head = [0; HEAD_BYTES];
+        let mut head = [0; RECORD_HEADER_BYTES];
         let cut = Malformed::Cut { at: extent.offset };
-        if extent.bytes < HEAD_BYTES as u64 || !read_exactly(pool, &mut head, extent.offset)? {
+        if extent.bytes < RECORD_HEADER_BYTES as u64
+            || !fill_buffer_from_file(pool, &mut head, extent.offset)?
+        {
             return Ok(Err(cut));
         }
         let key_bytes = u64::from(u32_at(&head, 0));
@@ -138,7 +145,7 @@ impl PoolIndex {
         if sequence >= self.end {
             return Ok(Ok(None));
         }
-        let behind_key = (HEAD_BYTES as u64 + key_bytes).next_multiple_of(VALUE_ALIGNMENT);
+        let behind_key = (RECORD_HEADER_BYTES as u64 + key_bytes).next_multiple_of(VALUE_ALIGNMENT);
         if flags & !HAS_CHECKSUM != 0 || behind_key + value_bytes > extent.bytes {
             return Ok(Err(cut));
         }
@@ -146,8 +153,8 @@ impl PoolIndex {
             return Ok(Err(Malformed::KeyTooLong { bytes: key_bytes }));
         }
         let mut key = vec![0; key_bytes as usize];
-        let key_at = extent.offset + HEAD_BYTES as u64;
-        if !read_exactly(pool, &mut key, key_at)? {
+        let key_at = extent.offset + RECORD_HEADER_BYTES as u64;
+        if !fill_buffer_from_file(pool, &mut key, key_at)? {
             return Ok(Err(cut));
         }
         if self.evicted.contains(&*key) {
@@ -156,12 +163,13 @@ impl PoolIndex {
         let value = Span { offset: extent.offset + behind_key, bytes: value_bytes };
         let packed = Packed { key: key.into(), place: Place { key_at, value } };
         if flags & HAS_CHECKSUM != 0 && is_summed(&packed) {
-            let mut found = crc32c::crc32c_append(crc32c::crc32c(&head[..SUMMED_HEAD_BYTES]), &packed.key);
+            let mut found =
+                crc32c::crc32c_append(crc32c::crc32c(&head[..CHECKSUMMED_HEADER_BYTES]), &packed.key);
             let mut buffer = vec![0; value_bytes.min(1 << 20) as usize];
             let mut at = value.offset;
             while at < value.end() {
                 let part = (value.end() - at).min(buffer.len() as u64) as usize;
-                if !read_exactly(pool, &mut buffer[..part], at)? {
+                if !fill_buffer_from_file(pool, &mut buffer[..part], at)? {
                     return Ok(Err(cut));
                 }
                 found = crc32c::crc32c_append(found, &buffer[..part]);

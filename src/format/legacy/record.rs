@@ -8,7 +8,9 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::fields::{FieldReader, ParseFailure, ReadAt, Span, read_memory, split_failure};
+use super::fields::{
+    FieldReader, ParseFailure, ReadAt, Span, pread_from_slice, split_io_error_from_malformed,
+};
 use super::malformed::{MAX_FIELDS, Malformed};
 use super::storage_key::{MAX_STORAGE_KEY_BYTES, StorageKey};
 
@@ -32,13 +34,13 @@ pub struct Record {
 /// key is long. The outer error is a failed read, which does not mean that the record is invalid.
 pub fn locate(file: &fs::File) -> io::Result<Result<Record, Malformed>> {
     let file_bytes = file.metadata()?.len();
-    split_failure(read_record(&|buf, at| file.read_at(buf, at), file_bytes))
+    split_io_error_from_malformed(read_record(&|buf, at| file.read_at(buf, at), file_bytes))
 }
 
 /// Like [`locate`], for a record that is in memory.
 pub fn locate_bytes(bytes: &[u8]) -> Result<Record, Malformed> {
-    let found = read_record(&|buf, at| Ok(read_memory(bytes, buf, at)), bytes.len() as u64);
-    split_failure(found).expect("memory does not fail")
+    let found = read_record(&|buf, at| Ok(pread_from_slice(bytes, buf, at)), bytes.len() as u64);
+    split_io_error_from_malformed(found).expect("memory does not fail")
 }
 
 fn read_record(read: ReadAt<'_>, file_bytes: u64) -> Result<Record, ParseFailure> {
@@ -55,8 +57,8 @@ fn read_record(read: ReadAt<'_>, file_bytes: u64) -> Result<Record, ParseFailure
             return Err(Malformed::TooManyFields.into());
         }
         match field.number {
-            KEY_FIELD => key = Some(field.bytes()?),
-            VALUE_FIELD => value = field.bytes()?,
+            KEY_FIELD => key = Some(field.require_byte_span()?),
+            VALUE_FIELD => value = field.require_byte_span()?,
             _ => {}
         }
     }
@@ -84,7 +86,7 @@ mod tests {
             buf[..n].copy_from_slice(&rest[..n]);
             Ok(n)
         };
-        let found = split_failure(read_record(&read, file_bytes)).unwrap();
+        let found = split_io_error_from_malformed(read_record(&read, file_bytes)).unwrap();
         (found, reads.get())
     }
 
@@ -119,7 +121,7 @@ mod tests {
         };
         assert!(read_record(&read, 3).is_ok());
         let read = |_: &mut [u8], _| Err(io::Error::from_raw_os_error(libc::EIO));
-        let error = split_failure(read_record(&read, 3)).unwrap_err();
+        let error = split_io_error_from_malformed(read_record(&read, 3)).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO));
     }
 }

@@ -53,7 +53,7 @@ impl StorageKey {
     pub fn owner(&self) -> Result<(Tenant, Key), Unowned> {
         let (name, key) = self.parts();
         let tenant = Tenant::new(name)
-            .map_err(|_| Unowned::Tenant { name: name.into(), fault: TenantFault::of(name) })?;
+            .map_err(|_| Unowned::Tenant { name: name.into(), fault: TenantFault::of_invalid_name(name) })?;
         let key = Key::new(key).map_err(|_| Unowned::KeyTooLong { bytes: key.len() })?;
         Ok((tenant, key))
     }
@@ -109,7 +109,7 @@ pub enum TenantFault {
 }
 
 impl TenantFault {
-    fn of(name: &[u8]) -> Self {
+    fn of_invalid_name(name: &[u8]) -> Self {
         match name.first() {
             None => TenantFault::Empty,
             Some(_) if name.len() > MAX_TENANT_BYTES => TenantFault::TooLong,

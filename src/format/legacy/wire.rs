@@ -6,18 +6,18 @@ pub(super) const VARINT: u8 = 0;
 /// Wire type: eight bytes.
 pub(super) const FIXED64: u8 = 1;
 /// Wire type: a length, then as many bytes.
-pub(super) const BYTES: u8 = 2;
+pub(super) const LENGTH_DELIMITED: u8 = 2;
 /// Wire type: four bytes.
 pub(super) const FIXED32: u8 = 5;
 
 /// Appends the tag of a field whose number is below 16, and the varint that follows it: its value, or its length.
-pub(super) fn put_field(out: &mut Vec<u8>, field: u32, wire_type: u8, varint: u64) {
+pub(super) fn put_tag_and_varint(out: &mut Vec<u8>, field: u32, wire_type: u8, varint: u64) {
     out.push(((field << 3) as u8) | wire_type);
     put_varint(out, varint);
 }
 
 pub(super) fn put_bytes(out: &mut Vec<u8>, field: u32, bytes: &[u8]) {
-    put_field(out, field, BYTES, bytes.len() as u64);
+    put_tag_and_varint(out, field, LENGTH_DELIMITED, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 

@@ -11,7 +11,7 @@ use crate::os::access::{Credentials, SEARCH};
 use crate::store::NodeId;
 
 /// The caller of one ioctl on a tenant's `by-key`.
-pub(crate) struct BatchCaller {
+pub(crate) struct BatchIoctlCaller {
     pub(crate) who: Caller,
     pub(crate) credentials: Arc<Credentials>,
     tenant: Tenant,
@@ -19,18 +19,22 @@ pub(crate) struct BatchCaller {
     entered: Cell<Option<NodeId>>,
 }
 
-impl BatchCaller {
-    pub(crate) fn new(who: Caller, tenant: Tenant) -> BatchCaller {
-        BatchCaller { who, credentials: Arc::new(who.credentials()), tenant, entered: Cell::new(None) }
+impl BatchIoctlCaller {
+    pub(crate) fn new(who: Caller, tenant: Tenant) -> BatchIoctlCaller {
+        BatchIoctlCaller { who, credentials: Arc::new(who.credentials()), tenant, entered: Cell::new(None) }
     }
 }
 
 impl AccessControl {
     /// The node of a key, if the caller may search the directories above it.
-    pub(crate) fn node_in_batch(&self, caller: &BatchCaller, key: &[u8]) -> Result<NodeId> {
-        let (dir, name) = self.tree.place_of_key(&caller.tenant, &Key::new(key)?)?;
+    pub(crate) fn look_up_key_checking_search(
+        &self,
+        caller: &BatchIoctlCaller,
+        key: &[u8],
+    ) -> Result<NodeId> {
+        let (dir, name) = self.tree.parent_and_name_of_key(&caller.tenant, &Key::new(key)?)?;
         if caller.entered.get() != Some(dir) {
-            self.may_enter(caller.who, dir, SEARCH)?;
+            self.check_directory_and_ancestors(caller.who, dir, SEARCH)?;
             caller.entered.set(Some(dir));
         }
         self.records.child(dir, &name).ok_or_else(Error::no_key)

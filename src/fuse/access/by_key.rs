@@ -51,10 +51,10 @@ use std::borrow::Cow;
 use fuser::{FileAttr, FileType};
 
 use super::AccessControl;
-use super::entry::{NamedEntry, RequestName};
-use super::permissions::require;
+use super::entry::{ParentInodeAndName, ResolvedEntryName};
+use super::permissions::require_permissions;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Inode;
+use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::{self, TimedAttr};
@@ -67,74 +67,93 @@ use crate::store::NodeId;
 
 /// The longest name that is listed. With its attributes it still fits the kernel's smallest readdir buffer, one page. A
 /// longer name would end the listing.
-const MAX_LISTED_BYTES: usize = 3944;
+const MAX_LISTED_NAME_BYTES: usize = 3944;
 
 /// The name under which a key is listed, unless that is too long.
-pub(crate) fn listed_name(key: &[u8]) -> Option<Cow<'_, [u8]>> {
+pub(crate) fn encoded_name_if_listable(key: &[u8]) -> Option<Cow<'_, [u8]>> {
     Some(percent::encode_entry(key).into_bytes())
-        .filter(|name| name.len() <= MAX_LISTED_BYTES)
+        .filter(|name| name.len() <= MAX_LISTED_NAME_BYTES)
         .map(Cow::Owned)
 }
 
-fn no_name() -> Error {
+fn no_such_key_error() -> Error {
     Error::new(Kind::NotFound, "no key has this name")
 }
 
 impl AccessControl {
     /// Resolves the name that a request changes. Fails with [`Kind::NotPermitted`] for `.fencefs` and the files in it.
-    pub(crate) fn named(&self, who: Caller, name: &RequestName) -> Result<NamedEntry> {
-        Ok(match self.inodes.inode(name.parent) {
-            Inode::Virtual(v) if v.is_by_key() => {
-                NamedEntry { at: self.entry_by_key(who, v, &name.name, SEARCH | WRITE)?, by_key: true }
-            }
-            _ => NamedEntry { at: self.named_by_path(name)?, by_key: false },
+    pub(crate) fn resolve_name_to_change(
+        &self,
+        who: Caller,
+        name: &ParentInodeAndName,
+    ) -> Result<ResolvedEntryName> {
+        Ok(match self.inodes.classify_number(name.parent) {
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => ResolvedEntryName {
+                at: self.resolve_by_key_name(who, v, &name.name, SEARCH | WRITE)?,
+                by_key: true,
+            },
+            _ => ResolvedEntryName { at: self.resolve_name_refusing_by_key(name)?, by_key: false },
         })
     }
 
     /// Like `named`, for the changes that are not permitted in `by-key`.
-    pub(crate) fn named_by_path(&self, RequestName { parent, name }: &RequestName) -> Result<EntryName> {
+    pub(crate) fn resolve_name_refusing_by_key(
+        &self,
+        ParentInodeAndName { parent, name }: &ParentInodeAndName,
+    ) -> Result<EntryName> {
         let dir = self.inodes.node(*parent)?;
         self.inodes.refuse_reserved_name(dir, name).map(|()| EntryName::new(dir, &**name))
     }
 
     /// The entry that a name below `by-key` stands for, if the caller has the permissions that it `wants` on its directory.
-    pub(crate) fn entry_by_key(
+    pub(crate) fn resolve_by_key_name(
         &self,
         who: Caller,
         v: VirtualIno,
         name: &[u8],
         wants: u32,
     ) -> Result<EntryName> {
-        let tenant = self.tenant_of_scope(v)?.ok_or_else(no_name)?;
-        let key = Key::new(percent::decode_entry(name).ok_or_else(no_name)?)?;
-        let (dir, name) = self.tree.place_of_key(&tenant, &key)?;
+        let tenant = self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?;
+        let key = Key::new(percent::decode_entry(name).ok_or_else(no_such_key_error)?)?;
+        let (dir, name) = self.tree.parent_and_name_of_key(&tenant, &key)?;
         if key.as_bytes().is_empty() && self.records.child(dir, &name).is_none() {
             // Only an import can create the empty key. Without that key, the name `%` is a mistake.
-            return Err(no_name());
+            return Err(no_such_key_error());
         }
-        self.may_enter(who, dir, wants).map(|()| EntryName::new(dir, name))
+        self.check_directory_and_ancestors(who, dir, wants).map(|()| EntryName::new(dir, name))
     }
 
     /// Checks that the caller has the permissions `wants` on `dir`, and may search the directories above it, since the
     /// kernel has not walked through them. The kernel did check the tenant's directory, whose mode `by-key` has.
-    pub(super) fn may_enter(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
-        let mut at = self.tree.governing(dir);
+    pub(super) fn check_directory_and_ancestors(&self, who: Caller, dir: NodeId, wants: u32) -> Result<()> {
+        let mut at = self.tree.access_controlling_directory(dir);
         let mut wants = wants;
         if self.records.is_tenant_dir(at) {
             return Ok(());
         }
         let credentials = who.credentials();
         while !self.records.is_tenant_dir(at) {
-            require(&credentials, wants, &self.view.attr_of(at, who)?.attr, self.access_list(who, at)?)?;
+            require_permissions(
+                &credentials,
+                wants,
+                &self.view.attr_of(at, who)?.attr,
+                self.access_acl(who, at)?,
+            )?;
             (at, wants) = (self.tree.parent(at)?, SEARCH);
         }
         Ok(())
     }
 
     /// Refuses to rename a key through `by-key` if it has an ordinary path, whose cached entry would become wrong.
-    pub(crate) fn movable_by_key(&self, from: &NamedEntry, to: &NamedEntry) -> Result<()> {
-        let has_path = |it: &NamedEntry| it.by_key && self.tree.governing(it.at.dir) == it.at.dir;
-        let is_dir = |it: &NamedEntry| {
+    pub(crate) fn check_rename_through_by_key(
+        &self,
+        from: &ResolvedEntryName,
+        to: &ResolvedEntryName,
+    ) -> Result<()> {
+        let has_path = |it: &ResolvedEntryName| {
+            it.by_key && self.tree.access_controlling_directory(it.at.dir) == it.at.dir
+        };
+        let is_dir = |it: &ResolvedEntryName| {
             self.records.child(it.at.dir, &it.at.name).is_some_and(|id| self.records.is_directory(id))
         };
         if has_path(from) || has_path(to) {
@@ -151,18 +170,18 @@ impl AccessControl {
 
     /// The attributes of `by-key`, which has the owner and mode of the tenant's directory.
     pub(crate) fn by_key_attr(&self, v: VirtualIno) -> FileAttr {
-        let above = self.tenant_of_scope(v).and_then(|tenant| {
-            let tenant = tenant.ok_or_else(no_name)?;
+        let above = self.tenant_of_virtual_inode(v).and_then(|tenant| {
+            let tenant = tenant.ok_or_else(no_such_key_error)?;
             self.view.attr_of(self.tree.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
         // Its modification time is always now, so the kernel never reuses a cached listing.
-        reply::current(self.inodes.virtual_ino(v), FileType::Directory, attr)
+        reply::attr_with_current_times(self.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 
     /// The directory of the tenant's pathless keys.
-    pub(crate) fn pathless_keys(&self, v: VirtualIno) -> Result<NodeId> {
-        self.tree.unspelled(&self.tenant_of_scope(v)?.ok_or_else(no_name)?)
+    pub(crate) fn pathless_keys_directory(&self, v: VirtualIno) -> Result<NodeId> {
+        self.tree.pathless_keys_directory(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
     }
 }

@@ -8,19 +8,19 @@ use fuser::INodeNo;
 use crate::fuse::writes::EntryName;
 
 /// A name as the kernel sends it.
-pub(crate) struct RequestName {
+pub(crate) struct ParentInodeAndName {
     pub(crate) parent: INodeNo,
     pub(crate) name: Box<[u8]>,
 }
 
-impl RequestName {
-    pub(crate) fn new(parent: INodeNo, name: impl AsRef<OsStr>) -> RequestName {
-        RequestName { parent, name: name.as_ref().as_bytes().into() }
+impl ParentInodeAndName {
+    pub(crate) fn new(parent: INodeNo, name: impl AsRef<OsStr>) -> ParentInodeAndName {
+        ParentInodeAndName { parent, name: name.as_ref().as_bytes().into() }
     }
 }
 
-/// The store's directory entry that a [`RequestName`] stands for.
-pub(crate) struct NamedEntry {
+/// The store's directory entry that a [`ParentInodeAndName`] stands for.
+pub(crate) struct ResolvedEntryName {
     pub(crate) at: EntryName,
     /// Whether the request reached the entry through `by-key`.
     pub(crate) by_key: bool,

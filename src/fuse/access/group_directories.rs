@@ -16,46 +16,60 @@
 
 use super::AccessControl;
 use crate::error::{Error, Kind, Result};
-use crate::format::layout::GROUP_DIRECTORIES;
+use crate::format::layout::GROUP_DIRECTORIES_XATTR;
 use crate::store::{NodeId, ROOT, SetAttr};
 
-const OFF: &[u8] = b"off";
+const SETTING_OFF: &[u8] = b"off";
 /// New directories are opened to the group.
-const NEW: &[u8] = b"new";
-/// Like [`NEW`], and the existing directories are open to the group too. Closing one sets the attribute back to [`NEW`].
-const ALL: &[u8] = b"all";
+const SETTING_NEW_DIRECTORIES: &[u8] = b"new";
+/// Like [`SETTING_NEW_DIRECTORIES`], and the existing directories are open to the group too. Closing one sets the attribute back to [`SETTING_NEW_DIRECTORIES`].
+const SETTING_ALL_DIRECTORIES: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
-const OPEN_TO_GROUP: u32 = libc::S_ISGID | libc::S_IRWXG;
+const GROUP_SHARED_MODE_BITS: u32 = libc::S_ISGID | libc::S_IRWXG;
 
 impl AccessControl {
     /// The value of `user.fencefs.group_directories` for the tenant of a node.
-    pub(crate) fn group_directories(&self, id: NodeId) -> Result<Vec<u8>> {
-        Ok(self.attributes.tenant_attribute(id, GROUP_DIRECTORIES)?.unwrap_or_else(|| OFF.into()))
+    pub(crate) fn group_directories_xattr(&self, id: NodeId) -> Result<Vec<u8>> {
+        Ok(self
+            .attributes
+            .tenant_attribute(id, GROUP_DIRECTORIES_XATTR)?
+            .unwrap_or_else(|| SETTING_OFF.into()))
     }
 
-    pub(crate) fn set_group_directories(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
-        if ![OFF, NEW, ALL].contains(&value) {
-            return Err(Error::new(Kind::Invalid, format!("{GROUP_DIRECTORIES} must be off, new or all")));
+    pub(crate) fn set_group_directories_xattr(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
+        if ![SETTING_OFF, SETTING_NEW_DIRECTORIES, SETTING_ALL_DIRECTORIES].contains(&value) {
+            return Err(Error::new(
+                Kind::Invalid,
+                format!("{GROUP_DIRECTORIES_XATTR} must be off, new or all"),
+            ));
         }
-        let kept = Some(value).filter(|value| *value != OFF);
-        self.attributes.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES, kept)
+        let kept = Some(value).filter(|value| *value != SETTING_OFF);
+        self.attributes.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES_XATTR, kept)
     }
 
     /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.
-    pub(super) fn group_bits(&self, parent: NodeId, mode: u32) -> Result<u32> {
-        let may_lack = mode & libc::S_ISGID != 0 && mode & OPEN_TO_GROUP != OPEN_TO_GROUP && parent != ROOT;
-        Ok(if may_lack && self.group_directories(parent)? != OFF { OPEN_TO_GROUP } else { 0 })
+    pub(super) fn extra_mode_bits_for_new_directory(&self, parent: NodeId, mode: u32) -> Result<u32> {
+        let may_lack = mode & libc::S_ISGID != 0
+            && mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS
+            && parent != ROOT;
+        Ok(if may_lack && self.group_directories_xattr(parent)? != SETTING_OFF {
+            GROUP_SHARED_MODE_BITS
+        } else {
+            0
+        })
     }
 
-    /// Downgrades [`ALL`] to [`NEW`] before a chmod or chown takes a directory away from its group.
-    pub(crate) fn note_closing_directory(&self, id: NodeId, set: &SetAttr) -> Result<()> {
-        let closes = set.mode.is_some_and(|mode| mode & OPEN_TO_GROUP != OPEN_TO_GROUP);
+    /// Downgrades [`SETTING_ALL_DIRECTORIES`] to [`SETTING_NEW_DIRECTORIES`] before a chmod or chown takes a directory away from its group.
+    pub(crate) fn downgrade_group_setting_for_setattr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
+        let closes = set.mode.is_some_and(|mode| mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS);
         if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {
             return Ok(());
         }
         let Some(dir) = self.tree.attr(id)? else { return Ok(()) };
-        if (closes || set.gid != Some(dir.attr.gid)) && self.group_directories(id)? == ALL {
-            self.set_group_directories(id, NEW)?;
+        if (closes || set.gid != Some(dir.attr.gid))
+            && self.group_directories_xattr(id)? == SETTING_ALL_DIRECTORIES
+        {
+            self.set_group_directories_xattr(id, SETTING_NEW_DIRECTORIES)?;
         }
         Ok(())
     }

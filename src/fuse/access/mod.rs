@@ -17,15 +17,15 @@ use fuser::INodeNo;
 
 use crate::config::MountSettings;
 use crate::error::Result;
-use crate::fuse::Inode;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::node_view::NodeView;
 use crate::key::Tenant;
 use crate::os::mountinfo;
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
-use crate::store::namespace::Namespace;
+use crate::store::namespace::NamespaceEditor;
 use crate::store::records::Records;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::tree::KeyTree;
@@ -33,9 +33,9 @@ use crate::store::tree::KeyTree;
 /// Resolves the names in a request, and checks whether the caller may use them.
 pub(super) struct AccessControl {
     view: Arc<NodeView>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     settings: Arc<MountSettings>,
-    namespace: Arc<Namespace>,
+    namespace: Arc<NamespaceEditor>,
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
     records: Arc<Records>,
@@ -48,7 +48,7 @@ impl AccessControl {
     pub(super) fn new(
         store: &crate::store::Store,
         settings: &Arc<MountSettings>,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         view: &Arc<NodeView>,
     ) -> Arc<Self> {
         Arc::new(AccessControl {
@@ -64,7 +64,7 @@ impl AccessControl {
         })
     }
 
-    pub(super) fn tenant_of_scope(&self, v: VirtualIno) -> Result<Option<Tenant>> {
+    pub(super) fn tenant_of_virtual_inode(&self, v: VirtualIno) -> Result<Option<Tenant>> {
         if v.scope == 0 {
             Ok(self.settings.tenant.clone())
         } else {
@@ -74,8 +74,8 @@ impl AccessControl {
 
     /// The number of the tenant whose keys an inode belongs to.
     pub(super) fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
-        let node = match self.inodes.inode(ino) {
-            Inode::Virtual(dir) if dir.is_by_key() => self.pathless_keys(dir).ok()?,
+        let node = match self.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Virtual(dir) if dir.is_by_key() => self.pathless_keys_directory(dir).ok()?,
             _ => self.inodes.node(ino).ok()?,
         };
         self.records.tenant_epoch_of(node).ok().map(|tenant_epoch| tenant_epoch.number)
@@ -84,11 +84,15 @@ impl AccessControl {
     /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
     pub(super) fn is_read_only(&self) -> bool {
         let mut mounts = mountinfo::read().unwrap_or_default();
-        mounts.retain(|mount| mount.is_of(self.root.path.as_path()));
-        if mounts.is_empty() { self.began_read_only() } else { mounts.iter().all(|mount| mount.is_read_only) }
+        mounts.retain(|mount| mount.is_mount_of_store(self.root.path.as_path()));
+        if mounts.is_empty() {
+            self.was_mounted_read_only()
+        } else {
+            mounts.iter().all(|mount| mount.is_read_only)
+        }
     }
 
-    pub(super) fn began_read_only(&self) -> bool {
+    pub(super) fn was_mounted_read_only(&self) -> bool {
         self.settings.kernel_options.iter().any(|option| option == "ro")
     }
 }

@@ -10,7 +10,7 @@ pub(super) mod xattr;
 use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::table::OpenFileTable;
@@ -23,7 +23,7 @@ use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
 use crate::store::editing::ValueEditor;
 use crate::store::hits::HitCounter;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::moving::RecordMover;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
@@ -40,7 +40,7 @@ pub(super) struct AttributeEditor {
     view: Arc<NodeView>,
     opens: Arc<OpenFileTable>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     writer: Arc<ValueWriter>,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
@@ -49,7 +49,7 @@ pub(super) struct AttributeEditor {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     records: Arc<Records>,
     disk: Arc<Disk>,
     root: Arc<StoreRoot>,
@@ -66,7 +66,7 @@ impl AttributeEditor {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         opens: &Arc<OpenFileTable>,
         view: &Arc<NodeView>,

@@ -1,57 +1,62 @@
 //! Retains keys: one through the attribute `user.fencefs.retain`, or all keys of a prompt through an ioctl on `by-key`.
 
 use super::AttributeEditor;
-use crate::control::permission::read_only;
+use crate::control::permission::read_only_error;
 use crate::control::retain_ioctl::RetainBatch;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::access::batch_caller::BatchCaller;
-use crate::fuse::access::permissions::require;
+use crate::fuse::access::batch_caller::BatchIoctlCaller;
+use crate::fuse::access::permissions::require_permissions;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
-use crate::fuse::scheduler::schedule::repeat;
+use crate::fuse::scheduler::schedule::retry_on_lost_race;
 use crate::os;
 use crate::os::access::{READ, WRITE};
 use crate::store::NodeId;
-use crate::store::lifetimes::retention::UNTIL_XATTR;
+use crate::store::lifetimes::retention::RETENTION_END_XATTR;
 
 impl AttributeEditor {
     /// The seconds that a file's retention has left, if it has one.
-    pub(super) fn retention(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
-        let key = self.view.key_of(who, id);
-        let file = self.view.subject(who, key).file();
-        file.map_or_else(|| Ok(self.lifetimes.retention(key)), |file| self.lifetimes.retention_of(&file))
+    pub(super) fn retention_seconds_left(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
+        let key = self.view.current_node_after_overwrites(who, id);
+        let file = self.view.target_file_for_caller(who, key).file();
+        file.map_or_else(
+            || Ok(self.lifetimes.retention_seconds_left(key)),
+            |file| self.lifetimes.retention_left_of_staged_or_unlinked(&file),
+        )
     }
 
     /// Retains a file for `seconds`. 0 ends its retention.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
         self.view
-            .subject_to_change(who, id)?
-            .change_attribute(UNTIL_XATTR, |file| self.lifetimes.set_retention_of(file, seconds))
+            .target_file_to_change(who, id)?
+            .change_xattr(RETENTION_END_XATTR, |file| {
+                self.lifetimes.set_retention_of_staged_or_unlinked(file, seconds)
+            })
             .unwrap_or_else(|| self.attributes.set_retention(id, seconds))?;
         // A value that is staged under the key's name may outlast the key, and then needs its own copy of the deadline.
         let file = if self.view.writes_under_name_of(id).is_empty() {
             None
         } else {
-            self.view.attributes(who, id)?
+            self.view.file_with_xattrs(who, id)?
         };
-        let until = file.map(|file| os::xattr_get(&*file, UNTIL_XATTR, 64)).transpose()?.flatten();
-        self.share_attribute(who, id, UNTIL_XATTR, until.as_deref())
+        let until = file.map(|file| os::xattr_get(&*file, RETENTION_END_XATTR, 64)).transpose()?.flatten();
+        self.copy_xattr_to_staged_values(who, id, RETENTION_END_XATTR, until.as_deref())
     }
 
     /// `FENCEFS_IOC_RETAIN` on the directory `by_key`. Returns the argument with the results.
     pub(crate) fn retain_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
         let batch = RetainBatch::parse(argument)?;
         // Engines make this call too often to read /proc's mount table each time.
-        if self.access.began_read_only() && self.access.is_read_only() {
-            return Err(read_only());
+        if self.access.was_mounted_read_only() && self.access.is_read_only() {
+            return Err(read_only_error());
         }
-        let tenant = self.access.tenant_of_scope(by_key)?.ok_or_else(Error::no_key)?;
-        let caller = BatchCaller::new(who, tenant);
+        let tenant = self.access.tenant_of_virtual_inode(by_key)?.ok_or_else(Error::no_key)?;
+        let caller = BatchIoctlCaller::new(who, tenant);
         let mut errno = 0;
-        Ok(batch.answer(batch.keys.iter().map(|key| {
+        Ok(batch.encode_reply(batch.keys.iter().map(|key| {
             // After EDQUOT the rest is skipped, since a prompt's later keys are useless without the one that did not fit.
             if errno != libc::EDQUOT {
-                errno = match repeat(|| self.retain_key(&caller, key, batch.seconds)) {
+                errno = match retry_on_lost_race(|| self.retain_key(&caller, key, batch.seconds)) {
                     Ok(()) => 0,
                     // The key was deleted meanwhile, or a removal is about to delete it.
                     Err(e) if matches!(e.kind(), Kind::Stale | Kind::Busy) => libc::ENOENT,
@@ -63,21 +68,21 @@ impl AttributeEditor {
     }
 
     /// Retains one key of a batch. The caller needs the same permissions as for setting the attribute.
-    fn retain_key(&self, caller: &BatchCaller, key: &[u8], seconds: u32) -> Result<()> {
+    fn retain_key(&self, caller: &BatchIoctlCaller, key: &[u8], seconds: u32) -> Result<()> {
         let who = caller.who;
-        let id = self.access.node_in_batch(caller, key)?;
-        if seconds > 0 && self.prolong_retention(caller, id, seconds)? {
+        let id = self.access.look_up_key_checking_search(caller, key)?;
+        if seconds > 0 && self.try_prolong_existing_retention(caller, id, seconds)? {
             return Ok(());
         }
         let attr = self.view.attr_of(id, who)?.attr;
         if attr.kind != fuser::FileType::RegularFile {
             return Err(Error::no_key());
         }
-        require(&caller.credentials, WRITE, &attr, self.access.access_list(who, id)?)?;
-        self.change_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
+        require_permissions(&caller.credentials, WRITE, &attr, self.access.access_acl(who, id)?)?;
+        self.apply_to_current_value_of_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
         // This call only caches that the caller may read the key. If it fails, the next touch checks the record instead.
         if seconds > 0
-            && let Err(e) = self.prolong_retention(caller, id, 0)
+            && let Err(e) = self.try_prolong_existing_retention(caller, id, 0)
         {
             log::debug!("cannot check who may read a retained key: {e}");
         }
@@ -86,11 +91,20 @@ impl AttributeEditor {
 
     /// The fast path for a key that is retained already, as most keys of a chat's next turn are. Returns `false` if the
     /// slow path is needed, for example because a value that is staged under the key's name needs the deadline too.
-    fn prolong_retention(&self, caller: &BatchCaller, id: NodeId, seconds: u32) -> Result<bool> {
+    fn try_prolong_existing_retention(
+        &self,
+        caller: &BatchIoctlCaller,
+        id: NodeId,
+        seconds: u32,
+    ) -> Result<bool> {
         let is_plain = || self.view.writes_under_name_of(id).is_empty();
         let may_write = |file: &_, attr| {
-            if self.access.may_access(&caller.credentials, id, file, attr, READ | WRITE).is_err() {
-                return self.access.may_access(&caller.credentials, id, file, attr, WRITE);
+            if self
+                .access
+                .check_permission_with_attr(&caller.credentials, id, file, attr, READ | WRITE)
+                .is_err()
+            {
+                return self.access.check_permission_with_attr(&caller.credentials, id, file, attr, WRITE);
             }
             // The client also touches these keys. Caching its read permission saves reading their records again for that.
             self.lifetimes.set_known_reader(id, Some(&caller.credentials));

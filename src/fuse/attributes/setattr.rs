@@ -32,20 +32,20 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::access::permissions::{read_acl, write_acl};
 use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
-use crate::fuse::node_view::subject::{KEPT_ACCESS, Subject};
+use crate::fuse::node_view::subject::{RequestTargetFile, STORED_ACCESS_ACL_XATTR};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, TimedAttr};
-use crate::fuse::scheduler::schedule::Plan;
-use crate::fuse::{Inode, NO_CACHE};
+use crate::fuse::scheduler::schedule::SchedulingPlan;
+use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
 use crate::os::{self, SetTime, Timespec};
 use crate::store::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 /// How long a SETATTR waits for the kernel to forget an entry.
-const FORGET_WAIT: Duration = Duration::from_secs(1);
+const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A SETATTR that changes no attribute.
-pub(super) const UNCHANGED: SetAttr =
+pub(super) const EMPTY_SETATTR: SetAttr =
     SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime: SetTime::Keep };
 
 impl AttributeEditor {
@@ -62,23 +62,25 @@ impl AttributeEditor {
         if set.uid == Some(*os::lending::MAPPED_ID) {
             return reply.error(Errno::EINVAL);
         }
-        let id = match self.inodes.inode(ino) {
-            Inode::Node(id) => id,
+        let id = match self.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(id) => id,
             // A shell's `> control` truncates the control file first. The file is a stream, so that is ignored.
-            Inode::Virtual(v) if size.is_some() && v.is_control() => {
-                return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v));
+            NodeOrVirtualInode::Virtual(v) if size.is_some() && v.is_control() => {
+                return reply.attr(&ZERO_TTL, &self.virtual_files.virtual_attr(v));
             }
-            Inode::Virtual(_) => return reply.error(Errno::EPERM),
+            NodeOrVirtualInode::Virtual(_) => return reply.error(Errno::EPERM),
         };
         let run = move |editor: &Arc<Self>, _: &_| {
             // An mtime in the past may expire the key at once. The call must still succeed, so keep attributes to reply
             // with.
             let before = if set.mtime == SetTime::Keep { None } else { editor.view.attr_of(id, who).ok() };
-            size.map_or(Ok(()), |size| editor.set_size(who, id, fh, size))?;
-            editor.change_key(who, id, |id| editor.set_attributes(who, id, &set))?;
+            size.map_or(Ok(()), |size| editor.resize_and_clear_set_id_bits(who, id, fh, size))?;
+            editor.apply_to_current_value_of_key(who, id, |id| {
+                editor.set_owner_mode_and_times(who, id, &set)
+            })?;
             match (editor.view.attr_of(id, who), before) {
                 (Err(e), Some(before)) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {
-                    Ok(before.at_most(NO_CACHE))
+                    Ok(before.with_ttl_capped(ZERO_TTL))
                 }
                 (found, _) => found,
             }
@@ -86,14 +88,14 @@ impl AttributeEditor {
         let answer = move |editor: &Arc<Self>, reply: ReplyAttr, done| {
             let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
             editor.tickets.end_retry(who);
-            let attr = editor.view.attr_with_length_in_use(id, attr, size.is_some());
-            let key = editor.key_with_outdated_entry(id, &set);
+            let attr = editor.view.attr_keeping_length_of_open_inode(id, attr, size.is_some());
+            let key = editor.key_with_stale_kernel_entry(id, &set);
             let later = Arc::clone(editor);
-            editor.scheduler.after_forgetting_or(
-                FORGET_WAIT,
-                key.and_then(|key| editor.view.last_name(key)),
+            editor.scheduler.run_after_invalidation_or_timeout(
+                ENTRY_INVALIDATION_TIMEOUT,
+                key.and_then(|key| editor.view.current_or_last_name(key)),
                 move || {
-                    key.inspect(|key| later.cache.forget_attributes(*key));
+                    key.inspect(|key| later.cache.invalidate_attributes(*key));
                     reply.attr(&ttl, &attr);
                 },
             );
@@ -102,19 +104,24 @@ impl AttributeEditor {
         // slow for a staged value, which may be in the middle of its publication.
         let reads = || {
             self.reader.keeps_checksums()
-                || self.reader.verifies_first(id)
+                || self.reader.needs_verification_before_use(id)
                 || self.capacity.needs_grant(id)
                 || self.reader.is_large(id)
         };
-        let cuts = size.is_some() && (reads() || (fh.is_none() && self.view.unpublished(who, id).is_some()));
-        let is_slow = cuts || self.records.is_attached(id) || self.reader.is_cold(id);
+        let cuts = size.is_some()
+            && (reads() || (fh.is_none() && self.view.staged_write_seen_by_caller(who, id).is_some()));
+        let is_slow = cuts || self.records.is_attached(id) || self.reader.is_change_likely_to_block(id);
         // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
-        let after = if set.mtime == SetTime::Keep { Vec::new() } else { self.scheduler.closing_at(id, None) };
+        let after = if set.mtime == SetTime::Keep {
+            Vec::new()
+        } else {
+            self.scheduler.closing_writes_at_name(id, None)
+        };
         self.scheduler.schedule_on_node(
             self,
             who,
             id,
-            Plan { after, ..Plan::change(is_slow) },
+            SchedulingPlan { after, ..SchedulingPlan::for_change(is_slow) },
             reply,
             run,
             answer,
@@ -123,17 +130,23 @@ impl AttributeEditor {
 
     /// The key of a changed inode, if the kernel's entry for it may lead to another inode that lacks the change. That is so if the inode
     /// was overwritten. It is also so for the permissions of a new value, until its close has invalidated the old value's entry.
-    fn key_with_outdated_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
+    fn key_with_stale_kernel_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
         self.tree.overwritten_by(id).or_else(|| {
-            let writing = self.opens.node(id)?.writing.clone()?;
-            let has_replaced = writing.integrity.is_published() && !writing.is_created();
+            let writing = self.opens.open_inode_of(id)?.writing.clone()?;
+            let has_replaced = writing.integrity.is_published() && !writing.is_for_new_key();
             let sets_permissions = set.mode.or(set.uid).or(set.gid).is_some();
             (sets_permissions && has_replaced && self.tree.is_named(id)).then_some(id)
         })
     }
 
     /// Sets the length of a file, and clears its set-id bits unless the caller is root.
-    pub(crate) fn set_size(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
+    pub(crate) fn resize_and_clear_set_id_bits(
+        &self,
+        who: Caller,
+        id: NodeId,
+        fh: Option<FileHandle>,
+        size: u64,
+    ) -> Result<()> {
         self.resize(who, id, fh, size)?;
         if who.uid == 0 {
             return Ok(());
@@ -141,36 +154,41 @@ impl AttributeEditor {
         let attr = self.view.attr_of(id, who)?.attr;
         let left = set_id::mode_after_write(who, attr.perm.into(), attr.gid);
         let mode = Some(left).filter(|left| *left != u32::from(attr.perm));
-        self.set_attributes(who, id, &SetAttr { mode, ..UNCHANGED })
+        self.set_owner_mode_and_times(who, id, &SetAttr { mode, ..EMPTY_SETATTR })
     }
 
     fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         let resize = |writing: &PendingWrite| {
-            let resized =
-                self.capacity.resize(writing.node, writing.file.awaited(), size, || writing.truncate(size));
-            resized.inspect_err(|e| writing.integrity.note_refusal(e))
+            let resized = self.capacity.truncate_and_adjust_grant(
+                writing.node,
+                writing.file.file_after_write_blocking(),
+                size,
+                || writing.truncate(size),
+            );
+            resized.inspect_err(|e| writing.integrity.note_growth_refused(e))
         };
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
-            handle.admitted()?;
+            handle.check_not_cancelled_by_removal()?;
             let file = handle.file_to_change()?;
-            let in_place = || self.capacity.resize(id, file, size, || os::truncate(&**file, size));
+            let in_place =
+                || self.capacity.truncate_and_adjust_grant(id, file, size, || os::truncate(&**file, size));
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
-        self.opens.node(id).inspect(|open| open.note_edit());
-        match self.view.subject_to_change(who, id)? {
+        self.opens.open_inode_of(id).inspect(|open| open.note_in_place_edit());
+        match self.view.target_file_to_change(who, id)? {
             // Publishing records the length, and no close follows to correct it. So the two must not overlap.
-            Subject::Staged(writing) => writing
-                .unless_published(|_| resize(&writing))
+            RequestTargetFile::Staged(writing) => writing
+                .change_unless_published(|_| resize(&writing))
                 .unwrap_or_else(|| self.editor.truncate(writing.node, size)),
-            Subject::Unlinked(file) => {
-                self.editor.flag_nameless(&file)?;
+            RequestTargetFile::Unlinked(file) => {
+                self.editor.flag_unlinked_value_as_edited(&file)?;
                 os::truncate(&os::reopen_to_write(&file)?, size)
             }
-            Subject::Key => {
-                if let Some(open) = self.opens.node(id).filter(|open| open.span.is_none())
-                    && let Some(record) = self.attributes.attribute_file(id)?
+            RequestTargetFile::Key => {
+                if let Some(open) = self.opens.open_inode_of(id).filter(|open| open.span.is_none())
+                    && let Some(record) = self.attributes.open_attribute_file(id)?
                 {
-                    open.check_record(&record)?;
+                    open.require_record_unchanged(&record)?;
                 }
                 self.editor.truncate(id, size)
             }
@@ -178,19 +196,21 @@ impl AttributeEditor {
     }
 
     /// Sets owner, mode and times, and brings the ACL in line with the mode.
-    pub(super) fn set_attributes(&self, who: Caller, id: NodeId, set: &SetAttr) -> Result<()> {
+    pub(super) fn set_owner_mode_and_times(&self, who: Caller, id: NodeId, set: &SetAttr) -> Result<()> {
         let changes_owner = set.uid.or(set.gid).is_some();
         let mut set = *set;
         let only_times = set.mode.is_none() && !changes_owner;
         if only_times && (set.atime, set.mtime) == (SetTime::Keep, SetTime::Keep) {
             return Ok(());
         }
-        let subject = self.view.subject_to_change(who, id)?;
+        let subject = self.view.target_file_to_change(who, id)?;
         let staged = match &subject {
-            Subject::Staged(writing) if !writing.integrity.is_published() => Some(Arc::clone(writing)),
+            RequestTargetFile::Staged(writing) if !writing.integrity.is_published() => {
+                Some(Arc::clone(writing))
+            }
             _ => None,
         };
-        self.access.note_closing_directory(id, &set)?;
+        self.access.downgrade_group_setting_for_setattr(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
             // The disk clears set-id bits by root's rules. Set-group-id must also go if the caller is not in the group.
             let attr = self.view.attr_of(id, who)?.attr;
@@ -204,7 +224,7 @@ impl AttributeEditor {
             .map_or_else(|| self.attributes.set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
         if only_times && set.atime != SetTime::Keep {
             // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
-            self.hits.mark_used(id, self.opens.processes.opener(who));
+            self.hits.record_use_without_hit(id, self.opens.processes.opener_for_eviction_order(who));
         }
         if let Some(mode) = set.mode.filter(|_| self.disk.has_acls()) {
             self.set_mode_of_acl(who, id, mode)?;
@@ -213,10 +233,10 @@ impl AttributeEditor {
             return Ok(());
         }
         stall!("setattr.share");
-        self.share_permissions(who, id)?;
+        self.copy_permissions_to_values_of_name(who, id)?;
         // A value that was published meanwhile may have inherited the old permissions.
         if staged.is_some_and(|writing| writing.integrity.is_published()) {
-            Err(Error::raced())
+            Err(Error::lost_race())
         } else {
             Ok(())
         }
@@ -224,22 +244,24 @@ impl AttributeEditor {
 
     fn set_mode_of_acl(&self, who: Caller, id: NodeId, mode: u32) -> Result<()> {
         let change = |file: &std::fs::File| {
-            let acl = read_acl(file, KEPT_ACCESS)?.map(|acl| acl.with_mode(mode));
-            write_acl(file, KEPT_ACCESS, acl.as_ref())
+            let acl = read_acl(file, STORED_ACCESS_ACL_XATTR)?.map(|acl| acl.with_mode(mode));
+            write_acl(file, STORED_ACCESS_ACL_XATTR, acl.as_ref())
         };
-        let key = self.view.key_of(who, id);
-        match self.view.subject(who, key).file() {
+        let key = self.view.current_node_after_overwrites(who, id);
+        match self.view.target_file_for_caller(who, key).file() {
             Some(file) => change(&file),
-            None if self.is_root_or_tenant_dir(key) || self.records.is_implied(key) => Ok(()),
-            None => match self.attributes.change_attributes(key, change) {
-                Err(_) if self.view.key_of(who, id) != key => Err(Error::raced()),
+            None if self.is_root_or_tenant_dir(key) || self.records.is_directory_without_record(key) => {
+                Ok(())
+            }
+            None => match self.attributes.change_record_and_recount(key, change) {
+                Err(_) if self.view.current_node_after_overwrites(who, id) != key => Err(Error::lost_race()),
                 changed => changed,
             },
         }
     }
 }
 
-pub(crate) fn set_time(t: Option<TimeOrNow>) -> SetTime {
+pub(crate) fn convert_fuse_time(t: Option<TimeOrNow>) -> SetTime {
     match t {
         None => SetTime::Keep,
         Some(TimeOrNow::Now) => SetTime::Now,

@@ -6,28 +6,28 @@ use std::sync::Arc;
 use super::AttributeEditor;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES};
+use crate::fuse::node_view::subject::{MAX_XATTR_VALUE_BYTES, STORED_ACCESS_ACL_XATTR};
 use crate::os::{self, XattrMode};
 use crate::store::attributes::change as attributes;
 use crate::store::{NodeId, SetAttr};
 
 impl AttributeEditor {
     /// Applies `change` to the key of inode `id`. If `id` was overwritten, the key's current value gets it, as on ext4.
-    pub(super) fn change_key(
+    pub(super) fn apply_to_current_value_of_key(
         &self,
         who: Caller,
         id: NodeId,
         change: impl Fn(NodeId) -> Result<()>,
     ) -> Result<()> {
-        let at = self.view.key_of(who, id);
+        let at = self.view.current_node_after_overwrites(who, id);
         let done = change(at);
         // A concurrent overwrite may have copied the attributes before this change. Wait until it is published.
         self.attributes.wait_for_publication(at);
         // If the key has a new value by now, the change may have reached only the old one, and must be repeated.
-        if self.view.key_of(who, id) != at
-            && done.as_ref().err().is_none_or(|e| self.view.has_lost_key(at, e))
+        if self.view.current_node_after_overwrites(who, id) != at
+            && done.as_ref().err().is_none_or(|e| self.view.is_lost_key_error(at, e))
         {
-            return Err(Error::raced());
+            return Err(Error::lost_race());
         }
         // Change the overwritten inode too, since programs may have it open or still reach it through a cached entry.
         if at != id
@@ -40,15 +40,15 @@ impl AttributeEditor {
     }
 
     /// Sets or removes an extended attribute of a staged file.
-    fn copy_attribute(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
+    fn set_or_remove_staged_xattr(&self, to: &File, name: &str, value: Option<&[u8]>) -> Result<()> {
         match value {
-            Some(value) => self.attributes.write_attribute(to, (name, value), XattrMode::Set),
+            Some(value) => self.attributes.write_xattr_without_accounting(to, (name, value), XattrMode::Set),
             None => os::xattr_remove(to, name).map(drop),
         }
     }
 
     /// Copies a changed attribute of a key to its staged values. A writer's change to its own staged value is not copied.
-    pub(super) fn share_attribute(
+    pub(super) fn copy_xattr_to_staged_values(
         &self,
         who: Caller,
         id: NodeId,
@@ -56,23 +56,23 @@ impl AttributeEditor {
         value: Option<&[u8]>,
     ) -> Result<()> {
         stall!("xattr.share");
-        if self.view.unpublished(who, id).is_some() {
+        if self.view.staged_write_seen_by_caller(who, id).is_some() {
             return Ok(());
         }
         self.view.writes_under_name_of(id).iter().try_for_each(|other| {
-            other.integrity.set_own_attribute(name, false);
-            self.copy_attribute(other.file.ignoring_data(), name, value)
+            other.integrity.note_xattr_changed_by_writer(name, false);
+            self.set_or_remove_staged_xattr(other.file.file_without_waiting(), name, value)
         })
     }
 
     /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
-    pub(super) fn share_permissions(&self, who: Caller, id: NodeId) -> Result<()> {
+    pub(super) fn copy_permissions_to_values_of_name(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not notice a change of the ACL, so clear its cached read permission here.
         self.lifetimes.set_known_reader(id, None);
-        let own = self.view.unpublished(who, id);
+        let own = self.view.staged_write_seen_by_caller(who, id);
         let written = self.view.writes_under_name_of(own.as_ref().map_or(id, |own| own.node));
         let Some(from) = (own.is_some() || !written.is_empty())
-            .then(|| self.view.attributes(who, id))
+            .then(|| self.view.file_with_xattrs(who, id))
             .transpose()?
             .flatten()
         else {
@@ -80,13 +80,19 @@ impl AttributeEditor {
         };
         let set = SetAttr::guard_of(&os::stat(&*from)?);
         let has_acls = self.disk.has_acls();
-        let acl = if has_acls { os::xattr_get(&*from, KEPT_ACCESS, MAX_VALUE_BYTES)? } else { None };
-        let files = written.iter().map(|other| other.file.ignoring_data());
+        let acl = if has_acls {
+            os::xattr_get(&*from, STORED_ACCESS_ACL_XATTR, MAX_XATTR_VALUE_BYTES)?
+        } else {
+            None
+        };
+        let files = written.iter().map(|other| other.file.file_without_waiting());
         for other in files.filter(|other| !Arc::ptr_eq(other, &from)) {
             attributes::apply(&**other, &set)?;
-            has_acls.then(|| self.copy_attribute(other, KEPT_ACCESS, acl.as_deref())).transpose()?;
+            has_acls
+                .then(|| self.set_or_remove_staged_xattr(other, STORED_ACCESS_ACL_XATTR, acl.as_deref()))
+                .transpose()?;
         }
-        let Some(at) = own.map(|own| own.place()) else { return Ok(()) };
+        let Some(at) = own.map(|own| own.target_name()) else { return Ok(()) };
         // A value that replaces the key meanwhile may have inherited the old permissions.
         let mut changed = None;
         while let Some(key) = self.records.child(at.dir, &at.name).filter(|key| changed != Some(*key)) {
@@ -100,13 +106,15 @@ impl AttributeEditor {
     /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
     fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
         let shared = self.attributes.set_attr(key, set).and_then(|()| match acl {
-            Some(acl) => self.attributes.set_key_attribute(key, (KEPT_ACCESS, acl), XattrMode::Set),
-            None if self.disk.has_acls() => {
-                self.attributes.change_attributes(key, |file| os::xattr_remove(file, KEPT_ACCESS).map(drop))
+            Some(acl) => {
+                self.attributes.lock_record_and_set_xattr(key, (STORED_ACCESS_ACL_XATTR, acl), XattrMode::Set)
             }
+            None if self.disk.has_acls() => self.attributes.change_record_and_recount(key, |file| {
+                os::xattr_remove(file, STORED_ACCESS_ACL_XATTR).map(drop)
+            }),
             None => Ok(()),
         });
-        self.cache.forget_attributes(key);
+        self.cache.invalidate_attributes(key);
         shared.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })
     }
 }

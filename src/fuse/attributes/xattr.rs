@@ -29,38 +29,38 @@ use std::sync::Arc;
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
 use super::AttributeEditor;
-use super::setattr::UNCHANGED;
-use crate::control::stand_in::Attribute;
+use super::setattr::EMPTY_SETATTR;
+use crate::control::stand_in::XattrKind;
 use crate::error::{Error, Kind, Result};
-use crate::format::layout::GROUP_DIRECTORIES;
-use crate::fuse::Inode;
-use crate::fuse::access::permissions::KEPT_DEFAULT;
+use crate::format::layout::GROUP_DIRECTORIES_XATTR;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::access::permissions::STORED_DEFAULT_ACL_XATTR;
 use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
-use crate::fuse::node_view::subject::{KEPT_ACCESS, MAX_VALUE_BYTES, Subject};
+use crate::fuse::node_view::subject::{MAX_XATTR_VALUE_BYTES, RequestTargetFile, STORED_ACCESS_ACL_XATTR};
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::scheduler::schedule::Plan;
+use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::key::Epoch;
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
-use crate::store::attributes::change::PIN;
+use crate::store::attributes::change::CLIENT_PIN_XATTR;
 use crate::store::lifetimes::ttl;
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
 use crate::store::{NodeId, ROOT, SetAttr};
 
-const TTL: &str = "user.fencefs.ttl";
-const RETAIN: &str = "user.fencefs.retain";
+const TTL_XATTR: &str = "user.fencefs.ttl";
+const RETAIN_XATTR: &str = "user.fencefs.retain";
 const ACL_ACCESS: &str = "system.posix_acl_access";
 const ACL_DEFAULT: &str = "system.posix_acl_default";
 
 /// Classifies an attribute for `control/stand_in.rs`, which says what a stand-in does with each kind.
-pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> Attribute {
+pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> XattrKind {
     match name.to_str().unwrap_or_default() {
-        PIN => Attribute::Pin,
-        RETAIN => Attribute::Retention,
-        "user.fencefs.epoch" => Attribute::Epoch,
-        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES | GROUP_DIRECTORIES => Attribute::Setting,
-        _ => Attribute::Other,
+        CLIENT_PIN_XATTR => XattrKind::Pin,
+        RETAIN_XATTR => XattrKind::Retention,
+        "user.fencefs.epoch" => XattrKind::Epoch,
+        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES | GROUP_DIRECTORIES_XATTR => XattrKind::Setting,
+        _ => XattrKind::Other,
     }
 }
 
@@ -76,7 +76,7 @@ fn is_reserved_name(name: &str) -> bool {
     name == "user.fencefs" || name.starts_with("user.fencefs.")
 }
 
-fn parse_switch(name: &str, value: &[u8]) -> Result<bool> {
+fn parse_boolean_xattr(name: &str, value: &[u8]) -> Result<bool> {
     match value {
         b"1" => Ok(true),
         b"0" => Ok(false),
@@ -105,7 +105,7 @@ impl AttributeEditor {
             Ok(v) => reply.data(&v),
             Err(e) => reply.error(errno(&e)),
         };
-        let Inode::Node(id) = self.inodes.inode(ino) else {
+        let NodeOrVirtualInode::Node(id) = self.inodes.classify_number(ino) else {
             return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(no_such_attribute));
         };
         let name = name.map(Box::<[u8]>::from);
@@ -117,7 +117,7 @@ impl AttributeEditor {
             self,
             who,
             id,
-            Plan { waits: true, ..Plan::READ },
+            SchedulingPlan { waits: true, ..SchedulingPlan::READ },
             reply,
             run,
             answer,
@@ -136,7 +136,9 @@ impl AttributeEditor {
             Ok(id) => id,
             Err(e) => return reply.answer(Err(e)),
         };
-        let run = move |editor: &Arc<Self>, _: &_| editor.change_key(who, id, |id| change(editor, id));
+        let run = move |editor: &Arc<Self>, _: &_| {
+            editor.apply_to_current_value_of_key(who, id, |id| change(editor, id))
+        };
         let answer = move |editor: &Arc<Self>, reply: ReplyEmpty, done: Result<()>| {
             reply.answer(done.inspect(|()| editor.tickets.end_retry(who)));
         };
@@ -144,7 +146,7 @@ impl AttributeEditor {
             self,
             who,
             id,
-            Plan::change(self.reader.is_cold(id)),
+            SchedulingPlan::for_change(self.reader.is_change_likely_to_block(id)),
             reply,
             run,
             answer,
@@ -158,34 +160,40 @@ impl AttributeEditor {
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
         let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
-        let file = || self.view.attributes(who, id)?.ok_or_else(no_such_attribute);
-        let kept = |name| os::xattr_get(&*file()?, name, MAX_VALUE_BYTES)?.ok_or_else(no_such_attribute);
+        let file = || self.view.file_with_xattrs(who, id)?.ok_or_else(no_such_attribute);
+        let kept =
+            |name| os::xattr_get(&*file()?, name, MAX_XATTR_VALUE_BYTES)?.ok_or_else(no_such_attribute);
         let text = match name {
-            ACL_ACCESS if self.disk.has_acls() => return kept(KEPT_ACCESS),
-            ACL_DEFAULT if self.disk.has_acls() => return kept(KEPT_DEFAULT),
+            ACL_ACCESS if self.disk.has_acls() => return kept(STORED_ACCESS_ACL_XATTR),
+            ACL_DEFAULT if self.disk.has_acls() => return kept(STORED_DEFAULT_ACL_XATTR),
             _ if name.starts_with("user.") && !is_reserved_name(name) => return kept(name),
             KEEP_DIRECTORIES if self.records.is_tenant_dir(id) => {
-                u8::from(self.attributes.keeps_directories(id)?).to_string()
+                u8::from(self.attributes.removals_keep_directories(id)?).to_string()
             }
-            GROUP_DIRECTORIES if self.records.is_tenant_dir(id) => {
-                return self.access.group_directories(id);
+            GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
+                return self.access.group_directories_xattr(id);
             }
             _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute()),
-            TTL if !self.records.is_directory(id) => {
+            TTL_XATTR if !self.records.is_directory(id) => {
                 ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute)?.to_string()
             }
-            PIN => self.tree.identity(id).map(|_| u8::from(self.records.is_pinned(id)))?.to_string(),
-            RETAIN => self.retention(who, id)?.ok_or_else(no_such_attribute)?.to_string(),
-            "user.fencefs.digest" => self.tree.identity(id)?.digest.to_string(),
-            "user.fencefs.tenant" => self.tree.identity(id)?.tenant.to_string(),
+            CLIENT_PIN_XATTR => self
+                .tree
+                .tenant_key_and_record_location(id)
+                .map(|_| u8::from(self.records.is_pinned(id)))?
+                .to_string(),
+            RETAIN_XATTR => self.retention_seconds_left(who, id)?.ok_or_else(no_such_attribute)?.to_string(),
+            "user.fencefs.digest" => self.tree.tenant_key_and_record_location(id)?.digest.to_string(),
+            "user.fencefs.tenant" => self.tree.tenant_key_and_record_location(id)?.tenant.to_string(),
             "user.fencefs.epoch" => self
                 .tree
-                .identity(id)
-                .map(|it| self.root.storage().shown_epoch(&it.tenant, it.epoch))?
+                .tenant_key_and_record_location(id)
+                .map(|it| self.root.storage().epoch_shown_to_programs(&it.tenant, it.epoch))?
                 .to_string(),
-            "user.fencefs.path" => {
-                self.tree.identity(id).map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?
-            }
+            "user.fencefs.path" => self
+                .tree
+                .tenant_key_and_record_location(id)
+                .map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?,
             _ => return Err(no_such_attribute()),
         };
         Ok(text.into_bytes())
@@ -193,11 +201,11 @@ impl AttributeEditor {
 
     /// The names of the user's attributes and of ACLs, each ended by a NUL.
     fn xattr_names(&self, who: Caller, id: NodeId) -> Result<Vec<u8>> {
-        let Some(file) = self.view.attributes(who, id)? else { return Ok(Vec::new()) };
+        let Some(file) = self.view.file_with_xattrs(who, id)? else { return Ok(Vec::new()) };
         let names = os::xattr_list(&*file)?;
         let shown = names.iter().filter_map(|name| match name.as_str() {
-            KEPT_ACCESS => Some(ACL_ACCESS),
-            KEPT_DEFAULT => Some(ACL_DEFAULT),
+            STORED_ACCESS_ACL_XATTR => Some(ACL_ACCESS),
+            STORED_DEFAULT_ACL_XATTR => Some(ACL_DEFAULT),
             name => (name.starts_with("user.") && !is_reserved_name(name)).then_some(name),
         });
         Ok(shown.flat_map(|name| name.bytes().chain([0])).collect())
@@ -211,7 +219,7 @@ impl AttributeEditor {
         value: &[u8],
         flags: i32,
     ) -> Result<()> {
-        let subject = self.view.subject_to_change(who, id)?;
+        let subject = self.view.target_file_to_change(who, id)?;
         let name = std::str::from_utf8(name)
             .map_err(|_| Error::new(Kind::Invalid, "attribute names must be UTF-8"))?;
         let mode = match flags {
@@ -221,64 +229,71 @@ impl AttributeEditor {
         };
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
-            KEEP_DIRECTORIES => self.attributes.set_keeps_directories(id, parse_switch(name, value)?),
-            GROUP_DIRECTORIES if self.records.is_tenant_dir(id) => {
-                self.access.set_group_directories(id, value)
+            KEEP_DIRECTORIES => {
+                self.attributes.set_removals_keep_directories(id, parse_boolean_xattr(name, value)?)
             }
-            "user.fencefs.epoch" => self.expect_epoch(id, subject, value),
-            PIN => {
-                let pinned = parse_switch(name, value)?;
+            GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
+                self.access.set_group_directories_xattr(id, value)
+            }
+            "user.fencefs.epoch" => self.set_writers_expected_epoch(id, subject, value),
+            CLIENT_PIN_XATTR => {
+                let pinned = parse_boolean_xattr(name, value)?;
                 // Remove the staged values' own pins first. Otherwise their publication would undo this change.
-                self.share_attribute(who, id, PIN, None)?;
-                let Subject::Staged(writing) = subject else {
+                self.copy_xattr_to_staged_values(who, id, CLIENT_PIN_XATTR, None)?;
+                let RequestTargetFile::Staged(writing) = subject else {
                     return self.attributes.set_pinned(id, pinned);
                 };
-                writing.integrity.set_own_attribute(PIN, true);
+                writing.integrity.note_xattr_changed_by_writer(CLIENT_PIN_XATTR, true);
                 if !pinned {
                     self.set_retention(who, id, 0)?;
                 }
-                let staged = writing.unless_published(|staged| staged.pinned = pinned);
+                let staged = writing.change_unless_published(|staged| staged.pinned = pinned);
                 staged.map_or_else(|| self.attributes.set_pinned(writing.node, pinned), Ok)
             }
-            RETAIN => self.set_retention(who, id, parse_seconds(name, value)?),
-            TTL => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
+            RETAIN_XATTR => self.set_retention(who, id, parse_seconds(name, value)?),
+            TTL_XATTR => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
             _ if is_reserved_name(name) => Err(read_only_attribute()),
             _ if name.starts_with("user.") => {
                 self.write_stored_xattr(id, subject, name, value, mode)?;
-                self.share_attribute(who, id, name, Some(value))
+                self.copy_xattr_to_staged_values(who, id, name, Some(value))
             }
             _ => Err(Error::new(Kind::Unsupported, "only user.* attributes and ACLs are supported")),
         }
     }
 
     pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
-        let subject = self.view.subject_to_change(who, id)?;
+        let subject = self.view.target_file_to_change(who, id)?;
         let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
         let remove = |subject, name| {
             self.remove_stored_xattr(id, subject, name)?.then_some(()).ok_or_else(no_such_attribute)
         };
         match name {
-            ACL_ACCESS => remove(subject, KEPT_ACCESS).and_then(|()| self.share_permissions(who, id)),
-            ACL_DEFAULT => remove(subject, KEPT_DEFAULT),
-            RETAIN => self
-                .retention(who, id)?
+            ACL_ACCESS => remove(subject, STORED_ACCESS_ACL_XATTR)
+                .and_then(|()| self.copy_permissions_to_values_of_name(who, id)),
+            ACL_DEFAULT => remove(subject, STORED_DEFAULT_ACL_XATTR),
+            RETAIN_XATTR => self
+                .retention_seconds_left(who, id)?
                 .ok_or_else(no_such_attribute)
                 .and_then(|_| self.set_retention(who, id, 0)),
-            TTL => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(no_such_attribute),
+            TTL_XATTR => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(no_such_attribute),
             _ if is_reserved_name(name) => Err(read_only_attribute()),
             _ if name.starts_with("user.") => {
-                remove(subject, name).and_then(|()| self.share_attribute(who, id, name, None))
+                remove(subject, name).and_then(|()| self.copy_xattr_to_staged_values(who, id, name, None))
             }
             _ => Err(no_such_attribute()),
         }
     }
 
     /// Runs `change` on a key's record while a lease keeps removals waiting. `None` if the node has no record.
-    fn change_record<T>(&self, id: NodeId, change: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+    fn change_record_under_lease<T>(
+        &self,
+        id: NodeId,
+        change: impl FnOnce() -> Result<T>,
+    ) -> Result<Option<T>> {
         if self.is_root_or_tenant_dir(id) {
             return Ok(None);
         }
-        self.mover.migrate(id)?;
+        self.mover.copy_attached_value_into_store(id)?;
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         change().map(Some)
@@ -287,77 +302,97 @@ impl AttributeEditor {
     fn write_stored_xattr(
         &self,
         id: NodeId,
-        subject: Subject,
+        subject: RequestTargetFile,
         name: &str,
         value: &[u8],
         mode: XattrMode,
     ) -> Result<()> {
         let write = |file: &_| {
             // Keep room for the record's own metadata. The attribute's space is counted when the file is published.
-            self.writer.hold_room_for_record(id, file)?;
-            self.attributes.write_attribute(file, (name, value), mode)
+            self.writer.reserve_xattr_room_for_metadata(id, file)?;
+            self.attributes.write_xattr_without_accounting(file, (name, value), mode)
         };
-        subject.change_attribute(name, write).unwrap_or_else(|| {
-            let written =
-                self.change_record(id, || self.attributes.set_key_attribute(id, (name, value), mode))?;
+        subject.change_xattr(name, write).unwrap_or_else(|| {
+            let written = self.change_record_under_lease(id, || {
+                self.attributes.lock_record_and_set_xattr(id, (name, value), mode)
+            })?;
             let why = "the root and tenant directories cannot have user attributes";
             written.ok_or_else(|| Error::new(Kind::Unsupported, why))
         })
     }
 
     /// Removes an attribute, and returns whether it existed.
-    fn remove_stored_xattr(&self, id: NodeId, subject: Subject, name: &str) -> Result<bool> {
-        let of_record = || self.attributes.change_attributes(id, |file| os::xattr_remove(file, name));
-        match subject.change_attribute(name, |file| os::xattr_remove(file, name)) {
+    fn remove_stored_xattr(&self, id: NodeId, subject: RequestTargetFile, name: &str) -> Result<bool> {
+        let of_record = || self.attributes.change_record_and_recount(id, |file| os::xattr_remove(file, name));
+        match subject.change_xattr(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
-            None => Ok(self.change_record(id, of_record)? == Some(true)),
+            None => Ok(self.change_record_under_lease(id, of_record)? == Some(true)),
         }
     }
 
-    fn set_acl(&self, who: Caller, id: NodeId, subject: Subject, name: &str, acl: &Acl) -> Result<()> {
+    fn set_acl(
+        &self,
+        who: Caller,
+        id: NodeId,
+        subject: RequestTargetFile,
+        name: &str,
+        acl: &Acl,
+    ) -> Result<()> {
         if !self.is_root_or_tenant_dir(id) {
-            self.disk.note_acls();
+            self.disk.mark_store_as_having_acls();
         }
         match name {
             ACL_DEFAULT => {
-                return self.write_stored_xattr(id, subject, KEPT_DEFAULT, &acl.encode(), XattrMode::Set);
+                return self.write_stored_xattr(
+                    id,
+                    subject,
+                    STORED_DEFAULT_ACL_XATTR,
+                    &acl.encode(),
+                    XattrMode::Set,
+                );
             }
             _ if acl.is_trivial() && !self.is_root_or_tenant_dir(id) => {
-                self.remove_stored_xattr(id, subject, KEPT_ACCESS)?;
+                self.remove_stored_xattr(id, subject, STORED_ACCESS_ACL_XATTR)?;
             }
-            _ => self.write_stored_xattr(id, subject, KEPT_ACCESS, &acl.encode(), XattrMode::Set)?,
+            _ => {
+                self.write_stored_xattr(id, subject, STORED_ACCESS_ACL_XATTR, &acl.encode(), XattrMode::Set)?
+            }
         }
         // The mode's permission bits must mirror the ACL's entries for the owner, the mask and others.
-        let attr = os::stat(&*self.view.attributes(who, id)?.ok_or_else(Error::no_key)?)?;
+        let attr = os::stat(&*self.view.file_with_xattrs(who, id)?.ok_or_else(Error::no_key)?)?;
         let mode = set_id::mode_after_acl_change(who, attr.mode, attr.gid) & 0o7000 | acl.to_mode_bits();
-        self.set_attributes(who, id, &SetAttr { mode: Some(mode), ..UNCHANGED })
+        self.set_owner_mode_and_times(who, id, &SetAttr { mode: Some(mode), ..EMPTY_SETATTR })
     }
 
     /// Sets a key's own time to live, or with 0 goes back to its tenant's. Returns whether the key had its own before.
-    fn set_ttl(&self, who: Caller, id: NodeId, subject: Subject, seconds: u64) -> Result<bool> {
+    fn set_ttl(&self, who: Caller, id: NodeId, subject: RequestTargetFile, seconds: u64) -> Result<bool> {
         let seconds = Some(seconds).filter(|seconds| *seconds > 0);
-        let had = subject.change_attribute(TTL, |file| self.lifetimes.set_ttl_of(file, seconds));
+        let had = subject
+            .change_xattr(TTL_XATTR, |file| self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds));
         let had = had.unwrap_or_else(|| self.attributes.set_ttl(id, seconds))?;
         let text = seconds.map(|seconds| seconds.to_string());
-        self.share_attribute(who, id, TTL, text.as_deref().map(str::as_bytes)).map(|()| had)
+        self.copy_xattr_to_staged_values(who, id, TTL_XATTR, text.as_deref().map(str::as_bytes)).map(|()| had)
     }
 
     /// Notes the epoch in which a writer began its work. Its close fails if a removal has changed the tenant's epoch since.
-    fn expect_epoch(&self, id: NodeId, subject: Subject, value: &[u8]) -> Result<()> {
+    fn set_writers_expected_epoch(&self, id: NodeId, subject: RequestTargetFile, value: &[u8]) -> Result<()> {
         let epoch = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok()).map(Epoch);
         let epoch =
             epoch.ok_or_else(|| Error::new(Kind::Invalid, "user.fencefs.epoch must be a decimal number"))?;
         match subject {
-            Subject::Staged(writing)
-                if writing.unless_published(|staged| staged.expect_epoch(epoch)).is_some() =>
+            RequestTargetFile::Staged(writing)
+                if writing.change_unless_published(|staged| staged.expect_epoch(epoch)).is_some() =>
             {
                 Ok(())
             }
-            Subject::Staged(writing) => self.tree.require_epoch(&writing.tenant_epoch, epoch),
+            RequestTargetFile::Staged(writing) => self.tree.require_epoch(&writing.tenant_epoch, epoch),
             // An in-place edit is visible at once, so the epoch is checked now, before the first write.
             _ => {
-                let open =
-                    self.opens.node(id).filter(|open| open.is_written()).ok_or_else(read_only_attribute)?;
+                let open = self
+                    .opens
+                    .open_inode_of(id)
+                    .filter(|open| open.has_writers())
+                    .ok_or_else(read_only_attribute)?;
                 self.tree.require_epoch(&open.tenant_epoch, epoch)
             }
         }

@@ -11,26 +11,26 @@ use fuser::{FileHandle, ReplyEmpty};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::inodes::unfinished::UnfinishedPutState;
 use crate::fuse::kernel_cache::{KernelCache, StaleEntry};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::{Handle, NO_FLUSH_BIT, OpenFileTable};
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::scheduler::RequestScheduler;
-use crate::fuse::scheduler::schedule::{Plan, Scheduled};
-use crate::fuse::writes::state::{Action, ContentSample, Event, Flush, Write};
+use crate::fuse::scheduler::schedule::{Scheduled, SchedulingPlan};
+use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, WriteEvent, WriteState};
 use crate::os::{self, Attr};
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::editing::ValueEditor;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// Serves the closes of the values' descriptors.
 pub(super) struct FileCloser {
@@ -46,7 +46,7 @@ pub(super) struct FileCloser {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
+    horizon: Arc<SyncHorizon>,
 }
 
 impl Scheduled for FileCloser {
@@ -92,39 +92,49 @@ impl FileCloser {
             // What was written for an earlier daemon was not published, and its writer must know.
             Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
         };
-        if let Err(e) = handle.admitted() {
+        if let Err(e) = handle.check_not_cancelled_by_removal() {
             // Discard on the pool, since a publication that is about to fail as well may hold the value's lock.
             let closer = Arc::clone(self);
-            return self.workers.run_as(Work::Free, move || {
+            return self.workers.run_as(PoolJobKind::Free, move || {
                 handle.writing.iter().for_each(|writing| closer.publisher.discard(writing));
                 reply.error(errno(&e));
             });
         }
-        if let Some(Err(e)) = handle.edited().map(|id| self.editor.closes_edit(id, handle.file.awaited())) {
+        if let Some(Err(e)) = handle
+            .node_edited_in_place()
+            .map(|id| self.editor.enforce_limits_at_edit_close(id, handle.file.file_after_write_blocking()))
+        {
             log::info!("an edit in place failed at its close: {e}");
-            self.publisher.note_put_edited(handle.open.node, Put::interrupted);
+            self.publisher
+                .note_put_edited_in_place(handle.open.node, UnfinishedPutState::after_writer_lost_its_file);
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
-            handle.edits.inspect(|id| self.publisher.note_put_edited(*id, Put::closed));
+            handle.edits.inspect(|id| {
+                self.publisher.note_put_edited_in_place(*id, UnfinishedPutState::after_successful_close)
+            });
             if handle.edits.is_some() && self.publisher.always_syncs() {
                 let attributes = Arc::clone(&self.attributes);
                 return self.workers.run(move || {
-                    reply.answer(attributes.sync_value(handle.open.node, handle.file.awaited(), false))
+                    reply.answer(attributes.sync_value(
+                        handle.open.node,
+                        handle.file.file_after_write_blocking(),
+                        false,
+                    ))
                 });
             }
             return reply.ok();
         };
         let value = Arc::clone(&writing);
         let attr = writing.attr();
-        let after = self.scheduler.closing_beside(&writing);
-        let frees_room = writing.integrity.is_doomed() && !self.disk.has_ample_room();
-        let is_slow = frees_room || self.closes_slowly(&handle, Some(attr));
+        let after = self.scheduler.other_closing_writes_of_key(&writing);
+        let frees_room = writing.integrity.has_failed() && !self.disk.has_ample_room();
+        let is_slow = frees_room || self.may_close_slowly(&handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
-            let refusal = closer.refusal_for_heir(who, &writing, &attr);
+            let refusal = closer.error_for_close_of_inherited_fd(who, &writing, &attr);
             let flushed = closer.flush_write(who, handle.opened_by, &writing, &attr);
             if frees_room {
-                writing.staged.lock().free_lost_room();
+                writing.staged.lock().truncate_if_failed_for_space();
             }
             Ok((flushed?, refusal))
         };
@@ -136,35 +146,48 @@ impl FileCloser {
                 closer.publisher.note_put_closed(&value, attr.size_bytes);
                 let later = Arc::clone(closer);
                 let answer = move || {
-                    later.cache.after_catching_up(
+                    later.cache.run_after_links_and_backlog_invalidated(
                         &value.tenant_epoch,
                         Vec::new(),
                         Box::new(move || reply.ok()),
                     )
                 };
-                closer.cache.after_forgetting(stale, answer);
+                closer.cache.run_after_entry_invalidated(stale, answer);
             }
             Err(e) => {
                 log::info!("a value was not published: {e}");
-                closer.publisher.fail(&value, &e);
+                closer.publisher.discard_with_error(&value, &e);
                 reply.error(errno(&e));
             }
         };
-        let work = if frees_room { Work::Free } else { Work::Change };
-        self.scheduler.schedule(self, Plan { after, work, ..Plan::change(is_slow) }, reply, run, answer);
+        let work = if frees_room { PoolJobKind::Free } else { PoolJobKind::Change };
+        self.scheduler.schedule(
+            self,
+            SchedulingPlan { after, work, ..SchedulingPlan::for_change(is_slow) },
+            reply,
+            run,
+            answer,
+        );
     }
 
     /// The error for a closer that has only inherited the descriptor, if the staged value cannot be published as it is.
     /// Such a close publishes nothing, but in `cat big > key` under dash it is the only close whose result is checked.
-    fn refusal_for_heir(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> Option<Error> {
-        let process = self.opens.processes.of(who);
-        if writing.state(|w| w.is_opener(process) || w.is_deferred() || !w.is_staged_under_name()) {
+    fn error_for_close_of_inherited_fd(
+        &self,
+        who: Caller,
+        writing: &PendingWrite,
+        attr: &Attr,
+    ) -> Option<Error> {
+        let process = self.opens.processes.verified_process(who);
+        if writing
+            .state(|w| w.is_opener(process) || w.is_closed_awaiting_rename() || !w.is_staged_under_name())
+        {
             return None;
         }
-        if attr.size_bytes == 0 || writing.integrity.is_doomed() {
-            return writing.integrity.check_whole().err();
+        if attr.size_bytes == 0 || writing.integrity.has_failed() {
+            return writing.integrity.require_no_data_lost().err();
         }
-        let at = writing.place();
+        let at = writing.target_name();
         self.writer.admission_error(
             &writing.tenant_epoch,
             writing.node,
@@ -181,12 +204,13 @@ impl FileCloser {
         writing: &Arc<PendingWrite>,
         attr: &Attr,
     ) -> Result<StaleEntry> {
-        if writing.state(Write::is_staged_under_name)
-            && writing.step(Event::Flushed(self.flush_facts(who, opened_by, writing, attr)))
-                == Action::Publish
+        if writing.state(WriteState::is_staged_under_name)
+            && writing
+                .apply_event(WriteEvent::Flushed(self.gather_flush_state(who, opened_by, writing, attr)))
+                == WriteAction::Publish
         {
             writing.staged.lock().closed_bytes = Some(attr.size_bytes);
-            return if self.publisher.defer(writing, attr)? {
+            return if self.publisher.try_defer_until_rename(writing, attr)? {
                 Ok(None)
             } else {
                 self.publisher.publish(writing, true)
@@ -195,42 +219,50 @@ impl FileCloser {
         if writing.is_staged() {
             return Ok(None);
         }
-        writing.integrity.check_whole()?;
+        writing.integrity.require_no_data_lost()?;
         // Writes since the publication changed the value in place. The close must make them durable too.
         if self.publisher.always_syncs() {
-            self.attributes.sync_value(writing.node, writing.file.awaited(), false)?;
+            self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)?;
         }
         // If an fsync published the value, it may not have waited for the kernel to forget the old entry.
-        Ok(Some(writing.place()).filter(|at| self.cache.is_stale(at.dir, &at.name)))
+        Ok(Some(writing.target_name()).filter(|at| self.cache.is_entry_invalidation_queued(at.dir, &at.name)))
     }
 
-    fn flush_facts(&self, who: Caller, opened_by: u32, writing: &PendingWrite, attr: &Attr) -> Flush {
-        let process = self.opens.processes.of(who);
-        let closer = self.opens.processes.closer(who);
+    fn gather_flush_state(
+        &self,
+        who: Caller,
+        opened_by: u32,
+        writing: &PendingWrite,
+        attr: &Attr,
+    ) -> FlushFacts {
+        let process = self.opens.processes.verified_process(who);
+        let closer = self.opens.processes.closing_process_state(who);
         let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
         if may_redirect {
             // An io_uring may still hold the file.
-            writing.watch_exit(process);
+            writing.watch_opener_exit(process);
         }
         let signal = closer.signal();
-        let has_failed_call = writing.integrity.has_failed_call();
+        let has_failed_call = writing.integrity.has_failed_or_was_refused_space();
         let program =
-            (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.place().name));
+            (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.target_name().name));
         let program = program.flatten();
-        let content = ContentSample::from(attr);
-        Flush { process, opened_by, signal, program, content, has_failed_call }
+        let content = SizeAndMtimeSample::from(attr);
+        FlushFacts { process, opened_by, signal, program, content, has_failed_call }
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.
-    fn closes_slowly(&self, handle: &Handle, attr: Option<Attr>) -> bool {
-        let attr = || attr.unwrap_or_else(|| os::stat(&**handle.file.awaited()).unwrap_or_default());
+    fn may_close_slowly(&self, handle: &Handle, attr: Option<Attr>) -> bool {
+        let attr = || {
+            attr.unwrap_or_else(|| os::stat(&**handle.file.file_after_write_blocking()).unwrap_or_default())
+        };
         let checksum = handle.writing.as_ref().and_then(|writing| writing.checksum.as_ref());
         let is_read_back =
             |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
         let publishes_slowly = |writing: &PendingWrite| {
             writing.state(|write| write.is_synced)
                 || self.quotas.must_evict_for(attr().allocated_bytes())
-                || self.horizon.is_behind_horizon(writing.begun)
+                || self.horizon.predicts_sync_before_publishing(writing.begun)
         };
         self.publisher.always_syncs()
             || self.reader.keeps_checksums() && is_read_back(attr().size_bytes)
@@ -241,7 +273,9 @@ impl FileCloser {
     pub(super) fn release_file(self: &Arc<Self>, fh: FileHandle, reply: ReplyEmpty) {
         stall!("close.last");
         let closer = Arc::clone(self);
-        self.release_handle(fh.0, move |stale| closer.cache.after_forgetting(stale, move || reply.ok()));
+        self.release_handle(fh.0, move |stale| {
+            closer.cache.run_after_entry_invalidated(stale, move || reply.ok())
+        });
     }
 
     /// Ends a handle, and then tells `done` which entry the kernel must forget.
@@ -252,37 +286,44 @@ impl FileCloser {
     ) {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
         // Only the last close of a value that no FLUSH has decided depends on its content.
-        let is_undecided = |write: &Write| write.is_staged() && !write.is_deferred();
+        let is_undecided = |write: &WriteState| write.is_staged() && !write.is_closed_awaiting_rename();
         let undecided = handle.writing.as_ref().filter(|writing| writing.state(is_undecided));
         let attr = undecided.map(|writing| writing.attr());
         let release = |writing: &Arc<PendingWrite>| {
             writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
         };
-        let action = handle.writing.as_ref().map_or(Action::Nothing, release);
-        if let Some(writing) = handle.writing.clone().filter(|_| action == Action::Keep) {
-            self.publisher.keep_released(&writing, handle);
+        let action = handle.writing.as_ref().map_or(WriteAction::Nothing, release);
+        if let Some(writing) = handle.writing.clone().filter(|_| action == WriteAction::Keep) {
+            self.publisher.keep_released_deferred_handle(&writing, handle);
             return done(None);
         }
-        if action == Action::Nothing && handle.edits.is_none() {
-            self.publisher.leave(&handle.open);
+        if action == WriteAction::Nothing && handle.edits.is_none() {
+            self.publisher.end_inode_open(&handle.open);
             return done(None);
         }
-        let is_slow = self.closes_slowly(&handle, attr);
-        if let Some(writing) =
-            handle.writing.clone().filter(|_| action == Action::Publish && !handle.replaces())
+        let is_slow = self.may_close_slowly(&handle, attr);
+        if let Some(writing) = handle
+            .writing
+            .clone()
+            .filter(|_| action == WriteAction::Publish && !handle.is_overwriting_through_old_inode())
         {
             let value = Arc::clone(&writing);
             let run = move |closer: &Arc<Self>, _: &_| closer.publisher.publish(&value, false);
-            let plan = Plan { waits: false, ..Plan::change(is_slow) };
+            let plan = SchedulingPlan { waits: false, ..SchedulingPlan::for_change(is_slow) };
             return self.scheduler.schedule(self, plan, handle, run, move |closer, handle, published| {
-                done(closer.publisher.end_write(&writing, Some(&handle.open), published))
+                done(closer.publisher.clean_up_after_last_close(&writing, Some(&handle.open), published))
             });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
-        let is_slow = is_slow || action == Action::Publish || !self.disk.has_ample_room();
-        let work = if action == Action::Publish { Work::Change } else { Work::Free };
+        let is_slow = is_slow || action == WriteAction::Publish || !self.disk.has_ample_room();
+        let work = if action == WriteAction::Publish { PoolJobKind::Change } else { PoolJobKind::Free };
         let closer = Arc::clone(self);
-        let finish = move || closer.workers.pace().of(|| done(closer.publisher.finish(&handle, action)));
+        let finish = move || {
+            closer
+                .workers
+                .disk_wait_history()
+                .of(|| done(closer.publisher.finish_write_at_release(&handle, action)))
+        };
         if is_slow || !self.workers.may_change_on_event_loop() {
             self.workers.run_as(work, finish)
         } else {

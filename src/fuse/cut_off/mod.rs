@@ -22,19 +22,19 @@ use std::time::Duration;
 use fuser::{FileAttr, Generation, INodeNo};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
-use crate::channels::threads::{CUT_OFF, HELD_THREADS};
+use crate::channels::threads::{DESCRIPTOR_CUT_OFF_THREAD, HELD_THREADS};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::table::OpenFileTable;
-use crate::fuse::reply::negative;
+use crate::fuse::reply::negative_entry_attr;
 use crate::key::RESERVED;
 use crate::os;
 use crate::os::device::Number;
 use crate::store::NodeId;
 use crate::store::open_writes::StagedState;
-use crate::store::survivors::Survivors;
+use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
 use crate::store::tree::KeyTree;
 use crate::store::write_watch::WriteWatch;
@@ -42,14 +42,14 @@ use crate::sync::Mutex;
 use crate::workers::pool::Pool;
 
 /// The attribute that the kernel asks for before a write.
-pub(super) const CAPABILITY: &str = "security.capability";
+pub(super) const CAPABILITY_XATTR: &str = "security.capability";
 /// How many inodes are cut off at once. Each needs a thread, which waits for the inode's current write.
-const MOST_CUT_OFFS: usize = 16;
+const MAX_CONCURRENT_REVOCATIONS: usize = 16;
 /// The pause after an attempt that failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum CutOffMethod {
+enum RevocationMethod {
     RefuseWrites,
     Revoke,
 }
@@ -57,32 +57,32 @@ enum CutOffMethod {
 /// The inode that an alias names, and what the system call on the alias does to that inode.
 #[derive(Debug, Clone, Copy)]
 enum AliasTarget {
-    Node(NodeId, CutOffMethod),
+    Node(NodeId, RevocationMethod),
     /// An inode that an earlier daemon gave to the kernel. It is revoked.
     Earlier(INodeNo),
 }
 
 /// The aliases that exist, and the threads that make the system calls on them.
-struct Aliases {
+struct InodeAliasTable {
     by_name: Mutex<HashMap<Box<[u8]>, AliasTarget>>,
     pool: Pool,
     mount: OnceLock<Arc<WeakMount>>,
 }
 
-tables!(Aliases { by_name, pool });
+tables!(InodeAliasTable { by_name, pool });
 
-impl Default for Aliases {
+impl Default for InodeAliasTable {
     fn default() -> Self {
-        Aliases {
+        InodeAliasTable {
             by_name: Mutex::default(),
-            pool: Pool::on_demand(CUT_OFF, MOST_CUT_OFFS),
+            pool: Pool::on_demand(DESCRIPTOR_CUT_OFF_THREAD, MAX_CONCURRENT_REVOCATIONS),
             mount: OnceLock::new(),
         }
     }
 }
 
 /// Lets the store list and cut off the descriptors of this mount. `connection` identifies a connection that outlives its daemons.
-pub(super) fn start(
+pub(super) fn register_revoker_with_store(
     revoker: &Arc<DescriptorRevoker>,
     mountpoint: &Path,
     device: &Arc<OwnedFd>,
@@ -97,9 +97,11 @@ pub(super) fn start(
     });
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.survivors.set_descriptors(mount.clone());
-    revoker.watch.on_discarded(Arc::new(move |id, state, is_room_needed| {
-        let means = if is_room_needed { CutOffMethod::Revoke } else { CutOffMethod::RefuseWrites };
-        mount.revoker_and_route().is_some_and(|(revoker, route)| revoker.cut_off(id, state, means, route))
+    revoker.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
+        let means = if is_room_needed { RevocationMethod::Revoke } else { RevocationMethod::RefuseWrites };
+        mount
+            .revoker_and_route()
+            .is_some_and(|(revoker, route)| revoker.begin_revoking(id, state, means, route))
     }));
 }
 
@@ -112,16 +114,16 @@ struct WeakMount {
 }
 
 impl WeakMount {
-    fn revoker_and_route(&self) -> Option<(Arc<DescriptorRevoker>, MountRoute)> {
+    fn revoker_and_route(&self) -> Option<(Arc<DescriptorRevoker>, OwnMountPathAndDevice)> {
         let revoker = self.revoker.upgrade()?;
         let device = self.device.upgrade()?;
-        Some((revoker, MountRoute { directory: self.directory.clone(), device }))
+        Some((revoker, OwnMountPathAndDevice { directory: self.directory.clone(), device }))
     }
 }
 
 impl Descriptors for WeakMount {
     fn open_files(&self) -> Vec<OpenFile> {
-        self.revoker.upgrade().map(|revoker| revoker.opens.with_passthrough()).unwrap_or_default()
+        self.revoker.upgrade().map(|revoker| revoker.opens.passthrough_files()).unwrap_or_default()
     }
 
     fn holder(&self, id: NodeId) -> Option<Holder> {
@@ -134,28 +136,29 @@ impl Descriptors for WeakMount {
             return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
         };
         Arc::clone(&revoker).aliases.pool.run(move || {
-            let revoke =
-                |holder: &Holder| revoker.call_alias(AliasTarget::Earlier(INodeNo(holder.inode)), &route);
+            let revoke = |holder: &Holder| {
+                revoker.make_syscall_on_inode_alias(AliasTarget::Earlier(INodeNo(holder.inode)), &route)
+            };
             done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
         });
     }
 }
 
 /// The path of the mount's `.fencefs` and the mount's FUSE device, for a call on the daemon's own mount.
-struct MountRoute {
+struct OwnMountPathAndDevice {
     directory: PathBuf,
     device: Arc<OwnedFd>,
 }
 
 /// Cuts descriptors off, by calls on the daemon's own mount.
 pub(super) struct DescriptorRevoker {
-    aliases: Aliases,
+    aliases: InodeAliasTable,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
     opens: Arc<OpenFileTable>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     watch: Arc<WriteWatch>,
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     tree: Arc<KeyTree>,
 }
 
@@ -165,13 +168,13 @@ impl DescriptorRevoker {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         opens: &Arc<OpenFileTable>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
     ) -> Arc<Self> {
         Arc::new(DescriptorRevoker {
-            aliases: Aliases::default(),
+            aliases: InodeAliasTable::default(),
             view: Arc::clone(view),
             lookups: Arc::clone(lookups),
             opens: Arc::clone(opens),
@@ -183,33 +186,34 @@ impl DescriptorRevoker {
     }
 
     /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
-    fn cut_off(
+    fn begin_revoking(
         self: &Arc<Self>,
         id: NodeId,
         state: &Arc<StagedState>,
-        means: CutOffMethod,
-        route: MountRoute,
+        means: RevocationMethod,
+        route: OwnMountPathAndDevice,
     ) -> bool {
-        let Some(open) = self.opens.node(id) else { return true };
+        let Some(open) = self.opens.open_inode_of(id) else { return true };
         let cut = &open.uses.cut;
         cut.cause.get_or_init(|| Arc::clone(state));
         // Without passthrough the daemon fails the reads itself.
-        if !cut.is_readable.load(Ordering::SeqCst) || open.backing.is_none() && means == CutOffMethod::Revoke
+        if !cut.is_readable.load(Ordering::SeqCst)
+            || open.backing.is_none() && means == RevocationMethod::Revoke
         {
             cut.is_revoked.store(true, Ordering::SeqCst);
         }
         let is_revoked = cut.is_revoked.load(Ordering::SeqCst);
         let is_done = is_revoked
-            || means == CutOffMethod::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
+            || means == RevocationMethod::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
         if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
             return is_revoked;
         }
         let revoker = Arc::clone(self);
         self.aliases.pool.run(move || {
             let cut = &open.uses.cut;
-            match (revoker.call_alias(AliasTarget::Node(id, means), &route), means) {
-                (Ok(()), CutOffMethod::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
-                (Ok(()), CutOffMethod::Revoke) => {
+            match (revoker.make_syscall_on_inode_alias(AliasTarget::Node(id, means), &route), means) {
+                (Ok(()), RevocationMethod::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
+                (Ok(()), RevocationMethod::Revoke) => {
                     log::warn!(
                         "a discarded value of tenant {} is emptied because its room is needed; the programs that have \
                          it open get EIO",
@@ -229,18 +233,18 @@ impl DescriptorRevoker {
         false
     }
 
-    fn call_alias(&self, target: AliasTarget, route: &MountRoute) -> Result<()> {
+    fn make_syscall_on_inode_alias(&self, target: AliasTarget, route: &OwnMountPathAndDevice) -> Result<()> {
         let name = uuid::Uuid::new_v4().simple().to_string();
         let path = route.directory.join(&name);
         self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
         let called = call_in_isolated_thread(route, None, || match target {
-            AliasTarget::Node(_, CutOffMethod::RefuseWrites) => {
+            AliasTarget::Node(_, RevocationMethod::RefuseWrites) => {
                 let [last_access, last_modification] =
                     [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
                 let times = Timestamps { last_access, last_modification };
                 rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
             }
-            AliasTarget::Node(_, CutOffMethod::Revoke) => rustix::fs::lstat(&path).map(drop),
+            AliasTarget::Node(_, RevocationMethod::Revoke) => rustix::fs::lstat(&path).map(drop),
             // An O_PATH open asks for no attributes, which only the earlier daemon knew.
             AliasTarget::Earlier(_) => {
                 rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
@@ -268,30 +272,39 @@ impl DescriptorRevoker {
         let target = *self.aliases.by_name.lock().get(name)?;
         let (id, means) = match target {
             AliasTarget::Node(id, means) => (id, means),
-            AliasTarget::Earlier(ino) => return Some(Ok((FileAttr { ino, ..negative() }, Generation(1)))),
+            AliasTarget::Earlier(ino) => {
+                return Some(Ok((FileAttr { ino, ..negative_entry_attr() }, Generation(1))));
+            }
         };
         let attr = || {
-            let open = self.opens.node(id).ok_or_else(Error::no_key)?;
-            Ok(self.view.value_attr(id, os::stat(&**open.file.awaited())?, self.tree.is_named(id)))
+            let open = self.opens.open_inode_of(id).ok_or_else(Error::no_key)?;
+            Ok(self.view.value_attr(
+                id,
+                os::stat(&**open.file.file_after_write_blocking())?,
+                self.tree.is_named(id),
+            ))
         };
         Some(
             self.lookups
-                .with_lookup(id, attr)
-                .map(|attr| (attr, Generation((means == CutOffMethod::Revoke).into()))),
+                .with_raised_count(id, attr)
+                .map(|attr| (attr, Generation((means == RevocationMethod::Revoke).into()))),
         )
     }
 
     /// The error for the next passthrough write of an inode, if that is to fail.
-    pub(super) fn write_refusal(&self, ino: INodeNo) -> Option<Error> {
-        let open = self.opens.node(self.inodes.node_or_nowhere(ino)).filter(|open| open.backing.is_some())?;
-        open.uses.cut.cause.get().map(|state| state.error())
+    pub(super) fn passthrough_write_error(&self, ino: INodeNo) -> Option<Error> {
+        let open = self
+            .opens
+            .open_inode_of(self.inodes.node_or_nowhere(ino))
+            .filter(|open| open.backing.is_some())?;
+        open.uses.cut.cause.get().map(|state| state.failure_error())
     }
 }
 
 /// Runs a system call on the daemon's own mount, in a thread that has none of the daemon's descriptors but `kept`.
 /// Otherwise a dying daemon would keep the FUSE device open while it waits for its own answer.
 fn call_in_isolated_thread(
-    route: &MountRoute,
+    route: &OwnMountPathAndDevice,
     kept: Option<Number>,
     call: impl FnOnce() -> rustix::io::Result<()> + Send,
 ) -> Result<()> {
@@ -300,7 +313,7 @@ fn call_in_isolated_thread(
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(HELD_THREADS.to_owned());
         let running = thread
-            .spawn_scoped(scope, || device.unshare_keeping(kept.unwrap_or(device)).map(|()| call()))
+            .spawn_scoped(scope, || device.unshare_fd_table_keeping(kept.unwrap_or(device)).map(|()| call()))
             .map_err(failed)?;
         let called =
             running.join().map_err(|_| Error::new(Kind::Io(libc::EIO), "a thread has panicked"))??;

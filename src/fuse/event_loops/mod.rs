@@ -15,33 +15,33 @@ use fuser::{Config, Filesystem, Session, SessionACL};
 
 use crate::error::{Error, Result};
 use crate::fuse::open_files::table::OpenFileTable;
-use crate::fuse::takeover::gate::Gate;
+use crate::fuse::takeover::gate::HandOverGate;
 use crate::os::device::Number;
 use crate::sync::spawn;
 use crate::workers::busy_poll::has_unread_request;
 use crate::workers::{Workers, proc_task};
 
 /// The time between two checks for a free loop. One request on a merely busy disk takes less than this.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FREE_LOOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most event loops that are added after the start.
-const MOST_ADDED: usize = 64;
+const MAX_ADDED_LOOPS: usize = 64;
 
 /// How many event loops a mount starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Loops {
+pub(super) struct EventLoopCounts {
     pub(super) all: usize,
     /// This many loops always read requests. The others may wait in standby (`workers/standby.rs`).
     pub(super) least: usize,
 }
 
-impl Loops {
+impl EventLoopCounts {
     /// `wanted` is `--event-loops`. If the daemon `copies` all data (no passthrough), even one client needs several loops.
-    pub(super) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> Loops {
+    pub(super) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> EventLoopCounts {
         let least = if copies { processors.clamp(2, 4) } else { 1 };
         // The clients need processors too, and beyond 16 loops the locks are the limit.
         let all = wanted.unwrap_or((processors / 4).clamp(2, 16).max(least));
-        Loops { all, least: least.min(all) }
+        EventLoopCounts { all, least: least.min(all) }
     }
 }
 
@@ -49,7 +49,7 @@ impl Loops {
 pub(super) struct EventLoops {
     /// The descriptors that added event loops read from.
     added: parking_lot::Mutex<Vec<Number>>,
-    gate: Arc<Gate>,
+    gate: Arc<HandOverGate>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
 }
@@ -57,7 +57,11 @@ pub(super) struct EventLoops {
 tables!(EventLoops { added } except { gate, opens, workers });
 
 impl EventLoops {
-    pub(super) fn new(workers: &Arc<Workers>, opens: &Arc<OpenFileTable>, gate: &Arc<Gate>) -> Arc<Self> {
+    pub(super) fn new(
+        workers: &Arc<Workers>,
+        opens: &Arc<OpenFileTable>,
+        gate: &Arc<HandOverGate>,
+    ) -> Arc<Self> {
         Arc::new(EventLoops {
             added: Default::default(),
             gate: Arc::clone(gate),
@@ -72,36 +76,36 @@ impl EventLoops {
 }
 
 /// Starts the periodic check for a free loop. `handlers` makes a new loop's filesystem, or `None` once the mount is gone.
-pub(super) fn start<F: Filesystem>(
+pub(super) fn start_checking_for_free_loop<F: Filesystem>(
     event_loops: &Arc<EventLoops>,
     handlers: impl Fn() -> Option<F> + Send + 'static,
     device: Arc<OwnedFd>,
     acl: SessionACL,
 ) {
-    event_loops.workers.connect(&device);
+    event_loops.workers.set_fuse_device(&device);
     let weak = Arc::downgrade(event_loops);
     let mut served = 0;
     let mut was_busy = false;
     event_loops.workers.timer().repeat(move || {
         let event_loops = weak.upgrade()?;
-        let before = std::mem::replace(&mut served, event_loops.workers.requests());
+        let before = std::mem::replace(&mut served, event_loops.workers.request_count());
         if served == before {
-            event_loops.opens.processes.forget_writers();
+            event_loops.opens.processes.close_statm_files();
         }
         crate::os::direct::free_unused_buffers(Instant::now());
         // Do not read /proc for an idle mount. During a hand-over, the loops stop on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
         let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_free(&event_loops);
-        if is_busy && was_busy && served == before && event_loops.added.lock().len() < MOST_ADDED {
+        if is_busy && was_busy && served == before && event_loops.added.lock().len() < MAX_ADDED_LOOPS {
             log::warn!("every event loop waits for the disk: one more is started");
             // Send changes to the pool for a while. Otherwise the next would block the new loop, and cost another second.
-            event_loops.workers.pace().note_wait();
+            event_loops.workers.disk_wait_history().note_wait();
             if let Err(e) = add_loop(&event_loops, handlers()?, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");
             }
         }
         was_busy = is_busy;
-        Some(CHECK_INTERVAL)
+        Some(FREE_LOOP_CHECK_INTERVAL)
     });
 }
 
@@ -151,7 +155,7 @@ mod tests {
     #[test]
     fn the_number_of_loops_follows_the_processors_unless_it_is_given() {
         let loops = |wanted, processors, copies| {
-            let Loops { all, least } = Loops::new(wanted, processors, copies);
+            let EventLoopCounts { all, least } = EventLoopCounts::new(wanted, processors, copies);
             (all, least)
         };
         assert_eq!([1, 8, 32, 200].map(|n| loops(None, n, false)), [(2, 1), (2, 1), (8, 1), (16, 1)]);

@@ -39,14 +39,14 @@ use crate::at_once::may_wait;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::open_files::table::Handle;
-use crate::fuse::writes::state::Event;
+use crate::fuse::writes::state::WriteEvent;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self};
 use crate::store::space::growth::Allocation;
 
-const WHOLE: Range<u64> = 0..u64::MAX;
+const WHOLE_FILE_RANGE: Range<u64> = 0..u64::MAX;
 
 /// The file that a handle reads. `span` is the value's range in it, for an attached value that shares its file.
 struct ReadSource {
@@ -56,7 +56,7 @@ struct ReadSource {
 
 impl ReadSource {
     /// Translates a range of the value into a range of the file, clipped to the value's end.
-    fn span_of(&self, offset: u64, bytes: u64) -> Span {
+    fn file_span_of_value_range(&self, offset: u64, bytes: u64) -> Span {
         self.span.map_or(Span { offset, bytes }, |span| {
             let from = offset.min(span.bytes);
             Span { offset: span.offset + from, bytes: bytes.min(span.bytes - from) }
@@ -66,10 +66,11 @@ impl ReadSource {
 
 impl FileIo {
     /// Returns what a handle reads, after any early-answered write that overlaps `range`.
-    fn content(&self, handle: &Handle, range: &Range<u64>) -> Result<ReadSource> {
-        let own = handle.file.to_read(range)?;
+    fn source_after_overlapping_write(&self, handle: &Handle, range: &Range<u64>) -> Result<ReadSource> {
+        let own = handle.file.file_after_overlapping_write(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
-        let moved = if span.is_some() { self.view.moved_record(&handle.open)? } else { None };
+        let moved =
+            if span.is_some() { self.view.record_copied_from_attached_value(&handle.open)? } else { None };
         let file = Arc::clone(moved.unwrap_or(own));
         Ok(ReadSource { file, span: span.filter(|_| moved.is_none()) })
     }
@@ -80,21 +81,25 @@ impl FileIo {
         let tracked =
             fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
         // The lock is kept through the read only where a write can race with it.
-        let is_written = || handle.replaces() || handle.open.is_written();
+        let is_written = || handle.is_overwriting_through_old_inode() || handle.open.has_writers();
         let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
-        let content = self.content(handle, &(offset..offset.saturating_add(size.into())))?;
-        let span = content.span_of(offset, size.into());
-        let data = self.deliver(handle, os::read_range(&content.file, span.offset, span.bytes as usize)?)?;
+        let content =
+            self.source_after_overlapping_write(handle, &(offset..offset.saturating_add(size.into())))?;
+        let span = content.file_span_of_value_range(offset, size.into());
+        let data = self.check_and_count_read_data(
+            handle,
+            os::read_range(&content.file, span.offset, span.bytes as usize)?,
+        )?;
         if let Some(mut tracked) = tracked {
             // Copy the pages now: once an overwrite is published, others can write it unseen through its new inode.
-            let copy = handle.replaces().then_some(data.as_slice());
-            self.opens.mapped.note_fill(&mut tracked, offset, size as usize, copy);
+            let copy = handle.is_overwriting_through_old_inode().then_some(data.as_slice());
+            self.opens.mapped.note_cache_filling_read(&mut tracked, offset, size as usize, copy);
             let is_own =
                 |writing: &PendingWrite| writing.node == handle.written_node() && !handle.only_reads();
-            for writing in self.view.writes_on(handle.open.node) {
+            for writing in self.view.staged_writes_through_inode(handle.open.node) {
                 // Mark every write that could be mapped, since a later map finds these pages cached and sends no READ.
                 if is_own(&writing) || writing.state(|write| write.is_read_write) {
-                    writing.step(Event::Mapped);
+                    writing.apply_event(WriteEvent::Mapped);
                 }
             }
         }
@@ -103,16 +108,20 @@ impl FileIo {
 
     /// Reads a range of a value past the page cache.
     pub(super) fn read_from_disk(&self, handle: &Handle, range: &Range<u64>) -> Result<AlignedBuffer> {
-        let content = self.content(handle, range)?;
-        let span = content.span_of(range.start, range.end - range.start);
+        let content = self.source_after_overlapping_write(handle, range)?;
+        let span = content.file_span_of_value_range(range.start, range.end - range.start);
         let data = direct::read_at(&content.file, span.offset, span.bytes as usize);
         data.map_err(|e| Error::os("cannot read a value", e))
     }
 
     /// The last step of every READ. It checks that the data may be given out, and counts it.
-    pub(super) fn deliver<T: Deref<Target = [u8]>>(&self, handle: &Handle, data: T) -> Result<T> {
+    pub(super) fn check_and_count_read_data<T: Deref<Target = [u8]>>(
+        &self,
+        handle: &Handle,
+        data: T,
+    ) -> Result<T> {
         // Checked after the read, since the write watch marks a value as discarded before it truncates the file.
-        handle.check_whole()?;
+        handle.require_no_lost_data()?;
         self.check_edit_fits_quota(handle)?;
         self.counters.get().read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
@@ -130,47 +139,53 @@ impl FileIo {
         let WriteRequest { who, fh, offset, .. } = request;
         let handle = self.opens.require_handle(fh)?;
         let file = handle.file_to_change()?;
-        handle.admitted()?;
+        handle.check_not_cancelled_by_removal()?;
         self.opens.activity.note(handle.open.tenant_epoch.number, Instant::now());
-        let at = if request.has(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
-        self.room_to_write(&handle, file, at, data.len() as u64)?;
-        if may_evict && handle.edited().is_none() {
+        let at = if request.has_open_flag(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
+        self.check_space_for_write(&handle, file, at, data.len() as u64)?;
+        if may_evict && handle.node_edited_in_place().is_none() {
             self.capacity.make_room_to_write(handle.open.tenant_epoch.number, data.len() as u64);
         }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
         let pages = tracked.as_deref().copied().flatten();
-        let merged = self.opens.mapped.merge(pages, file, request.source, at, data);
+        let merged = self.opens.mapped.record_write_and_merge_bytes(pages, file, request.source, at, data);
         let merged = merged.map_err(|e| Error::os("cannot read a mapped page", e));
-        let data =
-            &*merged.inspect_err(|e| handle.writing.iter().for_each(|writing| writing.integrity.fail(e)))?;
+        let data = &*merged.inspect_err(|e| {
+            handle.writing.iter().for_each(|writing| writing.integrity.mark_failed_with_cause(e))
+        })?;
         if let Some(writing) = &handle.writing {
-            writing.step(Event::Wrote(self.opens.processes.recent(who)));
+            writing.apply_event(WriteEvent::Wrote(self.opens.processes.unverified_process(who)));
             writing.hash_write(at, data);
         }
         let range = at..at.saturating_add(data.len() as u64);
         let behind = self.begin_write_behind(&handle, request, range).inspect(|_| answer_early());
         // A read that overlaps an answered write waits for that by itself.
         let tracked = tracked.filter(|_| behind.is_none());
-        let write = if request.is_direct(data.len()) { direct::write_all_at } else { File::write_all_at };
+        let write =
+            if request.bypasses_page_cache(data.len()) { direct::write_all_at } else { File::write_all_at };
         let write = || {
             step!("write.data");
             write(file, data, at).map_err(|e| Error::os("cannot write a value", e))
         };
         let written = match may_evict {
-            true => {
-                self.capacity.write_as_room_comes(handle.open.tenant_epoch.number, data.len() as u64, write)
-            }
+            true => self.capacity.write_with_evict_and_retry(
+                handle.open.tenant_epoch.number,
+                data.len() as u64,
+                write,
+            ),
             false => write(),
         };
         if let (Err(e), Some(writing)) = (&written, &handle.writing) {
             writing.invalidate_checksum();
-            writing.integrity.fail(e);
+            writing.integrity.mark_failed_with_cause(e);
         }
         drop(tracked);
         written?;
         self.counters.get().written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         drop(behind);
-        if let Some(writing) = handle.writing.as_ref().filter(|w| handle.replaces() && !w.is_staged()) {
+        if let Some(writing) =
+            handle.writing.as_ref().filter(|w| handle.is_overwriting_through_old_inode() && !w.is_staged())
+        {
             self.view.invalidate_new_inode(writing);
         }
         Ok(data.len() as u32)
@@ -178,13 +193,13 @@ impl FileIo {
 
     /// Refuses a write after which the value could never be published or kept. A refusal also fails a staged value for
     /// good, since it then lacks data whatever its writer does next.
-    fn room_to_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
-        match (handle.edited(), &handle.writing) {
-            (Some(id), _) => self.capacity.room_to_write_edited(id, file, at.saturating_add(bytes)),
+    fn check_space_for_write(&self, handle: &Handle, file: &File, at: u64, bytes: u64) -> Result<()> {
+        match (handle.node_edited_in_place(), &handle.writing) {
+            (Some(id), _) => self.capacity.grant_and_check_edit_growth(id, file, at.saturating_add(bytes)),
             (None, Some(writing)) => {
-                writing.integrity.check_whole()?;
-                let room = self.capacity.room_to_write_staged(writing.node, file, at, bytes);
-                room.inspect_err(|e| writing.integrity.fail(e))
+                writing.integrity.require_no_data_lost()?;
+                let room = self.capacity.check_room_for_staged_write(writing.node, file, at, bytes);
+                room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),
         }
@@ -193,12 +208,15 @@ impl FileIo {
     /// Returns a handle, or fails: [`Kind::Stale`] after a removal, [`Kind::NoSpace`] if its edit outgrew the quota.
     pub(super) fn usable_handle(&self, fh: FileHandle) -> Result<Arc<Handle>> {
         let handle = self.opens.require_handle(fh)?;
-        handle.admitted().and_then(|()| self.check_edit_fits_quota(&handle)).map(|()| handle)
+        handle
+            .check_not_cancelled_by_removal()
+            .and_then(|()| self.check_edit_fits_quota(&handle))
+            .map(|()| handle)
     }
 
     /// Fails if the handle edits a value in place that has outgrown the quota.
     fn check_edit_fits_quota(&self, handle: &Handle) -> Result<()> {
-        handle.edited().map_or(Ok(()), |id| self.capacity.keeps_edit(id))
+        handle.node_edited_in_place().map_or(Ok(()), |id| self.capacity.require_edited_value_within_quota(id))
     }
 
     /// Serves FALLOCATE. Space beyond the quota is refused at once. It may wait for another FALLOCATE or for evictions.
@@ -207,12 +225,11 @@ impl FileIo {
         let file = handle.file_to_change()?;
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let id = handle.written_node();
-        let is_edited = handle.edited().is_some();
+        let is_edited = handle.node_edited_in_place().is_some();
         match handle.writing.as_ref().filter(|_| !is_edited) {
-            Some(writing) => self
-                .writer
-                .allocate_staged(id, file, &writing.integrity, range)
-                .inspect(|()| _ = writing.step(Event::Sized(range.offset.saturating_add(range.length)))),
+            Some(writing) => self.writer.allocate_staged(id, file, &writing.integrity, range).inspect(|()| {
+                _ = writing.apply_event(WriteEvent::Sized(range.offset.saturating_add(range.length)))
+            }),
             None => self.writer.allocate(id, file, is_edited, range),
         }
     }
@@ -226,7 +243,8 @@ impl FileIo {
             _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
         };
         let offset = u64::try_from(offset).map_err(|_| outside())?;
-        let ReadSource { file, span } = self.content(&*self.opens.require_handle(fh)?, &WHOLE)?;
+        let ReadSource { file, span } =
+            self.source_after_overlapping_write(&*self.opens.require_handle(fh)?, &WHOLE_FILE_RANGE)?;
         match span {
             None => os::seek_hole(&*file, what, offset),
             // A value that is a range of a larger file counts as having no holes.
@@ -236,24 +254,30 @@ impl FileIo {
     }
 
     /// COPY_FILE_RANGE between two open files of the mount.
-    pub(crate) fn copy_range(&self, from: Position, to: Position, length: u64) -> Result<u32> {
+    pub(crate) fn copy_range(
+        &self,
+        from: FileHandleOffset,
+        to: FileHandleOffset,
+        length: u64,
+    ) -> Result<u32> {
         let source = self.opens.require_handle(from.fh)?;
         let target = self.opens.require_handle(to.fh)?;
         let file = target.file_to_change()?;
-        target.admitted()?;
-        let content = self.content(&source, &WHOLE)?;
-        source.check_whole()?;
-        let Span { offset, bytes } = content.span_of(from.offset, length.min(1 << 30));
+        target.check_not_cancelled_by_removal()?;
+        let content = self.source_after_overlapping_write(&source, &WHOLE_FILE_RANGE)?;
+        source.require_no_lost_data()?;
+        let Span { offset, bytes } = content.file_span_of_value_range(from.offset, length.min(1 << 30));
         let left = os::stat(&*content.file)?.size_bytes.saturating_sub(offset);
-        self.room_to_write(&target, file, to.offset, left.min(bytes))?;
+        self.check_space_for_write(&target, file, to.offset, left.min(bytes))?;
         target.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let copy = || os::copy_between(&content.file, offset, file, to.offset, bytes as usize);
-        let copied = self.capacity.within_filesystem_quota(target.open.tenant_epoch.number, copy);
+        let copied =
+            self.capacity.run_with_eviction_on_filesystem_quota(target.open.tenant_epoch.number, copy);
         // Only a disk error fails the value. After any other error, programs fall back to write(2).
         if let (Err(e), Some(writing)) = (&copied, &target.writing)
             && e.is_of_disk()
         {
-            writing.integrity.fail(e);
+            writing.integrity.mark_failed_with_cause(e);
         }
         copied.map(|bytes| bytes as u32)
     }

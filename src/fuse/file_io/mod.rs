@@ -11,7 +11,7 @@ mod write_behind;
 use std::sync::Arc;
 
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
@@ -27,7 +27,7 @@ pub(super) struct FileIo {
     scheduler: Arc<RequestScheduler>,
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
-    writes: Arc<Writes>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     writer: Arc<ValueWriter>,
@@ -49,7 +49,7 @@ impl FileIo {
         store: &crate::store::Store,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
+        writes: &Arc<PendingWriteTable>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
         scheduler: &Arc<RequestScheduler>,

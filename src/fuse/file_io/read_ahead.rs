@@ -26,44 +26,51 @@ use super::FileIo;
 use crate::at_once::at_once;
 use crate::error::Result;
 use crate::format::legacy::Span;
-use crate::fuse::CLOCK_TICK;
-use crate::fuse::open_files::batch::BatchMember;
-use crate::fuse::open_files::parts::{Allowance, MOST_AHEAD, PART_BYTES, Part, Reader, Stream, overlap};
+use crate::fuse::KERNEL_CLOCK_GRANULARITY;
+use crate::fuse::open_files::batch::ReadAheadBatchMember;
+use crate::fuse::open_files::parts::{
+    MAX_PARTS_PER_READER, READ_AHEAD_PART_BYTES, ReadAheadPart, ReadStreamId, TenantReadAheadLimits,
+    VersionedReadStream, overlap,
+};
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::os::{self, Attr, Timespec, direct};
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// The coarsest time stamps of a store's filesystem, which ext4 has with inodes of 128 bytes.
-const WHOLE_SECONDS: Duration = Duration::from_secs(1);
+const COARSEST_TIMESTAMP_PRECISION: Duration = Duration::from_secs(1);
 
 /// A READ that can be answered from read-ahead parts.
-pub(super) struct PartRead {
+pub(super) struct ReadAheadRequest {
     range: Range<u64>,
-    parts: Vec<Arc<Part>>,
+    parts: Vec<Arc<ReadAheadPart>>,
 }
 
-impl PartRead {
+impl ReadAheadRequest {
     pub(super) fn is_ready(&self) -> bool {
         self.parts.iter().all(|part| matches!(part.data.get(), Some(Some(_))))
     }
 }
 
 /// Whether the next write to a file will give it another time stamp than `stamp`.
-fn is_older_than_precision(stamp: Timespec, now: SystemTime) -> bool {
-    let precision = if stamp.nsec == 0 { WHOLE_SECONDS + CLOCK_TICK } else { CLOCK_TICK };
+fn will_next_write_change_timestamp(stamp: Timespec, now: SystemTime) -> bool {
+    let precision = if stamp.nsec == 0 {
+        COARSEST_TIMESTAMP_PRECISION + KERNEL_CLOCK_GRANULARITY
+    } else {
+        KERNEL_CLOCK_GRANULARITY
+    };
     now.duration_since(stamp.to_system_time()).is_ok_and(|age| age > precision)
 }
 
 /// Whether a value is not in the page cache, judged by one inner page. A header or a partial block may cache the ends.
-fn is_cold(open: &OpenInode) -> bool {
-    let file = open.file.awaited();
+fn is_absent_from_page_cache(open: &OpenInode) -> bool {
+    let file = open.file.file_after_write_blocking();
     let whole = || os::stat(&**file).ok().map(|attr| Span { offset: 0, bytes: attr.size_bytes });
     open.span.or_else(whole).is_some_and(|span| !direct::is_cached(file, span.offset + span.bytes / 3))
 }
 
 impl FileIo {
     /// Whether nobody is writing the value of a handle, through any inode. NIXL loads through handles that could write.
-    fn is_at_rest(&self, handle: &Handle) -> bool {
+    fn has_no_writers(&self, handle: &Handle) -> bool {
         let open = &handle.open;
         let is_edited =
             open.uses.edits.load(Ordering::SeqCst) > 0 && open.uses.was_edited.load(Ordering::SeqCst);
@@ -72,60 +79,67 @@ impl FileIo {
     }
 
     /// Whether a handle's cache fills can be read with O_DIRECT: the value is cold, unwritten, and has no tracked pages.
-    pub(super) fn fills_from_disk(&self, handle: &Handle) -> bool {
+    pub(super) fn can_fill_cache_with_direct_io(&self, handle: &Handle) -> bool {
         let uses = &handle.open.uses;
-        !handle.open.is_written()
-            && self.is_at_rest(handle)
-            && *uses.is_cold.get_or_init(|| is_cold(&handle.open))
+        !handle.open.has_writers()
+            && self.has_no_writers(handle)
+            && *uses.is_cold.get_or_init(|| is_absent_from_page_cache(&handle.open))
             && uses.cached_pages.lock().is_none()
     }
 
     /// Finds the parts for a request, and has the pool read the parts that follow them.
-    pub(super) fn claim_parts(
+    pub(super) fn claim_parts_and_read_ahead(
         self: &Arc<Self>,
         handle: &Arc<Handle>,
-        stream: Stream,
+        stream: ReadStreamId,
         request: &Range<u64>,
         is_load: bool,
-    ) -> Option<PartRead> {
+    ) -> Option<ReadAheadRequest> {
         // A short request starts no reading ahead, but it may be for the end of a value that is being read ahead.
         let has_parts = || self.opens.parts.has_any(stream);
         if !is_load && !has_parts() {
             return None;
         }
-        let reader = self.reader_of(handle, stream)?;
+        let reader = self.sample_value_version(handle, stream)?;
         let range = overlap(request, &(0..reader.size_bytes));
         if range.is_empty() || range == (0..reader.size_bytes) && !has_parts() {
             return None;
         }
-        let allowed = if is_load { self.allowance_of(reader.tenant) } else { Allowance::default() };
-        let claim = self.opens.parts.claim(reader, &range, allowed, Instant::now());
+        let allowed =
+            if is_load { self.read_ahead_limits_of(reader.tenant) } else { TenantReadAheadLimits::default() };
+        let claim = self.opens.parts.find_or_add_for_request(reader, &range, allowed, Instant::now());
         if !claim.ahead.is_empty() {
             let unread = claim.needed.iter().filter(|part| part.data.get().is_none());
             for part in unread.chain(&claim.ahead) {
                 self.read_in_background(handle, part);
             }
         }
-        (!claim.needed.is_empty()).then_some(PartRead { range, parts: claim.needed })
+        (!claim.needed.is_empty()).then_some(ReadAheadRequest { range, parts: claim.needed })
     }
 
     /// Samples the size and times of a handle's value. Returns `None` if the value could change without changing them.
-    fn reader_of(&self, handle: &Handle, stream: Stream) -> Option<Reader> {
+    fn sample_value_version(&self, handle: &Handle, stream: ReadStreamId) -> Option<VersionedReadStream> {
         let now = SystemTime::now();
         let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.view.content_attr(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
         // An open with O_RDWR flags the record, which sets its ctime. So until the first edit, an old mtime is enough.
-        let shows_next_write =
-            is_older_than_precision(ctime, now) || !was_edited && is_older_than_precision(mtime, now);
-        let reader =
-            Reader { stream, tenant: handle.open.tenant_epoch.number, size_bytes, ctime, mtime, was_edited };
+        let shows_next_write = will_next_write_change_timestamp(ctime, now)
+            || !was_edited && will_next_write_change_timestamp(mtime, now);
+        let reader = VersionedReadStream {
+            stream,
+            tenant: handle.open.tenant_epoch.number,
+            size_bytes,
+            ctime,
+            mtime,
+            was_edited,
+        };
         // A writer that has set these times is either still open now, or has written all its data.
-        (shows_next_write && self.is_at_rest(handle)).then_some(reader)
+        (shows_next_write && self.has_no_writers(handle)).then_some(reader)
     }
 
-    fn allowance_of(&self, tenant: u32) -> Allowance {
-        let has_neighbour = self.opens.activity.has_neighbour(tenant, Instant::now());
-        Allowance { depth: self.workers.depth().buffers, has_neighbour }
+    fn read_ahead_limits_of(&self, tenant: u32) -> TenantReadAheadLimits {
+        let has_neighbour = self.opens.activity.is_other_tenant_active(tenant, Instant::now());
+        TenantReadAheadLimits { depth: self.workers.tenant_concurrency().buffers, has_neighbour }
     }
 
     /// Notes an O_DIRECT read from a file's start. If the read loads the file, the later files of its batch are read ahead.
@@ -136,9 +150,9 @@ impl FileIo {
         bytes: u64,
         is_load: bool,
     ) {
-        let member = handle.in_batch(number);
+        let member = handle.read_ahead_batch_member(number);
         self.opens.unread.remove(member);
-        if self.opens.unread.next_after(member).is_none() {
+        if self.opens.unread.next_opened_by_same_thread(member).is_none() {
             return;
         }
         let reads_all =
@@ -148,8 +162,8 @@ impl FileIo {
         }
         let io = Arc::clone(self);
         // One job does this, so that the event loop does not wait while the pool starts a thread for each part.
-        self.workers.run_as(Work::Lookup, move || {
-            while let Some(next) = io.opens.unread.next_after(member)
+        self.workers.run_as(PoolJobKind::Lookup, move || {
+            while let Some(next) = io.opens.unread.next_opened_by_same_thread(member)
                 && io.read_member_ahead(next)
             {
                 io.opens.unread.remove(next);
@@ -158,34 +172,38 @@ impl FileIo {
     }
 
     /// Reads a file of a batch ahead, if it is fit for that. Returns `false` if its tenant has no room for the parts yet.
-    fn read_member_ahead(self: &Arc<Self>, member: BatchMember) -> bool {
+    fn read_member_ahead(self: &Arc<Self>, member: ReadAheadBatchMember) -> bool {
         let Some(handle) = self.opens.handle(member.handle) else { return true };
-        let reader = self.reader_of(&handle, Stream::Direct(member.handle));
+        let reader = self.sample_value_version(&handle, ReadStreamId::Direct(member.handle));
         // A longer value is skipped, since its own read-ahead keeps the drive busy.
-        let Some(reader) = reader.filter(|reader| reader.size_bytes <= MOST_AHEAD as u64 * PART_BYTES) else {
+        let Some(reader) =
+            reader.filter(|reader| reader.size_bytes <= MAX_PARTS_PER_READER as u64 * READ_AHEAD_PART_BYTES)
+        else {
             return true;
         };
-        let allowed = self.allowance_of(reader.tenant);
-        let Some(parts) = self.opens.parts.claim_whole(reader, allowed, Instant::now()) else { return false };
+        let allowed = self.read_ahead_limits_of(reader.tenant);
+        let Some(parts) = self.opens.parts.add_all_of_value(reader, allowed, Instant::now()) else {
+            return false;
+        };
         for part in &parts {
             self.read_in_background(&handle, part);
         }
         true
     }
 
-    fn read_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<Part>) {
+    fn read_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<ReadAheadPart>) {
         let io = Arc::clone(self);
         let handle = Arc::downgrade(handle);
         let part = Arc::downgrade(part);
-        self.workers.run_as(Work::Load, move || {
+        self.workers.run_as(PoolJobKind::Load, move || {
             if let Some((handle, part)) = handle.upgrade().zip(part.upgrade()) {
-                io.data_of(&handle, &part);
+                io.read_or_await_part(&handle, &part);
             }
         });
     }
 
     /// Reads a part, or waits for the thread that does.
-    fn data_of<'a>(&self, handle: &Handle, part: &'a Part) -> Option<&'a [u8]> {
+    fn read_or_await_part<'a>(&self, handle: &Handle, part: &'a ReadAheadPart) -> Option<&'a [u8]> {
         let read = || {
             let data = self.read_from_disk(handle, &part.range).ok();
             stall!("read.part");
@@ -195,10 +213,14 @@ impl FileIo {
     }
 
     /// A request's bytes from its parts. If a part has failed, just those bytes are read, since they may be undamaged.
-    pub(super) fn read_parts<'a>(&self, handle: &Handle, read: &'a PartRead) -> Result<Cow<'a, [u8]>> {
-        let piece_of = |part: &'a Arc<Part>| {
+    pub(super) fn read_parts<'a>(
+        &self,
+        handle: &Handle,
+        read: &'a ReadAheadRequest,
+    ) -> Result<Cow<'a, [u8]>> {
+        let piece_of = |part: &'a Arc<ReadAheadPart>| {
             let Range { start, end } = overlap(&part.range, &read.range);
-            self.data_of(handle, part)?
+            self.read_or_await_part(handle, part)?
                 .get((start - part.range.start) as usize..(end - part.range.start) as usize)
         };
         let pieces: Option<Vec<&[u8]>> = read.parts.iter().map(piece_of).collect();
@@ -207,7 +229,7 @@ impl FileIo {
             Some(pieces) => Cow::Owned(pieces.concat()),
             None => Cow::Owned(self.read_from_disk(handle, &read.range)?.to_vec()),
         };
-        self.deliver(handle, data)
+        self.check_and_count_read_data(handle, data)
     }
 }
 
@@ -218,7 +240,7 @@ mod tests {
     #[test]
     fn a_ctime_that_the_next_write_could_repeat_proves_nothing() {
         let has_passed_at = |nsec, ms| {
-            is_older_than_precision(
+            will_next_write_change_timestamp(
                 Timespec { sec: 5, nsec },
                 SystemTime::UNIX_EPOCH + Duration::from_millis(ms),
             )

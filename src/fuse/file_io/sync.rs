@@ -9,11 +9,11 @@ use super::FileIo;
 use crate::error::Result;
 use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::table::Handle;
-use crate::fuse::scheduler::schedule::Plan;
-use crate::fuse::writes::state::{Event, Write};
+use crate::fuse::scheduler::schedule::SchedulingPlan;
+use crate::fuse::writes::state::{WriteEvent, WriteState};
 
 /// How long an FSYNC that has published waits for the kernel to forget the old entry. The close waits if that takes longer.
-const FORGET_WAIT: Duration = Duration::from_millis(50);
+const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl FileIo {
     /// Syncs an open file beside the event loop, and tells `reply` how that went.
@@ -27,31 +27,36 @@ impl FileIo {
         };
         let run = move |io: &Arc<Self>, _: &Reply| io.sync_handle(&handle, data_only);
         let answer = |io: &Arc<Self>, reply: Reply, done: Result<StaleEntry>| match done {
-            Ok(stale) => io.scheduler.after_forgetting_or(FORGET_WAIT, stale, move || reply(Ok(()))),
+            Ok(stale) => {
+                io.scheduler.run_after_invalidation_or_timeout(ENTRY_INVALIDATION_TIMEOUT, stale, move || {
+                    reply(Ok(()))
+                })
+            }
             Err(e) => reply(Err(e)),
         };
-        self.scheduler.schedule(self, Plan::change(true), reply, run, answer);
+        self.scheduler.schedule(self, SchedulingPlan::for_change(true), reply, run, answer);
     }
 
     fn sync_handle(&self, handle: &Handle, data_only: bool) -> Result<StaleEntry> {
-        let Some(writing) = handle.write() else {
+        let Some(writing) = handle.pending_write() else {
             return self
                 .attributes
-                .sync_value(handle.open.node, handle.file.awaited(), data_only)
+                .sync_value(handle.open.node, handle.file.file_after_write_blocking(), data_only)
                 .map(|()| None);
         };
         // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
         // Nor does an empty value on another writer's inode, which must keep its locks.
-        let may_publish = handle.writing.is_some() && !(handle.replaces() && writing.is_empty())
-            || writing.state(Write::is_deferred);
+        let may_publish = handle.writing.is_some()
+            && !(handle.is_overwriting_through_old_inode() && writing.is_empty())
+            || writing.state(WriteState::is_closed_awaiting_rename);
         let publishes =
-            may_publish && writing.state(Write::is_staged_under_name) && writing.staged.lock().is_new();
+            may_publish && writing.state(WriteState::is_staged_under_name) && writing.staged.lock().is_new();
         if !publishes {
-            writing.step(Event::Synced);
+            writing.apply_event(WriteEvent::Synced);
         }
         // The lock waits for a publication under way, and keeps the next one from missing a failure of this sync.
         let mut staged = writing.staged.lock();
-        writing.await_write();
+        writing.await_answered_writes();
         if !staged.is_published() {
             staged.write_out()?;
         }
@@ -59,8 +64,12 @@ impl FileIo {
         let stale = if publishes { self.publisher.publish(writing, true)? } else { None };
         // An overwrite is still staged here. Its later publication syncs it.
         if writing.integrity.is_published() {
-            self.attributes.sync_value(writing.node, handle.file.awaited(), data_only && !publishes)?;
+            self.attributes.sync_value(
+                writing.node,
+                handle.file.file_after_write_blocking(),
+                data_only && !publishes,
+            )?;
         }
-        handle.check_whole().map(|()| stale)
+        handle.require_no_lost_data().map(|()| stale)
     }
 }

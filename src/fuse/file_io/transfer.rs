@@ -18,30 +18,30 @@ use fuser::{FileHandle, ReplyData, ReplyWrite};
 use super::FileIo;
 use crate::at_once::at_once;
 use crate::error::{Error, Kind};
-use crate::fuse::open_files::parts::Stream;
+use crate::fuse::open_files::parts::ReadStreamId;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::progress::{ReadOrigin, ReadPattern};
-use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::reply::{Answer, errno};
 use crate::os::direct::WriteBuffer;
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
-const INLINE_READ_BYTES: u32 = 64 << 10;
+const MAX_EVENT_LOOP_READ_BYTES: u32 = 64 << 10;
 
 /// The longest read that the event loop answers from read-ahead parts, which takes one copy instead of two.
-const INLINE_PART_BYTES: u32 = 2 * INLINE_READ_BYTES;
+const MAX_EVENT_LOOP_READ_AHEAD_BYTES: u32 = 2 * MAX_EVENT_LOOP_READ_BYTES;
 
 /// How long an event loop waits until the budget has room for a write's buffer. It then does the write itself, without a
 /// copy. A write that may evict must not run on the loop, so it gets a buffer beyond the budget.
-const BUDGET_WAIT: Duration = Duration::from_secs(1);
+const WRITE_BUFFER_BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl FileIo {
     /// READ. `flags` are the descriptor's current ones; `None` for a read that fills the page cache.
     pub(crate) fn serve_read(
         self: &Arc<Self>,
-        from: Position,
+        from: FileHandleOffset,
         size: u32,
         flags: Option<i32>,
         reply: ReplyData,
@@ -55,34 +55,44 @@ impl FileIo {
         self.opens.activity.note(handle.open.tenant_epoch.number, now);
         let (stream, pattern) = match flags {
             Some(flags) if flags & libc::O_DIRECT == 0 => {
-                return self.serve_buffered(handle, from.offset, size, false, reply);
+                return self.serve_buffered_read(handle, from.offset, size, false, reply);
             }
-            Some(_) => (Stream::Direct(from.fh.0), handle.progress.advance(&range, ReadOrigin::Direct, now)),
+            Some(_) => (
+                ReadStreamId::Direct(from.fh.0),
+                handle.progress.note_and_classify_request(&range, ReadOrigin::Direct, now),
+            ),
             None => {
                 let is_wide = self.opens.has_wide_window.load(Ordering::Relaxed);
                 let origin = if is_wide { ReadOrigin::WideCache } else { ReadOrigin::Cache };
-                (Stream::Cache(handle.open.node), handle.open.uses.fills.advance(&range, origin, now))
+                (
+                    ReadStreamId::Cache(handle.open.node),
+                    handle.open.uses.fills.note_and_classify_request(&range, origin, now),
+                )
             }
         };
         // A reader that does not begin at the value's start relies on the read-ahead of the store's filesystem.
-        if flags.is_none() && (pattern == ReadPattern::Random || !self.fills_from_disk(&handle)) {
-            return self.serve_buffered(handle, from.offset, size, true, reply);
+        if flags.is_none() && (pattern == ReadPattern::Random || !self.can_fill_cache_with_direct_io(&handle))
+        {
+            return self.serve_buffered_read(handle, from.offset, size, true, reply);
         }
-        let parts = self.claim_parts(&handle, stream, &range, pattern == ReadPattern::Load);
+        let parts = self.claim_parts_and_read_ahead(&handle, stream, &range, pattern == ReadPattern::Load);
         if flags.is_some() && from.offset == 0 {
             self.read_batch_ahead(&handle, from.fh.0, size.into(), pattern == ReadPattern::Load);
         }
         let Some(parts) = parts else {
-            return self.read_on_pool(handle, Work::Load, move |io, handle| {
-                reply.answer(io.read_from_disk(handle, &range).and_then(|data| io.deliver(handle, data)));
+            return self.read_on_pool(handle, PoolJobKind::Load, move |io, handle| {
+                reply.answer(
+                    io.read_from_disk(handle, &range)
+                        .and_then(|data| io.check_and_count_read_data(handle, data)),
+                );
             });
         };
-        let is_ready = parts.is_ready() && size <= INLINE_PART_BYTES;
+        let is_ready = parts.is_ready() && size <= MAX_EVENT_LOOP_READ_AHEAD_BYTES;
         let answer = move |io: &Self, handle: &Handle| reply.answer(io.read_parts(handle, &parts));
-        if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, Work::Load, answer) }
+        if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, PoolJobKind::Load, answer) }
     }
 
-    fn serve_buffered(
+    fn serve_buffered_read(
         self: &Arc<Self>,
         handle: Arc<Handle>,
         offset: u64,
@@ -91,8 +101,8 @@ impl FileIo {
         reply: ReplyData,
     ) {
         let read = move |io: &Self, handle: &Handle| io.read(handle, offset, size, fills_cache);
-        let work = if size > INLINE_READ_BYTES { Work::Load } else { Work::Lookup };
-        match (size <= INLINE_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
+        let work = if size > MAX_EVENT_LOOP_READ_BYTES { PoolJobKind::Load } else { PoolJobKind::Lookup };
+        match (size <= MAX_EVENT_LOOP_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
             Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
             _ => self.read_on_pool(handle, work, move |io, handle| reply.answer(read(io, handle))),
         }
@@ -101,7 +111,7 @@ impl FileIo {
     fn read_on_pool(
         self: &Arc<Self>,
         handle: Arc<Handle>,
-        work: Work,
+        work: PoolJobKind,
         read: impl FnOnce(&Self, &Handle) + Send + 'static,
     ) {
         let io = Arc::clone(self);
@@ -119,17 +129,17 @@ impl FileIo {
         // An edit in place that outgrows the quota evicts its own value, which may sync.
         let may_sync = || {
             self.publisher.always_syncs()
-                && self.opens.require_handle(request.fh).is_ok_and(|it| it.edited().is_some())
+                && self.opens.require_handle(request.fh).is_ok_and(|it| it.node_edited_in_place().is_some())
         };
         let may_evict = || needs_grant() || needs_room() || may_sync();
-        if !request.is_direct(data.len())
+        if !request.bypasses_page_cache(data.len())
             && !may_evict()
-            && self.scheduler.written_behind(request.fh).is_none()
+            && self.scheduler.unfinished_write_behind(request.fh).is_none()
         {
             return self.write_and_answer(request, data, false, reply);
         }
         let bytes = WriteBuffer::memory_for(request.offset, data.len());
-        let charge = self.workers.write_budget().charge(bytes, BUDGET_WAIT);
+        let charge = self.workers.write_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
         if charge.is_none() && !may_evict() {
             return self.write_and_answer(request, data, false, reply);
         }
@@ -140,7 +150,9 @@ impl FileIo {
                 drop(data);
                 drop(charge);
             }),
-            Err(e) => reply.answer(Err(io.fail_write(request.fh, Error::os("cannot buffer a write", e)))),
+            Err(e) => {
+                reply.answer(Err(io.fail_staged_value(request.fh, Error::os("cannot buffer a write", e))))
+            }
         }
     }
 
@@ -149,9 +161,9 @@ impl FileIo {
     }
 
     /// Fails the handle's staged value with `e`, because a write could not be made. Returns `e`.
-    fn fail_write(&self, fh: FileHandle, e: Error) -> Error {
+    fn fail_staged_value(&self, fh: FileHandle, e: Error) -> Error {
         if let Some(writing) = self.pending_write_of(fh) {
-            writing.integrity.fail(&e);
+            writing.integrity.mark_failed_with_cause(&e);
         }
         e
     }
@@ -173,16 +185,16 @@ impl FileIo {
         let Some(reply) = unanswered else { return };
         match written {
             // After a write that bypassed its cache, the kernel sends no FSYNC.
-            Ok(n) if request.has(libc::O_DSYNC) => {
-                self.fsync(request.fh, !request.has(libc::O_SYNC), move |synced| {
+            Ok(n) if request.has_open_flag(libc::O_DSYNC) => {
+                self.fsync(request.fh, !request.has_open_flag(libc::O_SYNC), move |synced| {
                     reply.answer(synced.map(|()| n))
                 });
             }
             // An O_TMPFILE file gets no FLUSH, which would free a failed value's space, so the space is freed here.
             Err(e) if may_evict && !self.disk.has_ample_room() => {
                 let writing = self.pending_write_of(request.fh);
-                if let Some(writing) = writing.filter(|writing| writing.integrity.is_doomed()) {
-                    writing.staged.lock().free_lost_room();
+                if let Some(writing) = writing.filter(|writing| writing.integrity.has_failed()) {
+                    writing.staged.lock().truncate_if_failed_for_space();
                 }
                 reply.answer(Err(e));
             }

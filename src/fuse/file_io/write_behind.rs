@@ -14,8 +14,8 @@ use super::FileIo;
 use crate::fuse::MAX_WRITE_BYTES;
 use crate::fuse::open_files::request::WriteRequest;
 use crate::fuse::open_files::table::Handle;
-use crate::fuse::open_files::value_file::AnsweredWrite;
-use crate::fuse::writes::state::Write;
+use crate::fuse::open_files::value_file::WriteBehindGuard;
+use crate::fuse::writes::state::WriteState;
 
 impl FileIo {
     /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
@@ -24,26 +24,27 @@ impl FileIo {
         handle: &'a Handle,
         request: WriteRequest,
         range: Range<u64>,
-    ) -> Option<AnsweredWrite<'a>> {
+    ) -> Option<WriteBehindGuard<'a>> {
         let length = (range.end - range.start) as usize;
         // Only a request of the maximum length can be followed by another from the same system call.
         let is_full = length + rustix::param::page_size() > MAX_WRITE_BYTES as usize;
-        if !is_full || !request.is_direct(length) || request.has(libc::O_DSYNC) {
+        if !is_full || !request.bypasses_page_cache(length) || request.has_open_flag(libc::O_DSYNC) {
             return None;
         }
-        let sees_all_uses =
-            !self.opens.is_passthrough() && handle.open.backing.is_none() && !handle.replaces();
+        let sees_all_uses = !self.opens.is_passthrough()
+            && handle.open.backing.is_none()
+            && !handle.is_overwriting_through_old_inode();
         // ENOSPC must be reported by the write that causes it, so no write is answered early when space may run out.
         let has_room = self.disk.has_ample_room() && !self.capacity.has_filesystem_quota();
-        if !sees_all_uses || !has_room || self.workers.is_busy_changing() {
+        if !sees_all_uses || !has_room || self.workers.has_many_running_changes() {
             return None;
         }
         let writing = handle.writing.as_ref()?;
         // A publication holds this lock from its wait for the last write to its end.
         let staged = writing.staged.try_lock()?;
-        if !staged.is_staged() || writing.state(Write::is_deferred) {
+        if !staged.is_staged() || writing.state(WriteState::is_closed_awaiting_rename) {
             return None;
         }
-        writing.file.begin_answered_write(range)
+        writing.file.begin_write_behind(range)
     }
 }

@@ -8,13 +8,13 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// The length of the first turn, which suffices for quick puts. A file that never closes delays opens only this long.
-const FIRST_TURN: Duration = Duration::from_millis(250);
+const FIRST_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(250);
 /// The length of each further turn, except the last.
-const TURN: Duration = Duration::from_millis(1250);
+const LATER_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(1250);
 
 /// Identifies something that is open, and that no other daemon can serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum OpenId {
+pub(super) enum DaemonBoundOpenId {
     /// A value, by the number of its handle.
     Value(u64),
     /// A file in `.fencefs`, by the number of its handle.
@@ -24,11 +24,11 @@ pub(super) enum OpenId {
 }
 
 /// The open files, each with the thread that opened it, or 0 if that is unknown.
-pub(super) type OpenFiles = HashMap<OpenId, u32>;
+pub(super) type OpenerThreadByFile = HashMap<DaemonBoundOpenId, u32>;
 
 /// One period in which the gate is closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Turn {
+pub(super) struct OpenBlockingPeriod {
     /// Until this time, the gate admits opens that an awaited file's close may depend on. It must stop before the turn
     /// ends, because a thread that always opens its next file before closing the last one would never be done.
     pub(super) admits_until: Instant,
@@ -36,7 +36,7 @@ pub(super) struct Turn {
 }
 
 /// The deadlines of one hand-over.
-pub(super) struct Drain {
+pub(super) struct DrainDeadlines {
     /// How long each file is awaited.
     wait: Duration,
     /// When the last turn begins.
@@ -44,12 +44,12 @@ pub(super) struct Drain {
     /// After this time no file is awaited, however recently it was opened.
     end: Instant,
     has_had_turn: bool,
-    deadlines: HashMap<OpenId, Instant>,
+    deadlines: HashMap<DaemonBoundOpenId, Instant>,
 }
 
-impl Drain {
-    pub(super) fn begin(wait: Duration, now: Instant) -> Drain {
-        Drain {
+impl DrainDeadlines {
+    pub(super) fn begin(wait: Duration, now: Instant) -> DrainDeadlines {
+        DrainDeadlines {
             wait,
             last_turn_at: now + 2 * wait,
             end: now + 4 * wait,
@@ -59,24 +59,28 @@ impl Drain {
     }
 
     /// Returns the `open` files whose deadline has not passed. A file gets its deadline when it is first seen here.
-    pub(super) fn awaited(&mut self, mut open: OpenFiles, now: Instant) -> OpenFiles {
+    pub(super) fn files_within_deadline(
+        &mut self,
+        mut open: OpenerThreadByFile,
+        now: Instant,
+    ) -> OpenerThreadByFile {
         self.deadlines.retain(|id, _| open.contains_key(id));
         let deadline = self.end.min(now + self.wait);
         open.retain(|id, _| now < *self.deadlines.entry(*id).or_insert(deadline));
         open
     }
 
-    pub(super) fn is_last_turn_due(&self, now: Instant) -> bool {
+    pub(super) fn is_last_blocking_period_due(&self, now: Instant) -> bool {
         now >= self.last_turn_at
     }
 
-    pub(super) fn next_turn(&mut self, now: Instant) -> Turn {
-        if self.is_last_turn_due(now) {
-            return Turn { admits_until: now + self.wait / 3, until: self.end };
+    pub(super) fn next_blocking_period(&mut self, now: Instant) -> OpenBlockingPeriod {
+        if self.is_last_blocking_period_due(now) {
+            return OpenBlockingPeriod { admits_until: now + self.wait / 3, until: self.end };
         }
-        let length = if self.has_had_turn { TURN } else { FIRST_TURN };
+        let length = if self.has_had_turn { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_OPEN_BLOCKING_PERIOD };
         self.has_had_turn = true;
-        Turn { admits_until: now + length / 3, until: now + length }
+        OpenBlockingPeriod { admits_until: now + length / 3, until: now + length }
     }
 }
 
@@ -86,16 +90,22 @@ mod tests {
 
     const WAIT: Duration = Duration::from_secs(10);
 
-    fn awaited(drain: &mut Drain, open: &[u64], now: Instant) -> Vec<u64> {
-        let awaited = drain.awaited(open.iter().map(|number| (OpenId::Value(*number), 0)).collect(), now);
-        open.iter().copied().filter(|number| awaited.contains_key(&OpenId::Value(*number))).collect()
+    fn awaited(drain: &mut DrainDeadlines, open: &[u64], now: Instant) -> Vec<u64> {
+        let awaited = drain.files_within_deadline(
+            open.iter().map(|number| (DaemonBoundOpenId::Value(*number), 0)).collect(),
+            now,
+        );
+        open.iter()
+            .copied()
+            .filter(|number| awaited.contains_key(&DaemonBoundOpenId::Value(*number)))
+            .collect()
     }
 
     #[test]
     fn each_file_gets_the_whole_wait_until_the_hand_over_must_end() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut drain = Drain::begin(WAIT, begun);
+        let mut drain = DrainDeadlines::begin(WAIT, begun);
         assert_eq!(awaited(&mut drain, &[1], at(0)), [1]);
         assert_eq!(awaited(&mut drain, &[1, 2], at(9)), [1, 2]);
         assert_eq!(awaited(&mut drain, &[1, 2], at(10)), [2]);
@@ -108,12 +118,12 @@ mod tests {
     #[test]
     fn only_the_last_turn_is_long_and_it_outlasts_all_that_it_admits() {
         let begun = Instant::now();
-        let mut drain = Drain::begin(WAIT, begun);
-        assert_eq!(drain.next_turn(begun).until, begun + FIRST_TURN);
+        let mut drain = DrainDeadlines::begin(WAIT, begun);
+        assert_eq!(drain.next_blocking_period(begun).until, begun + FIRST_OPEN_BLOCKING_PERIOD);
         let late = begun + 2 * WAIT - Duration::from_millis(1);
-        let turn = drain.next_turn(late);
-        assert_eq!(turn.until, late + TURN);
-        let last = drain.next_turn(turn.until);
+        let turn = drain.next_blocking_period(late);
+        assert_eq!(turn.until, late + LATER_OPEN_BLOCKING_PERIOD);
+        let last = drain.next_blocking_period(turn.until);
         assert!(last.admits_until + WAIT < last.until);
     }
 }

@@ -23,67 +23,69 @@ use std::time::{Duration, Instant};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
-use crate::channels::threads::LEAVE;
+use crate::channels::threads::HAND_OVER_WAKER_THREAD;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::event_loops::EventLoops;
-use crate::fuse::hand_over::drain::{Drain, OpenFiles, OpenId, Turn};
-use crate::fuse::inodes::Inodes;
-use crate::fuse::inodes::incarnation::REST;
+use crate::fuse::hand_over::drain::{
+    DaemonBoundOpenId, DrainDeadlines, OpenBlockingPeriod, OpenerThreadByFile,
+};
+use crate::fuse::inodes::InodeNumberMap;
+use crate::fuse::inodes::incarnation::PARK_EVENT_LOOP_INODE;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::kernel_cache::unused::drop_unused_entries;
 use crate::fuse::loads::RecordLender;
-use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
-use crate::fuse::takeover::gate::{Gate, Waiter};
+use crate::fuse::takeover::gate::{HandOverGate, HeldRequestKind};
 use crate::fuse::takeover::held::HeldRequests;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::os::device::{Number, duplicate};
-use crate::os::kernel::{self, Feature};
-use crate::os::mounts::number_of;
+use crate::os::kernel::{self, FuseKernelFeature};
+use crate::os::mounts::connection_number_of;
 use crate::os::notify;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::recovery::Recovery;
 use crate::sync::spawn;
 use crate::workers::Workers;
 
 /// How long a daemon serves at least before it lets go.
-const LEAST_SERVICE: Duration = Duration::from_millis(500);
+const MIN_UPTIME_BEFORE_HAND_OVER: Duration = Duration::from_millis(500);
 /// How long to wait for each open file that the next daemon cannot serve.
-const DRAIN_WAIT: Duration = Duration::from_secs(10);
-/// `DRAIN_WAIT` for an interim daemon. It is shorter, since no stored key can be read until that daemon has left.
-const INTERIM_DRAIN_WAIT: Duration = Duration::from_secs(1);
+const OPEN_FILE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// `OPEN_FILE_DRAIN_TIMEOUT` for an interim daemon. It is shorter, since no stored key can be read until that daemon has left.
+const INTERIM_DAEMON_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the awaited files are checked while the gate is open. The gate stays open at least this long.
-const OPEN_POLL: Duration = Duration::from_millis(50);
+const POLL_WHILE_OPENS_ALLOWED: Duration = Duration::from_millis(50);
 /// How often the awaited files are checked while the gate is closed.
-const CLOSED_POLL: Duration = Duration::from_millis(1);
+const POLL_WHILE_OPENS_BLOCKED: Duration = Duration::from_millis(1);
 /// How long invalidations get once the event loops rest. One that takes longer may need a lock that is held for an unread
 /// request, and the next daemon has the kernel forget every entry anyway.
 const INVALIDATION_WAIT: Duration = Duration::from_millis(50);
 /// How long to wait for running jobs to finish, and for the event loops to rest.
-const SETTLE_WAIT: Duration = Duration::from_secs(5);
+const JOBS_AND_LOOPS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the hand-over waits for the kernel to drop its unused entries.
-const DROP_WAIT: Duration = Duration::from_secs(20);
+const DROP_UNUSED_ENTRIES_TIMEOUT: Duration = Duration::from_secs(20);
 /// An upper bound on the size of a FUSE reply.
-const MOST_ANSWER_BYTES: usize = (1 << 20) + 4096;
+const MAX_FUSE_REPLY_BYTES: usize = (1 << 20) + 4096;
 /// The message that ends the thread which forwards answers. No answer looks like it.
-const END_OF_FORWARDING: &[u8] = b"end";
+const STOP_FORWARDING_REPLIES_MESSAGE: &[u8] = b"end";
 
-/// Returns `LEAST_SERVICE`. A test can skip this wait, if it makes sure itself that its clients have retried.
-fn least_service() -> Duration {
+/// Returns `MIN_UPTIME_BEFORE_HAND_OVER`. A test can skip this wait, if it makes sure itself that its clients have retried.
+fn min_uptime_before_hand_over() -> Duration {
     fail::fail_point!("release.at_once", |_| Duration::ZERO);
-    LEAST_SERVICE
+    MIN_UPTIME_BEFORE_HAND_OVER
 }
 
 /// After this many requests the kernel's cache may be large. A smaller cache is dropped in a fraction of a second.
-fn many_requests() -> u64 {
+fn request_count_implying_large_cache() -> u64 {
     fail::fail_point!("release.large_cache", |_| 0);
     100_000
 }
 
 /// Everything that a daemon needs to let go of its connection in a hand-over.
 #[derive(Clone)]
-pub(super) struct ReleasePlan {
+pub(super) struct ConnectionReleasePlan {
     hand_over: Weak<HandOver>,
     /// The descriptor that the event loops read from.
     read: Number,
@@ -92,9 +94,9 @@ pub(super) struct ReleasePlan {
     begun: Instant,
 }
 
-impl ReleasePlan {
+impl ConnectionReleasePlan {
     pub(super) fn new(hand_over: &Arc<HandOver>, session: &impl AsFd, loops: usize) -> Result<Self> {
-        Ok(ReleasePlan {
+        Ok(ConnectionReleasePlan {
             hand_over: Arc::downgrade(hand_over),
             read: Number::of(session.as_fd()),
             kernel: Arc::new(duplicate(session)?),
@@ -105,58 +107,77 @@ impl ReleasePlan {
 
     /// Lets go of the connection. Afterwards no event loop reads from the kernel, finished requests are answered, and the
     /// others go to the next daemon. After an error, this daemon goes on serving.
-    pub(super) fn let_go(&self, mountpoint: &Path, connection: u32) -> Result<()> {
+    pub(super) fn release_to_next_daemon(&self, mountpoint: &Path, connection: u32) -> Result<()> {
         let Some(hand_over) = self.hand_over.upgrade() else { return Ok(()) };
         // The kernel retries a call only once, so let the calls that got ESTALE in the last hand-over finish first.
-        std::thread::sleep(least_service().saturating_sub(self.begun.elapsed()));
+        std::thread::sleep(min_uptime_before_hand_over().saturating_sub(self.begun.elapsed()));
         // A statx on this descriptor later wakes the blocked loops. It must be opened while they still answer.
         let root = rustix::fs::openat(CWD, mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
             .map_err(|e| Error::os(format!("cannot open {}", mountpoint.display()), e))?;
-        if number_of(&root) != Ok(connection) {
+        if connection_number_of(&root) != Ok(connection) {
             let sentence = format!("another mount covers {}; unmount that one first", mountpoint.display());
             return Err(Error::new(Kind::Busy, sentence));
         }
         let root = Arc::new(root);
-        self.empty_large_cache(&hand_over, mountpoint, connection);
+        self.drop_unused_entries_of_large_cache(&hand_over, mountpoint, connection);
         hand_over.recovery.prepare_hand_over();
-        let drain_wait =
-            if hand_over.disk.opening_store().is_some() { INTERIM_DRAIN_WAIT } else { DRAIN_WAIT };
-        hand_over.cache.pause_catching_up(true);
-        let drained = self.drain(&hand_over, &root, Drain::begin(drain_wait, Instant::now()));
-        hand_over.cache.pause_catching_up(false);
+        let drain_wait = if hand_over.disk.path_of_store_being_opened().is_some() {
+            INTERIM_DAEMON_DRAIN_TIMEOUT
+        } else {
+            OPEN_FILE_DRAIN_TIMEOUT
+        };
+        hand_over.cache.pause_waiting_for_backlog(true);
+        let drained = self.drain_until_event_loops_park(
+            &hand_over,
+            &root,
+            DrainDeadlines::begin(drain_wait, Instant::now()),
+        );
+        hand_over.cache.pause_waiting_for_backlog(false);
         drained?;
-        log_abandoned_files(&hand_over.opens.needing_the_daemon(), drain_wait);
+        log_abandoned_files(&hand_over.opens.describe_handles_needing_daemon(), drain_wait);
         hand_over.recovery.note_hand_over();
-        hand_over.inodes.end_journal(hand_over.opens.nodes());
+        hand_over.inodes.end_journal(hand_over.opens.open_node_ids());
         self.expire_cache_and_resend()
     }
 
     /// Closes the gate in turns, until the event loops rest for good. After an error the gate is open.
-    fn drain(&self, hand_over: &Arc<HandOver>, root: &Arc<OwnedFd>, mut drain: Drain) -> Result<()> {
+    fn drain_until_event_loops_park(
+        &self,
+        hand_over: &Arc<HandOver>,
+        root: &Arc<OwnedFd>,
+        mut drain: DrainDeadlines,
+    ) -> Result<()> {
         loop {
             hand_over.gate.close();
-            let done = self.take_turn(hand_over, root, &mut drain);
+            let done = self.block_opens_and_try_to_park_loops(hand_over, root, &mut drain);
             if matches!(done, Ok(true)) {
                 return Ok(());
             }
-            let left = hand_over.awaited_files(&mut drain);
+            let left = hand_over.files_to_wait_for(&mut drain);
             hand_over.gate.open();
             done?;
-            hand_over.wait_with_gate_open(left, &mut drain);
+            hand_over.wait_for_files_with_opens_allowed(left, &mut drain);
             // Sync now, while the gate is open. Otherwise calls would wait while the daemon's stop syncs these writes.
-            if let Err(e) = hand_over.horizon.sync_names() {
+            if let Err(e) = hand_over.horizon.sync_filesystem_and_advance() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }
     }
 
     /// Returns whether the event loops have come to rest for good within one turn.
-    fn take_turn(&self, hand_over: &Arc<HandOver>, root: &Arc<OwnedFd>, drain: &mut Drain) -> Result<bool> {
-        let turn = drain.next_turn(Instant::now());
-        while hand_over.wait_for_files(turn, drain) {
+    fn block_opens_and_try_to_park_loops(
+        &self,
+        hand_over: &Arc<HandOver>,
+        root: &Arc<OwnedFd>,
+        drain: &mut DrainDeadlines,
+    ) -> Result<bool> {
+        let turn = drain.next_blocking_period(Instant::now());
+        while hand_over.wait_for_files_with_opens_blocked(turn, drain) {
             // The pool may be opening files that have passed the gate.
-            hand_over.workers.settle_pool(SETTLE_WAIT);
-            if hand_over.awaited_files(drain).is_empty() && self.divert_loops(hand_over, root, drain)? {
+            hand_over.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+            if hand_over.files_to_wait_for(drain).is_empty()
+                && self.park_loops_and_forward_replies(hand_over, root, drain)?
+            {
                 return Ok(true);
             }
             if Instant::now() >= turn.until {
@@ -168,67 +189,70 @@ impl ReleasePlan {
 
     /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
     /// wait for that after the hand-over, for seconds in a large cache.
-    fn empty_large_cache(&self, hand_over: &HandOver, mountpoint: &Path, connection: u32) {
-        if hand_over.workers.requests() < many_requests() {
+    fn drop_unused_entries_of_large_cache(&self, hand_over: &HandOver, mountpoint: &Path, connection: u32) {
+        if hand_over.workers.request_count() < request_count_implying_large_cache() {
             return;
         }
-        if let Err(e) = drop_unused_entries(self.kernel.as_fd(), mountpoint, connection, DROP_WAIT) {
+        if let Err(e) =
+            drop_unused_entries(self.kernel.as_fd(), mountpoint, connection, DROP_UNUSED_ENTRIES_TIMEOUT)
+        {
             log::warn!("{e}; the first calls after the hand-over may be slow");
         }
         // The pool may still be handling the FORGETs of the dropped entries.
-        hand_over.workers.settle_pool(SETTLE_WAIT);
+        hand_over.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
     }
 
     /// Makes all event loops rest, and forwards their last replies. Returns `false`, with the loops back at work, if they
     /// do not all come to rest or if a file was opened at the last moment.
-    fn divert_loops(
+    fn park_loops_and_forward_replies(
         &self,
         hand_over: &Arc<HandOver>,
         root: &Arc<OwnedFd>,
-        drain: &mut Drain,
+        drain: &mut DrainDeadlines,
     ) -> Result<bool> {
         let failed = |e| Error::os("cannot create the socket for the hand-over", e);
         let (loops, answers) = UnixDatagram::pair().map_err(failed)?;
         // READ replies pass through this socket, and exceed the system's default limit for its buffer.
-        set_socket_send_buffer_size_force(&loops, MOST_ANSWER_BYTES).map_err(|e| failed(e.into()))?;
+        set_socket_send_buffer_size_force(&loops, MAX_FUSE_REPLY_BYTES).map_err(|e| failed(e.into()))?;
         let kernel = Arc::clone(&self.kernel);
         let told_to_rest = answers.try_clone().map_err(failed)?;
         let forwarder = std::thread::Builder::new().name("fencefs-forward".into());
-        let forwarder = forwarder.spawn(move || forward_answers(&answers, &kernel)).map_err(failed)?;
+        let forwarder =
+            forwarder.spawn(move || forward_replies_to_kernel(&answers, &kernel)).map_err(failed)?;
         let mut reads = hand_over.event_loops.added();
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
-        let _all_read = Arc::clone(hand_over.workers.standby()).recall_all();
+        let _all_read = Arc::clone(hand_over.workers.standby()).keep_all_loops_awake();
         let rest = (0..all).try_for_each(|_| {
-            told_to_rest.send(&message_to_rest()).map(drop).map_err(failed)?;
+            told_to_rest.send(&fake_forget_to_park_loop()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
             // This statx wakes a loop that is blocked in the kernel. If none reads it, it goes to the next daemon.
-            spawn(LEAVE, move || {
+            spawn(HAND_OVER_WAKER_THREAD, move || {
                 if let Err(e) = rustix::fs::statx(&*root, "", FORCE_GETATTR, StatxFlags::TYPE) {
                     log::debug!("the request that wakes an event loop for the hand-over failed: {e}");
                 }
             })
         });
-        let rests = rest.is_ok() && hand_over.gate.wait_for_rest(all, SETTLE_WAIT);
+        let rests = rest.is_ok() && hand_over.gate.wait_for_paused_loops(all, JOBS_AND_LOOPS_IDLE_TIMEOUT);
         // The close of an awaited file may need a request that no loop reads now, so it is not waited for.
-        let may_stay = rests && hand_over.awaited_files(drain).is_empty();
+        let may_stay = rests && hand_over.files_to_wait_for(drain).is_empty();
         if may_stay {
-            hand_over.workers.settle(SETTLE_WAIT);
+            hand_over.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
         }
-        let stays = may_stay && hand_over.awaited_files(drain).is_empty();
+        let stays = may_stay && hand_over.files_to_wait_for(drain).is_empty();
         if stays {
-            hand_over.pass_requests_on();
+            hand_over.leave_held_requests_to_next_daemon();
         } else {
             reads.iter().try_for_each(|read| read.becomes(self.kernel.as_fd()))?;
-            hand_over.gate.wake();
+            hand_over.gate.resume_event_loops();
         }
         // An answer that is on its way into the socket must still be forwarded.
-        hand_over.workers.settle(SETTLE_WAIT);
-        if !hand_over.cache.is_settled_within(INVALIDATION_WAIT) {
+        hand_over.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        if !hand_over.cache.wait_for_awaited_invalidations(INVALIDATION_WAIT) {
             log::debug!("the hand-over does not wait for an invalidation that is slow");
         }
-        loops.send(END_OF_FORWARDING).map_err(failed)?;
+        loops.send(STOP_FORWARDING_REPLIES_MESSAGE).map_err(failed)?;
         if forwarder.join().is_err() {
             log::error!(
                 "the thread that forwards replies during a hand-over panicked; please report this bug"
@@ -239,10 +263,10 @@ impl ReleasePlan {
 
     /// Has the kernel expire all cached entries and resend all unanswered requests, as far as it supports that.
     fn expire_cache_and_resend(&self) -> Result<()> {
-        if !kernel::lacks(Feature::Epoch) {
+        if !kernel::lacks(FuseKernelFeature::Epoch) {
             notify::raise_epoch(self.kernel.as_fd())?;
         }
-        if kernel::lacks(Feature::Resend) { Ok(()) } else { notify::resend(self.kernel.as_fd()) }
+        if kernel::lacks(FuseKernelFeature::Resend) { Ok(()) } else { notify::resend(self.kernel.as_fd()) }
     }
 }
 
@@ -262,20 +286,20 @@ fn log_abandoned_files(open: &[String], wait: Duration) {
     );
 }
 
-/// A fake FORGET of the inode [`REST`], which needs no reply. It sets only the header's length, opcode and inode.
-fn message_to_rest() -> [u8; 48] {
+/// A fake FORGET of the inode [`PARK_EVENT_LOOP_INODE`], which needs no reply. It sets only the header's length, opcode and inode.
+fn fake_forget_to_park_loop() -> [u8; 48] {
     let mut message = [0; 48];
     message[..4].copy_from_slice(&48_u32.to_ne_bytes());
     message[4..8].copy_from_slice(&2_u32.to_ne_bytes());
-    message[16..24].copy_from_slice(&REST.to_ne_bytes());
+    message[16..24].copy_from_slice(&PARK_EVENT_LOOP_INODE.to_ne_bytes());
     message
 }
 
-/// Forwards replies from the socket to the kernel, each as one message, until [`END_OF_FORWARDING`] arrives.
-fn forward_answers(answers: &UnixDatagram, kernel: &OwnedFd) {
-    let mut buffer = vec![0; MOST_ANSWER_BYTES];
+/// Forwards replies from the socket to the kernel, each as one message, until [`STOP_FORWARDING_REPLIES_MESSAGE`] arrives.
+fn forward_replies_to_kernel(answers: &UnixDatagram, kernel: &OwnedFd) {
+    let mut buffer = vec![0; MAX_FUSE_REPLY_BYTES];
     while let Ok(length) = answers.recv(&mut buffer)
-        && buffer[..length] != *END_OF_FORWARDING
+        && buffer[..length] != *STOP_FORWARDING_REPLIES_MESSAGE
     {
         if let Err(e) = rustix::io::write(kernel, &buffer[..length]) {
             log::debug!("the kernel no longer waits for a forwarded reply: {e}");
@@ -289,15 +313,15 @@ pub(super) struct HandOver {
     lender: Arc<RecordLender>,
     virtual_files: Arc<VirtualFiles>,
     held: Arc<HeldRequests>,
-    retries: Arc<Retries>,
-    gate: Arc<Gate>,
+    retries: Arc<EstaleRetryTable>,
+    gate: Arc<HandOverGate>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     recovery: Arc<Recovery>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
+    horizon: Arc<SyncHorizon>,
 }
 
 tables!(HandOver {
@@ -311,12 +335,12 @@ impl HandOver {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        gate: &Arc<Gate>,
-        retries: &Arc<Retries>,
+        gate: &Arc<HandOverGate>,
+        retries: &Arc<EstaleRetryTable>,
         held: &Arc<HeldRequests>,
         virtual_files: &Arc<VirtualFiles>,
         lender: &Arc<RecordLender>,
@@ -341,58 +365,74 @@ impl HandOver {
 
     /// The open files that no other daemon can serve, and whose deadline has not passed: files that are being written,
     /// files without passthrough, and the files in `.fencefs`.
-    fn awaited_files(&self, drain: &mut Drain) -> OpenFiles {
-        let mut open = OpenFiles::new();
-        open.extend(self.opens.served_by_daemon().into_iter().map(|(fh, tid)| (OpenId::Value(fh), tid)));
-        open.extend(self.virtual_files.openers().into_iter().map(|(fh, tid)| (OpenId::Virtual(fh), tid)));
-        open.extend(self.lender.is_binding().then_some((OpenId::Channels, 0)));
-        drain.awaited(open, Instant::now())
+    fn files_to_wait_for(&self, drain: &mut DrainDeadlines) -> OpenerThreadByFile {
+        let mut open = OpenerThreadByFile::new();
+        open.extend(
+            self.opens
+                .handles_needing_daemon()
+                .into_iter()
+                .map(|(fh, tid)| (DaemonBoundOpenId::Value(fh), tid)),
+        );
+        open.extend(
+            self.virtual_files
+                .handles_with_opener_threads()
+                .into_iter()
+                .map(|(fh, tid)| (DaemonBoundOpenId::Virtual(fh), tid)),
+        );
+        open.extend(self.lender.is_binding_socket().then_some((DaemonBoundOpenId::Channels, 0)));
+        drain.files_within_deadline(open, Instant::now())
     }
 
     /// Waits with the gate closed until no file is awaited. Returns `false` if the turn ends first.
-    fn wait_for_files(&self, turn: Turn, drain: &mut Drain) -> bool {
+    fn wait_for_files_with_opens_blocked(
+        &self,
+        turn: OpenBlockingPeriod,
+        drain: &mut DrainDeadlines,
+    ) -> bool {
         loop {
-            let awaited = self.awaited_files(drain);
+            let awaited = self.files_to_wait_for(drain);
             let now = Instant::now();
             if awaited.is_empty() || now >= turn.until {
                 return awaited.is_empty();
             }
             if now < turn.admits_until {
-                self.admit_needed_opens(&awaited);
+                self.serve_held_opens_that_block_closes(&awaited);
             }
-            std::thread::sleep(CLOSED_POLL);
+            std::thread::sleep(POLL_WHILE_OPENS_BLOCKED);
         }
     }
 
     /// Serves the held opens that may keep an awaited file from being closed: those of the thread that opened the file, and
     /// CREATEs, which hold a directory's lock, while a close waits for an invalidation.
-    fn admit_needed_opens(&self, awaited: &OpenFiles) {
+    fn serve_held_opens_that_block_closes(&self, awaited: &OpenerThreadByFile) {
         let threads: HashSet<u32> = awaited.values().copied().filter(|tid| *tid != 0).collect();
         let needs_locks = self.cache.has_awaited_invalidations();
-        self.gate.admit(|tid, waiter| threads.contains(&tid) || needs_locks && waiter == Waiter::Create);
+        self.gate.serve_chosen_held_requests(|tid, waiter| {
+            threads.contains(&tid) || needs_locks && waiter == HeldRequestKind::Create
+        });
     }
 
     /// Waits with the gate open until none of `files` is awaited, or the last turn is due.
-    fn wait_with_gate_open(&self, mut files: OpenFiles, drain: &mut Drain) {
+    fn wait_for_files_with_opens_allowed(&self, mut files: OpenerThreadByFile, drain: &mut DrainDeadlines) {
         loop {
-            std::thread::sleep(OPEN_POLL);
-            let awaited = self.awaited_files(drain);
+            std::thread::sleep(POLL_WHILE_OPENS_ALLOWED);
+            let awaited = self.files_to_wait_for(drain);
             files.retain(|id, _| awaited.contains_key(id));
-            if files.is_empty() || drain.is_last_turn_due(Instant::now()) {
+            if files.is_empty() || drain.is_last_blocking_period_due(Instant::now()) {
                 return;
             }
         }
     }
 
     /// Leaves the requests that wait for something, and have done nothing yet, to the next daemon.
-    fn pass_requests_on(&self) {
-        self.workers.fences().abandon(SETTLE_WAIT);
-        self.virtual_files.abandon(SETTLE_WAIT);
-        self.workers.settle(SETTLE_WAIT);
-        self.held.pass_on();
+    fn leave_held_requests_to_next_daemon(&self) {
+        self.workers.fence_wait_queue().leave_unanswered_for_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        self.virtual_files.leave_waiters_to_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        self.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        self.held.leave_to_next_daemon();
         for (tid, flags) in self.retries.opens_being_retried() {
-            self.inodes.note_refused_open(tid, flags.0);
+            self.inodes.journal_open_refused_with_estale(tid, flags.0);
         }
-        self.gate.pass_on(&self.inodes, !kernel::lacks(Feature::Resend));
+        self.gate.leave_held_to_next_daemon(&self.inodes, !kernel::lacks(FuseKernelFeature::Resend));
     }
 }

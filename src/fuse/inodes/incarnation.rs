@@ -13,10 +13,10 @@ use crate::error::{Error, Kind};
 /// Bit of the inode numbers of virtual files.
 pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
 /// The position of the daemon's number. The bits below it hold a node's slot and generation, or a count of handles.
-const SHIFT: u32 = 56;
-const MASK: u64 = Incarnation::LAST.0 << SHIFT;
+const DAEMON_NUMBER_SHIFT: u32 = 56;
+const DAEMON_NUMBER_MASK: u64 = Incarnation::LAST.0 << DAEMON_NUMBER_SHIFT;
 /// The highest bits that a lap flips. Only a node's number has bits of its own there.
-const LAP_MASK: u64 = 0x7f << 48;
+const WRAPAROUND_BITS_MASK: u64 = 0x7f << 48;
 
 /// The sequence number of a daemon among those that have served one connection. The first is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -38,7 +38,7 @@ impl Incarnation {
 
     /// The next incarnation in the first lap. `None` after the last.
     pub fn next(self) -> Option<Self> {
-        Some(self.following()).filter(|next| next.is_in_first_lap())
+        Some(self.following()).filter(|next| next.is_before_first_wraparound())
     }
 
     /// The next incarnation, which may begin a new lap.
@@ -48,36 +48,36 @@ impl Incarnation {
 
     /// An incarnation for an interim daemon, where `self` is the next regular one. Other supervisors count only regular
     /// daemons, so this reuses a past number, in a `random` lap whose slots are as far as possible from the regular ones.
-    pub(in crate::fuse) fn for_interim(self, random: u16) -> Self {
+    pub(in crate::fuse) fn for_interim_daemon(self, random: u16) -> Self {
         let passed = self.0.saturating_sub(2);
         let lap = u64::from(random >> 1) << 8 | 0xff;
         Incarnation(passed ^ lap << 7)
     }
 
-    pub(in crate::fuse) fn is_in_first_lap(self) -> bool {
+    pub(in crate::fuse) fn is_before_first_wraparound(self) -> bool {
         self.0 <= Self::LAST.0
     }
 
     /// The bits that this incarnation flips in every number. The lap's bits are reversed, to start at each field's top.
-    fn flipped(self) -> u64 {
+    fn xor_mask(self) -> u64 {
         let lap = u64::from(((self.0 >> 7) as u32).reverse_bits());
-        u64::from(self.number()) << SHIFT | lap >> 9 << 32 | lap
+        u64::from(self.number()) << DAEMON_NUMBER_SHIFT | lap >> 9 << 32 | lap
     }
 
     /// Adds this daemon's mark to a number that is about to go to the kernel.
-    pub(in crate::fuse) fn mark(self, number: u64) -> u64 {
-        debug_assert!(number & MASK == 0, "{number:#x} has no room for the daemon's number");
-        number ^ self.flipped()
+    pub(in crate::fuse) fn tag_number_for_kernel(self, number: u64) -> u64 {
+        debug_assert!(number & DAEMON_NUMBER_MASK == 0, "{number:#x} has no room for the daemon's number");
+        number ^ self.xor_mask()
     }
 
     /// Removes this daemon's mark from a handle, a cookie or a virtual inode. `None` if an earlier daemon gave the number.
-    pub(in crate::fuse) fn unmark(self, number: u64) -> Option<u64> {
-        self.unmark_node(number).filter(|number| number & LAP_MASK == 0)
+    pub(in crate::fuse) fn untag_own_number(self, number: u64) -> Option<u64> {
+        self.untag_node_number(number).filter(|number| number & WRAPAROUND_BITS_MASK == 0)
     }
 
-    /// Like [`Incarnation::unmark`], for a node. A number of another lap may give a slot far beyond those in use.
-    pub(in crate::fuse) fn unmark_node(self, number: u64) -> Option<u64> {
-        Some(number ^ self.flipped()).filter(|number| number & MASK == 0)
+    /// Like [`Incarnation::untag_own_number`], for a node. A number of another lap may give a slot far beyond those in use.
+    pub(in crate::fuse) fn untag_node_number(self, number: u64) -> Option<u64> {
+        Some(number ^ self.xor_mask()).filter(|number| number & DAEMON_NUMBER_MASK == 0)
     }
 }
 
@@ -87,7 +87,7 @@ pub(in crate::fuse) fn earlier_daemon_error() -> Error {
 }
 
 /// A FORGET of this inode number tells an event loop to rest during a hand-over. No real inode has it.
-pub(in crate::fuse) const REST: u64 = u64::MAX;
+pub(in crate::fuse) const PARK_EVENT_LOOP_INODE: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {
@@ -99,11 +99,11 @@ mod tests {
         let last = Incarnation::LAST;
         let second = first.next().unwrap();
         assert_eq!((last.next(), second.number(), Incarnation::new(128)), (None, 1, None));
-        for number in [0, 1, (1 << SHIFT) - 1, VIRTUAL_BIT | 7] {
-            assert_eq!(first.mark(number), number);
+        for number in [0, 1, (1 << DAEMON_NUMBER_SHIFT) - 1, VIRTUAL_BIT | 7] {
+            assert_eq!(first.tag_number_for_kernel(number), number);
             for (a, b) in [(first, second), (second, last), (last, first)] {
-                assert_eq!(a.unmark_node(a.mark(number)), Some(number));
-                assert_eq!(b.unmark_node(a.mark(number)), None);
+                assert_eq!(a.untag_node_number(a.tag_number_for_kernel(number)), Some(number));
+                assert_eq!(b.untag_node_number(a.tag_number_for_kernel(number)), None);
             }
         }
     }
@@ -114,15 +114,16 @@ mod tests {
         let laps = |count: u64| (0..count).map(|lap| Incarnation(lap << 7 | 5));
         for (a, b) in laps(128).flat_map(|a| laps(128).map(move |b| (a, b))) {
             for number in [3, 1 << 47, 1 << 55 | 9, VIRTUAL_BIT | 7] {
-                assert_eq!(b.unmark(a.mark(number)), (a == b).then_some(number));
+                assert_eq!(b.untag_own_number(a.tag_number_for_kernel(number)), (a == b).then_some(number));
                 assert_eq!(
-                    a.mark(number) & 1 << 55,
+                    a.tag_number_for_kernel(number) & 1 << 55,
                     number & 1 << 55,
                     "a later daemon reads this bit of a handle"
                 );
             }
         }
-        let slot_ranges: std::collections::HashSet<_> = laps(256).map(|it| it.mark(0) as u32 >> 24).collect();
+        let slot_ranges: std::collections::HashSet<_> =
+            laps(256).map(|it| it.tag_number_for_kernel(0) as u32 >> 24).collect();
         assert_eq!(slot_ranges.len(), 256);
     }
 }

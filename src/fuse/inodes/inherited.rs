@@ -17,36 +17,36 @@ use hashbrown::{HashMap, HashSet};
 use parking_lot::RwLock;
 
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::inodes::lines::{JournalPlace, cookies_of};
-use crate::fuse::inodes::places::{Places, Position};
-use crate::fuse::inodes::searches::Searches;
+use crate::fuse::inodes::lines::{JournalParentAndName, readdir_cookie_incarnation};
+use crate::fuse::inodes::places::{JournalDirectoryIndex, JournalEntryIndex};
+use crate::fuse::inodes::searches::LookupUsersByDirectory;
 use crate::fuse::inodes::unfinished::UnfinishedPuts;
 use crate::percent::{decode, encode};
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::stand_in::StandInState;
+use crate::store::stand_in::StandInTransfer;
 use crate::store::tree::KeyTree;
 use crate::store::{NodeId, ROOT};
 use crate::tables::SplitMap;
 
 /// A callback that may create an inherited directory which a request uses and the store lacks. It gets the parent and the
 /// name. It runs on the request's thread with no lock held, perhaps on several threads at once.
-pub(crate) struct MakeDirectory(pub(crate) Box<MakeDirectoryFn>);
+pub(crate) struct MissingDirectoryCreator(pub(crate) Box<MakeDirectoryFn>);
 
-type MakeDirectoryFn = dyn Fn(&StandInState, NodeId, &[u8]) + Send + Sync;
+type MakeDirectoryFn = dyn Fn(&StandInTransfer, NodeId, &[u8]) + Send + Sync;
 
 // The exported `Takeover` contains this type, and must keep both traits. A panic in the callback ends the daemon.
-impl std::panic::UnwindSafe for MakeDirectory {}
-impl std::panic::RefUnwindSafe for MakeDirectory {}
+impl std::panic::UnwindSafe for MissingDirectoryCreator {}
+impl std::panic::RefUnwindSafe for MissingDirectoryCreator {}
 
-impl fmt::Debug for MakeDirectory {
+impl fmt::Debug for MissingDirectoryCreator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("MakeDirectory")
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AdoptionState {
+pub(super) enum InheritedDirectoryState {
     Pending,
     Adopted(NodeId),
     /// The directory was adopted and then deleted. This daemon still knows the number, and the next will not.
@@ -54,49 +54,49 @@ pub(super) enum AdoptionState {
     Struck,
 }
 
-impl AdoptionState {
+impl InheritedDirectoryState {
     fn node(self) -> Option<NodeId> {
         match self {
-            AdoptionState::Adopted(id) | AdoptionState::Deleted(id) => Some(id),
-            AdoptionState::Pending | AdoptionState::Struck => None,
+            InheritedDirectoryState::Adopted(id) | InheritedDirectoryState::Deleted(id) => Some(id),
+            InheritedDirectoryState::Pending | InheritedDirectoryState::Struck => None,
         }
     }
 }
 
 /// Why a directory is resolved. A missing directory may be created only when a request uses it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ResolveCause {
+enum DirectoryResolveCause {
     Use,
     Check,
 }
 
 #[derive(Default)]
-struct AdoptionTable {
-    by_position: Vec<AdoptionState>,
-    adopted: SplitMap<NodeId, Position>,
+struct InheritedDirectoryStates {
+    by_position: Vec<InheritedDirectoryState>,
+    adopted: SplitMap<NodeId, JournalEntryIndex>,
     pending: usize,
     /// Struck numbers that the journal still lists.
     unwritten: Vec<u64>,
 }
 
-tables!(AdoptionTable { by_position, adopted, unwritten });
+tables!(InheritedDirectoryStates { by_position, adopted, unwritten });
 
 /// The inode numbers of earlier daemons, and the nodes that they stand for now.
 pub(in crate::fuse) struct InheritedInodes {
-    stand_in_state: Arc<StandInState>,
+    stand_in_state: Arc<StandInTransfer>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
     records: Arc<Records>,
     top: NodeId,
-    pub(super) places: Places,
-    states: RwLock<AdoptionTable>,
+    pub(super) places: JournalDirectoryIndex,
+    states: RwLock<InheritedDirectoryStates>,
     /// If this is set, a directory that the store lacks stays pending, and is passed on to the next daemon.
-    make_missing: Option<MakeDirectory>,
+    make_missing: Option<MissingDirectoryCreator>,
     files: HashMap<u64, NodeId>,
     /// The open files that the store lacks. They are passed on to the next daemon if `make_missing` is set.
-    pub(super) missing_files: Vec<(u64, JournalPlace<'static>)>,
+    pub(super) missing_files: Vec<(u64, JournalParentAndName<'static>)>,
     /// The targets of renames that a crash interrupted, where only the next daemon's store can tell whether they happened.
-    pub(super) undecided_moves: Vec<(u64, JournalPlace<'static>)>,
+    pub(super) undecided_moves: Vec<(u64, JournalParentAndName<'static>)>,
     /// The incarnation that marked the earlier daemon's readdir cookies. `None` unless that daemon handed over cleanly.
     pub(in crate::fuse) cookies: Option<Incarnation>,
     /// Free names that directories were moved away from. The kernel may have missed the last move.
@@ -104,7 +104,7 @@ pub(in crate::fuse) struct InheritedInodes {
     /// The thread and the flags of each open that the earlier daemon sent into a retry.
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
     /// Who searched each directory. A stand-in passes this on, since only the real store knows the true permissions.
-    pub(super) searches: Searches,
+    pub(super) searches: LookupUsersByDirectory,
     pub(super) puts: UnfinishedPuts,
 }
 
@@ -113,17 +113,22 @@ tables!(InheritedInodes {
 } except { stand_in_state, tree, removing, records, searches, puts });
 
 /// The node that now stands at `place`, which is a parent's inode number and an encoded name.
-fn find(records: &Records, top: NodeId, places: &Places, place: (u64, &str)) -> Option<NodeId> {
+fn find_node_at_journal_place(
+    records: &Records,
+    top: NodeId,
+    places: &JournalDirectoryIndex,
+    place: (u64, &str),
+) -> Option<NodeId> {
     path_to(places, place)?.iter().try_fold(top, |dir, name| records.child(dir, name))
 }
 
 /// The names that lead from the root of the mount to a place.
-fn path_to(places: &Places, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u8>>> {
+fn path_to(places: &JournalDirectoryIndex, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u8>>> {
     let mut words = vec![word];
     while parent != ROOT.0 {
         // A damaged journal may contain a cycle of parents.
-        let at = places.of_number(parent).filter(|_| words.len() <= places.end() as usize)?;
-        let (above, word) = places.place(at);
+        let at = places.find_by_inode_number(parent).filter(|_| words.len() <= places.end() as usize)?;
+        let (above, word) = places.parent_and_name(at);
         words.push(word);
         parent = above;
     }
@@ -133,27 +138,32 @@ fn path_to(places: &Places, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u
 impl InheritedInodes {
     /// Reads `text`, an earlier daemon's journal of a mount whose root is `top`.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(in crate::fuse) fn read(
+    pub(in crate::fuse) fn from_journal_text(
         store: &crate::store::Store,
         top: NodeId,
         text: &str,
-        make_missing: Option<MakeDirectory>,
+        make_missing: Option<MissingDirectoryCreator>,
     ) -> Self {
-        let (mut places, notes) = Places::read(text);
+        let (mut places, notes) = JournalDirectoryIndex::read(text);
         let mut undecided_moves = Vec::new();
         for (number, target) in notes.moving {
-            let Some(at) = places.of_number(number) else { continue };
+            let Some(at) = places.find_by_inode_number(number) else { continue };
             // The daemon died during a rename. The rename has taken place if the old name is free.
-            match find(store.records(), top, &places, places.place(at)) {
+            match find_node_at_journal_place(store.records(), top, &places, places.parent_and_name(at)) {
                 Some(_) => {}
                 None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
-                None => places.put(number, &target),
+                None => places.set_parent_and_name(number, &target),
             }
         }
-        let first_state =
-            |at| if places.is_current(at) { AdoptionState::Pending } else { AdoptionState::Struck };
-        let by_position: Vec<AdoptionState> = (0..places.end()).map(first_state).collect();
-        let pending = by_position.iter().filter(|state| **state == AdoptionState::Pending).count();
+        let first_state = |at| {
+            if places.is_current(at) {
+                InheritedDirectoryState::Pending
+            } else {
+                InheritedDirectoryState::Struck
+            }
+        };
+        let by_position: Vec<InheritedDirectoryState> = (0..places.end()).map(first_state).collect();
+        let pending = by_position.iter().filter(|state| **state == InheritedDirectoryState::Pending).count();
         let mut known = InheritedInodes {
             stand_in_state: Arc::clone(store.stand_in_state()),
             tree: Arc::clone(store.tree()),
@@ -162,30 +172,36 @@ impl InheritedInodes {
 
             top,
             places,
-            states: RwLock::new(AdoptionTable { by_position, pending, ..AdoptionTable::default() }),
+            states: RwLock::new(InheritedDirectoryStates {
+                by_position,
+                pending,
+                ..InheritedDirectoryStates::default()
+            }),
             make_missing,
             files: HashMap::new(),
             missing_files: Vec::new(),
             undecided_moves,
-            cookies: cookies_of(text),
+            cookies: readdir_cookie_incarnation(text),
             vacated: Vec::new(),
             refused_opens: notes.refused_opens,
-            searches: Searches::default(),
+            searches: LookupUsersByDirectory::default(),
             puts: notes.puts,
         };
         let mut closed = HashSet::new();
         if store.disk().is_stand_in() {
             known.searches = notes.searches;
         } else if notes.searches.count() > 0 {
-            closed = known.wrongly_searched_directories(&notes.searches);
-            known.strike_children(|parent| closed.contains(&parent));
+            closed = known.directories_searched_without_permission(&notes.searches);
+            known.invalidate_unresolved_children(|parent| closed.contains(&parent));
         }
         for (number, place) in notes.files {
-            let is_struck = || place.parent != ROOT.0 && known.adopt(place.parent).is_none();
+            let is_struck =
+                || place.parent != ROOT.0 && known.resolve_without_creating(place.parent).is_none();
             if closed.contains(&place.parent) || !closed.is_empty() && is_struck() {
                 continue;
             }
-            match find(store.records(), top, &known.places, (place.parent, &place.word)) {
+            match find_node_at_journal_place(store.records(), top, &known.places, (place.parent, &place.word))
+            {
                 Some(id) => _ = known.files.insert(number, id),
                 None if known.make_missing.is_some() => {
                     known.missing_files.push((number, place.into_owned()))
@@ -193,17 +209,21 @@ impl InheritedInodes {
                 None => {}
             }
         }
-        known.vacated = notes.origins.into_iter().filter_map(|at| known.free_name(at)).collect();
+        known.vacated =
+            notes.origins.into_iter().filter_map(|at| known.parent_and_name_if_vacant(at)).collect();
         known
     }
 
     /// The directories that a stand-in let some user search, although the store's permissions deny that to the user.
-    fn wrongly_searched_directories(&self, searches: &Searches) -> HashSet<u64> {
+    fn directories_searched_without_permission(&self, searches: &LookupUsersByDirectory) -> HashSet<u64> {
         let stored = |number| {
             if number == ROOT.0 {
                 return Some(self.top);
             }
-            let path = path_to(&self.places, self.places.place(self.places.of_number(number)?))?;
+            let path = path_to(
+                &self.places,
+                self.places.parent_and_name(self.places.find_by_inode_number(number)?),
+            )?;
             path.iter().try_fold(self.top, |dir, name| self.stand_in_state.child_even_if_hidden(dir, name))
         };
         let mut closed = HashSet::new();
@@ -221,126 +241,154 @@ impl InheritedInodes {
         closed
     }
 
-    fn free_name(&self, at: Position) -> Option<(NodeId, Box<[u8]>)> {
-        let (parent, word) = self.places.place(at);
-        let dir = if parent == ROOT.0 { self.top } else { self.adopt(parent)? };
+    fn parent_and_name_if_vacant(&self, at: JournalEntryIndex) -> Option<(NodeId, Box<[u8]>)> {
+        let (parent, word) = self.places.parent_and_name(at);
+        let dir = if parent == ROOT.0 { self.top } else { self.resolve_without_creating(parent)? };
         let name = decode(word.as_bytes())?;
         self.records.child(dir, &name).is_none().then(|| (dir, name.into()))
     }
 
-    pub(super) fn state(&self, at: Position) -> AdoptionState {
+    pub(super) fn state(&self, at: JournalEntryIndex) -> InheritedDirectoryState {
         self.states.read().by_position[at as usize]
     }
 
     /// Finds the nodes of a pending directory and of its ancestors. No other function adopts a directory.
-    fn resolve(&self, at: Position, cause: ResolveCause) -> AdoptionState {
+    fn resolve_directory_and_ancestors(
+        &self,
+        at: JournalEntryIndex,
+        cause: DirectoryResolveCause,
+    ) -> InheritedDirectoryState {
         let mut chain = Vec::new();
         let mut next = at;
         let mut above = loop {
             match self.state(next) {
-                AdoptionState::Pending => chain.push(next),
+                InheritedDirectoryState::Pending => chain.push(next),
                 settled => break settled,
             }
-            let (parent, _) = self.places.place(next);
+            let (parent, _) = self.places.parent_and_name(next);
             if parent == ROOT.0 {
-                break AdoptionState::Adopted(self.top);
+                break InheritedDirectoryState::Adopted(self.top);
             }
-            match self.places.of_number(parent) {
+            match self.places.find_by_inode_number(parent) {
                 // A damaged journal may contain a cycle of parents.
                 Some(parent) if chain.len() <= self.places.end() as usize => next = parent,
-                _ => break AdoptionState::Struck,
+                _ => break InheritedDirectoryState::Struck,
             }
         };
         for at in chain.into_iter().rev() {
             let found = match above {
-                AdoptionState::Adopted(parent) => self.find_in_store(parent, at, cause),
-                AdoptionState::Pending => AdoptionState::Pending,
-                AdoptionState::Deleted(_) | AdoptionState::Struck => AdoptionState::Struck,
+                InheritedDirectoryState::Adopted(parent) => self.find_in_store(parent, at, cause),
+                InheritedDirectoryState::Pending => InheritedDirectoryState::Pending,
+                InheritedDirectoryState::Deleted(_) | InheritedDirectoryState::Struck => {
+                    InheritedDirectoryState::Struck
+                }
             };
-            above = self.end_pending(at, found);
+            above = self.record_resolved_state(at, found);
         }
         above
     }
 
     /// Asks the store for a pending directory whose parent is known.
-    fn find_in_store(&self, parent: NodeId, at: Position, cause: ResolveCause) -> AdoptionState {
-        let Some(name) = decode(self.places.place(at).1.as_bytes()) else { return AdoptionState::Struck };
+    fn find_in_store(
+        &self,
+        parent: NodeId,
+        at: JournalEntryIndex,
+        cause: DirectoryResolveCause,
+    ) -> InheritedDirectoryState {
+        let Some(name) = decode(self.places.parent_and_name(at).1.as_bytes()) else {
+            return InheritedDirectoryState::Struck;
+        };
         let find = || self.records.child(parent, &name).filter(|id| self.records.is_directory(*id));
         if let Some(id) = find() {
-            return AdoptionState::Adopted(id);
+            return InheritedDirectoryState::Adopted(id);
         }
         let missing = match &self.make_missing {
-            _ if self.removing.will_restore_directories_at(parent) => AdoptionState::Pending,
-            Some(MakeDirectory(make)) if parent == self.top || self.tree.is_named(parent) => {
-                if cause == ResolveCause::Use {
+            _ if self.removing.will_restore_directories_at(parent) => InheritedDirectoryState::Pending,
+            Some(MissingDirectoryCreator(make)) if parent == self.top || self.tree.is_named(parent) => {
+                if cause == DirectoryResolveCause::Use {
                     make(&self.stand_in_state, parent, &name);
                 }
-                AdoptionState::Pending
+                InheritedDirectoryState::Pending
             }
-            _ => AdoptionState::Struck,
+            _ => InheritedDirectoryState::Struck,
         };
         // The directory may have been made just now, or restored by a removal that has ended meanwhile.
-        find().map_or(missing, AdoptionState::Adopted)
+        find().map_or(missing, InheritedDirectoryState::Adopted)
     }
 
     /// Adopts or strikes a pending directory, unless another thread has done so. Returns its state afterwards.
-    fn end_pending(&self, at: Position, found: AdoptionState) -> AdoptionState {
+    fn record_resolved_state(
+        &self,
+        at: JournalEntryIndex,
+        found: InheritedDirectoryState,
+    ) -> InheritedDirectoryState {
         let mut states = self.states.write();
         let before = states.by_position[at as usize];
-        if before != AdoptionState::Pending || found == AdoptionState::Pending {
+        if before != InheritedDirectoryState::Pending || found == InheritedDirectoryState::Pending {
             return before;
         }
         let is_free = |id: &NodeId| states.adopted.get(id).is_none();
-        let adopted = found.node().filter(is_free).filter(|id| self.tree.retain_for_good(*id).is_ok());
+        let adopted =
+            found.node().filter(is_free).filter(|id| self.tree.add_permanent_references(*id).is_ok());
         match adopted {
             Some(id) => states.adopted.insert(id, at),
             None => states.unwritten.push(self.places.number(at)),
         }
-        let state = adopted.map_or(AdoptionState::Struck, AdoptionState::Adopted);
+        let state = adopted.map_or(InheritedDirectoryState::Struck, InheritedDirectoryState::Adopted);
         states.by_position[at as usize] = state;
         states.pending -= 1;
         state
     }
 
     /// The inherited directory that a request names by this inode number.
-    pub(in crate::fuse) fn directory(&self, number: u64) -> Option<NodeId> {
-        self.resolve(self.places.of_number(number)?, ResolveCause::Use).node()
+    pub(in crate::fuse) fn directory_for_request(&self, number: u64) -> Option<NodeId> {
+        self.resolve_directory_and_ancestors(
+            self.places.find_by_inode_number(number)?,
+            DirectoryResolveCause::Use,
+        )
+        .node()
     }
 
     /// Resolves an inherited directory's number before any request uses it. This never creates the directory.
-    pub(in crate::fuse) fn adopt(&self, number: u64) -> Option<NodeId> {
-        self.resolve(self.places.of_number(number)?, ResolveCause::Check).node()
+    pub(in crate::fuse) fn resolve_without_creating(&self, number: u64) -> Option<NodeId> {
+        self.resolve_directory_and_ancestors(
+            self.places.find_by_inode_number(number)?,
+            DirectoryResolveCause::Check,
+        )
+        .node()
     }
 
     /// Resolves the inherited directory with this parent and name, if the journal lists one.
-    pub(super) fn use_name(&self, parent: u64, name: &[u8]) {
-        if let Some(at) = self.places.of_place((parent, &encode(name))) {
-            self.resolve(at, ResolveCause::Use);
+    pub(super) fn resolve_directory_by_name(&self, parent: u64, name: &[u8]) {
+        if let Some(at) = self.places.find_by_parent_and_name((parent, &encode(name))) {
+            self.resolve_directory_and_ancestors(at, DirectoryResolveCause::Use);
         }
     }
 
-    pub(super) fn has_pending(&self) -> bool {
+    pub(super) fn has_unresolved_directories(&self) -> bool {
         self.places.end() > 0 && self.states.read().pending > 0
     }
 
-    pub(in crate::fuse) fn is_pending(&self, number: u64) -> bool {
-        self.places.of_number(number).is_some_and(|at| self.state(at) == AdoptionState::Pending)
+    pub(in crate::fuse) fn is_unresolved(&self, number: u64) -> bool {
+        self.places
+            .find_by_inode_number(number)
+            .is_some_and(|at| self.state(at) == InheritedDirectoryState::Pending)
     }
 
     /// The inode number that a directory has inherited, if any.
-    pub(in crate::fuse) fn number(&self, id: NodeId) -> Option<u64> {
-        if self.has_pending() && self.records.is_directory(id) {
-            self.adopt_node(id);
+    pub(in crate::fuse) fn inherited_number_of(&self, id: NodeId) -> Option<u64> {
+        if self.has_unresolved_directories() && self.records.is_directory(id) {
+            self.resolve_entry_with_path_of(id);
         }
         self.position_of(id).map(|at| self.places.number(at))
     }
 
-    fn position_of(&self, id: NodeId) -> Option<Position> {
+    fn position_of(&self, id: NodeId) -> Option<JournalEntryIndex> {
         if self.places.end() == 0 { None } else { self.states.read().adopted.get(&id).copied() }
     }
 
     /// Resolves the journal's entry that has the path of the directory `id`, if there is one.
-    fn adopt_node(&self, mut id: NodeId) -> Option<NodeId> {
+    fn resolve_entry_with_path_of(&self, mut id: NodeId) -> Option<NodeId> {
         let mut names = Vec::new();
         let mut number = ROOT.0;
         while id != self.top {
@@ -348,79 +396,79 @@ impl InheritedInodes {
                 number = self.places.number(at);
                 break;
             }
-            let (parent, name) = self.tree.place(id).ok().filter(|_| id != ROOT)?;
+            let (parent, name) = self.tree.parent_and_name(id).ok().filter(|_| id != ROOT)?;
             names.push(name);
             id = parent;
         }
         for name in names.iter().rev() {
-            number = self.places.number(self.places.of_place((number, &encode(name)))?);
+            number = self.places.number(self.places.find_by_parent_and_name((number, &encode(name)))?);
         }
-        self.adopt(number)
+        self.resolve_without_creating(number)
     }
 
     /// The numbers of all directories that the earlier daemon has passed on, the oldest first.
-    pub(in crate::fuse) fn numbers(&self) -> impl Iterator<Item = u64> {
+    pub(in crate::fuse) fn directory_numbers(&self) -> impl Iterator<Item = u64> {
         (0..self.places.end()).filter(|at| self.places.is_current(*at)).map(|at| self.places.number(at))
     }
 
     /// How many directories are not struck.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn valid_directory_count(&self) -> usize {
         let states = self.states.read();
         states.pending + states.adopted.len()
     }
 
     /// Whether the journal lists a node by an inherited number.
-    pub(super) fn is_passed_on(&self, id: NodeId) -> bool {
-        let at = self.number(id).and_then(|number| self.places.of_number(number));
-        at.is_some_and(|at| self.state(at) == AdoptionState::Adopted(id))
+    pub(super) fn is_listed_by_inherited_number(&self, id: NodeId) -> bool {
+        let at = self.inherited_number_of(id).and_then(|number| self.places.find_by_inode_number(number));
+        at.is_some_and(|at| self.state(at) == InheritedDirectoryState::Adopted(id))
     }
 
     /// Notes that an adopted directory is deleted. Returns whether the journal listed it by its inherited number until now.
     pub(super) fn note_deleted(&self, id: NodeId) -> bool {
         let Some(at) = self.position_of(id) else { return false };
         let state = &mut self.states.write().by_position[at as usize];
-        std::mem::replace(state, AdoptionState::Deleted(id)) == AdoptionState::Adopted(id)
+        std::mem::replace(state, InheritedDirectoryState::Deleted(id)) == InheritedDirectoryState::Adopted(id)
     }
 
     /// Strikes a number if it is still pending.
-    pub(in crate::fuse) fn strike(&self, number: u64) {
-        if let Some(at) = self.places.of_number(number) {
-            self.end_pending(at, AdoptionState::Struck);
+    pub(in crate::fuse) fn invalidate_if_unresolved(&self, number: u64) {
+        if let Some(at) = self.places.find_by_inode_number(number) {
+            self.record_resolved_state(at, InheritedDirectoryState::Struck);
         }
     }
 
     /// Strikes the inherited directory with this parent and name, unless the store still has it there.
-    pub(super) fn strike_name(&self, parent: u64, name: &[u8]) {
-        if let Some(at) = self.places.of_place((parent, &encode(name))) {
-            self.resolve(at, ResolveCause::Check);
-            self.end_pending(at, AdoptionState::Struck);
+    pub(super) fn invalidate_name_unless_in_store(&self, parent: u64, name: &[u8]) {
+        if let Some(at) = self.places.find_by_parent_and_name((parent, &encode(name))) {
+            self.resolve_directory_and_ancestors(at, DirectoryResolveCause::Check);
+            self.record_resolved_state(at, InheritedDirectoryState::Struck);
         }
     }
 
     /// Strikes the pending directories whose parent's number `is_parent` accepts. Their descendants then fail to resolve.
-    pub(super) fn strike_children(&self, is_parent: impl Fn(u64) -> bool) {
-        for at in (0..self.places.end()).filter(|at| is_parent(self.places.place(*at).0)) {
-            self.end_pending(at, AdoptionState::Struck);
+    pub(super) fn invalidate_unresolved_children(&self, is_parent: impl Fn(u64) -> bool) {
+        for at in (0..self.places.end()).filter(|at| is_parent(self.places.parent_and_name(*at).0)) {
+            self.record_resolved_state(at, InheritedDirectoryState::Struck);
         }
     }
 
     /// The numbers that were struck since the last call.
-    pub(super) fn take_struck(&self) -> Vec<u64> {
+    pub(super) fn take_invalidated_numbers(&self) -> Vec<u64> {
         std::mem::take(&mut self.states.write().unwritten)
     }
 
     /// The node of a file that was open under this inode number when the earlier daemon left.
-    pub(in crate::fuse) fn file(&self, number: u64) -> Option<NodeId> {
+    pub(in crate::fuse) fn node_of_open_file(&self, number: u64) -> Option<NodeId> {
         self.files.get(&number).copied()
     }
 
     /// The number of the directory of an open file that the store lacks.
-    pub(in crate::fuse) fn parent_of_missing(&self, number: u64) -> Option<u64> {
+    pub(in crate::fuse) fn parent_of_missing_open_file(&self, number: u64) -> Option<u64> {
         self.missing_files.iter().find(|(missing, _)| *missing == number).map(|(_, place)| place.parent)
     }
 
     /// The files that were open when the earlier daemon let go, by their numbers.
-    pub(super) fn files(&self) -> impl Iterator<Item = (u64, NodeId)> {
+    pub(super) fn open_files(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.files.iter().map(|(number, id)| (*number, *id))
     }
 }

@@ -19,25 +19,25 @@ use std::sync::atomic::Ordering;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::Inodes;
-use super::inherited::AdoptionState;
-use super::lines::{self, JournalPlace, Line};
-use super::places::Position;
-use super::postponed::{self, Postponed};
-use super::searches::Searches;
+use super::InodeNumberMap;
+use super::inherited::InheritedDirectoryState;
+use super::lines::{self, InodeJournalLine, JournalParentAndName};
+use super::places::JournalEntryIndex;
+use super::postponed::{self, PostponedJournalLines};
+use super::searches::LookupUsersByDirectory;
 use crate::error::Result;
 use crate::fuse::writes::EntryName;
-use crate::long_step::{LongStep, Phase};
-use crate::store::{NOWHERE, NodeId, User};
+use crate::long_step::{LongStep, LongStepKind};
+use crate::store::{NOWHERE, NodeId, UserAndGroups};
 
 /// The file begins with the offset of its text. So one small write replaces the text atomically.
-const HEAD_BYTES: u64 = 8;
+const TEXT_OFFSET_HEADER_BYTES: u64 = 8;
 /// Where the text begins at the earliest. Before it are the notes of `takeover/backing_notes.rs` and the page of `postponed.rs`.
-const TEXT_START: u64 = postponed::PAGE_END;
+const MIN_TEXT_OFFSET: u64 = postponed::PAGE_END;
 /// A rewrite begins when the journal has this many lines more than twice its valid ones.
-const MOST_IDLE_LINES: usize = 4096;
+const EXCESS_LINES_BEFORE_REWRITE: usize = 4096;
 /// The lines that one step of a rewrite repeats. Look-ups wait meanwhile.
-const REPEATED_AT_ONCE: usize = 256;
+const LINES_PER_REWRITE_STEP: usize = 256;
 /// Most lines are shorter than this.
 const USUAL_LINE_BYTES: usize = 128;
 
@@ -47,15 +47,15 @@ pub(super) struct Journal {
     file: File,
     length: u64,
     lines: usize,
-    postponed: Postponed,
+    postponed: PostponedJournalLines,
     /// The directories that this daemon has added to the inherited ones.
     directories: BTreeSet<NodeId>,
     /// The nodes that the kernel may have cached. `None` if the kernel supports the FUSE epoch, and so needs no list.
     cached: Option<BTreeSet<NodeId>>,
     /// How many directories are being renamed. No line is repeated meanwhile, since it might name the old place.
     moving: usize,
-    pub(super) searches: Searches,
-    rewrite: Option<Rewrite>,
+    pub(super) searches: LookupUsersByDirectory,
+    rewrite: Option<JournalRewriteProgress>,
     /// The last line is written, so the background thread must add none.
     pub(super) has_ended: bool,
 }
@@ -64,11 +64,11 @@ tables!(Journal { directories, cached, searches });
 
 /// The progress of a rewrite.
 #[derive(Debug, Clone, Copy)]
-struct Rewrite {
+struct JournalRewriteProgress {
     /// The offset of the new text. The old text stays valid until the new one is complete.
     begin: u64,
     /// The next inherited directory to repeat. These come first, so the oldest stay in front.
-    inherited: Position,
+    inherited: JournalEntryIndex,
     /// The last directory, and the last node of `Journal::cached`, whose line was repeated.
     directory: NodeId,
     cached: NodeId,
@@ -77,12 +77,12 @@ struct Rewrite {
 }
 
 /// Returns the next batch of nodes after `last`, and advances `last`.
-fn next_after(nodes: &BTreeSet<NodeId>, last: &mut NodeId) -> Vec<NodeId> {
+fn next_node_batch_after(nodes: &BTreeSet<NodeId>, last: &mut NodeId) -> Vec<NodeId> {
     let after = nodes.range((Bound::Excluded(*last), Bound::Unbounded));
-    after.take(REPEATED_AT_ONCE).copied().inspect(|id| *last = *id).collect()
+    after.take(LINES_PER_REWRITE_STEP).copied().inspect(|id| *last = *id).collect()
 }
 
-fn text_of(lines: &[Line<'_>]) -> String {
+fn text_of(lines: &[InodeJournalLine<'_>]) -> String {
     let mut text = String::with_capacity(lines.len() * USUAL_LINE_BYTES);
     for line in lines {
         let _never_fails = write!(text, "{line}");
@@ -92,18 +92,18 @@ fn text_of(lines: &[Line<'_>]) -> String {
 
 /// Reads the journal that an earlier daemon has left, including its postponed lines.
 pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
-    Ok(read_last(file, u64::MAX)? + &postponed::unwritten(file)?)
+    Ok(read_text_tail(file, u64::MAX)? + &postponed::read_earlier_daemons_unwritten_lines(file)?)
 }
 
 /// Whether the last daemon has ended its journal, as it does in a clean hand-over.
-pub(in crate::fuse) fn has_ended(file: &File) -> bool {
-    read_last(file, 128).is_ok_and(|text| lines::cookies_of(&text).is_some())
+pub(in crate::fuse) fn has_clean_hand_over_line(file: &File) -> bool {
+    read_text_tail(file, 128).is_ok_and(|text| lines::readdir_cookie_incarnation(&text).is_some())
 }
 
-/// Erases what is between the head and [`TEXT_START`], where a daemon up to version 0.7 had its text.
+/// Erases what is between the head and [`MIN_TEXT_OFFSET`], where a daemon up to version 0.7 had its text.
 /// That includes the page of postponed lines, so this must come before the first request.
 pub(in crate::fuse) fn erase_before_text(file: &File) -> std::io::Result<()> {
-    erase(file, HEAD_BYTES..TEXT_START)
+    erase(file, TEXT_OFFSET_HEADER_BYTES..MIN_TEXT_OFFSET)
 }
 
 fn erase(file: &File, bytes: std::ops::Range<u64>) -> std::io::Result<()> {
@@ -114,12 +114,12 @@ fn erase(file: &File, bytes: std::ops::Range<u64>) -> std::io::Result<()> {
     Ok(fallocate(file, unused, bytes.start, bytes.end - bytes.start)?)
 }
 
-fn read_last(file: &File, most_bytes: u64) -> std::io::Result<String> {
+fn read_text_tail(file: &File, most_bytes: u64) -> std::io::Result<String> {
     let length = file.metadata()?.len();
-    if length < HEAD_BYTES {
+    if length < TEXT_OFFSET_HEADER_BYTES {
         return Ok(String::new());
     }
-    let mut head = [0; HEAD_BYTES as usize];
+    let mut head = [0; TEXT_OFFSET_HEADER_BYTES as usize];
     file.read_exact_at(&mut head, 0)?;
     let begin = u64::from_le_bytes(head).clamp(length.saturating_sub(most_bytes), length);
     let mut text = vec![0; (length - begin) as usize];
@@ -129,17 +129,17 @@ fn read_last(file: &File, most_bytes: u64) -> std::io::Result<String> {
 
 impl Journal {
     pub(super) fn new(file: File) -> Self {
-        let length = file.metadata().map_or(0, |meta| meta.len()).max(TEXT_START);
-        let unwritten = postponed::unwritten(&file).unwrap_or_default();
+        let length = file.metadata().map_or(0, |meta| meta.len()).max(MIN_TEXT_OFFSET);
+        let unwritten = postponed::read_earlier_daemons_unwritten_lines(&file).unwrap_or_default();
         let mut journal = Journal {
-            postponed: Postponed::new(&file),
+            postponed: PostponedJournalLines::new(&file),
             file,
             length,
             lines: 0,
             directories: BTreeSet::new(),
             cached: None,
             moving: 0,
-            searches: Searches::default(),
+            searches: LookupUsersByDirectory::default(),
             rewrite: None,
             has_ended: false,
         };
@@ -147,13 +147,13 @@ impl Journal {
         journal
     }
 
-    fn write(&mut self, lines: &[Line<'_>]) {
+    fn write(&mut self, lines: &[InodeJournalLine<'_>]) {
         self.lines += lines.len();
         self.append(&text_of(lines));
     }
 
     /// Notes changes of the unfinished puts.
-    pub(super) fn note_puts(&mut self, lines: &[Line<'_>]) {
+    pub(super) fn write_unfinished_put_lines(&mut self, lines: &[InodeJournalLine<'_>]) {
         if self.has_ended {
             return;
         }
@@ -176,45 +176,49 @@ impl Journal {
     }
 
     /// Drops the text before `begin`.
-    fn begin_at(&mut self, begin: u64) {
+    fn drop_text_before(&mut self, begin: u64) {
         let replaced = self.file.write_all_at(&begin.to_le_bytes(), 0);
-        if let Err(e) = replaced.and_then(|()| erase(&self.file, TEXT_START..begin)) {
+        if let Err(e) = replaced.and_then(|()| erase(&self.file, MIN_TEXT_OFFSET..begin)) {
             log::warn!("cannot update the list of open files for the next daemon ({e})");
         }
     }
 }
 
-impl Inodes {
+impl InodeNumberMap {
     pub(super) fn lock_journal(&self) -> Option<MutexGuard<'_, Journal>> {
         self.journal.as_ref().map(Mutex::lock)
     }
 
-    fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalPlace<'static>> {
-        let (parent, name) = self.tree.place(id).ok()?;
-        Some(JournalPlace::new(is_directory, self.number(parent).0, &name))
+    fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalParentAndName<'static>> {
+        let (parent, name) = self.tree.parent_and_name(id).ok()?;
+        Some(JournalParentAndName::new(is_directory, self.number(parent).0, &name))
     }
 
-    fn line_of_directory(&self, id: NodeId) -> Option<Line<'static>> {
-        self.place_of(id, true).map(|place| Line::At(self.number(id).0, place))
+    fn line_of_directory(&self, id: NodeId) -> Option<InodeJournalLine<'static>> {
+        self.place_of(id, true).map(|place| InodeJournalLine::At(self.number(id).0, place))
     }
 
     /// Writes the lines of the inherited directories at `positions` again, as part of a rewrite.
-    fn repeat_inherited(&self, journal: &mut Journal, positions: std::ops::Range<Position>) {
+    fn rewrite_inherited_directory_lines(
+        &self,
+        journal: &mut Journal,
+        positions: std::ops::Range<JournalEntryIndex>,
+    ) {
         let places = &self.inherited.places;
         let mut text = String::new();
         let mut others = Vec::new();
         for at in positions {
             match self.inherited.state(at) {
-                AdoptionState::Pending => {
+                InheritedDirectoryState::Pending => {
                     text.push_str(places.line(at));
                     journal.lines += 1;
                 }
-                AdoptionState::Adopted(id) => others.extend(self.line_of_directory(id)),
-                AdoptionState::Deleted(_) => {}
-                AdoptionState::Struck => continue,
+                InheritedDirectoryState::Adopted(id) => others.extend(self.line_of_directory(id)),
+                InheritedDirectoryState::Deleted(_) => {}
+                InheritedDirectoryState::Struck => continue,
             }
             if journal.cached.is_some() {
-                others.push(Line::Cached(places.number(at)));
+                others.push(InodeJournalLine::Cached(places.number(at)));
             }
         }
         journal.append(&text);
@@ -222,67 +226,76 @@ impl Inodes {
     }
 
     /// Begins a rewrite, or takes its next step.
-    fn rewrite_some(&self, journal: &mut Journal) {
+    fn advance_journal_rewrite(&self, journal: &mut Journal) {
         let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
             journal.lines = 0;
-            Rewrite { begin: journal.length, inherited: 0, directory: NOWHERE, cached: NOWHERE, put: 0 }
+            JournalRewriteProgress {
+                begin: journal.length,
+                inherited: 0,
+                directory: NOWHERE,
+                cached: NOWHERE,
+                put: 0,
+            }
         });
-        let end = self.inherited.places.end().min(rewrite.inherited + REPEATED_AT_ONCE as Position);
-        self.repeat_inherited(journal, rewrite.inherited..end);
+        let end =
+            self.inherited.places.end().min(rewrite.inherited + LINES_PER_REWRITE_STEP as JournalEntryIndex);
+        self.rewrite_inherited_directory_lines(journal, rewrite.inherited..end);
         rewrite.inherited = end;
         if end < self.inherited.places.end() {
             journal.rewrite = Some(rewrite);
             return;
         }
-        let directories = next_after(&journal.directories, &mut rewrite.directory);
-        let mut lines: Vec<Line<'_>> =
+        let directories = next_node_batch_after(&journal.directories, &mut rewrite.directory);
+        let mut lines: Vec<InodeJournalLine<'_>> =
             directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
-        let mut is_whole = directories.len() < REPEATED_AT_ONCE;
+        let mut is_whole = directories.len() < LINES_PER_REWRITE_STEP;
         if let Some(cached) = &mut journal.cached {
-            let nodes = next_after(cached, &mut rewrite.cached);
-            is_whole &= nodes.len() < REPEATED_AT_ONCE;
+            let nodes = next_node_batch_after(cached, &mut rewrite.cached);
+            is_whole &= nodes.len() < LINES_PER_REWRITE_STEP;
             for id in nodes {
                 match self.tree.is_referred_to(id) {
-                    true => lines.push(Line::Cached(self.number(id).0)),
+                    true => lines.push(InodeJournalLine::Cached(self.number(id).0)),
                     // A failed request releases its reference without telling the journal, so the node is dropped here.
                     false => _ = cached.remove(&id),
                 }
             }
         }
-        let puts = self.puts.lock().list.next_after(&mut rewrite.put, REPEATED_AT_ONCE);
-        is_whole &= puts.len() < REPEATED_AT_ONCE;
-        lines.extend(puts.into_iter().map(|(name, put)| Line::Put(name, Some(put))));
+        let puts = self.puts.lock().list.next_batch_after(&mut rewrite.put, LINES_PER_REWRITE_STEP);
+        is_whole &= puts.len() < LINES_PER_REWRITE_STEP;
+        lines.extend(puts.into_iter().map(|(name, put)| InodeJournalLine::Put(name, Some(put))));
         if is_whole {
-            lines.extend(journal.searches.iter().map(|(dir, user)| Line::Searched(dir, user.clone())));
+            lines.extend(
+                journal.searches.iter().map(|(dir, user)| InodeJournalLine::Searched(dir, user.clone())),
+            );
         }
         journal.write(&lines);
         match is_whole {
-            true => journal.begin_at(rewrite.begin),
+            true => journal.drop_text_before(rewrite.begin),
             false => journal.rewrite = Some(rewrite),
         }
     }
 
     /// Takes one step of a rewrite, if most lines are outdated. Every function that outdates a line must call this.
-    pub(super) fn shorten(&self, journal: &mut Journal) {
-        let inherited = self.inherited.count();
+    pub(super) fn compact_journal_if_outdated(&self, journal: &mut Journal) {
+        let inherited = self.inherited.valid_directory_count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
         let puts = self.puts.lock().list.count();
         let current = journal.directories.len() + journal.searches.count() + inherited + cached + puts;
-        let is_due = journal.lines > 2 * current + MOST_IDLE_LINES;
+        let is_due = journal.lines > 2 * current + EXCESS_LINES_BEFORE_REWRITE;
         let is_moving = || journal.moving > 0 || self.puts.lock().has_moving_directory();
         if (is_due || journal.rewrite.is_some()) && !journal.has_ended && !is_moving() {
-            self.rewrite_some(journal);
+            self.advance_journal_rewrite(journal);
         }
     }
 
     /// Rewrites the whole journal at the start, so that it holds only what this daemon has inherited.
-    pub(super) fn begin_journal(&self) {
+    pub(super) fn rewrite_journal_at_start(&self) {
         let Some(mut journal) = self.lock_journal() else { return };
-        let step = LongStep::begin(Phase::Inheriting);
-        self.rewrite_some(&mut journal);
+        let step = LongStep::begin(LongStepKind::Inheriting);
+        self.advance_journal_rewrite(&mut journal);
         while journal.rewrite.is_some() {
-            step.advance(REPEATED_AT_ONCE);
-            self.rewrite_some(&mut journal);
+            step.advance(LINES_PER_REWRITE_STEP);
+            self.advance_journal_rewrite(&mut journal);
         }
     }
 
@@ -291,124 +304,129 @@ impl Inodes {
         let Some(mut journal) = self.lock_journal() else { return };
         journal.cached = Some(BTreeSet::new());
         self.journals_all.store(true, Ordering::Release);
-        let step = LongStep::begin(Phase::Inheriting);
-        let mut lines = self.inherited.numbers().map(Line::Cached).peekable();
+        let step = LongStep::begin(LongStepKind::Inheriting);
+        let mut lines = self.inherited.directory_numbers().map(InodeJournalLine::Cached).peekable();
         while lines.peek().is_some() {
-            journal.write(&lines.by_ref().take(REPEATED_AT_ONCE).collect::<Vec<_>>());
-            step.advance(REPEATED_AT_ONCE);
+            journal.write(&lines.by_ref().take(LINES_PER_REWRITE_STEP).collect::<Vec<_>>());
+            step.advance(LINES_PER_REWRITE_STEP);
         }
     }
 
     /// Notes the inherited directories that were struck.
-    pub(in crate::fuse) fn write_struck(&self) {
+    pub(in crate::fuse) fn journal_invalidated_directories(&self) {
         let Some(mut journal) = self.lock_journal().filter(|journal| !journal.has_ended) else { return };
         // A rewrite takes several steps for each 256 lines here, so that it catches up with them.
-        for numbers in self.inherited.take_struck().chunks(REPEATED_AT_ONCE / 4) {
-            journal.write(&numbers.iter().copied().map(Line::Gone).collect::<Vec<_>>());
-            self.shorten(&mut journal);
+        for numbers in self.inherited.take_invalidated_numbers().chunks(LINES_PER_REWRITE_STEP / 4) {
+            journal.write(&numbers.iter().copied().map(InodeJournalLine::Gone).collect::<Vec<_>>());
+            self.compact_journal_if_outdated(&mut journal);
         }
     }
 
     /// Notes a node whose number the kernel is about to get. Its lookup count must have been raised already.
-    pub(in crate::fuse) fn note_inode(&self, id: NodeId) {
+    pub(in crate::fuse) fn journal_inode_for_kernel(&self, id: NodeId) {
         if !self.journals_all.load(Ordering::Acquire) {
             return;
         }
         let Some(mut journal) = self.lock_journal() else { return };
         if journal.cached.as_mut().is_some_and(|cached| cached.insert(id)) {
-            journal.write(&[Line::Cached(self.number(id).0)]);
+            journal.write(&[InodeJournalLine::Cached(self.number(id).0)]);
         }
     }
 
     /// Notes that a thread's open is answered with ESTALE, so that its retry reaches the next daemon.
-    pub(in crate::fuse) fn note_refused_open(&self, tid: u32, flags: i32) {
+    pub(in crate::fuse) fn journal_open_refused_with_estale(&self, tid: u32, flags: i32) {
         if let Some(mut journal) = self.lock_journal() {
-            journal.write(&[Line::Refused { tid, flags }]);
+            journal.write(&[InodeJournalLine::Refused { tid, flags }]);
         }
     }
 
     /// Notes that a stand-in is about to look up a name in `dir` for a user.
-    pub(in crate::fuse) fn note_search(&self, dir: NodeId, user: User) {
+    pub(in crate::fuse) fn journal_stand_in_directory_search(&self, dir: NodeId, user: UserAndGroups) {
         let Some(mut journal) = self.lock_journal() else { return };
         let line = journal.searches.add(self.number(dir).0, user);
         journal.write(line.as_slice());
     }
 
     /// Notes a directory whose number the kernel is about to get.
-    pub(in crate::fuse) fn note_directory(&self, id: NodeId) {
+    pub(in crate::fuse) fn journal_directory_for_kernel(&self, id: NodeId) {
         let Some(mut journal) = self.lock_journal() else { return };
-        if id != self.top && !self.inherited.is_passed_on(id) && journal.directories.insert(id) {
+        if id != self.top
+            && !self.inherited.is_listed_by_inherited_number(id)
+            && journal.directories.insert(id)
+        {
             let line = self.line_of_directory(id);
             journal.write(line.as_slice());
         }
     }
 
     /// Notes that nodes are deleted. Call this before other nodes can be created under their names.
-    pub(in crate::fuse) fn note_gone(&self, nodes: &[NodeId]) {
+    pub(in crate::fuse) fn journal_deleted_nodes(&self, nodes: &[NodeId]) {
         if let Some(mut journal) = self.lock_journal() {
-            nodes.iter().for_each(|id| self.strike(&mut journal, *id));
-            self.shorten(&mut journal);
+            nodes.iter().for_each(|id| self.drop_directory_from_journal(&mut journal, *id));
+            self.compact_journal_if_outdated(&mut journal);
         }
     }
 
-    fn strike(&self, journal: &mut Journal, id: NodeId) {
+    fn drop_directory_from_journal(&self, journal: &mut Journal, id: NodeId) {
         if journal.directories.remove(&id) || self.inherited.note_deleted(id) {
             let number = self.number(id).0;
             journal.searches.forget(number);
-            journal.write(&[Line::Gone(number)]);
+            journal.write(&[InodeJournalLine::Gone(number)]);
         }
     }
 
     /// Lowers a node's lookup count by `references`, and drops the node from the journal when none is left.
-    pub(in crate::fuse) fn release(&self, id: NodeId, references: u64) {
+    pub(in crate::fuse) fn lower_lookup_count(&self, id: NodeId, references: u64) {
         let lists_node = |journal: &Journal| journal.cached.is_some() || journal.directories.contains(&id);
         let mut journal = self.lock_journal().filter(|journal| lists_node(journal));
-        self.tree.release(id, references);
+        self.tree.release_references(id, references);
         if let Some(journal) = &mut journal
             && !self.tree.is_referred_to(id)
         {
-            self.strike(journal, id);
+            self.drop_directory_from_journal(journal, id);
             if let Some(cached) = &mut journal.cached {
                 cached.remove(&id);
             }
-            self.shorten(journal);
+            self.compact_journal_if_outdated(journal);
         }
     }
 
     /// Runs `change`, which renames a node to `to`, and notes the move in the journal before and after.
-    pub(in crate::fuse) fn move_node(
+    pub(in crate::fuse) fn rename_with_journal(
         &self,
         id: NodeId,
         to: &EntryName,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let place = || JournalPlace::new(true, self.number(to.dir).0, &to.name);
-        if self.inherited.has_pending() {
+        let place = || JournalParentAndName::new(true, self.number(to.dir).0, &to.name);
+        if self.inherited.has_unresolved_directories() {
             // The node has a number already, and must not get that of a directory which stood at its new place.
-            self.inherited.strike_name(self.number(to.dir).0, &to.name);
-            self.write_struck();
+            self.inherited.invalidate_name_unless_in_store(self.number(to.dir).0, &to.name);
+            self.journal_invalidated_directories();
         }
-        self.change_place(id, |number| Line::Moving(number, place()), change)
+        self.journal_around_directory_move(id, |number| InodeJournalLine::Moving(number, place()), change)
     }
 
     /// Runs `change`, which exchanges two nodes. Both names exist before and after, so after a crash in between the next
     /// daemon could not tell which is which. The journal therefore lists both numbers as gone until the exchange has ended.
-    pub(in crate::fuse) fn exchange_nodes(
+    pub(in crate::fuse) fn exchange_with_journal(
         &self,
         [a, b]: [NodeId; 2],
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        self.change_place(a, Line::Gone, || self.change_place(b, Line::Gone, change))
+        self.journal_around_directory_move(a, InodeJournalLine::Gone, || {
+            self.journal_around_directory_move(b, InodeJournalLine::Gone, change)
+        })
     }
 
     /// Writes the line `meanwhile` for a listed directory, runs `change`, and then writes the directory's new place.
-    fn change_place(
+    fn journal_around_directory_move(
         &self,
         id: NodeId,
-        meanwhile: impl FnOnce(u64) -> Line<'static>,
+        meanwhile: impl FnOnce(u64) -> InodeJournalLine<'static>,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let is_inherited = self.inherited.is_passed_on(id);
+        let is_inherited = self.inherited.is_listed_by_inherited_number(id);
         let Some(mut journal) =
             self.lock_journal().filter(|journal| is_inherited || journal.directories.contains(&id))
         else {
@@ -420,7 +438,7 @@ impl Inodes {
         journal.moving -= 1;
         let line = self.line_of_directory(id);
         journal.write(line.as_slice());
-        self.shorten(&mut journal);
+        self.compact_journal_if_outdated(&mut journal);
         changed
     }
 
@@ -428,28 +446,28 @@ impl Inodes {
     pub(in crate::fuse) fn end_journal(&self, open: Vec<NodeId>) {
         let Some(journal) = &self.journal else { return };
         let own = open.into_iter().map(|id| (self.number(id).0, id));
-        for (number, id) in own.chain(self.inherited.files()) {
+        for (number, id) in own.chain(self.inherited.open_files()) {
             let mut above = id;
-            while let Ok((parent, _)) = self.tree.place(above)
+            while let Ok((parent, _)) = self.tree.parent_and_name(above)
                 && parent != self.top
                 && parent != above
             {
-                self.note_directory(parent);
+                self.journal_directory_for_kernel(parent);
                 above = parent;
             }
             if let Some(place) = self.place_of(id, false) {
-                journal.lock().write(&[Line::At(number, place)]);
+                journal.lock().write(&[InodeJournalLine::At(number, place)]);
             }
         }
-        self.write_struck();
+        self.journal_invalidated_directories();
         let mut journal = journal.lock();
         for (number, place) in &self.inherited.missing_files {
-            journal.write(&[Line::At(*number, place.clone())]);
+            journal.write(&[InodeJournalLine::At(*number, place.clone())]);
         }
         for (number, target) in &self.inherited.undecided_moves {
-            journal.write(&[Line::Moving(*number, target.clone())]);
+            journal.write(&[InodeJournalLine::Moving(*number, target.clone())]);
         }
-        journal.append(&lines::end(self.cookies));
+        journal.append(&lines::clean_hand_over_line(self.cookies));
         journal.has_ended = true;
     }
 }
@@ -462,10 +480,13 @@ mod tests {
     fn postponed_lines_outlast_two_crashes_in_a_row() {
         let file = tempfile::tempfile().unwrap();
         let mut journal = Journal::new(file.try_clone().unwrap());
-        journal.begin_at(journal.length);
-        journal.note_puts(&[Line::Gone(1)]);
-        assert_eq!((read(&file).unwrap().as_str(), file.metadata().unwrap().len()), ("x 1\n", TEXT_START));
-        Journal::new(file.try_clone().unwrap()).write(&[Line::Gone(2)]);
+        journal.drop_text_before(journal.length);
+        journal.write_unfinished_put_lines(&[InodeJournalLine::Gone(1)]);
+        assert_eq!(
+            (read(&file).unwrap().as_str(), file.metadata().unwrap().len()),
+            ("x 1\n", MIN_TEXT_OFFSET)
+        );
+        Journal::new(file.try_clone().unwrap()).write(&[InodeJournalLine::Gone(2)]);
         assert_eq!(read(&file).unwrap(), "x 1\nx 2\n");
     }
 
@@ -477,9 +498,9 @@ mod tests {
             let mut journal = Journal::new(file.try_clone().unwrap());
             for n in 0..3000 {
                 let begin = journal.length;
-                journal.write(&[Line::Gone(n), Line::Gone(7)]);
-                journal.begin_at(begin);
-                journal.write(&[Line::Gone(8)]);
+                journal.write(&[InodeJournalLine::Gone(n), InodeJournalLine::Gone(7)]);
+                journal.drop_text_before(begin);
+                journal.write(&[InodeJournalLine::Gone(8)]);
                 assert_eq!(read(&file).unwrap(), format!("x {n}\nx 7\nx 8\n"));
             }
             // The journal must cope with a last line that a crash has cut off.

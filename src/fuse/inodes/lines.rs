@@ -4,52 +4,52 @@ use std::borrow::Cow;
 use std::fmt;
 
 use super::incarnation::Incarnation;
-use super::put_name::PutName;
-use super::unfinished::{DirectoryMove, Put};
+use super::put_name::HashedKeyPath;
+use super::unfinished::{DirectoryMove, UnfinishedPutState};
 use crate::percent::encode;
-use crate::store::User;
+use crate::store::UserAndGroups;
 
 /// The place of an inode in the tree: its parent's inode number and its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct JournalPlace<'a> {
+pub(super) struct JournalParentAndName<'a> {
     pub(super) is_directory: bool,
     pub(super) parent: u64,
     /// The name, percent-encoded.
     pub(super) word: Cow<'a, str>,
 }
 
-impl JournalPlace<'_> {
+impl JournalParentAndName<'_> {
     pub(super) fn new(is_directory: bool, parent: u64, name: &[u8]) -> Self {
-        JournalPlace { is_directory, parent, word: encode(name).into() }
+        JournalParentAndName { is_directory, parent, word: encode(name).into() }
     }
 
-    pub(super) fn into_owned(self) -> JournalPlace<'static> {
-        let JournalPlace { is_directory, parent, word } = self;
-        JournalPlace { is_directory, parent, word: word.into_owned().into() }
+    pub(super) fn into_owned(self) -> JournalParentAndName<'static> {
+        let JournalParentAndName { is_directory, parent, word } = self;
+        JournalParentAndName { is_directory, parent, word: word.into_owned().into() }
     }
 }
 
 /// The start of the journal's last line after a clean hand-over. The incarnation that marked the readdir cookies follows.
-const IN_ORDER: &str = "in order, listings ";
+const CLEAN_HAND_OVER_PREFIX: &str = "in order, listings ";
 
 /// The journal's last line at a clean hand-over.
-pub(super) fn end(cookies: Incarnation) -> String {
-    format!("{IN_ORDER}{}\n", cookies.0)
+pub(super) fn clean_hand_over_line(cookies: Incarnation) -> String {
+    format!("{CLEAN_HAND_OVER_PREFIX}{}\n", cookies.0)
 }
 
 /// The incarnation that marked the readdir cookies. `None` unless the journal ends with the line of a clean hand-over.
-pub(super) fn cookies_of(text: &str) -> Option<Incarnation> {
+pub(super) fn readdir_cookie_incarnation(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
-    last.strip_prefix(IN_ORDER)?.parse().ok().map(Incarnation)
+    last.strip_prefix(CLEAN_HAND_OVER_PREFIX)?.parse().ok().map(Incarnation)
 }
 
 /// One line of the journal. A later line about the same inode number overrides an earlier one.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Line<'a> {
+pub(super) enum InodeJournalLine<'a> {
     /// The inode is at this place, and replaces any inode that was there before.
-    At(u64, JournalPlace<'a>),
+    At(u64, JournalParentAndName<'a>),
     /// The directory is about to move to this place. After a crash, it has moved if its old name is free.
-    Moving(u64, JournalPlace<'a>),
+    Moving(u64, JournalParentAndName<'a>),
     /// The inode number is no longer valid.
     Gone(u64),
     /// The kernel may have an inode of this number.
@@ -57,9 +57,9 @@ pub(super) enum Line<'a> {
     /// A thread's open with these flags was answered with ESTALE.
     Refused { tid: u32, flags: i32 },
     /// A stand-in has let this user look up a name in the directory.
-    Searched(u64, User),
+    Searched(u64, UserAndGroups),
     /// The state of a put through a temporary file. `None` says that it has ended.
-    Put(PutName, Option<Put>),
+    Put(HashedKeyPath, Option<UnfinishedPutState>),
     /// A directory is about to be renamed, so its puts may be under either path.
     PutsMoving(DirectoryMove),
     /// That rename has ended, and the puts are listed under their true path.
@@ -67,69 +67,85 @@ pub(super) enum Line<'a> {
 }
 
 /// The numbers of all inodes that the kernel may have. The journal lists them only if the kernel lacks the FUSE epoch.
-pub(in crate::fuse) fn cached_numbers(text: &str) -> Vec<u64> {
-    let lines = text.split_inclusive('\n').filter(|line| line.starts_with('k')).filter_map(Line::parse);
-    lines.filter_map(|line| if let Line::Cached(number) = line { Some(number) } else { None }).collect()
+pub(in crate::fuse) fn kernel_cached_inode_numbers(text: &str) -> Vec<u64> {
+    let lines =
+        text.split_inclusive('\n').filter(|line| line.starts_with('k')).filter_map(InodeJournalLine::parse);
+    lines
+        .filter_map(|line| if let InodeJournalLine::Cached(number) = line { Some(number) } else { None })
+        .collect()
 }
 
-impl fmt::Display for Line<'_> {
+impl fmt::Display for InodeJournalLine<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, number, JournalPlace { parent, word, .. }) = match self {
-            Line::Gone(number) => return writeln!(f, "x {number}"),
-            Line::Cached(number) => return writeln!(f, "k {number}"),
-            Line::Put(name, Some(put)) => return writeln!(f, "t {name} {}", put.to_number()),
-            Line::Put(name, None) => return writeln!(f, "t {name}"),
-            Line::PutsMoving((from, to)) => return writeln!(f, "u {from} {to}"),
-            Line::PutsSettled((from, to)) => return writeln!(f, "v {from} {to}"),
-            Line::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
-            Line::Searched(number, User { uid, groups }) => {
+        let (kind, number, JournalParentAndName { parent, word, .. }) = match self {
+            InodeJournalLine::Gone(number) => return writeln!(f, "x {number}"),
+            InodeJournalLine::Cached(number) => return writeln!(f, "k {number}"),
+            InodeJournalLine::Put(name, Some(put)) => return writeln!(f, "t {name} {}", put.to_number()),
+            InodeJournalLine::Put(name, None) => return writeln!(f, "t {name}"),
+            InodeJournalLine::PutsMoving((from, to)) => return writeln!(f, "u {from} {to}"),
+            InodeJournalLine::PutsSettled((from, to)) => return writeln!(f, "v {from} {to}"),
+            InodeJournalLine::Refused { tid, flags } => return writeln!(f, "r {tid} {flags}"),
+            InodeJournalLine::Searched(number, UserAndGroups { uid, groups }) => {
                 let groups: String = groups.iter().map(|gid| format!(" {gid}")).collect();
                 return writeln!(f, "s {number} {uid}{groups}");
             }
-            Line::Moving(number, place) => ('m', number, place),
-            Line::At(number, place) => (if place.is_directory { 'd' } else { 'f' }, number, place),
+            InodeJournalLine::Moving(number, place) => ('m', number, place),
+            InodeJournalLine::At(number, place) => {
+                (if place.is_directory { 'd' } else { 'f' }, number, place)
+            }
         };
         writeln!(f, "{kind} {number} {parent} {word}")
     }
 }
 
-impl Line<'_> {
+impl InodeJournalLine<'_> {
     /// Parses a line. One without its newline was cut off by a crash, and gives `None`.
-    pub(super) fn parse(line: &str) -> Option<Line<'_>> {
+    pub(super) fn parse(line: &str) -> Option<InodeJournalLine<'_>> {
         let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
         let kind = words.next()?;
         let subject = words.next()?;
         if matches!(kind, "t" | "u" | "v") {
-            let name = PutName::parse(subject)?;
+            let name = HashedKeyPath::parse(subject)?;
             return match (kind, words.next(), words.next()) {
-                ("t", None, None) => Some(Line::Put(name, None)),
-                ("t", Some(word), None) => Some(Line::Put(name, Some(Put::of_number(word.parse().ok()?)?))),
-                ("u", Some(to), None) => Some(Line::PutsMoving((name, PutName::parse(to)?))),
-                ("v", Some(to), None) => Some(Line::PutsSettled((name, PutName::parse(to)?))),
+                ("t", None, None) => Some(InodeJournalLine::Put(name, None)),
+                ("t", Some(word), None) => Some(InodeJournalLine::Put(
+                    name,
+                    Some(UnfinishedPutState::of_number(word.parse().ok()?)?),
+                )),
+                ("u", Some(to), None) => {
+                    Some(InodeJournalLine::PutsMoving((name, HashedKeyPath::parse(to)?)))
+                }
+                ("v", Some(to), None) => {
+                    Some(InodeJournalLine::PutsSettled((name, HashedKeyPath::parse(to)?)))
+                }
                 _ => None,
             };
         }
         let number: u64 = subject.parse().ok()?;
         match (kind, words.next(), words.next()) {
-            ("x", None, None) => Some(Line::Gone(number)),
-            ("k", None, None) => Some(Line::Cached(number)),
+            ("x", None, None) => Some(InodeJournalLine::Gone(number)),
+            ("k", None, None) => Some(InodeJournalLine::Cached(number)),
             ("r", Some(flags), None) => {
-                Some(Line::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
+                Some(InodeJournalLine::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
             }
             ("s", Some(uid), groups) => {
                 let groups = groups.unwrap_or_default().split_whitespace().map(|gid| gid.parse().ok());
-                Some(Line::Searched(
+                Some(InodeJournalLine::Searched(
                     number,
-                    User { uid: uid.parse().ok()?, groups: groups.collect::<Option<_>>()? },
+                    UserAndGroups { uid: uid.parse().ok()?, groups: groups.collect::<Option<_>>()? },
                 ))
             }
             ("d" | "f" | "m", Some(parent), Some(word)) => {
-                let place = JournalPlace {
+                let place = JournalParentAndName {
                     is_directory: kind != "f",
                     parent: parent.parse().ok()?,
                     word: word.into(),
                 };
-                Some(if kind == "m" { Line::Moving(number, place) } else { Line::At(number, place) })
+                Some(if kind == "m" {
+                    InodeJournalLine::Moving(number, place)
+                } else {
+                    InodeJournalLine::At(number, place)
+                })
             }
             _ => None,
         }
@@ -140,47 +156,54 @@ impl Line<'_> {
 mod tests {
     use super::*;
 
-    fn place(parent: u64, name: &str) -> JournalPlace<'_> {
-        JournalPlace::new(true, parent, name.as_bytes())
+    fn place(parent: u64, name: &str) -> JournalParentAndName<'_> {
+        JournalParentAndName::new(true, parent, name.as_bytes())
     }
 
-    fn at(number: u64, parent: u64, name: &str) -> Line<'_> {
-        Line::At(number, place(parent, name))
+    fn at(number: u64, parent: u64, name: &str) -> InodeJournalLine<'_> {
+        InodeJournalLine::At(number, place(parent, name))
     }
 
     #[test]
     fn lines_say_any_name() {
         let far = 1 << 56 | 7;
-        let file = JournalPlace { is_directory: false, ..place(far, "\u{e9}\u{0}") };
-        let lines =
-            [at(far, 1, "a b\n%2F"), Line::At(2, file), Line::Moving(7, place(1, "b")), Line::Gone(far)];
-        let searches =
-            [User::ANYBODY, User { uid: 7, groups: vec![8, 9] }].map(|user| Line::Searched(far, user));
-        let puts = [None, Some(Put::CLOSED.interrupted().reopened())]
-            .map(|put| Line::Put(PutName::new("t", b"a/b"), put));
-        let paths = (PutName::new("t", b"a"), PutName::new("t", b"b/c"));
+        let file = JournalParentAndName { is_directory: false, ..place(far, "\u{e9}\u{0}") };
+        let lines = [
+            at(far, 1, "a b\n%2F"),
+            InodeJournalLine::At(2, file),
+            InodeJournalLine::Moving(7, place(1, "b")),
+            InodeJournalLine::Gone(far),
+        ];
+        let searches = [UserAndGroups::UNRELATED_USER, UserAndGroups { uid: 7, groups: vec![8, 9] }]
+            .map(|user| InodeJournalLine::Searched(far, user));
+        let puts =
+            [None, Some(UnfinishedPutState::WHOLE_AND_CLOSED.after_writer_lost_its_file().after_reopen())]
+                .map(|put| InodeJournalLine::Put(HashedKeyPath::new("t", b"a/b"), put));
+        let paths = (HashedKeyPath::new("t", b"a"), HashedKeyPath::new("t", b"b/c"));
         for line in lines
             .into_iter()
             .chain(searches)
             .chain(puts)
-            .chain([Line::PutsMoving(paths.clone()), Line::PutsSettled(paths)])
-            .chain([Line::Cached(far), Line::Refused { tid: 9, flags: -1 }])
+            .chain([InodeJournalLine::PutsMoving(paths.clone()), InodeJournalLine::PutsSettled(paths)])
+            .chain([InodeJournalLine::Cached(far), InodeJournalLine::Refused { tid: 9, flags: -1 }])
         {
             let text = line.to_string();
-            assert_eq!((text.lines().count(), Line::parse(&text)), (1, Some(line)));
-            assert_eq!(Line::parse(text.trim_end()), None, "cut off");
+            assert_eq!((text.lines().count(), InodeJournalLine::parse(&text)), (1, Some(line)));
+            assert_eq!(InodeJournalLine::parse(text.trim_end()), None, "cut off");
         }
-        for wrong in ["\n", "d\n", "d 1 2\n", "d x 2 a\n", "x 1 2\n", &end(Incarnation::LAST)] {
-            assert_eq!(Line::parse(wrong), None, "{wrong}");
+        for wrong in
+            ["\n", "d\n", "d 1 2\n", "d x 2 a\n", "x 1 2\n", &clean_hand_over_line(Incarnation::LAST)]
+        {
+            assert_eq!(InodeJournalLine::parse(wrong), None, "{wrong}");
         }
     }
 
     #[test]
     fn who_lets_go_in_order_says_so_last() {
-        let end = end(Incarnation::LAST);
-        assert_eq!(cookies_of(&format!("x 1\n{end}")), Some(Incarnation::LAST));
+        let end = clean_hand_over_line(Incarnation::LAST);
+        assert_eq!(readdir_cookie_incarnation(&format!("x 1\n{end}")), Some(Incarnation::LAST));
         for cut in [end.trim_end(), &format!("{end}x 1\n"), "x 1\n", ""] {
-            assert_eq!(cookies_of(cut), None, "{cut}");
+            assert_eq!(readdir_cookie_incarnation(cut), None, "{cut}");
         }
     }
 }

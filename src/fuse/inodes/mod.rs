@@ -22,16 +22,16 @@ use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_BIT, earlier_daemon_error};
-use crate::fuse::inodes::inherited::{InheritedInodes, MakeDirectory};
+use crate::fuse::inodes::inherited::{InheritedInodes, MissingDirectoryCreator};
 use crate::fuse::inodes::journal::Journal;
-use crate::fuse::inodes::puts::Puts;
+use crate::fuse::inodes::puts::UnfinishedPutsAndRenames;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
 use crate::store::tree::KeyTree;
 use crate::store::{NOWHERE, NodeId, ROOT};
 
 /// The inode numbers of one mount.
-pub(super) struct Inodes {
+pub(super) struct InodeNumberMap {
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
     records: Arc<Records>,
@@ -45,20 +45,20 @@ pub(super) struct Inodes {
     /// The journal for the next daemon. `None` if no other daemon can take the connection over.
     journal: Option<Mutex<Journal>>,
     /// The unfinished puts. This lock is taken after that of the journal, and before that of the store's index.
-    puts: Mutex<Puts>,
+    puts: Mutex<UnfinishedPutsAndRenames>,
     /// Whether the journal lists every inode. If it does not, a lookup need not take the journal's lock.
     journals_all: AtomicBool,
     /// How many renames of directories have ended. It changes under the lock of `puts`.
     ended_moves: AtomicU64,
 }
 
-tables!(Inodes { inherited, journal, puts } except { tree, removing, records });
+tables!(InodeNumberMap { inherited, journal, puts } except { tree, removing, records });
 
-impl Inodes {
+impl InodeNumberMap {
     /// The inode numbers of a connection that ends with this daemon, and so has no journal.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
-        Inodes {
+        InodeNumberMap {
             tree: Arc::clone(store.tree()),
             removing: Arc::clone(store.removing()),
             records: Arc::clone(store.records()),
@@ -67,7 +67,7 @@ impl Inodes {
             incarnation: Incarnation::default(),
             highest_slot: AtomicU32::new(u32::MAX),
             cookies: Incarnation::default(),
-            inherited: InheritedInodes::read(store, top, "", None),
+            inherited: InheritedInodes::from_journal_text(store, top, "", None),
             journal: None,
             puts: Mutex::default(),
             journals_all: AtomicBool::new(false),
@@ -77,27 +77,29 @@ impl Inodes {
 
     /// The inode numbers of a supervised connection. Reads the last daemon's journal from `file`, and continues it.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(super) fn handed(
+    pub(super) fn from_previous_daemons_journal(
         store: &crate::store::Store,
         top: NodeId,
         incarnation: Incarnation,
         file: File,
-        make_missing: Option<MakeDirectory>,
+        make_missing: Option<MissingDirectoryCreator>,
     ) -> Result<Self> {
         let text = journal::read(&file)
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
-        let mut inherited = InheritedInodes::read(store, top, &text, make_missing);
+        let mut inherited = InheritedInodes::from_journal_text(store, top, &text, make_missing);
         drop(text);
         // An interim daemon lists nothing, so a listing that has begun goes on under the next daemon.
-        let keeps_cookies = store.tree().keeps_cookies() || store.disk().opening_store().is_some();
+        let keeps_cookies = store.tree().are_old_readdir_cookies_valid()
+            || store.disk().path_of_store_being_opened().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
-        let highest_slot = AtomicU32::new(if incarnation.is_in_first_lap() { u32::MAX } else { 0 });
+        let highest_slot =
+            AtomicU32::new(if incarnation.is_before_first_wraparound() { u32::MAX } else { 0 });
         let mut journal = Journal::new(file);
         journal.searches = std::mem::take(&mut inherited.searches);
         let journal = Some(Mutex::new(journal));
-        inherited.puts.interrupt_writers();
-        let puts = Mutex::new(Puts::new(std::mem::take(&mut inherited.puts)));
-        let inodes = Inodes {
+        inherited.puts.mark_earlier_daemons_writers_lost();
+        let puts = Mutex::new(UnfinishedPutsAndRenames::new(std::mem::take(&mut inherited.puts)));
+        let inodes = InodeNumberMap {
             tree: Arc::clone(store.tree()),
             removing: Arc::clone(store.removing()),
             records: Arc::clone(store.records()),
@@ -112,12 +114,12 @@ impl Inodes {
             journals_all: AtomicBool::new(false),
             ended_moves: AtomicU64::new(0),
         };
-        inodes.begin_journal();
+        inodes.rewrite_journal_at_start();
         Ok(inodes)
     }
 
     /// The node at the root of the mount: the root of the store, or one tenant.
-    pub(super) fn top(&self) -> NodeId {
+    pub(super) fn mount_root_node(&self) -> NodeId {
         self.top
     }
 
@@ -134,25 +136,25 @@ impl Inodes {
     }
 
     /// Resolves the inherited directory that had this name, if any. Call this before a request uses the name.
-    pub(super) fn adopt_name(&self, dir: NodeId, name: &[u8]) {
-        if self.inherited.has_pending() {
-            self.inherited.use_name(self.number(dir).0, name);
-            self.write_struck();
+    pub(super) fn resolve_inherited_directory_name(&self, dir: NodeId, name: &[u8]) {
+        if self.inherited.has_unresolved_directories() {
+            self.inherited.resolve_directory_by_name(self.number(dir).0, name);
+            self.journal_invalidated_directories();
         }
     }
 
     /// Strikes the pending directories that a removal has taken from these tenants.
-    pub(super) fn note_emptied(&self, tenants: impl Iterator<Item = NodeId>) {
-        if self.inherited.has_pending() {
+    pub(super) fn invalidate_inherited_of_removed_tenants(&self, tenants: impl Iterator<Item = NodeId>) {
+        if self.inherited.has_unresolved_directories() {
             let emptied = tenants.filter(|dir| !self.removing.will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
-            self.inherited.strike_children(|parent| numbers.contains(&parent));
+            self.inherited.invalidate_unresolved_children(|parent| numbers.contains(&parent));
         }
-        self.write_struck();
+        self.journal_invalidated_directories();
     }
 
     /// The daemon whose readdir cookies are valid in a directory.
-    pub(super) fn cookies_of(&self, dir: NodeId) -> Incarnation {
+    pub(super) fn readdir_cookie_incarnation(&self, dir: NodeId) -> Incarnation {
         if dir == ROOT { self.incarnation } else { self.cookies }
     }
 
@@ -164,12 +166,16 @@ impl Inodes {
         if id.slot() > self.highest_slot.load(Ordering::Relaxed) {
             self.highest_slot.fetch_max(id.slot(), Ordering::Relaxed);
         }
-        INodeNo(self.inherited.number(id).unwrap_or_else(|| self.incarnation.mark(id.0)))
+        INodeNo(
+            self.inherited
+                .inherited_number_of(id)
+                .unwrap_or_else(|| self.incarnation.tag_number_for_kernel(id.0)),
+        )
     }
 
     /// The node of an inode number. Fails with EPERM for a virtual file, and ESTALE for an earlier daemon's invalid number.
     pub(super) fn node(&self, ino: INodeNo) -> Result<NodeId> {
-        if self.virtual_number(ino).is_some() {
+        if self.untagged_virtual_file_number(ino).is_some() {
             return Err(Error::new(Kind::NotPermitted, "this operation is not permitted inside .fencefs"));
         }
         Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(earlier_daemon_error)
@@ -180,19 +186,19 @@ impl Inodes {
         if ino.0 == ROOT.0 {
             return self.top;
         }
-        let own = self.incarnation.unmark_node(ino.0).map(NodeId);
+        let own = self.incarnation.untag_node_number(ino.0).map(NodeId);
         let own = own.filter(|id| id.slot() <= self.highest_slot.load(Ordering::Relaxed));
-        own.or_else(|| self.inherited.directory(ino.0)).unwrap_or(NOWHERE)
+        own.or_else(|| self.inherited.directory_for_request(ino.0)).unwrap_or(NOWHERE)
     }
 
     /// The number without this daemon's mark, if it is a virtual file's.
-    pub(super) fn virtual_number(&self, ino: INodeNo) -> Option<u64> {
-        self.incarnation.unmark(ino.0).filter(|number| number & VIRTUAL_BIT != 0)
+    pub(super) fn untagged_virtual_file_number(&self, ino: INodeNo) -> Option<u64> {
+        self.incarnation.untag_own_number(ino.0).filter(|number| number & VIRTUAL_BIT != 0)
     }
 
     /// Whether an inode number comes from an earlier daemon, and is no longer valid.
-    pub(super) fn is_an_earlier_daemons(&self, ino: INodeNo) -> bool {
-        self.virtual_number(ino).is_none() && self.node_or_nowhere(ino) == NOWHERE
+    pub(super) fn is_stale_from_earlier_daemon(&self, ino: INodeNo) -> bool {
+        self.untagged_virtual_file_number(ino).is_none() && self.node_or_nowhere(ino) == NOWHERE
     }
 }
 
@@ -206,17 +212,24 @@ mod tests {
     fn the_next_daemon_knows_the_numbers_of_directories_that_the_kernel_has() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let daemon = |n| {
-            Inodes::handed(store, top, Incarnation::new(n).unwrap(), file.try_clone().unwrap(), None).unwrap()
+            InodeNumberMap::from_previous_daemons_journal(
+                store,
+                top,
+                Incarnation::new(n).unwrap(),
+                file.try_clone().unwrap(),
+                None,
+            )
+            .unwrap()
         };
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let [kept, gone] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
         let first = daemon(0);
-        first.note_directory(kept);
-        first.note_directory(gone);
-        first.note_gone(&[gone]);
+        first.journal_directory_for_kernel(kept);
+        first.journal_directory_for_kernel(gone);
+        first.journal_deleted_nodes(&[gone]);
         let second = daemon(1);
         assert_eq!(second.node(first.number(top)).unwrap(), top);
         assert_eq!(second.node(first.number(kept)).unwrap(), kept);
@@ -236,8 +249,19 @@ mod tests {
         file
     }
 
-    fn follow(fs: &crate::fuse::mount::TestFs, file: &File, make: Option<MakeDirectory>) -> Inodes {
-        Inodes::handed(&fs.store, fs.inodes.top(), Incarnation(1), file.try_clone().unwrap(), make).unwrap()
+    fn follow(
+        fs: &crate::fuse::mount::TestFs,
+        file: &File,
+        make: Option<MissingDirectoryCreator>,
+    ) -> InodeNumberMap {
+        InodeNumberMap::from_previous_daemons_journal(
+            &fs.store,
+            fs.inodes.mount_root_node(),
+            Incarnation(1),
+            file.try_clone().unwrap(),
+            make,
+        )
+        .unwrap()
     }
 
     #[test]
@@ -245,40 +269,40 @@ mod tests {
         let (_dir, fs) = quiet();
         let file = journal_of_four();
         let before = journal::read(&file).unwrap();
-        let stand_in = follow(&fs, &file, Some(MakeDirectory(Box::new(|_, _, _| {}))));
-        assert!((11..15).all(|number| stand_in.is_an_earlier_daemons(INodeNo(number))));
+        let stand_in = follow(&fs, &file, Some(MissingDirectoryCreator(Box::new(|_, _, _| {}))));
+        assert!((11..15).all(|number| stand_in.is_stale_from_earlier_daemon(INodeNo(number))));
         stand_in.end_journal(Vec::new());
         assert_eq!(journal::read(&file).unwrap(), before + "in order, listings 1\n");
-        assert!(journal::has_ended(&file));
+        assert!(journal::has_clean_hand_over_line(&file));
     }
 
     #[test]
     fn a_missing_directory_is_made_at_its_first_use_unless_it_was_removed() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let file = journal_of_four();
         let make = || {
             let namespace = Arc::clone(fs.store.namespace());
-            MakeDirectory(Box::new(move |_, dir, name| _ = namespace.make_dir(dir, name, OWNER)))
+            MissingDirectoryCreator(Box::new(move |_, dir, name| _ = namespace.make_dir(dir, name, OWNER)))
         };
         let inodes = follow(&fs, &file, Some(make()));
-        assert_eq!(inodes.inherited().adopt(12), None);
+        assert_eq!(inodes.inherited().resolve_without_creating(12), None);
         let b = inodes.node(INodeNo(12)).unwrap();
         assert_eq!(fs.store.parent(b).ok(), fs.store.child(top, b"a"));
-        inodes.note_gone(&[b]);
-        inodes.note_emptied([top].into_iter());
-        assert!(inodes.is_an_earlier_daemons(INodeNo(14)));
+        inodes.journal_deleted_nodes(&[b]);
+        inodes.invalidate_inherited_of_removed_tenants([top].into_iter());
+        assert!(inodes.is_stale_from_earlier_daemon(INodeNo(14)));
         let next = follow(&fs, &file, Some(make()));
-        assert!((12..15).all(|number| next.is_an_earlier_daemons(INodeNo(number))));
+        assert!((12..15).all(|number| next.is_stale_from_earlier_daemon(INodeNo(number))));
     }
 
     #[test]
     fn a_new_directory_does_not_get_the_number_of_a_lost_one() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let kept = fs.store.make_dir(top, b"c", OWNER).unwrap();
         let inodes = follow(&fs, &journal_of_four(), None);
-        inodes.adopt_name(top, b"a");
+        inodes.resolve_inherited_directory_name(top, b"a");
         let new = fs.store.make_dir(top, b"a", OWNER).unwrap();
         assert_ne!(inodes.number(new), INodeNo(11));
         assert_eq!(inodes.number(kept), INodeNo(13));
@@ -288,35 +312,45 @@ mod tests {
     fn a_number_is_not_mistaken_a_lap_later() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
-        let daemon = |n| Inodes::handed(store, top, Incarnation(n), file.try_clone().unwrap(), None).unwrap();
+        let daemon = |n| {
+            InodeNumberMap::from_previous_daemons_journal(
+                store,
+                top,
+                Incarnation(n),
+                file.try_clone().unwrap(),
+                None,
+            )
+            .unwrap()
+        };
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let [kept, other] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner).unwrap());
         let first = daemon(0);
-        first.note_directory(kept);
+        first.journal_directory_for_kernel(kept);
         for later in [128, 256, 384, 1 << 15].map(daemon) {
             assert_eq!(later.node(later.number(other)).unwrap(), other);
             assert_eq!(later.node(first.number(kept)).unwrap(), kept);
-            assert!(later.is_an_earlier_daemons(first.number(other)));
+            assert!(later.is_stale_from_earlier_daemon(first.number(other)));
         }
-        assert!(daemon(128).is_an_earlier_daemons(INodeNo(VIRTUAL_BIT | 1)));
+        assert!(daemon(128).is_stale_from_earlier_daemon(INodeNo(VIRTUAL_BIT | 1)));
     }
 
     #[test]
     fn deleted_and_moved_directories_leave_the_journal() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
         let inodes = follow(&fs, &file, None);
         let dir = store.make_dir(top, b"d", OWNER).unwrap();
         let place = crate::fuse::writes::EntryName::new(top, &b"d"[..]);
-        let changes: [&dyn Fn(); 2] =
-            [&|| inodes.note_gone(&[dir]), &|| inodes.move_node(dir, &place, || Ok(())).unwrap()];
+        let changes: [&dyn Fn(); 2] = [&|| inodes.journal_deleted_nodes(&[dir]), &|| {
+            inodes.rename_with_journal(dir, &place, || Ok(())).unwrap()
+        }];
         for change in changes {
             for _ in 0..5000 {
-                inodes.note_directory(dir);
+                inodes.journal_directory_for_kernel(dir);
                 change();
             }
             assert!(journal::read(&file).unwrap().lines().count() < 5000);
@@ -328,18 +362,24 @@ mod tests {
     fn the_journal_is_written_anew_in_steps_and_is_whole_after_each() {
         let (_dir, fs) = quiet();
         let store = &fs.store;
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let file = tempfile::tempfile().unwrap();
-        let inodes =
-            Inodes::handed(store, top, Incarnation::default(), file.try_clone().unwrap(), None).unwrap();
+        let inodes = InodeNumberMap::from_previous_daemons_journal(
+            store,
+            top,
+            Incarnation::default(),
+            file.try_clone().unwrap(),
+            None,
+        )
+        .unwrap();
         let owner = Owner { mode: 0o755, uid: 0, gid: 0 };
         let make = |n: usize| store.make_dir(top, format!("d{n}").as_bytes(), owner).unwrap();
         let (kept, passing): (Vec<_>, _) = ((1..600).map(make).collect(), make(0));
-        kept.iter().for_each(|id| inodes.note_directory(*id));
+        kept.iter().for_each(|id| inodes.journal_directory_for_kernel(*id));
         let look_up_and_forget = || {
             store.retain(passing).unwrap();
-            inodes.note_directory(passing);
-            inodes.release(passing, 1);
+            inodes.journal_directory_for_kernel(passing);
+            inodes.lower_lookup_count(passing, 1);
         };
         // Stop a few steps before the text is due to be written anew.
         (0..2340).for_each(|_| look_up_and_forget());
@@ -347,8 +387,8 @@ mod tests {
         for _ in 0..20 {
             look_up_and_forget();
             let text = journal::read(&file).unwrap();
-            let inherited = InheritedInodes::read(store, top, &text, None);
-            assert!(kept.iter().all(|id| inherited.directory(inodes.number(*id).0) == Some(*id)));
+            let inherited = InheritedInodes::from_journal_text(store, top, &text, None);
+            assert!(kept.iter().all(|id| inherited.directory_for_request(inodes.number(*id).0) == Some(*id)));
             lengths.push(text.lines().count());
         }
         let growth: Vec<_> = lengths.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).collect();

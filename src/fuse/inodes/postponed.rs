@@ -7,7 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::Release;
 
-use crate::os::shared_words::SharedWords;
+use crate::os::shared_words::SharedAtomicMapping;
 
 const WORD_BYTES: usize = size_of::<u64>();
 const PAGE_BYTES: usize = 4096;
@@ -15,27 +15,27 @@ const PAGE_BYTES: usize = 4096;
 pub(in crate::fuse) const PAGE_START: u64 = PAGE_END - PAGE_BYTES as u64;
 pub(super) const PAGE_END: u64 = 8 << 20;
 /// How many bytes of lines fit in the page, after its offset and length.
-const MOST_BYTES: usize = PAGE_BYTES - 2 * WORD_BYTES;
+const MAX_POSTPONED_TEXT_BYTES: usize = PAGE_BYTES - 2 * WORD_BYTES;
 
 /// The lines of this daemon that are not written yet.
 #[derive(Debug)]
-pub(super) struct Postponed {
+pub(super) struct PostponedJournalLines {
     text: String,
     /// `None` if the file cannot be mapped. Nothing is postponed then.
-    shared: Option<SharedWords>,
+    shared: Option<SharedAtomicMapping>,
 }
 
-impl Postponed {
+impl PostponedJournalLines {
     pub(super) fn new(file: &File) -> Self {
-        let shared = SharedWords::map(file, PAGE_END).inspect_err(|e| log::debug!("{e}")).ok();
-        Postponed { text: String::new(), shared }
+        let shared = SharedAtomicMapping::map(file, PAGE_END).inspect_err(|e| log::debug!("{e}")).ok();
+        PostponedJournalLines { text: String::new(), shared }
     }
 
     /// Adds `lines` to the postponed text, which belongs at `offset` in the file. Returns `false` if they do not fit.
     pub(super) fn push(&mut self, offset: u64, lines: &str) -> bool {
         let page = self.shared.as_ref().map(|shared| &shared.words()[PAGE_START as usize / WORD_BYTES..]);
         let Some([shared_offset, shared_length, words @ ..]) = page else { return false };
-        if self.text.len() + lines.len() > MOST_BYTES {
+        if self.text.len() + lines.len() > MAX_POSTPONED_TEXT_BYTES {
             return false;
         }
         if self.text.is_empty() {
@@ -60,19 +60,19 @@ impl Postponed {
 }
 
 /// The lines that an earlier daemon has postponed and never written to the file.
-pub(super) fn unwritten(file: &File) -> std::io::Result<String> {
+pub(super) fn read_earlier_daemons_unwritten_lines(file: &File) -> std::io::Result<String> {
     let file_bytes = file.metadata()?.len();
     if file_bytes < PAGE_END {
         return Ok(String::new());
     }
     let mut page = [0; PAGE_BYTES];
     file.read_exact_at(&mut page, PAGE_START)?;
-    let bytes = unwritten_part(&page, file_bytes).unwrap_or_default();
+    let bytes = page_bytes_past_file_end(&page, file_bytes).unwrap_or_default();
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
 /// The page's bytes that belong after the file's end. An older daemon's text in this page never gives a valid offset.
-fn unwritten_part(page: &[u8], file_bytes: u64) -> Option<&[u8]> {
+fn page_bytes_past_file_end(page: &[u8], file_bytes: u64) -> Option<&[u8]> {
     let (offset, rest) = page.split_first_chunk()?;
     let (length, bytes) = rest.split_first_chunk()?;
     let written_bytes = file_bytes.checked_sub(u64::from_ne_bytes(*offset))?;
@@ -86,25 +86,30 @@ mod tests {
     #[test]
     fn the_file_and_the_copy_give_all_lines_wherever_a_write_ends() {
         let file = tempfile::tempfile().unwrap();
-        let mut postponed = Postponed::new(&file);
+        let mut postponed = PostponedJournalLines::new(&file);
         let mut offset = PAGE_END;
         for lines in [["t 1/2f 12\n", "t 1/2f\n"], ["t 3\n", ""]] {
             assert!(lines.iter().all(|line| postponed.push(offset, line)));
             let text = postponed.take();
             for written in 0..=text.len() {
                 file.write_all_at(&text.as_bytes()[..written], offset).unwrap();
-                assert_eq!(unwritten(&file).unwrap(), lines.concat()[written..]);
+                assert_eq!(read_earlier_daemons_unwritten_lines(&file).unwrap(), lines.concat()[written..]);
             }
             offset += text.len() as u64;
         }
-        assert!(postponed.push(offset, &"a".repeat(MOST_BYTES)) && !postponed.push(offset, "b"));
-        assert_eq!(unwritten(&file).unwrap(), "a".repeat(MOST_BYTES));
+        assert!(
+            postponed.push(offset, &"a".repeat(MAX_POSTPONED_TEXT_BYTES)) && !postponed.push(offset, "b")
+        );
+        assert_eq!(
+            read_earlier_daemons_unwritten_lines(&file).unwrap(),
+            "a".repeat(MAX_POSTPONED_TEXT_BYTES)
+        );
     }
 
     #[test]
     fn the_text_of_an_older_daemon_is_not_taken_for_a_copy() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at("x 1\n".repeat(PAGE_BYTES).as_bytes(), PAGE_START).unwrap();
-        assert_eq!(unwritten(&file).unwrap(), "");
+        assert_eq!(read_earlier_daemons_unwritten_lines(&file).unwrap(), "");
     }
 }

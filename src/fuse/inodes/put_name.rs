@@ -9,40 +9,40 @@ use crate::key::write_hex;
 
 /// The digests of a tenant's name and of each component of a key. What is below a directory sorts right after it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct PutName(Arc<[u64]>);
+pub(super) struct HashedKeyPath(Arc<[u64]>);
 
-impl PutName {
+impl HashedKeyPath {
     pub(super) fn new(tenant: &str, key: &[u8]) -> Self {
         // The key of a tenant's directory is empty.
         let names = key.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
-        PutName([tenant.as_bytes()].into_iter().chain(names).map(xxh3_64).collect())
+        HashedKeyPath([tenant.as_bytes()].into_iter().chain(names).map(xxh3_64).collect())
     }
 
     pub(super) fn join(&self, name: &[u8]) -> Self {
-        PutName(self.0.iter().copied().chain([xxh3_64(name)]).collect())
+        HashedKeyPath(self.0.iter().copied().chain([xxh3_64(name)]).collect())
     }
 
     /// Reads what `Display` has written.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let digests = text.split('/').map(|word| u64::from_str_radix(word, 16).ok());
-        digests.collect::<Option<_>>().map(PutName)
+        digests.collect::<Option<_>>().map(HashedKeyPath)
     }
 
     pub(super) fn depth(&self) -> usize {
         self.0.len()
     }
 
-    pub(super) fn is_below(&self, directory: &PutName) -> bool {
+    pub(super) fn is_below(&self, directory: &HashedKeyPath) -> bool {
         self.depth() > directory.depth() && self.0.starts_with(&directory.0)
     }
 
     /// This name after its ancestor directory `from` was renamed to `to`.
-    pub(super) fn moved(&self, from: &PutName, to: &PutName) -> PutName {
-        PutName(to.0.iter().chain(self.0.iter().skip(from.depth())).copied().collect())
+    pub(super) fn after_ancestor_rename(&self, from: &HashedKeyPath, to: &HashedKeyPath) -> HashedKeyPath {
+        HashedKeyPath(to.0.iter().chain(self.0.iter().skip(from.depth())).copied().collect())
     }
 }
 
-impl fmt::Display for PutName {
+impl fmt::Display for HashedKeyPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
         for digest in self.0.iter() {

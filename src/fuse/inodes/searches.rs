@@ -5,34 +5,34 @@
 
 use std::collections::HashMap;
 
-use super::lines::Line;
-use crate::store::User;
+use super::lines::InodeJournalLine;
+use crate::store::UserAndGroups;
 
-/// The most users that are listed for one directory. Any further one is listed as `User::ANYBODY`.
-const MOST_USERS: usize = 256;
+/// The most users that are listed for one directory. Any further one is listed as `UserAndGroups::UNRELATED_USER`.
+const MAX_USERS_PER_DIRECTORY: usize = 256;
 
 /// The users of each directory, by its inode number.
 #[derive(Debug, Default)]
-pub(super) struct Searches {
-    users: HashMap<u64, Vec<User>>,
+pub(super) struct LookupUsersByDirectory {
+    users: HashMap<u64, Vec<UserAndGroups>>,
     count: usize,
 }
 
-tables!(Searches { users });
+tables!(LookupUsersByDirectory { users });
 
-impl Searches {
+impl LookupUsersByDirectory {
     /// Notes that a user has searched a directory. Returns the journal's line for that, unless it was noted before.
-    pub(super) fn add(&mut self, dir: u64, mut user: User) -> Option<Line<'static>> {
+    pub(super) fn add(&mut self, dir: u64, mut user: UserAndGroups) -> Option<InodeJournalLine<'static>> {
         let users = self.users.entry(dir).or_default();
-        if users.len() >= MOST_USERS && !users.contains(&user) {
-            user = User::ANYBODY;
+        if users.len() >= MAX_USERS_PER_DIRECTORY && !users.contains(&user) {
+            user = UserAndGroups::UNRELATED_USER;
         }
         if users.contains(&user) {
             return None;
         }
         users.push(user.clone());
         self.count += 1;
-        Some(Line::Searched(dir, user))
+        Some(InodeJournalLine::Searched(dir, user))
     }
 
     pub(super) fn forget(&mut self, dir: u64) {
@@ -43,7 +43,7 @@ impl Searches {
         self.count
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &User)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &UserAndGroups)> {
         self.users.iter().flat_map(|(dir, users)| users.iter().map(|user| (*dir, user)))
     }
 }

@@ -2,10 +2,10 @@
 
 use fuser::INodeNo;
 
-use super::Inodes;
+use super::InodeNumberMap;
 use super::incarnation::VIRTUAL_BIT;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Inode;
+use crate::fuse::NodeOrVirtualInode;
 use crate::key::RESERVED;
 use crate::store::NodeId;
 
@@ -39,7 +39,7 @@ pub(crate) const NAMES: [(&[u8], VirtualFile); 7] = [
 pub(crate) struct VirtualIno {
     pub(crate) what: VirtualFile,
     pub(crate) scope: u32,
-    /// Tells apart the inodes of one control file. It is less than `TWINS` (`virtual_files/twins.rs`).
+    /// Tells apart the inodes of one control file. It is less than `INODES_PER_CONTROL_FILE` (`virtual_files/twins.rs`).
     pub(crate) twin: u16,
 }
 
@@ -53,7 +53,7 @@ impl VirtualIno {
     }
 
     /// The `.fencefs` directory that contains this file.
-    pub(crate) fn above(self) -> Self {
+    pub(crate) fn parent_directory(self) -> Self {
         VirtualIno::directory(self.scope)
     }
 
@@ -65,14 +65,14 @@ impl VirtualIno {
     }
 
     /// The number of the file, which its twins share.
-    pub(crate) fn number(self) -> u64 {
+    pub(crate) fn number_shared_by_aliases(self) -> u64 {
         VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
     }
 
     /// The number of this twin. It takes the free bits on both sides of the scope.
-    fn twin_number(self) -> u64 {
+    fn number_of_this_alias(self) -> u64 {
         let twin = u64::from(self.twin);
-        self.number() | twin >> 4 << 40 | (twin & 0xf) << 4
+        self.number_shared_by_aliases() | twin >> 4 << 40 | (twin & 0xf) << 4
     }
 
     pub(crate) fn is_control(self) -> bool {
@@ -89,36 +89,36 @@ impl VirtualIno {
     }
 }
 
-impl Inodes {
-    pub(crate) fn inode(&self, ino: INodeNo) -> Inode {
-        match self.virtual_number(ino) {
-            Some(number) => Inode::Virtual(VirtualIno::from_number(number)),
-            None => Inode::Node(self.node_or_nowhere(ino)),
+impl InodeNumberMap {
+    pub(crate) fn classify_number(&self, ino: INodeNo) -> NodeOrVirtualInode {
+        match self.untagged_virtual_file_number(ino) {
+            Some(number) => NodeOrVirtualInode::Virtual(VirtualIno::from_number(number)),
+            None => NodeOrVirtualInode::Node(self.node_or_nowhere(ino)),
         }
     }
 
     pub(crate) fn virtual_ino(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.incarnation().mark(v.number()))
+        INodeNo(self.incarnation().tag_number_for_kernel(v.number_shared_by_aliases()))
     }
 
     /// The number by which the kernel knows a virtual inode.
-    pub(crate) fn twin_ino(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.incarnation().mark(v.twin_number()))
+    pub(crate) fn kernel_ino_of_virtual_alias(&self, v: VirtualIno) -> INodeNo {
+        INodeNo(self.incarnation().tag_number_for_kernel(v.number_of_this_alias()))
     }
 
     /// The scope number of a directory: 0 for the root of the mount.
-    pub(crate) fn scope_of(&self, dir: NodeId) -> u32 {
-        if dir == self.top() { 0 } else { dir.slot() }
+    pub(crate) fn tenant_slot_of_directory(&self, dir: NodeId) -> u32 {
+        if dir == self.mount_root_node() { 0 } else { dir.slot() }
     }
 
     /// Whether `name` is `.fencefs`, and `parent` is the root or a tenant's directory, where that name is reserved.
-    pub(crate) fn reserves(&self, parent: NodeId, name: &[u8]) -> bool {
-        name == RESERVED && (parent == self.top() || self.records.is_tenant_dir(parent))
+    pub(crate) fn is_reserved_name(&self, parent: NodeId, name: &[u8]) -> bool {
+        name == RESERVED && (parent == self.mount_root_node() || self.records.is_tenant_dir(parent))
     }
 
     /// Fails with EPERM if `name` is the reserved `.fencefs`.
     pub(crate) fn refuse_reserved_name(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        if self.reserves(parent, name) {
+        if self.is_reserved_name(parent, name) {
             Err(Error::new(Kind::NotPermitted, "the name .fencefs is reserved here"))
         } else {
             Ok(())

@@ -37,13 +37,15 @@ use crate::scope::Scope;
 use crate::store::{NodeId, ROOT};
 
 /// Registers the callbacks that the store runs when it accepts a removal, and when it reopens the removed tenants.
-pub(in crate::fuse) fn start(cache: &Arc<KernelCache>) {
+pub(in crate::fuse) fn register_removal_callbacks(cache: &Arc<KernelCache>) {
     let accepted = Arc::downgrade(cache);
     let opened = Arc::downgrade(cache);
-    cache
-        .removing
-        .on_opened(Arc::new(move || opened.upgrade().iter().for_each(|cache| cache.await_overdue_entries())));
-    cache.removing.on_accepted(Arc::new(move || accepted.upgrade().is_none_or(|cache| cache.forget_names())));
+    cache.removing.set_scope_reopened_callback(Arc::new(move || {
+        opened.upgrade().iter().for_each(|cache| cache.await_invalidations_left_by_removals())
+    }));
+    cache.removing.set_removal_accepted_callback(Arc::new(move || {
+        accepted.upgrade().is_none_or(|cache| cache.invalidate_all_entries_by_epoch())
+    }));
 }
 
 impl KernelCache {
@@ -52,22 +54,22 @@ impl KernelCache {
     /// The kernel detaches what is mounted on an invalidated entry, and shows its open files as deleted.
     ///
     /// Open files are not affected. A cached listing is dropped by invalidating its directory's attributes.
-    fn forget_names(&self) -> bool {
+    fn invalidate_all_entries_by_epoch(&self) -> bool {
         let is_closed = |dir| self.is_being_removed(dir);
         let listed: Vec<NodeId> = self.listed.lock().iter().map(|(dir, _)| *dir).collect();
-        listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.listing_changed(dir));
-        let covers_mount = match self.inodes.top() {
+        listed.into_iter().filter(|dir| is_closed(*dir)).for_each(|dir| self.invalidate_listing(dir));
+        let covers_mount = match self.inodes.mount_root_node() {
             ROOT => self.removing.scope_state(&Scope::Global).is_some(),
             tenant => is_closed(tenant),
         };
         covers_mount
             && self
-                .new_epoch()
+                .increment_fuse_epoch()
                 .inspect_err(|e| log::debug!("invalidating cached entries one by one: {e}"))
                 .is_ok()
     }
 
-    fn new_epoch(&self) -> Result<()> {
+    fn increment_fuse_epoch(&self) -> Result<()> {
         step!("boundary.epoch");
         match self.device() {
             Some(device) => notify::raise_epoch(device.as_fd()),

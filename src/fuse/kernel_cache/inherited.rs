@@ -16,28 +16,31 @@ use fuser::INodeNo;
 use super::KernelCache;
 use super::invalidate::Invalidator;
 use crate::error::Result;
-use crate::os::kernel::{self, Feature};
+use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::notify;
 use crate::sync::spawn;
 
-const BATCH: usize = 1024;
+const DIRECTORIES_PER_BATCH: usize = 1024;
 /// An inode's number is struck only if the kernel still lacks the inode after this time. A client thread that had no
 /// processor may apply the last daemon's answer late.
-const ABSENT_FOR: Duration = Duration::from_secs(1);
-const PASS_POLL: Duration = Duration::from_millis(5);
+const ABSENT_INODE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const INVALIDATION_PASS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How many directories are invalidated and adopted before the first request.
-fn done_at_start() -> usize {
+fn directory_count_invalidated_at_start() -> usize {
     fail::fail_point!("inherit.lazily", |_| 0);
     4096
 }
 
-pub(in crate::fuse) fn start(cache: &Arc<KernelCache>, invalidator: Invalidator) -> Result<()> {
-    let mut first: Vec<u64> = cache.inodes.inherited().numbers().collect();
-    let rest = first.split_off(done_at_start().min(first.len()));
-    cache.forget_first_inherited(&invalidator, first);
+pub(in crate::fuse) fn start_invalidating_inherited(
+    cache: &Arc<KernelCache>,
+    invalidator: Invalidator,
+) -> Result<()> {
+    let mut first: Vec<u64> = cache.inodes.inherited().directory_numbers().collect();
+    let rest = first.split_off(directory_count_invalidated_at_start().min(first.len()));
+    cache.invalidate_first_inherited_directories(&invalidator, first);
     // An interim daemon leaves the rest to the next one, and the processors to the opening of the store.
-    if rest.is_empty() || cache.disk.opening_store().is_some() {
+    if rest.is_empty() || cache.disk.path_of_store_being_opened().is_some() {
         return Ok(());
     }
     cache.has_inherited_listings.store(true, Ordering::Release);
@@ -45,64 +48,68 @@ pub(in crate::fuse) fn start(cache: &Arc<KernelCache>, invalidator: Invalidator)
     spawn("fencefs-inherit", move || {
         stall!("inherit.rest");
         let mut absent = Vec::new();
-        let mut batches = rest.chunks(BATCH);
+        let mut batches = rest.chunks(DIRECTORIES_PER_BATCH);
         while let Some(cache) = cache.upgrade() {
             let Some(batch) = batches.next() else {
                 cache.has_inherited_listings.store(false, Ordering::Release);
                 break;
             };
-            absent.extend(cache.adopt_cached(&invalidator, batch));
-            cache.inodes.write_struck();
+            absent.extend(cache.invalidate_and_adopt_cached_directories(&invalidator, batch));
+            cache.inodes.journal_invalidated_directories();
         }
         if !absent.is_empty() {
-            std::thread::sleep(ABSENT_FOR);
+            std::thread::sleep(ABSENT_INODE_GRACE_PERIOD);
         }
-        for batch in absent.chunks(BATCH) {
+        for batch in absent.chunks(DIRECTORIES_PER_BATCH) {
             let Some(cache) = cache.upgrade() else { return };
-            for number in cache.adopt_cached(&invalidator, batch) {
-                cache.inodes.inherited().strike(number);
+            for number in cache.invalidate_and_adopt_cached_directories(&invalidator, batch) {
+                cache.inodes.inherited().invalidate_if_unresolved(number);
             }
-            cache.inodes.write_struck();
+            cache.inodes.journal_invalidated_directories();
         }
     })
 }
 
 impl KernelCache {
-    fn forget_first_inherited(&self, invalidator: &Invalidator, numbers: Vec<u64>) {
+    fn invalidate_first_inherited_directories(&self, invalidator: &Invalidator, numbers: Vec<u64>) {
         let inherited = self.inodes.inherited();
-        if kernel::lacks(Feature::Epoch) {
+        if kernel::lacks(FuseKernelFeature::Epoch) {
             for (dir, name) in inherited.vacated.iter().cloned() {
-                self.forget_name(dir, name);
+                self.queue_entry_invalidation(dir, name);
             }
         }
-        let found = numbers.into_iter().map(|number| (number, inherited.adopt(number)));
+        let found = numbers.into_iter().map(|number| (number, inherited.resolve_without_creating(number)));
         let mut doubtful = Vec::new();
-        for (number, node) in found.chain([(INodeNo::ROOT.0, Some(self.inodes.top()))]) {
-            match node.inspect(|id| self.note_listed(*id)) {
-                Some(id) if inherited.cookies.is_some() => self.forget_attributes(id),
+        for (number, node) in found.chain([(INodeNo::ROOT.0, Some(self.inodes.mount_root_node()))]) {
+            match node.inspect(|id| self.note_listing_cached(*id)) {
+                Some(id) if inherited.cookies.is_some() => self.invalidate_attributes(id),
                 _ => doubtful.push(number),
             }
         }
-        invalidator.inodes(doubtful);
-        self.inodes.write_struck();
+        invalidator.invalidate_inodes(doubtful);
+        self.inodes.journal_invalidated_directories();
     }
 
     /// Invalidates and adopts those of the directories that the kernel has cached. Returns the numbers of the others.
-    fn adopt_cached(&self, invalidator: &Invalidator, numbers: &[u64]) -> Vec<u64> {
+    fn invalidate_and_adopt_cached_directories(
+        &self,
+        invalidator: &Invalidator,
+        numbers: &[u64],
+    ) -> Vec<u64> {
         let Some(device) = self.device() else { return Vec::new() };
         let is_cached = |number: &u64| notify::invalidate_attributes(device.as_fd(), *number).unwrap_or(true);
         let (cached, absent): (Vec<u64>, _) = numbers.iter().copied().partition(is_cached);
         for number in &cached {
-            self.inodes.inherited().adopt(*number);
+            self.inodes.inherited().resolve_without_creating(*number);
         }
-        invalidator.inodes(cached);
+        invalidator.invalidate_inodes(cached);
         absent
     }
 
     /// Waits until the listings that the kernel has from earlier daemons are invalidated, or the mount ends.
-    pub(super) fn await_inherited_listings(&self) {
+    pub(super) fn await_inherited_listing_invalidation(&self) {
         while self.has_inherited_listings.load(Ordering::Acquire) && self.device().is_some() {
-            std::thread::sleep(PASS_POLL);
+            std::thread::sleep(INVALIDATION_PASS_POLL_INTERVAL);
         }
     }
 }

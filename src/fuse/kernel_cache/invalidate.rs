@@ -63,13 +63,13 @@ impl Invalidator {
     pub(super) fn run(&self, invalidation: Invalidation) {
         match invalidation {
             Invalidation::Entry { parent, name, then } => {
-                self.entry(parent, name);
+                self.invalidate_entry(parent, name);
                 if let Some(then) = then {
                     then();
                 }
             }
-            Invalidation::Entries(entries) => self.entries(entries),
-            Invalidation::Inode { ino } => self.inodes(vec![ino.0]),
+            Invalidation::Entries(entries) => self.invalidate_entries(entries),
+            Invalidation::Inode { ino } => self.invalidate_inodes(vec![ino.0]),
             Invalidation::Then(job) => job(),
             // Dropping the sender wakes the thread that waits.
             Invalidation::Settled { .. } => {}
@@ -97,7 +97,11 @@ impl Invalidator {
         Ok(Invalidator::OnHelperThread { notifications, answers })
     }
 
-    fn ask(&self, what: &str, ask: impl FnOnce(&Notifier) -> std::io::Result<()> + Send + 'static) {
+    fn notify_and_wait(
+        &self,
+        what: &str,
+        ask: impl FnOnce(&Notifier) -> std::io::Result<()> + Send + 'static,
+    ) {
         let answer = match self {
             Invalidator::OnCallingThread(notifier) => ask(notifier),
             Invalidator::OnHelperThread { notifications, answers } => {
@@ -111,15 +115,15 @@ impl Invalidator {
         }
     }
 
-    pub(super) fn entry(&self, parent: INodeNo, name: Box<[u8]>) {
-        self.entries(vec![(parent, name)]);
+    pub(super) fn invalidate_entry(&self, parent: INodeNo, name: Box<[u8]>) {
+        self.invalidate_entries(vec![(parent, name)]);
     }
 
-    fn entries(&self, entries: Vec<(INodeNo, Box<[u8]>)>) {
+    fn invalidate_entries(&self, entries: Vec<(INodeNo, Box<[u8]>)>) {
         for _ in &entries {
             stall!("invalidate.entry");
         }
-        self.ask("an entry", move |notifier| {
+        self.notify_and_wait("an entry", move |notifier| {
             let results =
                 entries.iter().map(|(parent, name)| notifier.inval_entry(*parent, OsStr::from_bytes(name)));
             results.reduce(std::io::Result::and).unwrap_or(Ok(()))
@@ -127,8 +131,8 @@ impl Invalidator {
     }
 
     /// Drops the attributes and the content of inodes.
-    pub(super) fn inodes(&self, numbers: Vec<u64>) {
-        self.ask("an inode", move |notifier| {
+    pub(super) fn invalidate_inodes(&self, numbers: Vec<u64>) {
+        self.notify_and_wait("an inode", move |notifier| {
             let results = numbers.into_iter().map(|number| notifier.inval_inode(INodeNo(number), 0, 0));
             results.reduce(std::io::Result::and).unwrap_or(Ok(()))
         });

@@ -16,27 +16,31 @@ use crate::os::device::Number;
 use crate::workers::pool::Pool;
 
 /// Most lanes that run at once.
-const MOST_THREADS: usize = 32;
+const MAX_CONCURRENT_LANES: usize = 32;
 
 /// The most entries that are sent as one batch. Batching pays because each hand-off wakes two threads.
-const MOST_MERGED: usize = 16;
+const MAX_ENTRIES_PER_BATCH: usize = 16;
 
 /// Identifies a lane by its tenant's number. `None` is the lane for inodes of no tenant.
-pub(super) type Lane = Option<u32>;
+pub(super) type TenantQueueId = Option<u32>;
 
-pub(super) struct Lanes {
+pub(super) struct TenantInvalidationQueues {
     /// The queued invalidations of each lane. A lane is in this map while a thread drains it, or is about to.
-    waiting: Mutex<HashMap<Lane, VecDeque<Invalidation>>>,
+    waiting: Mutex<HashMap<TenantQueueId, VecDeque<Invalidation>>>,
     run: Box<dyn Fn(Invalidation) + Send + Sync>,
     pool: Pool,
 }
 
-tables!(Lanes { waiting, pool });
+tables!(TenantInvalidationQueues { waiting, pool });
 
 /// Starts a queue whose invalidations go to a connection.
-pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Result<Arc<Lanes>> {
+pub(super) fn start(
+    name: &str,
+    notifier: Notifier,
+    connection: Number,
+) -> Result<Arc<TenantInvalidationQueues>> {
     let idle = Mutex::new(vec![Invalidator::of(notifier.clone(), connection)]);
-    Lanes::start(name, move |invalidation| {
+    TenantInvalidationQueues::start(name, move |invalidation| {
         let reused = idle.lock().pop();
         let invalidator = reused.unwrap_or_else(|| Invalidator::of(notifier.clone(), connection));
         invalidator.run(invalidation);
@@ -48,16 +52,16 @@ pub(super) fn start(name: &str, notifier: Notifier, connection: Number) -> Resul
     })
 }
 
-impl Lanes {
+impl TenantInvalidationQueues {
     pub(super) fn start(
         name: &str,
         run: impl Fn(Invalidation) + Send + Sync + 'static,
-    ) -> Result<Arc<Lanes>> {
-        let pool = Pool::start(name, MOST_THREADS)?;
-        Ok(Arc::new(Lanes { waiting: Mutex::default(), run: Box::new(run), pool }))
+    ) -> Result<Arc<TenantInvalidationQueues>> {
+        let pool = Pool::start(name, MAX_CONCURRENT_LANES)?;
+        Ok(Arc::new(TenantInvalidationQueues { waiting: Mutex::default(), run: Box::new(run), pool }))
     }
 
-    pub(super) fn push(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
+    pub(super) fn push(self: &Arc<Self>, lane: TenantQueueId, invalidation: Invalidation) {
         let mut waiting = self.waiting.lock();
         if let Invalidation::Settled { _tell: tell } = &invalidation {
             // `Settled` must wait for every lane, so each busy lane gets a copy.
@@ -70,7 +74,7 @@ impl Lanes {
     }
 
     /// Queues an invalidation ahead of all others in its lane.
-    pub(super) fn push_front(self: &Arc<Self>, lane: Lane, invalidation: Invalidation) {
+    pub(super) fn push_front(self: &Arc<Self>, lane: TenantQueueId, invalidation: Invalidation) {
         self.add(lane, |queued| queued.push_front(invalidation));
     }
 
@@ -80,13 +84,18 @@ impl Lanes {
     }
 
     /// Takes the first `count` invalidations out of a lane that has more than `limit`.
-    pub(super) fn take_excess(&self, lane: Lane, limit: usize, count: usize) -> Vec<Invalidation> {
+    pub(super) fn take_front_if_over_limit(
+        &self,
+        lane: TenantQueueId,
+        limit: usize,
+        count: usize,
+    ) -> Vec<Invalidation> {
         let mut waiting = self.waiting.lock();
         let queued = waiting.get_mut(&lane).filter(|queued| queued.len() > limit.max(count));
         queued.map(|queued| queued.drain(..count).collect()).unwrap_or_default()
     }
 
-    fn add(self: &Arc<Self>, lane: Lane, add: impl FnOnce(&mut VecDeque<Invalidation>)) {
+    fn add(self: &Arc<Self>, lane: TenantQueueId, add: impl FnOnce(&mut VecDeque<Invalidation>)) {
         let mut waiting = self.waiting.lock();
         match waiting.entry(lane) {
             Entry::Occupied(busy) => add(busy.into_mut()),
@@ -94,17 +103,18 @@ impl Lanes {
                 add(idle.insert(VecDeque::new()));
                 drop(waiting);
                 let lanes = Arc::clone(self);
-                self.pool.run(move || std::iter::from_fn(|| lanes.next(lane)).for_each(&lanes.run));
+                self.pool
+                    .run(move || std::iter::from_fn(|| lanes.pop_merging_entries(lane)).for_each(&lanes.run));
             }
         }
     }
 
     /// Takes a lane's next invalidation, merging adjacent entries that have no job. An empty lane is removed.
-    fn next(&self, lane: Lane) -> Option<Invalidation> {
+    fn pop_merging_entries(&self, lane: TenantQueueId) -> Option<Invalidation> {
         let mut waiting = self.waiting.lock();
         let queued = waiting.get_mut(&lane)?;
         let mut entries = Vec::new();
-        while entries.len() < MOST_MERGED
+        while entries.len() < MAX_ENTRIES_PER_BATCH
             && let Some(Invalidation::Entry { parent, name, then: None }) = queued.front_mut()
         {
             entries.push((*parent, std::mem::take(name)));
@@ -129,7 +139,7 @@ mod tests {
 
     #[test]
     fn entries_are_merged_in_order_up_to_one_that_is_waited_for() {
-        let queue = Lanes::start("lanes", drop).unwrap();
+        let queue = TenantInvalidationQueues::start("lanes", drop).unwrap();
         let entry = |n: u64| {
             let then = (n == 20).then(|| Box::new(|| ()) as _);
             Invalidation::Entry { parent: INodeNo(n), name: Box::default(), then }
@@ -139,7 +149,8 @@ mod tests {
             Invalidation::Entries(entries) => entries.iter().map(|(parent, _)| parent.0).collect(),
             _ => Vec::new(),
         };
-        let turns: Vec<Vec<u64>> = std::iter::from_fn(|| queue.next(None)).map(parents).collect();
+        let turns: Vec<Vec<u64>> =
+            std::iter::from_fn(|| queue.pop_merging_entries(None)).map(parents).collect();
         assert_eq!(turns, [(0..16).collect(), (16..20).collect(), vec![], vec![21]]);
     }
 
@@ -148,7 +159,7 @@ mod tests {
         let (sender, done) = mpsc::channel();
         let lock = Arc::new(Barrier::new(2));
         let locked = Arc::clone(&lock);
-        let queue = Lanes::start("lanes", move |invalidation| {
+        let queue = TenantInvalidationQueues::start("lanes", move |invalidation| {
             let Invalidation::Inode { ino } = invalidation else { return };
             if ino.0 == 1 {
                 locked.wait();

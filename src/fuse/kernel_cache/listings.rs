@@ -23,7 +23,7 @@ const ENTRY_HEAD_BYTES: usize = 24;
 
 /// The listing that fills the kernel's cache: the first one since the directory's last change.
 #[derive(Clone, Copy)]
-pub(super) struct FillingListing {
+pub(super) struct CacheFillingReaddir {
     tid: u32,
     /// The cookie of the last entry that this listing was sent.
     cookie: u64,
@@ -31,9 +31,9 @@ pub(super) struct FillingListing {
     page_bytes: usize,
 }
 
-impl FillingListing {
+impl CacheFillingReaddir {
     /// Counts an entry's bytes as the kernel's `fuse_add_dirent_to_cache` does. An entry that is sent again counts once.
-    fn count(&mut self, cookie: u64, name_bytes: usize) {
+    fn count_dirent_bytes(&mut self, cookie: u64, name_bytes: usize) {
         if cookie > self.cookie {
             let bytes = (ENTRY_HEAD_BYTES + name_bytes).next_multiple_of(8);
             let fits = self.page_bytes + bytes <= page_size();
@@ -45,7 +45,7 @@ impl FillingListing {
 
 impl KernelCache {
     /// Notes that the kernel is about to cache a directory's listing.
-    pub(in crate::fuse) fn note_listed(&self, dir: NodeId) {
+    pub(in crate::fuse) fn note_listing_cached(&self, dir: NodeId) {
         let mut listed = self.listed.lock();
         if listed.get(&dir).is_none() {
             listed.insert(dir, None);
@@ -54,27 +54,28 @@ impl KernelCache {
 
     /// Notes that a thread begins to list a directory. Do not call this on the event loop.
     pub(in crate::fuse) fn begin_listing(&self, dir: NodeId, tid: u32) {
-        let is_inherited = dir == self.inodes.top() || self.inodes.inherited().number(dir).is_some();
+        let is_inherited = dir == self.inodes.mount_root_node()
+            || self.inodes.inherited().inherited_number_of(dir).is_some();
         let may_be_cached = self.tree.note_listed(dir) || is_inherited;
         if self.listed.lock().get(&dir).is_some_and(Option::is_some) {
             return;
         }
         // A change from here on deletes this note, and the listing then does not count as the first.
-        self.note_listed(dir);
+        self.note_listing_cached(dir);
         if may_be_cached {
-            self.spoil_listing(self.inodes.number(dir));
+            self.drop_first_page_of_listing(self.inodes.number(dir));
         }
         if let Some(first) = self.listed.lock().get_mut(&dir) {
-            first.get_or_insert(FillingListing { tid, cookie: 0, page_bytes: 0 });
+            first.get_or_insert(CacheFillingReaddir { tid, cookie: 0, page_bytes: 0 });
         }
     }
 
     /// Notes that a listing is sent `entries`, which follow the cookie `at`. Each is a cookie and the length of a name.
-    pub(in crate::fuse) fn continue_listing(&self, dir: NodeId, at: u64, entries: &[(u64, usize)]) {
+    pub(in crate::fuse) fn note_listed_entries(&self, dir: NodeId, at: u64, entries: &[(u64, usize)]) {
         if let Some(Some(filler)) = self.listed.lock().get_mut(&dir)
             && at <= filler.cookie
         {
-            entries.iter().for_each(|(cookie, name_bytes)| filler.count(*cookie, *name_bytes));
+            entries.iter().for_each(|(cookie, name_bytes)| filler.count_dirent_bytes(*cookie, *name_bytes));
         }
     }
 
@@ -86,28 +87,32 @@ impl KernelCache {
 
     /// Drops the first page of a cached listing, so that its next reader discards all of it. Not for the event
     /// loop: this waits for that page's readers, which may wait for the loop.
-    pub(in crate::fuse) fn spoil_listing(&self, dir: INodeNo) {
+    pub(in crate::fuse) fn drop_first_page_of_listing(&self, dir: INodeNo) {
         self.notify("invalidate a listing", |kernel| kernel.inval_inode(dir, 0, 1));
     }
 
     /// Drops the kernel's cached listing of a directory, after a change that the kernel did not see.
-    pub(in crate::fuse) fn listing_changed(&self, dir: NodeId) {
+    pub(in crate::fuse) fn invalidate_listing(&self, dir: NodeId) {
         if self.listed.lock().remove(&dir).is_some() || self.has_inherited_listings.load(Ordering::Acquire) {
-            self.forget_attributes(dir);
+            self.invalidate_attributes(dir);
         }
     }
 
     /// Drops the cached listing of a directory that is listed while a key is being created in it. Do not call this on the
     /// event loop: it waits for readers of the cached listing, which may wait for the loop.
-    pub(in crate::fuse) fn note_listed_early(&self, dir: NodeId) {
+    pub(in crate::fuse) fn drop_listing_read_during_create(&self, dir: NodeId) {
         if self.listed_early.lock().insert(dir) {
-            self.forget_attributes(dir);
+            self.invalidate_attributes(dir);
         }
         self.notify("invalidate a listing", |kernel| kernel.inval_inode(self.inodes.number(dir), 0, 0));
     }
 
     /// Whether a listed directory still has a key being created. The kernel must then not cache the directory's attributes.
-    pub(in crate::fuse) fn is_listed_early(&self, dir: NodeId, is_creating: impl FnOnce() -> bool) -> bool {
+    pub(in crate::fuse) fn is_listed_during_create(
+        &self,
+        dir: NodeId,
+        is_creating: impl FnOnce() -> bool,
+    ) -> bool {
         let mut listed = self.listed_early.lock();
         let is_early = listed.contains(&dir) && is_creating();
         if !is_early {

@@ -36,16 +36,16 @@ use crate::tables::SplitMap;
 /// One name in this many is noted, and the total is estimated from that sample.
 const SAMPLE_ONE_IN: u64 = 16;
 /// This many missing names are allowed however small the store is. The kernel frees them within 10 ms.
-const LEAST_ALLOWED: u64 = 8192;
+const MIN_NEGATIVE_ENTRY_LIMIT: u64 = 8192;
 /// After this time the next drop may begin, even if the kernel has not ended the last one.
-const DROP_WAIT: Duration = Duration::from_secs(600);
+const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The least time between two drops, since one tenant's misses cost every tenant its cached names.
 /// A longer one would let a storm of misses leave more than the kernel frees within 20 ms.
 const PAUSE_BETWEEN_DROPS: Duration = Duration::from_millis(250);
 
 /// The missing names that the kernel may remember.
 #[derive(Default)]
-pub(super) struct Misses {
+pub(super) struct NegativeEntryTracker {
     hasher: DefaultHashBuilder,
     /// The hashes of the sampled names, since the last drop.
     sample: Arc<Mutex<SplitMap<u64, ()>>>,
@@ -56,10 +56,10 @@ pub(super) struct Misses {
     dropped_at: Arc<Mutex<Option<Instant>>>,
 }
 
-tables!(Misses { sample });
+tables!(NegativeEntryTracker { sample });
 
-impl Misses {
-    fn sampled(&self, dir: impl Hash, name: &[u8]) -> Option<u64> {
+impl NegativeEntryTracker {
+    fn hash_if_in_sample(&self, dir: impl Hash, name: &[u8]) -> Option<u64> {
         Some(self.hasher.hash_one((dir, name))).filter(|hash| hash % SAMPLE_ONE_IN == 0)
     }
 }
@@ -71,37 +71,37 @@ impl KernelCache {
     }
 
     /// Counts a missing name that the kernel is about to cache.
-    pub(in crate::fuse) fn note_missing(&self, dir: NodeId, name: &[u8]) {
-        self.count_name(dir, name);
+    pub(in crate::fuse) fn count_negative_entry(&self, dir: NodeId, name: &[u8]) {
+        self.count_name_toward_negative_limit(dir, name);
     }
 
     /// Counts a name in `by-key` that the kernel is about to cache. Nothing invalidates that name when its key is deleted.
-    pub(in crate::fuse) fn note_name_by_key(&self, by_key: INodeNo, name: &[u8]) {
-        self.count_name(by_key.0, name);
+    pub(in crate::fuse) fn count_cached_by_key_name(&self, by_key: INodeNo, name: &[u8]) {
+        self.count_name_toward_negative_limit(by_key.0, name);
     }
 
-    fn count_name(&self, dir: impl Hash, name: &[u8]) {
-        let Some(hash) = self.misses.sampled(dir, name) else { return };
+    fn count_name_toward_negative_limit(&self, dir: impl Hash, name: &[u8]) {
+        let Some(hash) = self.misses.hash_if_in_sample(dir, name) else { return };
         let mut sample = self.misses.sample.lock();
         sample.insert(hash, ());
         let names = sample.len() as u64 * SAMPLE_ONE_IN;
         drop(sample);
-        if names > LEAST_ALLOWED
+        if names > MIN_NEGATIVE_ENTRY_LIMIT
             && names > self.tree.key_count()
             && !self.misses.is_dropping.swap(true, Ordering::SeqCst)
         {
-            self.drop_misses();
+            self.start_dropping_negative_entries();
         }
     }
 
     /// Stops counting a missing name, because a request has created it.
-    pub(in crate::fuse) fn note_made(&self, dir: NodeId, name: &[u8]) {
-        if let Some(hash) = self.misses.sampled(dir, name) {
+    pub(in crate::fuse) fn uncount_negative_entry(&self, dir: NodeId, name: &[u8]) {
+        if let Some(hash) = self.misses.hash_if_in_sample(dir, name) {
             self.misses.sample.lock().remove(&hash);
         }
     }
 
-    fn drop_misses(&self) {
+    fn start_dropping_negative_entries(&self) {
         let sample = Arc::clone(&self.misses.sample);
         let dropped_at = Arc::clone(&self.misses.dropped_at);
         let target = self.device().zip(self.misses.mount.get().cloned());
@@ -112,7 +112,8 @@ impl KernelCache {
             let dropped = std::mem::take(&mut *sample.lock());
             drop(dropped);
             if let Some((device, (mountpoint, connection))) = target
-                && let Err(e) = drop_unused_entries(device.as_fd(), &mountpoint, connection, DROP_WAIT)
+                && let Err(e) =
+                    drop_unused_entries(device.as_fd(), &mountpoint, connection, ENTRY_DROP_TIMEOUT)
             {
                 log::debug!("{e}");
             }

@@ -3,7 +3,7 @@
 //! The list names the thread that invalidates after each change, and what it invalidates.
 //!
 //! - A program creates, unlinks or renames a file, or makes a directory (the request's thread): Only the
-//!   cached listing of the directory (`listing_changed`).
+//!   cached listing of the directory (`invalidate_listing`).
 //! - A new value replaces the inode of a key (`fencefs-notify`): The key's entry. The writer's close is
 //!   answered afterwards.
 //! - The daemon discards a temporary file whose entry is cached (`fencefs-late`): The file's attributes, and
@@ -68,35 +68,35 @@ use std::time::Duration;
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
 use crate::error::Result;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
-use crate::fuse::kernel_cache::lanes::{Lane, Lanes};
+use crate::fuse::kernel_cache::lanes::{TenantInvalidationQueues, TenantQueueId};
 use crate::fuse::writes::EntryName;
-use crate::fuse::{CACHE_TTL, NO_CACHE};
+use crate::fuse::{CACHE_TTL, ZERO_TTL};
 use crate::os::device::Number;
-use crate::os::kernel::{self, Feature};
+use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::notify;
 use crate::store::NodeId;
 use crate::store::disk::Disk;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::report::events::Events;
+use crate::store::report::events::StoreEventChannels;
 use crate::store::tree::KeyTree;
 use crate::sync::Mutex;
 use crate::tables::SplitMap;
 use crate::workers::pool::Job;
-use crate::workers::request::carry;
+use crate::workers::request::bind_to_current_request;
 
 /// An entry that the kernel must forget before a request is answered.
 pub(super) type StaleEntry = Option<EntryName>;
 /// A queue of invalidations. `None` while no kernel is connected.
-type Queue = Mutex<Option<Arc<Lanes>>>;
+type OptionalInvalidationQueue = Mutex<Option<Arc<TenantInvalidationQueues>>>;
 
 /// With more invalidations than this queued for a tenant, its closes wait for some.
-const MOST_QUEUED: usize = 128;
+const MAX_QUEUED_BEFORE_CLOSES_WAIT: usize = 128;
 /// How many invalidations each close then waits for. A put causes one eviction on average, so two shorten the queue.
-const AWAITED_PER_CLOSE: usize = 2;
+const INVALIDATIONS_AWAITED_PER_CLOSE: usize = 2;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
 pub(super) struct KernelCache {
@@ -104,20 +104,20 @@ pub(super) struct KernelCache {
     removing: Arc<Removing>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    events: Arc<Events>,
-    inodes: Arc<Inodes>,
+    events: Arc<StoreEventChannels>,
+    inodes: Arc<InodeNumberMap>,
     /// Sends the notifications that run on the calling thread instead of a queue.
     notifier: Mutex<Option<Notifier>>,
     /// The connection, for notifications that fuser lacks.
     device: Mutex<Option<Arc<OwnedFd>>>,
     /// Invalidations that a request waits for.
-    awaited: Queue,
+    awaited: OptionalInvalidationQueue,
     /// Invalidations that may wait long for a lock in the kernel.
-    unawaited: Queue,
+    unawaited: OptionalInvalidationQueue,
     /// Entries whose invalidation is queued. Until it is done, the kernel may still resolve them to their old inodes.
     stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
-    listed: Mutex<SplitMap<NodeId, Option<listings::FillingListing>>>,
+    listed: Mutex<SplitMap<NodeId, Option<listings::CacheFillingReaddir>>>,
     /// Directories listed while a key was being created in them. The key may appear only after close(2) has returned.
     listed_early: Mutex<HashSet<NodeId>>,
     /// The kernel may still have an earlier daemon's listing of any directory.
@@ -130,7 +130,7 @@ pub(super) struct KernelCache {
     fenced_requests: Arc<()>,
     /// The invalidations that removals could not wait for, each with the directory of a tenant in its scope.
     overdue: Mutex<Vec<(NodeId, mpsc::Receiver<()>)>>,
-    misses: misses::Misses,
+    misses: misses::NegativeEntryTracker,
 }
 
 tables!(KernelCache {
@@ -138,19 +138,19 @@ tables!(KernelCache {
 } except { tree, removing, records, disk, inodes });
 
 /// How long the kernel may cache an answer whose invalidation needs this kernel feature: not at all if it is missing.
-pub(super) fn longest_ttl(invalidation: Feature) -> Duration {
-    if kernel::lacks(invalidation) { NO_CACHE } else { CACHE_TTL }
+pub(super) fn ttl_if_kernel_can_invalidate(invalidation: FuseKernelFeature) -> Duration {
+    if kernel::lacks(invalidation) { ZERO_TTL } else { CACHE_TTL }
 }
 
-fn is_closed(tenant_epoch: &TenantEpoch) -> bool {
+fn is_fence_closed(tenant_epoch: &TenantEpoch) -> bool {
     tenant_epoch.fence.closed_towards().is_some()
 }
 
 impl KernelCache {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
-    pub(super) fn new(store: &crate::store::Store, inodes: &Arc<Inodes>) -> Self {
+    pub(super) fn new(store: &crate::store::Store, inodes: &Arc<InodeNumberMap>) -> Self {
         let mut listed = SplitMap::default();
-        listed.insert(inodes.top(), None);
+        listed.insert(inodes.mount_root_node(), None);
         KernelCache {
             tree: Arc::clone(store.tree()),
             removing: Arc::clone(store.removing()),
@@ -172,7 +172,7 @@ impl KernelCache {
             is_catching_up_paused: AtomicBool::new(false),
             fenced_requests: Arc::default(),
             overdue: Mutex::default(),
-            misses: misses::Misses::default(),
+            misses: misses::NegativeEntryTracker::default(),
         }
     }
 
@@ -207,7 +207,7 @@ impl KernelCache {
 
     /// Queues an invalidation that a request waits for. In a tenant that is being removed, a directory may stay locked
     /// until the removal ends, so there the request does not wait for an entry.
-    pub(super) fn invalidate(&self, invalidation: Invalidation) {
+    pub(super) fn queue_awaited_invalidation(&self, invalidation: Invalidation) {
         match invalidation {
             Invalidation::Entry { parent, name, then }
                 if self.inodes.node(parent).is_ok_and(|dir| self.is_being_removed(dir)) =>
@@ -217,24 +217,24 @@ impl KernelCache {
                     then();
                 }
             }
-            invalidation => self.send(&self.awaited, invalidation),
+            invalidation => self.enqueue_invalidation(&self.awaited, invalidation),
         }
     }
 
     /// Queues the invalidation of a directory entry, without waiting for it.
-    pub(super) fn forget_name(&self, dir: NodeId, name: Box<[u8]>) {
+    pub(super) fn queue_entry_invalidation(&self, dir: NodeId, name: Box<[u8]>) {
         self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(dir), name, then: None });
     }
 
     /// Queues an invalidation that nobody waits for, or not for long.
     fn invalidate_later(&self, invalidation: Invalidation) {
-        self.send(&self.unawaited, invalidation);
+        self.enqueue_invalidation(&self.unawaited, invalidation);
     }
 
-    fn send(&self, queue: &Queue, invalidation: Invalidation) {
+    fn enqueue_invalidation(&self, queue: &OptionalInvalidationQueue, invalidation: Invalidation) {
         let lanes = queue.lock().clone();
         match (lanes, invalidation) {
-            (Some(lanes), invalidation) => lanes.push(self.lane_of(&invalidation), invalidation),
+            (Some(lanes), invalidation) => lanes.push(self.tenant_queue_of(&invalidation), invalidation),
             (None, Invalidation::Entry { then: Some(then), .. }) => then(),
             (None, _) => {}
         }
@@ -245,7 +245,12 @@ impl KernelCache {
     ///
     /// Each invalidation needs its directory's lock in the kernel, and gets it no more often than any one writer. So the
     /// writers must wait at a point where they hold no lock, or the queue would grow for as long as they write.
-    pub(super) fn after_catching_up(&self, tenant_epoch: &TenantEpoch, linked: Vec<EntryName>, then: Job) {
+    pub(super) fn run_after_links_and_backlog_invalidated(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        linked: Vec<EntryName>,
+        then: Job,
+    ) {
         let lane = Some(tenant_epoch.number);
         let awaited = self.awaited.lock().clone();
         let unawaited = self.unawaited.lock().clone();
@@ -253,25 +258,32 @@ impl KernelCache {
         let values = linked.len().max(1);
         let own: Vec<_> = linked.into_iter().map(|at| (self.inodes.number(at.dir), at.name)).collect();
         let own = (!own.is_empty()).then_some(Invalidation::Entries(own));
-        if is_closed(tenant_epoch) {
+        if is_fence_closed(tenant_epoch) {
             // The directory may be locked for as long as the removal takes.
             own.into_iter().for_each(|entries| unawaited.push(lane, entries));
             return then();
         }
         let excess = match self.is_catching_up_paused.load(Ordering::Relaxed) {
             true => Vec::new(),
-            false => unawaited.take_excess(lane, MOST_QUEUED, AWAITED_PER_CLOSE * values),
+            false => unawaited.take_front_if_over_limit(
+                lane,
+                MAX_QUEUED_BEFORE_CLOSES_WAIT,
+                INVALIDATIONS_AWAITED_PER_CLOSE * values,
+            ),
         };
         if own.is_none() && excess.is_empty() {
             return then();
         }
-        let jobs = own.into_iter().chain(excess).chain([Invalidation::Then(Box::new(carry(then)))]);
+        let jobs = own
+            .into_iter()
+            .chain(excess)
+            .chain([Invalidation::Then(Box::new(bind_to_current_request(then)))]);
         jobs.for_each(|next| awaited.push(lane, next));
     }
 
     /// Sets whether closes wait only for their own entries. A hand-over needs that, since it waits for closes and may
     /// hold requests that have locked directories. It ends soon, and the next daemon has the kernel forget every entry.
-    pub(super) fn pause_catching_up(&self, is_paused: bool) {
+    pub(super) fn pause_waiting_for_backlog(&self, is_paused: bool) {
         self.is_catching_up_paused.store(is_paused, Ordering::Relaxed);
     }
 
@@ -280,7 +292,7 @@ impl KernelCache {
         self.awaited.lock().as_ref().is_some_and(|lanes| lanes.is_busy())
     }
 
-    fn lane_of(&self, invalidation: &Invalidation) -> Lane {
+    fn tenant_queue_of(&self, invalidation: &Invalidation) -> TenantQueueId {
         let (Invalidation::Entry { parent: ino, .. } | Invalidation::Inode { ino }) = invalidation else {
             return None;
         };
@@ -292,25 +304,29 @@ impl KernelCache {
     }
 
     /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
-    pub(super) fn is_settled_within(&self, wait: Duration) -> bool {
+    pub(super) fn wait_for_awaited_invalidations(&self, wait: Duration) -> bool {
         let (sender, receiver) = mpsc::channel();
-        self.invalidate(Invalidation::Settled { _tell: sender });
+        self.queue_awaited_invalidation(Invalidation::Settled { _tell: sender });
         receiver.recv_timeout(wait) != Err(mpsc::RecvTimeoutError::Timeout)
     }
 
     /// Whether a removal has closed the fence of a node's tenant.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_closed(&tenant_epoch))
+        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_fence_closed(&tenant_epoch))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
-    pub(super) fn after_forgetting(&self, stale: StaleEntry, then: impl FnOnce() + Send + 'static) {
+    pub(super) fn run_after_entry_invalidated(
+        &self,
+        stale: StaleEntry,
+        then: impl FnOnce() + Send + 'static,
+    ) {
         let Some(entry) = stale else { return then() };
         let parent = self.inodes.number(entry.dir);
         let name = entry.name.clone();
         self.stale.lock().push(entry.clone());
         let stale = Arc::clone(&self.stale);
-        let then = carry(then);
+        let then = bind_to_current_request(then);
         let then = Box::new(move || {
             let mut stale = stale.lock();
             if let Some(at) = stale.iter().position(|s| *s == entry) {
@@ -319,41 +335,45 @@ impl KernelCache {
             drop(stale);
             then();
         });
-        self.invalidate(Invalidation::Entry { parent, name, then: Some(then) });
+        self.queue_awaited_invalidation(Invalidation::Entry { parent, name, then: Some(then) });
     }
 
     /// Whether an entry's invalidation is still queued, so that the kernel may resolve the name to its old inode.
-    pub(super) fn is_stale(&self, parent: NodeId, name: &[u8]) -> bool {
+    pub(super) fn is_entry_invalidation_queued(&self, parent: NodeId, name: &[u8]) -> bool {
         self.stale.lock().iter().any(|at| at.dir == parent && *at.name == *name)
     }
 
     /// Drops a node's attributes at once, and its entry soon.
-    pub(super) fn forget_entry(&self, parent: NodeId, name: Box<[u8]>, node: NodeId) {
-        self.forget_attributes(node);
-        let then = self.inodes.inherited().number(node).and_then(|number| self.probe_inherited(node, number));
+    pub(super) fn invalidate_attributes_and_entry(&self, parent: NodeId, name: Box<[u8]>, node: NodeId) {
+        self.invalidate_attributes(node);
+        let then = self
+            .inodes
+            .inherited()
+            .inherited_number_of(node)
+            .and_then(|number| self.job_to_detect_dropped_inherited_dir(node, number));
         self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then });
     }
 
     /// A job that tells the store if the kernel has dropped a directory that it got from an earlier daemon. FORGET cannot tell, since
     /// that daemon's count of references is unknown.
-    fn probe_inherited(&self, id: NodeId, number: u64) -> Option<Job> {
+    fn job_to_detect_dropped_inherited_dir(&self, id: NodeId, number: u64) -> Option<Job> {
         let device = self.device()?;
         let tree = Arc::clone(&self.tree);
         Some(Box::new(move || {
             if matches!(notify::invalidate_attributes(device.as_fd(), number), Ok(false)) {
-                tree.note_directory_dropped(id);
+                tree.note_kernel_dropped_directory_inode(id);
             }
         }))
     }
 
     /// Drops a node's attributes, and with them a directory's listing. This takes no lock in the kernel, so any thread may call it.
-    pub(super) fn forget_attributes(&self, id: NodeId) {
+    pub(super) fn invalidate_attributes(&self, id: NodeId) {
         self.notify("invalidate attributes", |kernel| kernel.inval_inode(self.inodes.number(id), -1, 0));
     }
 
     /// Stores one byte in the page cache of a direct-I/O file, which gives it a nonzero size until its next GETATTR. The
     /// byte's page is far from any that a reader could have locked, so any thread may call this.
-    pub(super) fn mark_not_empty(&self, ino: INodeNo) {
+    pub(super) fn force_nonzero_cached_size(&self, ino: INodeNo) {
         // The offset must not be the start of a page, or the kernel would mark that page as up to date.
         const OFFSET: u64 = (64 << 20) + 1;
         self.notify("set the size of a file in .fencefs", |kernel| kernel.store(ino, OFFSET, &[0]));
@@ -361,20 +381,20 @@ impl KernelCache {
 
     /// Notes that a writer has opened an inode to replace its value, without passthrough. The kernel now has the new
     /// value's length for the inode, so readers must bypass the page cache.
-    pub(super) fn note_replaced(&self, id: NodeId) {
+    pub(super) fn note_inode_opened_for_overwrite(&self, id: NodeId) {
         self.replaced.lock().insert(id);
     }
 
-    pub(super) fn is_replaced(&self, id: NodeId) -> bool {
+    pub(super) fn was_opened_for_overwrite(&self, id: NodeId) -> bool {
         self.replaced.lock().contains(&id)
     }
 
     /// Call this after lowering a node's lookup count. If the kernel has dropped the inode, the notes about it are deleted.
-    pub(super) fn note_released(&self, id: NodeId) {
+    pub(super) fn drop_notes_if_inode_forgotten(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
-        let is_dropped = || match self.inodes.inherited().number(id) {
+        let is_dropped = || match self.inodes.inherited().inherited_number_of(id) {
             Some(_) => !self.tree.exists(id),
-            None => id != self.inodes.top() && !self.tree.is_referred_to(id),
+            None => id != self.inodes.mount_root_node() && !self.tree.is_referred_to(id),
         };
         // A look-up may bring the node back at any time, so each table stays locked from the check to the change.
         for notes in [&self.replaced, &self.listed_early] {
@@ -389,12 +409,12 @@ impl KernelCache {
         }
     }
 
-    pub(super) fn note_maps_uncached(&self) {
+    pub(super) fn note_direct_io_mmap_supported(&self) {
         self.maps_uncached.store(true, Ordering::Relaxed);
     }
 
     /// Whether the kernel can map a file that bypasses the page cache.
-    pub(super) fn maps_uncached(&self) -> bool {
+    pub(super) fn supports_direct_io_mmap(&self) -> bool {
         self.maps_uncached.load(Ordering::Relaxed)
     }
 }
@@ -406,19 +426,22 @@ mod tests {
     use crate::scope::{Generation, Mode, Scope};
     use crate::store::Removal;
 
-    fn listen(queue: &Queue) -> mpsc::Receiver<Invalidation> {
+    fn listen(queue: &OptionalInvalidationQueue) -> mpsc::Receiver<Invalidation> {
         let (sender, receiver) = mpsc::channel();
-        *queue.lock() =
-            Some(Lanes::start("listen", move |invalidation| _ = sender.send(invalidation)).unwrap());
+        *queue.lock() = Some(
+            TenantInvalidationQueues::start("listen", move |invalidation| _ = sender.send(invalidation))
+                .unwrap(),
+        );
         receiver
     }
 
     /// Simulates a close that has replaced the key `k`. Returns the channel on which its answer arrives.
     fn close(cache: &KernelCache) -> mpsc::Receiver<()> {
         let (reply, answer) = mpsc::channel();
-        cache.after_forgetting(Some(EntryName::new(cache.inodes.top(), *b"k")), move || {
-            reply.send(()).unwrap()
-        });
+        cache.run_after_entry_invalidated(
+            Some(EntryName::new(cache.inodes.mount_root_node(), *b"k")),
+            move || reply.send(()).unwrap(),
+        );
         answer
     }
 
@@ -426,15 +449,15 @@ mod tests {
     fn a_close_is_answered_when_the_kernel_has_forgotten_its_entry() {
         let (_dir, fs) = quiet();
         let kernel = listen(&fs.cache.awaited);
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let answer = close(&fs.cache);
         assert!(
             matches!(answer.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty))
-                && fs.cache.is_stale(top, b"k")
+                && fs.cache.is_entry_invalidation_queued(top, b"k")
         );
         let Ok(Invalidation::Entry { then: Some(forgotten), .. }) = kernel.recv() else { panic!("no entry") };
         forgotten();
-        assert!(answer.try_recv().is_ok() && !fs.cache.is_stale(top, b"k"));
+        assert!(answer.try_recv().is_ok() && !fs.cache.is_entry_invalidation_queued(top, b"k"));
         fs.cache.disconnect();
         assert!(close(&fs.cache).try_recv().is_ok(), "no kernel is left to wait for");
     }
@@ -465,7 +488,7 @@ mod tests {
             _ = sender.send(invalidation);
             _ = locked.lock().recv();
         };
-        *cache.unawaited.lock() = Some(Lanes::start("behind", run).unwrap());
+        *cache.unawaited.lock() = Some(TenantInvalidationQueues::start("behind", run).unwrap());
         let evicted = Invalidation::Inode { ino: INodeNo::ROOT };
         cache.invalidate_later(evicted);
         ran.recv().unwrap();
@@ -477,12 +500,17 @@ mod tests {
     fn closes_wait_for_invalidations_while_too_many_are_queued() {
         let (_dir, fs) = quiet();
         let kernel = listen(&fs.cache.awaited);
-        let tenant_epoch = fs.store.home_of(fs.inodes.top()).unwrap();
-        let _stuck = fall_behind(&fs.cache, MOST_QUEUED + 3 * AWAITED_PER_CLOSE);
+        let tenant_epoch = fs.store.home_of(fs.inodes.mount_root_node()).unwrap();
+        let _stuck =
+            fall_behind(&fs.cache, MAX_QUEUED_BEFORE_CLOSES_WAIT + 3 * INVALIDATIONS_AWAITED_PER_CLOSE);
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
             let reply = reply.clone();
-            fs.cache.after_catching_up(&tenant_epoch, Vec::new(), Box::new(move || reply.send(n).unwrap()));
+            fs.cache.run_after_links_and_backlog_invalidated(
+                &tenant_epoch,
+                Vec::new(),
+                Box::new(move || reply.send(n).unwrap()),
+            );
         }
         assert_eq!(answers.try_iter().collect::<Vec<_>>(), [3], "the first three have shortened the queue");
         let is_answer = |next| matches!(next, Invalidation::Then(_));
@@ -492,7 +520,7 @@ mod tests {
     #[test]
     fn a_removal_invalidates_its_directories_first() {
         let (_dir, fs) = quiet();
-        let top = fs.inodes.top();
+        let top = fs.inodes.mount_root_node();
         let owner = crate::store::Owner { mode: 0o755, uid: 0, gid: 0 };
         let dir = fs.store.make_dir(top, b"d", owner).unwrap();
         let link = fs.store.make_symlink(top, b"l", b"d", owner).unwrap();
@@ -501,7 +529,7 @@ mod tests {
             .remove(&Removal { scope: Scope::Global, generation: Generation(1), mode: Mode::Physical })
             .unwrap();
         let (unlock, ran) = fall_behind(&fs.cache, 100);
-        let forgotten = fs.cache.forget_entries(&[dir, link]);
+        let forgotten = fs.cache.invalidate_entries_with_priority(&[dir, link]);
         assert_eq!(forgotten.try_recv(), Err(mpsc::TryRecvError::Empty), "the lane is stuck");
         drop(unlock);
         let names = |next| match next {
@@ -515,9 +543,10 @@ mod tests {
     #[test]
     fn a_listing_is_early_only_while_a_key_is_being_created() {
         let (_dir, fs) = quiet();
-        let is_early = |is_creating| fs.cache.is_listed_early(fs.inodes.top(), || is_creating);
+        let is_early =
+            |is_creating| fs.cache.is_listed_during_create(fs.inodes.mount_root_node(), || is_creating);
         assert!(!is_early(true), "it was not listed");
-        fs.cache.note_listed_early(fs.inodes.top());
+        fs.cache.drop_listing_read_during_create(fs.inodes.mount_root_node());
         assert_eq!([true, false, true].map(is_early), [true, false, false]);
     }
 }

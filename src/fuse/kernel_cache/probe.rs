@@ -11,7 +11,7 @@
 //! | Pruning | No FORGET comes (`removed.rs`). | Entries are invalidated one by one. |
 //! | Resending | The kernel refuses it. | Waiting calls fail at a hand-over. |
 //!
-//! The same filesystem shows the kernel's [`Limits`], which distributions change by backports.
+//! The same filesystem shows the kernel's [`FuseKernelLimits`], which distributions change by backports.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -29,14 +29,14 @@ use rustix::fs::{AtFlags, Mode, OFlags};
 use crate::config::MountSettings;
 use crate::error::{Error, Result};
 use crate::fuse::CACHE_TTL;
-use crate::fuse::reply::negative;
+use crate::fuse::reply::negative_entry_attr;
 use crate::os::device::{self, Number};
-use crate::os::kernel::{self, Feature, Limits};
+use crate::os::kernel::{self, FuseKernelFeature, FuseKernelLimits};
 use crate::os::{mounts, notify};
 
-const FILE: &str = "file";
+const PROBE_FILE_NAME: &str = "file";
 const FILE_INODE: INodeNo = INodeNo(2);
-const MISSING: &str = "missing";
+const MISSING_FILE_NAME: &str = "missing";
 
 /// The file's length, which is twice the kernel's default window for reading ahead.
 const FILE_BYTES: u32 = 256 << 10;
@@ -57,7 +57,7 @@ fn attr_of(ino: INodeNo) -> FileAttr {
     let kind = if ino == INodeNo::ROOT { FileType::Directory } else { FileType::RegularFile };
     // Use another owner than the daemon's user, since the kernel asks for no ACL when the caller is the owner.
     let uid = rustix::process::geteuid().as_raw() ^ 1;
-    FileAttr { ino, kind, perm: 0o555, nlink: 1, size: FILE_BYTES.into(), uid, ..negative() }
+    FileAttr { ino, kind, perm: 0o555, nlink: 1, size: FILE_BYTES.into(), uid, ..negative_entry_attr() }
 }
 
 impl Filesystem for CountingFilesystem {
@@ -69,7 +69,7 @@ impl Filesystem for CountingFilesystem {
 
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
         self.0.entries.fetch_add(1, Ordering::SeqCst);
-        let attr = if name == FILE { attr_of(FILE_INODE) } else { negative() };
+        let attr = if name == PROBE_FILE_NAME { attr_of(FILE_INODE) } else { negative_entry_attr() };
         reply.entry(&CACHE_TTL, &attr, Generation(0));
     }
 
@@ -105,7 +105,7 @@ impl Filesystem for CountingFilesystem {
 
 /// Probes the kernel, and records its limits and the invalidations that have no effect. If the probe fails, the
 /// invalidation of missing names counts as broken, since some released kernels are known to lack it.
-pub(in crate::fuse) fn note_findings() {
+pub(in crate::fuse) fn probe_and_record_kernel_features() {
     match probe() {
         Ok((lacking, limits)) => {
             lacking.into_iter().for_each(kernel::note_missing);
@@ -113,23 +113,23 @@ pub(in crate::fuse) fn note_findings() {
         }
         Err(e) => {
             log::warn!("cannot test the kernel's cache, so misses are not cached: {e}");
-            kernel::note_missing(Feature::MissInvalidation);
+            kernel::note_missing(FuseKernelFeature::MissInvalidation);
         }
     }
 }
 
-fn failed(e: impl Into<std::io::Error>) -> Error {
+fn probe_error(e: impl Into<std::io::Error>) -> Error {
     Error::os("cannot use a filesystem for the test", e.into())
 }
 
-fn probe() -> Result<(Vec<Feature>, Limits)> {
+fn probe() -> Result<(Vec<FuseKernelFeature>, FuseKernelLimits)> {
     let counts = Arc::new(RequestCounts::default());
     let counting = || CountingFilesystem(Arc::clone(&counts));
-    let (session, root) = mount_nowhere(counting()).or_else(|_| mount_and_detach(counting()))?;
+    let (session, root) = mount_without_mountpoint(counting()).or_else(|_| mount_and_detach(counting()))?;
     let notifier = session.notifier();
     let device = device::duplicate(&session)?;
     // The session ends when `root` is closed.
-    let server = std::thread::Builder::new().spawn(move || session.run()).map_err(failed)?;
+    let server = std::thread::Builder::new().spawn(move || session.run()).map_err(probe_error)?;
     let asks_again = |name: &str, invalidate: &dyn Fn() -> bool| -> Result<bool> {
         stat(&root, name)?;
         let before = counts.entries.load(Ordering::SeqCst);
@@ -138,40 +138,49 @@ fn probe() -> Result<(Vec<Feature>, Limits)> {
         Ok(is_sent && counts.entries.load(Ordering::SeqCst) > before)
     };
     let entry = |name: &str| {
-        fail::fail_point!("kernel.keeps_misses", name == MISSING, |_| true);
+        fail::fail_point!("kernel.keeps_misses", name == MISSING_FILE_NAME, |_| true);
         fail::fail_point!("kernel.keeps_entries", |_| true);
         notifier.inval_entry(INodeNo::ROOT, name.as_ref()).is_ok()
     };
     let inode = || notifier.inval_inode(FILE_INODE, -1, 0).is_ok();
     let epoch = || notify::raise_epoch(device.as_fd()).is_ok();
     let results = [
-        (Feature::MissInvalidation, asks_again(MISSING, &|| entry(MISSING))?),
-        (Feature::Invalidation, asks_again(FILE, &|| entry(FILE))? && asks_again(FILE, &inode)?),
-        (Feature::Epoch, asks_again(FILE, &epoch)? && asks_again(MISSING, &epoch)?),
+        (FuseKernelFeature::MissInvalidation, asks_again(MISSING_FILE_NAME, &|| entry(MISSING_FILE_NAME))?),
+        (
+            FuseKernelFeature::Invalidation,
+            asks_again(PROBE_FILE_NAME, &|| entry(PROBE_FILE_NAME))? && asks_again(PROBE_FILE_NAME, &inode)?,
+        ),
+        (
+            FuseKernelFeature::Epoch,
+            asks_again(PROBE_FILE_NAME, &epoch)? && asks_again(MISSING_FILE_NAME, &epoch)?,
+        ),
     ];
-    let limits = try_limits(&root, &counts)?;
+    let limits = measure_kernel_limits(&root, &counts)?;
     drop(root);
     drop(server.join());
     let lacking = results.into_iter().filter(|(_, works)| !works).map(|(feature, _)| feature).collect();
     Ok((lacking, limits))
 }
 
-fn try_limits(root: &OwnedFd, counts: &RequestCounts) -> Result<Limits> {
+fn measure_kernel_limits(root: &OwnedFd, counts: &RequestCounts) -> Result<FuseKernelLimits> {
     let causes_request = |name: &str, count: &AtomicU32| -> Result<bool> {
         let before = count.load(Ordering::SeqCst);
         stat(root, name)?;
         Ok(count.load(Ordering::SeqCst) > before)
     };
-    let takes_long_names = causes_request(&"n".repeat(kernel::SHORT_NAME_BYTES + 1), &counts.entries)?;
-    let asks_for_root_acl = causes_request(FILE, &counts.root_acls)?;
+    let takes_long_names =
+        causes_request(&"n".repeat(kernel::PORTABLE_FUSE_NAME_BYTES + 1), &counts.entries)?;
+    let asks_for_root_acl = causes_request(PROBE_FILE_NAME, &counts.root_acls)?;
     call_on_isolated_thread(root, || {
         fail::fail_point!("kernel.short_reads", |_| ());
-        if let Ok(file) = rustix::fs::openat(root, FILE, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()) {
+        if let Ok(file) =
+            rustix::fs::openat(root, PROBE_FILE_NAME, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
+        {
             _ = rustix::io::read(file, vec![0; FILE_BYTES as usize].as_mut_slice());
         }
     })?;
     let sends_long_reads = counts.longest_read_bytes.load(Ordering::SeqCst) == FILE_BYTES;
-    Ok(Limits { takes_long_names, sends_long_reads, asks_for_root_acl })
+    Ok(FuseKernelLimits { takes_long_names, sends_long_reads, asks_for_root_acl })
 }
 
 fn stat(root: &OwnedFd, name: &str) -> Result<()> {
@@ -183,33 +192,38 @@ fn stat(root: &OwnedFd, name: &str) -> Result<()> {
 fn call_on_isolated_thread(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
     let call = || {
         // Before Linux 5.9 the thread cannot close its copies, and goes on with them.
-        drop(Number::of(root.as_fd()).unshare_keeping_only());
+        drop(Number::of(root.as_fd()).unshare_fd_table_keeping_only_self());
         calls();
     };
     std::thread::scope(|threads| {
-        let thread = std::thread::Builder::new().spawn_scoped(threads, call).map_err(failed)?;
+        let thread = std::thread::Builder::new().spawn_scoped(threads, call).map_err(probe_error)?;
         drop(thread.join());
         Ok(())
     })
 }
 
 /// Mounts the filesystem without a mountpoint, which needs root. Returns the session and the root directory.
-fn mount_nowhere(filesystem: CountingFilesystem) -> Result<(Session<CountingFilesystem>, OwnedFd)> {
+fn mount_without_mountpoint(
+    filesystem: CountingFilesystem,
+) -> Result<(Session<CountingFilesystem>, OwnedFd)> {
     let device = device::open_device()?;
-    let root = mounts::detached(&device, Path::new("probe"), &MountSettings::default()).map_err(failed)?;
+    let root = mounts::create_detached_mount(&device, Path::new("probe"), &MountSettings::default())
+        .map_err(probe_error)?;
     let session = Session::from_fd(filesystem, device, SessionACL::All, Config::default());
-    Ok((session.map_err(failed)?, root))
+    Ok((session.map_err(probe_error)?, root))
 }
 
-/// Like `mount_nowhere`, but for any user: mounts on a temporary directory, and detaches the mount again.
+/// Like `mount_without_mountpoint`, but for any user: mounts on a temporary directory, and detaches the mount again.
 fn mount_and_detach(filesystem: CountingFilesystem) -> Result<(Session<CountingFilesystem>, OwnedFd)> {
     let place = std::env::temp_dir().join(format!("fencefs-probe-{}", uuid::Uuid::new_v4()));
-    rustix::fs::mkdir(&place, Mode::RWXU).map_err(failed)?;
-    let mounted = Session::new(filesystem, &place, &Config::default()).map_err(failed).and_then(|session| {
-        let root = rustix::fs::open(&place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(failed)?;
-        mounts::detach_as_any_user(&place, mounts::number_of(&root).map_err(failed)?)?;
-        Ok((session, root))
-    });
-    rustix::fs::rmdir(&place).map_err(failed)?;
+    rustix::fs::mkdir(&place, Mode::RWXU).map_err(probe_error)?;
+    let mounted =
+        Session::new(filesystem, &place, &Config::default()).map_err(probe_error).and_then(|session| {
+            let root = rustix::fs::open(&place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())
+                .map_err(probe_error)?;
+            mounts::detach_as_any_user(&place, mounts::connection_number_of(&root).map_err(probe_error)?)?;
+            Ok((session, root))
+        });
+    rustix::fs::rmdir(&place).map_err(probe_error)?;
     mounted
 }

@@ -23,61 +23,63 @@ use crate::sync::Mutex;
 use crate::workers::pool::Job;
 
 /// How long one entry may take before its directory counts as locked, if a request waits for a fence.
-const ENTRY_WAIT: Duration = Duration::from_millis(50);
+const ONE_ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
 /// If no pruned node is released for this long, a removal takes the remaining nodes to be in use.
-const FORGETS_WAIT: Duration = Duration::from_millis(2);
+const PRUNED_NODE_FORGET_TIMEOUT: Duration = Duration::from_millis(2);
 
-const PRUNED_AT_ONCE: usize = 4096;
+const NODES_PER_PRUNE_BATCH: usize = 4096;
 
 /// How long a removal waits for all its entries.
-fn entries_wait() -> Duration {
+fn all_entries_invalidation_timeout() -> Duration {
     fail::fail_point!("removal.patient", |_| Duration::from_secs(3600));
     Duration::from_secs(1)
 }
 
 impl KernelCache {
     /// Invalidates the removed nodes `known` below the tenants' `directories`. In `known`, children precede their parent.
-    pub(super) fn forget_removed(
+    pub(super) fn invalidate_removed_nodes(
         &self,
         invalidator: &Mutex<Invalidator>,
         directories: &[(NodeId, Tenant)],
         known: Vec<NodeId>,
     ) {
-        self.inodes.note_emptied(directories.iter().map(|(directory, _)| *directory));
-        self.drop_notes(&known);
+        self.inodes
+            .invalidate_inherited_of_removed_tenants(directories.iter().map(|(directory, _)| *directory));
+        self.drop_state_of_deleted_nodes(&known);
         for (directory, _) in directories {
             self.listed.lock().remove(directory);
-            self.forget_attributes(*directory);
+            self.invalidate_attributes(*directory);
         }
-        let is_pruned = self.prune(&known).inspect_err(|e| log::debug!("{e}")).is_ok();
-        let in_use = if is_pruned { self.still_in_use(known) } else { known };
-        in_use.iter().for_each(|id| self.forget_attributes(*id));
-        let forgotten = self.forget_entries(&in_use);
+        let is_pruned = self.prune_unused_entries(&known).inspect_err(|e| log::debug!("{e}")).is_ok();
+        let in_use = if is_pruned { self.await_forgets_and_list_nodes_in_use(known) } else { known };
+        in_use.iter().for_each(|id| self.invalidate_attributes(*id));
+        let forgotten = self.invalidate_entries_with_priority(&in_use);
         if !self.wait_until_forgotten(&forgotten) {
             self.overdue.lock().extend(directories.first().map(|(tenant, _)| (*tenant, forgotten)));
             log::debug!(
                 "a directory of a removed tenant is locked; its cached entries are invalidated later"
             );
-            if !is_pruned && self.inodes.top() == ROOT {
+            if !is_pruned && self.inodes.mount_root_node() == ROOT {
                 // Invalidating the tenant's entry drops all entries below it, and no waiting call holds the root's lock.
                 // The kernel reattaches the tenant's entry at the next look-up.
                 for (_, tenant) in directories {
-                    invalidator.lock().entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
+                    invalidator.lock().invalidate_entry(INodeNo(ROOT.0), tenant.as_str().as_bytes().into());
                 }
             }
             // A look-up that was answered before the removal may have cached the attributes again.
-            in_use.iter().for_each(|id| self.forget_attributes(*id));
+            in_use.iter().for_each(|id| self.invalidate_attributes(*id));
         }
-        let gone: Vec<_> = in_use.into_iter().filter(|id| !self.tree.outlasts_removal(*id)).collect();
-        self.inodes.note_gone(&gone);
-        self.await_inherited_listings();
+        let gone: Vec<_> =
+            in_use.into_iter().filter(|id| !self.tree.is_directory_kept_across_removal(*id)).collect();
+        self.inodes.journal_deleted_nodes(&gone);
+        self.await_inherited_listing_invalidation();
     }
 
     /// Has the kernel drop the entries of those nodes that no process uses.
-    fn prune(&self, nodes: &[NodeId]) -> Result<()> {
+    fn prune_unused_entries(&self, nodes: &[NodeId]) -> Result<()> {
         step!("boundary.prune");
         let Some(device) = self.device() else { return Ok(()) };
-        for nodes in nodes.chunks(PRUNED_AT_ONCE) {
+        for nodes in nodes.chunks(NODES_PER_PRUNE_BATCH) {
             let inodes: Vec<u64> = nodes.iter().map(|id| self.inodes.number(*id).0).collect();
             notify::prune(device.as_fd(), &inodes)?;
         }
@@ -85,11 +87,11 @@ impl KernelCache {
     }
 
     /// Waits while the kernel releases pruned nodes. Returns the nodes that are still in use.
-    fn still_in_use(&self, mut known: Vec<NodeId>) -> Vec<NodeId> {
+    fn await_forgets_and_list_nodes_in_use(&self, mut known: Vec<NodeId>) -> Vec<NodeId> {
         let mut before = usize::MAX;
         while !known.is_empty() && known.len() < before {
             before = known.len();
-            std::thread::sleep(FORGETS_WAIT);
+            std::thread::sleep(PRUNED_NODE_FORGET_TIMEOUT);
             known.retain(|id| self.tree.exists(*id));
         }
         known
@@ -101,7 +103,7 @@ impl KernelCache {
     /// The topmost directories go first. Each takes the entries below it along, and would otherwise hide the
     /// directory that `keep_directories` makes in its place. The kernel renews the entry of a removed file by itself,
     /// unless the file is open.
-    pub(super) fn forget_entries(&self, nodes: &[NodeId]) -> Receiver<()> {
+    pub(super) fn invalidate_entries_with_priority(&self, nodes: &[NodeId]) -> Receiver<()> {
         let (sender, forgotten) = mpsc::channel();
         let Some(lanes) = self.unawaited.lock().clone() else { return forgotten };
         let is_topmost = |id: &&NodeId| {
@@ -110,13 +112,13 @@ impl KernelCache {
         };
         let (topmost, others): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(is_topmost);
         for (parent, name) in
-            others.into_iter().chain(topmost).filter_map(|id| self.records.last_place(id).ok())
+            others.into_iter().chain(topmost).filter_map(|id| self.records.last_parent_and_name(id).ok())
         {
             if self.records.child(parent, &name).is_none() {
                 let sender = sender.clone();
                 let then = Some(Box::new(move || _ = sender.send(())) as Job);
                 let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };
-                lanes.push_front(self.lane_of(&entry), entry);
+                lanes.push_front(self.tenant_queue_of(&entry), entry);
             }
         }
         forgotten
@@ -125,20 +127,24 @@ impl KernelCache {
     /// Waits until all senders of `forgotten` are gone, and returns whether they are. A slow entry ends the wait if
     /// a request waits for a fence, since that request may hold the entry's lock.
     fn wait_until_forgotten(&self, forgotten: &Receiver<()>) -> bool {
-        let deadline = Instant::now() + entries_wait();
+        let deadline = Instant::now() + all_entries_invalidation_timeout();
         let may_be_locked = || Arc::strong_count(&self.fenced_requests) > 1;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match forgotten.recv_timeout(left.min(ENTRY_WAIT)) {
+            match forgotten.recv_timeout(left.min(ONE_ENTRY_INVALIDATION_TIMEOUT)) {
                 Err(RecvTimeoutError::Disconnected) => return true,
-                Err(RecvTimeoutError::Timeout) if left <= ENTRY_WAIT || may_be_locked() => return false,
+                Err(RecvTimeoutError::Timeout)
+                    if left <= ONE_ENTRY_INVALIDATION_TIMEOUT || may_be_locked() =>
+                {
+                    return false;
+                }
                 Err(RecvTimeoutError::Timeout) | Ok(()) => {}
             }
         }
     }
 
     /// Waits for the invalidations that removals could not wait for, in the tenants whose fences have reopened since.
-    pub(super) fn await_overdue_entries(&self) {
+    pub(super) fn await_invalidations_left_by_removals(&self) {
         let mut overdue = self.overdue.lock();
         let opened: Vec<_> = overdue.extract_if(.., |(tenant, _)| !self.is_being_removed(*tenant)).collect();
         drop(overdue);
@@ -148,12 +154,12 @@ impl KernelCache {
     }
 
     /// Counts a request as waiting for a fence, until the result is dropped.
-    pub(in crate::fuse) fn count_fenced_request(&self) -> Arc<()> {
+    pub(in crate::fuse) fn count_request_held_at_fence(&self) -> Arc<()> {
         Arc::clone(&self.fenced_requests)
     }
 
     /// Drops this cache's notes about deleted nodes.
-    pub(in crate::fuse) fn drop_notes(&self, gone: &[NodeId]) {
+    pub(in crate::fuse) fn drop_state_of_deleted_nodes(&self, gone: &[NodeId]) {
         for id in gone {
             self.replaced.lock().remove(id);
             self.listed.lock().remove(id);

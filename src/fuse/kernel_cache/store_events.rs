@@ -15,7 +15,7 @@ use crate::workers::Workers;
 use crate::workers::pool::Pool;
 
 /// Starts the thread that hands the store's events to the kernel.
-pub(in crate::fuse) fn start(
+pub(in crate::fuse) fn start_forwarding_store_events(
     cache: &Arc<KernelCache>,
     workers: &Arc<Workers>,
     invalidator: Invalidator,
@@ -32,18 +32,22 @@ pub(in crate::fuse) fn start(
             match event {
                 Event::Gone { parent, name, node } => {
                     stall!("events.gone");
-                    cache.listing_changed(parent);
-                    cache.forget_entry(parent, name, node);
+                    cache.invalidate_listing(parent);
+                    cache.invalidate_attributes_and_entry(parent, name, node);
                 }
                 Event::Emptied { directories, known, forgotten } => {
                     let invalidator = Arc::clone(&invalidator);
                     removals.run(move || {
-                        cache.forget_removed(&invalidator, &directories, known);
+                        cache.invalidate_removed_nodes(&invalidator, &directories, known);
                         drop(forgotten);
                     });
                 }
-                Event::Ages { parent, name, node } => cache.forget_entry(parent, name, node),
-                Event::Opened => workers.upgrade().iter().for_each(|workers| workers.fences().change()),
+                Event::Ages { parent, name, node } => {
+                    cache.invalidate_attributes_and_entry(parent, name, node)
+                }
+                Event::Opened => {
+                    workers.upgrade().iter().for_each(|workers| workers.fence_wait_queue().notify_change())
+                }
             }
         }
     })

@@ -13,56 +13,62 @@ use fuser::{FileType, INodeNo};
 use super::RecordLender;
 use crate::control::load_ioctls;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::access::permissions::require;
+use crate::fuse::access::permissions::require_permissions;
 use crate::fuse::caller::Caller;
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::{Handles, Pace};
 use crate::store::NodeId;
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// An open that sleeps and takes longer than this has waited for the disk.
-const COLD_OPEN: Duration = Duration::from_micros(80);
+const DISK_BOUND_OPEN_THRESHOLD: Duration = Duration::from_micros(80);
 
 impl RecordLender {
     /// `FENCEFS_IOC_LOOK_UP`.
-    pub(crate) fn look_up_all(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn serve_batch_lookup_ioctl(
+        &self,
+        who: Caller,
+        ino: INodeNo,
+        argument: &[u8],
+    ) -> Result<Vec<u8>> {
         let (batch, _) = load_ioctls::parse(argument)?;
         let (dir, _) = self.searchable_directory(who, ino)?;
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
-            results.push(match self.published_in(dir, name) {
+            results.push(match self.published_node_unless_being_written(dir, name) {
                 Err(e) if e.kind() == Kind::WouldWait => return Err(e),
                 found => self.errno_counting_miss(dir, name, found).map(|_| false),
             });
         }
-        Ok(batch.answer(&results))
+        Ok(batch.encode_reply(&results))
     }
 
     /// Serves `FENCEFS_IOC_BORROW`. Records are lent in the request's order, which the eviction policy learns. To keep that
     /// order, lending stops at the first name that the client must open by its path.
-    pub(crate) fn borrow(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn serve_borrow_ioctl(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
-        let through = self.handles_for(who, ino)?;
+        let through = self.record_opener_if_may_borrow(who, ino)?;
         let channel = self.channels.get(number)?;
         let (dir, credentials) = self.searchable_directory(who, ino)?;
-        let opener = self.opens.processes.opener(who);
+        let opener = self.opens.processes.opener_for_eviction_order(who);
         self.opens.activity.note(self.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
             self.reader.lend_value(id, opener, through, |file: &File, attr| {
                 self.opens.check_descriptor_limit(who, file)?;
-                self.access.may_access(&credentials, id, file, attr, READ)
+                self.access.check_permission_with_attr(&credentials, id, file, attr, READ)
             })
         };
         let mut results = vec![Err(libc::EAGAIN); batch.keys.len()];
         let mut files = Vec::new();
-        let pace = Pace::new(COLD_OPEN);
+        let pace = Pace::new(DISK_BOUND_OPEN_THRESHOLD);
         let was_cold = channel.is_cold.swap(false, Ordering::Relaxed);
         let mut has_read_ahead = false;
         for (place, name) in batch.keys.iter().enumerate() {
             if (was_cold || !pace.is_quick()) && !std::mem::replace(&mut has_read_ahead, true) {
-                self.read_ahead(dir, &batch.keys[place + 1..], through);
+                self.prefetch_for_opens(dir, &batch.keys[place + 1..], through);
             }
-            let lent = pace.of(|| self.published_in(dir, name)?.map_or(Ok(None), lend));
+            let lent =
+                pace.of(|| self.published_node_unless_being_written(dir, name)?.map_or(Ok(None), lend));
             channel.is_cold.fetch_or(!pace.is_quick(), Ordering::Relaxed);
             results[place] =
                 self.errno_counting_miss(dir, name, lent).map(|file| files.push(file)).map(|()| false);
@@ -70,15 +76,16 @@ impl RecordLender {
                 break;
             }
         }
-        self.channels.send(number, &files).map(|()| batch.answer(&results))
+        self.channels.send(number, &files).map(|()| batch.encode_reply(&results))
     }
 
     /// Brings what the opens of these names need into memory on other threads, so that their reads of the disk overlap.
-    fn read_ahead(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
+    fn prefetch_for_opens(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
         for id in names.iter().filter_map(|name| self.records.child(dir, name)) {
             let reader = Arc::clone(&self.reader);
             let through = Arc::clone(through);
-            self.workers.run_as(Work::Lookup, move || reader.prepare_to_lend(id, &through));
+            self.workers
+                .run_as(PoolJobKind::Lookup, move || reader.prefetch_record_for_lending(id, &through));
         }
     }
 
@@ -90,14 +97,14 @@ impl RecordLender {
         if attr.kind != FileType::Directory {
             return Err(Error::new(Kind::NotDirectory, "the ioctl is for a directory"));
         }
-        require(&credentials, SEARCH, &attr, self.access.access_list(who, dir)?)?;
+        require_permissions(&credentials, SEARCH, &attr, self.access.access_acl(who, dir)?)?;
         Ok((dir, credentials))
     }
 
     /// The value under a name. Fails while the name is being written, since what a caller sees then depends on who it is.
-    fn published_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
+    fn published_node_unless_being_written(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
         self.inodes.refuse_reserved_name(dir, name)?;
-        if !self.writes.at(dir, name).is_empty() {
+        if !self.writes.staged_under_name(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }
         self.reader.value_in(dir, name)

@@ -26,43 +26,43 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::Answer;
 use crate::os::lending::{self, LendingNamespace};
 use crate::os::{Handles, process};
-use crate::store::refused_loans::LoanRefusal;
+use crate::store::refused_loans::DescriptorLoanRefusal;
 use crate::sync::{Mutex, spawn};
 
 /// How long a listener waits for its client.
 const CONNECT_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The most channels of one tenant, and how many of them may be waiting for their clients.
-const MOST_OF_TENANT: usize = 256;
-const MOST_WAITING: usize = 16;
+const MAX_CHANNELS_PER_TENANT: usize = 256;
+const MAX_UNCONNECTED_CHANNELS_PER_TENANT: usize = 16;
 /// The most descriptors in a tenant's unread messages. The kernel counts them for the daemon's user, whose other processes cannot send
 /// descriptors once that count exceeds their limit on open files.
-const MOST_UNREAD: usize = 512;
+const MAX_UNREAD_DESCRIPTORS_PER_TENANT: usize = 512;
 
 /// The channels of the mount, and the means to open records for lending.
 #[derive(Default)]
-pub(super) struct Channels {
+pub(super) struct LendingChannels {
     /// Opens records through the lending mount. It is set only if lending is on.
     handles: OnceLock<Arc<Handles>>,
     /// Each channel's tenant and stage, by its number.
-    all: Mutex<HashMap<u64, (u32, ChannelStage)>>,
+    all: Mutex<HashMap<u64, (u32, ChannelSetupStage)>>,
     /// Makes the count of unread descriptors and the send one step. It is taken before `all`.
     sending: Mutex<()>,
 }
 
-tables!(Channels { all });
+tables!(LendingChannels { all });
 
 #[derive(Clone)]
-enum ChannelStage {
+enum ChannelSetupStage {
     /// The socket does not exist yet.
     Unbound,
     /// The socket exists, but does not listen yet.
     Bound,
     Listening,
-    Open(Arc<Channel>),
+    Open(Arc<LendingChannel>),
 }
 
 /// The daemon's end of a socket pair.
-pub(super) struct Channel {
+pub(super) struct LendingChannel {
     socket: OwnedFd,
     /// The number of descriptors in the last message, until that is known to be read.
     sent: AtomicUsize,
@@ -70,10 +70,10 @@ pub(super) struct Channel {
     pub(super) is_cold: AtomicBool,
 }
 
-impl Channel {
-    /// How many descriptors the client has yet to receive. The caller holds `Channels::sending`.
-    fn unread(&self) -> usize {
-        if self.sent.load(Ordering::Relaxed) > 0 && !lending::has_unread(&self.socket) {
+impl LendingChannel {
+    /// How many descriptors the client has yet to receive. The caller holds `LendingChannels::sending`.
+    fn unread_descriptor_count(&self) -> usize {
+        if self.sent.load(Ordering::Relaxed) > 0 && !lending::has_message_unread_by_peer(&self.socket) {
             self.sent.store(0, Ordering::Relaxed);
         }
         self.sent.load(Ordering::Relaxed)
@@ -84,7 +84,7 @@ impl Channel {
     fn is_closed(&self) -> bool {
         let mut own = [PollFd::new(&self.socket, PollFlags::empty())];
         poll(&mut own, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
-            && !lending::has_unread(&self.socket)
+            && !lending::has_message_unread_by_peer(&self.socket)
     }
 }
 
@@ -96,10 +96,10 @@ fn send(socket: &OwnedFd, files: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
         .map(drop)
 }
 
-impl Channels {
-    pub(super) fn get(&self, number: u64) -> Result<Arc<Channel>> {
+impl LendingChannels {
+    pub(super) fn get(&self, number: u64) -> Result<Arc<LendingChannel>> {
         match self.all.lock().get(&number) {
-            Some((_, ChannelStage::Open(channel))) => Ok(Arc::clone(channel)),
+            Some((_, ChannelSetupStage::Open(channel))) => Ok(Arc::clone(channel)),
             _ => Err(Error::os("no such channel", Errno::NOTCONN)),
         }
     }
@@ -112,7 +112,9 @@ impl Channels {
         let files: Vec<_> = files.iter().map(File::as_fd).collect();
         let channel = self.get(number)?;
         let _sending = self.sending.lock();
-        if channel.unread() > 0 || self.unread_of_tenant(number) + files.len() > MOST_UNREAD {
+        if channel.unread_descriptor_count() > 0
+            || self.unread_descriptors_of_tenant(number) + files.len() > MAX_UNREAD_DESCRIPTORS_PER_TENANT
+        {
             return Err(Error::os("too many descriptors are unread", Errno::AGAIN));
         }
         send(&channel.socket, &files).map_err(|e| Error::os("cannot lend", e))?;
@@ -121,34 +123,35 @@ impl Channels {
     }
 
     /// The unread descriptors of the tenant that has the channel `number`.
-    fn unread_of_tenant(&self, number: u64) -> usize {
+    fn unread_descriptors_of_tenant(&self, number: u64) -> usize {
         let all = self.all.lock();
         let tenant = all.get(&number).map(|(tenant, _)| *tenant);
         let unread = all.values().map(|(of, stage)| match stage {
-            ChannelStage::Open(channel) if Some(*of) == tenant => channel.unread(),
+            ChannelSetupStage::Open(channel) if Some(*of) == tenant => channel.unread_descriptor_count(),
             _ => 0,
         });
         unread.sum()
     }
 
     /// Takes a number for a new channel, if the limits allow one.
-    fn begin(&self, tenant: u32) -> Result<u64> {
+    fn reserve_channel_number(&self, tenant: u32) -> Result<u64> {
         let mut all = self.all.lock();
-        all.retain(|_, (_, stage)| !matches!(stage, ChannelStage::Open(channel) if channel.is_closed()));
+        all.retain(|_, (_, stage)| !matches!(stage, ChannelSetupStage::Open(channel) if channel.is_closed()));
         let own = || all.values().filter(|(of, _)| *of == tenant);
-        if own().count() >= MOST_OF_TENANT
-            || own().filter(|(_, stage)| !matches!(stage, ChannelStage::Open(_))).count() >= MOST_WAITING
+        if own().count() >= MAX_CHANNELS_PER_TENANT
+            || own().filter(|(_, stage)| !matches!(stage, ChannelSetupStage::Open(_))).count()
+                >= MAX_UNCONNECTED_CHANNELS_PER_TENANT
             || all.len() as u64 >= process::descriptor_limit() / 8
         {
             return Err(Error::os("there are too many channels", Errno::BUSY));
         }
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-        all.insert(high ^ low, (tenant, ChannelStage::Unbound));
+        all.insert(high ^ low, (tenant, ChannelSetupStage::Unbound));
         Ok(high ^ low)
     }
 
     /// Moves a channel to its next stage, or ends it.
-    fn set_stage(&self, number: u64, stage: Option<ChannelStage>) {
+    fn set_stage(&self, number: u64, stage: Option<ChannelSetupStage>) {
         let mut all = self.all.lock();
         let tenant = all.remove(&number).map(|(tenant, _)| tenant);
         all.extend(tenant.zip(stage).map(|entry| (number, entry)));
@@ -161,37 +164,43 @@ impl RecordLender {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
-        self.records.lending_handles(users).map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
+        self.records
+            .create_lending_mount(users)
+            .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
     /// The means to open records for lending, if the caller may borrow. A refusal is counted for the tenant of `ino`.
-    pub(super) fn handles_for(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
+    pub(super) fn record_opener_if_may_borrow(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
         if !lending::may_borrow(who.tid) {
-            self.reader.count_refused_loan(self.inodes.node_or_nowhere(ino), LoanRefusal::Client);
-            return Err(Error::new(Kind::NotPermitted, LoanRefusal::Client.describe()));
+            self.reader.count_refused_loan(self.inodes.node_or_nowhere(ino), DescriptorLoanRefusal::Client);
+            return Err(Error::new(Kind::NotPermitted, DescriptorLoanRefusal::Client.describe()));
         }
         Ok(handles)
     }
 
     /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
-    pub(crate) fn connect(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
-        let tenant_epoch =
-            self.handles_for(who, ino).and_then(|_| self.records.tenant_epoch_of(self.inodes.node(ino)?));
-        let number = match tenant_epoch.and_then(|tenant_epoch| self.channels.begin(tenant_epoch.number)) {
+    pub(crate) fn serve_connect_ioctl(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
+        let tenant_epoch = self
+            .record_opener_if_may_borrow(who, ino)
+            .and_then(|_| self.records.tenant_epoch_of(self.inodes.node(ino)?));
+        let number = match tenant_epoch
+            .and_then(|tenant_epoch| self.channels.reserve_channel_number(tenant_epoch.number))
+        {
             Ok(number) => number,
             Err(e) => return reply.answer(Err(e)),
         };
         let lender = Arc::clone(self);
         let meet = move || {
-            let listener = lender.listen(number);
+            let listener = lender.create_channel_listener(number);
             reply.answer(listener.as_ref().map(|_| number.to_ne_bytes().to_vec()).map_err(|e| {
                 log::debug!("cannot make a channel: {e}");
                 Error::os("cannot make a channel", Errno::BUSY)
             }));
-            lender.channels.set_stage(number, Some(ChannelStage::Listening));
-            let opened = listener.ok().and_then(|listener| lender.accept(number, &listener).ok());
+            lender.channels.set_stage(number, Some(ChannelSetupStage::Listening));
+            let opened =
+                listener.ok().and_then(|listener| lender.accept_channel_client(number, &listener).ok());
             opened.unwrap_or_else(|| lender.channels.set_stage(number, None));
         };
         if spawn("fencefs-channel", meet).is_err() {
@@ -199,12 +208,12 @@ impl RecordLender {
         }
     }
 
-    fn listen(&self, number: u64) -> Result<OwnedFd> {
+    fn create_channel_listener(&self, number: u64) -> Result<OwnedFd> {
         let failed = |e| Error::os("cannot make a socket", e);
         if self.gate.is_closed() {
             return Err(Error::new(Kind::Busy, "the mount is being handed over"));
         }
-        self.records.begin_lending()?;
+        self.records.mark_store_as_lending()?;
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;
@@ -218,7 +227,7 @@ impl RecordLender {
         net::listen(&listener, 1).map(|()| listener).map_err(failed)
     }
 
-    fn accept(&self, number: u64, listener: &OwnedFd) -> rustix::io::Result<()> {
+    fn accept_channel_client(&self, number: u64, listener: &OwnedFd) -> rustix::io::Result<()> {
         if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&CONNECT_WAIT))? == 0 {
             return Err(Errno::TIMEDOUT);
         }
@@ -226,28 +235,28 @@ impl RecordLender {
         let (own, theirs) =
             net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         net::shutdown(&own, net::Shutdown::Read)?;
-        let channel = Channel { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
-        self.channels.set_stage(number, Some(ChannelStage::Open(Arc::new(channel))));
+        let channel = LendingChannel { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
+        self.channels.set_stage(number, Some(ChannelSetupStage::Open(Arc::new(channel))));
         send(&connection, &[theirs.as_fd()])
     }
 
     /// The attributes of the socket with this name in `.fencefs`: for its LOOKUP, or with `is_made` for the MKNOD of its bind(2).
-    pub(crate) fn socket_named(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
+    pub(crate) fn channel_socket_attr(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
         let number = u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()?;
         match (&mut self.channels.all.lock().get_mut(&number)?.1, is_made) {
-            (stage @ ChannelStage::Unbound, true) => *stage = ChannelStage::Bound,
-            (ChannelStage::Bound | ChannelStage::Listening, false) => {}
+            (stage @ ChannelSetupStage::Unbound, true) => *stage = ChannelSetupStage::Bound,
+            (ChannelSetupStage::Bound | ChannelSetupStage::Listening, false) => {}
             _ => return None,
         }
         Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
     }
 
     /// Whether a socket is being bound. That takes requests which only this daemon can answer.
-    pub(crate) fn is_binding(&self) -> bool {
+    pub(crate) fn is_binding_socket(&self) -> bool {
         self.channels
             .all
             .lock()
             .values()
-            .any(|(_, stage)| matches!(stage, ChannelStage::Unbound | ChannelStage::Bound))
+            .any(|(_, stage)| matches!(stage, ChannelSetupStage::Unbound | ChannelSetupStage::Bound))
     }
 }

@@ -13,14 +13,14 @@ use std::sync::Arc;
 use crate::config::MountSettings;
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::inodes::Inodes;
-use crate::fuse::loads::channels::Channels;
+use crate::fuse::inodes::InodeNumberMap;
+use crate::fuse::loads::channels::LendingChannels;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::fuse::takeover::gate::Gate;
+use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::hits::HitCounter;
 use crate::store::reading::ValueReader;
@@ -29,17 +29,17 @@ use crate::workers::Workers;
 
 /// Serves the ioctls with which the client library loads values.
 pub(super) struct RecordLender {
-    channels: Channels,
+    channels: LendingChannels,
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
-    gate: Arc<Gate>,
-    writes: Arc<Writes>,
+    gate: Arc<HandOverGate>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     settings: Arc<MountSettings>,
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
@@ -64,11 +64,11 @@ impl RecordLender {
     pub(super) fn new(
         store: &crate::store::Store,
         settings: &Arc<MountSettings>,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
-        gate: &Arc<Gate>,
+        writes: &Arc<PendingWriteTable>,
+        gate: &Arc<HandOverGate>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         scheduler: &Arc<RequestScheduler>,
@@ -76,7 +76,7 @@ impl RecordLender {
         revoker: &Arc<DescriptorRevoker>,
     ) -> Arc<Self> {
         Arc::new(RecordLender {
-            channels: Channels::default(),
+            channels: LendingChannels::default(),
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),
             scheduler: Arc::clone(scheduler),

@@ -2,27 +2,27 @@
 //!
 //! # Rules for handlers
 //!
-//! - A handler gets the filesystem only from `Dispatcher::begin`. That function returns a guard, which counts
+//! - A handler gets the filesystem only from `Dispatcher::begin_timed_request`. That function returns a guard, which counts
 //!   the request as being handled. If the request hangs, the daemon sees this count and wakes another event
 //!   loop.
 //! - A handler screens its request before it changes or answers anything, so that a stand-in can hold or refuse it.
 //! - The event loop never invalidates a directory entry. An invalidation takes the directory's lock in the
 //!   kernel, and the holder of that lock may be waiting for the event loop. A request that needs an
-//!   invalidation therefore queues it together with its reply (`after_forgetting`). The event loop may
+//!   invalidation therefore queues it together with its reply (`run_after_entry_invalidated`). The event loop may
 //!   invalidate attributes, because that takes no such lock.
 //! - The event loop does no long work (`at_once.rs`). It reads only from memory, and it changes only
 //!   metadata.
 //! - A request avoids waiting while the kernel holds a directory's lock for it (`locked_dirs.rs`).
 //! - CREATE never waits for readers or for a new look-up. The kernel holds the directory's lock during a
 //!   CREATE, and another writer's close may need that lock for its invalidation. If the name changes
-//!   meanwhile, CREATE tries again at once with the file that has the name by then (`create_in` in
+//!   meanwhile, CREATE tries again at once with the file that has the name by then (`create_without_fresh_lookup` in
 //!   `opener/create.rs`).
 //! - SETATTR and FSYNC wait only briefly for the invalidation of an entry. The kernel holds the inode's lock
 //!   during these requests. An unlink or a rename may be waiting for that inode while it holds the
 //!   directory's lock, which the invalidation needs.
-//! - Inside the daemon, an ESTALE error says which kind of retry can help. After `Error::raced`, the daemon
+//! - Inside the daemon, an ESTALE error says which kind of retry can help. After `Error::lost_race`, the daemon
 //!   itself repeats the operation, away from the event loop. `scheduler/schedule.rs` has the only loop that does so.
-//!   After `Error::lost_key`, the kernel must look the name up again. Any other ESTALE comes from a removal
+//!   After `Error::stale_inode`, the kernel must look the name up again. Any other ESTALE comes from a removal
 //!   or a restart, and no retry helps.
 //! - An OPEN does not prove that the caller has looked the file up. CREATE turns the kernel's cached negative
 //!   entry for the name into the entry of the new file. Another process's path walk that has just accepted
@@ -58,85 +58,98 @@ use fuser::{
 
 use super::in_hand::{Dispatcher, RequestGuard};
 use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
-use crate::control::request_times::Operation;
+use crate::control::request_times::FuseOperation;
 use crate::control::stand_in::RequestKind;
 use crate::control::{find_ioctl, ioctl, link_ioctl, retain_ioctl};
 use crate::error::Result;
-use crate::fuse::Inode;
-use crate::fuse::access::entry::{NamedEntry, RequestName};
-use crate::fuse::access::permissions::NewMode;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::access::entry::{ParentInodeAndName, ResolvedEntryName};
+use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::access::set_id;
-use crate::fuse::attributes::setattr::set_time;
+use crate::fuse::attributes::setattr::convert_fuse_time;
 use crate::fuse::attributes::xattr::kind_of_attribute;
 use crate::fuse::caller::Caller;
-use crate::fuse::cut_off::CAPABILITY;
+use crate::fuse::cut_off::CAPABILITY_XATTR;
 use crate::fuse::loads::RecordLender;
-use crate::fuse::locked_dirs::LockedRequest;
+use crate::fuse::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::namespace::dirs::NewEntry;
-use crate::fuse::open_files::mapped_pages::Source;
-use crate::fuse::open_files::request::{Position, WriteRequest};
+use crate::fuse::open_files::mapped_pages::WriteDataOrigin;
+use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, TimedAttr, errno};
 use crate::fuse::resolver::NameResolver;
-use crate::fuse::resolver::readdir::Listing;
-use crate::fuse::scheduler::schedule::{Plan, send};
-use crate::fuse::stand_in::About;
-use crate::fuse::takeover::gate::Waiter;
-use crate::fuse::writes::Flags;
-use crate::fuse::writes::ticket::{Arrival, Call};
+use crate::fuse::resolver::readdir::ReaddirReply;
+use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
+use crate::fuse::stand_in::RequestTarget;
+use crate::fuse::takeover::gate::HeldRequestKind;
+use crate::fuse::writes::OpenFileFlags;
+use crate::fuse::writes::ticket::{RetriedCallKind, RouteToInode};
 use crate::key::RecordKind::{Directory, File, Symlink};
 use crate::store::space::growth::Allocation;
-use crate::store::{NOWHERE, NewName, SetAttr};
-use crate::workers::pool::Work;
+use crate::store::{NOWHERE, NameCreationKind, SetAttr};
+use crate::workers::pool::PoolJobKind;
 
 #[cfg(feature = "failpoints")]
 use crate::fuse::at_rest;
 
 impl RequestGuard<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
-    fn caller_with_locks(&self, req: &Request, dirs: [INodeNo; 2]) -> LockedRequest {
-        let who = self.counted_caller(req);
+    fn caller_with_locked_directories(&self, req: &Request, dirs: [INodeNo; 2]) -> DirectoryLockingRequest {
+        let who = self.count_request_and_get_caller(req);
         let may_retry = !self.tickets.has_ticket(who);
-        LockedRequest {
-            who: self.tickets.arrive(who, Call::Other, NOWHERE),
+        DirectoryLockingRequest {
+            who: self.tickets.match_request_to_retry(who, RetriedCallKind::Other, NOWHERE),
             dirs,
             may_retry,
-            call: Call::Other,
+            call: RetriedCallKind::Other,
         }
     }
 
     /// The caller of a request that is never part of a retry.
-    fn caller(&self, req: &Request) -> Caller {
-        self.tickets.arrive(self.counted_caller(req), Call::Other, NOWHERE)
+    fn caller_outside_retry(&self, req: &Request) -> Caller {
+        self.tickets.match_request_to_retry(
+            self.count_request_and_get_caller(req),
+            RetriedCallKind::Other,
+            NOWHERE,
+        )
     }
 
     /// The caller of a request about `ino`, which may be part of a retry.
-    fn caller_at(&self, req: &Request, call: Call, ino: INodeNo) -> Caller {
-        self.tickets.arrive(self.counted_caller(req), call, self.inodes.node_or_nowhere(ino))
+    fn caller_of_possible_retry(&self, req: &Request, call: RetriedCallKind, ino: INodeNo) -> Caller {
+        self.tickets.match_request_to_retry(
+            self.count_request_and_get_caller(req),
+            call,
+            self.inodes.node_or_nowhere(ino),
+        )
     }
 
     /// The caller of a request. This also counts the request as one that a program waits for.
-    fn counted_caller(&self, req: &Request) -> Caller {
+    fn count_request_and_get_caller(&self, req: &Request) -> Caller {
         self.workers.count_request();
         self.idmap.caller(req)
     }
 
     /// The caller of a request that creates a file, with the owner that the file gets.
-    fn creator(&self, req: &Request, parent: INodeNo, owner: Owner) -> LockedRequest {
-        let locked = self.caller_with_locks(req, [parent; 2]);
-        LockedRequest { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
+    fn creating_caller_with_owner(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        owner: Owner,
+    ) -> DirectoryLockingRequest {
+        let locked = self.caller_with_locked_directories(req, [parent; 2]);
+        DirectoryLockingRequest { who: Caller { uid: owner.uid, gid: owner.gid, ..locked.who }, ..locked }
     }
 
     /// Tells the store of a name that the request makes, so that the kernel's look-up of it counts as no miss.
-    fn note_new_name(&self, who: Caller, name: &RequestName, how: NewName) {
-        if let Ok(NamedEntry { at, .. }) = self.access.named(who, name) {
-            self.store.hits().note_new_name(who.tid, at.dir, &at.name, how);
+    fn exempt_new_name_from_miss_count(&self, who: Caller, name: &ParentInodeAndName, how: NameCreationKind) {
+        if let Ok(ResolvedEntryName { at, .. }) = self.access.resolve_name_to_change(who, name) {
+            self.store.hits().cancel_miss_for_created_name(who.tid, at.dir, &at.name, how);
         }
     }
 
     /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, unless a stand-in holds or refuses it.
-    fn screen_walk<R: Send + 'static>(
+    fn serve_unless_stand_in_holds_or_refuses<R: Send + 'static>(
         &self,
         who: Caller,
         ino: INodeNo,
@@ -153,25 +166,25 @@ impl RequestGuard<'_> {
     /// MKDIR, MKNOD or SYMLINK.
     fn make_entry(
         &self,
-        locked: LockedRequest,
-        at: RequestName,
+        locked: DirectoryLockingRequest,
+        at: ParentInodeAndName,
         what: NewEntry,
-        mode: NewMode,
+        mode: ModeAndUmask,
         reply: ReplyEntry,
     ) {
-        self.note_new_name(locked.who, &at, NewName::Exclusive);
+        self.exempt_new_name_from_miss_count(locked.who, &at, NameCreationKind::Exclusive);
         let backlog = matches!(what, NewEntry::Directory)
-            .then(|| self.store.mover().backlog_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
-        let plan = self.scheduler.plan_names(locked, &[&at]);
-        let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make(locked.who, &at, &what, mode);
-        self.scheduler.schedule_locked(
+            .then(|| self.store.mover().prework_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
+        let plan = self.scheduler.plan_change_of_names(locked, &[&at]);
+        let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make_entry(locked.who, &at, &what, mode);
+        self.scheduler.schedule_under_dir_lock(
             &self.directory_editor,
             locked,
             backlog.flatten(),
             plan,
             reply,
             run,
-            send,
+            reply_with_result,
         );
     }
 
@@ -179,22 +192,33 @@ impl RequestGuard<'_> {
     fn remove_entry(
         &self,
         req: &Request,
-        name: RequestName,
+        name: ParentInodeAndName,
         reply: ReplyEmpty,
-        remove: impl Fn(&DirectoryEditor, Caller, &RequestName) -> Result<()> + Send + 'static,
+        remove: impl Fn(&DirectoryEditor, Caller, &ParentInodeAndName) -> Result<()> + Send + 'static,
     ) {
-        let locked = self.caller_with_locks(req, [name.parent; 2]);
-        self.cache.note_missing(self.inodes.node_or_nowhere(name.parent), &name.name);
-        let plan = Plan { work: Work::Free, ..self.scheduler.plan_names(locked, &[&name]) };
+        let locked = self.caller_with_locked_directories(req, [name.parent; 2]);
+        self.cache.count_negative_entry(self.inodes.node_or_nowhere(name.parent), &name.name);
+        let plan = SchedulingPlan {
+            work: PoolJobKind::Free,
+            ..self.scheduler.plan_change_of_names(locked, &[&name])
+        };
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| remove(editor, locked.who, &name);
-        self.scheduler.schedule_locked(&self.directory_editor, locked, None, plan, reply, run, send);
+        self.scheduler.schedule_under_dir_lock(
+            &self.directory_editor,
+            locked,
+            None,
+            plan,
+            reply,
+            run,
+            reply_with_result,
+        );
     }
 }
 
 /// Returns ESTALE from a handler if the inode number died with an earlier daemon. The kernel then walks the path again.
 macro_rules! known {
     ($fs:ident, $ino:expr, $reply:ident) => {
-        if $fs.inodes.is_an_earlier_daemons($ino) {
+        if $fs.inodes.is_stale_from_earlier_daemon($ino) {
             return $reply.error(Errno::ESTALE);
         }
     };
@@ -206,7 +230,9 @@ macro_rules! screen {
         let screened = match &$fs.stand_in {
             None => Some($reply),
             Some(screen) => {
-                screen.screen($fs.idmap.caller($req), $asked, $about, $reply, |it, errno| it.error(errno))
+                screen.admit_hold_or_refuse($fs.idmap.caller($req), $asked, $about, $reply, |it, errno| {
+                    it.error(errno)
+                })
             }
         };
         let Some($reply) = screened else { return };
@@ -215,12 +241,12 @@ macro_rules! screen {
 
 impl Filesystem for Dispatcher {
     fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        self.greet(config);
+        self.serve_init(config);
         Ok(())
     }
 
     fn destroy(&self) {
-        self.end();
+        self.serve_destroy();
     }
 
     /// Interrupts are not supported. A request either ends soon, or its wait checks for signals itself.
@@ -229,32 +255,46 @@ impl Filesystem for Dispatcher {
     }
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let fs = self.begin("lookup", Operation::Lookup, parent);
+        let fs = self.begin_timed_request("lookup", FuseOperation::Lookup, parent);
         known!(fs, parent, reply);
-        let who = fs.counted_caller(req);
-        let request = RequestName::new(parent, name);
+        let who = fs.count_request_and_get_caller(req);
+        let request = ParentInodeAndName::new(parent, name);
         let serve = move |resolver: &Arc<NameResolver>, reply| resolver.lookup(who, request, reply);
-        fs.screen_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, serve);
+        fs.serve_unless_stand_in_holds_or_refuses(
+            who,
+            parent,
+            Some(name.as_bytes()),
+            reply,
+            ReplyEntry::error,
+            serve,
+        );
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
-        self.begin_untimed("forget").lookups.forget(ino, n);
+        self.begin_untimed_request("forget").lookups.forget(ino, n);
     }
 
     fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
-        self.begin_untimed("batch_forget").lookups.forget_all(nodes);
+        self.begin_untimed_request("batch_forget").lookups.forget_all(nodes);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        let fs = self.begin("getattr", Operation::Getattr, ino);
-        let who = fs.caller_at(req, Call::Inspect, ino);
-        if fs.inodes.is_an_earlier_daemons(ino) {
-            screen!(fs, req, reply, RequestKind::Getattr, About::Inode(ino));
-            return reply.answer(fs.resolver.attr_of_inherited(who, ino));
+        let fs = self.begin_timed_request("getattr", FuseOperation::Getattr, ino);
+        let who = fs.caller_of_possible_retry(req, RetriedCallKind::Inspect, ino);
+        if fs.inodes.is_stale_from_earlier_daemon(ino) {
+            screen!(fs, req, reply, RequestKind::Getattr, RequestTarget::Inode(ino));
+            return reply.answer(fs.resolver.attr_of_earlier_daemons_open_file(who, ino));
         }
-        fs.screen_walk(who, ino, None, reply, ReplyAttr::error, move |resolver, reply| {
-            resolver.getattr(who, ino, fh, reply);
-        });
+        fs.serve_unless_stand_in_holds_or_refuses(
+            who,
+            ino,
+            None,
+            reply,
+            ReplyAttr::error,
+            move |resolver, reply| {
+                resolver.getattr(who, ino, fh, reply);
+            },
+        );
     }
 
     fn setattr(
@@ -276,20 +316,28 @@ impl Filesystem for Dispatcher {
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let fs = self.begin("setattr", Operation::Setattr, ino);
+        let fs = self.begin_timed_request("setattr", FuseOperation::Setattr, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Setattr, About::Inode(ino));
-        let set = SetAttr { mode, uid, gid, atime: set_time(atime), mtime: set_time(mtime) };
-        fs.attribute_editor.setattr(fs.caller_at(req, Call::Change, ino), ino, fh, size, set, reply);
+        screen!(fs, req, reply, RequestKind::Setattr, RequestTarget::Inode(ino));
+        let set =
+            SetAttr { mode, uid, gid, atime: convert_fuse_time(atime), mtime: convert_fuse_time(mtime) };
+        fs.attribute_editor.setattr(
+            fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino),
+            ino,
+            fh,
+            size,
+            set,
+            reply,
+        );
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
-        let fs = self.begin("readlink", Operation::Other, ino);
+        let fs = self.begin_timed_request("readlink", FuseOperation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Readlink, About::Inode(ino));
-        let who = fs.caller_at(req, Call::Inspect, ino);
+        screen!(fs, req, reply, RequestKind::Readlink, RequestTarget::Inode(ino));
+        let who = fs.caller_of_possible_retry(req, RetriedCallKind::Inspect, ino);
         let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.readlink(who, ino);
-        fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
+        fs.scheduler.schedule(&fs.resolver, SchedulingPlan::READ, reply, run, reply_with_result);
     }
 
     fn mknod(
@@ -303,14 +351,20 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin("mknod", Operation::Other, parent);
-        if let Some(socket) = fs.lender.socket_named(name.as_bytes(), true) {
+        let fs = self.begin_timed_request("mknod", FuseOperation::Other, parent);
+        if let Some(socket) = fs.lender.channel_socket_attr(name.as_bytes(), true) {
             return reply.answer(Ok(TimedAttr::uncached(socket)));
         }
-        screen!(fs, req, reply, RequestKind::Mknod, About::NewName(&RequestName::new(parent, name), File));
-        let locked = fs.creator(req, parent, owner);
-        let name = RequestName::new(parent, name);
-        fs.make_entry(locked, name, NewEntry::Node, NewMode { mode, umask }, reply);
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Mknod,
+            RequestTarget::NewName(&ParentInodeAndName::new(parent, name), File)
+        );
+        let locked = fs.creating_caller_with_owner(req, parent, owner);
+        let name = ParentInodeAndName::new(parent, name);
+        fs.make_entry(locked, name, NewEntry::Node, ModeAndUmask { mode, umask }, reply);
     }
 
     fn mkdir(
@@ -323,35 +377,47 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin("mkdir", Operation::Mkdir, parent);
+        let fs = self.begin_timed_request("mkdir", FuseOperation::Mkdir, parent);
         screen!(
             fs,
             req,
             reply,
             RequestKind::Mkdir,
-            About::NewName(&RequestName::new(parent, name), Directory)
+            RequestTarget::NewName(&ParentInodeAndName::new(parent, name), Directory)
         );
-        let locked = fs.creator(req, parent, owner);
-        let name = RequestName::new(parent, name);
-        fs.make_entry(locked, name, NewEntry::Directory, NewMode { mode, umask }, reply);
+        let locked = fs.creating_caller_with_owner(req, parent, owner);
+        let name = ParentInodeAndName::new(parent, name);
+        fs.make_entry(locked, name, NewEntry::Directory, ModeAndUmask { mode, umask }, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin("unlink", Operation::Unlink, parent);
-        screen!(fs, req, reply, RequestKind::Unlink, About::Name(&RequestName::new(parent, name)));
+        let fs = self.begin_timed_request("unlink", FuseOperation::Unlink, parent);
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Unlink,
+            RequestTarget::Name(&ParentInodeAndName::new(parent, name))
+        );
         let stand_in = fs.stand_in.clone();
-        fs.remove_entry(req, RequestName::new(parent, name), reply, move |editor, who, name| {
+        fs.remove_entry(req, ParentInodeAndName::new(parent, name), reply, move |editor, who, name| {
             if let Some(screen) = &stand_in {
-                screen.supersede_refused_put(who, name)?;
+                screen.drop_old_value_of_refused_put(who, name)?;
             }
             editor.unlink(who, name)
         });
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin("rmdir", Operation::Rmdir, parent);
-        screen!(fs, req, reply, RequestKind::Rmdir, About::Name(&RequestName::new(parent, name)));
-        fs.remove_entry(req, RequestName::new(parent, name), reply, DirectoryEditor::rmdir);
+        let fs = self.begin_timed_request("rmdir", FuseOperation::Rmdir, parent);
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Rmdir,
+            RequestTarget::Name(&ParentInodeAndName::new(parent, name))
+        );
+        fs.remove_entry(req, ParentInodeAndName::new(parent, name), reply, DirectoryEditor::rmdir);
     }
 
     fn symlink(
@@ -363,18 +429,18 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let fs = self.begin("symlink", Operation::Other, parent);
+        let fs = self.begin_timed_request("symlink", FuseOperation::Other, parent);
         let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
         screen!(
             fs,
             req,
             reply,
             RequestKind::Symlink,
-            About::NewName(&RequestName::new(parent, name), Symlink)
+            RequestTarget::NewName(&ParentInodeAndName::new(parent, name), Symlink)
         );
-        let locked = fs.creator(req, parent, owner);
-        let name = RequestName::new(parent, name);
-        fs.make_entry(locked, name, link, NewMode { mode: 0o777, umask: 0 }, reply);
+        let locked = fs.creating_caller_with_owner(req, parent, owner);
+        let name = ParentInodeAndName::new(parent, name);
+        fs.make_entry(locked, name, link, ModeAndUmask { mode: 0o777, umask: 0 }, reply);
     }
 
     fn rename(
@@ -388,77 +454,91 @@ impl Filesystem for Dispatcher {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin("rename", Operation::Rename, parent);
-        screen!(fs, req, reply, RequestKind::Rename, About::Name(&RequestName::new(parent, name)));
+        let fs = self.begin_timed_request("rename", FuseOperation::Rename, parent);
         screen!(
             fs,
             req,
             reply,
             RequestKind::Rename,
-            About::NewName(&RequestName::new(newparent, newname), File)
+            RequestTarget::Name(&ParentInodeAndName::new(parent, name))
         );
-        let locked = fs.caller_with_locks(req, [parent, newparent]);
-        let [old, new] = [RequestName::new(parent, name), RequestName::new(newparent, newname)];
-        fs.note_new_name(locked.who, &new, NewName::Exclusive);
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::Rename,
+            RequestTarget::NewName(&ParentInodeAndName::new(newparent, newname), File)
+        );
+        let locked = fs.caller_with_locked_directories(req, [parent, newparent]);
+        let [old, new] = [ParentInodeAndName::new(parent, name), ParentInodeAndName::new(newparent, newname)];
+        fs.exempt_new_name_from_miss_count(locked.who, &new, NameCreationKind::Exclusive);
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        let backlog = fs.store.mover().backlog_of_rename(from.into(), to.into(), is_exchange);
-        let mut plan = fs.scheduler.plan_names(locked, &[&old, &new]);
-        let deferred =
-            if is_exchange { None } else { fs.publisher.take_renamed(&mut plan.after, locked.who, from) };
+        let backlog = fs.store.mover().prework_of_rename(from.into(), to.into(), is_exchange);
+        let mut plan = fs.scheduler.plan_change_of_names(locked, &[&old, &new]);
+        let deferred = if is_exchange {
+            None
+        } else {
+            fs.publisher.take_deferred_rename_source(&mut plan.after, locked.who, from)
+        };
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.rename(locked.who, &old, &new, flags);
         let answer = move |editor: &Arc<DirectoryEditor>, reply: ReplyEmpty, done: Result<_>| match done {
             Ok(moved) => {
                 reply.ok();
-                editor.end_rename(moved, deferred.as_deref());
+                editor.finish_rename_after_reply(moved, deferred.as_deref());
             }
             Err(e) => reply.error(errno(&e)),
         };
-        fs.scheduler.schedule_locked(&fs.directory_editor, locked, backlog, plan, reply, run, answer);
+        fs.scheduler.schedule_under_dir_lock(&fs.directory_editor, locked, backlog, plan, reply, run, answer);
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
-        let fs = self.begin("link", Operation::Other, ino);
+        let fs = self.begin_timed_request("link", FuseOperation::Other, ino);
         known!(fs, ino, reply);
         screen!(
             fs,
             req,
             reply,
             RequestKind::Link,
-            About::NewName(&RequestName::new(newparent, newname), File)
+            RequestTarget::NewName(&ParentInodeAndName::new(newparent, newname), File)
         );
-        let locked = fs.caller_with_locks(req, [newparent; 2]);
-        let new = RequestName::new(newparent, newname);
-        fs.note_new_name(locked.who, &new, NewName::Exclusive);
+        let locked = fs.caller_with_locked_directories(req, [newparent; 2]);
+        let new = ParentInodeAndName::new(newparent, newname);
+        fs.exempt_new_name_from_miss_count(locked.who, &new, NameCreationKind::Exclusive);
         fs.directory_editor.link(locked, ino, new, reply);
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        let fs = self.begin("open", Operation::Open, ino);
-        screen!(fs, req, reply, RequestKind::Open, About::Inode(ino));
-        let flags = Flags(flags.0);
+        let fs = self.begin_timed_request("open", FuseOperation::Open, ino);
+        screen!(fs, req, reply, RequestKind::Open, RequestTarget::Inode(ino));
+        let flags = OpenFileFlags(flags.0);
         let opener = Arc::clone(&fs.opener);
-        let who = fs.caller_at(req, Call::Open(flags), ino);
-        if fs.inodes.is_an_earlier_daemons(ino) {
-            return fs.opener.refuse_open(who, NOWHERE, fs.tickets.request_retry(who, NOWHERE), reply);
+        let who = fs.caller_of_possible_retry(req, RetriedCallKind::Open(flags), ino);
+        if fs.inodes.is_stale_from_earlier_daemon(ino) {
+            return fs.opener.refuse_open_unless_scanner(
+                who,
+                NOWHERE,
+                fs.tickets.request_retry(who, NOWHERE),
+                reply,
+            );
         }
-        if who.arrival != Arrival::First {
+        if who.arrival != RouteToInode::First {
             // A retry skips the gate, because only this daemon has the state that its first attempt prepared.
             return fs.opener.open(who, ino, flags, reply);
         }
-        fs.gate.pass(who, Waiter::Open, reply, ReplyOpen::error, move |reply| {
+        fs.gate.admit_or_hold_open(who, HeldRequestKind::Open, reply, ReplyOpen::error, move |reply| {
             opener.open(who, ino, flags, reply)
         });
     }
 
     /// The kernel sends ACCESS only if it checks no permissions itself, and then only root can use the mount.
     fn access(&self, req: &Request, ino: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        let fs = self.begin("access", Operation::Other, ino);
+        let fs = self.begin_timed_request("access", FuseOperation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Access, About::Inode(ino));
-        let who = fs.caller_at(req, Call::Inspect, ino);
+        screen!(fs, req, reply, RequestKind::Access, RequestTarget::Inode(ino));
+        let who = fs.caller_of_possible_retry(req, RetriedCallKind::Inspect, ino);
         let run = move |resolver: &Arc<NameResolver>, _: &_| resolver.check_root_access(who, ino, mask);
-        fs.scheduler.schedule(&fs.resolver, Plan::READ, reply, run, send);
+        fs.scheduler.schedule(&fs.resolver, SchedulingPlan::READ, reply, run, reply_with_result);
     }
 
     fn create(
@@ -473,32 +553,35 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let fs = self.begin("create", Operation::Create, parent);
-        let name = RequestName::new(parent, name);
+        let fs = self.begin_timed_request("create", FuseOperation::Create, parent);
+        let name = ParentInodeAndName::new(parent, name);
         // The kernel leaves these flags out of an OPEN.
-        let call = Call::Open(Flags(flags & !(libc::O_CREAT | libc::O_EXCL)));
-        let locked = LockedRequest { call, ..fs.creator(req, parent, owner) };
+        let call = RetriedCallKind::Open(OpenFileFlags(flags & !(libc::O_CREAT | libc::O_EXCL)));
+        let locked = DirectoryLockingRequest { call, ..fs.creating_caller_with_owner(req, parent, owner) };
         let who = Caller { call, ..locked.who };
         let screened = match &fs.stand_in {
             None => Some(reply),
-            Some(screen) => screen.screen(
+            Some(screen) => screen.admit_hold_or_refuse(
                 who,
                 RequestKind::Create,
-                About::NewName(&name, File),
+                RequestTarget::NewName(&name, File),
                 reply,
                 ReplyCreate::error,
             ),
         };
         let Some(reply) = screened else { return };
-        let how = if flags & libc::O_EXCL == 0 { NewName::Created } else { NewName::Exclusive };
-        fs.note_new_name(locked.who, &name, how);
+        let how =
+            if flags & libc::O_EXCL == 0 { NameCreationKind::Created } else { NameCreationKind::Exclusive };
+        fs.exempt_new_name_from_miss_count(locked.who, &name, how);
         if let Some(screen) = &fs.stand_in {
             screen.note_created(locked.who, &name);
         }
         fs.store.namespace().note_value_created(locked.who.tid);
         let opener = Arc::clone(&fs.opener);
-        let create = move |reply| opener.create(locked, name, NewMode { mode, umask }, Flags(flags), reply);
-        fs.scheduler.create_behind_gate(locked, reply, create);
+        let create = move |reply| {
+            opener.create(locked, name, ModeAndUmask { mode, umask }, OpenFileFlags(flags), reply)
+        };
+        fs.scheduler.pass_create_through_hand_over_gate(locked, reply, create);
     }
 
     fn tmpfile(
@@ -512,14 +595,18 @@ impl Filesystem for Dispatcher {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let fs = self.begin("tmpfile", Operation::Create, parent);
-        screen!(fs, req, reply, RequestKind::Tmpfile, About::Inode(parent));
+        let fs = self.begin_timed_request("tmpfile", FuseOperation::Create, parent);
+        screen!(fs, req, reply, RequestKind::Tmpfile, RequestTarget::Inode(parent));
         let opener = Arc::clone(&fs.opener);
-        let locked = fs.creator(req, parent, owner);
+        let locked = fs.creating_caller_with_owner(req, parent, owner);
         fs.store.namespace().note_value_created(locked.who.tid);
-        fs.gate.pass(locked.who, Waiter::Open, reply, ReplyCreate::error, move |reply| {
-            opener.tmpfile(locked, NewMode { mode, umask }, Flags(flags), reply)
-        });
+        fs.gate.admit_or_hold_open(
+            locked.who,
+            HeldRequestKind::Open,
+            reply,
+            ReplyCreate::error,
+            move |reply| opener.tmpfile(locked, ModeAndUmask { mode, umask }, OpenFileFlags(flags), reply),
+        );
     }
 
     fn read(
@@ -533,17 +620,19 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let fs = self.begin("read", Operation::Read, ino);
-        screen!(fs, req, reply, RequestKind::Read, About::Inode(ino));
-        let from = Position { fh, offset };
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => {
+        let fs = self.begin_timed_request("read", FuseOperation::Read, ino);
+        screen!(fs, req, reply, RequestKind::Read, RequestTarget::Inode(ino));
+        let from = FileHandleOffset { fh, offset };
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => {
                 fs.workers.count_request();
                 fs.io.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
             }
             // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
-            Inode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
-            Inode::Virtual(v) => fs.virtual_files.read_virtual(fs.caller(req), v, from, size, flags.0, reply),
+            NodeOrVirtualInode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
+            NodeOrVirtualInode::Virtual(v) => {
+                fs.virtual_files.read_virtual(fs.caller_outside_retry(req), v, from, size, flags.0, reply)
+            }
         }
     }
 
@@ -559,42 +648,47 @@ impl Filesystem for Dispatcher {
         lock_owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let fs = self.begin("write", Operation::Write, ino);
-        screen!(fs, req, reply, RequestKind::Write, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => {
-                let who = fs.caller(req);
+        let fs = self.begin_timed_request("write", FuseOperation::Write, ino);
+        screen!(fs, req, reply, RequestKind::Write, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => {
+                let who = fs.caller_outside_retry(req);
                 if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID)
                     && let Some(handle) = fs.opens.handle(fh.0)
-                    && let Err(e) = set_id::clear_set_id_bits(who, handle.file.ignoring_data())
+                    && let Err(e) = set_id::clear_set_id_bits(who, handle.file.file_without_waiting())
                 {
                     return reply.error(errno(&e));
                 }
                 let (source, flags) = match lock_owner {
                     // The flags of a page's writeback may be those of any open descriptor, so they are ignored.
-                    _ if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) => (Source::WriteBack, 0),
-                    Some(_) => (Source::Uncached, flags.0),
-                    None => (Source::Cached, flags.0),
+                    _ if write_flags.contains(WriteFlags::FUSE_WRITE_CACHE) => {
+                        (WriteDataOrigin::WriteBack, 0)
+                    }
+                    Some(_) => (WriteDataOrigin::Uncached, flags.0),
+                    None => (WriteDataOrigin::Cached, flags.0),
                 };
                 fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
                 // Prepare here, since an uncached writer sends no GETXATTR. Another loop takes its next request.
                 if offset == 0 && !fs.opens.is_passthrough() {
-                    fs.publisher.prepare_next_temporary();
+                    fs.publisher.precreate_next_staging_file();
                 }
             }
-            Inode::Virtual(v) => fs.virtual_files.write_virtual(fs.caller(req), v, fh, data, reply),
+            NodeOrVirtualInode::Virtual(v) => {
+                fs.virtual_files.write_virtual(fs.caller_outside_retry(req), v, fh, data, reply)
+            }
         }
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
-        let fs = self.begin("flush", Operation::Flush, ino);
-        screen!(fs, req, reply, RequestKind::Flush, About::Inode(ino));
-        let who = fs.caller(req);
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => {
-                fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.flush(who, fh, reply))
+        let fs = self.begin_timed_request("flush", FuseOperation::Flush, ino);
+        screen!(fs, req, reply, RequestKind::Flush, RequestTarget::Inode(ino));
+        let who = fs.caller_outside_retry(req);
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => {
+                fs.scheduler
+                    .run_after_write_behind(&fs.closer, fh, move |closer| closer.flush(who, fh, reply))
             }
-            Inode::Virtual(v) => fs.virtual_files.flush_virtual(who, v, fh, reply),
+            NodeOrVirtualInode::Virtual(v) => fs.virtual_files.flush_virtual(who, v, fh, reply),
         }
     }
 
@@ -608,22 +702,23 @@ impl Filesystem for Dispatcher {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin("release", Operation::Release, ino);
-        screen!(fs, req, reply, RequestKind::Release, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => {
-                fs.scheduler.once_written(&fs.closer, fh, move |closer| closer.release_file(fh, reply))
+        let fs = self.begin_timed_request("release", FuseOperation::Release, ino);
+        screen!(fs, req, reply, RequestKind::Release, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => {
+                fs.scheduler
+                    .run_after_write_behind(&fs.closer, fh, move |closer| closer.release_file(fh, reply))
             }
-            Inode::Virtual(v) => fs.virtual_files.release_virtual(v, fh, reply),
+            NodeOrVirtualInode::Virtual(v) => fs.virtual_files.release_virtual(v, fh, reply),
         }
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
-        let fs = self.begin("fsync", Operation::Fsync, ino);
-        screen!(fs, req, reply, RequestKind::Fsync, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
-            Inode::Virtual(_) => reply.ok(),
+        let fs = self.begin_timed_request("fsync", FuseOperation::Fsync, ino);
+        screen!(fs, req, reply, RequestKind::Fsync, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => fs.io.fsync(fh, datasync, |done| reply.answer(done)),
+            NodeOrVirtualInode::Virtual(_) => reply.ok(),
         }
     }
 
@@ -633,10 +728,10 @@ impl Filesystem for Dispatcher {
     }
 
     fn readdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, offset: u64, reply: ReplyDirectory) {
-        let fs = self.begin("readdir", Operation::Readdir, ino);
+        let fs = self.begin_timed_request("readdir", FuseOperation::Readdir, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Readdir, About::Inode(ino));
-        fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plain(reply));
+        screen!(fs, req, reply, RequestKind::Readdir, RequestTarget::Inode(ino));
+        fs.resolver.readdir(fs.caller_outside_retry(req), ino, offset, ReaddirReply::Plain(reply));
     }
 
     fn readdirplus(
@@ -647,21 +742,21 @@ impl Filesystem for Dispatcher {
         offset: u64,
         reply: ReplyDirectoryPlus,
     ) {
-        let fs = self.begin("readdirplus", Operation::Readdir, ino);
+        let fs = self.begin_timed_request("readdirplus", FuseOperation::Readdir, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Readdir, About::Inode(ino));
-        fs.resolver.readdir(fs.caller(req), ino, offset, Listing::Plus(reply));
+        screen!(fs, req, reply, RequestKind::Readdir, RequestTarget::Inode(ino));
+        fs.resolver.readdir(fs.caller_outside_retry(req), ino, offset, ReaddirReply::Plus(reply));
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
-        let fs = self.begin("fsyncdir", Operation::Fsync, ino);
-        screen!(fs, req, reply, RequestKind::Fsyncdir, About::Inode(ino));
-        fs.scheduler.on_pool(&fs.publisher, Work::Change, reply, ValuePublisher::sync_directories);
+        let fs = self.begin_timed_request("fsyncdir", FuseOperation::Fsync, ino);
+        screen!(fs, req, reply, RequestKind::Fsyncdir, RequestTarget::Inode(ino));
+        fs.scheduler.run_on_pool(&fs.publisher, PoolJobKind::Change, reply, ValuePublisher::sync_directories);
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let fs = self.begin("statfs", Operation::Other, ino);
-        screen!(fs, req, reply, RequestKind::Statfs, About::Inode(ino));
+        let fs = self.begin_timed_request("statfs", FuseOperation::Other, ino);
+        screen!(fs, req, reply, RequestKind::Statfs, RequestTarget::Inode(ino));
         fs.view.statfs(ino, reply);
     }
 
@@ -675,9 +770,9 @@ impl Filesystem for Dispatcher {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin("setxattr", Operation::Other, ino);
-        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
-        let who = fs.caller_at(req, Call::Change, ino);
+        let fs = self.begin_timed_request("setxattr", FuseOperation::Other, ino);
+        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), RequestTarget::Inode(ino));
+        let who = fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino);
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
         fs.attribute_editor
@@ -685,10 +780,10 @@ impl Filesystem for Dispatcher {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
-        let fs = self.begin("getxattr", Operation::Getxattr, ino);
+        let fs = self.begin_timed_request("getxattr", FuseOperation::Getxattr, ino);
         #[cfg(feature = "failpoints")]
-        if name == at_rest::ATTRIBUTE {
-            return at_rest::answer(
+        if name == at_rest::WAIT_FOR_IDLE_XATTR {
+            return at_rest::reply_once_mount_is_idle(
                 fs.store.watch(),
                 fs.store.keeper(),
                 &fs.workers,
@@ -696,41 +791,47 @@ impl Filesystem for Dispatcher {
                 size,
                 reply,
             );
-        } else if name == at_rest::TABLES {
-            return at_rest::answer_with_tables(&*fs, size, reply);
+        } else if name == at_rest::TABLE_ROW_COUNTS_XATTR {
+            return at_rest::reply_with_table_row_counts(&*fs, size, reply);
         }
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Getxattr, About::Inode(ino));
-        if name == CAPABILITY && size == 0 && fs.revoker.write_refusal(ino).is_some() {
+        screen!(fs, req, reply, RequestKind::Getxattr, RequestTarget::Inode(ino));
+        if name == CAPABILITY_XATTR && size == 0 && fs.revoker.passthrough_write_error(ino).is_some() {
             return reply.size(1);
         }
         fs.attribute_editor.getxattr(
-            fs.caller_at(req, Call::Inspect, ino),
+            fs.caller_of_possible_retry(req, RetriedCallKind::Inspect, ino),
             ino,
             Some(name.as_bytes()),
             size,
             reply,
         );
         // The kernel asks for this before a first write, so the client is now busy copying its value.
-        if name == CAPABILITY {
-            fs.publisher.prepare_next_temporary();
+        if name == CAPABILITY_XATTR {
+            fs.publisher.precreate_next_staging_file();
         }
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let fs = self.begin("listxattr", Operation::Other, ino);
+        let fs = self.begin_timed_request("listxattr", FuseOperation::Other, ino);
         known!(fs, ino, reply);
-        screen!(fs, req, reply, RequestKind::Getxattr, About::Inode(ino));
-        fs.attribute_editor.getxattr(fs.caller_at(req, Call::Inspect, ino), ino, None, size, reply);
+        screen!(fs, req, reply, RequestKind::Getxattr, RequestTarget::Inode(ino));
+        fs.attribute_editor.getxattr(
+            fs.caller_of_possible_retry(req, RetriedCallKind::Inspect, ino),
+            ino,
+            None,
+            size,
+            reply,
+        );
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let fs = self.begin("removexattr", Operation::Other, ino);
-        if let Some(refusal) = fs.revoker.write_refusal(ino).filter(|_| name == CAPABILITY) {
+        let fs = self.begin_timed_request("removexattr", FuseOperation::Other, ino);
+        if let Some(refusal) = fs.revoker.passthrough_write_error(ino).filter(|_| name == CAPABILITY_XATTR) {
             return reply.error(errno(&refusal));
         }
-        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), About::Inode(ino));
-        let who = fs.caller_at(req, Call::Change, ino);
+        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), RequestTarget::Inode(ino));
+        let who = fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino);
         let name = name.as_bytes().to_vec();
         fs.attribute_editor
             .change_xattr(who, ino, reply, move |editor, id| editor.removexattr(who, id, &name));
@@ -748,52 +849,59 @@ impl Filesystem for Dispatcher {
         reply: ReplyIoctl,
     ) {
         let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT | BORROW);
-        let fs =
-            if is_timed { self.begin("ioctl", Operation::Other, ino) } else { self.begin_untimed("ioctl") };
+        let fs = if is_timed {
+            self.begin_timed_request("ioctl", FuseOperation::Other, ino)
+        } else {
+            self.begin_untimed_request("ioctl")
+        };
         let asked = match cmd {
             link_ioctl::LINK => RequestKind::LinkBatch,
             retain_ioctl::RETAIN => RequestKind::RetainBatch,
             _ => RequestKind::Ioctl,
         };
-        screen!(fs, req, reply, asked, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Virtual(v) if v.is_control() && ioctl::is_command(cmd) => {
-                let who = fs.caller(req);
+        screen!(fs, req, reply, asked, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Virtual(v) if v.is_control() && ioctl::is_removal_ioctl(cmd) => {
+                let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.on_pool(&fs.virtual_files, Work::Change, reply, move |files| {
+                fs.scheduler.run_on_pool(&fs.virtual_files, PoolJobKind::Change, reply, move |files| {
                     files.control_ioctl(who, v, cmd, &argument)
                 });
             }
-            Inode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
-                let who = fs.caller(req);
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
+                let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.on_pool(&fs.resolver, Work::Lookup, reply, move |resolver| {
+                fs.scheduler.run_on_pool(&fs.resolver, PoolJobKind::Lookup, reply, move |resolver| {
                     resolver.find_batch(who, v, &argument)
                 });
             }
-            Inode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
-                let who = fs.caller(req);
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
+                let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.on_pool(&fs.attribute_editor, Work::Change, reply, move |editor| {
+                fs.scheduler.run_on_pool(&fs.attribute_editor, PoolJobKind::Change, reply, move |editor| {
                     editor.retain_batch(who, v, &argument)
                 });
             }
-            Inode::Node(_) if cmd == link_ioctl::LINK => {
-                fs.directory_editor.link_batch(fs.caller(req), fh, in_data, reply)
+            NodeOrVirtualInode::Node(_) if cmd == link_ioctl::LINK => {
+                fs.directory_editor.link_batch(fs.caller_outside_retry(req), fh, in_data, reply)
             }
-            Inode::Node(_) if cmd == CONNECT => fs.lender.connect(fs.caller(req), ino, reply),
-            Inode::Node(_) if cmd == BORROW => {
-                let who = fs.caller(req);
+            NodeOrVirtualInode::Node(_) if cmd == CONNECT => {
+                fs.lender.serve_connect_ioctl(fs.caller_outside_retry(req), ino, reply)
+            }
+            NodeOrVirtualInode::Node(_) if cmd == BORROW => {
+                let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.on_pool(&fs.lender, Work::Lookup, reply, move |lender| {
-                    lender.borrow(who, ino, &argument)
+                fs.scheduler.run_on_pool(&fs.lender, PoolJobKind::Lookup, reply, move |lender| {
+                    lender.serve_borrow_ioctl(who, ino, &argument)
                 });
             }
-            Inode::Node(_) if cmd == LOOK_UP => {
-                let who = fs.caller(req);
+            NodeOrVirtualInode::Node(_) if cmd == LOOK_UP => {
+                let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                let run = move |lender: &Arc<RecordLender>, _: &_| lender.look_up_all(who, ino, &argument);
-                fs.scheduler.schedule(&fs.lender, Plan::READ, reply, run, send);
+                let run = move |lender: &Arc<RecordLender>, _: &_| {
+                    lender.serve_batch_lookup_ioctl(who, ino, &argument)
+                };
+                fs.scheduler.schedule(&fs.lender, SchedulingPlan::READ, reply, run, reply_with_result);
             }
             _ => reply.error(Errno::ENOTTY),
         }
@@ -809,13 +917,13 @@ impl Filesystem for Dispatcher {
         flags: PollFlags,
         reply: ReplyPoll,
     ) {
-        let fs = self.begin_untimed("poll");
-        screen!(fs, req, reply, RequestKind::Poll, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => reply.poll(events),
-            Inode::Virtual(v) => {
+        let fs = self.begin_untimed_request("poll");
+        screen!(fs, req, reply, RequestKind::Poll, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => reply.poll(events),
+            NodeOrVirtualInode::Virtual(v) => {
                 let wanted = flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY).then_some(notifier);
-                fs.virtual_files.poll_virtual(fs.caller(req), v, fh, events, wanted, reply);
+                fs.virtual_files.poll_virtual(fs.caller_outside_retry(req), v, fh, events, wanted, reply);
             }
         }
     }
@@ -830,14 +938,15 @@ impl Filesystem for Dispatcher {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let fs = self.begin("fallocate", Operation::Other, ino);
+        let fs = self.begin_timed_request("fallocate", FuseOperation::Other, ino);
         let range = Allocation { mode, offset, length };
-        screen!(fs, req, reply, RequestKind::Fallocate, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => {
-                fs.scheduler.on_pool(&fs.io, Work::Change, reply, move |io| io.fallocate(fh, range))
+        screen!(fs, req, reply, RequestKind::Fallocate, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => {
+                fs.scheduler
+                    .run_on_pool(&fs.io, PoolJobKind::Change, reply, move |io| io.fallocate(fh, range))
             }
-            Inode::Virtual(_) => reply.error(Errno::EPERM),
+            NodeOrVirtualInode::Virtual(_) => reply.error(Errno::EPERM),
         }
     }
 
@@ -850,13 +959,13 @@ impl Filesystem for Dispatcher {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let fs = self.begin_untimed("lseek");
-        screen!(fs, req, reply, RequestKind::Lseek, About::Inode(ino));
-        match fs.inodes.inode(ino) {
-            Inode::Node(_) => {
-                fs.scheduler.once_written(&fs.io, fh, move |io| reply.answer(io.lseek(fh, offset, whence)))
-            }
-            Inode::Virtual(_) => reply.error(Errno::EINVAL),
+        let fs = self.begin_untimed_request("lseek");
+        screen!(fs, req, reply, RequestKind::Lseek, RequestTarget::Inode(ino));
+        match fs.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(_) => fs
+                .scheduler
+                .run_after_write_behind(&fs.io, fh, move |io| reply.answer(io.lseek(fh, offset, whence))),
+            NodeOrVirtualInode::Virtual(_) => reply.error(Errno::EINVAL),
         }
     }
 
@@ -873,13 +982,16 @@ impl Filesystem for Dispatcher {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let fs = self.begin("copy_file_range", Operation::Other, ino_out);
-        screen!(fs, req, reply, RequestKind::CopyRange, About::Inode(ino_out));
-        let [from, to] =
-            [Position { fh: fh_in, offset: offset_in }, Position { fh: fh_out, offset: offset_out }];
-        match (fs.inodes.inode(ino_in), fs.inodes.inode(ino_out)) {
-            (Inode::Node(_), Inode::Node(_)) => {
-                fs.scheduler.on_pool(&fs.io, Work::Change, reply, move |io| io.copy_range(from, to, len))
+        let fs = self.begin_timed_request("copy_file_range", FuseOperation::Other, ino_out);
+        screen!(fs, req, reply, RequestKind::CopyRange, RequestTarget::Inode(ino_out));
+        let [from, to] = [
+            FileHandleOffset { fh: fh_in, offset: offset_in },
+            FileHandleOffset { fh: fh_out, offset: offset_out },
+        ];
+        match (fs.inodes.classify_number(ino_in), fs.inodes.classify_number(ino_out)) {
+            (NodeOrVirtualInode::Node(_), NodeOrVirtualInode::Node(_)) => {
+                fs.scheduler
+                    .run_on_pool(&fs.io, PoolJobKind::Change, reply, move |io| io.copy_range(from, to, len))
             }
             _ => reply.error(Errno::EXDEV),
         }

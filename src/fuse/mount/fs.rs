@@ -12,27 +12,27 @@ use crate::fuse::access::AccessControl;
 use crate::fuse::attributes::AttributeEditor;
 use crate::fuse::closer::FileCloser;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::event_loops::{EventLoops, Loops};
+use crate::fuse::event_loops::{EventLoopCounts, EventLoops};
 use crate::fuse::file_io::FileIo;
 use crate::fuse::hand_over::HandOver;
-use crate::fuse::identify::Idmap;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::identify::IdmappedMountSupport;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::loads::RecordLender;
-use crate::fuse::locked_dirs::LockedDirs;
+use crate::fuse::locked_dirs::DirectoryLockRetryTracker;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::namespace::DirectoryEditor;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
-use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
+use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::opener::FileOpener;
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::reply::report_errors_to;
+use crate::fuse::reply::report_disk_errors_to;
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::stand_in::StandInScreen;
-use crate::fuse::takeover::gate::Gate;
+use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::takeover::held::HeldRequests;
 use crate::fuse::tickets::RetryTickets;
 use crate::fuse::virtual_files::VirtualFiles;
@@ -41,7 +41,7 @@ use crate::workers::Workers;
 
 /// The filesystem, shared by the event loops. The rooms are dropped from the highest down, and the store last.
 pub(in crate::fuse) struct Fs {
-    pub(crate) idmap: Idmap,
+    pub(crate) idmap: IdmappedMountSupport,
     /// Whether the kernel has sent INIT.
     pub(crate) is_greeted: AtomicBool,
     pub(crate) hand_over: Arc<HandOver>,
@@ -63,11 +63,11 @@ pub(in crate::fuse) struct Fs {
     pub(crate) access: Arc<AccessControl>,
     pub(crate) view: Arc<NodeView>,
     pub(crate) lookups: Arc<LookupCounter>,
-    pub(crate) gate: Arc<Gate>,
+    pub(crate) gate: Arc<HandOverGate>,
     pub(crate) opens: Arc<OpenFileTable>,
     pub(crate) workers: Arc<Workers>,
     pub(crate) cache: Arc<KernelCache>,
-    pub(crate) inodes: Arc<Inodes>,
+    pub(crate) inodes: Arc<InodeNumberMap>,
     pub(crate) settings: Arc<MountSettings>,
     pub(crate) removals: Arc<Removals>,
     pub(crate) store: Arc<Store>,
@@ -85,26 +85,26 @@ impl Fs {
     pub(in crate::fuse) fn new(
         removals: Arc<Removals>,
         settings: &MountSettings,
-        inodes: Inodes,
-        loops: Loops,
+        inodes: InodeNumberMap,
+        loops: EventLoopCounts,
     ) -> Result<Arc<Fs>> {
         let store = Arc::clone(removals.store());
         let inodes = Arc::new(inodes);
         let workers = Arc::new(Workers::start(store.settings().keep_awake, loops.least)?);
         *removals.serving.lock() = Some(Serving {
             event_loops: loops.all,
-            keeps_awake: workers.keep_awake(),
+            keeps_awake: workers.cpus_kept_awake(),
             lending: Some(false),
             lending_off_reason: None,
         });
-        report_errors_to(store.disk_check());
+        report_disk_errors_to(store.disk_check());
         let settings = Arc::new(settings.clone());
         let cache = Arc::new(KernelCache::new(&store, &inodes));
         let opens = Arc::new(OpenFileTable::new(inodes.incarnation()));
-        let writes = Arc::new(Writes::default());
-        let gate = Arc::new(Gate::default());
-        let retries = Arc::new(Retries::default());
-        let locked = Arc::new(LockedDirs::new());
+        let writes = Arc::new(PendingWriteTable::default());
+        let gate = Arc::new(HandOverGate::default());
+        let retries = Arc::new(EstaleRetryTable::default());
+        let locked = Arc::new(DirectoryLockRetryTracker::new());
         let held = Arc::new(HeldRequests::default());
         let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
         let view =
@@ -207,7 +207,7 @@ impl Fs {
         );
 
         Ok(Arc::new(Fs {
-            idmap: Idmap::default(),
+            idmap: IdmappedMountSupport::default(),
             is_greeted: AtomicBool::new(false),
             hand_over,
             event_loops,

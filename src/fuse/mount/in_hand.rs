@@ -9,9 +9,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use fuser::{INodeNo, KernelConfig};
 
 use super::fs::Fs;
-use crate::control::request_times::Operation;
+use crate::control::request_times::FuseOperation;
 use crate::fuse::access::AccessControl;
-use crate::workers::request::{Context, Entered, Request};
+use crate::workers::request::{CurrentRequestGuard, Request, RequestContext};
 
 /// What the event loops call. `dispatch.rs` has its handlers.
 pub(super) struct Dispatcher(Arc<Fs>);
@@ -19,8 +19,8 @@ pub(super) struct Dispatcher(Arc<Fs>);
 /// A guard that lends the filesystem to a handler, and counts its request as running until it is dropped.
 pub(super) struct RequestGuard<'a> {
     fs: &'a Arc<Fs>,
-    context: Option<Entered>,
-    operation: Operation,
+    context: Option<CurrentRequestGuard>,
+    operation: FuseOperation,
 }
 
 /// A request about an inode, whose stopwatch records its time when it is dropped.
@@ -43,43 +43,43 @@ impl Dispatcher {
     }
 
     /// Returns a function that makes a dispatcher for an added event loop. The function does not keep the mount alive.
-    pub(super) fn maker(fs: &Arc<Fs>) -> impl Fn() -> Option<Dispatcher> + use<> {
+    pub(super) fn weak_factory(fs: &Arc<Fs>) -> impl Fn() -> Option<Dispatcher> + use<> {
         let fs = Arc::downgrade(fs);
         move || fs.upgrade().map(Dispatcher)
     }
 
     /// Begins a request about `ino`, whose time the metrics show under `operation`.
-    pub(super) fn begin(
+    pub(super) fn begin_timed_request(
         &self,
         handler: &'static str,
-        operation: Operation,
+        operation: FuseOperation,
         ino: INodeNo,
     ) -> RequestGuard<'_> {
-        let mut request = self.begin_untimed(handler);
+        let mut request = self.begin_untimed_request(handler);
         let _stopwatch = self.0.removals.request_times.start(operation);
         let timed =
             TimedRequest { access: Arc::downgrade(&self.0.access), ino, tenant: OnceLock::new(), _stopwatch };
-        request.context = Some(Context::begin(timed).enter());
+        request.context = Some(RequestContext::begin(timed).enter());
         request.operation = operation;
         request
     }
 
     /// Begins a request that the metrics leave out. A fail point can hold it by the name of its `handler`.
     #[cfg_attr(not(feature = "failpoints"), expect(unused_variables))]
-    pub(super) fn begin_untimed(&self, handler: &'static str) -> RequestGuard<'_> {
+    pub(super) fn begin_untimed_request(&self, handler: &'static str) -> RequestGuard<'_> {
         self.0.workers.begin_request();
         #[cfg(feature = "failpoints")]
-        crate::step::hold("request.begin", handler);
-        RequestGuard { fs: &self.0, context: None, operation: Operation::Other }
+        crate::step::block_on_test_fifo("request.begin", handler);
+        RequestGuard { fs: &self.0, context: None, operation: FuseOperation::Other }
     }
 
     /// INIT, which comes before the event loops run.
-    pub(super) fn greet(&self, config: &mut KernelConfig) {
+    pub(super) fn serve_init(&self, config: &mut KernelConfig) {
         self.0.negotiate(config);
     }
 
     /// DESTROY, which comes after the last request.
-    pub(super) fn end(&self) {
+    pub(super) fn serve_destroy(&self) {
         self.0.tickets.end_retries();
     }
 }
@@ -94,7 +94,7 @@ impl Deref for RequestGuard<'_> {
 
 impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        use Operation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
+        use FuseOperation::{Create, Flush, Getattr, Getxattr, Lookup, Mkdir, Open, Release, Rename, Unlink};
         self.context = None;
         // These operations are steps of a put or a get, so the client's next request may follow at once.
         self.fs.workers.end_request(matches!(
@@ -114,7 +114,7 @@ mod tests {
     fn a_request_by_key_uses_its_tenants_share() {
         let (_dir, fs) = quiet();
         let top = fs.store.tenant_node(&Tenant::default_tenant()).unwrap();
-        let first = VirtualIno::directory(top.slot()).number();
+        let first = VirtualIno::directory(top.slot()).number_shared_by_aliases();
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key()).unwrap();
         assert_eq!(
             fs.access.tenant_number(fs.inodes.virtual_ino(by_key)),

@@ -28,7 +28,7 @@ const WANTED_CAPABILITIES: [InitFlags; 14] = [
     InitFlags::FUSE_NO_EXPORT_SUPPORT,
 ];
 /// The kernel stops reading ahead at this many background requests for each thread that one tenant may use.
-const READS_AHEAD: usize = 16;
+const BACKGROUND_REQUESTS_PER_THREAD: usize = 16;
 
 impl Fs {
     /// Answers INIT. An event loop that is added later gets a fake INIT, which changes nothing.
@@ -42,24 +42,26 @@ impl Fs {
             if config.add_capabilities(flag).is_err() {
                 log::info!("this kernel does not offer {flag:?}");
             } else if flag == InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP {
-                self.cache.note_maps_uncached();
+                self.cache.note_direct_io_mmap_supported();
             }
         }
         self.idmap.negotiate(config);
         if config.set_max_write(MAX_WRITE_BYTES).is_err() {
             log::info!("cannot raise the maximum size of a FUSE write; using the kernel's default");
         }
-        let congested = u16::try_from(READS_AHEAD * self.workers.depth().threads).unwrap_or(u16::MAX);
+        let congested =
+            u16::try_from(BACKGROUND_REQUESTS_PER_THREAD * self.workers.tenant_concurrency().threads)
+                .unwrap_or(u16::MAX);
         // No limit may delay a RELEASE, since the daemon waits for last closes. The congestion threshold still limits
         // read-ahead.
         if config.set_max_background(u16::MAX).and(config.set_congestion_threshold(congested)).is_err() {
             log::info!("background requests stay at the library's limit");
         }
         if !passthrough::is_offered(config) {
-            kernel::note_missing(kernel::Feature::Passthrough);
+            kernel::note_missing(kernel::FuseKernelFeature::Passthrough);
         }
         let offered = self.settings.passthrough != Passthrough::Off
-            && passthrough::negotiate(config, self.store.disk().is_stacked());
+            && passthrough::negotiate(config, self.store.disk().may_be_on_stacked_filesystem());
         self.opens.set_passthrough(offered);
     }
 }

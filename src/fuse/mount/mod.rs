@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use fuser::{Config, MountOption, Session, SessionACL};
 
-use super::event_loops::{self, Loops};
-use super::hand_over::ReleasePlan;
-use super::inodes::Inodes;
-use super::kernel_cache::declared_tenants::TenantDeclarer;
+use super::event_loops::{self, EventLoopCounts};
+use super::hand_over::ConnectionReleasePlan;
+use super::inodes::InodeNumberMap;
+use super::kernel_cache::declared_tenants::TenantsFileApplier;
 use super::kernel_cache::invalidate::Invalidator;
 use super::kernel_cache::{boundary, inherited, probe, store_events};
-use super::takeover::backings::Backings;
+use super::takeover::backings::BackingFileRegistry;
 use super::takeover::take::Takeover;
 use super::virtual_files::streams;
 use super::{cut_off, passthrough, read_window};
@@ -27,9 +27,11 @@ use crate::config::{DirectIo, MountSettings, Passthrough};
 use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
-use crate::os::kernel::{self, Feature};
+use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::lending::LendingNamespace;
-use crate::os::mounts::{connection_at, detach_as_any_user, detached, number_of, put_in_place};
+use crate::os::mounts::{
+    attach_or_replace_mount, connection_at, connection_number_of, create_detached_mount, detach_as_any_user,
+};
 use crate::os::{self, device, idmap, notify};
 use crate::store::{ROOT, Store};
 use crate::sync::{Condvar, Mutex};
@@ -41,13 +43,13 @@ use in_hand::Dispatcher;
 pub(super) type TestFs = Fs;
 
 /// How long a mount that was told to stop waits for files that are still open.
-const STOP_GRACE: Duration = Duration::from_secs(1);
+const OPEN_FILES_GRACE_AT_STOP: Duration = Duration::from_secs(1);
 
 /// A live mount.
 pub struct Mount {
     session: Session<Dispatcher>,
     fs: Arc<Fs>,
-    end: Arc<EndState>,
+    end: Arc<SessionEndState>,
     mountpoint: PathBuf,
     answer: Option<Vec<u8>>,
     loops: usize,
@@ -57,14 +59,14 @@ pub struct Mount {
 /// Ends a mount from another thread.
 #[derive(Clone)]
 pub struct Stopper {
-    end: Arc<EndState>,
+    end: Arc<SessionEndState>,
     mountpoint: PathBuf,
     number: u32,
-    release_plan: Option<ReleasePlan>,
+    release_plan: Option<ConnectionReleasePlan>,
 }
 
 #[derive(Default)]
-struct EndState {
+struct SessionEndState {
     is_told_to_stop: AtomicBool,
     /// Whether the connection has been handed over to another daemon.
     is_handed_over: AtomicBool,
@@ -89,7 +91,7 @@ impl Stopper {
     }
 
     /// Whether [`Stopper::leave`] has let go of the connection.
-    pub(crate) fn has_left(&self) -> bool {
+    pub(crate) fn has_handed_over_connection(&self) -> bool {
         self.end.is_handed_over.load(Ordering::SeqCst)
     }
 
@@ -99,7 +101,7 @@ impl Stopper {
         let Some(release_plan) = &self.release_plan else {
             return log::warn!("SIGUSR1 is ignored: a hand-over to a new daemon needs --supervise");
         };
-        match release_plan.let_go(&self.mountpoint, self.number) {
+        match release_plan.release_to_next_daemon(&self.mountpoint, self.number) {
             Ok(()) => {
                 self.end.is_handed_over.store(true, Ordering::SeqCst);
                 self.end.changed.notify_all();
@@ -109,7 +111,12 @@ impl Stopper {
     }
 }
 
-fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: bool) -> Config {
+fn fuse_session_config(
+    store: &Store,
+    settings: &MountSettings,
+    loops: EventLoopCounts,
+    is_handed: bool,
+) -> Config {
     let mut config = Config::default();
     config.mount_options = vec![
         MountOption::FSName(store.path().to_string_lossy().into_owned()),
@@ -144,12 +151,18 @@ fn options(store: &Store, settings: &MountSettings, loops: Loops, is_handed: boo
     config
 }
 
-fn choose_loops(store: &Store, settings: &MountSettings, wanted: Option<usize>) -> Loops {
+fn choose_event_loop_counts(
+    store: &Store,
+    settings: &MountSettings,
+    wanted: Option<usize>,
+) -> EventLoopCounts {
     let copies = match settings.passthrough {
-        Passthrough::Auto => !passthrough::will_work(store.path(), store.disk(), store.writer()),
+        Passthrough::Auto => {
+            !passthrough::probe_on_temporary_mount(store.path(), store.disk(), store.writer())
+        }
         mode => mode == Passthrough::Off,
     };
-    Loops::new(wanted, std::thread::available_parallelism().map_or(1, usize::from), copies)
+    EventLoopCounts::new(wanted, std::thread::available_parallelism().map_or(1, usize::from), copies)
 }
 
 /// Whether to allow idmapped mounts. A connection keeps what its first daemon chose.
@@ -161,7 +174,7 @@ fn choose_idmap(is_wanted: bool, takeover: Option<&Takeover>) -> Result<bool> {
             "--allow-idmap stays {state}, as in the mount that was taken over; unmount and mount again to change it"
         );
     }
-    if is_allowed && !idmap::has_own_proc() {
+    if is_allowed && !idmap::is_proc_of_own_pid_namespace() {
         let why = "--allow-idmap needs the /proc of the daemon's own PID namespace to identify users; mount that at /proc";
         return Err(Error::new(Kind::Unsupported, why));
     }
@@ -194,14 +207,14 @@ impl Mount {
         }
     }
 
-    pub(crate) fn tenant_declarer(&self) -> TenantDeclarer {
-        TenantDeclarer::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
+    pub(crate) fn tenant_declarer(&self) -> TenantsFileApplier {
+        TenantsFileApplier::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
     }
 
     /// Returns a function that reports the current facts about this mount, for the status.
     pub fn facts(&self) -> impl Fn() -> MountFacts + Send + Sync + 'static {
         let files = Arc::clone(&self.fs.virtual_files);
-        move || files.facts(None)
+        move || files.mount_facts(None)
     }
 
     /// Mounts a store at `mountpoint`, or serves the connection of `takeover`. If `replaced` names the connection of a dead
@@ -213,11 +226,11 @@ impl Mount {
         settings: &MountSettings,
         takeover: Option<Takeover>,
     ) -> Result<Mount> {
-        Mount::with_idmap(removals, place, settings, takeover, false, None)
+        Mount::with_idmap_and_event_loops(removals, place, settings, takeover, false, None)
     }
 
     /// Like [`Mount::new`], with the options `--allow-idmap` and `--event-loops`.
-    pub(crate) fn with_idmap(
+    pub(crate) fn with_idmap_and_event_loops(
         removals: Arc<Removals>,
         (mountpoint, replaced): (&Path, Option<u32>),
         settings: &MountSettings,
@@ -225,7 +238,7 @@ impl Mount {
         wants_idmap: bool,
         wanted_loops: Option<usize>,
     ) -> Result<Mount> {
-        probe::note_findings();
+        probe::probe_and_record_kernel_features();
         let allows_idmap = choose_idmap(wants_idmap, takeover.as_ref())?;
         let store = Arc::clone(removals.store());
         let top = match &settings.tenant {
@@ -236,20 +249,24 @@ impl Mount {
             })?,
             None => ROOT,
         };
-        let loops = choose_loops(&store, settings, wanted_loops);
-        let config = options(&store, settings, loops, takeover.is_some());
+        let loops = choose_event_loop_counts(&store, settings, wanted_loops);
+        let config = fuse_session_config(&store, settings, loops, takeover.is_some());
         let acl = config.acl;
         let connection = takeover.as_ref().map(Takeover::connection);
         let journal = takeover.as_ref().map(Takeover::journal_file).transpose()?;
         let notes = takeover.as_ref().map(Takeover::journal_file).transpose()?;
-        let was_served = takeover.as_ref().is_some_and(Takeover::was_served);
+        let was_served = takeover.as_ref().is_some_and(Takeover::had_earlier_daemon);
         // The journal's inode identifies the connection. Both live equally long, and the kernel reuses connection numbers.
         let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
         let inodes = match takeover.as_mut().zip(journal) {
-            Some((takeover, journal)) => {
-                Inodes::handed(&store, top, takeover.incarnation(), journal, takeover.make_missing.take())?
-            }
-            None => Inodes::new(&store, top),
+            Some((takeover, journal)) => InodeNumberMap::from_previous_daemons_journal(
+                &store,
+                top,
+                takeover.incarnation(),
+                journal,
+                takeover.make_missing.take(),
+            )?,
+            None => InodeNumberMap::new(&store, top),
         };
         let fs = Fs::new(removals, settings, inodes, loops)?;
         if allows_idmap {
@@ -260,19 +277,22 @@ impl Mount {
         let mut unseen = None;
         let (session, answer) = match (takeover, replaced) {
             (Some(takeover), _) => {
-                takeover.session(requests, config).map(|(session, answer)| (session, Some(answer)))?
+                takeover.start_session(requests, config).map(|(session, answer)| (session, Some(answer)))?
             }
             (None, None) => (Session::new(requests, mountpoint, &config).map_err(failed)?, None),
             (None, Some(_)) => {
                 // The dead mount stays until this one answers.
                 let device = device::open_device()?;
-                let mount = detached(&device, fs.store.path(), settings).map_err(|e| failed(e.into()))?;
+                let mount = create_detached_mount(&device, fs.store.path(), settings)
+                    .map_err(|e| failed(e.into()))?;
                 unseen = Some(mount);
                 (Session::from_fd(requests, device, acl, config).map_err(failed)?, None)
             }
         };
-        let number = connection
-            .map_or_else(|| unseen.as_ref().map_or_else(|| connection_at(mountpoint), number_of), Ok);
+        let number = connection.map_or_else(
+            || unseen.as_ref().map_or_else(|| connection_at(mountpoint), connection_number_of),
+            Ok,
+        );
         if let Ok(number) = number {
             fs.cache.set_mount(mountpoint.to_owned(), number);
         }
@@ -290,29 +310,38 @@ impl Mount {
         };
         let device = Arc::new(mount.session.as_fd().try_clone_to_owned().map_err(failed)?);
         if let Some(notes) = notes {
-            let backings = Backings::open(&notes, was_served, &device)?;
-            mount.fs.opener.set_backings(backings);
+            let backings = BackingFileRegistry::open(&notes, was_served, &device)?;
+            mount.fs.opener.set_backing_id_registry(backings);
         }
         mount.probe_passthrough()?;
         if !mount.fs.opens.is_passthrough() {
-            mount.fs.opens.has_wide_window.store(number.is_ok_and(read_window::widen), Ordering::Relaxed);
+            mount
+                .fs
+                .opens
+                .has_wide_window
+                .store(number.is_ok_and(read_window::widen_read_ahead_if_needed), Ordering::Relaxed);
         }
         mount.probe_notifications();
-        if kernel::lacks(Feature::Epoch) {
+        if kernel::lacks(FuseKernelFeature::Epoch) {
             mount.fs.inodes.journal_all_inodes();
         }
         mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
-            inherited::start(&mount.fs.cache, Invalidator::new(&mount.session))?;
-            mount.fs.tickets.inherit_retries();
+            inherited::start_invalidating_inherited(&mount.fs.cache, Invalidator::new(&mount.session))?;
+            mount.fs.tickets.adopt_previous_daemons_retries();
         }
-        store_events::start(&mount.fs.cache, &mount.fs.workers, for_events)?;
-        cut_off::start(&mount.fs.revoker, mountpoint, &device, identity);
-        event_loops::start(&mount.fs.event_loops, Dispatcher::maker(&mount.fs), device, acl);
-        streams::report_outcomes(&mount.fs.virtual_files);
-        boundary::start(&mount.fs.cache);
-        unseen.map_or(Ok(()), |unseen| put_in_place(unseen, mountpoint, replaced))?;
+        store_events::start_forwarding_store_events(&mount.fs.cache, &mount.fs.workers, for_events)?;
+        cut_off::register_revoker_with_store(&mount.fs.revoker, mountpoint, &device, identity);
+        event_loops::start_checking_for_free_loop(
+            &mount.fs.event_loops,
+            Dispatcher::weak_factory(&mount.fs),
+            device,
+            acl,
+        );
+        streams::subscribe_to_removal_results(&mount.fs.virtual_files);
+        boundary::register_removal_callbacks(&mount.fs.cache);
+        unseen.map_or(Ok(()), |unseen| attach_or_replace_mount(unseen, mountpoint, replaced))?;
         Ok(mount)
     }
 
@@ -326,10 +355,10 @@ impl Mount {
             return Ok(());
         }
         let tried = if self.fs.opens.is_passthrough() {
-            let file = self.fs.store.writer().probe_file()?;
-            match self.fs.opener.backings() {
-                Some(backings) => backings.try_file(&self.session, &file),
-                None => passthrough::try_file(&self.session, &file),
+            let file = self.fs.store.writer().create_unlinked_probe_file()?;
+            match self.fs.opener.backing_id_registry() {
+                Some(backings) => backings.probe_passthrough(&self.session, &file),
+                None => passthrough::try_register_backing_file(&self.session, &file),
             }
         } else {
             let release = kernel::release_name();
@@ -338,9 +367,11 @@ impl Mount {
             Err(Error::new(Kind::Unsupported, why))
         };
         match tried {
-            Ok(first) => {
-                self.fs.opener.backings().map_or(Ok(()), |backings| backings.release_inherited(first))
-            }
+            Ok(first) => self
+                .fs
+                .opener
+                .backing_id_registry()
+                .map_or(Ok(()), |backings| backings.release_inherited(first)),
             Err(why) if wanted == Passthrough::On => {
                 let or = if why.kind() == Kind::NotPermitted { ", or as root" } else { "" };
                 let sentence =
@@ -361,15 +392,15 @@ impl Mount {
     fn probe_notifications(&self) {
         let device = self.session.as_fd();
         let probes = [
-            (Feature::Resend, notify::resend(device)),
-            (Feature::Epoch, notify::raise_epoch(device)),
-            (Feature::Prune, notify::prune(device, &[])),
+            (FuseKernelFeature::Resend, notify::resend(device)),
+            (FuseKernelFeature::Epoch, notify::raise_epoch(device)),
+            (FuseKernelFeature::Prune, notify::prune(device, &[])),
         ];
         probes.into_iter().filter(|(_, sent)| sent.is_err()).for_each(|(f, _)| kernel::note_missing(f));
-        let missing: Vec<String> = kernel::missing().into_iter().map(Feature::describe).collect();
+        let missing: Vec<String> = kernel::missing().into_iter().map(FuseKernelFeature::describe).collect();
         if !missing.is_empty() {
-            let is_slower =
-                kernel::lacks(Feature::Passthrough) && self.fs.settings.passthrough != Passthrough::Off;
+            let is_slower = kernel::lacks(FuseKernelFeature::Passthrough)
+                && self.fs.settings.passthrough != Passthrough::Off;
             let level = if is_slower { log::Level::Warn } else { log::Level::Info };
             log::log!(level, "Linux {} lacks {}", kernel::release_name(), missing.join("; "));
         }
@@ -382,8 +413,9 @@ impl Mount {
 
     /// Returns a handle that ends this mount from another thread.
     pub fn stopper(&self) -> Result<Stopper> {
-        let release_plan =
-            self.connection.map(|_| ReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
+        let release_plan = self
+            .connection
+            .map(|_| ConnectionReleasePlan::new(&self.fs.hand_over, &self.session, self.loops));
         let end = Arc::clone(&self.end);
         let mountpoint = self.mountpoint.clone();
         let number = self.connection.map_or_else(|| connection_at(&mountpoint), Ok);
@@ -405,7 +437,7 @@ impl Mount {
         let mut deadline = None;
         while over.is_none() && !end.is_handed_over.load(Ordering::SeqCst) {
             if end.is_told_to_stop.load(Ordering::SeqCst) {
-                let until = *deadline.get_or_insert_with(|| Instant::now() + STOP_GRACE);
+                let until = *deadline.get_or_insert_with(|| Instant::now() + OPEN_FILES_GRACE_AT_STOP);
                 if end.changed.wait_until(&mut over, until).timed_out() {
                     log::info!(
                         "unmounted while files were still open; the daemon exits, and those files may fail"
@@ -419,10 +451,10 @@ impl Mount {
         drop(over);
         fs.cache.disconnect();
         fs.publisher.publish_all_deferred();
-        fs.workers.fences().end();
-        fs.virtual_files.end();
-        fs.store.survivors().note_mount_ended();
-        fs.opens.discard_all();
+        fs.workers.fence_wait_queue().close_and_drop_jobs();
+        fs.virtual_files.end_waiters_at_unmount();
+        fs.store.survivors().snapshot_open_files_at_mount_end();
+        fs.opens.discard_all_pending_writes();
         end.over.lock().take().unwrap_or(Ok(()))
     }
 }
@@ -457,13 +489,14 @@ mod tests {
                 eprintln!("skipped: needs root");
                 continue;
             }
-            let inodes = Inodes::new(removals.store(), ROOT);
-            let loops = choose_loops(removals.store(), &settings, None);
+            let inodes = InodeNumberMap::new(removals.store(), ROOT);
+            let loops = choose_event_loop_counts(removals.store(), &settings, None);
             let fs = Fs::new(Arc::clone(&removals), &settings, inodes, loops).unwrap();
             let handed: ConnectionInfo = handed.parse().unwrap();
-            let config = options(removals.store(), &settings, loops, true);
-            let (_session, answer) = handed.greet(Dispatcher::new(&fs), config).unwrap();
-            assert!(handed.permits(&answer), "{name}: {answer:?} is another answer than {handed}");
+            let config = fuse_session_config(removals.store(), &settings, loops, true);
+            let (_session, answer) =
+                handed.start_session_by_replaying_init(Dispatcher::new(&fs), config).unwrap();
+            assert!(handed.accepts_init_reply(&answer), "{name}: {answer:?} is another answer than {handed}");
             met += 1;
         }
         assert!(met > 1);
@@ -473,8 +506,8 @@ mod tests {
         let a = store.make_tenant(b"a", 0o755, 0, 0).unwrap();
         let [d, f] = [&b"d"[..], b"f"].map(|name| store.make_dir(a, name, owner).unwrap());
         let sub = store.make_dir(d, b"sub", owner).unwrap();
-        let known = InheritedInodes::read(store, ROOT, journal, None);
-        let stands_for = [4, 6, 7, 10, 9].map(|number| known.directory(number));
+        let known = InheritedInodes::from_journal_text(store, ROOT, journal, None);
+        let stands_for = [4, 6, 7, 10, 9].map(|number| known.directory_for_request(number));
         assert_eq!(stands_for, [Some(a), Some(d), Some(sub), Some(f), None]);
         assert!(known.cookies.is_some(), "it ended in order");
         removals.close().unwrap();

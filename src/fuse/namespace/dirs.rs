@@ -19,13 +19,13 @@ use std::sync::Arc;
 
 use super::DirectoryEditor;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::access::entry::{NamedEntry, RequestName};
-use crate::fuse::access::permissions::NewMode;
+use crate::fuse::access::entry::{ParentInodeAndName, ResolvedEntryName};
+use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::TimedAttr;
 use crate::fuse::writes::EntryName;
-use crate::fuse::writes::rules::Visibility;
+use crate::fuse::writes::rules::StagedFileVisibility;
 use crate::fuse::writes::table::NameGuard;
 use crate::key::RecordKind;
 use crate::store::NodeId;
@@ -40,66 +40,68 @@ pub(crate) enum NewEntry {
 
 impl DirectoryEditor {
     /// Serves MKDIR, MKNOD or SYMLINK. The answer counts as a lookup of the new entry.
-    pub(crate) fn make(
+    pub(crate) fn make_entry(
         &self,
         who: Caller,
-        name: &RequestName,
+        name: &ParentInodeAndName,
         what: &NewEntry,
-        mode: NewMode,
+        mode: ModeAndUmask,
     ) -> Result<TimedAttr> {
-        let at = self.access.named_by_path(name)?;
+        let at = self.access.resolve_name_refusing_by_key(name)?;
         if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
                 Kind::NotPermitted,
                 "only regular files, symbolic links and directories can be created",
             ));
         }
-        let owner = self.access.new_owner(who, at.dir, mode)?;
+        let owner = self.access.permissions_for_new_node(who, at.dir, mode)?;
         let names = [&at];
         // The kernel's lock on the directory is not enough, since the ioctl that links a batch does not take it.
-        let _name = self.writes.lock(&names, None);
-        self.namespace.give_way(at.dir, &at.name)?;
-        self.view.refuse_taken(&at)?;
+        let _name = self.writes.lock_names(&names, None);
+        self.namespace.delete_entry_if_expired(at.dir, &at.name)?;
+        self.view.require_name_free(&at)?;
         let id = match what {
             NewEntry::Directory => self.access.make_dir(&owner, who.tid, &at)?,
             NewEntry::Symlink(target) => {
                 self.namespace.make_symlink(at.dir, &at.name, target, owner.owner)?
             }
             NewEntry::Node => {
-                let mut staged =
-                    owner.stage(|owner| self.writer.stage(at.dir, &at.name, RecordKind::File, owner))?;
+                let mut staged = owner.stage_value_with_acl(|owner| {
+                    self.writer.stage(at.dir, &at.name, RecordKind::File, owner)
+                })?;
                 self.writer.publish(&mut staged, false).map(|_| staged.node())?
             }
         };
-        self.cache.listing_changed(at.dir);
-        self.cache.note_made(at.dir, &at.name);
+        self.cache.invalidate_listing(at.dir);
+        self.cache.uncount_negative_entry(at.dir, &at.name);
         self.view
-            .entry_of(who, id)
+            .count_lookup_and_get_attr(who, id)
             .map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
     }
 
     /// Locks names, and waits for the publications that have begun under them. Afterwards only `own` can be published there.
-    pub(super) fn lock_names<'a>(
+    pub(super) fn lock_names_and_await_publications<'a>(
         &'a self,
         names: &'a [&'a EntryName],
         own: Option<NodeId>,
     ) -> NameGuard<'a, PendingWrite> {
-        let guard = self.writes.lock(names, own);
+        let guard = self.writes.lock_names(names, own);
         names
             .iter()
-            .flat_map(|at| self.writes.at(at.dir, &*at.name))
+            .flat_map(|at| self.writes.staged_under_name(at.dir, &*at.name))
             .for_each(|writing| drop(writing.staged.lock()));
         guard
     }
 
     /// UNLINK. What is being written under the name is discarded with it. A staged value exists only for callers that see it.
-    pub(crate) fn unlink(&self, who: Caller, name: &RequestName) -> Result<()> {
-        let NamedEntry { at, by_key } = self.access.named(who, name)?;
+    pub(crate) fn unlink(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
+        let ResolvedEntryName { at, by_key } = self.access.resolve_name_to_change(who, name)?;
         let names = [&at];
-        let _name = self.lock_names(&names, None);
-        let written = self.writes.at(at.dir, &*at.name);
+        let _name = self.lock_names_and_await_publications(&names, None);
+        let written = self.writes.staged_under_name(at.dir, &*at.name);
         // The kernel has checked only the mode of `by-key`, which is the tenant directory's, and not the key's parent.
-        let is_unchecked = by_key && !self.records.is_tenant_dir(self.tree.governing(at.dir));
+        let is_unchecked =
+            by_key && !self.records.is_tenant_dir(self.tree.access_controlling_directory(at.dir));
         // Unlink the key before discarding the writes, so that a refusal leaves everything unchanged.
         if let Some(id) = self.records.child(at.dir, &at.name) {
             if is_unchecked {
@@ -108,46 +110,50 @@ impl DirectoryEditor {
             self.namespace.unlink(at.dir, &at.name)?;
             if by_key {
                 // The kernel may remember the key's path.
-                self.cache.forget_entry(at.dir, at.name.clone(), id);
+                self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
             }
-        } else if written.iter().all(|writing| writing.visibility(who) == Visibility::Hidden) {
+        } else if written.iter().all(|writing| writing.visibility(who) == StagedFileVisibility::Hidden) {
             return Err(Error::no_key());
         } else if is_unchecked {
             self.access.check_sticky_staged(who, at.dir, &written)?;
         }
         written.iter().for_each(|writing| self.publisher.discard(writing));
-        self.publisher.note_put_ended(&at);
-        self.cache.listing_changed(at.dir);
+        self.publisher.note_put_renamed_or_unlinked(&at);
+        self.cache.invalidate_listing(at.dir);
         Ok(())
     }
 
     /// Serves RMDIR. Staged values are discarded if the caller listed the directory without seeing them, as in `rm -rf`.
-    pub(crate) fn rmdir(&self, who: Caller, name: &RequestName) -> Result<()> {
-        let at = self.access.named_by_path(name)?;
-        self.inodes.adopt_name(at.dir, &at.name);
+    pub(crate) fn rmdir(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
+        let at = self.access.resolve_name_refusing_by_key(name)?;
+        self.inodes.resolve_inherited_directory_name(at.dir, &at.name);
         let id = self.records.child(at.dir, &at.name);
         let is_hidden = |writing: &Arc<PendingWrite>| {
-            let process = self.opens.processes.of(who);
+            let process = self.opens.processes.verified_process(who);
             writing.state(|write| process.is_among(&write.hidden_from))
         };
         let is_empty = |dir: &NodeId| self.tree.list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
-        let written = id.filter(is_empty).map(|dir| self.writes.at(dir, None)).unwrap_or_default();
+        let written =
+            id.filter(is_empty).map(|dir| self.writes.staged_under_name(dir, None)).unwrap_or_default();
         if written.iter().all(is_hidden) {
             written.iter().for_each(|writing| self.publisher.discard(writing));
         }
-        self.refuse_unfinished(id)?;
+        self.refuse_directory_with_staged_values(id)?;
         self.namespace.remove_dir(at.dir, &at.name)?;
-        self.inodes.note_gone(id.as_slice());
-        self.cache.drop_notes(id.as_slice());
-        self.cache.listing_changed(at.dir);
+        self.inodes.journal_deleted_nodes(id.as_slice());
+        self.cache.drop_state_of_deleted_nodes(id.as_slice());
+        self.cache.invalidate_listing(at.dir);
         Ok(())
     }
 
     /// Fails with ENOTEMPTY if a value is staged in the directory, since its close needs the directory to publish it.
-    pub(super) fn refuse_unfinished(&self, dir: Option<NodeId>) -> Result<()> {
+    pub(super) fn refuse_directory_with_staged_values(&self, dir: Option<NodeId>) -> Result<()> {
         // A published value no longer counts as staged, even if its close has not ended yet.
         if dir.is_some_and(|dir| {
-            self.writes.at(dir, None).iter().any(|writing| self.tree.is_pending(writing.node))
+            self.writes
+                .staged_under_name(dir, None)
+                .iter()
+                .any(|writing| self.tree.is_unpublished_value(writing.node))
         }) {
             return Err(Error::new(Kind::NotEmpty, "a key is being created in the directory"));
         }

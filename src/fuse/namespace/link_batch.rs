@@ -9,23 +9,23 @@ use fuser::{FileHandle, INodeNo, ReplyIoctl};
 
 use super::DirectoryEditor;
 use crate::at_once::may_wait;
-use crate::control::link_ioctl::{Link, LinkBatch};
+use crate::control::link_ioctl::{LinkBatch, TmpfileLink};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::scheduler::schedule::Plan;
+use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::writes::{EntryName, rules};
 use crate::os::Pace;
 use crate::os::kernel::longest_fuse_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 use crate::sync::Mutex;
-use crate::workers::BRIEF_CHANGE;
-use crate::workers::pool::Work;
+use crate::workers::SLOW_CHANGE_THRESHOLD;
+use crate::workers::pool::PoolJobKind;
 
 /// One call of the ioctl.
-struct LinkCall {
+struct BatchLinkIoctlCall {
     who: Caller,
     process: Process,
     /// The file on whose descriptor the ioctl was called.
@@ -37,7 +37,7 @@ struct LinkCall {
     errors: Mutex<Vec<i32>>,
 }
 
-fn not_own() -> Error {
+fn not_callers_tmpfile_error() -> Error {
     Error::new(Kind::NotPermitted, "it is no unnamed file that this process has made in this directory")
 }
 
@@ -50,13 +50,14 @@ impl DirectoryEditor {
         argument: &[u8],
         reply: ReplyIoctl,
     ) {
-        let call = match self.begin_linking(who, fh, argument) {
+        let call = match self.parse_batch_link_call(who, fh, argument) {
             Ok(call) => Arc::new(call),
             Err(e) => return reply.answer(Err(e)),
         };
         let own = Arc::clone(&call);
-        let run = move |editor: &Arc<Self>, _: &_| may_wait().and_then(|()| editor.link_rest(&own));
-        let plan = Plan { work: Work::Change, waits: true, ..Plan::READ };
+        let run =
+            move |editor: &Arc<Self>, _: &_| may_wait().and_then(|()| editor.link_remaining_files(&own));
+        let plan = SchedulingPlan { work: PoolJobKind::Change, waits: true, ..SchedulingPlan::READ };
         self.scheduler.schedule(self, plan, reply, run, move |editor, reply: ReplyIoctl, done| {
             let mut errors = call.errors.lock();
             let links = &call.batch.links;
@@ -69,8 +70,8 @@ impl DirectoryEditor {
             let names = names
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
             let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
-            let answer = call.batch.answer(&errors);
-            editor.cache.after_catching_up(
+            let answer = call.batch.encode_reply(&errors);
+            editor.cache.run_after_links_and_backlog_invalidated(
                 &call.through.tenant_epoch,
                 names,
                 Box::new(move || reply.answer(Ok(answer))),
@@ -78,25 +79,38 @@ impl DirectoryEditor {
         });
     }
 
-    fn begin_linking(&self, who: Caller, fh: FileHandle, argument: &[u8]) -> Result<LinkCall> {
+    fn parse_batch_link_call(
+        &self,
+        who: Caller,
+        fh: FileHandle,
+        argument: &[u8],
+    ) -> Result<BatchLinkIoctlCall> {
         let through = self.opens.require_handle(fh)?.open.writing.clone();
         let origin = through.as_ref().and_then(|writing| writing.state(|write| write.origin));
         let not_unnamed = || Error::new(Kind::Io(libc::ENOTTY), "the file is not from O_TMPFILE");
         let (through, origin) = through.zip(origin).ok_or_else(not_unnamed)?;
         let batch = LinkBatch::parse(argument)?;
-        let process = self.opens.processes.of(who);
+        let process = self.opens.processes.verified_process(who);
         let longest_name = longest_fuse_name();
-        Ok(LinkCall { who, process, through, dir: origin.dir, batch, longest_name, errors: Mutex::default() })
+        Ok(BatchLinkIoctlCall {
+            who,
+            process,
+            through,
+            dir: origin.dir,
+            batch,
+            longest_name,
+            errors: Mutex::default(),
+        })
     }
 
     /// Links the files that have no result yet. Fails only if the request must run again, after a fence or a lost race.
-    fn link_rest(self: &Arc<Self>, call: &Arc<LinkCall>) -> Result<()> {
+    fn link_remaining_files(self: &Arc<Self>, call: &Arc<BatchLinkIoctlCall>) -> Result<()> {
         let done = call.errors.lock().len();
-        let pace = Pace::new(BRIEF_CHANGE);
+        let pace = Pace::new(SLOW_CHANGE_THRESHOLD);
         let mut has_prepared = false;
         for (place, link) in call.batch.links.iter().enumerate().skip(done) {
             if !pace.is_quick() && !std::mem::replace(&mut has_prepared, true) {
-                self.prepare_links(call, place + 1);
+                self.prepare_links_in_background(call, place + 1);
             }
             let error = match pace.of(|| self.link_one(call, link)) {
                 Err(e) if e.kind() == Kind::Busy || e.is_repeatable() => return Err(e),
@@ -109,7 +123,7 @@ impl DirectoryEditor {
     }
 
     /// Has other threads prepare the links from `first` on, so that their waits for the disk overlap.
-    fn prepare_links(self: &Arc<Self>, call: &Arc<LinkCall>, first: usize) {
+    fn prepare_links_in_background(self: &Arc<Self>, call: &Arc<BatchLinkIoctlCall>, first: usize) {
         for place in first..call.batch.links.len() {
             let editor = Arc::clone(self);
             let call = Arc::downgrade(call);
@@ -120,25 +134,31 @@ impl DirectoryEditor {
         }
     }
 
-    fn prepare_link(&self, call: &LinkCall, link: &Link) -> Result<()> {
+    fn prepare_link(&self, call: &BatchLinkIoctlCall, link: &TmpfileLink) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
-        writing.await_write();
+        writing.await_answered_writes();
         // If the value is locked, its link has begun, and needs no preparation.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
         self.writer.prepare_to_link(&mut staged, call.dir, &link.name)
     }
 
-    fn link_one(&self, call: &LinkCall, link: &Link) -> Result<()> {
+    fn link_one(&self, call: &BatchLinkIoctlCall, link: &TmpfileLink) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
         self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &*link.name))
     }
 
     /// The unnamed file of a link, if the caller may give it that name.
-    fn file_to_link(&self, call: &LinkCall, Link { inode, name }: &Link) -> Result<Arc<PendingWrite>> {
-        let writing = self.unnamed_write(self.inodes.node(INodeNo(*inode))?).ok_or_else(not_own)?;
+    fn file_to_link(
+        &self,
+        call: &BatchLinkIoctlCall,
+        TmpfileLink { inode, name }: &TmpfileLink,
+    ) -> Result<Arc<PendingWrite>> {
+        let writing = self
+            .unlinked_tmpfile_write(self.inodes.node(INodeNo(*inode))?)
+            .ok_or_else(not_callers_tmpfile_error)?;
         let origin = call.through.state(|write| write.origin);
         if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
-            return Err(not_own());
+            return Err(not_callers_tmpfile_error());
         }
         self.tree.require_epoch(&writing.tenant_epoch, call.batch.epoch)?;
         if matches!(&**name, b"" | b"." | b"..") || name.contains(&b'/') {

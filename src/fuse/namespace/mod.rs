@@ -10,15 +10,15 @@ mod rename;
 use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::store::namespace::Namespace;
+use crate::store::namespace::NamespaceEditor;
 use crate::store::records::Records;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
@@ -30,12 +30,12 @@ pub(super) struct DirectoryEditor {
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
-    writes: Arc<Writes>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
-    namespace: Arc<Namespace>,
+    inodes: Arc<InodeNumberMap>,
+    namespace: Arc<NamespaceEditor>,
     writer: Arc<ValueWriter>,
     tree: Arc<KeyTree>,
     records: Arc<Records>,
@@ -52,11 +52,11 @@ impl DirectoryEditor {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
+        writes: &Arc<PendingWriteTable>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         publisher: &Arc<ValuePublisher>,

@@ -46,21 +46,21 @@ use std::sync::Arc;
 use fuser::RenameFlags;
 
 use super::DirectoryEditor;
-use crate::at_once::may_block;
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Inode;
-use crate::fuse::access::entry::RequestName;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
-use crate::fuse::writes::rules::{self, Visibility};
-use crate::fuse::writes::state::{Event, Write};
+use crate::fuse::writes::rules::{self, StagedFileVisibility};
+use crate::fuse::writes::state::{WriteEvent, WriteState};
 use crate::os::RenameHow;
 
 /// A rename of one name to another.
 #[derive(Clone, Copy)]
-struct Move<'a> {
+struct EntryRename<'a> {
     from: &'a EntryName,
     to: &'a EntryName,
     how: RenameHow,
@@ -72,26 +72,27 @@ impl DirectoryEditor {
     pub(crate) fn rename(
         &self,
         who: Caller,
-        old: &RequestName,
-        new: &RequestName,
+        old: &ParentInodeAndName,
+        new: &ParentInodeAndName,
         flags: RenameFlags,
     ) -> Result<Vec<Invalidation>> {
-        let from = self.access.named(who, old)?;
-        let to = self.access.named(who, new)?;
-        self.access.movable_by_key(&from, &to)?;
+        let from = self.access.resolve_name_to_change(who, old)?;
+        let to = self.access.resolve_name_to_change(who, new)?;
+        self.access.check_rename_through_by_key(&from, &to)?;
         let how = match flags {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
             _ if flags.is_empty() => RenameHow::Replace,
             _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
-        self.rename_entry(who, Move { from: &from.at, to: &to.at, how })?;
-        self.cache.note_made(to.at.dir, &to.at.name);
+        self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how })?;
+        self.cache.uncount_negative_entry(to.at.dir, &to.at.name);
         // The kernel may move the stale entry of a replaced value. And no entry may stay cached in `by-key`.
-        let is_stale = [&from, &to]
-            .iter()
-            .any(|named| named.by_key || self.cache.is_stale(named.at.dir, &named.at.name));
-        let exchanged = matches!(self.inodes.inode(old.parent), Inode::Virtual(_)).then_some(old);
+        let is_stale = [&from, &to].iter().any(|named| {
+            named.by_key || self.cache.is_entry_invalidation_queued(named.at.dir, &named.at.name)
+        });
+        let exchanged =
+            matches!(self.inodes.classify_number(old.parent), NodeOrVirtualInode::Virtual(_)).then_some(old);
         let moved = exchanged.into_iter().chain([new]).filter(|_| is_stale);
         Ok(moved
             .map(|at| Invalidation::Entry { parent: at.parent, name: at.name.clone(), then: None })
@@ -99,110 +100,126 @@ impl DirectoryEditor {
     }
 
     /// Runs after a RENAME is answered. The kernel forgets the `moved` entries, and a `deferred` value gets its last close.
-    pub(crate) fn end_rename(&self, moved: Vec<Invalidation>, deferred: Option<&PendingWrite>) {
-        moved.into_iter().for_each(|entry| self.cache.invalidate(entry));
-        deferred.inspect(|writing| self.publisher.end_deferral(writing));
+    pub(crate) fn finish_rename_after_reply(
+        &self,
+        moved: Vec<Invalidation>,
+        deferred: Option<&PendingWrite>,
+    ) {
+        moved.into_iter().for_each(|entry| self.cache.queue_awaited_invalidation(entry));
+        deferred.inspect(|writing| self.publisher.finish_release_of_deferred(writing));
     }
 
-    fn rename_entry(&self, who: Caller, change: Move) -> Result<()> {
-        let Move { from, to, how } = change;
+    fn rename_entry(&self, who: Caller, change: EntryRename) -> Result<()> {
+        let EntryRename { from, to, how } = change;
         let names = [change.from, change.to];
-        self.namespace.give_way(to.dir, &to.name)?;
+        self.namespace.delete_entry_if_expired(to.dir, &to.name)?;
         // This includes writes that a removal has cancelled, so that their writer gets ESTALE.
-        let mut staged = self.writes.staged(from.dir, Some(&from.name)).into_iter();
+        let mut staged = self.writes.staged_writes_at(from.dir, Some(&from.name)).into_iter();
         let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));
-        if own.as_ref().is_some_and(|writing| !writing.state(Write::is_deferred)) {
-            may_block("a publication by rename")?;
+        if own.as_ref().is_some_and(|writing| !writing.state(WriteState::is_closed_awaiting_rename)) {
+            require_blocking_allowed("a publication by rename")?;
         }
-        let _names = self.lock_names(&names, own.as_ref().map(|writing| writing.node));
+        let _names = self.lock_names_and_await_publications(&names, own.as_ref().map(|writing| writing.node));
         let mut source = self.records.child(from.dir, &from.name);
         let target = self.records.child(to.dir, &to.name);
         if source.is_some() {
             // A removal has taken the caller's closed temporary file, so the name belongs to the newer value.
             own.take_if(|own| {
-                own.state(Write::is_deferred)
+                own.state(WriteState::is_closed_awaiting_rename)
                     && own.tenant_epoch.fence.admits(own.tenant_epoch.epoch).is_err()
             });
         }
         if how != RenameHow::Exchange {
-            self.refuse_unfinished(target)?;
-            self.access.check_sticky_staged(who, to.dir, &self.writes.creating(to.dir, &*to.name))?;
+            self.refuse_directory_with_staged_values(target)?;
+            self.access.check_sticky_staged(who, to.dir, &self.writes.creating_new_key(to.dir, &*to.name))?;
         }
         let is_directory = source.is_some_and(|id| self.records.is_directory(id));
         if how == RenameHow::NoReplace {
-            self.view.refuse_taken(to)?;
-        } else if how == RenameHow::Replace && is_directory && !self.writes.at(to.dir, &*to.name).is_empty() {
+            self.view.require_name_free(to)?;
+        } else if how == RenameHow::Replace
+            && is_directory
+            && !self.writes.staged_under_name(to.dir, &*to.name).is_empty()
+        {
             return Err(Error::new(Kind::NotDirectory, "somebody is writing a file under that name"));
         }
-        self.publisher.refuse_lost_parts(from, own.as_deref())?;
+        self.publisher.delete_and_refuse_incomplete_temp_file(from, own.as_deref())?;
         if how == RenameHow::Exchange {
-            self.publisher.refuse_lost_parts(to, None)?;
+            self.publisher.delete_and_refuse_incomplete_temp_file(to, None)?;
         }
-        if let Some(overwrite) = own.take_if(|writing| !writing.is_created()) {
+        if let Some(overwrite) = own.take_if(|writing| !writing.is_for_new_key()) {
             // The kernel is about to move the old inode's entry.
-            self.cache.after_forgetting(self.publisher.publish(&overwrite, true)?, || ());
-            source.inspect(|old| self.cache.forget_attributes(*old));
+            self.cache.run_after_entry_invalidated(self.publisher.publish(&overwrite, true)?, || ());
+            source.inspect(|old| self.cache.invalidate_attributes(*old));
             source = self.records.child(from.dir, &from.name);
         }
         let Some(id) = source else {
-            return self.rename_staged(who, &own.ok_or_else(Error::no_key)?, change);
+            return self.publish_staged_under_new_name(who, &own.ok_or_else(Error::no_key)?, change);
         };
         let rename = || {
             self.rename_key(who, change)?;
             step!("rename.unnoted");
             Ok(())
         };
-        self.inodes.move_puts(id, to, || match target.filter(|_| how == RenameHow::Exchange) {
-            Some(other) => {
-                self.inodes.move_puts(other, from, || self.inodes.exchange_nodes([id, other], rename))
+        self.inodes.rename_with_unfinished_puts(id, to, || {
+            match target.filter(|_| how == RenameHow::Exchange) {
+                Some(other) => self.inodes.rename_with_unfinished_puts(other, from, || {
+                    self.inodes.exchange_with_journal([id, other], rename)
+                }),
+                None => self.inodes.rename_with_journal(id, to, rename),
             }
-            None => self.inodes.move_node(id, to, rename),
         })?;
-        self.note_moved_writes(change);
+        self.update_pending_writes_after_rename(change);
         if !is_directory {
-            self.note_moved_puts(change);
+            self.update_unfinished_puts_after_rename(change);
         }
         // Another process has published a value under the old name, which the caller's own replaces.
         own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
-        self.cache.listing_changed(from.dir);
-        self.cache.listing_changed(to.dir);
+        self.cache.invalidate_listing(from.dir);
+        self.cache.invalidate_listing(to.dir);
         step!("rename.answer");
         Ok(())
     }
 
     fn is_published_by_rename(&self, who: Caller, writing: &PendingWrite, how: RenameHow) -> bool {
-        let Some(old) = writing.state(|write| write.inode.old()) else {
-            return writing.visibility(who) == Visibility::Readable;
+        let Some(old) = writing.state(|write| write.inode.overwritten_node()) else {
+            return writing.visibility(who) == StagedFileVisibility::Readable;
         };
         let is_lock_file = writing.is_empty()
             && self.tree.attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));
-        let who = writing.relation(who);
-        how != RenameHow::Exchange && writing.state(|write| rules::rename_publishes(write, who, is_lock_file))
+        let who = writing.callers_relation_to_openers(who);
+        how != RenameHow::Exchange
+            && writing.state(|write| rules::rename_publishes_overwrite(write, who, is_lock_file))
     }
 
-    fn rename_key(&self, who: Caller, Move { from, to, how }: Move) -> Result<()> {
-        let opener = self.opens.processes.opener(who);
-        let renamed = self.namespace.rename_by((from.dir, &from.name), (to.dir, &to.name), how, opener);
+    fn rename_key(&self, who: Caller, EntryRename { from, to, how }: EntryRename) -> Result<()> {
+        let opener = self.opens.processes.opener_for_eviction_order(who);
+        let renamed =
+            self.namespace.rename_for_client((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // A file that must be copied may only seem open, since RELEASE can arrive after close(2) returns. So try again.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }
 
     /// Publishes a value that its writer renames.
-    fn rename_staged(&self, who: Caller, writing: &Arc<PendingWrite>, change: Move) -> Result<()> {
+    fn publish_staged_under_new_name(
+        &self,
+        who: Caller,
+        writing: &Arc<PendingWrite>,
+        change: EntryRename,
+    ) -> Result<()> {
         // Check the fence first, so that a refusal leaves everything unchanged.
         drop(writing.tenant_epoch.fence.commit(writing.tenant_epoch.epoch)?);
         if change.how == RenameHow::Exchange {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }
-        self.retarget(writing, change.to)?;
-        writing.staged.lock().note_renamed(self.opens.processes.opener(who));
+        self.set_name_of_staged_write(writing, change.to)?;
+        writing.staged.lock().note_renamed(self.opens.processes.opener_for_eviction_order(who));
         // The kernel moves the entry itself, so the stale entry that `publish` returns is ignored.
         match self.publisher.publish(writing, true) {
             Ok(_) => {}
             Err(e) if !writing.is_staged() => return Err(e),
             // The request runs again, and must find the value under its old name.
             Err(e) => {
-                self.retarget(writing, change.from)?;
+                self.set_name_of_staged_write(writing, change.from)?;
                 if self.records.child(change.to.dir, &change.to.name) != Some(writing.node) {
                     return Err(e);
                 }
@@ -213,41 +230,41 @@ impl DirectoryEditor {
             self.rename_key(who, change)?;
         }
         // No key was renamed, so the store has not moved the name's other writers.
-        for other in self.writes.at(change.from.dir, &*change.from.name) {
-            self.writer.retarget(&other.staged.lock(), change.to.dir, &change.to.name)?;
+        for other in self.writes.staged_under_name(change.from.dir, &*change.from.name) {
+            self.writer.move_staged_to_entry(&other.staged.lock(), change.to.dir, &change.to.name)?;
         }
-        self.note_moved_writes(change);
-        self.note_moved_puts(change);
+        self.update_pending_writes_after_rename(change);
+        self.update_unfinished_puts_after_rename(change);
         Ok(())
     }
 
-    fn note_moved_puts(&self, Move { from, to, how }: Move) {
+    fn update_unfinished_puts_after_rename(&self, EntryRename { from, to, how }: EntryRename) {
         if how == RenameHow::Exchange {
-            self.publisher.note_put_moved(from)
+            self.publisher.note_put_given_name(from)
         } else {
-            self.publisher.note_put_ended(from)
+            self.publisher.note_put_renamed_or_unlinked(from)
         }
-        self.publisher.note_put_moved(to);
+        self.publisher.note_put_given_name(to);
     }
 
-    fn retarget(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
-        self.writer.retarget(&writing.staged.lock(), to.dir, &to.name)?;
-        writing.step(Event::Renamed(to.clone()));
+    fn set_name_of_staged_write(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {
+        self.writer.move_staged_to_entry(&writing.staged.lock(), to.dir, &to.name)?;
+        writing.apply_event(WriteEvent::Renamed(to.clone()));
         Ok(())
     }
 
     /// Notes that the writes for a renamed key have followed it, and discards those for the key that it has replaced.
-    fn note_moved_writes(&self, Move { from, to, how }: Move) {
-        let moved = self.writes.at(from.dir, &*from.name);
-        for writing in self.writes.at(to.dir, &*to.name) {
+    fn update_pending_writes_after_rename(&self, EntryRename { from, to, how }: EntryRename) {
+        let moved = self.writes.staged_under_name(from.dir, &*from.name);
+        for writing in self.writes.staged_under_name(to.dir, &*to.name) {
             if how == RenameHow::Exchange {
-                writing.step(Event::Renamed(from.clone()));
+                writing.apply_event(WriteEvent::Renamed(from.clone()));
             } else {
                 self.publisher.discard(&writing);
             }
         }
         for writing in moved {
-            writing.step(Event::Renamed(to.clone()));
+            writing.apply_event(WriteEvent::Renamed(to.clone()));
         }
     }
 }

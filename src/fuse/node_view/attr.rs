@@ -10,47 +10,49 @@ use super::NodeView;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
-use crate::fuse::kernel_cache::longest_ttl;
+use crate::fuse::kernel_cache::ttl_if_kernel_can_invalidate;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::reply::{TimedAttr, kind_of, plain};
-use crate::fuse::writes::state::Write;
-use crate::fuse::{CLOCK_TICK, NO_CACHE};
+use crate::fuse::reply::{TimedAttr, fuse_attr_without_overrides, kind_of};
+use crate::fuse::writes::state::WriteState;
+use crate::fuse::{KERNEL_CLOCK_GRANULARITY, ZERO_TTL};
 use crate::key::RecordKind;
-use crate::os::kernel::Feature;
+use crate::os::kernel::FuseKernelFeature;
 use crate::os::{self, Attr};
 use crate::store::{NodeAttr, NodeId};
 
 impl NodeView {
     /// The attributes of a node as the caller sees them, and how long the kernel may cache them.
     pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<TimedAttr> {
-        if let Some(open) = self.opens.node(id) {
-            let Some(own) = self.overwrite_through(who, &open) else { return self.open_attr(&open) };
+        if let Some(open) = self.opens.open_inode_of(id) {
+            let Some(own) = self.callers_overwrite_on_old_inode(who, &open) else {
+                return self.attr_of_open_inode(&open);
+            };
             if !own.state(|write| write.is_read_write) && self.content_attr(&open)?.size_bytes > 0 {
-                // The kernel must not cache the overwrite's length, since readers need the old value's. See `open_attr`.
-                self.cache.forget_attributes(id);
+                // The kernel must not cache the overwrite's length, since readers need the old value's. See `attr_of_open_inode`.
+                self.cache.invalidate_attributes(id);
             }
-            return self.written_attr(id, &own);
+            return self.attr_of_pending_write(id, &own);
         }
         // The end of a removal may bring directories back. Check this first, since the fence may open at any moment.
         let may_change = self.cache.is_being_removed(id);
         if let Some(attr) = self.tree.attr(id)? {
-            let ttl = if may_change { NO_CACHE } else { self.cache_ttl(id) };
+            let ttl = if may_change { ZERO_TTL } else { self.cache_ttl(id) };
             return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl });
         }
-        let lost = match (self.opens.node(id), self.retries.found(who, id)) {
+        let lost = match (self.opens.open_inode_of(id), self.retries.valid_value_kept_open(who, id)) {
             // A removed directory may be a process's working directory. No lookup would follow an ESTALE for it.
             _ if self.records.is_directory(id) => {
                 return Err(Error::new(Kind::NotFound, "no such directory any more"));
             }
             // The inode was opened just before it lost its key. Another value's length would cut or pad its page cache.
-            (Some(open), _) => return self.open_attr(&open),
+            (Some(open), _) => return self.attr_of_open_inode(&open),
             (None, Some(kept_open)) => {
                 NodeAttr { kind: kept_open.kind, attr: os::stat(&*kept_open.file)?, links: 1 }
             }
             (None, None) => {
-                let successor = self.tree.successor(id).ok_or_else(Error::lost_key)?;
-                self.tree.attr(successor)?.ok_or_else(Error::raced)?
+                let successor = self.tree.replacing_node_of_same_kind(id).ok_or_else(Error::stale_inode)?;
+                self.tree.attr(successor)?.ok_or_else(Error::lost_race)?
             }
         };
         Ok(TimedAttr::uncached(self.file_attr(id, &lost)))
@@ -58,9 +60,9 @@ impl NodeView {
 
     /// The new value that the caller writes through the old value's inode, until its last close. While the inode still has
     /// its key, only a staged value counts.
-    fn overwrite_through(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
-        self.writes.overwrites(open.node, Write::shares_inode).into_iter().rfind(|writing| {
-            let process = self.opens.processes.of(who);
+    fn callers_overwrite_on_old_inode(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
+        self.writes.overwrites_of(open.node, WriteState::uses_old_values_inode).into_iter().rfind(|writing| {
+            let process = self.opens.processes.verified_process(who);
             let is_named = self.tree.is_named(open.node);
             writing.state(|write| {
                 let is_writer = write.is_opener(process) || process.is_among(&write.heirs);
@@ -71,46 +73,65 @@ impl NodeView {
 
     /// The open overwrite that shares the inode of an empty value. The inode must keep that writer's length in the kernel: a shorter one
     /// would drop the pages that it has changed through a map.
-    fn overwrite_of_empty(&self, id: NodeId, size_bytes: u64) -> Option<Arc<PendingWrite>> {
-        (size_bytes == 0 && self.cache.maps_uncached())
-            .then(|| self.writes.overwrites(id, |w| w.shares_inode() && w.is_open()).pop())?
+    fn overwrite_sharing_empty_inode(&self, id: NodeId, size_bytes: u64) -> Option<Arc<PendingWrite>> {
+        (size_bytes == 0 && self.cache.supports_direct_io_mmap())
+            .then(|| self.writes.overwrites_of(id, |w| w.uses_old_values_inode() && w.is_open()).pop())?
     }
 
     /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller. They keep the length
     /// that the inode's readers or an overwriter's map depend on.
-    pub(crate) fn attr_with_length_in_use(&self, id: NodeId, attr: FileAttr, is_resized: bool) -> FileAttr {
-        let read =
-            self.opens.node(id).filter(|open| open.is_read()).and_then(|open| self.content_attr(&open).ok());
+    pub(crate) fn attr_keeping_length_of_open_inode(
+        &self,
+        id: NodeId,
+        attr: FileAttr,
+        is_resized: bool,
+    ) -> FileAttr {
+        let read = self
+            .opens
+            .open_inode_of(id)
+            .filter(|open| open.has_readers())
+            .and_then(|open| self.content_attr(&open).ok());
         let written = || {
-            os::stat(&**self.overwrite_of_empty(id, attr.size).filter(|_| !is_resized)?.file.awaited()).ok()
+            os::stat(
+                &**self
+                    .overwrite_sharing_empty_inode(id, attr.size)
+                    .filter(|_| !is_resized)?
+                    .file
+                    .file_after_write_blocking(),
+            )
+            .ok()
         };
         let kept = read.filter(|read| read.size_bytes > 0).or_else(written);
         FileAttr { size: kept.map_or(attr.size, |kept| kept.size_bytes), ..attr }
     }
 
     /// The attributes of a written file, as those of the inode `id`.
-    pub(crate) fn written_attr(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
-        writing.file.settled()?;
-        self.written_length(id, writing)
+    pub(crate) fn attr_of_pending_write(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
+        writing.file.file_after_write_unless_on_event_loop()?;
+        self.attr_of_write_without_waiting(id, writing)
     }
 
-    /// Like [`Self::written_attr`], for a caller that needs only the length, and so waits for no write.
-    pub(crate) fn written_length(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
+    /// Like [`Self::attr_of_pending_write`], for a caller that needs only the length, and so waits for no write.
+    pub(crate) fn attr_of_write_without_waiting(
+        &self,
+        id: NodeId,
+        writing: &PendingWrite,
+    ) -> Result<TimedAttr> {
         let attr =
             self.value_attr(id, writing.file.attr_without_waiting()?, self.tree.is_named(writing.node));
         Ok(TimedAttr::uncached(attr))
     }
 
     /// Attributes of an open inode, from its file.
-    pub(crate) fn open_attr(&self, open: &OpenInode) -> Result<TimedAttr> {
+    pub(crate) fn attr_of_open_inode(&self, open: &OpenInode) -> Result<TimedAttr> {
         let attr = self.content_attr(open)?;
-        if self.overwrite_of_empty(open.node, attr.size_bytes).is_some() {
+        if self.overwrite_sharing_empty_inode(open.node, attr.size_bytes).is_some() {
             // After this invalidation the kernel still passes the answer to the caller, but does not apply it to the inode.
-            self.cache.forget_attributes(open.node);
+            self.cache.invalidate_attributes(open.node);
         }
         let is_overwritten =
-            !self.writes.overwrites(open.node, |w| w.is_staged() || w.shares_inode()).is_empty();
-        let ttl = if open.is_written() || is_overwritten { NO_CACHE } else { self.cache_ttl(open.node) };
+            !self.writes.overwrites_of(open.node, |w| w.is_staged() || w.uses_old_values_inode()).is_empty();
+        let ttl = if open.has_writers() || is_overwritten { ZERO_TTL } else { self.cache_ttl(open.node) };
         Ok(TimedAttr { attr: self.value_attr(open.node, attr, self.tree.is_named(open.node)), ttl })
     }
 
@@ -119,22 +140,27 @@ impl NodeView {
     }
 
     /// Whether a directory was listed while a key is being created in it.
-    pub(crate) fn is_listed_early(&self, dir: NodeId) -> bool {
-        self.cache.is_listed_early(dir, || !self.writes.creating(dir, None).is_empty())
+    pub(crate) fn is_listed_during_create(&self, dir: NodeId) -> bool {
+        self.cache.is_listed_during_create(dir, || !self.writes.creating_new_key(dir, None).is_empty())
     }
 
     /// How long the kernel may cache a node, which is never past the node's expiry.
     fn cache_ttl(&self, id: NodeId) -> Duration {
-        if self.is_stand_in || self.is_listed_early(id) || self.locked.expects_retry_in(&self.inodes, id) {
-            return NO_CACHE;
+        if self.is_stand_in
+            || self.is_listed_during_create(id)
+            || self.locked.expects_retry_in(&self.inodes, id)
+        {
+            return ZERO_TTL;
         }
-        let longest = longest_ttl(Feature::Invalidation);
-        self.lifetimes.time_left(id).map_or(longest, |left| left.saturating_sub(CLOCK_TICK).min(longest))
+        let longest = ttl_if_kernel_can_invalidate(FuseKernelFeature::Invalidation);
+        self.lifetimes
+            .time_until_expiry(id)
+            .map_or(longest, |left| left.saturating_sub(KERNEL_CLOCK_GRANULARITY).min(longest))
     }
 
     pub(crate) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {
         let kind = kind_of(node.kind);
-        let mut attr = plain(self.inodes.number(id), kind, &node.attr);
+        let mut attr = fuse_attr_without_overrides(self.inodes.number(id), kind, &node.attr);
         attr.nlink = node.links;
         let s = &self.settings;
         attr.uid = s.uid.unwrap_or(attr.uid);
@@ -150,9 +176,9 @@ impl NodeView {
 
     /// The attributes of the value in an open inode's file, with the length of its span if it has one.
     pub(crate) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
-        let file = open.file.settled()?;
+        let file = open.file.file_after_write_unless_on_event_loop()?;
         let Some(span) = open.span else { return os::stat(&**file) };
-        match self.moved_record(open)? {
+        match self.record_copied_from_attached_value(open)? {
             Some(moved) => os::stat(&**moved),
             None => {
                 let attr = os::stat(&**file)?;
@@ -164,7 +190,10 @@ impl NodeView {
     }
 
     /// The record that an attached value was copied into since its open. Readers switch to it, so they see edits in place.
-    pub(crate) fn moved_record<'a>(&self, open: &'a OpenInode) -> Result<Option<&'a Arc<File>>> {
+    pub(crate) fn record_copied_from_attached_value<'a>(
+        &self,
+        open: &'a OpenInode,
+    ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
             && !self.records.is_attached(open.node)
             && self.tree.is_named(open.node)
@@ -177,21 +206,21 @@ impl NodeView {
 
     /// Invalidates the inode of a value that was changed through the inode that it has replaced.
     pub(crate) fn invalidate_new_inode(&self, writing: &PendingWrite) {
-        self.cache.forget_attributes(writing.node);
+        self.cache.invalidate_attributes(writing.node);
         // Do not wait for this invalidation: the kernel holds the writer's inode lock, which an earlier one may need.
         let ino = self.inodes.number(writing.node);
-        self.cache.invalidate(Invalidation::Inode { ino });
+        self.cache.queue_awaited_invalidation(Invalidation::Inode { ino });
     }
 
-    pub(crate) fn staged_entry(&self, writing: &PendingWrite) -> Result<TimedAttr> {
-        self.lookups.with_lookup(writing.node, || self.written_attr(writing.node, writing))
+    pub(crate) fn count_lookup_and_get_staged_attr(&self, writing: &PendingWrite) -> Result<TimedAttr> {
+        self.lookups.with_raised_count(writing.node, || self.attr_of_pending_write(writing.node, writing))
     }
 
     /// The attributes of a node for an entry reply, which counts as a lookup of the node.
-    pub(crate) fn entry_of(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
-        let found = self.lookups.with_lookup(id, || self.attr_of(id, who))?;
+    pub(crate) fn count_lookup_and_get_attr(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
+        let found = self.lookups.with_raised_count(id, || self.attr_of(id, who))?;
         if found.attr.kind == FileType::Directory {
-            self.inodes.note_directory(id);
+            self.inodes.journal_directory_for_kernel(id);
         }
         Ok(found)
     }

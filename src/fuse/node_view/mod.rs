@@ -9,36 +9,36 @@ pub(super) mod subject;
 use std::sync::Arc;
 
 use crate::config::{MountSettings, StoreSettings};
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
-use crate::fuse::locked_dirs::LockedDirs;
+use crate::fuse::locked_dirs::DirectoryLockRetryTracker;
 use crate::fuse::lookup_counts::LookupCounter;
-use crate::fuse::open_files::pending_write::Writes;
-use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
+use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::store::attributes::AttributeWriter;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::reporting::Reporter;
+use crate::store::reporting::StatusReporter;
 use crate::store::tree::KeyTree;
 
 /// Combines what the store, the open files and the staged writes know about a node.
 pub(super) struct NodeView {
     is_stand_in: bool,
     lookups: Arc<LookupCounter>,
-    locked: Arc<LockedDirs>,
-    retries: Arc<Retries>,
-    writes: Arc<Writes>,
+    locked: Arc<DirectoryLockRetryTracker>,
+    retries: Arc<EstaleRetryTable>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     settings: Arc<MountSettings>,
-    reporter: Arc<Reporter>,
+    reporter: Arc<StatusReporter>,
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     records: Arc<Records>,
     store_settings: Arc<StoreSettings>,
 }
@@ -49,12 +49,12 @@ impl NodeView {
     pub(super) fn new(
         store: &crate::store::Store,
         settings: &Arc<MountSettings>,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
-        retries: &Arc<Retries>,
-        locked: &Arc<LockedDirs>,
+        writes: &Arc<PendingWriteTable>,
+        retries: &Arc<EstaleRetryTable>,
+        locked: &Arc<DirectoryLockRetryTracker>,
         lookups: &Arc<LookupCounter>,
     ) -> Arc<Self> {
         Arc::new(NodeView {

@@ -18,9 +18,9 @@ impl NodeView {
     /// Serves STATFS with the quota's figures. The disk limits only the available space. The name limit is that of `ino`.
     pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
         const BLOCK: u64 = 4096;
-        let node = self.inodes.node(ino).unwrap_or(self.inodes.top());
+        let node = self.inodes.node(ino).unwrap_or(self.inodes.mount_root_node());
         let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
-            self.reporter.space_report(node, self.settings.tenant.is_some());
+            self.reporter.statfs_figures(node, self.settings.tenant.is_some());
         let blocks = quota_bytes / BLOCK;
         let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
         let most_keys = self.store_settings.quota.max_keys.unwrap_or_else(|| (keys + free).max(1));

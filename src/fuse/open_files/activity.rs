@@ -5,30 +5,30 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// How long a tenant counts as active after it has opened, read or written a file.
-const ACTIVE_FOR: Duration = Duration::from_secs(2);
+const TENANT_ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]
-struct TenantUse {
+struct TenantLastUse {
     tenant: u32,
     at: Instant,
 }
 
 /// The latest use of any file, and the latest use by a different tenant than that one.
 #[derive(Default)]
-pub(in crate::fuse) struct Activity(Mutex<[Option<TenantUse>; 2]>);
+pub(in crate::fuse) struct RecentTenantActivity(Mutex<[Option<TenantLastUse>; 2]>);
 
-impl Activity {
+impl RecentTenantActivity {
     pub(in crate::fuse) fn note(&self, tenant: u32, now: Instant) {
         let [latest, other] = &mut *self.0.lock();
-        let before = latest.replace(TenantUse { tenant, at: now });
+        let before = latest.replace(TenantLastUse { tenant, at: now });
         if before.is_some_and(|before| before.tenant != tenant) {
             *other = before;
         }
     }
 
     /// Whether another tenant is active.
-    pub(crate) fn has_neighbour(&self, tenant: u32, now: Instant) -> bool {
-        self.0.lock().iter().flatten().any(|it| it.tenant != tenant && now < it.at + ACTIVE_FOR)
+    pub(crate) fn is_other_tenant_active(&self, tenant: u32, now: Instant) -> bool {
+        self.0.lock().iter().flatten().any(|it| it.tenant != tenant && now < it.at + TENANT_ACTIVE_PERIOD)
     }
 }
 
@@ -38,14 +38,17 @@ mod tests {
 
     #[test]
     fn a_neighbour_counts_for_a_while_however_busy_the_tenant_is() {
-        let activity = Activity::default();
+        let activity = RecentTenantActivity::default();
         let begun = Instant::now();
         activity.note(1, begun);
-        assert_eq!([1, 2].map(|tenant| activity.has_neighbour(tenant, begun)), [false, true]);
+        assert_eq!([1, 2].map(|tenant| activity.is_other_tenant_active(tenant, begun)), [false, true]);
         for _ in 0..3 {
-            activity.note(2, begun + ACTIVE_FOR / 2);
+            activity.note(2, begun + TENANT_ACTIVE_PERIOD / 2);
         }
-        assert!(activity.has_neighbour(2, begun + ACTIVE_FOR / 2));
-        assert_eq!([1, 2].map(|tenant| activity.has_neighbour(tenant, begun + ACTIVE_FOR)), [true, false]);
+        assert!(activity.is_other_tenant_active(2, begun + TENANT_ACTIVE_PERIOD / 2));
+        assert_eq!(
+            [1, 2].map(|tenant| activity.is_other_tenant_active(tenant, begun + TENANT_ACTIVE_PERIOD)),
+            [true, false]
+        );
     }
 }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 /// An open file's place in the batch of its thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BatchMember {
+pub(crate) struct ReadAheadBatchMember {
     pub(super) tenant: u32,
     pub(super) thread: u32,
     /// The handle's number, which rises with each open.
@@ -20,22 +20,25 @@ pub(crate) struct BatchMember {
 
 /// The open O_DIRECT files that await their first read. A file leaves when it is read, read ahead or closed.
 #[derive(Default)]
-pub(crate) struct UnreadFiles(Mutex<BTreeSet<BatchMember>>);
+pub(crate) struct UnreadDirectIoFiles(Mutex<BTreeSet<ReadAheadBatchMember>>);
 
-tables!(UnreadFiles { 0 });
+tables!(UnreadDirectIoFiles { 0 });
 
-impl UnreadFiles {
-    pub(crate) fn add(&self, member: BatchMember) {
+impl UnreadDirectIoFiles {
+    pub(crate) fn add(&self, member: ReadAheadBatchMember) {
         self.0.lock().insert(member);
     }
 
-    pub(crate) fn remove(&self, member: BatchMember) {
+    pub(crate) fn remove(&self, member: ReadAheadBatchMember) {
         self.0.lock().remove(&member);
     }
 
     /// The first unread file that the same thread has opened after `member`.
-    pub(crate) fn next_after(&self, member: BatchMember) -> Option<BatchMember> {
-        let last = BatchMember { handle: u64::MAX, ..member };
+    pub(crate) fn next_opened_by_same_thread(
+        &self,
+        member: ReadAheadBatchMember,
+    ) -> Option<ReadAheadBatchMember> {
+        let last = ReadAheadBatchMember { handle: u64::MAX, ..member };
         self.0.lock().range((Bound::Excluded(member), Bound::Included(last))).next().copied()
     }
 }

@@ -16,11 +16,11 @@ use rustix::param::page_size;
 use crate::sync::Mutex;
 
 /// How much memory the copies may take. The most recently used pages are tracked.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_PAGE_COPY_BYTES: usize = 64 << 20;
 
 /// Where the data of a WRITE comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum WriteDataOrigin {
     /// A write(2) that bypasses the page cache.
     Uncached,
     /// A write(2) that has changed the cached pages too.
@@ -33,14 +33,14 @@ pub(crate) enum Source {
 pub(super) type TrackedInodeId = Option<u64>;
 
 #[derive(PartialEq, Eq, Hash)]
-struct Page {
+struct InodePageId {
     inode: u64,
     number: u64,
 }
 
 /// Pages that the kernel may have cached while their file was written, with a copy of each that an uncached write has changed since.
 pub(crate) struct MappedPages {
-    pages: Mutex<LruCache<Page, Option<Vec<u8>>>>,
+    pages: Mutex<LruCache<InodePageId, Option<Vec<u8>>>>,
     inodes: AtomicU64,
 }
 
@@ -50,25 +50,25 @@ impl Default for MappedPages {
     fn default() -> Self {
         // `LruCache::new` would allocate all of its table now.
         let mut pages = LruCache::unbounded();
-        pages.resize(NonZeroUsize::new(MOST_BYTES / page_size()).unwrap_or(NonZeroUsize::MIN));
+        pages.resize(NonZeroUsize::new(MAX_PAGE_COPY_BYTES / page_size()).unwrap_or(NonZeroUsize::MIN));
         MappedPages { pages: Mutex::new(pages), inodes: AtomicU64::new(0) }
     }
 }
 
-fn pages(inode: u64, offset: u64, length: usize) -> impl Iterator<Item = Page> {
+fn pages_in_range(inode: u64, offset: u64, length: usize) -> impl Iterator<Item = InodePageId> {
     let end = offset.saturating_add(length as u64).div_ceil(page_size() as u64);
-    (offset / page_size() as u64..end).map(move |number| Page { inode, number })
+    (offset / page_size() as u64..end).map(move |number| InodePageId { inode, number })
 }
 
 /// A page of a file, with zeros past its end.
-fn read_page(file: &File, page: &Page) -> std::io::Result<Vec<u8>> {
+fn read_page(file: &File, page: &InodePageId) -> std::io::Result<Vec<u8>> {
     let mut bytes = vec![0; page_size()];
     file.read_at(&mut bytes, page.number * page_size() as u64).map(|_| bytes)
 }
 
 impl MappedPages {
-    /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::merge`].
-    pub(crate) fn note_fill(
+    /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::record_write_and_merge_bytes`].
+    pub(crate) fn note_cache_filling_read(
         &self,
         tracked: &mut TrackedInodeId,
         offset: u64,
@@ -79,27 +79,27 @@ impl MappedPages {
         let mut known = self.pages.lock();
         let mut copies = data.map(|data| data.chunks(page_size()));
         let padded = |bytes: &[u8]| [bytes, &vec![0; page_size() - bytes.len()]].concat();
-        for page in pages(inode, offset, length) {
+        for page in pages_in_range(inode, offset, length) {
             known.put(page, copies.as_mut().map(|copies| padded(copies.next().unwrap_or_default())));
         }
     }
 
     /// Records a WRITE that is about to happen, and returns the bytes to write for it.
-    pub(crate) fn merge<'a>(
+    pub(crate) fn record_write_and_merge_bytes<'a>(
         &self,
         tracked: TrackedInodeId,
         file: &File,
-        source: Source,
+        source: WriteDataOrigin,
         offset: u64,
         data: &'a [u8],
     ) -> std::io::Result<Cow<'a, [u8]>> {
         let mut merged = Cow::Borrowed(data);
-        for page in tracked.into_iter().flat_map(|inode| pages(inode, offset, data.len())) {
+        for page in tracked.into_iter().flat_map(|inode| pages_in_range(inode, offset, data.len())) {
             let Some(copy) = self.pages.lock().pop(&page) else { continue };
             let copy = match (source, copy) {
-                (Source::Uncached, None) => Some(read_page(file, &page)?),
-                (Source::Uncached, copy) => copy,
-                (Source::WriteBack, Some(mut copy)) => {
+                (WriteDataOrigin::Uncached, None) => Some(read_page(file, &page)?),
+                (WriteDataOrigin::Uncached, copy) => copy,
+                (WriteDataOrigin::WriteBack, Some(mut copy)) => {
                     // A write-back starts at a page boundary.
                     let start = (page.number * page_size() as u64).saturating_sub(offset) as usize;
                     let bytes =
@@ -111,7 +111,7 @@ impl MappedPages {
                     }
                     Some(copy)
                 }
-                (Source::WriteBack | Source::Cached, _) => None,
+                (WriteDataOrigin::WriteBack | WriteDataOrigin::Cached, _) => None,
             };
             self.pages.lock().put(page, copy);
         }
@@ -121,7 +121,7 @@ impl MappedPages {
 
 #[cfg(test)]
 mod tests {
-    use super::Source::{Cached, Uncached, WriteBack};
+    use super::WriteDataOrigin::{Cached, Uncached, WriteBack};
     use super::*;
 
     /// The second page of a file holds `aaaa` and is cached. A step without a source reads it into the cache again.
@@ -149,17 +149,25 @@ mod tests {
             file.write_all_at(b"aaaa", page_size() as u64).unwrap();
             for (source, data) in [fill].into_iter().chain(steps) {
                 let Some(source) = source else {
-                    pages.note_fill(&mut tracked, 0, 2 * page_size(), None);
+                    pages.note_cache_filling_read(&mut tracked, 0, 2 * page_size(), None);
                     continue;
                 };
                 file.write_all_at(
-                    &pages.merge(tracked, &file, source, page_size() as u64, data.as_bytes()).unwrap(),
+                    &pages
+                        .record_write_and_merge_bytes(
+                            tracked,
+                            &file,
+                            source,
+                            page_size() as u64,
+                            data.as_bytes(),
+                        )
+                        .unwrap(),
                     page_size() as u64,
                 )
                 .unwrap();
             }
             assert_eq!(
-                &read_page(&file, &Page { inode: 0, number: 1 }).unwrap()[..4],
+                &read_page(&file, &InodePageId { inode: 0, number: 1 }).unwrap()[..4],
                 stored.as_bytes(),
                 "{case}"
             );

@@ -6,7 +6,7 @@ use std::time::Duration;
 use fuser::{FileAttr, FileHandle, FopenFlags};
 
 use super::table::Handle;
-use crate::fuse::writes::state::Event;
+use crate::fuse::writes::state::WriteEvent;
 use crate::store::NodeId;
 
 pub(crate) struct OpenedFile {
@@ -25,8 +25,8 @@ impl OpenedFile {
     }
 
     /// Marks an overwrite on its own inode as known to the kernel.
-    pub(crate) fn claim(self) -> OpenedFile {
-        self.handle.writing.as_ref().map(|writing| writing.step(Event::Claimed));
+    pub(crate) fn mark_overwrite_known_to_kernel(self) -> OpenedFile {
+        self.handle.writing.as_ref().map(|writing| writing.apply_event(WriteEvent::Claimed));
         self
     }
 }

@@ -12,20 +12,20 @@ use parking_lot::Mutex;
 use crate::os::Timespec;
 use crate::os::direct::AlignedBuffer;
 use crate::store::NodeId;
-use crate::workers::shares::may_take;
+use crate::workers::shares::may_tenant_take_slot;
 
 /// The length of a part, which is that of the kernel's longest READ.
-pub(crate) const PART_BYTES: u64 = 1 << 20;
+pub(crate) const READ_AHEAD_PART_BYTES: u64 = 1 << 20;
 /// The most parts that one reader has at a time.
-pub(crate) const MOST_AHEAD: usize = 8;
+pub(crate) const MAX_PARTS_PER_READER: usize = 8;
 /// A tenant's limit on read-ahead while another tenant is active. More would delay that tenant at the CPU and the drive.
-const BESIDE_NEIGHBOUR_BYTES: u64 = 8 * PART_BYTES;
+const READ_AHEAD_BYTES_UNDER_CONTENTION: u64 = 8 * READ_AHEAD_PART_BYTES;
 /// How long a part is kept after its reader's last request.
-pub(super) const KEPT_FOR: Duration = Duration::from_secs(1);
+pub(super) const IDLE_PART_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The sequence of READ requests that a part serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stream {
+pub(crate) enum ReadStreamId {
     /// The requests of the O_DIRECT handle with this number.
     Direct(u64),
     /// The requests that fill an inode's page cache, which can come through any of its handles.
@@ -34,8 +34,8 @@ pub(crate) enum Stream {
 
 /// A stream, with the size and times of its value. Parts that were read before these changed match no request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Reader {
-    pub(crate) stream: Stream,
+pub(crate) struct VersionedReadStream {
+    pub(crate) stream: ReadStreamId,
     pub(crate) tenant: u32,
     pub(crate) size_bytes: u64,
     pub(crate) ctime: Timespec,
@@ -45,22 +45,22 @@ pub(crate) struct Reader {
 
 /// The limits on the parts that a tenant may have.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Allowance {
+pub(crate) struct TenantReadAheadLimits {
     /// The tenant gets its share of this many parts.
     pub(crate) depth: usize,
     pub(crate) has_neighbour: bool,
 }
 
-pub(crate) struct Part {
+pub(crate) struct ReadAheadPart {
     /// Where the part is in its value.
     pub(crate) range: Range<u64>,
     /// Holds `None` if the read has failed.
     pub(crate) data: OnceLock<Option<AlignedBuffer>>,
 }
 
-struct PartEntry {
-    reader: Reader,
-    part: Arc<Part>,
+struct ReadAheadPartEntry {
+    reader: VersionedReadStream,
+    part: Arc<ReadAheadPart>,
     last_request: Instant,
     /// The reader has come to the part's end, or has closed the file.
     is_spent: bool,
@@ -68,22 +68,22 @@ struct PartEntry {
 
 /// The parts that one READ request needs, and those that it causes to be read ahead.
 #[derive(Default)]
-pub(crate) struct ClaimedParts {
+pub(crate) struct ClaimedReadAheadParts {
     /// The parts that have the request's bytes, or none if there is no room for them.
-    pub(crate) needed: Vec<Arc<Part>>,
+    pub(crate) needed: Vec<Arc<ReadAheadPart>>,
     /// New parts that follow the needed ones, and that other threads are to read.
-    pub(crate) ahead: Vec<Arc<Part>>,
+    pub(crate) ahead: Vec<Arc<ReadAheadPart>>,
 }
 
 #[derive(Default)]
-pub(crate) struct Parts(Mutex<PartTable>);
+pub(crate) struct ReadAheadParts(Mutex<ReadAheadPartTable>);
 
-tables!(Parts { 0 });
+tables!(ReadAheadParts { 0 });
 
 #[derive(Default)]
-struct PartTable(Vec<PartEntry>);
+struct ReadAheadPartTable(Vec<ReadAheadPartEntry>);
 
-tables!(PartTable { 0 });
+tables!(ReadAheadPartTable { 0 });
 
 /// The bytes that two ranges have in common.
 pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
@@ -91,37 +91,37 @@ pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
     start..a.end.min(b.end).max(start)
 }
 
-impl Parts {
+impl ReadAheadParts {
     /// Finds the parts for a request, which must lie within the value. It adds parts within the allowance.
-    pub(crate) fn claim(
+    pub(crate) fn find_or_add_for_request(
         &self,
-        reader: Reader,
+        reader: VersionedReadStream,
         request: &Range<u64>,
-        allowed: Allowance,
+        allowed: TenantReadAheadLimits,
         now: Instant,
-    ) -> ClaimedParts {
+    ) -> ClaimedReadAheadParts {
         let mut table = self.0.lock();
         for entry in table.0.iter_mut().filter(|entry| entry.reader == reader) {
             entry.last_request = now;
             // Drop parts far behind the request. No READ may come for their ends, if the mount's page cache had those.
-            entry.is_spent |= request.start > entry.part.range.end + 2 * PART_BYTES;
+            entry.is_spent |= request.start > entry.part.range.end + 2 * READ_AHEAD_PART_BYTES;
         }
-        table.drop_unwanted(now);
-        let mut claim = ClaimedParts::default();
+        table.drop_spent_and_expired(now);
+        let mut claim = ClaimedReadAheadParts::default();
         let mut next = request.start;
         while next < request.end {
             // The limit beside a neighbour does not apply to the request's own bytes, which must be read in any case.
-            let own = Allowance { has_neighbour: false, ..allowed };
+            let own = TenantReadAheadLimits { has_neighbour: false, ..allowed };
             let found = table.find(reader, next).or_else(|| table.add(reader, next, own, now));
-            let Some(at) = found else { return ClaimedParts::default() };
+            let Some(at) = found else { return ClaimedReadAheadParts::default() };
             let entry = &mut table.0[at];
             next = entry.part.range.end;
             entry.is_spent |= request.end >= next;
             claim.needed.push(Arc::clone(&entry.part));
         }
         // The window grows with what the reader has asked for.
-        let end = reader.size_bytes.min(request.end.saturating_mul(MOST_AHEAD as u64));
-        for start in (next..end).step_by(PART_BYTES as usize).take(MOST_AHEAD - 1) {
+        let end = reader.size_bytes.min(request.end.saturating_mul(MAX_PARTS_PER_READER as u64));
+        for start in (next..end).step_by(READ_AHEAD_PART_BYTES as usize).take(MAX_PARTS_PER_READER - 1) {
             if table.find(reader, start).is_none() {
                 let Some(at) = table.add(reader, start, allowed, now) else {
                     break;
@@ -133,16 +133,16 @@ impl Parts {
     }
 
     /// Adds the parts of a whole value that has had no request yet. Returns `None` unless the allowance has room for all.
-    pub(crate) fn claim_whole(
+    pub(crate) fn add_all_of_value(
         &self,
-        reader: Reader,
-        allowed: Allowance,
+        reader: VersionedReadStream,
+        allowed: TenantReadAheadLimits,
         now: Instant,
-    ) -> Option<Vec<Arc<Part>>> {
+    ) -> Option<Vec<Arc<ReadAheadPart>>> {
         let mut table = self.0.lock();
-        table.drop_unwanted(now);
+        table.drop_spent_and_expired(now);
         let first = table.0.len();
-        for start in (0..reader.size_bytes).step_by(PART_BYTES as usize) {
+        for start in (0..reader.size_bytes).step_by(READ_AHEAD_PART_BYTES as usize) {
             if table.find(reader, start).is_none() && table.add(reader, start, allowed, now).is_none() {
                 table.0.truncate(first);
                 return None;
@@ -151,44 +151,51 @@ impl Parts {
         Some(table.0[first..].iter().map(|entry| Arc::clone(&entry.part)).collect())
     }
 
-    pub(crate) fn has_any(&self, stream: Stream) -> bool {
+    pub(crate) fn has_any(&self, stream: ReadStreamId) -> bool {
         self.0.lock().0.iter().any(|entry| entry.reader.stream == stream)
     }
 
     /// Gives up the parts of a file that was closed.
-    pub(super) fn release(&self, stream: Stream) {
+    pub(super) fn release(&self, stream: ReadStreamId) {
         let mut table = self.0.lock();
         for entry in table.0.iter_mut().filter(|entry| entry.reader.stream == stream) {
             entry.is_spent = true;
         }
-        table.drop_unwanted(Instant::now());
+        table.drop_spent_and_expired(Instant::now());
     }
 }
 
-impl PartTable {
+impl ReadAheadPartTable {
     /// Drops spent and expired parts. A part stays, and counts against the limits, while a thread or a request uses it.
-    fn drop_unwanted(&mut self, now: Instant) {
-        let is_wanted = |entry: &PartEntry| !entry.is_spent && now < entry.last_request + KEPT_FOR;
+    fn drop_spent_and_expired(&mut self, now: Instant) {
+        let is_wanted =
+            |entry: &ReadAheadPartEntry| !entry.is_spent && now < entry.last_request + IDLE_PART_LIFETIME;
         self.0.retain(|entry| is_wanted(entry) || Arc::strong_count(&entry.part) > 1);
     }
 
-    fn find(&self, reader: Reader, start: u64) -> Option<usize> {
+    fn find(&self, reader: VersionedReadStream, start: u64) -> Option<usize> {
         self.0.iter().position(|entry| entry.reader == reader && entry.part.range.contains(&start))
     }
 
     /// Adds a part, unless the tenant has used up its allowance.
-    fn add(&mut self, reader: Reader, start: u64, allowed: Allowance, now: Instant) -> Option<usize> {
+    fn add(
+        &mut self,
+        reader: VersionedReadStream,
+        start: u64,
+        allowed: TenantReadAheadLimits,
+        now: Instant,
+    ) -> Option<usize> {
         let of_tenant = self.0.iter().filter(|entry| entry.reader.tenant == reader.tenant);
-        if !may_take(allowed.depth, of_tenant.clone().count(), self.0.len()) {
+        if !may_tenant_take_slot(allowed.depth, of_tenant.clone().count(), self.0.len()) {
             return None;
         }
-        let end = reader.size_bytes.min((start / PART_BYTES + 1) * PART_BYTES);
+        let end = reader.size_bytes.min((start / READ_AHEAD_PART_BYTES + 1) * READ_AHEAD_PART_BYTES);
         let bytes: u64 = of_tenant.map(|entry| entry.part.range.end - entry.part.range.start).sum();
-        if allowed.has_neighbour && bytes + (end - start) > BESIDE_NEIGHBOUR_BYTES {
+        if allowed.has_neighbour && bytes + (end - start) > READ_AHEAD_BYTES_UNDER_CONTENTION {
             return None;
         }
-        let part = Arc::new(Part { range: start..end, data: OnceLock::new() });
-        self.0.push(PartEntry { reader, part, last_request: now, is_spent: false });
+        let part = Arc::new(ReadAheadPart { range: start..end, data: OnceLock::new() });
+        self.0.push(ReadAheadPartEntry { reader, part, last_request: now, is_spent: false });
         Some(self.0.len() - 1)
     }
 }
@@ -197,37 +204,37 @@ impl PartTable {
 mod tests {
     use super::*;
 
-    const DEPTH: Allowance = Allowance { depth: 8, has_neighbour: false };
-    const FIRST: Range<u64> = 0..PART_BYTES - 1;
+    const DEPTH: TenantReadAheadLimits = TenantReadAheadLimits { depth: 8, has_neighbour: false };
+    const FIRST: Range<u64> = 0..READ_AHEAD_PART_BYTES - 1;
 
-    fn reader(tenant: u32, handle: u64) -> Reader {
-        Reader {
-            stream: Stream::Direct(handle),
+    fn reader(tenant: u32, handle: u64) -> VersionedReadStream {
+        VersionedReadStream {
+            stream: ReadStreamId::Direct(handle),
             tenant,
-            size_bytes: 20 * PART_BYTES + 5,
+            size_bytes: 20 * READ_AHEAD_PART_BYTES + 5,
             ctime: Timespec::default(),
             mtime: Timespec::default(),
             was_edited: false,
         }
     }
 
-    fn count(claim: ClaimedParts) -> usize {
+    fn count(claim: ClaimedReadAheadParts) -> usize {
         claim.needed.len() + claim.ahead.len()
     }
 
     #[test]
     fn each_part_of_a_value_is_read_ahead_once() {
-        for step in [PART_BYTES, PART_BYTES / 8, PART_BYTES - 512] {
-            let parts = Parts::default();
+        for step in [READ_AHEAD_PART_BYTES, READ_AHEAD_PART_BYTES / 8, READ_AHEAD_PART_BYTES - 512] {
+            let parts = ReadAheadParts::default();
             let reader = reader(1, 1);
             let now = Instant::now();
             let mut ahead = Vec::new();
             for start in (0..reader.size_bytes).step_by(step as usize) {
                 let request = start..reader.size_bytes.min(start + step);
-                let claim = parts.claim(reader, &request, DEPTH, now);
+                let claim = parts.find_or_add_for_request(reader, &request, DEPTH, now);
                 let covered = claim.needed.iter().map(|part| overlap(&part.range, &request).count());
                 assert_eq!(covered.sum::<usize>(), request.count());
-                ahead.extend(claim.ahead.iter().map(|part| part.range.start / PART_BYTES));
+                ahead.extend(claim.ahead.iter().map(|part| part.range.start / READ_AHEAD_PART_BYTES));
             }
             assert_eq!(ahead, Vec::from_iter(1..=20), "{step}");
         }
@@ -235,53 +242,65 @@ mod tests {
 
     #[test]
     fn each_reader_of_a_tenant_has_its_own_parts() {
-        let parts = Parts::default();
-        let allowed = Allowance { depth: 20, ..DEPTH };
-        let claim = |handle| count(parts.claim(reader(1, handle), &FIRST, allowed, Instant::now()));
+        let parts = ReadAheadParts::default();
+        let allowed = TenantReadAheadLimits { depth: 20, ..DEPTH };
+        let claim =
+            |handle| count(parts.find_or_add_for_request(reader(1, handle), &FIRST, allowed, Instant::now()));
         assert_eq!([1, 2, 3, 4].map(claim), [8, 8, 4, 0]);
     }
 
     #[test]
     fn beside_a_neighbour_a_tenant_reads_a_few_bytes_ahead_in_all() {
         let now = Instant::now();
-        let allowed = Allowance { depth: 64, has_neighbour: true };
-        let parts = Parts::default();
-        let claim = |handle| count(parts.claim(reader(1, handle), &FIRST, allowed, now));
+        let allowed = TenantReadAheadLimits { depth: 64, has_neighbour: true };
+        let parts = ReadAheadParts::default();
+        let claim = |handle| count(parts.find_or_add_for_request(reader(1, handle), &FIRST, allowed, now));
         assert_eq!([1, 2, 3].map(claim), [8, 1, 1]);
 
-        let parts = Parts::default();
-        let small = |handle| Reader { size_bytes: PART_BYTES / 4, ..reader(1, handle) };
-        assert_eq!((0..64).map_while(|handle| parts.claim_whole(small(handle), allowed, now)).count(), 32);
+        let parts = ReadAheadParts::default();
+        let small =
+            |handle| VersionedReadStream { size_bytes: READ_AHEAD_PART_BYTES / 4, ..reader(1, handle) };
+        assert_eq!(
+            (0..64).map_while(|handle| parts.add_all_of_value(small(handle), allowed, now)).count(),
+            32
+        );
     }
 
     #[test]
     fn a_value_of_a_batch_gets_all_its_parts_or_none() {
-        let parts = Parts::default();
+        let parts = ReadAheadParts::default();
         let claim = |(handle, mib): (u64, u64)| {
-            let reader = Reader { size_bytes: mib * PART_BYTES, ..reader(1, handle) };
-            parts.claim_whole(reader, DEPTH, Instant::now()).map(|added| added.len())
+            let reader = VersionedReadStream { size_bytes: mib * READ_AHEAD_PART_BYTES, ..reader(1, handle) };
+            parts.add_all_of_value(reader, DEPTH, Instant::now()).map(|added| added.len())
         };
         assert_eq!([(1, 5), (1, 5), (2, 4), (3, 3)].map(claim), [Some(5), Some(0), None, Some(3)]);
     }
 
     #[test]
     fn a_tenant_and_the_mount_have_limited_parts() {
-        let parts = Parts::default();
+        let parts = ReadAheadParts::default();
         let now = Instant::now();
         let taken_by = |tenant| -> usize {
-            (0..100).map(|handle| count(parts.claim(reader(tenant, handle), &FIRST, DEPTH, now))).sum()
+            (0..100)
+                .map(|handle| {
+                    count(parts.find_or_add_for_request(reader(tenant, handle), &FIRST, DEPTH, now))
+                })
+                .sum()
         };
         assert_eq!([1, 2, 3, 4, 5, 6].map(taken_by), [8, 4, 2, 1, 1, 0]);
     }
 
     #[test]
     fn a_reader_that_closes_or_pauses_gives_up_the_parts_that_no_thread_has() {
-        let parts = Parts::default();
+        let parts = ReadAheadParts::default();
         let now = Instant::now();
-        let _being_read = parts.claim(reader(1, 1), &FIRST, DEPTH, now).needed;
-        parts.release(Stream::Direct(1));
-        assert_eq!(count(parts.claim(reader(1, 2), &FIRST, DEPTH, now)), 7);
-        assert_eq!(count(parts.claim(reader(1, 3), &FIRST, DEPTH, now)), 0);
-        assert_eq!(count(parts.claim(reader(1, 4), &FIRST, DEPTH, now + KEPT_FOR)), 7);
+        let _being_read = parts.find_or_add_for_request(reader(1, 1), &FIRST, DEPTH, now).needed;
+        parts.release(ReadStreamId::Direct(1));
+        assert_eq!(count(parts.find_or_add_for_request(reader(1, 2), &FIRST, DEPTH, now)), 7);
+        assert_eq!(count(parts.find_or_add_for_request(reader(1, 3), &FIRST, DEPTH, now)), 0);
+        assert_eq!(
+            count(parts.find_or_add_for_request(reader(1, 4), &FIRST, DEPTH, now + IDLE_PART_LIFETIME)),
+            7
+        );
     }
 }

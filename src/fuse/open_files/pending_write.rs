@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 
 use super::value_file::ValueFile;
 use crate::error::{Error, Result};
-use crate::fuse::caller::{Caller, Processes};
-use crate::fuse::writes::rules::{self, OpenFacts, OpenRule, Relation, Visibility};
+use crate::fuse::caller::{Caller, CallerProcessCache};
+use crate::fuse::writes::rules::{
+    self, OpenFacts, RelationToWriter, StagedFileVisibility, StagedOpenPredicate,
+};
 use crate::fuse::writes::state::{
-    Action, ContentSample, Event, Intent, LastClose, Release, Truncation, Write,
+    FirstOpenIntent, LastCloseProgress, ReleaseFacts, SizeAndMtimeSample, TruncationTarget, WriteAction,
+    WriteEvent, WriteState,
 };
 use crate::fuse::writes::table::WriteTable;
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::os::process::{self, ExitWatch, Process};
 use crate::os::{self, Attr, Timespec, calling_thread};
 use crate::store::epoch::home::TenantEpoch;
@@ -21,14 +24,14 @@ use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;
 
 /// How long a process may wait for a processor between its FLUSH and the RELEASE.
-const CLOSE_TAKES: Duration = Duration::from_millis(100);
+const FLUSH_TO_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(crate) type Writes = WriteTable<PendingWrite>;
+pub(crate) type PendingWriteTable = WriteTable<PendingWrite>;
 
 /// A value being written, shared by every handle that writes it. Its state is in the table.
 pub(crate) struct PendingWrite {
-    table: Arc<Writes>,
-    processes: Arc<Processes>,
+    table: Arc<PendingWriteTable>,
+    processes: Arc<CallerProcessCache>,
     /// Locked throughout a sync or a publication. The fields below stay usable meanwhile.
     pub(crate) staged: Mutex<Staged>,
     /// Tracks whether the value is still complete, or has lost data through an error.
@@ -54,23 +57,23 @@ impl Drop for PendingWrite {
     }
 }
 
-impl From<&Attr> for ContentSample {
-    fn from(attr: &Attr) -> ContentSample {
+impl From<&Attr> for SizeAndMtimeSample {
+    fn from(attr: &Attr) -> SizeAndMtimeSample {
         let mtime_nanos = i128::from(attr.mtime.sec) * 1_000_000_000 + i128::from(attr.mtime.nsec);
-        ContentSample { size_bytes: attr.size_bytes, mtime_nanos }
+        SizeAndMtimeSample { size_bytes: attr.size_bytes, mtime_nanos }
     }
 }
 
-impl Writes {
+impl PendingWriteTable {
     /// Wraps a staged value in a [`PendingWrite`], and adds it to the table with its first `state`.
     pub(crate) fn begin(
         self: &Arc<Self>,
         staged: Staged,
-        state: Write,
-        of: &Arc<Processes>,
+        state: WriteState,
+        of: &Arc<CallerProcessCache>,
     ) -> Arc<PendingWrite> {
         if state.is_read_write {
-            staged.note_readable();
+            staged.note_open_for_reading();
         }
         let writing = Arc::new(PendingWrite {
             table: Arc::clone(self),
@@ -91,91 +94,101 @@ impl Writes {
     }
 
     /// The staged writes under a name, or in all of `dir`, that no removal has cancelled. A name's writes act as one file.
-    pub(crate) fn at<'a>(&self, dir: NodeId, name: impl Into<Option<&'a [u8]>>) -> Vec<Arc<PendingWrite>> {
-        self.staged(dir, name.into()).into_iter().filter(|writing| writing.admitted().is_ok()).collect()
-    }
-
-    /// The writes of [`Writes::at`] that create a new key rather than overwrite one.
-    pub(crate) fn creating<'a>(
+    pub(crate) fn staged_under_name<'a>(
         &self,
         dir: NodeId,
         name: impl Into<Option<&'a [u8]>>,
     ) -> Vec<Arc<PendingWrite>> {
-        self.at(dir, name).into_iter().filter(|writing| writing.is_created()).collect()
+        self.staged_writes_at(dir, name.into())
+            .into_iter()
+            .filter(|writing| writing.check_not_cancelled_by_removal().is_ok())
+            .collect()
+    }
+
+    /// The writes of [`PendingWriteTable::staged_under_name`] that create a new key rather than overwrite one.
+    pub(crate) fn creating_new_key<'a>(
+        &self,
+        dir: NodeId,
+        name: impl Into<Option<&'a [u8]>>,
+    ) -> Vec<Arc<PendingWrite>> {
+        self.staged_under_name(dir, name).into_iter().filter(|writing| writing.is_for_new_key()).collect()
     }
 
     /// Picks the overwrite among `writes` that the caller's open joins, preferring one that the same thread began.
-    pub(crate) fn joinable(
+    pub(crate) fn pick_overwrite_to_join(
         who: Caller,
-        flags: Flags,
+        flags: OpenFileFlags,
         writes: &[Arc<PendingWrite>],
     ) -> Option<&Arc<PendingWrite>> {
-        let joins = |writing: &&Arc<PendingWrite>| writing.apply_rule(rules::joins_overwrite, who, flags);
-        let whole = writes.iter().filter(|writing| !writing.is_created() && !writing.integrity.is_doomed());
+        let joins =
+            |writing: &&Arc<PendingWrite>| writing.evaluate_open_rule(rules::joins_overwrite, who, flags);
+        let whole =
+            writes.iter().filter(|writing| !writing.is_for_new_key() && !writing.integrity.has_failed());
         whole.filter(joins).max_by_key(|writing| writing.state(|write| write.thread == who.tid))
     }
 }
 
 impl PendingWrite {
     /// Reads the state. `read` must not block, or use the table.
-    pub(crate) fn state<T>(&self, read: impl FnOnce(&Write) -> T) -> T {
-        self.table.read(self.node, read)
+    pub(crate) fn state<T>(&self, read: impl FnOnce(&WriteState) -> T) -> T {
+        self.table.with_state(self.node, read)
     }
 
     /// Applies an event to the write's state, and returns what the caller must do.
-    pub(crate) fn step(&self, event: Event) -> Action {
-        if matches!(event, Event::Flushed(_)) {
+    pub(crate) fn apply_event(&self, event: WriteEvent) -> WriteAction {
+        if matches!(event, WriteEvent::Flushed(_)) {
             *self.flushed_at.lock() = Instant::now();
         }
-        self.table.step(self.node, event)
+        self.table.apply_event(self.node, event)
     }
 
     /// The name under which the value will be published.
-    pub(crate) fn place(&self) -> EntryName {
+    pub(crate) fn target_name(&self) -> EntryName {
         self.state(|write| write.name.clone())
     }
 
     /// Whether the value is neither published nor discarded.
     pub(crate) fn is_staged(&self) -> bool {
-        self.state(Write::is_staged)
+        self.state(WriteState::is_staged)
     }
 
     /// Whether the write was begun for a new key, and not as an overwrite.
-    pub(crate) fn is_created(&self) -> bool {
-        self.state(|write| write.inode.old().is_none())
+    pub(crate) fn is_for_new_key(&self) -> bool {
+        self.state(|write| write.inode.overwritten_node().is_none())
     }
 
     /// Returns `true` only the first time. That caller must count the writer out of the list of unfinished puts.
-    pub(crate) fn leave_put(&self) -> bool {
+    pub(crate) fn claim_removal_from_unfinished_puts(&self) -> bool {
         !self.has_left_put.swap(true, Ordering::Relaxed)
     }
 
     /// Fails once a removal has cancelled the write.
-    pub(crate) fn admitted(&self) -> Result<()> {
+    pub(crate) fn check_not_cancelled_by_removal(&self) -> Result<()> {
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 
     /// Changes the value, unless it is published. This waits for a publication that is under way.
-    pub(crate) fn unless_published<T>(&self, change: impl FnOnce(&mut Staged) -> T) -> Option<T> {
+    pub(crate) fn change_unless_published<T>(&self, change: impl FnOnce(&mut Staged) -> T) -> Option<T> {
         Some(self.staged.lock()).filter(|staged| !staged.is_published()).map(|mut staged| change(&mut staged))
     }
 
     /// Waits until the file has all writes that were answered, or the value has failed.
-    pub(crate) fn await_write(&self) {
-        self.file.awaited();
+    pub(crate) fn await_answered_writes(&self) {
+        self.file.file_after_write_blocking();
     }
 
     /// The attributes of the value's file, or zeros if they cannot be read.
     pub(crate) fn attr(&self) -> Attr {
-        os::stat(&**self.file.awaited()).unwrap_or_default()
+        os::stat(&**self.file.file_after_write_blocking()).unwrap_or_default()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        !self.file.is_behind() && os::stat(&**self.file.ignoring_data()).is_ok_and(|a| a.size_bytes == 0)
+        !self.file.has_write_in_flight()
+            && os::stat(&**self.file.file_without_waiting()).is_ok_and(|a| a.size_bytes == 0)
     }
 
     pub(crate) fn is_opener(&self, who: Caller) -> bool {
-        let process = self.processes.of(who);
+        let process = self.processes.verified_process(who);
         self.state(|write| write.is_opener(process))
     }
 
@@ -184,95 +197,123 @@ impl PendingWrite {
         self.state(|write| write.openers.iter().any(|opener| ancestors.contains(&opener.pid)))
     }
 
-    pub(crate) fn relation(&self, who: Caller) -> Relation {
-        let process = self.processes.of(who);
+    pub(crate) fn callers_relation_to_openers(&self, who: Caller) -> RelationToWriter {
+        let process = self.processes.verified_process(who);
         let known = self.state(|write| rules::relation(write, process));
         known.unwrap_or_else(|| {
-            if self.descends_from_opener(who) { Relation::Descendant } else { Relation::Stranger }
+            if self.descends_from_opener(who) {
+                RelationToWriter::Descendant
+            } else {
+                RelationToWriter::Stranger
+            }
         })
     }
 
-    pub(crate) fn visibility(&self, who: Caller) -> Visibility {
-        let relation = self.relation(who);
+    pub(crate) fn visibility(&self, who: Caller) -> StagedFileVisibility {
+        let relation = self.callers_relation_to_openers(who);
         let [with_data, when_empty] =
             self.state(|write| [false, true].map(|is_empty| rules::visibility(write, relation, is_empty)));
         let seen = if with_data != when_empty && self.is_empty() { when_empty } else { with_data };
         // A second creator, whose own value shares this value's inode, must be able to find that inode by name.
-        let is_own = |other: &Write| other.shares_inode() && other.is_staged() && other.thread == who.tid;
-        let shares_inode = || self.table.overwrites(self.node, is_own).iter().any(|own| own.is_opener(who));
-        if seen == Visibility::Hidden && shares_inode() { Visibility::NameOnly } else { seen }
+        let is_own = |other: &WriteState| {
+            other.uses_old_values_inode() && other.is_staged() && other.thread == who.tid
+        };
+        let shares_inode =
+            || self.table.overwrites_of(self.node, is_own).iter().any(|own| own.is_opener(who));
+        if seen == StagedFileVisibility::Hidden && shares_inode() {
+            StagedFileVisibility::NameOnly
+        } else {
+            seen
+        }
     }
 
     /// Records the caller as a reader if an opener started it with the file's name. This can block on the caller's other threads.
-    pub(crate) fn check_arguments(&self, who: Caller) {
-        if self.state(|write| write.intent == Intent::Exclusive)
-            && process::was_given(who.tid, &self.place().name)
+    pub(crate) fn admit_reader_named_in_command_line(&self, who: Caller) {
+        if self.state(|write| write.intent == FirstOpenIntent::Exclusive)
+            && process::was_given(who.tid, &self.target_name().name)
             && self.descends_from_opener(who)
         {
-            self.step(Event::GivenTo(self.processes.of(who)));
+            self.apply_event(WriteEvent::GivenTo(self.processes.verified_process(who)));
         }
     }
 
     /// Notes if the caller is trying to unlink a pool file that is hidden from it. The kernel sends no UNLINK after a miss.
-    pub(crate) fn check_unlink(&self, who: Caller) {
+    pub(crate) fn note_unlink_of_hidden_pool_file(&self, who: Caller) {
         // A daemon that may not trace the caller assumes an unlink, so that the engine that replaces the pool can start.
-        if self.state(rules::is_pool) && calling_thread::is_unlinking(who.tid) != Some(false) {
-            self.step(Event::UnlinkAttempted);
+        if self.state(rules::is_presized_read_write_file)
+            && calling_thread::is_unlinking(who.tid) != Some(false)
+        {
+            self.apply_event(WriteEvent::UnlinkAttempted);
         }
     }
 
     /// Whether any opener is running rather than exiting; `None` if /proc has none of them.
-    pub(crate) fn does_opener_run(&self) -> Option<bool> {
+    pub(crate) fn is_any_opener_running(&self) -> Option<bool> {
         let openers = self.state(|write| write.openers.clone());
         openers.iter().filter_map(|opener| process::is_running(opener.pid)).max()
     }
 
     /// Whether the file is a journal whose openers are all exiting. Their file locks may be released before their closes
     /// arrive, and the next process that takes the lock looks for the journal.
-    pub(crate) fn is_journal_of_exiting_openers(&self) -> bool {
-        self.state(|write| write.intent == Intent::Journal && write.is_staged())
-            && self.does_opener_run() == Some(false)
+    pub(crate) fn is_journal_with_exiting_openers(&self) -> bool {
+        self.state(|write| write.intent == FirstOpenIntent::Journal && write.is_staged())
+            && self.is_any_opener_running() == Some(false)
     }
 
     /// Whether a last close that will publish or discard the value may be on its way.
     pub(crate) fn may_be_closing(&self) -> bool {
         self.state(|write| {
-            write.is_deferred() || write.is_staged() && write.last_close != LastClose::NotInSight
-        }) || self.is_journal_of_exiting_openers()
+            write.is_closed_awaiting_rename()
+                || write.is_staged() && write.last_close != LastCloseProgress::NotInSight
+        }) || self.is_journal_with_exiting_openers()
     }
 
     /// Whether the last close is publishing or discarding the value right now.
     pub(crate) fn is_closing(&self) -> bool {
-        self.state(|write| write.is_staged() && write.last_close == LastClose::Running)
+        self.state(|write| write.is_staged() && write.last_close == LastCloseProgress::Running)
     }
 
-    /// Marks the first `flushes` FLUSH requests as not final, if no RELEASE came within [`CLOSE_TAKES`].
-    pub(crate) fn note_still_open(&self, flushes: u32) {
-        if self.flushed_at.lock().elapsed() > CLOSE_TAKES {
-            self.step(Event::StillOpen { flushes });
+    /// Marks the first `flushes` FLUSH requests as not final, if no RELEASE came within [`FLUSH_TO_RELEASE_TIMEOUT`].
+    pub(crate) fn mark_flushes_not_final(&self, flushes: u32) {
+        if self.flushed_at.lock().elapsed() > FLUSH_TO_RELEASE_TIMEOUT {
+            self.apply_event(WriteEvent::StillOpen { flushes });
         }
     }
 
-    pub(crate) fn watch_exit(&self, opener: Process) {
+    pub(crate) fn watch_opener_exit(&self, opener: Process) {
         self.opener_exit.get_or_init(|| ExitWatch::of(opener));
     }
 
     /// Counts a handle out at its RELEASE. `attr` has the file's attributes if the value is still staged.
-    pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> Action {
+    pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> WriteAction {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
-        let content = attr.map(ContentSample::from).unwrap_or_default();
-        self.step(Event::Released(Release { opened_by, content, is_opener_killed, is_inode_in_use }))
+        let content = attr.map(SizeAndMtimeSample::from).unwrap_or_default();
+        self.apply_event(WriteEvent::Released(ReleaseFacts {
+            opened_by,
+            content,
+            is_opener_killed,
+            is_inode_in_use,
+        }))
     }
 
     /// Counts out a handle whose open was never answered to the kernel.
-    pub(crate) fn undo_open(&self, opened_by: u32) -> Action {
-        self.step(Event::Released(Release { opened_by, is_opener_killed: Some(false), ..Release::default() }))
+    pub(crate) fn undo_open(&self, opened_by: u32) -> WriteAction {
+        self.apply_event(WriteEvent::Released(ReleaseFacts {
+            opened_by,
+            is_opener_killed: Some(false),
+            ..ReleaseFacts::default()
+        }))
     }
 
     /// Evaluates `rule` for the caller's open. The file's length is read only if the result depends on it.
-    pub(crate) fn apply_rule(&self, rule: OpenRule, who: Caller, flags: Flags) -> bool {
-        let process = self.processes.of(who);
+    pub(crate) fn evaluate_open_rule(
+        &self,
+        rule: StagedOpenPredicate,
+        who: Caller,
+        flags: OpenFileFlags,
+    ) -> bool {
+        let process = self.processes.verified_process(who);
         let opens = [false, true].map(|is_empty| OpenFacts { flags, process, thread: who.tid, is_empty });
         let [with_data, when_empty] = self.state(|write| opens.map(|open| rule(write, open)));
         if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
@@ -280,29 +321,30 @@ impl PendingWrite {
 
     /// Adds a handle and returns `true` if the open is another thread's O_TRUNC that shares the value. Nothing is
     /// truncated: the value was empty, and what the other threads write from now on counts as written after this open.
-    pub(crate) fn share(&self, who: Caller, flags: Flags) -> bool {
-        self.apply_rule(rules::shares, who, flags) && self.step(Event::SharedWith(who.tid)) != Action::Refuse
+    pub(crate) fn try_share_with_truncating_open(&self, who: Caller, flags: OpenFileFlags) -> bool {
+        self.evaluate_open_rule(rules::truncating_thread_joins_write, who, flags)
+            && self.apply_event(WriteEvent::SharedWith(who.tid)) != WriteAction::Refuse
     }
 
     /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
-    pub(crate) fn join(&self, who: Caller, flags: Flags) -> Result<()> {
-        if self.share(who, flags) {
+    pub(crate) fn add_joining_handle(&self, who: Caller, flags: OpenFileFlags) -> Result<()> {
+        if self.try_share_with_truncating_open(who, flags) {
             return Ok(());
         }
-        if self.apply_rule(rules::is_second_put, who, flags) {
+        if self.evaluate_open_rule(rules::truncating_thread_starts_new_value, who, flags) {
             // The value was empty when the caller chose to join it, but has data now.
-            return Err(Error::raced());
+            return Err(Error::lost_race());
         }
         if flags.truncates() {
             // A publication holds this lock, and its readers must not see the value emptied.
             let staged = self.staged.lock();
             if !staged.is_staged() || self.is_closing() {
-                return Err(Error::raced());
+                return Err(Error::lost_race());
             }
             self.truncate(0)?;
         }
-        let action = self.step(Event::Joined(self.processes.of(who), flags));
-        if action == Action::Refuse { Err(Error::raced()) } else { Ok(()) }
+        let action = self.apply_event(WriteEvent::Joined(self.processes.verified_process(who), flags));
+        if action == WriteAction::Refuse { Err(Error::lost_race()) } else { Ok(()) }
     }
 
     /// Hashes bytes that are about to be written.
@@ -316,11 +358,11 @@ impl PendingWrite {
     }
 
     pub(crate) fn truncate(&self, size_bytes: u64) -> Result<()> {
-        let file = self.file.awaited();
+        let file = self.file.file_after_write_blocking();
         self.checksum.iter().for_each(|checksum| checksum.cut(size_bytes));
         self.integrity.note_deallocation(size_bytes);
-        self.step(Event::Truncated(Truncation::OfAnyValue));
-        self.step(Event::Sized(size_bytes));
+        self.apply_event(WriteEvent::Truncated(TruncationTarget::OfAnyValue));
+        self.apply_event(WriteEvent::Sized(size_bytes));
         os::truncate(&**file, size_bytes)
     }
 }

@@ -5,14 +5,14 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::parts::{KEPT_FOR, PART_BYTES};
+use super::parts::{IDLE_PART_LIFETIME, READ_AHEAD_PART_BYTES};
 
 /// The kernel fills its cache with several requests at once, and the event loops can swap those.
-const MOST_REORDERED_BYTES: u64 = 4 * PART_BYTES;
+const MOST_REORDERED_BYTES: u64 = 4 * READ_AHEAD_PART_BYTES;
 /// The kernel asks for this much by itself when a program reads only a header, or touches one mapped page.
-const HEADER_BYTES: u64 = 256 << 10;
+const HEADER_ONLY_READ_BYTES: u64 = 256 << 10;
 /// A request with O_DIRECT of up to this length is rarely followed by more of the same call.
-const SHORT_READ_BYTES: u64 = PART_BYTES / 2;
+const SHORT_DIRECT_READ_BYTES: u64 = READ_AHEAD_PART_BYTES / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadPattern {
@@ -34,7 +34,7 @@ pub(crate) enum ReadOrigin {
 
 /// Follows the requests of one descriptor with O_DIRECT, or those that fill one inode's cache.
 #[derive(Default)]
-pub(crate) struct Progress(Mutex<SequentialRun>);
+pub(crate) struct SequentialReadDetector(Mutex<SequentialRun>);
 
 #[derive(Default)]
 struct SequentialRun {
@@ -43,8 +43,13 @@ struct SequentialRun {
     has_paused: bool,
 }
 
-impl Progress {
-    pub(crate) fn advance(&self, request: &Range<u64>, origin: ReadOrigin, now: Instant) -> ReadPattern {
+impl SequentialReadDetector {
+    pub(crate) fn note_and_classify_request(
+        &self,
+        request: &Range<u64>,
+        origin: ReadOrigin,
+        now: Instant,
+    ) -> ReadPattern {
         let fills_cache = origin != ReadOrigin::Direct;
         let mut run = self.0.lock();
         if request.start == 0 {
@@ -56,11 +61,11 @@ impl Progress {
             return ReadPattern::Random;
         }
         run.reached = request.end;
-        run.has_paused |= run.last_request.replace(now).is_some_and(|last| now >= last + KEPT_FOR);
+        run.has_paused |= run.last_request.replace(now).is_some_and(|last| now >= last + IDLE_PART_LIFETIME);
         let is_long = match origin {
-            ReadOrigin::Direct => bytes > SHORT_READ_BYTES,
-            ReadOrigin::Cache => request.end > HEADER_BYTES,
-            ReadOrigin::WideCache => request.end > PART_BYTES,
+            ReadOrigin::Direct => bytes > SHORT_DIRECT_READ_BYTES,
+            ReadOrigin::Cache => request.end > HEADER_ONLY_READ_BYTES,
+            ReadOrigin::WideCache => request.end > READ_AHEAD_PART_BYTES,
         };
         if is_long && !run.has_paused { ReadPattern::Load } else { ReadPattern::InOrder }
     }
@@ -73,26 +78,33 @@ mod tests {
     use super::*;
 
     fn patterns<const N: usize>(origin: ReadOrigin, bytes: u64, steps: [u64; N]) -> [ReadPattern; N] {
-        let progress = Progress::default();
+        let progress = SequentialReadDetector::default();
         let now = Instant::now();
-        steps.map(|step| progress.advance(&(step * bytes..(step + 1) * bytes), origin, now))
+        steps.map(|step| progress.note_and_classify_request(&(step * bytes..(step + 1) * bytes), origin, now))
     }
 
     #[test]
     fn only_a_long_read_from_the_start_is_a_load() {
-        assert_eq!(patterns(Direct, PART_BYTES, [1, 2, 0, 2, 1]), [Random, Random, Load, Random, Load]);
+        assert_eq!(
+            patterns(Direct, READ_AHEAD_PART_BYTES, [1, 2, 0, 2, 1]),
+            [Random, Random, Load, Random, Load]
+        );
         assert_eq!(patterns(Direct, 128 << 10, [0, 1, 2]), [InOrder; 3]);
         assert_eq!(patterns(Cache, 128 << 10, [24, 0, 1, 2, 16]), [Random, InOrder, InOrder, Load, Random]);
-        assert_eq!(patterns(Cache, PART_BYTES, [1, 0, 3, 2, 4]), [Load; 5]);
-        assert_eq!(patterns(WideCache, PART_BYTES, [0, 1]), [InOrder, Load]);
+        assert_eq!(patterns(Cache, READ_AHEAD_PART_BYTES, [1, 0, 3, 2, 4]), [Load; 5]);
+        assert_eq!(patterns(WideCache, READ_AHEAD_PART_BYTES, [0, 1]), [InOrder, Load]);
     }
 
     #[test]
     fn a_pause_ends_the_load() {
-        let progress = Progress::default();
+        let progress = SequentialReadDetector::default();
         let begun = Instant::now();
         let read = |(part, pauses): (u64, u32)| {
-            progress.advance(&(part * PART_BYTES..(part + 1) * PART_BYTES), Direct, begun + KEPT_FOR * pauses)
+            progress.note_and_classify_request(
+                &(part * READ_AHEAD_PART_BYTES..(part + 1) * READ_AHEAD_PART_BYTES),
+                Direct,
+                begun + IDLE_PART_LIFETIME * pauses,
+            )
         };
         assert_eq!([(0, 0), (1, 1), (2, 1), (0, 2)].map(read), [Load, InOrder, InOrder, Load]);
     }

@@ -14,85 +14,90 @@ use std::time::{Duration, Instant};
 use super::opened::OpenedFile;
 use super::pending_write::PendingWrite;
 use crate::fuse::caller::Caller;
-use crate::fuse::writes::Flags;
-use crate::fuse::writes::rules::Visibility;
-use crate::fuse::writes::ticket::{Arrival, Ticket};
+use crate::fuse::writes::OpenFileFlags;
+use crate::fuse::writes::rules::StagedFileVisibility;
+use crate::fuse::writes::ticket::{EstaleRetryTicket, RouteToInode};
 use crate::key::RecordKind;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::{self, NodeId};
 use crate::sync::Mutex;
 
 /// How long a ticket lasts if its thread sends nothing that ends it.
-pub(crate) const TICKET_LIFE: Duration = Duration::from_secs(5);
+pub(crate) const RETRY_TICKET_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The pending retries, by thread id.
 #[derive(Default)]
-pub(crate) struct Retries {
-    threads: Mutex<HashMap<u32, Retry>>,
+pub(crate) struct EstaleRetryTable {
+    threads: Mutex<HashMap<u32, ThreadEstaleRetry>>,
 }
 
-tables!(Retries { threads });
+tables!(EstaleRetryTable { threads });
 
 /// One thread's ticket, and what is kept for it.
-pub(crate) struct Retry {
-    pub(crate) ticket: Ticket,
+pub(crate) struct ThreadEstaleRetry {
+    pub(crate) ticket: EstaleRetryTicket,
     until: Instant,
     /// An overwrite that is open on its own inode before the kernel knows of it.
     pub(crate) reserved: Option<OpenedFile>,
-    pub(crate) kept_open: Option<KeptOpenValue>,
+    pub(crate) kept_open: Option<ValueKeptOpenForRetry>,
 }
 
 /// The value that a retry's lookup has found, which is kept open for the rest of the call.
 #[derive(Clone)]
-pub(crate) struct KeptOpenValue {
+pub(crate) struct ValueKeptOpenForRetry {
     pub(crate) node: NodeId,
     pub(crate) kind: RecordKind,
     pub(crate) file: Arc<File>,
     pub(crate) tenant_epoch: Arc<TenantEpoch>,
     /// If the value was staged at the lookup, how visible it was to the caller.
-    pub(crate) staged: Option<Visibility>,
+    pub(crate) staged: Option<StagedFileVisibility>,
 }
 
-impl KeptOpenValue {
+impl ValueKeptOpenForRetry {
     pub(crate) fn is_removed(&self) -> bool {
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch).is_err()
     }
 }
 
-impl Retries {
-    pub(crate) fn with<T>(&self, who: Caller, read: impl FnOnce(&mut Retry) -> Option<T>) -> Option<T> {
+impl EstaleRetryTable {
+    pub(crate) fn with_callers_retry<T>(
+        &self,
+        who: Caller,
+        read: impl FnOnce(&mut ThreadEstaleRetry) -> Option<T>,
+    ) -> Option<T> {
         self.threads.lock().get_mut(&who.tid).filter(|retry| Instant::now() < retry.until).and_then(read)
     }
 
     /// The value that the lookup of the caller's retry has found, if that is `id`.
-    pub(crate) fn kept_open(&self, who: Caller, id: NodeId) -> Option<KeptOpenValue> {
-        (who.arrival != Arrival::First)
-            .then(|| self.with(who, |r| r.kept_open.clone()))?
+    pub(crate) fn value_kept_open(&self, who: Caller, id: NodeId) -> Option<ValueKeptOpenForRetry> {
+        (who.arrival != RouteToInode::First)
+            .then(|| self.with_callers_retry(who, |r| r.kept_open.clone()))?
             .filter(|kept_open| kept_open.node == id)
     }
 
     /// The value that is kept open for the caller's retry, unless a removal has taken it or its record is invalid.
-    pub(crate) fn found(&self, who: Caller, id: NodeId) -> Option<KeptOpenValue> {
-        let is_sound =
-            |kept_open: &KeptOpenValue| kept_open.staged.is_some() || store::is_sound(&kept_open.file);
-        self.kept_open(who, id).filter(|kept_open| !kept_open.is_removed() && is_sound(kept_open))
+    pub(crate) fn valid_value_kept_open(&self, who: Caller, id: NodeId) -> Option<ValueKeptOpenForRetry> {
+        let is_sound = |kept_open: &ValueKeptOpenForRetry| {
+            kept_open.staged.is_some() || store::is_sound(&kept_open.file)
+        };
+        self.value_kept_open(who, id).filter(|kept_open| !kept_open.is_removed() && is_sound(kept_open))
     }
 
     /// The overwrite that is reserved for the caller's retry. If it was discarded since, the caller opens a replaced key.
-    pub(crate) fn reserved(&self, who: Caller) -> Option<Arc<PendingWrite>> {
-        self.with(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
+    pub(crate) fn reserved_overwrite(&self, who: Caller) -> Option<Arc<PendingWrite>> {
+        self.with_callers_retry(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
     }
 
     /// The threads whose open is being retried and has not reached its file yet, each with the open's flags.
-    pub(crate) fn opens_being_retried(&self) -> Vec<(u32, Flags)> {
+    pub(crate) fn opens_being_retried(&self) -> Vec<(u32, OpenFileFlags)> {
         let threads = self.threads.lock();
         let pending = threads.iter().filter(|(_, retry)| Instant::now() < retry.until);
-        pending.filter_map(|(tid, retry)| Some((*tid, retry.ticket.walking_open()?))).collect()
+        pending.filter_map(|(tid, retry)| Some((*tid, retry.ticket.flags_of_open_in_path_walk()?))).collect()
     }
 
     /// Takes the open that was reserved for the caller, if `id` is its inode.
-    pub(crate) fn take_reserved(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
-        self.with(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))
+    pub(crate) fn take_reserved_open(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
+        self.with_callers_retry(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -108,10 +113,15 @@ impl Retries {
     pub(crate) fn insert(
         &self,
         tid: u32,
-        ticket: Ticket,
+        ticket: EstaleRetryTicket,
         reserved: Option<OpenedFile>,
     ) -> Option<OpenedFile> {
-        let retry = Retry { ticket, until: Instant::now() + TICKET_LIFE, reserved, kept_open: None };
+        let retry = ThreadEstaleRetry {
+            ticket,
+            until: Instant::now() + RETRY_TICKET_LIFETIME,
+            reserved,
+            kept_open: None,
+        };
         let earlier = self.threads.lock().insert(tid, retry);
         earlier?.reserved
     }
@@ -123,7 +133,7 @@ impl Retries {
     }
 
     /// Removes and returns the tickets that expire by `due`.
-    pub(crate) fn take_expired(&self, due: Instant) -> Vec<Retry> {
+    pub(crate) fn take_expired(&self, due: Instant) -> Vec<ThreadEstaleRetry> {
         self.threads.lock().extract_if(|_, retry| retry.until <= due).map(|(_, retry)| retry).collect()
     }
 }

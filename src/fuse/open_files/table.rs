@@ -12,26 +12,26 @@ use hashbrown::HashMap;
 
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
-use crate::fuse::caller::{Caller, Processes};
+use crate::fuse::caller::{Caller, CallerProcessCache};
 use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
-use crate::fuse::open_files::activity::Activity;
-use crate::fuse::open_files::batch::{BatchMember, UnreadFiles};
+use crate::fuse::open_files::activity::RecentTenantActivity;
+use crate::fuse::open_files::batch::{ReadAheadBatchMember, UnreadDirectIoFiles};
 use crate::fuse::open_files::mapped_pages::{MappedPages, TrackedInodeId};
-use crate::fuse::open_files::parts::{Parts, Stream};
+use crate::fuse::open_files::parts::{ReadAheadParts, ReadStreamId};
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::open_files::progress::Progress;
+use crate::fuse::open_files::progress::SequentialReadDetector;
 use crate::fuse::open_files::value_file::ValueFile;
-use crate::fuse::takeover::backings::Backing;
-use crate::fuse::writes::state::LastClose;
+use crate::fuse::takeover::backings::RegisteredBackingFile;
+use crate::fuse::writes::state::LastCloseProgress;
 use crate::key::Tenant;
-use crate::os::descriptor_shares::{Client, Clients};
+use crate::os::descriptor_shares::{FileOpenerIdentity, OpenFileCounts};
 use crate::os::{self, process};
 use crate::store::NodeId;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::open_writes::StagedState;
 use crate::store::records::Records;
-use crate::store::survivors::Survivors;
+use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::survivors::descriptors::OpenFile;
 use crate::sync::Mutex;
 
@@ -48,7 +48,7 @@ pub(crate) struct OpenInode {
     pub(crate) span: Option<Span>,
     /// The record in the store into which an attached value was copied after the inode was opened.
     pub(crate) moved: OnceLock<Arc<File>>,
-    pub(crate) backing: Option<Backing>,
+    pub(crate) backing: Option<RegisteredBackingFile>,
     /// The write that created this inode, if the inode has been open ever since.
     pub(crate) writing: Option<Arc<PendingWrite>>,
     pub(crate) uses: InodeUsage,
@@ -67,16 +67,16 @@ pub(crate) struct InodeUsage {
     /// The inode's value was empty when it was opened, and is protected from eviction as a possible lock file.
     pub(crate) is_protected: AtomicBool,
     pub(crate) cached_pages: Mutex<TrackedInodeId>,
-    pub(crate) cut: CutOffProgress,
+    pub(crate) cut: RevocationProgress,
     /// Follows the requests that fill the inode's cache.
-    pub(crate) fills: Progress,
+    pub(crate) fills: SequentialReadDetector,
     /// Whether the record was missing from the store's page cache at the first request that filled the inode's cache.
     pub(crate) is_cold: OnceLock<bool>,
 }
 
 /// The progress of cutting an inode's descriptors off from a discarded value (`cut_off/`).
 #[derive(Default)]
-pub(crate) struct CutOffProgress {
+pub(crate) struct RevocationProgress {
     /// The inode has had a handle that can read.
     pub(crate) is_readable: AtomicBool,
     /// The value's state, once the write watch has discarded it.
@@ -95,13 +95,14 @@ impl OpenInode {
     }
 
     /// Fails if a removal has taken the inode's value, or is about to.
-    pub(crate) fn admitted(&self) -> Result<()> {
+    pub(crate) fn check_not_taken_by_removal(&self) -> Result<()> {
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 
     /// Refuses to edit a `record` that a rename has copied since the inode was opened: the kernel would go on using the old copy.
-    pub(crate) fn check_record(&self, record: &File) -> Result<()> {
-        if self.span.is_some() || os::stat(&**self.file.ignoring_data())?.ino == os::stat(record)?.ino {
+    pub(crate) fn require_record_unchanged(&self, record: &File) -> Result<()> {
+        if self.span.is_some() || os::stat(&**self.file.file_without_waiting())?.ino == os::stat(record)?.ino
+        {
             return Ok(());
         }
         // Repeatable, because the old copy's last close may be on its way.
@@ -110,11 +111,11 @@ impl OpenInode {
     }
 
     /// Notes that the inode's value is about to change in place.
-    pub(crate) fn note_edit(&self) {
+    pub(crate) fn note_in_place_edit(&self) {
         self.uses.was_edited.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_read(&self) -> bool {
+    pub(crate) fn has_readers(&self) -> bool {
         self.uses.readers.load(Ordering::Relaxed) > 0
     }
 
@@ -123,13 +124,13 @@ impl OpenInode {
     }
 
     /// Whether a writer has the inode open, so that its attributes may change without a request.
-    pub(crate) fn is_written(&self) -> bool {
+    pub(crate) fn has_writers(&self) -> bool {
         self.uses.edits.load(Ordering::Relaxed) > 0 || self.is_being_created()
     }
 
     /// Whether the write that created the inode has yet to finish its last close.
     pub(crate) fn is_being_created(&self) -> bool {
-        self.writing.as_ref().is_some_and(|w| w.state(|write| write.last_close != LastClose::Done))
+        self.writing.as_ref().is_some_and(|w| w.state(|write| write.last_close != LastCloseProgress::Done))
     }
 }
 
@@ -142,16 +143,16 @@ pub(crate) struct Handle {
     pub(crate) writing: Option<Arc<PendingWrite>>,
     /// The node that this handle edits in place.
     pub(crate) edits: Option<NodeId>,
-    pub(crate) client: Client,
+    pub(crate) client: FileOpenerIdentity,
     /// The id of the thread that opened the file.
     pub(crate) opened_by: u32,
     /// Follows the handle's O_DIRECT reads, to decide on read-ahead.
-    pub(crate) progress: Progress,
+    pub(crate) progress: SequentialReadDetector,
 }
 
 impl Handle {
     /// Whether the handle writes a new value through the old value's inode.
-    pub(crate) fn replaces(&self) -> bool {
+    pub(crate) fn is_overwriting_through_old_inode(&self) -> bool {
         self.written_node() != self.open.node
     }
 
@@ -165,45 +166,47 @@ impl Handle {
     }
 
     /// The handle's own write, or else the write that created its inode.
-    pub(crate) fn write(&self) -> Option<&Arc<PendingWrite>> {
+    pub(crate) fn pending_write(&self) -> Option<&Arc<PendingWrite>> {
         self.writing.as_ref().or(self.open.writing.as_ref())
     }
 
     /// Returns the handle's file for a change of its data. If the handle edits a value in place, notes that on the inode.
     pub(crate) fn file_to_change(&self) -> Result<&Arc<File>> {
         if self.edits.is_some() {
-            self.open.note_edit();
+            self.open.note_in_place_edit();
         }
-        self.file.settled()
+        self.file.file_after_write_unless_on_event_loop()
     }
 
     /// The handle's entry in its opener's read-ahead batch. `number` is the handle's own number.
-    pub(crate) fn in_batch(&self, number: u64) -> BatchMember {
-        BatchMember { tenant: self.open.tenant_epoch.number, thread: self.opened_by, handle: number }
+    pub(crate) fn read_ahead_batch_member(&self, number: u64) -> ReadAheadBatchMember {
+        ReadAheadBatchMember { tenant: self.open.tenant_epoch.number, thread: self.opened_by, handle: number }
     }
 
     /// Fails if the handle's file is a staged value that may have lost data, or a discarded value that is being emptied.
-    pub(crate) fn check_whole(&self) -> Result<()> {
+    pub(crate) fn require_no_lost_data(&self) -> Result<()> {
         let cut = &self.open.uses.cut;
-        if let Some(state) =
-            cut.cause.get().filter(|_| cut.is_revoked.load(Ordering::SeqCst) && !self.replaces())
+        if let Some(state) = cut
+            .cause
+            .get()
+            .filter(|_| cut.is_revoked.load(Ordering::SeqCst) && !self.is_overwriting_through_old_inode())
         {
-            return Err(state.error());
+            return Err(state.failure_error());
         }
-        self.write().map_or(Ok(()), |write| write.integrity.check_whole())
+        self.pending_write().map_or(Ok(()), |write| write.integrity.require_no_data_lost())
     }
 
     /// The node whose published value the handle may change in place.
-    pub(crate) fn edited(&self) -> Option<NodeId> {
+    pub(crate) fn node_edited_in_place(&self) -> Option<NodeId> {
         let is_published = |w: &PendingWrite| !w.is_staged() && w.integrity.is_published();
         self.edits.or_else(|| self.writing.as_ref().filter(|w| is_published(w)).map(|w| w.node))
     }
 
     /// Fails if the handle may write and a removal has cancelled it. Readers go on undisturbed.
-    pub(crate) fn admitted(&self) -> Result<()> {
+    pub(crate) fn check_not_cancelled_by_removal(&self) -> Result<()> {
         match (&self.writing, self.edits) {
-            (Some(writing), _) => writing.admitted(),
-            (None, Some(_)) => self.open.admitted(),
+            (Some(writing), _) => writing.check_not_cancelled_by_removal(),
+            (None, Some(_)) => self.open.check_not_taken_by_removal(),
             (None, None) => Ok(()),
         }
     }
@@ -232,14 +235,14 @@ impl Handle {
 }
 
 #[derive(Default)]
-struct Tables {
+struct OpenInodeAndHandleMaps {
     nodes: HashMap<NodeId, Arc<OpenInode>>,
     handles: HashMap<u64, Arc<Handle>>,
     next_handle: u64,
-    clients: Clients,
+    clients: OpenFileCounts,
 }
 
-tables!(Tables { nodes, handles, clients });
+tables!(OpenInodeAndHandleMaps { nodes, handles, clients });
 
 /// Set in the number of a handle that was opened with FOPEN_NOFLUSH, which kernels before Linux 5.16 ignore. A later daemon sees it too.
 pub(crate) const NO_FLUSH_BIT: u64 = 1 << 55;
@@ -247,15 +250,15 @@ pub(crate) const NO_FLUSH_BIT: u64 = 1 << 55;
 /// The open inodes and handles of the mount, and their read-ahead state.
 #[derive(Default)]
 pub(crate) struct OpenFileTable {
-    tables: Mutex<Tables>,
+    tables: Mutex<OpenInodeAndHandleMaps>,
     incarnation: Incarnation,
-    pub(crate) processes: Arc<Processes>,
+    pub(crate) processes: Arc<CallerProcessCache>,
     pub(crate) mapped: MappedPages,
-    pub(crate) parts: Parts,
-    pub(crate) unread: UnreadFiles,
+    pub(crate) parts: ReadAheadParts,
+    pub(crate) unread: UnreadDirectIoFiles,
     /// The kernel reads 1 MiB for a fault in a map (`read_window.rs`).
     pub(in crate::fuse) has_wide_window: AtomicBool,
-    pub(in crate::fuse) activity: Activity,
+    pub(in crate::fuse) activity: RecentTenantActivity,
     /// Whether new opens may use passthrough.
     passthrough: AtomicBool,
 }
@@ -269,13 +272,16 @@ impl OpenFileTable {
 
     /// Fails with EMFILE if opening `file` has taken a descriptor that must be left for closes or for other clients.
     pub(in crate::fuse) fn check_descriptor_limit(&self, who: Caller, file: &File) -> Result<()> {
-        let client = self.client(who);
+        let client = self.client_of_caller(who);
         let mut tables = self.tables.lock();
         tables.clients.free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
     }
 
-    pub(crate) fn client(&self, who: Caller) -> Client {
-        Client { process: self.processes.recent(who).pid, uid: self.processes.recent_user(who) }
+    pub(crate) fn client_of_caller(&self, who: Caller) -> FileOpenerIdentity {
+        FileOpenerIdentity {
+            process: self.processes.unverified_process(who).pid,
+            uid: self.processes.unverified_uid(who),
+        }
     }
 
     pub(crate) fn is_passthrough(&self) -> bool {
@@ -293,18 +299,18 @@ impl OpenFileTable {
 
     /// The error for an unknown handle number, which depends on whether an earlier daemon gave the number out.
     fn unknown_handle_error(&self, number: u64) -> Error {
-        match self.incarnation.unmark(number) {
+        match self.incarnation.untag_own_number(number) {
             Some(_) => Error::new(Kind::Io(libc::EBADF), "no such open file"),
             None => earlier_daemon_error(),
         }
     }
 
-    pub(crate) fn node(&self, id: NodeId) -> Option<Arc<OpenInode>> {
+    pub(crate) fn open_inode_of(&self, id: NodeId) -> Option<Arc<OpenInode>> {
         self.tables.lock().nodes.get(&id).cloned()
     }
 
     /// Counts one more open of a node, and returns its entry. If the node is not open yet, `fresh` becomes the entry.
-    pub(crate) fn enter(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Option<Arc<OpenInode>> {
+    pub(crate) fn count_open(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Option<Arc<OpenInode>> {
         let mut tables = self.tables.lock();
         let open = Arc::clone(tables.nodes.get(&id).or(fresh)?);
         if open.uses.opens.fetch_add(1, Ordering::Relaxed) == 0 {
@@ -314,13 +320,13 @@ impl OpenFileTable {
     }
 
     /// Counts one open fewer, and returns whether it was the last. The last one removes the entry with its backing id.
-    pub(crate) fn leave(&self, open: &OpenInode) -> bool {
+    pub(crate) fn count_close(&self, open: &OpenInode) -> bool {
         let mut tables = self.tables.lock();
         let was_last =
             open.uses.opens.fetch_sub(1, Ordering::Relaxed) == 1 && tables.nodes.remove(&open.node).is_some();
         drop(tables);
         if was_last && open.backing.is_none() {
-            self.parts.release(Stream::Cache(open.node));
+            self.parts.release(ReadStreamId::Cache(open.node));
         }
         was_last
     }
@@ -328,9 +334,11 @@ impl OpenFileTable {
     pub(crate) fn add_handle(&self, handle: &Arc<Handle>, needs_flush: bool) -> u64 {
         let mut tables = self.tables.lock();
         tables.next_handle += 1;
-        let number = self.incarnation.mark(tables.next_handle | if needs_flush { 0 } else { NO_FLUSH_BIT });
+        let number = self
+            .incarnation
+            .tag_number_for_kernel(tables.next_handle | if needs_flush { 0 } else { NO_FLUSH_BIT });
         handle.open.uses.readers.fetch_add(handle.only_reads().into(), Ordering::Relaxed);
-        tables.clients.count(handle.client, 1);
+        tables.clients.adjust_count(handle.client, 1);
         tables.handles.insert(number, Arc::clone(handle));
         number
     }
@@ -343,11 +351,11 @@ impl OpenFileTable {
         let mut tables = self.tables.lock();
         let handle = tables.handles.remove(&number)?;
         handle.open.uses.readers.fetch_sub(handle.only_reads().into(), Ordering::Relaxed);
-        tables.clients.count(handle.client, -1);
+        tables.clients.adjust_count(handle.client, -1);
         drop(tables);
         if handle.open.backing.is_none() {
-            self.unread.remove(handle.in_batch(number));
-            self.parts.release(Stream::Direct(number));
+            self.unread.remove(handle.read_ahead_batch_member(number));
+            self.parts.release(ReadStreamId::Direct(number));
         }
         Some(handle)
     }
@@ -357,9 +365,9 @@ impl OpenFileTable {
     }
 
     /// The allocated bytes of unlinked files that are still open, of one tenant or of all. Their last close frees them.
-    pub(crate) fn unlinked_bytes(
+    pub(crate) fn bytes_of_open_unlinked_files(
         &self,
-        survivors: &Survivors,
+        survivors: &InheritedOpenFileTracker,
         records: &Records,
         tenant: Option<&Tenant>,
     ) -> u64 {
@@ -369,40 +377,43 @@ impl OpenFileTable {
         for handle in
             handles.values().filter(|h| tenant.is_none_or(|tenant| h.open.tenant_epoch.tenant == *tenant))
         {
-            files.insert(handle.open.node, handle.open.file.ignoring_data());
-            files.extend(handle.writing.as_ref().map(|writing| (writing.node, writing.file.ignoring_data())));
+            files.insert(handle.open.node, handle.open.file.file_without_waiting());
+            files.extend(
+                handle.writing.as_ref().map(|writing| (writing.node, writing.file.file_without_waiting())),
+            );
         }
-        files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>() + records.lent_bytes(tenant)
+        files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>()
+            + records.deleted_but_lent_bytes(tenant)
     }
 
-    pub(crate) fn nodes(&self) -> Vec<NodeId> {
+    pub(crate) fn open_node_ids(&self) -> Vec<NodeId> {
         self.tables.lock().nodes.keys().copied().collect()
     }
 
     /// The open files that use passthrough.
-    pub(crate) fn with_passthrough(&self) -> Vec<OpenFile> {
+    pub(crate) fn passthrough_files(&self) -> Vec<OpenFile> {
         let described = |open: &Arc<OpenInode>| OpenFile {
             id: open.node,
-            file: Arc::clone(open.file.ignoring_data()),
+            file: Arc::clone(open.file.file_without_waiting()),
             can_read: open.uses.cut.is_readable.load(Ordering::SeqCst),
         };
         self.tables.lock().nodes.values().filter(|open| open.backing.is_some()).map(described).collect()
     }
 
     /// The numbers of the handles that would fail without this daemon, each with the thread that opened it.
-    pub(crate) fn served_by_daemon(&self) -> Vec<(u64, u32)> {
+    pub(crate) fn handles_needing_daemon(&self) -> Vec<(u64, u32)> {
         let tables = self.tables.lock();
         let served = tables.handles.iter().filter(|(_, handle)| handle.needs_daemon());
         served.map(|(number, handle)| (*number, handle.opened_by)).collect()
     }
 
     /// Describes each handle that needs the daemon, for the log when those handles are given up.
-    pub(crate) fn needing_the_daemon(&self) -> Vec<String> {
+    pub(crate) fn describe_handles_needing_daemon(&self) -> Vec<String> {
         self.handles().values().filter(|handle| handle.needs_daemon()).map(|h| h.describe()).collect()
     }
 
     /// Discards every value that is still being written, when the mount ends.
-    pub(crate) fn discard_all(&self) {
+    pub(crate) fn discard_all_pending_writes(&self) {
         let handles = std::mem::take(&mut self.tables.lock().handles);
         let writes = handles.values().flat_map(|h| h.writing.iter().chain(&h.open.writing));
         writes.for_each(|writing| writing.staged.lock().discard());

@@ -16,23 +16,23 @@ use crate::os::{self, Attr};
 pub(crate) struct ValueFile {
     file: Arc<File>,
     /// `None` for a file whose writes are never answered early.
-    behind: Option<Arc<WriteBehind>>,
+    behind: Option<Arc<WriteBehindTracker>>,
 }
 
 /// Tracks the one write of a value that was answered to the kernel but has not reached the file yet.
 #[derive(Default)]
-struct WriteBehind {
-    change: Mutex<Option<Change>>,
+struct WriteBehindTracker {
+    change: Mutex<Option<ChangedByteRange>>,
     ended: Condvar,
 }
 
 /// The bytes that a write changes, with the hole that it leaves after the file's old end.
-type Change = Range<u64>;
+type ChangedByteRange = Range<u64>;
 
 /// A write that is answered already. It ends when this is dropped.
-pub(crate) struct AnsweredWrite<'a>(&'a WriteBehind);
+pub(crate) struct WriteBehindGuard<'a>(&'a WriteBehindTracker);
 
-impl Drop for AnsweredWrite<'_> {
+impl Drop for WriteBehindGuard<'_> {
     fn drop(&mut self) {
         let mut change = self.0.change.lock();
         *change = None;
@@ -54,12 +54,12 @@ impl ValueFile {
     }
 
     /// Wraps another descriptor of the same value, which waits for the same writes.
-    pub(crate) fn reopened(&self, file: Arc<File>) -> ValueFile {
+    pub(crate) fn with_other_descriptor(&self, file: Arc<File>) -> ValueFile {
         ValueFile { file, behind: self.behind.clone() }
     }
 
     /// Begins a write that will be answered early. Returns `None` if one is under way already, or the file allows none.
-    pub(crate) fn begin_answered_write(&self, written: Range<u64>) -> Option<AnsweredWrite<'_>> {
+    pub(crate) fn begin_write_behind(&self, written: Range<u64>) -> Option<WriteBehindGuard<'_>> {
         let behind = self.behind.as_deref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
         let mut change = behind.change.lock();
@@ -67,28 +67,28 @@ impl ValueFile {
             return None;
         }
         *change = Some(written.start.min(size_bytes)..written.end);
-        Some(AnsweredWrite(behind))
+        Some(WriteBehindGuard(behind))
     }
 
     /// Whether a write was answered but has not reached the file yet.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.has_change(|_| true)
+    pub(crate) fn has_write_in_flight(&self) -> bool {
+        self.has_matching_write_in_flight(|_| true)
     }
 
     /// Returns the file once it has all answered writes. This blocks even on the event loop.
-    pub(crate) fn awaited(&self) -> &Arc<File> {
-        self.wait_while(|_| true);
+    pub(crate) fn file_after_write_blocking(&self) -> &Arc<File> {
+        self.wait_for_matching_write(|_| true);
         &self.file
     }
 
-    /// Like [`Self::awaited`], but fails instead of blocking the event loop, so that the request is repeated on the pool.
-    pub(crate) fn settled(&self) -> Result<&Arc<File>> {
-        self.after_write_if(|_| true)
+    /// Like [`Self::file_after_write_blocking`], but fails instead of blocking the event loop, so that the request is repeated on the pool.
+    pub(crate) fn file_after_write_unless_on_event_loop(&self) -> Result<&Arc<File>> {
+        self.file_after_matching_write(|_| true)
     }
 
-    /// Like [`Self::settled`], but waits only for a write that overlaps `range`.
-    pub(crate) fn to_read(&self, range: &Range<u64>) -> Result<&Arc<File>> {
-        self.after_write_if(|change| !overlap(change, range).is_empty())
+    /// Like [`Self::file_after_write_unless_on_event_loop`], but waits only for a write that overlaps `range`.
+    pub(crate) fn file_after_overlapping_write(&self, range: &Range<u64>) -> Result<&Arc<File>> {
+        self.file_after_matching_write(|change| !overlap(change, range).is_empty())
     }
 
     /// Returns the file's attributes without waiting. Only the length takes an unfinished answered write into account.
@@ -99,24 +99,24 @@ impl ValueFile {
     }
 
     /// The file at once, for a use that no write affects: its identity, owner, mode or extended attributes.
-    pub(crate) fn ignoring_data(&self) -> &Arc<File> {
+    pub(crate) fn file_without_waiting(&self) -> &Arc<File> {
         &self.file
     }
 
-    fn after_write_if(&self, matters: impl Fn(&Change) -> bool) -> Result<&Arc<File>> {
-        if self.has_change(&matters) {
+    fn file_after_matching_write(&self, matters: impl Fn(&ChangedByteRange) -> bool) -> Result<&Arc<File>> {
+        if self.has_matching_write_in_flight(&matters) {
             may_wait()?;
-            self.wait_while(matters);
+            self.wait_for_matching_write(matters);
         }
         Ok(&self.file)
     }
 
-    fn has_change(&self, matters: impl Fn(&Change) -> bool) -> bool {
+    fn has_matching_write_in_flight(&self, matters: impl Fn(&ChangedByteRange) -> bool) -> bool {
         self.behind.as_ref().is_some_and(|behind| behind.change.lock().as_ref().is_some_and(matters))
     }
 
     /// Waits for the write that is answered now. A later one began after the caller's request, which need not see it.
-    fn wait_while(&self, matters: impl Fn(&Change) -> bool) {
+    fn wait_for_matching_write(&self, matters: impl Fn(&ChangedByteRange) -> bool) {
         let Some(behind) = &self.behind else { return };
         let mut change = behind.change.lock();
         if change.as_ref().is_some_and(matters) {
@@ -133,10 +133,13 @@ mod tests {
     /// During a write of `written` to a file of 100 bytes: the file's length, and which reads of `ranges` must wait.
     fn waits<const N: usize>(written: Range<u64>, ranges: [Range<u64>; N]) -> (u64, [bool; N]) {
         let file = ValueFile::staged(Arc::new(tempfile::tempfile().unwrap()));
-        file.awaited().set_len(100).unwrap();
-        let _write = file.begin_answered_write(written).unwrap();
-        assert!(at_once(|| file.settled()).is_err() && file.begin_answered_write(0..1).is_none());
-        let reads = ranges.map(|range| at_once(|| file.to_read(&range)).is_err());
+        file.file_after_write_blocking().set_len(100).unwrap();
+        let _write = file.begin_write_behind(written).unwrap();
+        assert!(
+            at_once(|| file.file_after_write_unless_on_event_loop()).is_err()
+                && file.begin_write_behind(0..1).is_none()
+        );
+        let reads = ranges.map(|range| at_once(|| file.file_after_overlapping_write(&range)).is_err());
         (file.attr_without_waiting().unwrap().size_bytes, reads)
     }
 

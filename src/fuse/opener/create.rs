@@ -5,82 +5,100 @@ use std::sync::Arc;
 use fuser::ReplyCreate;
 
 use super::FileOpener;
-use super::handles::{OpenReply, Opening};
+use super::handles::{OpenReply, OpenRequest};
 use super::overwrite::OpenValue;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::NO_CACHE;
-use crate::fuse::access::entry::{NamedEntry, RequestName};
-use crate::fuse::access::permissions::NewMode;
+use crate::fuse::ZERO_TTL;
+use crate::fuse::access::entry::{ParentInodeAndName, ResolvedEntryName};
+use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::caller::Caller;
-use crate::fuse::kernel_cache::longest_ttl;
-use crate::fuse::locked_dirs::LockedRequest;
+use crate::fuse::kernel_cache::ttl_if_kernel_can_invalidate;
+use crate::fuse::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::open_files::opened::OpenedFile;
-use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
+use crate::fuse::open_files::pending_write::{PendingWrite, PendingWriteTable};
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::scheduler::schedule::send;
-use crate::fuse::writes::rules::{self, Verdict};
-use crate::fuse::writes::state::{Event, InodeUse};
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::scheduler::schedule::reply_with_result;
+use crate::fuse::writes::rules::{self, StagedOpenVerdict};
+use crate::fuse::writes::state::{WriteEvent, WrittenInode};
+use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::key::RecordKind;
-use crate::os::kernel::Feature;
+use crate::os::kernel::FuseKernelFeature;
 use crate::store::{NodeId, Staged};
 
 impl FileOpener {
     /// Serves a CREATE, which the kernel sends for a name that it believes to be free.
     pub(crate) fn create(
         self: &Arc<Self>,
-        locked: LockedRequest,
-        name: RequestName,
-        mode: NewMode,
-        flags: Flags,
+        locked: DirectoryLockingRequest,
+        name: ParentInodeAndName,
+        mode: ModeAndUmask,
+        flags: OpenFileFlags,
         reply: ReplyCreate,
     ) {
         let who = locked.who;
-        let plan = self.scheduler.plan_locked(locked);
+        let plan = self.scheduler.plan_under_dir_lock(locked);
         let run = move |opener: &Arc<Self>, reply: &_| {
-            opener.create_in(Opening { who, flags, reply }, &opener.access.named(who, &name)?, mode)
+            opener.create_without_fresh_lookup(
+                OpenRequest { who, flags, reply },
+                &opener.access.resolve_name_to_change(who, &name)?,
+                mode,
+            )
         };
-        self.scheduler.schedule_locked(self, locked, None, plan, OpenReply::Create(reply), run, send);
+        self.scheduler.schedule_under_dir_lock(
+            self,
+            locked,
+            None,
+            plan,
+            OpenReply::Create(reply),
+            run,
+            reply_with_result,
+        );
     }
 
     /// One attempt at a CREATE. It never asks for a fresh lookup, since the kernel holds the directory's lock, which an
     /// invalidation may need. If the name has come to mean another node, the error makes the scheduler repeat the attempt.
-    pub(super) fn create_in(
+    pub(super) fn create_without_fresh_lookup(
         self: &Arc<Self>,
-        op: Opening,
-        named: &NamedEntry,
-        mode: NewMode,
+        op: OpenRequest,
+        named: &ResolvedEntryName,
+        mode: ModeAndUmask,
     ) -> Result<OpenedFile> {
         let child = || self.records.child(named.at.dir, &named.at.name);
         let found = child();
-        match self.try_create(op, named, mode) {
+        match self.create_or_open_with_name_locked(op, named, mode) {
             Ok(opened) => {
-                self.cache.note_made(named.at.dir, &named.at.name);
+                self.cache.uncount_negative_entry(named.at.dir, &named.at.name);
                 let id = opened.node();
-                self.truncate_for_reader(op, opened.claim()).inspect_err(|_| self.lookups.release_node(id, 1))
+                self.truncate_for_read_only_open(op, opened.mark_overwrite_known_to_kernel())
+                    .inspect_err(|_| self.lookups.lower_count_and_clean_up(id, 1))
             }
             Err(e)
-                if e.needs_lookup()
+                if e.needs_fresh_lookup()
                     || matches!(e.kind(), Kind::NotFound | Kind::Stale) && child() != found =>
             {
-                Err(Error::raced())
+                Err(Error::lost_race())
             }
             Err(e) => Err(e),
         }
     }
 
     /// Tries the five ways in which a CREATE can succeed, in order, with the name locked throughout.
-    fn try_create(&self, op: Opening, named: &NamedEntry, mode: NewMode) -> Result<OpenedFile> {
+    fn create_or_open_with_name_locked(
+        &self,
+        op: OpenRequest,
+        named: &ResolvedEntryName,
+        mode: ModeAndUmask,
+    ) -> Result<OpenedFile> {
         let at = &named.at;
         let names = [at];
-        let _name = self.writes.lock(&names, None);
-        self.namespace.give_way(at.dir, &at.name)?;
-        let written = self.check_staged_writes(op, at)?;
-        let verdicts = create_verdicts(op, &written);
+        let _name = self.writes.lock_names(&names, None);
+        self.namespace.delete_entry_if_expired(at.dir, &at.name)?;
+        let written = self.staged_writes_if_create_allowed(op, at)?;
+        let verdicts = create_verdict_per_write(op, &written);
 
         // 1. Join a staged value.
         if let Some(open) = self.inode_to_join(op, &written, &verdicts) {
-            return self.lookups.with_lookup(open.node, || self.join_staged(op, &open));
+            return self.lookups.with_raised_count(open.node, || self.join_staged(op, &open));
         }
         // 2. Open the published value. This follows the join, since a staged value may have been published just now.
         if let Some(id) = self.records.child(at.dir, &at.name) {
@@ -88,7 +106,9 @@ impl FileOpener {
         }
         // 3. Stage a separate value on the inode of another writer's empty file, which may be a lock file.
         if let Some(made) = self.inode_to_share(&verdicts) {
-            return self.lookups.with_lookup(made.node, || self.stage_on_inode(op, &made));
+            return self
+                .lookups
+                .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
         }
 
         let is_temporary = self.publisher.defers_temp_files()
@@ -98,35 +118,39 @@ impl FileOpener {
         let staged = match written.first() {
             Some(first) => self.stage_replacement(
                 op.who,
-                &OpenValue::from_file(first.node, first.file.ignoring_data())?,
+                &OpenValue::from_file(first.node, first.file.file_without_waiting())?,
                 at,
             )?,
             None => self.stage_new_key(op.who, at, mode, is_temporary)?,
         };
-        self.tree.note_create(at.dir);
+        self.tree.update_dir_times_for_create(at.dir);
         // 4. Publish the new value empty, if nothing can be written through this open.
         if !op.flags.writes() {
-            return self.publish_empty(op, named, staged);
+            return self.publish_empty_value_and_open(op, named, staged);
         }
         // 5. Open the new value for writing, on a new inode.
-        self.open_to_write(op, named, staged, is_temporary)
+        self.open_newly_staged_key(op, named, staged, is_temporary)
     }
 
     /// Returns the staged writes under the name, which include overwrites of an evicted key. Fails if O_EXCL finds the name
     /// taken, or if the caller may not open the staged file.
-    fn check_staged_writes(&self, op: Opening, at: &EntryName) -> Result<Vec<Arc<PendingWrite>>> {
-        let Opening { who, flags, .. } = op;
-        let mut written = self.writes.at(at.dir, &*at.name);
+    fn staged_writes_if_create_allowed(
+        &self,
+        op: OpenRequest,
+        at: &EntryName,
+    ) -> Result<Vec<Arc<PendingWrite>>> {
+        let OpenRequest { who, flags, .. } = op;
+        let mut written = self.writes.staged_under_name(at.dir, &*at.name);
         if flags.has(libc::O_EXCL) {
             written.retain(|writing| {
                 let seen = writing.visibility(who);
-                writing.state(|write| rules::refuses_exclusive(write, seen))
+                writing.state(|write| rules::fails_exclusive_create(write, seen))
             });
-            self.view.refuse_if_exists(&written, at)?;
+            self.view.require_name_free_given_writes(&written, at)?;
         }
         // The kernel knows of no such file, and has checked no permission.
         if let Some(first) = written.first() {
-            self.access.may_use(who, first.node, first.file.ignoring_data(), flags)?;
+            self.access.check_open_permission(who, first.node, first.file.file_without_waiting(), flags)?;
         }
         Ok(written)
     }
@@ -134,97 +158,125 @@ impl FileOpener {
     /// The open inode of a staged value that the CREATE joins: a new key's value, or else the caller's own overwrite.
     fn inode_to_join(
         &self,
-        op: Opening,
+        op: OpenRequest,
         written: &[Arc<PendingWrite>],
-        verdicts: &[(NodeId, Verdict)],
+        verdicts: &[(NodeId, StagedOpenVerdict)],
     ) -> Option<Arc<OpenInode>> {
         // An overwrite on a shared inode is not open as its own node, and is joined through that inode.
-        let own = Writes::joinable(op.who, op.flags, written).map(|writing| writing.node);
-        first_with_verdict(verdicts, Verdict::Join).or(own).and_then(|id| self.opens.node(id))
+        let own =
+            PendingWriteTable::pick_overwrite_to_join(op.who, op.flags, written).map(|writing| writing.node);
+        first_with_verdict(verdicts, StagedOpenVerdict::Join)
+            .or(own)
+            .and_then(|id| self.opens.open_inode_of(id))
     }
 
-    fn inode_to_share(&self, verdicts: &[(NodeId, Verdict)]) -> Option<Arc<OpenInode>> {
-        first_with_verdict(verdicts, Verdict::StageOnInode).and_then(|id| self.opens.node(id))
+    fn inode_to_share(&self, verdicts: &[(NodeId, StagedOpenVerdict)]) -> Option<Arc<OpenInode>> {
+        first_with_verdict(verdicts, StagedOpenVerdict::StageOnInode)
+            .and_then(|id| self.opens.open_inode_of(id))
     }
 
     /// Opens a key that the kernel did not know of, so the permissions are checked here.
-    fn open_published(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
+    fn open_published(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         self.value_of_node(id)?
-            .map_or(Ok(()), |value| self.access.may_use(op.who, id, &value.file, op.flags))?;
-        self.open_entry(op, id)
+            .map_or(Ok(()), |value| self.access.check_open_permission(op.who, id, &value.file, op.flags))?;
+        self.open_published_and_count_lookup(op, id)
     }
 
     fn stage_new_key(
         &self,
         who: Caller,
         at: &EntryName,
-        mode: NewMode,
+        mode: ModeAndUmask,
         is_temporary: bool,
     ) -> Result<Staged> {
-        let mut staged = self.access.new_owner(who, at.dir, mode)?.stage(|owner| match is_temporary {
-            true => self.writer.stage_temporary(at.dir, &at.name, owner),
-            false => self.writer.stage(at.dir, &at.name, RecordKind::File, owner),
-        })?;
+        let mut staged =
+            self.access.permissions_for_new_node(who, at.dir, mode)?.stage_value_with_acl(|owner| {
+                match is_temporary {
+                    true => self.writer.stage_temporary(at.dir, &at.name, owner),
+                    false => self.writer.stage(at.dir, &at.name, RecordKind::File, owner),
+                }
+            })?;
         self.opens.check_descriptor_limit(who, staged.file())?;
-        staged.opener = self.opens.processes.opener(who);
+        staged.opener = self.opens.processes.opener_for_eviction_order(who);
         // Another process may publish the key first. This value then counts as an overwrite of that file.
         staged.overwrites = Some(0);
         staged.inherit_at_publication();
         Ok(staged)
     }
 
-    fn publish_empty(&self, op: Opening, named: &NamedEntry, mut staged: Staged) -> Result<OpenedFile> {
+    fn publish_empty_value_and_open(
+        &self,
+        op: OpenRequest,
+        named: &ResolvedEntryName,
+        mut staged: Staged,
+    ) -> Result<OpenedFile> {
         self.writer.publish(&mut staged, false)?;
-        self.cache.listing_changed(named.at.dir);
+        self.cache.invalidate_listing(named.at.dir);
         self.forget_negative_entry(named);
-        self.open_entry(Opening { flags: op.flags.without_truncation(), ..op }, staged.node())
+        self.open_published_and_count_lookup(
+            OpenRequest { flags: op.flags.without_truncation(), ..op },
+            staged.node(),
+        )
     }
 
-    fn open_to_write(
+    fn open_newly_staged_key(
         &self,
-        op: Opening,
-        named: &NamedEntry,
+        op: OpenRequest,
+        named: &ResolvedEntryName,
         staged: Staged,
         is_temporary: bool,
     ) -> Result<OpenedFile> {
         let at = &named.at;
-        let writing = self.begin_write(op, staged, at.clone(), InodeUse::Created { by_key: named.by_key });
-        let mut opened = self.open_new(op, &writing)?;
+        let writing =
+            self.begin_write(op, staged, at.clone(), WrittenInode::Created { by_key: named.by_key });
+        let mut opened = self.open_staged_on_new_inode(op, &writing)?;
         if is_temporary {
-            writing.step(Event::Temporary);
+            writing.apply_event(WriteEvent::Temporary);
             // The rename moves the cached entry to the key along with its timeout, which must not outlast a time to live.
-            opened.ttl = if self.tree.has_expiry() { NO_CACHE } else { longest_ttl(Feature::Invalidation) };
+            opened.ttl = if self.tree.may_any_key_expire() {
+                ZERO_TTL
+            } else {
+                ttl_if_kernel_can_invalidate(FuseKernelFeature::Invalidation)
+            };
         }
-        self.writes.list(writing.node);
+        self.writes.index_by_name(writing.node);
         self.publisher.note_put_created(at, op.flags);
         Ok(opened)
     }
 
     /// Opens a published value for a CREATE, whose answer also counts as a lookup of the inode that it names.
-    fn open_entry(&self, op: Opening, id: NodeId) -> Result<OpenedFile> {
-        let opened = self.lookups.with_lookup(id, || self.open_node(op, id))?;
+    fn open_published_and_count_lookup(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
+        let opened = self.lookups.with_raised_count(id, || self.open_node(op, id))?;
         if opened.node() != id {
-            self.lookups.release_node(id, 1);
+            self.lookups.lower_count_and_clean_up(id, 1);
         }
         Ok(opened)
     }
 
     /// After a create through `by-key`, invalidates the negative entry that the kernel may have cached for the key's path.
-    fn forget_negative_entry(&self, named: &NamedEntry) {
+    fn forget_negative_entry(&self, named: &ResolvedEntryName) {
         if named.by_key {
-            self.cache.forget_name(named.at.dir, named.at.name.clone());
+            self.cache.queue_entry_invalidation(named.at.dir, named.at.name.clone());
         }
     }
 }
 
 /// What the CREATE may do with each write that is creating the key. Another thread's separate put is left out.
-fn create_verdicts(op: Opening, written: &[Arc<PendingWrite>]) -> Vec<(NodeId, Verdict)> {
-    let Opening { who, flags, .. } = op;
-    let created =
-        written.iter().filter(|w| w.is_created() && !w.apply_rule(rules::is_second_put, who, flags));
-    created.map(|w| (w.node, rules::create(flags, w.relation(who), w.is_empty()))).collect()
+fn create_verdict_per_write(
+    op: OpenRequest,
+    written: &[Arc<PendingWrite>],
+) -> Vec<(NodeId, StagedOpenVerdict)> {
+    let OpenRequest { who, flags, .. } = op;
+    let created = written.iter().filter(|w| {
+        w.is_for_new_key() && !w.evaluate_open_rule(rules::truncating_thread_starts_new_value, who, flags)
+    });
+    created
+        .map(|w| {
+            (w.node, rules::decide_concurrent_create(flags, w.callers_relation_to_openers(who), w.is_empty()))
+        })
+        .collect()
 }
 
-fn first_with_verdict(verdicts: &[(NodeId, Verdict)], wanted: Verdict) -> Option<NodeId> {
+fn first_with_verdict(verdicts: &[(NodeId, StagedOpenVerdict)], wanted: StagedOpenVerdict) -> Option<NodeId> {
     verdicts.iter().find(|(_, verdict)| *verdict == wanted).map(|(node, _)| *node)
 }

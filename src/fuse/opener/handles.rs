@@ -27,19 +27,19 @@ use fuser::{FileAttr, FileHandle, FopenFlags, Generation, ReplyCreate, ReplyOpen
 use super::FileOpener;
 use crate::error::{Error, Result};
 use crate::format::legacy::Span;
-use crate::fuse::NO_CACHE;
+use crate::fuse::ZERO_TTL;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::inodes::unfinished::UnfinishedPutState;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::open_files::progress::Progress;
+use crate::fuse::open_files::progress::SequentialReadDetector;
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::fuse::open_files::value_file::ValueFile;
-use crate::fuse::publisher::guards::OpenRef;
+use crate::fuse::publisher::guards::InodeOpenCountGuard;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::takeover::backings::Backing;
-use crate::fuse::writes::state::{Event, InodeUse, Write};
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::takeover::backings::RegisteredBackingFile;
+use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
+use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::{NodeId, Staged};
 
@@ -72,13 +72,13 @@ impl Answer<OpenedFile> for OpenReply {
 
 /// The caller, the flags and the reply of an OPEN or a CREATE.
 #[derive(Clone, Copy)]
-pub(super) struct Opening<'a> {
+pub(super) struct OpenRequest<'a> {
     pub(super) who: Caller,
-    pub(super) flags: Flags,
+    pub(super) flags: OpenFileFlags,
     pub(super) reply: &'a OpenReply,
 }
 
-impl Opening<'_> {
+impl OpenRequest<'_> {
     pub(super) fn is_create(self) -> bool {
         matches!(self.reply, OpenReply::Create(_))
     }
@@ -95,11 +95,11 @@ pub(super) enum HandleAccess {
 
 impl FileOpener {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
-    fn register_backing(&self, op: Opening, file: &File) -> Option<Backing> {
+    fn register_passthrough_backing(&self, op: OpenRequest, file: &File) -> Option<RegisteredBackingFile> {
         let backing = match op.reply {
             _ if !self.opens.is_passthrough() => return None,
-            OpenReply::Open(r) => Backing::register(self.backings.get(), r, file),
-            OpenReply::Create(r) => Backing::register(self.backings.get(), r, file),
+            OpenReply::Open(r) => RegisteredBackingFile::register(self.backings.get(), r, file),
+            OpenReply::Create(r) => RegisteredBackingFile::register(self.backings.get(), r, file),
             #[cfg(test)]
             OpenReply::Nobody => return None,
         };
@@ -114,7 +114,7 @@ impl FileOpener {
     }
 
     fn new_inode(&self, node: NodeId, tenant_epoch: Arc<TenantEpoch>, file: ValueFile) -> OpenInode {
-        let _kept_open = self.tree.keep_open(node);
+        let _kept_open = self.tree.count_as_open(node);
         let (span, moved, backing, writing, uses) = Default::default();
         OpenInode { node, _kept_open, tenant_epoch, file, span, moved, backing, writing, uses }
     }
@@ -122,62 +122,70 @@ impl FileOpener {
     /// Counts one more open of an inode. The first open registers `file` for passthrough, if `may_pass` allows that.
     pub(super) fn count_inode_open(
         &self,
-        op: Opening,
+        op: OpenRequest,
         id: NodeId,
         file: &Arc<File>,
         span: Option<Span>,
         may_pass: bool,
-    ) -> Result<OpenRef<'_>> {
-        self.publisher.open_ref(id, None).or_else(|_| {
+    ) -> Result<InodeOpenCountGuard<'_>> {
+        self.publisher.count_inode_open(id, None).or_else(|_| {
             let inode = self.new_inode(id, self.records.tenant_epoch_of(id)?, Arc::clone(file).into());
-            let backing = if may_pass && span.is_none() { self.register_backing(op, file) } else { None };
-            self.publisher.open_ref(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
+            let backing =
+                if may_pass && span.is_none() { self.register_passthrough_backing(op, file) } else { None };
+            self.publisher.count_inode_open(id, Some(&Arc::new(OpenInode { span, backing, ..inode })))
         })
     }
 
     /// Adds a newly staged value to the table of writes, with the caller as its opener.
     pub(super) fn begin_write(
         &self,
-        op: Opening,
+        op: OpenRequest,
         staged: Staged,
         name: EntryName,
-        inode: InodeUse,
+        inode: WrittenInode,
     ) -> Arc<PendingWrite> {
         let processes = &self.opens.processes;
-        let opener = processes.of(op.who);
+        let opener = processes.verified_process(op.who);
         let writing =
-            self.writes.begin(staged, Write::new(name, inode, opener, op.who.tid, op.flags), processes);
+            self.writes.begin(staged, WriteState::new(name, inode, opener, op.who.tid, op.flags), processes);
         // A scanner may look the name up before it opens the file, so every new file is marked once a scanner is known.
         if self.has_scanner.load(Ordering::Relaxed) {
-            writing.step(Event::Scanned);
+            writing.apply_event(WriteEvent::Scanned);
         }
         if processes.is_io_worker(op.who) {
-            writing.watch_exit(opener);
+            writing.watch_opener_exit(opener);
         }
         writing
     }
 
     /// Opens a staged value on a new inode, and counts a lookup of that inode. With checksums, it gets no passthrough.
-    pub(super) fn open_new(&self, op: Opening, writing: &Arc<PendingWrite>) -> Result<OpenedFile> {
+    pub(super) fn open_staged_on_new_inode(
+        &self,
+        op: OpenRequest,
+        writing: &Arc<PendingWrite>,
+    ) -> Result<OpenedFile> {
         let id = writing.node;
-        let file = writing.file.awaited();
-        let attr = self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(Write::is_unnamed));
-        let backing = if self.reader.keeps_checksums() { None } else { self.register_backing(op, file) };
+        let file = writing.file.file_after_write_blocking();
+        let attr =
+            self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(WriteState::is_unnamed));
+        let backing =
+            if self.reader.keeps_checksums() { None } else { self.register_passthrough_backing(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.tenant_epoch), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
-        let open = self.lookups.with_lookup(id, || self.publisher.open_ref(id, Some(&inode)))?;
+        let open =
+            self.lookups.with_raised_count(id, || self.publisher.count_inode_open(id, Some(&inode)))?;
         Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
     }
 
     /// Adds a handle that reads, or edits in place.
-    pub(super) fn open_existing(
+    pub(super) fn add_read_or_edit_handle(
         &self,
-        op: Opening,
-        open: OpenRef,
+        op: OpenRequest,
+        open: InodeOpenCountGuard,
         access: HandleAccess,
     ) -> Result<OpenedFile> {
-        let attr = self.view.open_attr(&open)?.attr;
+        let attr = self.view.attr_of_open_inode(&open)?.attr;
         let edits = matches!(access, HandleAccess::Edit(_));
         // An empty value may be a lock file, so it is protected from eviction. A staged value cannot be evicted anyway.
         if attr.nlink > 0
@@ -186,73 +194,82 @@ impl FileOpener {
             && open.staged_write().is_none()
             && !self.publisher.protect_from_eviction(&open)
         {
-            return Err(Error::raced());
+            return Err(Error::lost_race());
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
         if edits {
-            self.publisher.note_put_edited(open.node, Put::reopened);
+            self.publisher.note_put_edited_in_place(open.node, UnfinishedPutState::after_reopen);
         }
         if edits || attr.nlink == 0 {
             // The kernel's cached attributes may miss writes through a map, or have the length of the key's newer value.
-            self.cache.forget_attributes(open.node);
+            self.cache.invalidate_attributes(open.node);
         }
         Ok(self.add_handle(op, open, access, attr))
     }
 
     pub(super) fn add_handle(
         &self,
-        op: Opening,
-        open: OpenRef,
+        op: OpenRequest,
+        open: InodeOpenCountGuard,
         access: HandleAccess,
         attr: FileAttr,
     ) -> OpenedFile {
         let (file, writing, edits) = match access {
             HandleAccess::Read => (open.file.clone(), None, None),
-            HandleAccess::Edit(file) => (open.file.reopened(file), None, Some(open.node)),
+            HandleAccess::Edit(file) => (open.file.with_other_descriptor(file), None, Some(open.node)),
             HandleAccess::Write(writing) => (writing.file.clone(), Some(writing), None),
         };
-        let client = self.opens.client(op.who);
+        let client = self.opens.client_of_caller(op.who);
         let opened_by = op.who.tid;
-        let progress = Progress::default();
-        let handle =
-            Arc::new(Handle { open: open.keep(), file, writing, edits, client, opened_by, progress });
+        let progress = SequentialReadDetector::default();
+        let handle = Arc::new(Handle {
+            open: open.pass_count_to_handle(),
+            file,
+            writing,
+            edits,
+            client,
+            opened_by,
+            progress,
+        });
         // Set before `cache_flags` runs, so that either `cut_off/` knows of this reader or its reads go through the daemon.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // An O_TMPFILE file needs no FLUSH, since no close publishes it.
         let is_unnamed = !self.publisher.always_syncs()
-            && handle.writing.as_ref().is_some_and(|w| w.state(Write::is_unnamed));
+            && handle.writing.as_ref().is_some_and(|w| w.state(WriteState::is_unnamed));
         let needs_flush = op.flags.writes() && !is_unnamed;
         // Added before `cache_flags` runs, so that an overwrite waits for every reader that may use the page cache.
         let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
         self.opens.activity.note(handle.open.tenant_epoch.number, Instant::now());
         let reads_through_daemon = op.flags.reads() && handle.open.backing.is_none();
         if reads_through_daemon && op.flags.has(libc::O_DIRECT) && handle.writing.is_none() {
-            self.opens.unread.add(handle.in_batch(fh.0));
+            self.opens.unread.add(handle.read_ahead_batch_member(fh.0));
         }
         let attr = if op.is_create() {
-            self.view.attr_with_length_in_use(handle.open.node, attr, false)
+            self.view.attr_keeping_length_of_open_inode(handle.open.node, attr, false)
         } else {
             attr
         };
         let flush = if needs_flush { FopenFlags::empty() } else { FopenFlags::FOPEN_NOFLUSH };
         let flags = self.cache_flags(&handle, op.flags, attr.size) | flush;
-        OpenedFile { attr, fh, flags, ttl: NO_CACHE, handle }
+        OpenedFile { attr, fh, flags, ttl: ZERO_TTL, handle }
     }
 
     /// Chooses whether a handle bypasses passthrough and the page cache, keeps the cached pages, or drops them.
-    fn cache_flags(&self, handle: &Handle, flags: Flags, size_bytes: u64) -> FopenFlags {
+    fn cache_flags(&self, handle: &Handle, flags: OpenFileFlags, size_bytes: u64) -> FopenFlags {
         let open = &handle.open;
         // Cached pages may be stale if the file can also be changed by passthrough, or has lost its key.
         let is_passed_by =
             || self.opens.is_passthrough() && open.span.is_none() || !self.tree.is_named(open.node);
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
-            _ if handle.replaces() => FopenFlags::FOPEN_DIRECT_IO,
+            _ if handle.is_overwriting_through_old_inode() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if open.uses.cut.cause.get().is_some() => FopenFlags::FOPEN_DIRECT_IO,
-            Some(_) if flags.writes() && self.must_see_writes(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
-            None if self.is_uncached(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
+            Some(_) if flags.writes() && self.must_route_writes_through_daemon(open, flags) => {
+                FopenFlags::FOPEN_DIRECT_IO
+            }
+            None if self.must_bypass_page_cache(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
             // An overwrite of an empty value shares its inode, and with that its length and page cache.
-            None if size_bytes == 0 && !flags.writes() && self.cache.maps_uncached() => {
+            None if size_bytes == 0 && !flags.writes() && self.cache.supports_direct_io_mmap() => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
             None if !is_passed_by() => FopenFlags::FOPEN_KEEP_CACHE,
@@ -261,7 +278,7 @@ impl FileOpener {
     }
 
     /// Whether a descriptor's writes go through the daemon although its inode is passed through.
-    fn must_see_writes(&self, open: &OpenInode, flags: Flags) -> bool {
+    fn must_route_writes_through_daemon(&self, open: &OpenInode, flags: OpenFileFlags) -> bool {
         // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
         let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
         open.staged_write().is_some_and(|writing| any_length || !writing.integrity.allows_passthrough())
@@ -275,14 +292,15 @@ impl FileOpener {
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
     /// read at that moment would cache the old bytes.
-    fn is_uncached(&self, open: &OpenInode, flags: Flags) -> bool {
+    fn must_bypass_page_cache(&self, open: &OpenInode, flags: OpenFileFlags) -> bool {
         // The kernel pins the memory of an uncached write, and fails with EFAULT where it cannot.
         let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
         let writes_cached = only_makes && !self.has_uncached_writes.load(Ordering::Relaxed);
         // The value's writer may still be writing through the inode of the value that this one has replaced.
-        let is_written = || open.is_written() || self.writes.is_open(open.node);
+        let is_written = || open.has_writers() || self.writes.is_open(open.node);
         // The kernel may have been told the length of the key's newer value for an inode that has lost its key.
         let may_mislead = || is_written() && !writes_cached || !self.tree.is_named(open.node);
-        self.cache.is_replaced(open.node) || self.cache.maps_uncached() && may_mislead()
+        self.cache.was_opened_for_overwrite(open.node)
+            || self.cache.supports_direct_io_mmap() && may_mislead()
     }
 }

@@ -19,29 +19,29 @@ use crate::config::DirectIo;
 use crate::fuse::access::AccessControl;
 use crate::fuse::attributes::AttributeEditor;
 use crate::fuse::closer::FileCloser;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
-use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
+use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::fuse::takeover::backings::Backings;
-use crate::fuse::takeover::gate::Gate;
+use crate::fuse::takeover::backings::BackingFileRegistry;
+use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::tickets::RetryTickets;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::attributes::AttributeWriter;
 use crate::store::editing::ValueEditor;
 use crate::store::hits::HitCounter;
-use crate::store::lifetimes::Lifetimes;
-use crate::store::namespace::Namespace;
+use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::namespace::NamespaceEditor;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::space::Capacity;
-use crate::store::survivors::Survivors;
+use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
@@ -49,7 +49,7 @@ use crate::workers::Workers;
 /// Serves OPEN, CREATE and TMPFILE.
 pub(super) struct FileOpener {
     /// The passthrough backing ids that are in use. Set only if another daemon may take the connection over.
-    backings: OnceLock<Arc<Backings>>,
+    backings: OnceLock<Arc<BackingFileRegistry>>,
     /// Whether the mount has `--direct-io native`.
     has_native_direct_io: AtomicBool,
     /// Whether the mount has `--uncached-writes`.
@@ -65,23 +65,23 @@ pub(super) struct FileOpener {
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    retries: Arc<Retries>,
-    gate: Arc<Gate>,
-    writes: Arc<Writes>,
+    retries: Arc<EstaleRetryTable>,
+    gate: Arc<HandOverGate>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
-    namespace: Arc<Namespace>,
+    inodes: Arc<InodeNumberMap>,
+    namespace: Arc<NamespaceEditor>,
     writer: Arc<ValueWriter>,
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     records: Arc<Records>,
 }
 
@@ -103,13 +103,13 @@ impl FileOpener {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
-        gate: &Arc<Gate>,
-        retries: &Arc<Retries>,
+        writes: &Arc<PendingWriteTable>,
+        gate: &Arc<HandOverGate>,
+        retries: &Arc<EstaleRetryTable>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
@@ -164,11 +164,11 @@ impl FileOpener {
     }
 
     /// Starts to record the passthrough backing ids in `backings`, so that the next daemon can close them.
-    pub(super) fn set_backings(&self, backings: Backings) {
+    pub(super) fn set_backing_id_registry(&self, backings: BackingFileRegistry) {
         self.backings.get_or_init(|| Arc::new(backings));
     }
 
-    pub(super) fn backings(&self) -> Option<&Arc<Backings>> {
+    pub(super) fn backing_id_registry(&self) -> Option<&Arc<BackingFileRegistry>> {
         self.backings.get()
     }
 }

@@ -80,8 +80,8 @@ use std::time::{Duration, Instant};
 use fuser::ReplyOpen;
 
 use super::FileOpener;
-use super::handles::{HandleAccess, Opening};
-use crate::at_once::may_block;
+use super::handles::{HandleAccess, OpenRequest};
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::access::set_id;
@@ -90,15 +90,15 @@ use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::writes::EntryName;
-use crate::fuse::writes::rules::{self, Overwrite, OverwriteVerdict, Via};
-use crate::fuse::writes::state::{Event, InodeUse, LastClose, Truncation, Write};
-use crate::fuse::writes::ticket::Arrival;
+use crate::fuse::writes::rules::{self, OverwriteInodeChoice, OverwriteOpenFacts, OverwriteRequestKind};
+use crate::fuse::writes::state::{LastCloseProgress, TruncationTarget, WriteEvent, WriteState, WrittenInode};
+use crate::fuse::writes::ticket::RouteToInode;
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::{NodeId, Owner, Staged};
 
 /// The longest wait between an overwrite and the readers of a shared inode. A busy host may not schedule them for long.
-const READERS_WAIT: Duration = Duration::from_secs(1);
+const SHARED_INODE_READERS_TIMEOUT: Duration = Duration::from_secs(1);
 const READERS_POLL: Duration = Duration::from_micros(200);
 
 /// An open value. `span` is the value's range in `file`, if the file holds more than this value.
@@ -128,88 +128,98 @@ impl FileOpener {
     }
 
     /// Opens the value that has replaced the node `id` under its key.
-    pub(super) fn open_successor(&self, op: Opening, id: NodeId) -> Result<OpenValue> {
-        let absent = if op.who.arrival == Arrival::ByDescriptor { Error::no_key } else { Error::lost_key };
-        let next =
-            self.value_of_node(self.tree.successor(id).ok_or_else(absent)?)?.ok_or_else(Error::raced)?;
-        if rules::reads_successor(op.who.arrival) {
+    pub(super) fn open_value_that_replaced(&self, op: OpenRequest, id: NodeId) -> Result<OpenValue> {
+        let absent =
+            if op.who.arrival == RouteToInode::ByDescriptor { Error::no_key } else { Error::stale_inode };
+        let next = self
+            .value_of_node(self.tree.replacing_node_of_same_kind(id).ok_or_else(absent)?)?
+            .ok_or_else(Error::lost_race)?;
+        if rules::reader_gets_replacement_value(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
-            self.access.may_use(op.who, next.node, &next.file, op.flags)?;
+            self.access.check_open_permission(op.who, next.node, &next.file, op.flags)?;
         }
         Ok(next)
     }
 
     /// Serves O_TRUNC of an existing key. A caller that `may_reopen` one of its descriptors is always retried.
-    pub(super) fn open_replacing(&self, op: Opening, id: NodeId, may_reopen: bool) -> Result<OpenedFile> {
-        let old = match (self.value_of_node(id)?, self.retries.found(op.who, id)) {
+    pub(super) fn open_truncating_existing_key(
+        &self,
+        op: OpenRequest,
+        id: NodeId,
+        may_reopen: bool,
+    ) -> Result<OpenedFile> {
+        let old = match (self.value_of_node(id)?, self.retries.valid_value_kept_open(op.who, id)) {
             (Some(value), _) => value,
             (None, Some(kept_open)) => OpenValue::from_file(id, &kept_open.file)?,
-            (None, None) => self.open_successor(op, id)?,
+            (None, None) => self.open_value_that_replaced(op, id)?,
         };
         if old.node != id && self.has_shareable_overwrite(op, &old) {
-            return Err(Error::lost_key());
+            return Err(Error::stale_inode());
         }
-        let is_read = self.opens.node(old.node).is_some_and(|open| open.is_read());
-        let mapped =
-            self.view.writes_on(id).into_iter().find(|writing| writing.state(|write| write.is_mapped));
-        let verdict = rules::overwrite(Overwrite {
+        let is_read = self.opens.open_inode_of(old.node).is_some_and(|open| open.has_readers());
+        let mapped = self
+            .view
+            .staged_writes_through_inode(id)
+            .into_iter()
+            .find(|writing| writing.state(|write| write.is_mapped));
+        let verdict = rules::choose_overwrite_inode(OverwriteOpenFacts {
             flags: op.flags,
             arrival: op.who.arrival,
             via: match op.who.tid {
-                _ if op.is_create() => Via::Create,
-                0 => Via::AnonymousOpen,
-                _ => Via::Open,
+                _ if op.is_create() => OverwriteRequestKind::Create,
+                0 => OverwriteRequestKind::AnonymousOpen,
+                _ => OverwriteRequestKind::Open,
             },
             old_bytes: old.attr.size_bytes.max(mapped.map_or(0, |writing| writing.attr().size_bytes)),
             is_cached: self
                 .opens
-                .node(id)
+                .open_inode_of(id)
                 .map_or(!self.opens.is_passthrough() || old.span.is_some(), |o| o.backing.is_none()),
-            is_only_read: is_read && self.writes.overwrites(old.node, Write::is_staged).is_empty(),
+            is_only_read: is_read && self.writes.overwrites_of(old.node, WriteState::is_staged).is_empty(),
             is_replaced: old.node != id,
             may_reopen,
         });
         match verdict {
             // The new inode is opened before the retry arrives, so that a hand-over of the mount waits for it.
-            OverwriteVerdict::OwnInode | OverwriteVerdict::RetryToOwnInode => {
-                let writing = self.begin_overwrite(op, &old, InodeUse::Own { old: old.node })?;
-                let opened = self.open_new(op, &writing)?;
-                match self.list_overwrite(op, &old, &writing) {
+            OverwriteInodeChoice::OwnInode | OverwriteInodeChoice::RetryToOwnInode => {
+                let writing = self.begin_overwrite(op, &old, WrittenInode::Own { old: old.node })?;
+                let opened = self.open_staged_on_new_inode(op, &writing)?;
+                match self.register_overwrite_under_name(op, &old, &writing) {
                     Ok(()) => Ok(opened),
-                    Err(e) => Err(e).inspect_err(|_| self.tickets.cancel(Some(opened))),
+                    Err(e) => Err(e).inspect_err(|_| self.tickets.undo_reserved_open(Some(opened))),
                 }
             }
-            OverwriteVerdict::Retry => Err(Error::lost_key()),
-            OverwriteVerdict::ShareInode => self.open_shared(op, id, &old),
-            OverwriteVerdict::ShareInodeAfterReaders => {
-                self.outwait_readers(op, id).and_then(|()| self.open_shared(op, id, &old))
-            }
+            OverwriteInodeChoice::Retry => Err(Error::stale_inode()),
+            OverwriteInodeChoice::ShareInode => self.begin_overwrite_on_old_inode(op, id, &old),
+            OverwriteInodeChoice::ShareInodeAfterReaders => self
+                .wait_for_readers_to_close(op, id)
+                .and_then(|()| self.begin_overwrite_on_old_inode(op, id, &old)),
         }
     }
 
     /// Whether another thread has an overwrite of `old` that this open would share if it began again.
-    fn has_shareable_overwrite(&self, op: Opening, old: &OpenValue) -> bool {
+    fn has_shareable_overwrite(&self, op: OpenRequest, old: &OpenValue) -> bool {
         let shares = |other: &Arc<PendingWrite>| {
-            !other.is_created()
-                && !other.integrity.is_doomed()
-                && other.apply_rule(rules::shares, op.who, op.flags)
+            !other.is_for_new_key()
+                && !other.integrity.has_failed()
+                && other.evaluate_open_rule(rules::truncating_thread_joins_write, op.who, op.flags)
         };
-        op.who.arrival == Arrival::First
+        op.who.arrival == RouteToInode::First
             && !op.is_create()
             && self.view.writes_under_name_of(old.node).iter().any(shares)
-            && !self.tree.is_pending(old.node)
+            && !self.tree.is_unpublished_value(old.node)
     }
 
     /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
-    fn outwait_readers(&self, op: Opening, id: NodeId) -> Result<()> {
-        self.cache.note_replaced(id);
+    fn wait_for_readers_to_close(&self, op: OpenRequest, id: NodeId) -> Result<()> {
+        self.cache.note_inode_opened_for_overwrite(id);
         let handles = self.opens.handles().into_iter();
-        let until = Instant::now() + READERS_WAIT;
+        let until = Instant::now() + SHARED_INODE_READERS_TIMEOUT;
         let readers: Vec<u64> =
             handles.filter(|(_, h)| h.written_node() == id).map(|(number, _)| number).collect();
         let is_read = || readers.iter().any(|number| self.opens.handle(*number).is_some());
         while is_read() && Instant::now() < until {
-            may_block("waiting for readers")?;
+            require_blocking_allowed("waiting for readers")?;
             std::thread::sleep(READERS_POLL);
         }
         // A caller in a foreign PID namespace never gets an inode of its own, so it is refused only if it may map the file.
@@ -220,20 +230,21 @@ impl FileOpener {
 
     /// The overwrites that a reader's open waits for, if there are any.
     pub(super) fn overwrites_to_await(&self, who: Caller, id: NodeId) -> Option<Vec<Arc<PendingWrite>>> {
-        let overwrites =
-            self.writes.overwrites(id, |write| rules::disturbs_reader(write, who.tid, who.arrival));
+        let overwrites = self
+            .writes
+            .overwrites_of(id, |write| rules::reader_must_wait_for_overwrite(write, who.tid, who.arrival));
         let open = overwrites
             .first()
-            .and_then(|_| self.opens.node(id))
+            .and_then(|_| self.opens.open_inode_of(id))
             .filter(|open| open.staged_write().is_none())?;
         self.view
             .content_attr(&open)
-            .is_ok_and(|value| value.size_bytes > rules::PID_FILE_BYTES)
+            .is_ok_and(|value| value.size_bytes > rules::MOST_PID_FILE_BYTES)
             .then_some(overwrites)
     }
 
-    /// Answers a reader's OPEN with ESTALE, for a new lookup, once these overwrites have ended or after [`READERS_WAIT`].
-    pub(super) fn retry_after(
+    /// Answers a reader's OPEN with ESTALE, for a new lookup, once these overwrites have ended or after [`SHARED_INODE_READERS_TIMEOUT`].
+    pub(super) fn reply_estale_after_overwrites(
         self: &Arc<Self>,
         overwrites: Vec<Arc<PendingWrite>>,
         who: Caller,
@@ -241,63 +252,80 @@ impl FileOpener {
         reply: ReplyOpen,
     ) {
         let opener = Arc::clone(self);
-        self.workers.run_waiting(move || {
-            opener
-                .writes
-                .wait_for(&overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(), READERS_WAIT);
-            opener.refuse_open(who, id, opener.tickets.request_retry(who, id), reply);
+        self.workers.run_job_that_waits_for_request(move || {
+            opener.writes.wait_until_unstaged(
+                &overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(),
+                SHARED_INODE_READERS_TIMEOUT,
+            );
+            opener.refuse_open_unless_scanner(who, id, opener.tickets.request_retry(who, id), reply);
         });
     }
 
     /// Stages a separate value on the inode of a file that another writer is creating, for an open with O_TRUNC. The file
     /// may be a lock (`exec 9>lock`), which needs one inode for all, or a value, of which each writer needs its own copy.
-    pub(super) fn stage_on_inode(&self, op: Opening, made: &Arc<OpenInode>) -> Result<OpenedFile> {
-        let old = OpenValue::from_file(made.node, made.file.ignoring_data())?;
-        let _open = self.publisher.open_ref_again(made)?;
+    pub(super) fn stage_on_other_writers_inode(
+        &self,
+        op: OpenRequest,
+        made: &Arc<OpenInode>,
+    ) -> Result<OpenedFile> {
+        let old = OpenValue::from_file(made.node, made.file.file_without_waiting())?;
+        let _open = self.publisher.count_open_if_still_open(made)?;
         if made.backing.is_none() {
-            self.cache.note_replaced(made.node);
+            self.cache.note_inode_opened_for_overwrite(made.node);
         }
         // Once the other value is published it may have readers, whose page cache the kernel would empty for this O_TRUNC.
-        if self.tree.is_pending(made.node) {
-            self.open_shared(op, old.node, &old)
+        if self.tree.is_unpublished_value(made.node) {
+            self.begin_overwrite_on_old_inode(op, old.node, &old)
         } else {
-            Err(Error::raced())
+            Err(Error::lost_race())
         }
     }
 
     /// Begins an overwrite that is written through the old value's inode.
-    fn open_shared(&self, op: Opening, id: NodeId, old: &OpenValue) -> Result<OpenedFile> {
+    fn begin_overwrite_on_old_inode(
+        &self,
+        op: OpenRequest,
+        id: NodeId,
+        old: &OpenValue,
+    ) -> Result<OpenedFile> {
         // A map would show the backing file, which holds the old value. Try again if a last close is releasing that file.
-        let is_closing = |write: &Write| write.last_close == LastClose::Running;
-        if self.opens.node(id).is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
+        let is_closing = |write: &WriteState| write.last_close == LastCloseProgress::Running;
+        if self
+            .opens
+            .open_inode_of(id)
+            .is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
         {
-            return Err(Error::raced());
+            return Err(Error::lost_race());
         }
         let open = self.count_inode_open(op, id, &old.file, old.span, !op.flags.is_read_write())?;
-        let may_map_old = rules::may_map_old(op.flags, open.backing.is_some(), old.attr.size_bytes);
-        if may_map_old && op.who.arrival != Arrival::ByDescriptor {
+        let may_map_old =
+            rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), old.attr.size_bytes);
+        if may_map_old && op.who.arrival != RouteToInode::ByDescriptor {
             // A reader has opened the inode since the wait for its readers.
-            return Err(Error::raced());
+            return Err(Error::lost_race());
         }
         if old.attr.size_bytes == 0 && !self.publisher.protect_from_eviction(&open) {
             log::debug!("an empty value was evicted while it was opened");
         }
-        let writing = self.begin_overwrite(op, old, InodeUse::Shared { old: id })?;
-        self.list_overwrite(op, old, &writing).inspect_err(|_| self.publisher.discard(&writing))?;
+        let writing = self.begin_overwrite(op, old, WrittenInode::Shared { old: id })?;
+        self.register_overwrite_under_name(op, old, &writing)
+            .inspect_err(|_| self.publisher.discard(&writing))?;
         if open.backing.is_none() {
-            self.cache.note_replaced(id);
+            self.cache.note_inode_opened_for_overwrite(id);
         }
-        if let crowd @ [_, _, ..] = &self.view.writes_on(id)[..] {
-            crowd.iter().for_each(|writing| _ = writing.step(Event::Crowded));
+        if let crowd @ [_, _, ..] = &self.view.staged_writes_through_inode(id)[..] {
+            crowd.iter().for_each(|writing| _ = writing.apply_event(WriteEvent::Crowded));
         }
         // The kernel is about to set the inode's length to 0. Without cached attributes, a stat meanwhile asks the daemon.
-        self.cache.forget_attributes(id);
+        self.cache.invalidate_attributes(id);
         Ok(self.add_handle(op, open, HandleAccess::Write(writing), self.view.value_attr(id, old.attr, true)))
     }
 
     /// The current name of a value's key. The key may have been overwritten and renamed since the value was found.
     fn current_name_of(&self, old: &OpenValue) -> Result<EntryName> {
-        self.view.last_name(self.tree.overwritten_by(old.node).unwrap_or(old.node)).ok_or_else(Error::raced)
+        self.view
+            .current_or_last_name(self.tree.overwritten_by(old.node).unwrap_or(old.node))
+            .ok_or_else(Error::lost_race)
     }
 
     /// Stages a new value for a key, with the owner and the attributes of the old value.
@@ -311,34 +339,44 @@ impl FileOpener {
         )?;
         self.opens.check_descriptor_limit(who, staged.file())?;
         staged.inherit_from(&old.file, &old.attr)?;
-        staged.opener = self.opens.processes.opener(who);
+        staged.opener = self.opens.processes.opener_for_eviction_order(who);
         staged.overwrites = Some(old.attr.mode & 0o7777 & !mode);
         Ok(staged)
     }
 
-    fn begin_overwrite(&self, op: Opening, old: &OpenValue, inode: InodeUse) -> Result<Arc<PendingWrite>> {
+    fn begin_overwrite(
+        &self,
+        op: OpenRequest,
+        old: &OpenValue,
+        inode: WrittenInode,
+    ) -> Result<Arc<PendingWrite>> {
         let at = self.current_name_of(old)?;
         let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
         if old.attr.size_bytes == 0 {
-            writing.step(Event::Truncated(Truncation::OfNothing));
+            writing.apply_event(WriteEvent::Truncated(TruncationTarget::OfNothing));
         }
         Ok(writing)
     }
 
     /// Lists an overwrite under its name, so that it follows its key through renames and unlinks.
-    fn list_overwrite(&self, op: Opening, old: &OpenValue, writing: &PendingWrite) -> Result<()> {
-        let at = writing.place();
+    fn register_overwrite_under_name(
+        &self,
+        op: OpenRequest,
+        old: &OpenValue,
+        writing: &PendingWrite,
+    ) -> Result<()> {
+        let at = writing.target_name();
         let names = [&at];
         stall!("overwrite.staged");
         // A CREATE has locked the name already.
-        let name = (!op.is_create()).then(|| self.writes.lock(&names, None));
+        let name = (!op.is_create()).then(|| self.writes.lock_names(&names, None));
         // The store moves a staged value at any rename of its name, even if that name belongs to another file by then.
-        let was_moved = self.view.last_name(writing.node).as_ref() != Some(&at);
+        let was_moved = self.view.current_or_last_name(writing.node).as_ref() != Some(&at);
         // If the new value has missed a rename or followed a wrong one, it would replace another file.
         if self.current_name_of(old)? != at || was_moved || self.has_shareable_overwrite(op, old) {
-            return Err(Error::raced());
+            return Err(Error::lost_race());
         }
-        self.writes.list(writing.node);
+        self.writes.index_by_name(writing.node);
         drop(name);
         // The kernel has checked only the old value's permissions. Check those of any file renamed over it meanwhile.
         let mut checked = vec![Some(old.node), self.tree.overwritten_by(old.node)];
@@ -346,9 +384,9 @@ impl FileOpener {
             self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
         {
             if !self.records.is_directory(now)
-                && let Ok(Some(file)) = self.attributes.attribute_file(now)
+                && let Ok(Some(file)) = self.attributes.open_attribute_file(now)
             {
-                self.access.may_use(op.who, now, &file, op.flags)?;
+                self.access.check_open_permission(op.who, now, &file, op.flags)?;
             }
             checked = vec![Some(now), self.tree.overwritten_by(now)];
         }

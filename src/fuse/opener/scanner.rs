@@ -22,47 +22,59 @@ use std::sync::atomic::Ordering;
 use fuser::{FileHandle, FopenFlags, ReplyOpen};
 
 use super::FileOpener;
-use super::handles::{HandleAccess, OpenReply, Opening};
+use super::handles::{HandleAccess, OpenReply, OpenRequest};
 use crate::error::Error;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::table::NO_FLUSH_BIT;
 use crate::fuse::reply::Answer;
-use crate::fuse::writes::Flags;
-use crate::fuse::writes::state::Event;
-use crate::fuse::writes::ticket::Call;
+use crate::fuse::writes::OpenFileFlags;
+use crate::fuse::writes::state::WriteEvent;
+use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::os::calling_thread;
 use crate::store::NodeId;
 
 impl FileOpener {
     /// Answers an OPEN of `id` with the error `e`, unless it is a scanner's.
-    pub(crate) fn refuse_open(self: &Arc<Self>, who: Caller, id: NodeId, e: Error, reply: ReplyOpen) {
+    pub(crate) fn refuse_open_unless_scanner(
+        self: &Arc<Self>,
+        who: Caller,
+        id: NodeId,
+        e: Error,
+        reply: ReplyOpen,
+    ) {
         let reply = OpenReply::Open(reply);
-        if who.tid == 0 || matches!(who.call, Call::Open(flags) if flags.truncates()) {
+        if who.tid == 0 || matches!(who.call, RetriedCallKind::Open(flags) if flags.truncates()) {
             return reply.answer(Err(e));
         }
         let opener = Arc::clone(self);
-        self.workers.run_waiting(move || match calling_thread::is_reading(who.tid) {
-            true => opener.open_for_scanner(who, id, reply),
-            false => reply.answer(Err(e)),
+        self.workers.run_job_that_waits_for_request(move || {
+            match calling_thread::is_in_read_syscall(who.tid) {
+                true => opener.open_for_scanner(who, id, reply),
+                false => reply.answer(Err(e)),
+            }
         });
     }
 
     /// Gives a scanner the content of an inode that is already open. For any other inode, the handle's reads fail.
     fn open_for_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
         self.tickets.end_retry(who);
-        let opened = self.publisher.open_ref(id, None).and_then(|open| {
+        let opened = self.publisher.count_inode_open(id, None).and_then(|open| {
             if let Some(writing) = open.staged_write() {
                 self.has_scanner.store(true, Ordering::Relaxed);
-                writing.step(Event::Scanned);
-                self.survivors.note_readable(writing.node, &writing.integrity, writing.file.ignoring_data());
+                writing.apply_event(WriteEvent::Scanned);
+                self.survivors.note_readable(
+                    writing.node,
+                    &writing.integrity,
+                    writing.file.file_without_waiting(),
+                );
             }
-            let op = Opening { who, flags: Flags(libc::O_RDONLY), reply: &reply };
-            self.open_existing(op, open, HandleAccess::Read)
+            let op = OpenRequest { who, flags: OpenFileFlags(libc::O_RDONLY), reply: &reply };
+            self.add_read_or_edit_handle(op, open, HandleAccess::Read)
         });
         match (opened, reply) {
             (Err(_), OpenReply::Open(reply)) => {
                 // Handles are numbered from 1, so number 0 names no handle.
-                let unused = FileHandle(self.inodes.incarnation().mark(NO_FLUSH_BIT));
+                let unused = FileHandle(self.inodes.incarnation().tag_number_for_kernel(NO_FLUSH_BIT));
                 reply.opened(unused, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH);
             }
             (opened, reply) => reply.answer(opened),

@@ -7,23 +7,23 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use shuttle::thread;
 
-use super::handles::{OpenReply, Opening};
+use super::handles::{OpenReply, OpenRequest};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Inode;
-use crate::fuse::access::entry::RequestName;
-use crate::fuse::access::permissions::NewMode;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::access::entry::ParentInodeAndName;
+use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::caller::Caller;
 use crate::fuse::mount::TestFs;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::scheduler::schedule::repeat;
+use crate::fuse::scheduler::schedule::retry_on_lost_race;
 use crate::fuse::tests::quiet;
-use crate::fuse::writes::Flags;
-use crate::fuse::writes::ticket::Call;
+use crate::fuse::writes::OpenFileFlags;
+use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::key::RecordKind;
 use crate::os::{self, RenameHow};
 use crate::store::{self, NodeId, Owner};
-use crate::sync::scheduled::{explore, find};
+use crate::sync::scheduled::{explore_interleavings, find_failing_interleaving};
 
 // Opens that race with replacements of the key, in the orders that a scheduler chooses. Like the kernel, the test looks a
 // path up and opens the inode, and does both once more after ESTALE.
@@ -35,48 +35,57 @@ const READER: Caller = Caller::new(0, 0, u32::MAX - 1);
 /// Replaces the key, as an overwrite does or as a temporary file and its rename do.
 fn replace(fs: &TestFs, value: u32, renames: bool) {
     let name: &[u8] = if renames { b"temporary" } else { b"key" };
-    let mut staged = fs.store.writer().stage(fs.inodes.top(), name, RecordKind::File, OWNER).unwrap();
+    let mut staged =
+        fs.store.writer().stage(fs.inodes.mount_root_node(), name, RecordKind::File, OWNER).unwrap();
     (&**staged.file()).write_all(&value.to_le_bytes()).unwrap();
     fs.store.writer().publish(&mut staged, false).unwrap();
     if renames {
         fs.store
             .namespace()
-            .rename((fs.inodes.top(), name), (fs.inodes.top(), b"key"), RenameHow::Replace)
+            .rename(
+                (fs.inodes.mount_root_node(), name),
+                (fs.inodes.mount_root_node(), b"key"),
+                RenameHow::Replace,
+            )
             .unwrap();
     }
 }
 
 fn open_inode(fs: &Arc<TestFs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
-    let who = fs.tickets.arrive(who, Call::Open(Flags(flags)), id);
-    let op = Opening { who, flags: Flags(flags), reply: &OpenReply::Nobody };
-    fs.opener.conclude_open(who, id, repeat(|| fs.opener.open_looked_up(op, id)))
+    let who = fs.tickets.match_request_to_retry(who, RetriedCallKind::Open(OpenFileFlags(flags)), id);
+    let op = OpenRequest { who, flags: OpenFileFlags(flags), reply: &OpenReply::Nobody };
+    fs.opener.end_or_request_estale_retry(who, id, retry_on_lost_race(|| fs.opener.open_looked_up(op, id)))
 }
 
 /// Does what the kernel does for open(2), with its one retry. `looked` runs between each lookup and its OPEN.
 fn open(fs: &Arc<TestFs>, flags: i32, looked: fn(&TestFs)) -> Result<OpenedFile> {
     for _ in 0..2 {
-        let found = repeat(|| fs.resolver.resolve_retry(READER, fs.inodes.top(), b"key"))?;
-        assert!(!found.is_absent(), "a key that is always there was not found");
+        let found = retry_on_lost_race(|| {
+            fs.resolver.resolve_for_estale_retry(READER, fs.inodes.mount_root_node(), b"key")
+        })?;
+        assert!(!found.is_negative_entry(), "a key that is always there was not found");
         looked(fs);
-        let Inode::Node(id) = fs.inodes.inode(found.attr.ino) else { panic!("a value is no virtual file") };
+        let NodeOrVirtualInode::Node(id) = fs.inodes.classify_number(found.attr.ino) else {
+            panic!("a value is no virtual file")
+        };
         let done = open_inode(fs, READER, id, flags);
-        fs.store.tree().release(id, 1);
+        fs.store.tree().release_references(id, 1);
         if !done.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
             return done;
         }
     }
-    Err(Error::lost_key())
+    Err(Error::stale_inode())
 }
 
 fn close(fs: &TestFs, opened: &OpenedFile) {
     let handle = fs.opens.take_handle(opened.fh.0).unwrap();
     if let Some(id) = handle.edits {
-        fs.store.editor().end_edit(id, handle.file.awaited()).unwrap();
+        fs.store.editor().end_edit(id, handle.file.file_after_write_blocking()).unwrap();
     }
     if let Some(writing) = &handle.writing {
         fs.publisher.discard(writing);
     }
-    fs.publisher.leave(&handle.open);
+    fs.publisher.end_inode_open(&handle.open);
 }
 
 /// Opens a key that another thread keeps replacing. Each open must succeed, with a value that was current during the call.
@@ -95,30 +104,36 @@ fn open_beside_replacements(fs: &Arc<TestFs>, looked: fn(&TestFs)) {
         let before = newest.load(Ordering::SeqCst);
         let opened = open(fs, flags, looked).expect("an open was sent away twice");
         let mut value = [0; 4];
-        fs.opens.handle(opened.fh.0).unwrap().file.awaited().read_exact_at(&mut value, 0).unwrap();
+        fs.opens
+            .handle(opened.fh.0)
+            .unwrap()
+            .file
+            .file_after_write_blocking()
+            .read_exact_at(&mut value, 0)
+            .unwrap();
         assert!(u32::from_le_bytes(value) >= before, "{value:?} is older than {before}");
         close(fs, &opened);
     }
     writer.join().unwrap();
     assert!(fs.opener.retries.is_empty(), "somebody is expected who was served");
-    assert_eq!(fs.store.tree().check(), [""; 0]);
+    assert_eq!(fs.store.tree().check_index_consistency(), [""; 0]);
 }
 
 #[test]
 fn in_every_order_an_open_beside_replacements_is_served() {
     let (_dir, fs) = quiet();
-    explore(200, move || open_beside_replacements(&fs, |_| ()));
+    explore_interleavings(200, move || open_beside_replacements(&fs, |_| ()));
 }
 
 /// The inode's reader uses the page cache, which the kernel cuts or pads to the length in any reply about that inode.
 #[test]
 fn in_no_order_is_an_open_inode_told_its_successors_length() {
     let (_dir, fs) = quiet();
-    explore(200, move || {
+    explore_interleavings(200, move || {
         replace(&fs, 0, false);
-        let id = fs.store.records().child(fs.inodes.top(), b"key").unwrap();
+        let id = fs.store.records().child(fs.inodes.mount_root_node(), b"key").unwrap();
         fs.store.editor().truncate(id, 2).unwrap();
-        fs.store.tree().retain(id).unwrap();
+        fs.store.tree().add_reference(id).unwrap();
         let theirs = Arc::clone(&fs);
         let asker = thread::spawn(move || {
             theirs.view.attr_of(id, Caller::new(0, 0, READER.tid - 1)).unwrap().attr.size
@@ -127,7 +142,7 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
         replace(&fs, 1, false);
         assert_eq!(asker.join().unwrap(), 2);
         close(&fs, &opened);
-        fs.store.tree().release(id, 1);
+        fs.store.tree().release_references(id, 1);
     });
 }
 
@@ -140,8 +155,11 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     replace(&fs, 0, false);
     let reader = open(&fs, libc::O_RDONLY, |_| ()).unwrap();
     let overwrite = || {
-        fs.tickets.request_retry(Caller { call: Call::Open(Flags(flags)), ..writer }, store::NOWHERE);
-        fs.resolver.resolve_retry(writer, fs.inodes.top(), b"key").unwrap();
+        fs.tickets.request_retry(
+            Caller { call: RetriedCallKind::Open(OpenFileFlags(flags)), ..writer },
+            store::NOWHERE,
+        );
+        fs.resolver.resolve_for_estale_retry(writer, fs.inodes.mount_root_node(), b"key").unwrap();
         open_inode(&fs, writer, reader.node(), flags).err().map(|e| e.errno())
     };
     assert_eq!(overwrite(), Some(libc::EBUSY));
@@ -154,14 +172,14 @@ fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
 fn an_open_that_is_overtaken_again_and_again_is_found() {
     let (_dir, fs) = quiet();
     let forgets = |fs: &TestFs| fs.opener.retries.forget_kept_open();
-    let found = find(200, move || open_beside_replacements(&fs, forgets));
+    let found = find_failing_interleaving(200, move || open_beside_replacements(&fs, forgets));
     assert!(found.contains("sent away twice"), "{found}");
 }
 
 // Like the kernel, these tests open a new inode for a process that has not looked its name up.
 
-fn key() -> RequestName {
-    RequestName::new(fuser::INodeNo::ROOT, "key")
+fn key() -> ParentInodeAndName {
+    ParentInodeAndName::new(fuser::INodeNo::ROOT, "key")
 }
 
 /// No real threads have these ids, so /proc tells the daemon nothing about the callers.
@@ -169,12 +187,15 @@ const MAKER: Caller = Caller::new(0, 0, u32::MAX - 1);
 const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 
 fn half_written(fs: &Arc<TestFs>) -> Arc<OpenInode> {
-    let flags = Flags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
-    let op = Opening { who: MAKER, flags, reply: &OpenReply::Nobody };
-    let made =
-        fs.opener.create_in(op, &fs.access.named(MAKER, &key()).unwrap(), NewMode { mode: 0o644, umask: 0 });
+    let flags = OpenFileFlags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
+    let op = OpenRequest { who: MAKER, flags, reply: &OpenReply::Nobody };
+    let made = fs.opener.create_without_fresh_lookup(
+        op,
+        &fs.access.resolve_name_to_change(MAKER, &key()).unwrap(),
+        ModeAndUmask { mode: 0o644, umask: 0 },
+    );
     let made = Arc::clone(&made.unwrap().handle.open);
-    (&**made.file.awaited()).write_all(b"half").unwrap();
+    (&**made.file.file_after_write_blocking()).write_all(b"half").unwrap();
     made
 }
 
@@ -183,7 +204,12 @@ fn refusal(fs: &Arc<TestFs>, made: &OpenInode, flags: i32) -> Option<Kind> {
 }
 
 fn misses(fs: &Arc<TestFs>, name: &[u8]) {
-    assert!(fs.resolver.resolve_retry(STRANGER, fs.inodes.top(), name).unwrap().is_absent());
+    assert!(
+        fs.resolver
+            .resolve_for_estale_retry(STRANGER, fs.inodes.mount_root_node(), name)
+            .unwrap()
+            .is_negative_entry()
+    );
 }
 
 #[test]
@@ -193,7 +219,7 @@ fn who_is_led_to_anothers_new_value_is_sent_back() {
         let made = half_written(&fs);
         assert_eq!(refusal(&fs, &made, flags), Some(Kind::Stale));
         misses(&fs, b"key");
-        assert_eq!(os::stat(&**made.file.awaited()).unwrap().size_bytes, 4);
+        assert_eq!(os::stat(&**made.file.file_after_write_blocking()).unwrap().size_bytes, 4);
     }
 }
 
@@ -216,8 +242,10 @@ fn who_comes_back_without_a_path_opens_his_descriptor_again() {
 #[test]
 fn a_value_that_was_given_up_is_not_for_who_was_sent_back_in_an_earlier_call() {
     let (_dir, fs) = quiet();
-    fs.tickets
-        .request_retry(Caller { call: Call::Open(Flags(libc::O_RDONLY)), ..STRANGER }, crate::store::NOWHERE);
+    fs.tickets.request_retry(
+        Caller { call: RetriedCallKind::Open(OpenFileFlags(libc::O_RDONLY)), ..STRANGER },
+        crate::store::NOWHERE,
+    );
     misses(&fs, b"another");
     let made = half_written(&fs);
     fs.directory_editor.unlink(MAKER, &key()).unwrap();

@@ -30,16 +30,16 @@ use std::time::Duration;
 use fuser::{INodeNo, ReplyCreate};
 
 use super::FileOpener;
-use super::handles::{OpenReply, Opening};
+use super::handles::{OpenReply, OpenRequest};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Inode;
-use crate::fuse::access::permissions::NewMode;
-use crate::fuse::locked_dirs::LockedRequest;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::access::permissions::ModeAndUmask;
+use crate::fuse::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::reply::Answer;
-use crate::fuse::scheduler::schedule::send;
-use crate::fuse::writes::state::{Event, InodeUse, Origin};
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::scheduler::schedule::reply_with_result;
+use crate::fuse::writes::state::{TmpfileOrigin, WriteEvent, WrittenInode};
+use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::ROOT;
 
 /// How long the kernel may cache a new file's attributes: long enough for the permission check that ends its open.
@@ -49,32 +49,45 @@ impl FileOpener {
     /// Serves TMPFILE, for which the kernel does not lock the directory.
     pub(crate) fn tmpfile(
         self: &Arc<Self>,
-        locked: LockedRequest,
-        mode: NewMode,
-        flags: Flags,
+        locked: DirectoryLockingRequest,
+        mode: ModeAndUmask,
+        flags: OpenFileFlags,
         reply: ReplyCreate,
     ) {
         let who = locked.who;
         let [dir, _] = locked.dirs;
         let reply = OpenReply::Create(reply);
-        if !matches!(self.inodes.inode(dir), Inode::Node(id) if id != ROOT) {
+        if !matches!(self.inodes.classify_number(dir), NodeOrVirtualInode::Node(id) if id != ROOT) {
             // On EOPNOTSUPP programs fall back to a named file, which `by-key` accepts.
             return reply.answer(Err(Error::new(Kind::Unsupported, "this directory holds no unnamed files")));
         }
         let run = move |opener: &Arc<Self>, reply: &_| {
-            opener.create_unnamed(Opening { who, flags, reply }, dir, mode)
+            opener.create_unnamed(OpenRequest { who, flags, reply }, dir, mode)
         };
-        self.scheduler.schedule(self, self.scheduler.plan_locked(locked), reply, run, send);
+        self.scheduler.schedule(
+            self,
+            self.scheduler.plan_under_dir_lock(locked),
+            reply,
+            run,
+            reply_with_result,
+        );
     }
 
-    fn create_unnamed(&self, op: Opening, dir: INodeNo, mode: NewMode) -> Result<OpenedFile> {
+    fn create_unnamed(&self, op: OpenRequest, dir: INodeNo, mode: ModeAndUmask) -> Result<OpenedFile> {
         let dir = self.inodes.node(dir)?;
-        let staged =
-            self.access.new_owner(op.who, dir, mode)?.stage(|owner| self.writer.stage_unnamed(dir, owner))?;
+        let staged = self
+            .access
+            .permissions_for_new_node(op.who, dir, mode)?
+            .stage_value_with_acl(|owner| self.writer.stage_unnamed(dir, owner))?;
         self.opens.check_descriptor_limit(op.who, staged.file())?;
-        let writing = self.begin_write(op, staged, EntryName::none(), InodeUse::Created { by_key: false });
-        writing.step(Event::Unnamed(Origin { dir, uid: op.who.uid }));
-        let mut opened = self.open_new(op, &writing)?;
+        let writing = self.begin_write(
+            op,
+            staged,
+            EntryName::tmpfile_placeholder(),
+            WrittenInode::Created { by_key: false },
+        );
+        writing.apply_event(WriteEvent::Unnamed(TmpfileOrigin { dir, uid: op.who.uid }));
+        let mut opened = self.open_staged_on_new_inode(op, &writing)?;
         opened.ttl = ATTR_TTL;
         Ok(opened)
     }

@@ -27,25 +27,25 @@ use crate::error::Result;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::Handle;
-use crate::fuse::writes::state::{Action, Event, Write};
+use crate::fuse::writes::state::{WriteAction, WriteEvent, WriteState};
 use crate::os::Attr;
 use crate::store::NodeId;
 use crate::sync::Mutex;
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// How long a closed temporary file waits for its rename, at least. It waits at most twice as long.
-const RENAME_WAIT: Duration = Duration::from_millis(50);
+const TEMP_FILE_RENAME_TIMEOUT: Duration = Duration::from_millis(50);
 /// The most values that wait at once. Each keeps a descriptor open.
-const MOST_DEFERRED: usize = 256;
+const MAX_DEFERRED_VALUES: usize = 256;
 
 /// The values whose publication is deferred.
 #[derive(Default)]
-pub(super) struct Deferred {
+pub(super) struct DeferredPublications {
     is_enabled: AtomicBool,
     list: Mutex<DeferredList>,
 }
 
-tables!(Deferred { list });
+tables!(DeferredPublications { list });
 
 #[derive(Default)]
 struct DeferredList {
@@ -64,7 +64,7 @@ struct DeferredValue {
     released: Option<Arc<Handle>>,
 }
 
-impl Deferred {
+impl DeferredPublications {
     fn older_than(&self, age: Duration) -> Vec<Arc<PendingWrite>> {
         let list = self.list.lock();
         let due = list.entries.values().filter(|entry| entry.closed_at.elapsed() >= age);
@@ -75,14 +75,18 @@ impl Deferred {
 impl ValuePublisher {
     /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop. Returns whether it
     /// did. The value's space is reserved now, so that the close reports a lack of space.
-    pub(crate) fn defer(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<bool> {
-        let may_defer = writing.state(Write::may_be_deferred)
+    pub(crate) fn try_defer_until_rename(
+        self: &Arc<Self>,
+        writing: &Arc<PendingWrite>,
+        attr: &Attr,
+    ) -> Result<bool> {
+        let may_defer = writing.state(WriteState::may_await_rename)
             && self.is_alone_under_name(writing)
-            && self.deferred.list.lock().entries.len() < MOST_DEFERRED
+            && self.deferred.list.lock().entries.len() < MAX_DEFERRED_VALUES
             && !self.gate.is_closed();
         if !may_defer
-            || !self.writer.reserve_room(&mut writing.staged.lock(), attr)?
-            || writing.step(Event::Deferred) == Action::Refuse
+            || !self.writer.reserve_for_deferred_publication(&mut writing.staged.lock(), attr)?
+            || writing.apply_event(WriteEvent::Deferred) == WriteAction::Refuse
         {
             return Ok(false);
         }
@@ -99,22 +103,22 @@ impl ValuePublisher {
 
     /// Whether neither a key nor another staged value has a write's name.
     fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
-        let at = writing.place();
-        self.writes.staged(at.dir, Some(&at.name)).len() == 1
+        let at = writing.target_name();
+        self.writes.staged_writes_at(at.dir, Some(&at.name)).len() == 1
             && self.records.child(at.dir, &at.name).is_none()
     }
 
     /// The timer's task: publishes the values whose rename is overdue. Returns the next pause, or `None` if no value waits.
     fn publish_overdue(self: Arc<Self>) -> Option<Duration> {
-        let due = self.deferred.older_than(RENAME_WAIT);
+        let due = self.deferred.older_than(TEMP_FILE_RENAME_TIMEOUT);
         let mut list = self.deferred.list.lock();
         list.has_timer = !list.entries.is_empty();
-        let pause = list.has_timer.then_some(RENAME_WAIT);
+        let pause = list.has_timer.then_some(TEMP_FILE_RENAME_TIMEOUT);
         if due.is_empty() || std::mem::replace(&mut list.is_publishing, true) {
             return pause;
         }
         drop(list);
-        Arc::clone(&self).workers.run_as(Work::Free, move || {
+        Arc::clone(&self).workers.run_as(PoolJobKind::Free, move || {
             stall!("close.overdue");
             self.publish_deferred(&due);
             self.deferred.list.lock().is_publishing = false;
@@ -123,23 +127,28 @@ impl ValuePublisher {
     }
 
     /// Keeps the handle of a deferred value whose last RELEASE has come.
-    pub(crate) fn keep_released(self: &Arc<Self>, writing: &Arc<PendingWrite>, handle: Arc<Handle>) {
+    pub(crate) fn keep_released_deferred_handle(
+        self: &Arc<Self>,
+        writing: &Arc<PendingWrite>,
+        handle: Arc<Handle>,
+    ) {
         let new =
             || DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
         self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
         // The value may have been published since the RELEASE arrived.
-        self.end_deferral(writing);
+        self.finish_release_of_deferred(writing);
     }
 
     /// Takes the caller's deferred value under a rename's source name out of `closing`, which the rename waits for.
-    pub(crate) fn take_renamed(
+    pub(crate) fn take_deferred_rename_source(
         &self,
         closing: &mut Vec<Arc<PendingWrite>>,
         who: Caller,
         (dir, name): (NodeId, &[u8]),
     ) -> Option<Arc<PendingWrite>> {
-        let is_source =
-            |write: &Write| write.is_deferred() && write.name.dir == dir && *write.name.name == *name;
+        let is_source = |write: &WriteState| {
+            write.is_closed_awaiting_rename() && write.name.dir == dir && *write.name.name == *name
+        };
         let is_renamed = |writing: &Arc<PendingWrite>| {
             writing.state(is_source) && writing.is_opener(who) && self.is_alone_under_name(writing)
         };
@@ -149,10 +158,10 @@ impl ValuePublisher {
     /// Publishes the deferred values among `writes` under their temporary names. Not for the event loop.
     pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
         for writing in writes {
-            if writing.state(Write::is_deferred) {
+            if writing.state(WriteState::is_closed_awaiting_rename) {
                 self.publish_logging_errors(writing);
             }
-            self.end_deferral(writing);
+            self.finish_release_of_deferred(writing);
         }
     }
 
@@ -162,21 +171,25 @@ impl ValuePublisher {
     }
 
     /// Does the work of a deferred value's RELEASE, once the value is published or discarded.
-    pub(crate) fn end_deferral(self: &Arc<Self>, writing: &PendingWrite) {
+    pub(crate) fn finish_release_of_deferred(self: &Arc<Self>, writing: &PendingWrite) {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
         let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
         let publisher = Arc::clone(self);
-        let finish =
-            move || publisher.cache.after_forgetting(publisher.finish(&handle, Action::Finish), || ());
+        let finish = move || {
+            publisher.cache.run_after_entry_invalidated(
+                publisher.finish_write_at_release(&handle, WriteAction::Finish),
+                || (),
+            )
+        };
         if self.disk.has_ample_room() && self.workers.may_change_on_event_loop() {
             finish()
         } else {
-            self.workers.run_as(Work::Free, finish)
+            self.workers.run_as(PoolJobKind::Free, finish)
         }
     }
 
     /// Creates the staging file for the next temporary file in advance, unless that could block the event loop.
-    pub(crate) fn prepare_next_temporary(&self) {
+    pub(crate) fn precreate_next_staging_file(&self) {
         if self.defers_temp_files() && self.workers.may_change_on_event_loop() {
             self.writer.prepare_next_temporary();
         }
@@ -189,7 +202,7 @@ impl ValuePublisher {
     /// Serves FSYNCDIR: publishes the deferred values and syncs all names. Not for the event loop.
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.publish_all_deferred();
-        self.horizon.sync_names()
+        self.horizon.sync_filesystem_and_advance()
     }
 
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {

@@ -5,49 +5,53 @@ use std::sync::atomic::Ordering;
 
 use super::ValuePublisher;
 use crate::error::{Kind, Result};
-use crate::fuse::inodes::unfinished::Put;
+use crate::fuse::inodes::unfinished::UnfinishedPutState;
 use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::fuse::writes::rules;
-use crate::fuse::writes::state::{Action, Event};
+use crate::fuse::writes::state::{WriteAction, WriteEvent};
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
 use crate::store::attributes::change::have_same_attributes;
 
 impl ValuePublisher {
     /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
-    pub(crate) fn finish(&self, handle: &Handle, action: Action) -> StaleEntry {
+    pub(crate) fn finish_write_at_release(&self, handle: &Handle, action: WriteAction) -> StaleEntry {
         let Some(writing) = &handle.writing else {
-            if let Err(e) = self.editor.end_edit(handle.open.node, handle.file.awaited())
-                && handle.admitted().is_ok()
+            if let Err(e) = self.editor.end_edit(handle.open.node, handle.file.file_after_write_blocking())
+                && handle.check_not_cancelled_by_removal().is_ok()
             {
                 log::warn!("cannot update the record of a value that was edited in place: {e}");
             }
-            self.note_put_edited(handle.open.node, Put::left);
+            self.note_put_edited_in_place(handle.open.node, UnfinishedPutState::after_writers_last_close);
             handle.open.uses.edits.fetch_sub(1, Ordering::Release);
-            self.leave(&handle.open);
+            self.end_inode_open(&handle.open);
             return None;
         };
-        let kept = if action == Action::Publish { self.keep_lock_file(handle, writing) } else { Ok(None) };
+        let kept = if action == WriteAction::Publish {
+            self.discard_empty_overwrite_keeping_inode(handle, writing)
+        } else {
+            Ok(None)
+        };
         if let Ok(Some(made)) = &kept {
-            let stale = self.end_write(made, None, self.publish(made, false));
-            self.cache.after_forgetting(stale, || ());
+            let stale = self.clean_up_after_last_close(made, None, self.publish(made, false));
+            self.cache.run_after_entry_invalidated(stale, || ());
         }
-        if handle.replaces() {
+        if handle.is_overwriting_through_old_inode() {
             // Leave the old inode before it loses its key, or the next open by path would be taken for a reopen of it.
-            self.leave(&handle.open);
+            self.end_inode_open(&handle.open);
         }
-        if action == Action::Discard {
+        if action == WriteAction::Discard {
             self.discard(writing);
         }
         // For a value that is no longer staged, `publish` only tells the store that the writing has ended.
-        let own_inode = Some(&*handle.open).filter(|_| !handle.replaces());
-        self.end_write(writing, own_inode, kept.and_then(|_| self.publish(writing, false)))
+        let own_inode = Some(&*handle.open).filter(|_| !handle.is_overwriting_through_old_inode());
+        self.clean_up_after_last_close(writing, own_inode, kept.and_then(|_| self.publish(writing, false)))
     }
 
     /// Cleans up after a last close has tried to publish a write. `open` is its inode, if that open is still counted.
-    pub(crate) fn end_write(
+    pub(crate) fn clean_up_after_last_close(
         &self,
         writing: &PendingWrite,
         open: Option<&OpenInode>,
@@ -58,14 +62,14 @@ impl ValuePublisher {
             let level = if e.kind() == Kind::Stale { log::Level::Debug } else { log::Level::Warn };
             log::log!(level, "a value was not published at its last close: {e}");
         }
-        if writing.is_created() && !writing.staged.lock().is_published() {
+        if writing.is_for_new_key() && !writing.staged.lock().is_published() {
             // The name is missing again, but the kernel still has the entry that the CREATE made.
-            let at = writing.place();
-            self.cache.note_missing(at.dir, &at.name);
+            let at = writing.target_name();
+            self.cache.count_negative_entry(at.dir, &at.name);
         }
-        self.note_put_left(writing);
-        open.inspect(|open| self.leave(open));
-        writing.step(Event::Closed);
+        self.note_put_last_close(writing);
+        open.inspect(|open| self.end_inode_open(open));
+        writing.apply_event(WriteEvent::Closed);
         published.unwrap_or_default()
     }
 
@@ -73,24 +77,31 @@ impl ValuePublisher {
     /// its file locks. If that inode was unlinked meanwhile, the name may be another lock file's, and is left alone.
     ///
     /// Returns the inode's own value if a killed creator has left that staged, and it is to be published now.
-    fn keep_lock_file(&self, handle: &Handle, writing: &PendingWrite) -> Result<Option<Arc<PendingWrite>>> {
-        if !handle.replaces() || writing.integrity.is_doomed() || handle.open.span.is_some() {
+    fn discard_empty_overwrite_keeping_inode(
+        &self,
+        handle: &Handle,
+        writing: &PendingWrite,
+    ) -> Result<Option<Arc<PendingWrite>>> {
+        if !handle.is_overwriting_through_old_inode()
+            || writing.integrity.has_failed()
+            || handle.open.span.is_some()
+        {
             return Ok(None);
         }
-        let new_file = writing.file.awaited();
-        let old_file = handle.open.file.awaited();
+        let new_file = writing.file.file_after_write_blocking();
+        let old_file = handle.open.file.file_after_write_blocking();
         let new = os::stat(&**new_file)?;
         let old = os::stat(&**old_file)?;
-        let at = writing.place();
+        let at = writing.target_name();
         if (new.size_bytes, old.size_bytes, old.mode, old.uid, old.gid) != (0, 0, new.mode, new.uid, new.gid)
             || !have_same_attributes(new_file, old_file)?
         {
             return Ok(None);
         }
         let key = self.records.child(at.dir, &at.name);
-        if key
-            .is_some_and(|key| key != handle.open.node && !writing.state(|w| rules::empty_yields_to(w, key)))
-        {
+        if key.is_some_and(|key| {
+            key != handle.open.node && !writing.state(|w| rules::is_empty_write_dropped_for(w, key))
+        }) {
             // The key has a newer value than this inode's, and the writer's truncation applies to that newer value.
             return Ok(None);
         }
@@ -107,6 +118,10 @@ impl ValuePublisher {
         // Discarded here, so that the counter `abandoned` does not include it.
         writing.staged.lock().discard();
         touched.or_else(|e| if e.kind() == Kind::NotFound { Ok(()) } else { Err(e) })?;
-        Ok(handle.open.staged_write().filter(|made| made.step(Event::Touched) == Action::Publish).cloned())
+        Ok(handle
+            .open
+            .staged_write()
+            .filter(|made| made.apply_event(WriteEvent::Touched) == WriteAction::Publish)
+            .cloned())
     }
 }

@@ -7,26 +7,26 @@ use std::sync::atomic::Ordering;
 use super::ValuePublisher;
 use crate::error::{Error, Result};
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::writes::state::Write;
+use crate::fuse::writes::state::WriteState;
 use crate::store::NodeId;
 
 /// One counted open of an inode, which ends when this is dropped.
 #[must_use]
-pub(crate) struct OpenRef<'a> {
+pub(crate) struct InodeOpenCountGuard<'a> {
     /// `None` once a handle has the count.
     publisher: Option<&'a ValuePublisher>,
     open: Arc<OpenInode>,
 }
 
-impl OpenRef<'_> {
+impl InodeOpenCountGuard<'_> {
     /// Passes the count to a handle, whose RELEASE returns it.
-    pub(crate) fn keep(mut self) -> Arc<OpenInode> {
+    pub(crate) fn pass_count_to_handle(mut self) -> Arc<OpenInode> {
         self.publisher = None;
         Arc::clone(&self.open)
     }
 }
 
-impl Deref for OpenRef<'_> {
+impl Deref for InodeOpenCountGuard<'_> {
     type Target = Arc<OpenInode>;
 
     fn deref(&self) -> &Arc<OpenInode> {
@@ -34,45 +34,52 @@ impl Deref for OpenRef<'_> {
     }
 }
 
-impl Drop for OpenRef<'_> {
+impl Drop for InodeOpenCountGuard<'_> {
     fn drop(&mut self) {
-        self.publisher.inspect(|publisher| publisher.leave(&self.open));
+        self.publisher.inspect(|publisher| publisher.end_inode_open(&self.open));
     }
 }
 
 impl ValuePublisher {
     /// Counts an open of a node. If the node is not open yet, `fresh` becomes its entry. Without `fresh`, that fails.
-    pub(crate) fn open_ref(&self, id: NodeId, fresh: Option<&Arc<OpenInode>>) -> Result<OpenRef<'_>> {
+    pub(crate) fn count_inode_open(
+        &self,
+        id: NodeId,
+        fresh: Option<&Arc<OpenInode>>,
+    ) -> Result<InodeOpenCountGuard<'_>> {
         self.opens
-            .enter(id, fresh)
-            .map(|open| OpenRef { publisher: Some(self), open })
-            .ok_or_else(Error::raced)
+            .count_open(id, fresh)
+            .map(|open| InodeOpenCountGuard { publisher: Some(self), open })
+            .ok_or_else(Error::lost_race)
     }
 
     /// Counts one more open of `open`. Fails if it was closed since: a later open of the node has another file.
-    pub(crate) fn open_ref_again(&self, open: &Arc<OpenInode>) -> Result<OpenRef<'_>> {
-        Some(self.open_ref(open.node, None)?).filter(|now| Arc::ptr_eq(now, open)).ok_or_else(Error::raced)
+    pub(crate) fn count_open_if_still_open(&self, open: &Arc<OpenInode>) -> Result<InodeOpenCountGuard<'_>> {
+        Some(self.count_inode_open(open.node, None)?)
+            .filter(|now| Arc::ptr_eq(now, open))
+            .ok_or_else(Error::lost_race)
     }
 
     /// Protects an empty value from eviction until its inode's last close. Returns whether the value still has its key. The
     /// kernel does not tell the daemon which files are locked, so every empty value is treated as a lock file.
     pub(crate) fn protect_from_eviction(&self, open: &OpenInode) -> bool {
-        let is_protected = open.uses.is_protected.swap(true, Ordering::AcqRel) || self.tree.hold(open.node);
+        let is_protected = open.uses.is_protected.swap(true, Ordering::AcqRel)
+            || self.tree.protect_empty_value_from_eviction(open.node);
         open.uses.is_protected.fetch_and(is_protected, Ordering::AcqRel);
         is_protected
     }
 
     /// Ends one counted open. The last one lifts the protection from eviction, and discards an abandoned value.
-    pub(crate) fn leave(&self, open: &OpenInode) {
-        if !self.opens.leave(open) {
+    pub(crate) fn end_inode_open(&self, open: &OpenInode) {
+        if !self.opens.count_close(open) {
             return;
         }
         if open.uses.is_protected.load(Ordering::Acquire) {
-            self.tree.let_go(open.node);
+            self.tree.end_eviction_protection(open.node);
         }
         open.writing
             .iter()
-            .filter(|made| made.state(Write::is_abandoned))
+            .filter(|made| made.state(WriteState::is_staged_without_writer))
             .for_each(|made| self.discard(made));
     }
 }

@@ -23,81 +23,100 @@
 use std::fs::File;
 
 use super::ValuePublisher;
-use crate::at_once::may_block;
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::unfinished::{Loss, Put};
+use crate::fuse::inodes::unfinished::{TempFileDataLoss, UnfinishedPutState};
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::writes::state::Write;
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::writes::state::WriteState;
+use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::key::is_temporary_name;
 use crate::os::{self, Hole};
 use crate::store::NodeId;
 
 impl ValuePublisher {
-    fn change_put(&self, at: &EntryName, change: impl FnOnce(Option<Put>) -> Option<Put>) {
+    fn update_unfinished_put(
+        &self,
+        at: &EntryName,
+        change: impl FnOnce(Option<UnfinishedPutState>) -> Option<UnfinishedPutState>,
+    ) {
         if is_temporary_name(&at.name) {
-            self.inodes.change_put(at, change);
+            self.inodes.update_unfinished_put(at, change);
         }
     }
 
     /// Notes that an open has made a new file.
-    pub(crate) fn note_put_created(&self, at: &EntryName, flags: Flags) {
-        self.change_put(at, |before| Some(Put::created(before, flags.0)));
+    pub(crate) fn note_put_created(&self, at: &EntryName, flags: OpenFileFlags) {
+        self.update_unfinished_put(at, |before| Some(UnfinishedPutState::after_create(before, flags.0)));
     }
 
     /// Notes that a close is about to succeed. An overwrite has replaced whatever the file lacked.
     pub(crate) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
         // Counting a deferred file's writer out in this same change saves most puts a line in the journal.
-        let has_left = writing.state(Write::is_deferred) && writing.leave_put();
-        let change = |put: Put| {
-            let put = if has_left { put.left() } else { put };
-            match (size_bytes, writing.is_created()) {
+        let has_left = writing.state(WriteState::is_closed_awaiting_rename)
+            && writing.claim_removal_from_unfinished_puts();
+        let change = |put: UnfinishedPutState| {
+            let put = if has_left { put.after_writers_last_close() } else { put };
+            match (size_bytes, writing.is_for_new_key()) {
                 (0, true) => put,
-                (_, true) => put.closed(),
-                (_, false) => Put::CLOSED,
+                (_, true) => put.after_successful_close(),
+                (_, false) => UnfinishedPutState::WHOLE_AND_CLOSED,
             }
         };
-        self.change_put(&writing.place(), |put| put.map(change));
+        self.update_unfinished_put(&writing.target_name(), |put| put.map(change));
     }
 
     /// Notes the last close of a value that was being written.
-    pub(super) fn note_put_left(&self, writing: &PendingWrite) {
-        if writing.is_created() && writing.leave_put() {
-            self.change_put(&writing.place(), |put| put.map(Put::left));
+    pub(super) fn note_put_last_close(&self, writing: &PendingWrite) {
+        if writing.is_for_new_key() && writing.claim_removal_from_unfinished_puts() {
+            self.update_unfinished_put(&writing.target_name(), |put| {
+                put.map(UnfinishedPutState::after_writers_last_close)
+            });
         }
     }
 
     /// Notes an open or a close of a published file that is edited in place.
-    pub(crate) fn note_put_edited(&self, id: NodeId, change: fn(Put) -> Put) {
-        if let Ok((dir, name)) = self.tree.place(id) {
-            self.change_put(&EntryName::new(dir, name), |put| put.map(change));
+    pub(crate) fn note_put_edited_in_place(
+        &self,
+        id: NodeId,
+        change: fn(UnfinishedPutState) -> UnfinishedPutState,
+    ) {
+        if let Ok((dir, name)) = self.tree.parent_and_name(id) {
+            self.update_unfinished_put(&EntryName::new(dir, name), |put| put.map(change));
         }
     }
 
     /// Notes that a rename or a link has given a file this name.
-    pub(crate) fn note_put_moved(&self, to: &EntryName) {
-        self.change_put(to, |_| Some(Put::CLOSED));
+    pub(crate) fn note_put_given_name(&self, to: &EntryName) {
+        self.update_unfinished_put(to, |_| Some(UnfinishedPutState::WHOLE_AND_CLOSED));
     }
 
     /// Notes that a program has renamed or unlinked the file of this name.
-    pub(crate) fn note_put_ended(&self, at: &EntryName) {
-        self.change_put(at, |_| None);
+    pub(crate) fn note_put_renamed_or_unlinked(&self, at: &EntryName) {
+        self.update_unfinished_put(at, |_| None);
     }
 
     /// Deletes the temporary file `at` and fails, if it lacks a part. The caller has locked the name. `own` is the staged
     /// value that the rename would publish.
-    pub(crate) fn refuse_lost_parts(&self, at: &EntryName, own: Option<&PendingWrite>) -> Result<()> {
-        let loss = if is_temporary_name(&at.name) { self.inodes.loss_of(at) } else { Loss::None };
-        if loss == Loss::None || own.is_some_and(|own| !own.is_created()) {
+    pub(crate) fn delete_and_refuse_incomplete_temp_file(
+        &self,
+        at: &EntryName,
+        own: Option<&PendingWrite>,
+    ) -> Result<()> {
+        let loss = if is_temporary_name(&at.name) {
+            self.inodes.data_loss_of_temp_file(at)
+        } else {
+            TempFileDataLoss::None
+        };
+        if loss == TempFileDataLoss::None || own.is_some_and(|own| !own.is_for_new_key()) {
             return Ok(());
         }
-        may_block("a temporary file that may lack a part")?;
+        require_blocking_allowed("a temporary file that may lack a part")?;
         let published = self.records.child(at.dir, &at.name);
         let Some(id) = own.map(|own| own.node).or(published) else { return Ok(()) };
         let lacks_part = match own {
             _ if self.records.is_directory(id) => false,
-            _ if loss == Loss::Certain => true,
-            Some(own) => has_hole(own.file.settled()?)?,
+            _ if loss == TempFileDataLoss::Certain => true,
+            Some(own) => has_hole(own.file.file_after_write_unless_on_event_loop()?)?,
             None => {
                 self.reader.open_without_hit(id, None)?.map_or(Ok(false), |value| has_hole(&value.file))?
             }
@@ -108,10 +127,10 @@ impl ValuePublisher {
         if published.is_some() {
             self.namespace.unlink(at.dir, &at.name)?;
         }
-        self.writes.at(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
-        self.note_put_ended(at);
-        self.cache.listing_changed(at.dir);
-        self.cache.forget_entry(at.dir, at.name.clone(), id);
+        self.writes.staged_under_name(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
+        self.note_put_renamed_or_unlinked(at);
+        self.cache.invalidate_listing(at.dir);
+        self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
         let why = "a temporary file was not renamed, since an earlier part of it was dropped";
         log::info!("{why}");
         Err(Error::new(Kind::NotFound, why))

@@ -11,18 +11,18 @@ mod publish;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
-use crate::fuse::open_files::pending_write::Writes;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
-use crate::fuse::publisher::deferred::Deferred;
-use crate::fuse::takeover::gate::Gate;
+use crate::fuse::publisher::deferred::DeferredPublications;
+use crate::fuse::takeover::gate::HandOverGate;
 use crate::store::attributes::AttributeWriter;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::editing::ValueEditor;
-use crate::store::namespace::Namespace;
+use crate::store::namespace::NamespaceEditor;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::tree::KeyTree;
@@ -31,14 +31,14 @@ use crate::workers::Workers;
 
 /// Publishes or discards each written file.
 pub(super) struct ValuePublisher {
-    deferred: Deferred,
-    gate: Arc<Gate>,
-    writes: Arc<Writes>,
+    deferred: DeferredPublications,
+    gate: Arc<HandOverGate>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
-    namespace: Arc<Namespace>,
+    inodes: Arc<InodeNumberMap>,
+    namespace: Arc<NamespaceEditor>,
     writer: Arc<ValueWriter>,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
@@ -46,7 +46,7 @@ pub(super) struct ValuePublisher {
     tree: Arc<KeyTree>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
+    horizon: Arc<SyncHorizon>,
     counters: Arc<SharedCounters>,
     store_settings: Arc<StoreSettings>,
 }
@@ -57,15 +57,15 @@ impl ValuePublisher {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
-        gate: &Arc<Gate>,
+        writes: &Arc<PendingWriteTable>,
+        gate: &Arc<HandOverGate>,
     ) -> Arc<Self> {
         Arc::new(ValuePublisher {
-            deferred: Deferred::default(),
+            deferred: DeferredPublications::default(),
             gate: Arc::clone(gate),
             writes: Arc::clone(writes),
             opens: Arc::clone(opens),

@@ -7,51 +7,55 @@ use fuser::{AccessFlags, FileAttr, FileHandle, FileType, INodeNo, ReplyAttr, Rep
 
 use super::NameResolver;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::access::entry::RequestName;
+use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
-use crate::fuse::kernel_cache::longest_ttl;
-use crate::fuse::open_files::pending_write::{PendingWrite, Writes};
-use crate::fuse::open_files::retried_lookups::KeptOpenValue;
-use crate::fuse::reply::{Answer, TimedAttr, negative};
-use crate::fuse::scheduler::schedule::{Plan, send};
-use crate::fuse::writes::rules::Visibility;
-use crate::fuse::writes::ticket::Call;
-use crate::fuse::writes::{EntryName, Flags};
-use crate::fuse::{CACHE_TTL, Inode, NO_CACHE};
+use crate::fuse::kernel_cache::ttl_if_kernel_can_invalidate;
+use crate::fuse::open_files::pending_write::{PendingWrite, PendingWriteTable};
+use crate::fuse::open_files::retried_lookups::ValueKeptOpenForRetry;
+use crate::fuse::reply::{Answer, TimedAttr, negative_entry_attr};
+use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
+use crate::fuse::writes::rules::StagedFileVisibility;
+use crate::fuse::writes::ticket::RetriedCallKind;
+use crate::fuse::writes::{EntryName, OpenFileFlags};
+use crate::fuse::{CACHE_TTL, NodeOrVirtualInode, ZERO_TTL};
 use crate::key::RecordKind;
 use crate::os::access::SEARCH;
-use crate::os::kernel::Feature;
+use crate::os::kernel::FuseKernelFeature;
 use crate::store::{NOWHERE, NodeId};
 
 impl NameResolver {
-    pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
-        self.scheduler.wait_unlocked(self, who.tid, Some(request.parent), move |resolver| {
-            resolver.lookup_now(who, request, reply)
+    pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
+        self.scheduler.run_walk_after_retry_obstacle(self, who.tid, Some(request.parent), move |resolver| {
+            resolver.lookup_without_waiting(who, request, reply)
         });
     }
 
-    fn lookup_now(self: &Arc<Self>, who: Caller, request: RequestName, reply: ReplyEntry) {
-        let RequestName { parent, name } = request;
-        match self.inodes.inode(parent) {
-            Inode::Node(dir) if self.inodes.reserves(dir, &name) => {
-                let attr = self.virtual_files.virtual_attr(VirtualIno::directory(self.inodes.scope_of(dir)));
+    fn lookup_without_waiting(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
+        let ParentInodeAndName { parent, name } = request;
+        match self.inodes.classify_number(parent) {
+            NodeOrVirtualInode::Node(dir) if self.inodes.is_reserved_name(dir, &name) => {
+                let attr = self
+                    .virtual_files
+                    .virtual_attr(VirtualIno::directory(self.inodes.tenant_slot_of_directory(dir)));
                 reply.answer(Ok(TimedAttr::uncached(attr)));
             }
-            Inode::Node(dir) => self.lookup_in(who, EntryName { dir, name }, CACHE_TTL, reply),
-            Inode::Virtual(v) if v.is_by_key() => {
-                self.cache.note_name_by_key(parent, &name);
-                match self.access.entry_by_key(who, v, &name, SEARCH) {
-                    Ok(at) => self.lookup_in(who, at, NO_CACHE, reply),
+            NodeOrVirtualInode::Node(dir) => {
+                self.lookup_store_entry(who, EntryName { dir, name }, CACHE_TTL, reply)
+            }
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => {
+                self.cache.count_cached_by_key_name(parent, &name);
+                match self.access.resolve_by_key_name(who, v, &name, SEARCH) {
+                    Ok(at) => self.lookup_store_entry(who, at, ZERO_TTL, reply),
                     Err(e) => reply.answer(Err(e)),
                 }
             }
-            Inode::Virtual(v) => {
-                if let Some(socket) = self.lender.socket_named(&name, false) {
+            NodeOrVirtualInode::Virtual(v) => {
+                if let Some(socket) = self.lender.channel_socket_attr(&name, false) {
                     return reply.answer(Ok(TimedAttr::uncached(socket)));
                 }
                 match self.revoker.lookup_alias(&name) {
-                    Some(Ok((attr, generation))) => reply.entry(&NO_CACHE, &attr, generation),
+                    Some(Ok((attr, generation))) => reply.entry(&ZERO_TTL, &attr, generation),
                     Some(Err(e)) => reply.answer(Err(e)),
                     None => reply
                         .answer(self.virtual_files.lookup_virtual(who, v, &name).map(TimedAttr::uncached)),
@@ -61,20 +65,24 @@ impl NameResolver {
     }
 
     /// Answers the LOOKUP of a name. The kernel may cache the answer for at most `ttl`.
-    fn lookup_in(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
-        let mut unseen = self.writes.creating(at.dir, &*at.name);
-        unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == Visibility::Hidden);
+    fn lookup_store_entry(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
+        let mut unseen = self.writes.creating_new_key(at.dir, &*at.name);
+        unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == StagedFileVisibility::Hidden);
         let look = move |resolver: &Arc<Self>| {
-            let plan = Plan { after: resolver.scheduler.closing_at(at.dir, Some(&at.name)), ..Plan::READ };
-            let run = move |resolver: &Arc<Self>, _: &_| {
-                let found = resolver.resolve_retry(who, at.dir, &at.name)?;
-                if found.is_absent() {
-                    resolver.cache.note_missing(at.dir, &at.name);
-                }
-                let may_cache = !found.is_absent() || resolver.hits.note_missing(who.tid, at.dir, &at.name);
-                Ok(found.at_most(if may_cache { ttl } else { NO_CACHE }))
+            let plan = SchedulingPlan {
+                after: resolver.scheduler.closing_writes_at_name(at.dir, Some(&at.name)),
+                ..SchedulingPlan::READ
             };
-            resolver.scheduler.schedule(resolver, plan, reply, run, send);
+            let run = move |resolver: &Arc<Self>, _: &_| {
+                let found = resolver.resolve_for_estale_retry(who, at.dir, &at.name)?;
+                if found.is_negative_entry() {
+                    resolver.cache.count_negative_entry(at.dir, &at.name);
+                }
+                let may_cache = !found.is_negative_entry()
+                    || resolver.hits.note_miss_and_decide_negative_cache(who.tid, at.dir, &at.name);
+                Ok(found.with_ttl_capped(if may_cache { ttl } else { ZERO_TTL }))
+            };
+            resolver.scheduler.schedule(resolver, plan, reply, run, reply_with_result);
         };
         if unseen.is_empty() {
             return look(self);
@@ -82,10 +90,10 @@ impl NameResolver {
         // A new file is hidden from this caller. Check /proc for two exceptions: it was started to read the file, or
         // unlinks it.
         let resolver = Arc::clone(self);
-        self.workers.run_waiting(move || {
+        self.workers.run_job_that_waits_for_request(move || {
             for writing in unseen {
-                writing.check_arguments(who);
-                writing.check_unlink(who);
+                writing.admit_reader_named_in_command_line(who);
+                writing.note_unlink_of_hidden_pool_file(who);
             }
             look(&resolver);
         });
@@ -93,54 +101,65 @@ impl NameResolver {
 
     /// The entry that this caller sees under a name. If there is one, its node's lookup count is raised.
     pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
-        self.inodes.adopt_name(dir, name);
-        let creating = self.writes.creating(dir, name);
-        let visible = creating.iter().rfind(|writing| writing.visibility(who) != Visibility::Hidden);
-        match visible.map(|writing| self.view.staged_entry(writing)) {
+        self.inodes.resolve_inherited_directory_name(dir, name);
+        let creating = self.writes.creating_new_key(dir, name);
+        let visible =
+            creating.iter().rfind(|writing| writing.visibility(who) != StagedFileVisibility::Hidden);
+        match visible.map(|writing| self.view.count_lookup_and_get_staged_attr(writing)) {
             Some(Err(e)) if !e.is_of_disk() && e.kind() != Kind::WouldWait => {}
             Some(found) => return found,
             None => {}
         }
         // While a file is being created under the name, its close may change the entry, so the kernel must not cache it.
-        let ttl = if creating.is_empty() && !self.is_stand_in { CACHE_TTL } else { NO_CACHE };
+        let ttl = if creating.is_empty() && !self.is_stand_in { CACHE_TTL } else { ZERO_TTL };
         let mut child = self.records.child(dir, name);
         while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
-            match self.view.entry_of(who, id) {
+            match self.view.count_lookup_and_get_attr(who, id) {
                 // Do not cache this path of a pathless key, since its unlink invalidates only its name in `by-key`.
-                Ok(found) if !self.tree.stands_in(id, dir) => return Ok(found.at_most(NO_CACHE)),
-                Ok(found) => return Ok(found.at_most(ttl)),
+                Ok(found) if !self.tree.is_entry_of(id, dir) => return Ok(found.with_ttl_capped(ZERO_TTL)),
+                Ok(found) => return Ok(found.with_ttl_capped(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
                 // The value was replaced just now. The key never went missing, so try its new node.
                 Err(_) => child = self.records.child(dir, name).filter(|now| *now != id),
             }
         }
-        let ttl = ttl.min(longest_ttl(Feature::MissInvalidation));
+        let ttl = ttl.min(ttl_if_kernel_can_invalidate(FuseKernelFeature::MissInvalidation));
         // An expired key stays until the keeper deletes it. Its changes invalidate no negative entry, so cache none.
-        Ok(TimedAttr { attr: negative(), ttl: if self.tree.is_absent(dir, name) { ttl } else { NO_CACHE } })
+        Ok(TimedAttr {
+            attr: negative_entry_attr(),
+            ttl: if self.tree.is_absent_rather_than_hidden(dir, name) { ttl } else { ZERO_TTL },
+        })
     }
 
     /// Like `resolve`, but a thread that retries after ESTALE finds its own overwrite, or has the value kept open.
-    pub(crate) fn resolve_retry(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
-        let Some(call) = self.tickets.begin_second_lookup(who, dir, name) else {
+    pub(crate) fn resolve_for_estale_retry(
+        &self,
+        who: Caller,
+        dir: NodeId,
+        name: &[u8],
+    ) -> Result<TimedAttr> {
+        let Some(call) = self.tickets.begin_retry_lookup(who, dir, name) else {
             return self.resolve(who, dir, name);
         };
         let at = EntryName::new(dir, name);
         // Check permissions here. The kernel would refuse the inode silently, and the next lookup would still find it.
         let may_open = |own: &PendingWrite, flags| {
-            self.access.may_use(who, own.node, own.file.ignoring_data(), flags).is_ok()
+            self.access.check_open_permission(who, own.node, own.file.file_without_waiting(), flags).is_ok()
         };
-        let flags = if let Call::Open(flags) = call { flags } else { Flags(libc::O_RDONLY) };
-        if let Some(own) = self.retries.reserved(who).filter(|own| own.place() == at && may_open(own, flags))
+        let flags =
+            if let RetriedCallKind::Open(flags) = call { flags } else { OpenFileFlags(libc::O_RDONLY) };
+        if let Some(own) =
+            self.retries.reserved_overwrite(who).filter(|own| own.target_name() == at && may_open(own, flags))
         {
             return self
                 .view
-                .staged_entry(&own)
-                .inspect(|_| self.tickets.end_second_lookup(who, Some(at), Some(own.node), None));
+                .count_lookup_and_get_staged_attr(&own)
+                .inspect(|_| self.tickets.end_retry_lookup(who, Some(at), Some(own.node), None));
         }
-        let written = self.writes.at(dir, name);
-        let own =
-            Writes::joinable(who, flags, &written).filter(|own| own.state(|write| !write.shares_inode()));
-        let seen = match own.map(|own| self.view.staged_entry(own)) {
+        let written = self.writes.staged_under_name(dir, name);
+        let own = PendingWriteTable::pick_overwrite_to_join(who, flags, &written)
+            .filter(|own| own.state(|write| !write.uses_old_values_inode()));
+        let seen = match own.map(|own| self.view.count_lookup_and_get_staged_attr(own)) {
             Some(Ok(seen)) => seen,
             Some(Err(e)) if e.kind() == Kind::WouldWait => return Err(e),
             _ => self.resolve(who, dir, name)?,
@@ -150,38 +169,46 @@ impl NameResolver {
             FileType::Symlink => RecordKind::Symlink,
             _ => return Ok(seen),
         };
-        let node = (!seen.is_absent()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
-        let keep_open =
-            |id| self.keep_found_open(who, id, kind).inspect_err(|_| self.lookups.release_node(id, 1));
+        let node = (!seen.is_negative_entry()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
+        let keep_open = |id| {
+            self.keep_value_open_for_retry(who, id, kind)
+                .inspect_err(|_| self.lookups.lower_count_and_clean_up(id, 1))
+        };
         let kept_open = node.map(keep_open).transpose()?.flatten();
-        self.tickets.end_second_lookup(who, (kind == RecordKind::File).then_some(at), node, kept_open);
+        self.tickets.end_retry_lookup(who, (kind == RecordKind::File).then_some(at), node, kept_open);
         Ok(seen)
     }
 
     /// Opens the value that a retry's lookup found, unless it is attached (a copy will replace it) or not verified yet.
-    fn keep_found_open(&self, who: Caller, node: NodeId, kind: RecordKind) -> Result<Option<KeptOpenValue>> {
-        if let Some(open) = self.opens.node(node).filter(|_| self.tree.is_pending(node)) {
-            let seen = open.writing.as_ref().map_or(Visibility::Hidden, |writing| writing.visibility(who));
-            let file = Arc::clone(open.file.ignoring_data());
+    fn keep_value_open_for_retry(
+        &self,
+        who: Caller,
+        node: NodeId,
+        kind: RecordKind,
+    ) -> Result<Option<ValueKeptOpenForRetry>> {
+        if let Some(open) = self.opens.open_inode_of(node).filter(|_| self.tree.is_unpublished_value(node)) {
+            let seen =
+                open.writing.as_ref().map_or(StagedFileVisibility::Hidden, |writing| writing.visibility(who));
+            let file = Arc::clone(open.file.file_without_waiting());
             let tenant_epoch = Arc::clone(&open.tenant_epoch);
-            return Ok(Some(KeptOpenValue { node, kind, file, tenant_epoch, staged: Some(seen) }));
+            return Ok(Some(ValueKeptOpenForRetry { node, kind, file, tenant_epoch, staged: Some(seen) }));
         }
-        if self.records.is_attached(node) || self.reader.verifies_first(node) {
+        if self.records.is_attached(node) || self.reader.needs_verification_before_use(node) {
             return Ok(None);
         }
         match self
             .records
             .tenant_epoch_of(node)
-            .and_then(|tenant_epoch| Ok((tenant_epoch, self.attributes.attribute_file(node)?)))
+            .and_then(|tenant_epoch| Ok((tenant_epoch, self.attributes.open_attribute_file(node)?)))
         {
-            Ok((tenant_epoch, file)) => Ok(file.map(|file| KeptOpenValue {
+            Ok((tenant_epoch, file)) => Ok(file.map(|file| ValueKeptOpenForRetry {
                 node,
                 kind,
                 file: Arc::new(file),
                 tenant_epoch,
                 staged: None,
             })),
-            Err(e) if e.kind() == Kind::NotFound => Err(Error::raced()),
+            Err(e) if e.kind() == Kind::NotFound => Err(Error::lost_race()),
             Err(e) => Err(e),
         }
     }
@@ -190,12 +217,14 @@ impl NameResolver {
     pub(crate) fn readlink(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<Vec<u8>> {
         let id = self.inodes.node(ino)?;
         let is_gone = |e: &Error| e.kind() == Kind::NotFound;
-        self.reader.read_link(id).or_else(|e| match (self.retries.found(who, id), self.tree.successor(id)) {
-            (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
-            (_, Some(next)) if is_gone(&e) => {
-                self.reader.read_link(next).map_err(|e| if is_gone(&e) { Error::raced() } else { e })
+        self.reader.read_link(id).or_else(|e| {
+            match (self.retries.valid_value_kept_open(who, id), self.tree.replacing_node_of_same_kind(id)) {
+                (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
+                (_, Some(next)) if is_gone(&e) => {
+                    self.reader.read_link(next).map_err(|e| if is_gone(&e) { Error::lost_race() } else { e })
+                }
+                _ => Err(self.tickets.error_for_replaced_inode(who, id, e)),
             }
-            _ => Err(self.tickets.overtaken(who, id, e)),
         })
     }
 
@@ -206,48 +235,63 @@ impl NameResolver {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.scheduler
-            .wait_unlocked(self, who.tid, None, move |resolver| resolver.getattr_now(who, ino, fh, reply));
+        self.scheduler.run_walk_after_retry_obstacle(self, who.tid, None, move |resolver| {
+            resolver.getattr_without_waiting(who, ino, fh, reply)
+        });
     }
 
-    fn getattr_now(self: &Arc<Self>, who: Caller, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
-        let id = match self.inodes.inode(ino) {
-            Inode::Node(id) => id,
-            Inode::Virtual(v) => return reply.attr(&NO_CACHE, &self.virtual_files.virtual_attr(v)),
+    fn getattr_without_waiting(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+        fh: Option<FileHandle>,
+        reply: ReplyAttr,
+    ) {
+        let id = match self.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(id) => id,
+            NodeOrVirtualInode::Virtual(v) => {
+                return reply.attr(&ZERO_TTL, &self.virtual_files.virtual_attr(v));
+            }
         };
         let run = move |resolver: &Arc<Self>, _: &_| {
             // The GETATTR of an lseek or a read has a handle, which tells the new value from the old one on a shared inode.
             // These calls need only the length. The GETATTR of an fstat has no handle.
             let handle = fh.and_then(|fh| resolver.opens.handle(fh.0));
-            let written =
-                handle.as_ref().and_then(|h| h.writing.as_ref().filter(|w| h.replaces() || w.is_staged()));
+            let written = handle.as_ref().and_then(|h| {
+                h.writing.as_ref().filter(|w| h.is_overwriting_through_old_inode() || w.is_staged())
+            });
             // Before Linux 6.6, each read of a file that is being written comes with this request.
-            let behind = || handle.as_ref()?.write().filter(|writing| writing.file.is_behind());
+            let behind =
+                || handle.as_ref()?.pending_write().filter(|writing| writing.file.has_write_in_flight());
             match written.or_else(behind) {
-                Some(writing) => resolver.view.written_length(id, writing),
+                Some(writing) => resolver.view.attr_of_write_without_waiting(id, writing),
                 None => resolver.view.attr_of(id, who),
             }
         };
         let after = match fh {
-            _ if self.view.is_listed_early(id) => self.scheduler.closing_at(id, None),
-            Some(_) => self.scheduler.last_closes_of(id),
+            _ if self.view.is_listed_during_create(id) => self.scheduler.closing_writes_at_name(id, None),
+            Some(_) => self.scheduler.closing_writes_of_key(id),
             None => self.scheduler.writes_to_await(id),
         };
         self.scheduler.schedule(
             self,
-            Plan { after, ..Plan::READ },
+            SchedulingPlan { after, ..SchedulingPlan::READ },
             reply,
             run,
             move |resolver, reply: ReplyAttr, got| {
-                reply.answer(got.map_err(|e| resolver.tickets.overtaken(who, id, e)));
+                reply.answer(got.map_err(|e| resolver.tickets.error_for_replaced_inode(who, id, e)));
             },
         );
     }
 
     /// The attributes of a file that was opened when an earlier daemon served. Before Linux 6.16 a path may still lead to its inode, so
     /// a failure starts a retry.
-    pub(crate) fn attr_of_inherited(self: &Arc<Self>, who: Caller, ino: INodeNo) -> Result<TimedAttr> {
-        match self.inodes.inherited().file(ino.0).map(|id| self.view.attr_of(id, who)) {
+    pub(crate) fn attr_of_earlier_daemons_open_file(
+        self: &Arc<Self>,
+        who: Caller,
+        ino: INodeNo,
+    ) -> Result<TimedAttr> {
+        match self.inodes.inherited().node_of_open_file(ino.0).map(|id| self.view.attr_of(id, who)) {
             Some(Ok(found)) => Ok(TimedAttr::uncached(FileAttr { ino, ..found.attr })),
             Some(Err(e)) if e.is_of_disk() => Err(e),
             _ => Err(self.tickets.request_retry(who, NOWHERE)),
@@ -256,7 +300,7 @@ impl NameResolver {
 
     /// access(2) for root, who may do anything except execute a file that has no execute bit.
     pub(crate) fn check_root_access(&self, who: Caller, ino: INodeNo, mask: AccessFlags) -> Result<()> {
-        let Inode::Node(id) = self.inodes.inode(ino) else { return Ok(()) };
+        let NodeOrVirtualInode::Node(id) = self.inodes.classify_number(ino) else { return Ok(()) };
         let attr = self.view.attr_of(id, who)?.attr;
         if mask.contains(AccessFlags::X_OK) && attr.kind == FileType::RegularFile && attr.perm & 0o111 == 0 {
             return Err(Error::new(Kind::AccessDenied, "the file has no execute permission"));

@@ -11,13 +11,13 @@ use std::sync::Arc;
 
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::loads::RecordLender;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
-use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
+use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
@@ -26,7 +26,7 @@ use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
 use crate::store::hits::HitCounter;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::tree::KeyTree;
@@ -43,17 +43,17 @@ pub(super) struct NameResolver {
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    retries: Arc<Retries>,
-    writes: Arc<Writes>,
+    retries: Arc<EstaleRetryTable>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     records: Arc<Records>,
     disk: Arc<Disk>,
 }
@@ -69,12 +69,12 @@ impl NameResolver {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
-        retries: &Arc<Retries>,
+        writes: &Arc<PendingWriteTable>,
+        retries: &Arc<EstaleRetryTable>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,

@@ -22,40 +22,40 @@ use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirect
 
 use super::NameResolver;
 use crate::error::Result;
-use crate::fuse::access::by_key::listed_name;
+use crate::fuse::access::by_key::encoded_name_if_listable;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
-use crate::fuse::reply::{TimedAttr, errno, kind_of, negative};
-use crate::fuse::writes::rules::Visibility;
-use crate::fuse::writes::state::Event;
-use crate::fuse::{Inode, NO_CACHE};
+use crate::fuse::reply::{TimedAttr, errno, kind_of, negative_entry_attr};
+use crate::fuse::writes::rules::StagedFileVisibility;
+use crate::fuse::writes::state::WriteEvent;
+use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// Most entries that one listing request gathers.
-const LIST_BATCH: usize = 128;
+const MOST_ENTRIES_PER_READDIR: usize = 128;
 
 /// The reply to READDIR, or to READDIRPLUS, which looks each entry up.
-pub(crate) enum Listing {
+pub(crate) enum ReaddirReply {
     Plain(ReplyDirectory),
     Plus(ReplyDirectoryPlus),
 }
 
-impl Listing {
+impl ReaddirReply {
     fn send(self, listed: Result<()>) {
         match (listed, self) {
-            (Ok(()), Listing::Plain(reply)) => reply.ok(),
-            (Ok(()), Listing::Plus(reply)) => reply.ok(),
-            (Err(e), Listing::Plain(reply)) => reply.error(errno(&e)),
-            (Err(e), Listing::Plus(reply)) => reply.error(errno(&e)),
+            (Ok(()), ReaddirReply::Plain(reply)) => reply.ok(),
+            (Ok(()), ReaddirReply::Plus(reply)) => reply.ok(),
+            (Err(e), ReaddirReply::Plain(reply)) => reply.error(errno(&e)),
+            (Err(e), ReaddirReply::Plus(reply)) => reply.error(errno(&e)),
         }
     }
 }
 
 /// A reply that is being filled. An empty one ends the listing.
-struct ListingPage {
-    reply: Listing,
+struct ReaddirReplyBuffer {
+    reply: ReaddirReply,
     /// The cookie after which this reply begins.
     at: u64,
     /// The cookie of each entry, and the length of its name.
@@ -64,13 +64,13 @@ struct ListingPage {
     marker: Incarnation,
 }
 
-impl ListingPage {
+impl ReaddirReplyBuffer {
     /// Adds an entry. Returns `true`, without adding it, if the reply is full.
-    fn add(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
-        let offset = if cookie < FIRST_COOKIE { cookie } else { self.marker.mark(cookie) };
+    fn add_entry_or_report_full(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
+        let offset = if cookie < FIRST_COOKIE { cookie } else { self.marker.tag_number_for_kernel(cookie) };
         let is_full = match &mut self.reply {
-            Listing::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
-            Listing::Plus(reply) => {
+            ReaddirReply::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
+            ReaddirReply::Plus(reply) => {
                 reply.add(attr.ino, offset, OsStr::from_bytes(name), &ttl, attr, Generation(0))
             }
         };
@@ -82,7 +82,7 @@ impl ListingPage {
 }
 
 /// A file that is listed before it is published.
-struct EarlyEntry {
+struct UnpublishedDirEntry {
     cookie: u64,
     node: NodeId,
     name: Box<[u8]>,
@@ -90,114 +90,139 @@ struct EarlyEntry {
 
 impl NameResolver {
     /// READDIR and READDIRPLUS. They first wait for the last closes of written files that may be pending in the directory.
-    pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
+    pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
         let dir = self.inodes.node(ino).ok();
-        self.scheduler.once_closed(
+        self.scheduler.run_after_last_closes(
             self,
-            dir.map(|dir| self.scheduler.closing_at(dir, None)).unwrap_or_default(),
+            dir.map(|dir| self.scheduler.closing_writes_at_name(dir, None)).unwrap_or_default(),
             move |resolver| {
                 // These cases leave the event loop. READDIRPLUS may wait for the disk, and a listing's start or an
                 // unpublished file for an invalidation. Expired keys, and names too long for `by-key`, are skipped in any
                 // number.
-                let is_slow = matches!(reply, Listing::Plus(_))
+                let is_slow = matches!(reply, ReaddirReply::Plus(_))
                     || offset == 0
-                    || resolver.tree.has_expiry()
-                    || matches!(resolver.inodes.inode(ino), Inode::Virtual(v) if v.is_by_key())
-                    || dir.is_some_and(|dir| !resolver.writes.creating(dir, None).is_empty());
+                    || resolver.tree.may_any_key_expire()
+                    || matches!(resolver.inodes.classify_number(ino), NodeOrVirtualInode::Virtual(v) if v.is_by_key())
+                    || dir.is_some_and(|dir| !resolver.writes.creating_new_key(dir, None).is_empty());
                 let lister = Arc::clone(resolver);
                 let list = move || lister.answer_listing(who, ino, offset, reply);
-                if is_slow { resolver.workers.run_as(Work::Lookup, list) } else { list() }
+                if is_slow { resolver.workers.run_as(PoolJobKind::Lookup, list) } else { list() }
             },
         );
     }
 
     /// Fills and sends a reply. The last one completes the kernel's cache (`kernel_cache/listings.rs`).
-    fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: Listing) {
-        let mut page = ListingPage { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
-        let listed = self.list(who, ino, offset, &mut page);
-        let Inode::Node(dir) = self.inodes.inode(ino) else { return page.reply.send(listed) };
-        self.cache.continue_listing(dir, page.at, &page.entries);
+    fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
+        let mut page =
+            ReaddirReplyBuffer { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
+        let listed = self.fill_listing(who, ino, offset, &mut page);
+        let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(ino) else {
+            return page.reply.send(listed);
+        };
+        self.cache.note_listed_entries(dir, page.at, &page.entries);
         if !page.entries.is_empty() || self.cache.end_listing(dir, who.tid, page.at) {
             return page.reply.send(listed);
         }
-        Arc::clone(&self).workers.run_as(Work::Lookup, move || {
-            self.cache.spoil_listing(ino);
+        Arc::clone(&self).workers.run_as(PoolJobKind::Lookup, move || {
+            self.cache.drop_first_page_of_listing(ino);
             page.reply.send(listed);
         });
     }
 
     /// Adds a directory's entries after `offset` until the reply is full.
-    fn list(&self, who: Caller, ino: INodeNo, offset: u64, reply: &mut ListingPage) -> Result<()> {
-        let (dir, above, early) = match self.inodes.inode(ino) {
-            Inode::Node(id) => {
+    fn fill_listing(
+        &self,
+        who: Caller,
+        ino: INodeNo,
+        offset: u64,
+        reply: &mut ReaddirReplyBuffer,
+    ) -> Result<()> {
+        let (dir, above, early) = match self.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(id) => {
                 if offset == 0 {
                     self.cache.begin_listing(id, who.tid);
                 }
-                let above = self.tree.parent(id).ok().filter(|_| id != self.inodes.top());
-                (id, self.inodes.number(above.unwrap_or(self.inodes.top())), self.note_listing(who, id))
+                let above = self.tree.parent(id).ok().filter(|_| id != self.inodes.mount_root_node());
+                (
+                    id,
+                    self.inodes.number(above.unwrap_or(self.inodes.mount_root_node())),
+                    self.note_listing_and_get_unpublished(who, id),
+                )
             }
-            Inode::Virtual(v) if v.is_by_key() => {
-                let keys = self.access.pathless_keys(v)?;
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => {
+                let keys = self.access.pathless_keys_directory(v)?;
                 self.tree.note_listed(keys);
                 // Changes of these keys invalidate nothing, so the kernel must cache no listing of them.
-                self.cache.spoil_listing(ino);
-                (keys, self.inodes.virtual_ino(v.above()), Vec::new())
+                self.cache.drop_first_page_of_listing(ino);
+                (keys, self.inodes.virtual_ino(v.parent_directory()), Vec::new())
             }
-            Inode::Virtual(v) => {
-                let mut rows = self.virtual_files.rows(v).into_iter().zip(1..).skip(offset as usize);
+            NodeOrVirtualInode::Virtual(v) => {
+                let mut rows =
+                    self.virtual_files.directory_entries(v).into_iter().zip(1..).skip(offset as usize);
                 _ = rows.any(|((name, v), cookie)| {
-                    reply.add(cookie, name, &self.virtual_files.virtual_attr(v), NO_CACHE)
+                    reply.add_entry_or_report_full(
+                        cookie,
+                        name,
+                        &self.virtual_files.virtual_attr(v),
+                        ZERO_TTL,
+                    )
                 });
                 return Ok(());
             }
         };
         // The root's cookies die with their daemon, since tenants are listed in the order in which each start finds them.
-        let cookies = self.inodes.cookies_of(dir);
-        let by_key = self.inodes.virtual_number(ino).is_some();
+        let cookies = self.inodes.readdir_cookie_incarnation(dir);
+        let by_key = self.inodes.untagged_virtual_file_number(ino).is_some();
         let mut at = if offset < FIRST_COOKIE {
             offset
         } else {
-            cookies.unmark(offset).ok_or_else(earlier_daemon_error)?
+            cookies.untag_own_number(offset).ok_or_else(earlier_daemon_error)?
         };
         reply.at = at;
         reply.marker = cookies;
         for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
-            let bare = FileAttr { ino, kind: FileType::Directory, ..negative() };
-            if at < cookie && reply.add(cookie, name, &bare, NO_CACHE) {
+            let bare = FileAttr { ino, kind: FileType::Directory, ..negative_entry_attr() };
+            if at < cookie && reply.add_entry_or_report_full(cookie, name, &bare, ZERO_TTL) {
                 return Ok(());
             }
         }
         let mut early = early.into_iter().peekable();
         while early.next_if(|entry| entry.cookie <= at).is_some() {}
         let mut add = |cookie, node, kind, name: &[u8]| {
-            let Some(shown) = (if by_key { listed_name(name) } else { Some(name.into()) }) else {
+            let Some(shown) = (if by_key { encoded_name_if_listable(name) } else { Some(name.into()) })
+            else {
                 return false;
             };
-            let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative() };
+            let bare = FileAttr { ino: self.inodes.number(node), kind, ..negative_entry_attr() };
             let seen = match reply.reply {
-                Listing::Plain(_) => return reply.add(cookie, &shown, &bare, NO_CACHE),
+                ReaddirReply::Plain(_) => {
+                    return reply.add_entry_or_report_full(cookie, &shown, &bare, ZERO_TTL);
+                }
                 // A failed disk causes misses only for a time. The kernel caches the listing, so keep the entry.
-                Listing::Plus(_) if self.disk.is_disk_failed() => self.unreadable_entry(node, bare),
-                Listing::Plus(_) => {
-                    self.resolve(who, dir, name).or_else(|_| self.unreadable_entry(node, bare))
+                ReaddirReply::Plus(_) if self.disk.is_disk_failed() => {
+                    self.attr_for_unreadable_entry(node, bare)
+                }
+                ReaddirReply::Plus(_) => {
+                    self.resolve(who, dir, name).or_else(|_| self.attr_for_unreadable_entry(node, bare))
                 }
             };
             // Skip an entry that has vanished meanwhile.
-            let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_absent()) else {
+            let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_negative_entry()) else {
                 return false;
             };
             if by_key {
-                self.cache.note_name_by_key(ino, &shown);
+                self.cache.count_cached_by_key_name(ino, &shown);
             }
-            let is_full = reply.add(cookie, &shown, &attr, if by_key { NO_CACHE } else { ttl });
+            let is_full =
+                reply.add_entry_or_report_full(cookie, &shown, &attr, if by_key { ZERO_TTL } else { ttl });
             if is_full {
                 // The entry did not fit, so the kernel will send no FORGET for it.
-                self.lookups.release_node(self.inodes.node_or_nowhere(attr.ino), 1);
+                self.lookups.lower_count_and_clean_up(self.inodes.node_or_nowhere(attr.ino), 1);
             }
             is_full
         };
         loop {
-            let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), LIST_BATCH)?;
+            let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), MOST_ENTRIES_PER_READDIR)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
                     // An early entry with the same cookie was published just now, and is added below.
@@ -212,7 +237,7 @@ impl NameResolver {
                 }
                 at = cookie;
             }
-            if batch.len() < LIST_BATCH {
+            if batch.len() < MOST_ENTRIES_PER_READDIR {
                 _ = early.any(|entry| add(entry.cookie, entry.node, FileType::RegularFile, &entry.name));
                 return Ok(());
             }
@@ -221,28 +246,29 @@ impl NameResolver {
 
     /// Attributes for an entry that exists but cannot be read. The kernel lists an entry with an impossible size, caches
     /// nothing, and sends FORGET (`parse_dirplusfile`). Inode number 0 would do that too, but older C libraries skip it.
-    fn unreadable_entry(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
-        self.lookups
-            .with_lookup(node, || Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare })))
+    fn attr_for_unreadable_entry(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
+        self.lookups.with_raised_count(node, || {
+            Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare }))
+        })
     }
 
     /// Notes that a directory is listed, and returns its unpublished new files that this caller may see, in cookie order.
-    fn note_listing(&self, who: Caller, id: NodeId) -> Vec<EarlyEntry> {
-        self.cache.note_listed(id);
-        let created = self.writes.creating(id, None);
+    fn note_listing_and_get_unpublished(&self, who: Caller, id: NodeId) -> Vec<UnpublishedDirEntry> {
+        self.cache.note_listing_cached(id);
+        let created = self.writes.creating_new_key(id, None);
         let mut early = BTreeMap::new();
         if !created.is_empty() {
-            self.cache.note_listed_early(id);
+            self.cache.drop_listing_read_during_create(id);
         }
         for writing in created {
-            let name = writing.place().name;
-            if writing.visibility(who) == Visibility::Hidden {
-                writing.step(Event::HiddenFrom(self.opens.processes.of(who)));
+            let name = writing.target_name().name;
+            if writing.visibility(who) == StagedFileVisibility::Hidden {
+                writing.apply_event(WriteEvent::HiddenFrom(self.opens.processes.verified_process(who)));
             } else if self.records.child(id, &name).is_none()
-                && let Ok(cookie) = self.tree.place_in_listing(writing.node)
+                && let Ok(cookie) = self.tree.readdir_cookie_of(writing.node)
             {
                 // Several writers may be creating the same name, which is listed only once.
-                early.insert(name.clone(), EarlyEntry { cookie, node: writing.node, name });
+                early.insert(name.clone(), UnpublishedDirEntry { cookie, node: writing.node, name });
             }
         }
         let mut early: Vec<_> = early.into_values().collect();

@@ -6,17 +6,19 @@ use std::time::{Duration, Instant};
 use fuser::{INodeNo, ReplyCreate};
 
 use super::RequestScheduler;
-use super::schedule::{Finish, Plan, Run, RunOn, Scheduled};
+use super::schedule::{Finish, Run, RunOn, Scheduled, SchedulingPlan};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::Inode;
-use crate::fuse::access::entry::RequestName;
+use crate::fuse::NodeOrVirtualInode;
+use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
-use crate::fuse::locked_dirs::{LockedRequest, Obstacle, RETRY_LIFE, Retry, RetryStage};
+use crate::fuse::locked_dirs::{
+    DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage, LockingRequestRetry, RequestHoldCause,
+};
 use crate::fuse::reply::errno;
-use crate::fuse::takeover::gate::Waiter;
-use crate::fuse::writes::ticket::Call;
-use crate::store::{Backlog, NOWHERE, ROOT};
-use crate::workers::pool::Work;
+use crate::fuse::takeover::gate::HeldRequestKind;
+use crate::fuse::writes::ticket::RetriedCallKind;
+use crate::store::{NOWHERE, NameChangePrework, ROOT};
+use crate::workers::pool::PoolJobKind;
 
 /// The timeout of a wait for a backlog, which in effect has none because each of its steps makes progress.
 const BACKLOG_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -24,12 +26,12 @@ const BACKLOG_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
 impl RequestScheduler {
     /// Runs a request as [`RequestScheduler::schedule`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
-    pub(crate) fn schedule_locked<Room: Scheduled, R: Send + 'static, T>(
+    pub(crate) fn schedule_under_dir_lock<Room: Scheduled, R: Send + 'static, T>(
         &self,
         room: &Arc<Room>,
-        locked: LockedRequest,
-        backlog: Option<Backlog>,
-        plan: Plan,
+        locked: DirectoryLockingRequest,
+        backlog: Option<NameChangePrework>,
+        plan: SchedulingPlan,
         reply: R,
         run: impl Run<Room, R, T>,
         answer: impl Finish<Room, R, T>,
@@ -38,23 +40,30 @@ impl RequestScheduler {
         let stage =
             self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
         // A call that the previous daemon sent ESTALE looks new but has no retry left. It may queue for one fence wait.
-        let may_be_inherited =
-            self.inodes.follows_another_daemon() && self.locked.age() < self.settings.fence_wait + RETRY_LIFE;
+        let may_be_inherited = self.inodes.follows_another_daemon()
+            && self.locked.age() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
         let is_retry = stage.is_some();
         if may_retry && let Some(backlog) = backlog {
             return answer(
                 room,
                 reply,
-                Err(self.retry_unlocked(locked, RetryStage::Sent(Obstacle::Backlog(backlog)))),
+                Err(self.request_retry_to_unlock_dirs(
+                    locked,
+                    EstaleRetryStage::Sent(RequestHoldCause::Backlog(backlog)),
+                )),
             );
         }
-        let waits =
-            plan.waits && !matches!(stage, Some(RetryStage::TimedOut)) && !self.locked.has_timed_out(dir);
+        let waits = plan.waits
+            && !matches!(stage, Some(EstaleRetryStage::TimedOut))
+            && !self.locked.has_recent_timeout_in(dir);
         let answer = move |room: &Arc<Room>, reply: R, done: Result<T>| match done {
             // If a removal has overtaken the request, the ESTALE for that spends the call's one retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
-                let stale = room.scheduler().retry_unlocked(locked, RetryStage::Sent(Obstacle::Fence(dir)));
+                let stale = room.scheduler().request_retry_to_unlock_dirs(
+                    locked,
+                    EstaleRetryStage::Sent(RequestHoldCause::Fence(dir)),
+                );
                 answer(room, reply, Err(stale));
             }
             Err(e) if e.kind() == Kind::Stale && is_retry => {
@@ -63,22 +72,24 @@ impl RequestScheduler {
             done => {
                 if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
                     let scheduler = room.scheduler();
-                    scheduler.locked.note_timed_out(dir, Instant::now() + scheduler.settings.fence_wait);
+                    scheduler
+                        .locked
+                        .fail_waits_in_directory_until(dir, Instant::now() + scheduler.settings.fence_wait);
                 }
                 answer(room, reply, done);
             }
         };
-        let plan = Plan { waits: waits && !may_retry, ..plan };
+        let plan = SchedulingPlan { waits: waits && !may_retry, ..plan };
         let Some(backlog) = backlog else { return self.schedule(room, plan, reply, run, answer) };
-        self.once_cleared(room, Obstacle::Backlog(backlog), move |room, _| {
+        self.park_until_obstacle_clears(room, RequestHoldCause::Backlog(backlog), move |room, _| {
             room.scheduler().schedule(room, plan, reply, run, answer)
         });
     }
 
     /// Lets a CREATE through the gate of a hand-over, or has it wait there, without its directory's lock if it can.
-    pub(crate) fn create_behind_gate(
+    pub(crate) fn pass_create_through_hand_over_gate(
         &self,
-        locked: LockedRequest,
+        locked: DirectoryLockingRequest,
         reply: ReplyCreate,
         create: impl FnOnce(ReplyCreate) + Send + 'static,
     ) {
@@ -91,39 +102,45 @@ impl RequestScheduler {
         // lock. A call that has reached a stand-in may have used its retry on the way there.
         let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
         if !self.gate.is_closed() || !can_wait_unlocked {
-            return self.gate.pass(opener, Waiter::Create, reply, ReplyCreate::error, create);
+            return self.gate.admit_or_hold_open(
+                opener,
+                HeldRequestKind::Create,
+                reply,
+                ReplyCreate::error,
+                create,
+            );
         }
         // The next daemon inherits the ticket, if the retry arrives after the hand-over.
         self.tickets.request_retry(opener, NOWHERE);
-        reply.error(errno(&self.retry_unlocked(locked, RetryStage::SentFromGate)));
+        reply.error(errno(&self.request_retry_to_unlock_dirs(locked, EstaleRetryStage::SentFromGate)));
     }
 
     /// Notes the expected retry, and returns the ESTALE that makes the kernel drop its locks and walk the path again.
-    fn retry_unlocked(&self, locked: LockedRequest, sent: RetryStage) -> Error {
-        self.locked.expect(locked, sent);
+    fn request_retry_to_unlock_dirs(&self, locked: DirectoryLockingRequest, sent: EstaleRetryStage) -> Error {
+        self.locked.expect_retry(locked, sent);
         // Without cached attributes, the retry's permission check sends a GETATTR, which can wait without the lock.
         if let Ok(dir) = self.inodes.node(locked.dirs[0]) {
-            self.cache.forget_attributes(dir);
+            self.cache.invalidate_attributes(dir);
         }
         Error::new(Kind::Stale, "the call waits without its directory's lock")
     }
 
     /// Runs a LOOKUP in `parent`, or a GETATTR. If it is the first request of a retry, it waits until the obstacle is gone.
-    pub(crate) fn wait_unlocked<Room: Scheduled>(
+    pub(crate) fn run_walk_after_retry_obstacle<Room: Scheduled>(
         &self,
         room: &Arc<Room>,
         tid: u32,
         parent: Option<INodeNo>,
         then: impl FnOnce(&Arc<Room>) + Send + 'static,
     ) {
-        let sent = self
-            .locked
-            .with_retries(|retries| retries.get(&tid)?.stage.is_sent().then(|| retries.remove(&tid))?);
-        let Some(Retry { locked, stage, .. }) = sent else { return then(room) };
+        let sent = self.locked.with_retries(|retries| {
+            retries.get(&tid)?.stage.is_awaiting_first_request().then(|| retries.remove(&tid))?
+        });
+        let Some(LockingRequestRetry { locked, stage, .. }) = sent else { return then(room) };
         let walk_on = move |room: &Arc<Room>, stage| {
             let scheduler = room.scheduler();
-            scheduler.locked.expect(locked, stage);
-            if let call @ Call::Open(_) = locked.call {
+            scheduler.locked.expect_retry(locked, stage);
+            if let call @ RetriedCallKind::Open(_) = locked.call {
                 // The ticket tells an OPEN that the call has no retry left.
                 scheduler.tickets.request_retry(Caller { call, ..locked.who }, NOWHERE);
             }
@@ -131,72 +148,85 @@ impl RequestScheduler {
         };
         let is_unlocked = parent.is_none_or(|dir| !locked.dirs.contains(&dir));
         match stage {
-            RetryStage::Sent(obstacle) if is_unlocked => self.once_cleared(room, obstacle, walk_on),
-            RetryStage::SentFromGate if is_unlocked => {
+            EstaleRetryStage::Sent(obstacle) if is_unlocked => {
+                self.park_until_obstacle_clears(room, obstacle, walk_on)
+            }
+            EstaleRetryStage::SentFromGate if is_unlocked => {
                 let room = Arc::clone(room);
                 let opener = Caller { call: locked.call, ..locked.who };
-                self.gate.pass_retry(opener, move || walk_on(&room, RetryStage::Walking));
+                self.gate
+                    .admit_or_hold_create_retry(opener, move || walk_on(&room, EstaleRetryStage::Walking));
             }
-            _ => walk_on(room, RetryStage::Walking),
+            _ => walk_on(room, EstaleRetryStage::Walking),
         }
     }
 
     /// Parks `then` until a fence opens or `--fence-wait` is over, or until a backlog is worked off. A hand-over waits for neither.
-    fn once_cleared<Room: Scheduled>(
+    fn park_until_obstacle_clears<Room: Scheduled>(
         &self,
         room: &Arc<Room>,
-        mut obstacle: Obstacle,
-        then: impl FnOnce(&Arc<Room>, RetryStage) + Send + 'static,
+        mut obstacle: RequestHoldCause,
+        then: impl FnOnce(&Arc<Room>, EstaleRetryStage) + Send + 'static,
     ) {
-        let wait =
-            if matches!(obstacle, Obstacle::Fence(_)) { self.settings.fence_wait } else { BACKLOG_WAIT };
+        let wait = if matches!(obstacle, RequestHoldCause::Fence(_)) {
+            self.settings.fence_wait
+        } else {
+            BACKLOG_WAIT
+        };
         let room = Arc::clone(room);
         let mut then = Some(then);
         let attempt = move |is_last: bool| {
             let scheduler = room.scheduler();
             let is_cleared = match &mut obstacle {
-                Obstacle::Fence(dir) => {
+                RequestHoldCause::Fence(dir) => {
                     !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.tree.is_fenced(dir))
                 }
                 // An error counts as cleared: the request then runs, and reports the error itself.
-                Obstacle::Backlog(backlog) => {
-                    scheduler.workers.fences().change();
-                    scheduler.mover.advance_backlog(backlog).unwrap_or(true)
+                RequestHoldCause::Backlog(backlog) => {
+                    scheduler.workers.fence_wait_queue().notify_change();
+                    scheduler.mover.do_prework_step(backlog).unwrap_or(true)
                 }
             };
-            let stage = if is_cleared { RetryStage::Walking } else { RetryStage::TimedOut };
+            let stage = if is_cleared { EstaleRetryStage::Walking } else { EstaleRetryStage::TimedOut };
             then.take_if(|_| is_cleared || is_last).map(|then| then(&room, stage)).is_some()
         };
-        let fences = self.workers.fences();
+        let fences = self.workers.fence_wait_queue();
         // Passing an outdated count of fence changes makes the first attempt run at once.
-        fences.park(fences.changes().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
+        fences.park(fences.change_count().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
     }
 
     /// Plans a request for which the kernel has locked `dirs`. A request that holds the root's lock would block every
     /// tenant, so it never waits for a fence. It runs on the pool, since making or removing a tenant syncs.
-    pub(crate) fn plan_locked(&self, LockedRequest { dirs, .. }: LockedRequest) -> Plan {
-        let waits = dirs.iter().all(|dir| match self.inodes.inode(*dir) {
-            Inode::Node(id) => id != ROOT,
-            Inode::Virtual(v) => v.is_by_key(),
+    pub(crate) fn plan_under_dir_lock(
+        &self,
+        DirectoryLockingRequest { dirs, .. }: DirectoryLockingRequest,
+    ) -> SchedulingPlan {
+        let waits = dirs.iter().all(|dir| match self.inodes.classify_number(*dir) {
+            NodeOrVirtualInode::Node(id) => id != ROOT,
+            NodeOrVirtualInode::Virtual(v) => v.is_by_key(),
         });
-        Plan { work: Work::Name, waits, ..Plan::change(!waits) }
+        SchedulingPlan { work: PoolJobKind::Name, waits, ..SchedulingPlan::for_change(!waits) }
     }
 
     /// Plans a change of existing names. The change first waits for pending last closes at and below those names.
-    pub(crate) fn plan_names(&self, locked: LockedRequest, names: &[&RequestName]) -> Plan {
-        let mut plan = self.plan_locked(locked);
-        for RequestName { parent, name } in names {
-            let Inode::Node(dir) = self.inodes.inode(*parent) else { continue };
+    pub(crate) fn plan_change_of_names(
+        &self,
+        locked: DirectoryLockingRequest,
+        names: &[&ParentInodeAndName],
+    ) -> SchedulingPlan {
+        let mut plan = self.plan_under_dir_lock(locked);
+        for ParentInodeAndName { parent, name } in names {
+            let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(*parent) else { continue };
             // A directory's rename is slow because it counts the entries below the directory.
             let is_slow = |id| {
                 self.reader.is_large(id)
-                    || self.reader.is_cold(id)
+                    || self.reader.is_change_likely_to_block(id)
                     || names.len() > 1 && self.records.is_directory(id)
             };
             if plan.on != RunOn::Pool && self.records.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
-            plan.after.extend(self.closing_below(dir, name));
+            plan.after.extend(self.closing_writes_at_or_below(dir, name));
         }
         plan
     }

@@ -1,5 +1,5 @@
 //! `RequestScheduler` decides when and on which thread the work of a higher room runs.
-//! It is the only room that changes `LockedDirs`.
+//! It is the only room that changes `DirectoryLockRetryTracker`.
 //! It may call the rooms `RetryTickets`, `ValuePublisher` and `NodeView`.
 
 mod locked;
@@ -10,15 +10,15 @@ mod stale_retry;
 use std::sync::Arc;
 
 use crate::config::{MountSettings, StoreSettings};
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
-use crate::fuse::locked_dirs::LockedDirs;
+use crate::fuse::locked_dirs::DirectoryLockRetryTracker;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::pending_write::Writes;
-use crate::fuse::open_files::retried_lookups::Retries;
+use crate::fuse::open_files::pending_write::PendingWriteTable;
+use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::takeover::gate::Gate;
+use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::tickets::RetryTickets;
 use crate::store::moving::RecordMover;
 use crate::store::reading::ValueReader;
@@ -32,14 +32,14 @@ pub(super) struct RequestScheduler {
     tickets: Arc<RetryTickets>,
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
-    locked: Arc<LockedDirs>,
-    retries: Arc<Retries>,
-    gate: Arc<Gate>,
-    writes: Arc<Writes>,
+    locked: Arc<DirectoryLockRetryTracker>,
+    retries: Arc<EstaleRetryTable>,
+    gate: Arc<HandOverGate>,
+    writes: Arc<PendingWriteTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     settings: Arc<MountSettings>,
     mover: Arc<RecordMover>,
     reader: Arc<ValueReader>,
@@ -60,14 +60,14 @@ impl RequestScheduler {
     pub(super) fn new(
         store: &crate::store::Store,
         settings: &Arc<MountSettings>,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        writes: &Arc<Writes>,
-        gate: &Arc<Gate>,
-        retries: &Arc<Retries>,
-        locked: &Arc<LockedDirs>,
+        writes: &Arc<PendingWriteTable>,
+        gate: &Arc<HandOverGate>,
+        retries: &Arc<EstaleRetryTable>,
+        locked: &Arc<DirectoryLockRetryTracker>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
         tickets: &Arc<RetryTickets>,

@@ -12,49 +12,56 @@ use super::RequestScheduler;
 use super::schedule::Scheduled;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::store::NodeId;
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 use crate::workers::proc_task;
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
-const CLOSE_WAIT: Duration = Duration::from_millis(1);
+const FIRST_LAST_CLOSE_WAIT: Duration = Duration::from_millis(1);
 /// The longest total wait for a last close.
-const CLOSE_WAIT_MOST: Duration = Duration::from_secs(1);
+const MOST_LAST_CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 impl RequestScheduler {
-    /// Like [`Self::last_closes_of`], plus the node's own write if an early-answered WRITE has not reached its file yet.
+    /// Like [`Self::closing_writes_of_key`], plus the node's own write if an early-answered WRITE has not reached its file yet.
     pub(crate) fn writes_to_await(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        let own = self.opens.node(id).and_then(|open| open.writing.clone());
-        let mut closing = self.last_closes_of(id);
-        closing.extend(own.filter(|writing| writing.file.is_behind()));
+        let own = self.opens.open_inode_of(id).and_then(|open| open.writing.clone());
+        let mut closing = self.closing_writes_of_key(id);
+        closing.extend(own.filter(|writing| writing.file.has_write_in_flight()));
         closing
     }
 
     /// The writes for a node's key whose last close may be on its way.
-    pub(crate) fn last_closes_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+    pub(crate) fn closing_writes_of_key(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         self.view.writes_under_name_of(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
     }
 
     /// The writes under a name, or in all of `dir`, whose last close may be on its way.
-    pub(crate) fn closing_at(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<PendingWrite>> {
-        self.writes.at(dir, name).into_iter().filter(|writing| writing.may_be_closing()).collect()
+    pub(crate) fn closing_writes_at_name(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<PendingWrite>> {
+        self.writes
+            .staged_under_name(dir, name)
+            .into_iter()
+            .filter(|writing| writing.may_be_closing())
+            .collect()
     }
 
     /// The other writes of a staged value's key whose last close may be pending. They must end first: the last close wins.
-    pub(crate) fn closing_beside(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
-        let at = writing.is_staged().then(|| writing.place());
-        let closing = at.into_iter().flat_map(|at| self.closing_at(at.dir, Some(&at.name)));
+    pub(crate) fn other_closing_writes_of_key(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
+        let at = writing.is_staged().then(|| writing.target_name());
+        let closing = at.into_iter().flat_map(|at| self.closing_writes_at_name(at.dir, Some(&at.name)));
         closing.filter(|other| other.node != writing.node).collect()
     }
 
     /// The writes that may be closing under a name, or in the directory of that name. They would block its removal.
-    pub(super) fn closing_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
+    pub(super) fn closing_writes_at_or_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
         let below = self.writes.has_staged().then(|| self.records.child(dir, name)).flatten();
-        [self.closing_at(dir, Some(name)), below.map(|id| self.closing_at(id, None)).unwrap_or_default()]
-            .concat()
+        [
+            self.closing_writes_at_name(dir, Some(name)),
+            below.map(|id| self.closing_writes_at_name(id, None)).unwrap_or_default(),
+        ]
+        .concat()
     }
 
     /// Runs `then` at once, or when the last closes that may be on their way have ended.
-    pub(crate) fn once_closed<Room: Scheduled>(
+    pub(crate) fn run_after_last_closes<Room: Scheduled>(
         &self,
         room: &Arc<Room>,
         mut closing: Vec<Arc<PendingWrite>>,
@@ -64,15 +71,15 @@ impl RequestScheduler {
             return then(room);
         }
         let room = Arc::clone(room);
-        self.workers.run_waiting(move || {
+        self.workers.run_job_that_waits_for_request(move || {
             for writing in &closing {
-                writing.await_write();
+                writing.await_answered_writes();
             }
             closing.retain(|writing| writing.may_be_closing() || !writing.is_staged());
             let scheduler = room.scheduler();
             scheduler.wait_for_close(&closing);
             let room = Arc::clone(&room);
-            scheduler.workers.run_as(Work::Lookup, move || then(&room));
+            scheduler.workers.run_as(PoolJobKind::Lookup, move || then(&room));
         });
     }
 
@@ -82,42 +89,45 @@ impl RequestScheduler {
         self.publisher.publish_deferred(closing);
         closing
             .iter()
-            .filter(|writing| writing.is_journal_of_exiting_openers())
+            .filter(|writing| writing.is_journal_with_exiting_openers())
             .for_each(|w| self.publisher.publish_logging_errors(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
-        let deadline = Instant::now() + CLOSE_WAIT_MOST;
+        let deadline = Instant::now() + MOST_LAST_CLOSE_WAIT;
         let mut busy = None;
-        let mut wait = CLOSE_WAIT;
-        while !self.writes.wait_for(&nodes, wait) && Instant::now() < deadline {
+        let mut wait = FIRST_LAST_CLOSE_WAIT;
+        while !self.writes.wait_until_unstaged(&nodes, wait) && Instant::now() < deadline {
             wait *= 2;
             let busy = busy.get_or_insert_with(proc_task::event_loops);
             busy.retain(|event_loop| {
                 !self.workers.standby().is_standing_by(event_loop) && event_loop.may_have_request()
             });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
-                return closing.iter().zip(flushes).for_each(|(writing, seen)| writing.note_still_open(seen));
+                return closing
+                    .iter()
+                    .zip(flushes)
+                    .for_each(|(writing, seen)| writing.mark_flushes_not_final(seen));
             }
         }
     }
 
     /// The write of a handle, if an early-answered WRITE has not reached its file yet.
-    pub(crate) fn written_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
-        self.opens.handle(fh.0)?.write().filter(|writing| writing.file.is_behind()).cloned()
+    pub(crate) fn unfinished_write_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
+        self.opens.handle(fh.0)?.pending_write().filter(|writing| writing.file.has_write_in_flight()).cloned()
     }
 
     /// Runs a request about a handle once its answered writes have ended. The event loop does not wait for that.
-    pub(crate) fn once_written<Room: Send + Sync + 'static>(
+    pub(crate) fn run_after_write_behind<Room: Send + Sync + 'static>(
         &self,
         room: &Arc<Room>,
         fh: FileHandle,
         then: impl FnOnce(&Arc<Room>) + Send + 'static,
     ) {
-        let Some(writing) = self.written_behind(fh) else { return then(room) };
+        let Some(writing) = self.unfinished_write_behind(fh) else { return then(room) };
         let room = Arc::clone(room);
-        // `Work::Free` fits, since the request may be a RELEASE, and the awaited write needs no more space.
-        self.workers.run_as(Work::Free, move || {
-            writing.await_write();
+        // `PoolJobKind::Free` fits, since the request may be a RELEASE, and the awaited write needs no more space.
+        self.workers.run_as(PoolJobKind::Free, move || {
+            writing.await_answered_writes();
             drop(writing);
             then(&room);
         });

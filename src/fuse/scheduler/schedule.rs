@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::RequestScheduler;
-use crate::at_once::{at_once, briefly};
+use crate::at_once::{at_once, run_without_slow_work};
 use crate::error::{Kind, Result};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::Answer;
 use crate::workers::parked::ParkedJob;
-use crate::workers::pool::Work;
+use crate::workers::pool::PoolJobKind;
 
 /// Where a request is tried first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,23 +22,27 @@ pub(crate) enum RunOn {
 }
 
 /// When and where a request runs.
-pub(crate) struct Plan {
+pub(crate) struct SchedulingPlan {
     pub(crate) on: RunOn,
     /// The kind of work that the request counts as on the pool.
-    pub(crate) work: Work,
+    pub(crate) work: PoolJobKind,
     /// Whether the request waits for a closed fence. It must not while the kernel holds the root directory's lock for it.
     pub(crate) waits: bool,
     /// The writes whose last close may be on its way, and must end first.
     pub(crate) after: Vec<Arc<PendingWrite>>,
 }
 
-impl Plan {
-    pub(crate) const READ: Plan =
-        Plan { on: RunOn::LoopIfCached, work: Work::Lookup, waits: false, after: Vec::new() };
+impl SchedulingPlan {
+    pub(crate) const READ: SchedulingPlan = SchedulingPlan {
+        on: RunOn::LoopIfCached,
+        work: PoolJobKind::Lookup,
+        waits: false,
+        after: Vec::new(),
+    };
 
-    pub(crate) fn change(is_slow: bool) -> Plan {
+    pub(crate) fn for_change(is_slow: bool) -> SchedulingPlan {
         let on = if is_slow { RunOn::Pool } else { RunOn::Loop };
-        Plan { on, work: Work::Change, waits: true, after: Vec::new() }
+        SchedulingPlan { on, work: PoolJobKind::Change, waits: true, after: Vec::new() }
     }
 }
 
@@ -56,16 +60,18 @@ pub(crate) trait Finish<Room, R, T>: FnOnce(&Arc<Room>, R, Result<T>) + Send + '
 impl<Room, R, T, F: FnOnce(&Arc<Room>, R, Result<T>) + Send + 'static> Finish<Room, R, T> for F {}
 
 /// How often a request that loses races is tried: a tenth of a second in all.
-const MOST_TRIES: u32 = 128;
+const MOST_RACE_TRIES: u32 = 128;
 /// After this many tries the request pauses between tries, since the thread that won the race may not be scheduled.
-const QUICK_TRIES: u32 = 8;
-const PAUSE: Duration = Duration::from_micros(10);
+const RACE_TRIES_WITHOUT_PAUSE: u32 = 8;
+const RACE_RETRY_PAUSE: Duration = Duration::from_micros(10);
 
 /// Repeats an attempt while it loses a race. Not for the event loop.
-pub(crate) fn repeat<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
-    for tries in 1..MOST_TRIES {
+pub(crate) fn retry_on_lost_race<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+    for tries in 1..MOST_RACE_TRIES {
         match attempt() {
-            Err(e) if e.is_repeatable() => std::thread::sleep(PAUSE * tries.saturating_sub(QUICK_TRIES)),
+            Err(e) if e.is_repeatable() => {
+                std::thread::sleep(RACE_RETRY_PAUSE * tries.saturating_sub(RACE_TRIES_WITHOUT_PAUSE))
+            }
             done => return done,
         }
     }
@@ -78,25 +84,25 @@ impl RequestScheduler {
     pub(crate) fn schedule<Room: Scheduled, R: Send + 'static, T>(
         &self,
         room: &Arc<Room>,
-        Plan { on, work, waits, after }: Plan,
+        SchedulingPlan { on, work, waits, after }: SchedulingPlan,
         reply: R,
         run: impl Run<Room, R, T>,
         finish: impl Finish<Room, R, T>,
     ) {
         if !after.is_empty() {
-            let plan = Plan { on, work, waits, after: Vec::new() };
-            return self.once_closed(room, after, move |room| {
+            let plan = SchedulingPlan { on, work, waits, after: Vec::new() };
+            return self.run_after_last_closes(room, after, move |room| {
                 room.scheduler().schedule(room, plan, reply, run, finish)
             });
         }
         // Replacing or deleting an attached value syncs its bucket.
         let may_sync = self.publisher.always_syncs() || self.store_settings.attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
-        let seen = self.workers.fences().changes();
+        let seen = self.workers.fence_wait_queue().change_count();
         let done = match on {
             RunOn::LoopIfCached => Some(at_once(|| run(room, &reply))),
             RunOn::Loop if self.workers.may_change_on_event_loop() => {
-                Some(self.workers.pace().of(|| briefly(|| run(room, &reply))))
+                Some(self.workers.disk_wait_history().of(|| run_without_slow_work(|| run(room, &reply))))
             }
             RunOn::Loop | RunOn::Pool => None,
         };
@@ -112,7 +118,7 @@ impl RequestScheduler {
         let mut unanswered = Some((reply, finish));
         let mut attempt: ParkedJob = Box::new(move |is_last| {
             let Some((reply, finish)) = unanswered.take() else { return true };
-            match repeat(|| run(&own, &reply)) {
+            match retry_on_lost_race(|| run(&own, &reply)) {
                 Err(e) if !is_last && e.kind() == Kind::Busy => unanswered = Some((reply, finish)),
                 done => finish(&own, reply, done),
             }
@@ -126,9 +132,9 @@ impl RequestScheduler {
         self.workers.run_as(work, move || {
             let _slow = slow;
             let scheduler = room.scheduler();
-            let seen = scheduler.workers.fences().changes();
+            let seen = scheduler.workers.fence_wait_queue().change_count();
             let is_done = if on == RunOn::Loop {
-                scheduler.workers.pace().of(|| attempt(!waits))
+                scheduler.workers.disk_wait_history().of(|| attempt(!waits))
             } else {
                 attempt(!waits)
             };
@@ -140,19 +146,19 @@ impl RequestScheduler {
 
     /// Parks a request that a fence has refused. The kernel may hold a directory's lock for it meanwhile.
     fn wait_for_fence(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
-        let fenced = self.cache.count_fenced_request();
+        let fenced = self.cache.count_request_held_at_fence();
         let counted = move |is_last| {
             let _fenced = &fenced;
             attempt(is_last)
         };
-        self.workers.fences().park(seen, deadline, Box::new(counted));
+        self.workers.fence_wait_queue().park(seen, deadline, Box::new(counted));
     }
 
     /// Runs a request once, on the pool.
-    pub(crate) fn on_pool<Room: Send + Sync + 'static, T>(
+    pub(crate) fn run_on_pool<Room: Send + Sync + 'static, T>(
         &self,
         room: &Arc<Room>,
-        work: Work,
+        work: PoolJobKind,
         reply: impl Answer<T>,
         run: impl FnOnce(&Arc<Room>) -> Result<T> + Send + 'static,
     ) {
@@ -162,6 +168,6 @@ impl RequestScheduler {
 }
 
 /// The [`Finish`] of a request whose result is its answer.
-pub(crate) fn send<Room, T>(_: &Arc<Room>, reply: impl Answer<T>, result: Result<T>) {
+pub(crate) fn reply_with_result<Room, T>(_: &Arc<Room>, reply: impl Answer<T>, result: Result<T>) {
     reply.answer(result);
 }

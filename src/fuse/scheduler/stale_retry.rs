@@ -4,7 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use super::RequestScheduler;
-use super::schedule::{Finish, Plan, Run, Scheduled};
+use super::schedule::{Finish, Run, Scheduled, SchedulingPlan};
 use crate::fuse::caller::Caller;
 use crate::fuse::kernel_cache::StaleEntry;
 use crate::store::NodeId;
@@ -17,19 +17,20 @@ impl RequestScheduler {
         room: &Arc<Room>,
         who: Caller,
         id: NodeId,
-        mut plan: Plan,
+        mut plan: SchedulingPlan,
         reply: R,
         run: impl Run<Room, R, T>,
         finish: impl Finish<Room, R, T>,
     ) {
         let is_kept = move |scheduler: &Self| {
-            scheduler.opens.node(id).is_some() || scheduler.retries.found(who, id).is_some()
+            scheduler.opens.open_inode_of(id).is_some()
+                || scheduler.retries.valid_value_kept_open(who, id).is_some()
         };
         // If the inode has just lost its key but its file is still open, a second run applies the request to that file.
         let run = move |room: &Arc<Room>, reply: &R| {
             let scheduler = room.scheduler();
             run(room, reply).or_else(|e| {
-                if scheduler.view.has_lost_key(id, &e) && is_kept(scheduler) {
+                if scheduler.view.is_lost_key_error(id, &e) && is_kept(scheduler) {
                     run(room, reply)
                 } else {
                     Err(e)
@@ -39,13 +40,13 @@ impl RequestScheduler {
         plan.after.extend(self.writes_to_await(id));
         self.schedule(room, plan, reply, run, move |room, reply, done| {
             let scheduler = room.scheduler();
-            finish(room, reply, done.map_err(|e| scheduler.tickets.overtaken(who, id, e)));
+            finish(room, reply, done.map_err(|e| scheduler.tickets.error_for_replaced_inode(who, id, e)));
         });
     }
 
     /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock in the kernel. The
     /// invalidation takes the directory's lock, which an unlink or a rename may hold while it waits for that inode.
-    pub(crate) fn after_forgetting_or(
+    pub(crate) fn run_after_invalidation_or_timeout(
         &self,
         wait: Duration,
         stale: StaleEntry,
@@ -55,8 +56,8 @@ impl RequestScheduler {
             return then();
         }
         let (sender, forgotten) = mpsc::channel::<()>();
-        self.cache.after_forgetting(stale, move || drop(sender));
-        self.workers.run_waiting(move || {
+        self.cache.run_after_entry_invalidated(stale, move || drop(sender));
+        self.workers.run_job_that_waits_for_request(move || {
             if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
                 log::debug!("a directory is locked; its cached entry is invalidated after the reply");
             }

@@ -17,34 +17,34 @@ use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::config::MountSettings;
-use crate::control::stand_in::{RequestKind, Subject, Treatment, treatment};
+use crate::control::stand_in::{RequestKind, RequestTargetKind, StandInTreatment, look_up_treatment};
 use crate::error::Result;
 use crate::fuse::access::AccessControl;
-use crate::fuse::access::entry::RequestName;
+use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::takeover::held::HeldRequests;
 use crate::fuse::writes::EntryName;
-use crate::fuse::writes::ticket::Call;
-use crate::os::kernel::{self, Feature};
+use crate::fuse::writes::ticket::RetriedCallKind;
+use crate::os::kernel::{self, FuseKernelFeature};
 use crate::store::NodeId;
 use crate::store::disk::Disk;
 use crate::store::records::Records;
-use crate::store::stand_in::StandInState;
+use crate::store::stand_in::StandInTransfer;
 use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
-pub(super) use subject::About;
+pub(super) use subject::RequestTarget;
 
 /// How many created names are remembered. A program unlinks its temporary file right after the write has failed.
-const CREATED_NAMES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const MOST_REMEMBERED_CREATES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-type Name = (NodeId, Box<[u8]>);
+type CreatedName = (NodeId, Box<[u8]>);
 
-enum Verdict {
+enum ScreeningVerdict {
     Serve,
-    /// The request unlinks a refused put, and may be served once [`StandInScreen::supersede_refused_put`] has run.
+    /// The request unlinks a refused put, and may be served once [`StandInScreen::drop_old_value_of_refused_put`] has run.
     ServeSuperseded,
     Hold,
     Fail(Errno),
@@ -53,16 +53,16 @@ enum Verdict {
 /// Holds or refuses what a stand-in cannot answer. No other mount has one.
 pub(super) struct StandInScreen {
     /// The names of recently created files, including those whose write has failed.
-    created: Mutex<LruCache<Name, ()>>,
+    created: Mutex<LruCache<CreatedName, ()>>,
     /// The threads that were answered with ESTALE, and whose next request waits.
     retrying: Mutex<HashSet<u32>>,
     access: Arc<AccessControl>,
     held: Arc<HeldRequests>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     settings: Arc<MountSettings>,
-    stand_in_state: Arc<StandInState>,
+    stand_in_state: Arc<StandInTransfer>,
     tree: Arc<KeyTree>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -79,14 +79,14 @@ impl StandInScreen {
     pub(super) fn new(
         store: &crate::store::Store,
         settings: &Arc<MountSettings>,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         held: &Arc<HeldRequests>,
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
         Arc::new(StandInScreen {
-            created: Mutex::new(LruCache::new(CREATED_NAMES)),
+            created: Mutex::new(LruCache::new(MOST_REMEMBERED_CREATES)),
             retrying: Mutex::default(),
             access: Arc::clone(access),
             held: Arc::clone(held),
@@ -102,82 +102,93 @@ impl StandInScreen {
     }
 
     /// Returns the reply of a request that may be served. Any other request is held, or is answered through `fail`.
-    pub(super) fn screen<R: Send + 'static>(
+    pub(super) fn admit_hold_or_refuse<R: Send + 'static>(
         &self,
         who: Caller,
         asked: RequestKind<'_>,
-        about: About<'_>,
+        about: RequestTarget<'_>,
         reply: R,
         fail: fn(R, Errno),
     ) -> Option<R> {
-        self.enforce(self.judge(who, asked, about), who, reply, fail)
+        self.apply_verdict(self.verdict_for_request(who, asked, about), who, reply, fail)
     }
 
     /// Remembers a CREATE's name, so that a program which cleans up after a refused put need not wait in its unlink.
-    pub(super) fn note_created(&self, who: Caller, name: &RequestName) {
-        if let Ok(entry) = self.access.named(who, name) {
+    pub(super) fn note_created(&self, who: Caller, name: &ParentInodeAndName) {
+        if let Ok(entry) = self.access.resolve_name_to_change(who, name) {
             self.created.lock().put((entry.at.dir, entry.at.name), ());
         }
     }
 
-    fn enforce<R: Send + 'static>(
+    fn apply_verdict<R: Send + 'static>(
         &self,
-        verdict: Verdict,
+        verdict: ScreeningVerdict,
         who: Caller,
         reply: R,
         fail: fn(R, Errno),
     ) -> Option<R> {
         match verdict {
-            Verdict::Serve | Verdict::ServeSuperseded => return Some(reply),
-            Verdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
-            Verdict::Fail(errno) => fail(reply, errno),
+            ScreeningVerdict::Serve | ScreeningVerdict::ServeSuperseded => return Some(reply),
+            ScreeningVerdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
+            ScreeningVerdict::Fail(errno) => fail(reply, errno),
         }
         None
     }
 
-    fn judge(&self, who: Caller, asked: RequestKind<'_>, about: About<'_>) -> Verdict {
+    fn verdict_for_request(
+        &self,
+        who: Caller,
+        asked: RequestKind<'_>,
+        about: RequestTarget<'_>,
+    ) -> ScreeningVerdict {
         let subject = self.subject_in_stand_in(who, about);
-        match (treatment(&self.disk, asked, subject), subject, about) {
-            (Treatment::Serve | Treatment::Warn, ..) => Verdict::Serve,
-            (Treatment::Refuse, ..) => Verdict::Fail(Errno::ENOSPC),
-            (Treatment::Fail, ..) => Verdict::Fail(Errno::ENODEV),
-            (Treatment::Wait, Subject::Unseen, About::Name(name)) if matches!(asked, RequestKind::Unlink) => {
-                match self.refused_put(who, name) {
-                    Some(_) => Verdict::ServeSuperseded,
-                    None => self.wait_in_retry(who, name),
+        match (look_up_treatment(&self.disk, asked, subject), subject, about) {
+            (StandInTreatment::Serve | StandInTreatment::Warn, ..) => ScreeningVerdict::Serve,
+            (StandInTreatment::Refuse, ..) => ScreeningVerdict::Fail(Errno::ENOSPC),
+            (StandInTreatment::Fail, ..) => ScreeningVerdict::Fail(Errno::ENODEV),
+            (StandInTreatment::Wait, RequestTargetKind::Unseen, RequestTarget::Name(name))
+                if matches!(asked, RequestKind::Unlink) =>
+            {
+                match self.entry_of_refused_put(who, name) {
+                    Some(_) => ScreeningVerdict::ServeSuperseded,
+                    None => self.send_estale_to_wait_unlocked(who, name),
                 }
             }
-            (Treatment::Wait, Subject::Protected, About::NewName(name, _)) => self.wait_in_retry(who, name),
-            (Treatment::Wait, ..) => Verdict::Hold,
+            (StandInTreatment::Wait, RequestTargetKind::Protected, RequestTarget::NewName(name, _)) => {
+                self.send_estale_to_wait_unlocked(who, name)
+            }
+            (StandInTreatment::Wait, ..) => ScreeningVerdict::Hold,
         }
     }
 
     /// The entry of this name, if its put was refused: the stand-in saw a CREATE for it, but has no such file.
-    fn refused_put(&self, who: Caller, name: &RequestName) -> Option<EntryName> {
-        let at = self.access.named(who, name).ok()?.at;
+    fn entry_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Option<EntryName> {
+        let at = self.access.resolve_name_to_change(who, name).ok()?.at;
         let was_created = self.created.lock().contains(&(at.dir, at.name.clone()));
-        (was_created && self.subject_in_stand_in(who, About::Name(name)) == Subject::Unseen).then_some(at)
+        (was_created && self.subject_in_stand_in(who, RequestTarget::Name(name)) == RequestTargetKind::Unseen)
+            .then_some(at)
     }
 
     /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
     /// not run on an event loop.
-    pub(super) fn supersede_refused_put(&self, who: Caller, name: &RequestName) -> Result<()> {
-        self.refused_put(who, name).map_or(Ok(()), |at| self.stand_in_state.supersede_name(at.dir, &at.name))
+    pub(super) fn drop_old_value_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
+        self.entry_of_refused_put(who, name)
+            .map_or(Ok(()), |at| self.stand_in_state.note_unlink_of_real_store_name(at.dir, &at.name))
     }
 
     /// Answers ESTALE, so that the kernel unlocks the directory and walks the path again. The call then waits in that walk.
-    fn wait_in_retry(&self, who: Caller, name: &RequestName) -> Verdict {
+    fn send_estale_to_wait_unlocked(&self, who: Caller, name: &ParentInodeAndName) -> ScreeningVerdict {
         // The kernel retries a call only once, and without RESEND the hand-over needs that retry.
-        if kernel::lacks(Feature::Resend) {
-            return Verdict::Hold;
+        if kernel::lacks(FuseKernelFeature::Resend) {
+            return ScreeningVerdict::Hold;
         }
         self.retrying.lock().insert(who.tid);
-        if let Call::Open(flags) = who.call {
-            self.inodes.note_refused_open(who.tid, flags.0);
+        if let RetriedCallKind::Open(flags) = who.call {
+            self.inodes.journal_open_refused_with_estale(who.tid, flags.0);
         }
         if let Ok(dir) = self.inodes.node(name.parent) {
-            self.cache.forget_attributes(dir);
+            self.cache.invalidate_attributes(dir);
         }
-        Verdict::Fail(Errno::ESTALE)
+        ScreeningVerdict::Fail(Errno::ESTALE)
     }
 }

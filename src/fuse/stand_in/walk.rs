@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use fuser::{Errno, INodeNo};
 
-use super::{About, StandInScreen, Verdict};
-use crate::control::stand_in::{RequestKind, Subject};
-use crate::fuse::access::entry::RequestName;
+use super::{RequestTarget, ScreeningVerdict, StandInScreen};
+use crate::control::stand_in::{RequestKind, RequestTargetKind};
+use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::errno;
-use crate::os::calling_thread::{self, Purpose};
-use crate::store::{NodeId, User};
+use crate::os::calling_thread::{self, PathWalkPurpose};
+use crate::store::{NodeId, UserAndGroups};
 
 impl StandInScreen {
     /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, if the request may be served.
@@ -27,65 +27,72 @@ impl StandInScreen {
         serve: impl FnOnce(R) + Send + 'static,
     ) {
         let screen = Arc::clone(self);
-        let name = name.map(|name| RequestName { parent: ino, name: name.into() });
-        self.workers.run_waiting(move || {
+        let name = name.map(|name| ParentInodeAndName { parent: ino, name: name.into() });
+        self.workers.run_job_that_waits_for_request(move || {
             let verdict = match &name {
                 Some(name) => {
-                    screen.prepare_lookup(who, name);
-                    screen.judge_walk(who, RequestKind::Lookup, About::Name(name))
+                    screen.mirror_directory_for_lookup(who, name);
+                    screen.verdict_for_path_walk(who, RequestKind::Lookup, RequestTarget::Name(name))
                 }
-                None => screen.judge_walk(who, RequestKind::Getattr, About::Inode(ino)),
+                None => screen.verdict_for_path_walk(who, RequestKind::Getattr, RequestTarget::Inode(ino)),
             };
-            if let Some(reply) = screen.enforce(verdict, who, reply, fail) {
+            if let Some(reply) = screen.apply_verdict(verdict, who, reply, fail) {
                 serve(reply);
             }
         });
     }
 
     /// Gives the stand-in the directory of this name, if the store has one or a program still uses one.
-    fn prepare_lookup(&self, who: Caller, name: &RequestName) {
+    fn mirror_directory_for_lookup(&self, who: Caller, name: &ParentInodeAndName) {
         let Ok(dir) = self.inodes.node(name.parent) else { return };
-        self.note_search(who, dir);
-        self.inodes.adopt_name(dir, &name.name);
-        if let Err(e) = self.stand_in_state.learn_directory(dir, &name.name) {
+        self.note_granted_dir_search(who, dir);
+        self.inodes.resolve_inherited_directory_name(dir, &name.name);
+        if let Err(e) = self.stand_in_state.make_directory_if_in_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a directory of the store: {e}");
         }
     }
 
     /// Notes that a stand-in's directory has admitted this caller, since the store's directory may be stricter.
-    fn note_search(&self, who: Caller, dir: NodeId) {
+    fn note_granted_dir_search(&self, who: Caller, dir: NodeId) {
         let settings = &self.settings;
         // With these options, the stored owners and modes do not decide.
         if settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
             return;
         }
         let credentials = who.credentials();
-        let user = User::of(&credentials);
+        let user = UserAndGroups::of(&credentials);
         // Skip callers with a capability, which also works in the store. One whom the mode denies must have one.
-        if !credentials.searches_everywhere() && self.stand_in_state.may_search(&user, dir) {
-            self.inodes.note_search(dir, user);
+        if !credentials.can_bypass_search_permission() && self.stand_in_state.may_search(&user, dir) {
+            self.inodes.journal_stand_in_directory_search(dir, user);
         }
     }
 
-    fn judge_walk(&self, who: Caller, asked: RequestKind<'_>, about: About<'_>) -> Verdict {
-        if self.disk.opening_store().is_none() {
-            return self.judge(who, asked, about);
+    fn verdict_for_path_walk(
+        &self,
+        who: Caller,
+        asked: RequestKind<'_>,
+        about: RequestTarget<'_>,
+    ) -> ScreeningVerdict {
+        if self.disk.path_of_store_being_opened().is_none() {
+            return self.verdict_for_request(who, asked, about);
         }
         if self.retrying.lock().remove(&who.tid) {
-            return Verdict::Hold;
+            return ScreeningVerdict::Hold;
         }
-        let asked = match calling_thread::purpose(who.tid) {
-            Some(Purpose::List) => RequestKind::Readdir,
-            Some(Purpose::RemoveDirectory) => RequestKind::Rmdir,
-            Some(Purpose::Unlink) => RequestKind::Unlink,
+        let asked = match calling_thread::path_walk_purpose(who.tid) {
+            Some(PathWalkPurpose::List) => RequestKind::Readdir,
+            Some(PathWalkPurpose::RemoveDirectory) => RequestKind::Rmdir,
+            Some(PathWalkPurpose::Unlink) => RequestKind::Unlink,
             // The caller's system call is unknown and may be an unlink, so it must wait.
-            None if self.subject_in_stand_in(who, about) == Subject::Unseen => return Verdict::Hold,
-            Some(Purpose::Other) | None => asked,
+            None if self.subject_in_stand_in(who, about) == RequestTargetKind::Unseen => {
+                return ScreeningVerdict::Hold;
+            }
+            Some(PathWalkPurpose::Other) | None => asked,
         };
-        match (self.judge(who, asked, about), about) {
-            (Verdict::ServeSuperseded, About::Name(name)) => self
-                .supersede_refused_put(who, name)
-                .map_or_else(|e| Verdict::Fail(errno(&e)), |()| Verdict::Serve),
+        match (self.verdict_for_request(who, asked, about), about) {
+            (ScreeningVerdict::ServeSuperseded, RequestTarget::Name(name)) => self
+                .drop_old_value_of_refused_put(who, name)
+                .map_or_else(|e| ScreeningVerdict::Fail(errno(&e)), |()| ScreeningVerdict::Serve),
             (verdict, _) => verdict,
         }
     }

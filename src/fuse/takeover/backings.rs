@@ -14,7 +14,9 @@ use std::sync::{Arc, Weak};
 
 use fuser::BackingId;
 
-use super::backing_notes::{BackingNote, BackingNotes, NoteSlot, before, distance};
+use super::backing_notes::{
+    BackingIdRange, BackingIdSlot, SharedBackingIdTable, id_steps_before, wrapping_id_distance,
+};
 use crate::error::Result;
 use crate::fuse::passthrough;
 use crate::os::backing::Registrar;
@@ -22,41 +24,41 @@ use crate::os::device::close_backing;
 use crate::sync::spawn;
 
 /// A guessed number is not released if it is up to this far beyond this daemon's last one, since it may be its own by then.
-const OWN_MARGIN: u32 = 1 << 20;
+const OWN_ID_SAFETY_MARGIN: u32 = 1 << 20;
 
 /// The registered files of a connection that another daemon may take over.
 #[derive(Debug)]
-pub(in crate::fuse) struct Backings {
-    notes: BackingNotes,
+pub(in crate::fuse) struct BackingFileRegistry {
+    notes: SharedBackingIdTable,
     /// The connection. The descriptor that fuser has becomes a socket during a hand-over.
     device: Weak<OwnedFd>,
 }
 
-tables!(Backings { notes });
+tables!(BackingFileRegistry { notes });
 
 /// A registered file, which is released when this is dropped.
-pub(in crate::fuse) struct Backing {
+pub(in crate::fuse) struct RegisteredBackingFile {
     /// `None` only during the drop.
     id: Option<BackingId>,
-    noted: Option<(Arc<Backings>, NoteSlot)>,
+    noted: Option<(Arc<BackingFileRegistry>, BackingIdSlot)>,
 }
 
-impl Backing {
+impl RegisteredBackingFile {
     /// Registers a file, and notes it in `backings`.
     pub(in crate::fuse) fn register(
-        backings: Option<&Arc<Backings>>,
+        backings: Option<&Arc<BackingFileRegistry>>,
         reply: &impl Registrar,
         file: &File,
-    ) -> std::io::Result<Backing> {
-        let mut noted = backings.and_then(|all| Some((Arc::clone(all), all.notes.begin()?)));
+    ) -> std::io::Result<RegisteredBackingFile> {
+        let mut noted = backings.and_then(|all| Some((Arc::clone(all), all.notes.reserve_slot()?)));
         let registered = reply.register(file);
         stall!("backing.registered");
         match (&registered, &mut noted) {
-            (Ok((_, number)), Some((all, slot))) => all.notes.name(slot, *number),
-            (Err(_), Some((all, slot))) => all.notes.end(*slot),
+            (Ok((_, number)), Some((all, slot))) => all.notes.record_id(slot, *number),
+            (Err(_), Some((all, slot))) => all.notes.free_own_slot(*slot),
             (_, None) => {}
         }
-        Ok(Backing { id: Some(registered?.0), noted })
+        Ok(RegisteredBackingFile { id: Some(registered?.0), noted })
     }
 
     pub(in crate::fuse) fn id(&self) -> Option<&BackingId> {
@@ -64,7 +66,7 @@ impl Backing {
     }
 }
 
-impl Drop for Backing {
+impl Drop for RegisteredBackingFile {
     fn drop(&mut self) {
         if let Some((all, slot)) = self.noted.take()
             && let Some(id) = self.id.take()
@@ -74,28 +76,35 @@ impl Drop for Backing {
     }
 }
 
-impl Backings {
+impl BackingFileRegistry {
     /// Opens the notes in the `journal` of a connection. `was_served` says whether it has had another daemon.
-    pub(in crate::fuse) fn open(journal: &File, was_served: bool, device: &Arc<OwnedFd>) -> Result<Backings> {
-        Ok(Backings { notes: BackingNotes::open(journal, was_served)?, device: Arc::downgrade(device) })
+    pub(in crate::fuse) fn open(
+        journal: &File,
+        was_served: bool,
+        device: &Arc<OwnedFd>,
+    ) -> Result<BackingFileRegistry> {
+        Ok(BackingFileRegistry {
+            notes: SharedBackingIdTable::open(journal, was_served)?,
+            device: Arc::downgrade(device),
+        })
     }
 
     /// Releases one of this daemon's files. After a failure its note stays for the next daemon.
-    fn release(&self, number: u32, slot: NoteSlot) {
+    fn release(&self, number: u32, slot: BackingIdSlot) {
         match self.device.upgrade().map(|device| close_backing(device.as_fd(), number)) {
-            Some(Ok(())) => self.notes.end(slot),
+            Some(Ok(())) => self.notes.free_own_slot(slot),
             Some(Err(e)) => log::debug!("cannot release a passthrough file: {e}"),
             None => {}
         }
     }
 
     /// Runs [`passthrough::try_file`] so that a crash leaves nothing behind, and returns this daemon's first number.
-    pub(in crate::fuse) fn try_file(&self, connection: impl AsFd, file: &File) -> Result<u32> {
-        let slot = self.notes.begin();
-        let tried = passthrough::try_file(connection, file);
+    pub(in crate::fuse) fn probe_passthrough(&self, connection: impl AsFd, file: &File) -> Result<u32> {
+        let slot = self.notes.reserve_slot();
+        let tried = passthrough::try_register_backing_file(connection, file);
         if let Some(mut slot) = slot {
-            tried.iter().for_each(|number| self.notes.name(&mut slot, *number));
-            self.notes.end(slot);
+            tried.iter().for_each(|number| self.notes.record_id(&mut slot, *number));
+            self.notes.free_own_slot(slot);
         }
         tried
     }
@@ -117,7 +126,9 @@ impl Backings {
                 released += u64::from(close_backing(device.as_fd(), number).is_ok());
                 Some(())
             };
-            _ = slots.into_iter().try_for_each(|slot| release_note(&all.notes, slot, first, &mut release));
+            _ = slots
+                .into_iter()
+                .try_for_each(|slot| release_ids_in_range(&all.notes, slot, first, &mut release));
             log::info!(
                 "released {released} files that earlier daemons had registered for passthrough, in {tried} tries"
             );
@@ -126,25 +137,28 @@ impl Backings {
 }
 
 /// Calls `release` for the numbers of an inherited note, the newest first, until it returns `None`.
-fn release_note(
-    notes: &BackingNotes,
-    mut slot: NoteSlot,
+fn release_ids_in_range(
+    notes: &SharedBackingIdTable,
+    mut slot: BackingIdSlot,
     first: u32,
     release: &mut impl FnMut(u32) -> Option<()>,
 ) -> Option<()> {
     // A note of one number is safe to release, since the kernel reuses no registered number. A range may include our own.
     let is_exact = slot.note.count() == 1;
-    let may_be_own = |number| distance(first, number) <= distance(first, notes.last()) + OWN_MARGIN;
+    let may_be_own = |number| {
+        wrapping_id_distance(first, number)
+            <= wrapping_id_distance(first, notes.last_registered_id()) + OWN_ID_SAFETY_MARGIN
+    };
     loop {
-        let BackingNote { oldest, newest } = slot.note;
+        let BackingIdRange { oldest, newest } = slot.note;
         if is_exact || !may_be_own(newest) {
             release(newest)?;
         }
         if slot.note.count() == 1 {
-            notes.erase(slot);
+            notes.clear_slot(slot);
             return Some(());
         }
-        notes.change(&mut slot, BackingNote { oldest, newest: before(newest, 1) });
+        notes.replace_range(&mut slot, BackingIdRange { oldest, newest: id_steps_before(newest, 1) });
     }
 }
 
@@ -158,29 +172,29 @@ mod tests {
         crate::os::memory_file("journal").unwrap()
     }
 
-    fn register(notes: &BackingNotes, number: u32) -> NoteSlot {
-        let mut slot = notes.begin().unwrap();
-        notes.name(&mut slot, number);
+    fn register(notes: &SharedBackingIdTable, number: u32) -> BackingIdSlot {
+        let mut slot = notes.reserve_slot().unwrap();
+        notes.record_id(&mut slot, number);
         slot
     }
 
     /// The numbers that a new daemon tries, `most` at most. Its own go from `first` to `last`.
     fn tried(file: &File, first: u32, last: u32, most: usize) -> Vec<u32> {
-        let notes = BackingNotes::open(file, true).unwrap();
-        notes.end(register(&notes, last));
+        let notes = SharedBackingIdTable::open(file, true).unwrap();
+        notes.free_own_slot(register(&notes, last));
         let mut numbers = Vec::new();
         let mut release = |number| (numbers.len() < most).then(|| numbers.push(number));
         let mut slots = notes.take_inherited(first).into_iter();
-        _ = slots.try_for_each(|slot| release_note(&notes, slot, first, &mut release));
+        _ = slots.try_for_each(|slot| release_ids_in_range(&notes, slot, first, &mut release));
         numbers
     }
 
     #[test]
     fn only_the_numbers_in_use_are_tried_also_after_a_wrap() {
         let file = journal();
-        let notes = BackingNotes::open(&file, false).unwrap();
+        let notes = SharedBackingIdTable::open(&file, false).unwrap();
         register(&notes, 20);
-        (21..5000).for_each(|number| notes.end(register(&notes, number)));
+        (21..5000).for_each(|number| notes.free_own_slot(register(&notes, number)));
         register(&notes, HIGHEST);
         register(&notes, 3);
         assert_eq!(tried(&file, 10, 30, 99), [20, HIGHEST, 3]);
@@ -190,10 +204,10 @@ mod tests {
     #[test]
     fn a_number_that_a_crash_kept_from_its_note_is_tried() {
         let file = journal();
-        let notes = BackingNotes::open(&file, false).unwrap();
-        notes.end(register(&notes, HIGHEST - 1));
-        notes.begin().unwrap();
-        notes.end(register(&notes, 2));
+        let notes = SharedBackingIdTable::open(&file, false).unwrap();
+        notes.free_own_slot(register(&notes, HIGHEST - 1));
+        notes.reserve_slot().unwrap();
+        notes.free_own_slot(register(&notes, 2));
         assert_eq!(tried(&file, 3, 3, 99), [2, 1, HIGHEST]);
     }
 
@@ -216,12 +230,12 @@ mod tests {
     #[test]
     fn a_daemon_that_ends_late_erases_no_note_of_the_next() {
         let file = journal();
-        let old = BackingNotes::open(&file, false).unwrap();
+        let old = SharedBackingIdTable::open(&file, false).unwrap();
         let open = register(&old, 1);
-        let next = BackingNotes::open(&file, true).unwrap();
-        next.take_inherited(2).into_iter().for_each(|slot| next.erase(slot));
-        register(&BackingNotes::open(&file, true).unwrap(), 3);
-        old.end(open);
+        let next = SharedBackingIdTable::open(&file, true).unwrap();
+        next.take_inherited(2).into_iter().for_each(|slot| next.clear_slot(slot));
+        register(&SharedBackingIdTable::open(&file, true).unwrap(), 3);
+        old.free_own_slot(open);
         assert_eq!(tried(&file, 4, 4, 99), [3]);
     }
 }

@@ -13,17 +13,17 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 
 use super::take::ConnectionInfo;
-use crate::channels::memory::JOURNAL;
+use crate::channels::memory::JOURNAL_MEMFD;
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::inodes::journal;
-use crate::os::mounts::{detached, number_of, put_in_place};
-use crate::os::privileges::{CONTAINER_OPTIONS, is_root};
+use crate::os::mounts::{attach_or_replace_mount, connection_number_of, create_detached_mount};
+use crate::os::privileges::{DOCKER_RUN_MOUNT_OPTIONS, is_root};
 use crate::os::{device, lock_exclusive, memory_file};
 
 /// The size of the buffer for reading INIT. The kernel refuses a buffer below 8 KiB.
-const FIRST_MESSAGE_BYTES: usize = 16 << 10;
+const INIT_BUFFER_BYTES: usize = 16 << 10;
 
 /// A FUSE connection and its mount.
 #[derive(Debug)]
@@ -49,10 +49,10 @@ impl Connection {
     /// [`Kind::NotPermitted`] without root and `CAP_SYS_ADMIN`, or any other error from the kernel.
     pub fn new(store: &Path, settings: &MountSettings) -> Result<Connection> {
         let device = device::open_device()?;
-        let mount = detached(&device, store, settings).map_err(|e| match e {
+        let mount = create_detached_mount(&device, store, settings).map_err(|e| match e {
             Errno::PERM if is_root() => Error::new(
                 Kind::NotPermitted,
-                format!("cannot mount: even root needs CAP_SYS_ADMIN (for a container: {CONTAINER_OPTIONS})"),
+                format!("cannot mount: even root needs CAP_SYS_ADMIN (for a container: {DOCKER_RUN_MOUNT_OPTIONS})"),
             ),
             Errno::PERM => Error::new(
                 Kind::NotPermitted,
@@ -60,17 +60,17 @@ impl Connection {
             ),
             e => Error::os("cannot mount", e),
         })?;
-        let number =
-            number_of(&mount).map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
-        let mut first_message = vec![0; FIRST_MESSAGE_BYTES];
+        let number = connection_number_of(&mount)
+            .map_err(|e| Error::os("cannot read the device number of the new mount", e))?;
+        let mut first_message = vec![0; INIT_BUFFER_BYTES];
         let length = rustix::io::read(&device, &mut first_message)
             .map_err(|e| Error::os("cannot read the FUSE handshake from the kernel", e))?;
         first_message.truncate(length);
         let next = Incarnation::default();
-        let known = memory_file(JOURNAL)?;
+        let known = memory_file(JOURNAL_MEMFD)?;
         // The supervisor holds this lock as long as it lives, so that no second supervisor keeps the connection.
         lock_exclusive(&known)?;
-        let abort = abort_file(number);
+        let abort = open_fusectl_abort_file(number);
         let mount = Some(mount);
         Ok(Connection {
             device,
@@ -98,7 +98,7 @@ impl Connection {
         known: File,
     ) -> Connection {
         let ConnectionInfo { incarnation, connection: number, first_message, .. } = handed;
-        let abort = abort_file(number);
+        let abort = open_fusectl_abort_file(number);
         let next = incarnation.following();
         Connection {
             device,
@@ -130,7 +130,7 @@ impl Connection {
     }
 
     /// Like [`Connection::hand`], if an interim daemon may serve first. The result is never the first incarnation.
-    pub(crate) fn hand_after_interim(&mut self) -> Option<ConnectionInfo> {
+    pub(crate) fn info_for_daemon_after_interim(&mut self) -> Option<ConnectionInfo> {
         let mut handed = self.hand()?;
         if handed.incarnation == Incarnation::default() {
             handed.incarnation = self.next;
@@ -140,8 +140,8 @@ impl Connection {
     }
 
     /// Describes the connection for an interim daemon.
-    pub(crate) fn hand_to_interim(&self) -> ConnectionInfo {
-        self.info_for(self.next.for_interim(uuid::Uuid::new_v4().as_u128() as u16))
+    pub(crate) fn info_for_interim_daemon(&self) -> ConnectionInfo {
+        self.info_for(self.next.for_interim_daemon(uuid::Uuid::new_v4().as_u128() as u16))
     }
 
     /// Describes the connection as it is now, for one of its daemons.
@@ -179,16 +179,16 @@ impl Connection {
 
     /// Like [`Connection::was_let_go`], for the connection that has this journal.
     pub(crate) fn is_let_go(known: &File) -> bool {
-        journal::has_ended(known)
+        journal::has_clean_hand_over_line(known)
     }
 
     /// Sets whether another supervisor would keep the connection if this one ended.
-    pub(crate) fn set_shared(&mut self, is_shared: bool) {
+    pub(crate) fn set_kept_by_other_supervisor(&mut self, is_shared: bool) {
         self.is_shared = is_shared;
     }
 
     /// Closes this descriptor without aborting the connection, because another supervisor keeps it too.
-    pub(crate) fn leave(mut self) {
+    pub(crate) fn close_without_abort(mut self) {
         self.is_shared = true;
     }
 
@@ -199,11 +199,11 @@ impl Connection {
 
     /// Attaches the mount at `mountpoint`. It replaces the mount of the connection `replaced`, if that is still there.
     pub fn attach(&mut self, mountpoint: &Path, replaced: Option<u32>) -> Result<()> {
-        self.mount.take().map_or(Ok(()), |mount| put_in_place(mount, mountpoint, replaced))
+        self.mount.take().map_or(Ok(()), |mount| attach_or_replace_mount(mount, mountpoint, replaced))
     }
 }
 
-fn abort_file(connection: u32) -> Option<File> {
+fn open_fusectl_abort_file(connection: u32) -> Option<File> {
     let lost = "if the supervisor stops restarting the daemon, programs that use the mount may hang";
     device::abort_file(connection).inspect_err(|e| log::info!("{e}; {lost}")).ok()
 }

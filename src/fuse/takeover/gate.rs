@@ -11,12 +11,12 @@ use fuser::Errno;
 use parking_lot::{Condvar, Mutex};
 
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::Inodes;
-use crate::fuse::writes::ticket::Call;
+use crate::fuse::inodes::InodeNumberMap;
+use crate::fuse::writes::ticket::RetriedCallKind;
 
 /// The kind of a request that waits at the gate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::fuse) enum Waiter {
+pub(in crate::fuse) enum HeldRequestKind {
     /// An OPEN or a TMPFILE, for which the kernel holds no lock.
     Open,
     /// A CREATE, for which the kernel has locked the directory.
@@ -27,40 +27,40 @@ pub(in crate::fuse) enum Waiter {
 
 struct HeldOpen {
     who: Caller,
-    waiter: Waiter,
+    waiter: HeldRequestKind,
     /// Serves the request if called with `true`, and refuses it otherwise.
     finish: Box<dyn FnOnce(bool) + Send>,
 }
 
 /// Whether opens are answered, and how many event loops rest.
 #[derive(Default)]
-pub(in crate::fuse) struct Gate {
+pub(in crate::fuse) struct HandOverGate {
     closed: AtomicBool,
     /// The held opens. `None` while the gate is open.
     held: Mutex<Option<Vec<HeldOpen>>>,
-    resting: Mutex<Resting>,
+    resting: Mutex<PausedEventLoops>,
     changed: Condvar,
 }
 
-tables!(Gate { held });
+tables!(HandOverGate { held });
 
 #[derive(Default)]
-struct Resting {
+struct PausedEventLoops {
     loops: usize,
     /// How many times the resting loops were woken. A change of this count ends their rest.
     woken: u64,
 }
 
-impl Gate {
+impl HandOverGate {
     pub(in crate::fuse) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
     /// Lets a request that opens something through, or holds it. `fail` answers the request with an error.
-    pub(in crate::fuse) fn pass<R: Send + 'static>(
+    pub(in crate::fuse) fn admit_or_hold_open<R: Send + 'static>(
         &self,
         who: Caller,
-        waiter: Waiter,
+        waiter: HeldRequestKind,
         reply: R,
         fail: fn(R, Errno),
         open: impl FnOnce(R) + Send + 'static,
@@ -74,11 +74,15 @@ impl Gate {
 
     /// Lets the first request of a CREATE's retry through, or holds it. It is never refused, since the kernel retries
     /// only once. It opens nothing, so the rest of its call can go to the next daemon.
-    pub(in crate::fuse) fn pass_retry(&self, who: Caller, serve: impl FnOnce() + Send + 'static) {
-        self.hold(who, Waiter::Retry, move |_| serve());
+    pub(in crate::fuse) fn admit_or_hold_create_retry(
+        &self,
+        who: Caller,
+        serve: impl FnOnce() + Send + 'static,
+    ) {
+        self.hold(who, HeldRequestKind::Retry, move |_| serve());
     }
 
-    fn hold(&self, who: Caller, waiter: Waiter, finish: impl FnOnce(bool) + Send + 'static) {
+    fn hold(&self, who: Caller, waiter: HeldRequestKind, finish: impl FnOnce(bool) + Send + 'static) {
         if self.is_closed()
             && let Some(held) = &mut *self.held.lock()
         {
@@ -102,13 +106,13 @@ impl Gate {
     }
 
     /// Serves the held requests that `is_chosen` accepts, by their thread and kind. The gate stays closed.
-    pub(crate) fn admit(&self, is_chosen: impl Fn(u32, Waiter) -> bool) {
-        for open in self.take(|open| is_chosen(open.who.tid, open.waiter)) {
+    pub(crate) fn serve_chosen_held_requests(&self, is_chosen: impl Fn(u32, HeldRequestKind) -> bool) {
+        for open in self.take_held_requests(|open| is_chosen(open.who.tid, open.waiter)) {
             (open.finish)(true);
         }
     }
 
-    fn take(&self, is_chosen: impl Fn(&HeldOpen) -> bool) -> Vec<HeldOpen> {
+    fn take_held_requests(&self, is_chosen: impl Fn(&HeldOpen) -> bool) -> Vec<HeldOpen> {
         let mut held = self.held.lock();
         held.iter_mut().flat_map(|held| held.extract_if(.., |open| is_chosen(open))).collect()
     }
@@ -116,12 +120,12 @@ impl Gate {
     /// Leaves the held requests to the next daemon, and tells it which calls have used their retry. If the kernel
     /// `resends` the requests, they get no answer. Otherwise they are sent into its retry. No loop may read from the
     /// kernel any more.
-    pub(crate) fn pass_on(&self, inodes: &Inodes, resends: bool) {
-        for HeldOpen { who, waiter, finish } in self.take(|_| true) {
-            if let Call::Open(flags) = who.call
-                && (!resends || waiter == Waiter::Retry)
+    pub(crate) fn leave_held_to_next_daemon(&self, inodes: &InodeNumberMap, resends: bool) {
+        for HeldOpen { who, waiter, finish } in self.take_held_requests(|_| true) {
+            if let RetriedCallKind::Open(flags) = who.call
+                && (!resends || waiter == HeldRequestKind::Retry)
             {
-                inodes.note_refused_open(who.tid, flags.0);
+                inodes.journal_open_refused_with_estale(who.tid, flags.0);
             }
             if resends {
                 // Dropping the reply would answer it.
@@ -132,8 +136,8 @@ impl Gate {
         }
     }
 
-    /// Blocks the calling event loop until [`Gate::wake`] is called, or the process ends.
-    pub(in crate::fuse) fn rest(&self) {
+    /// Blocks the calling event loop until [`HandOverGate::resume_event_loops`] is called, or the process ends.
+    pub(in crate::fuse) fn pause_event_loop(&self) {
         let mut resting = self.resting.lock();
         let before = resting.woken;
         resting.loops += 1;
@@ -142,13 +146,13 @@ impl Gate {
     }
 
     /// Waits at most `wait` until `loops` event loops rest. Returns whether they do.
-    pub(crate) fn wait_for_rest(&self, loops: usize, wait: Duration) -> bool {
+    pub(crate) fn wait_for_paused_loops(&self, loops: usize, wait: Duration) -> bool {
         let mut resting = self.resting.lock();
         !self.changed.wait_while_for(&mut resting, |r| r.loops < loops, wait).timed_out()
     }
 
     /// Sends the resting loops back to work.
-    pub(crate) fn wake(&self) {
+    pub(crate) fn resume_event_loops(&self) {
         let mut resting = self.resting.lock();
         resting.loops = 0;
         resting.woken += 1;

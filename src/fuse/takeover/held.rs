@@ -7,7 +7,7 @@ use fuser::Errno;
 use parking_lot::Mutex;
 
 use crate::os::calling_thread;
-use crate::os::kernel::{self, Feature};
+use crate::os::kernel::{self, FuseKernelFeature};
 use crate::sync::spawn;
 
 /// How often to look for callers that were killed. The kernel lets no signal end a request that a daemon has read.
@@ -39,14 +39,14 @@ impl HeldRequests {
         state.requests.push(HeldRequest { tid, fail: Box::new(fail) });
         if !state.is_polled {
             let shared = Arc::clone(&self.0);
-            state.is_polled = spawn("fencefs-held", move || interrupt_stopped(&shared)).is_ok();
+            state.is_polled = spawn("fencefs-held", move || interrupt_signalled_callers(&shared)).is_ok();
         }
     }
 
     /// Leaves the requests to the next daemon. If the kernel cannot resend them, they get ESTALE, which makes it retry.
-    pub(crate) fn pass_on(&self) {
+    pub(crate) fn leave_to_next_daemon(&self) {
         for held in self.0.lock().requests.drain(..) {
-            if kernel::lacks(Feature::Resend) {
+            if kernel::lacks(FuseKernelFeature::Resend) {
                 (held.fail)(Errno::ESTALE);
             } else {
                 // Dropping the reply would answer it.
@@ -57,7 +57,7 @@ impl HeldRequests {
 }
 
 /// Ends the requests of callers that a signal has asked to stop, for as long as any request is held.
-fn interrupt_stopped(state: &Mutex<HeldQueue>) {
+fn interrupt_signalled_callers(state: &Mutex<HeldQueue>) {
     loop {
         std::thread::sleep(SIGNAL_POLL);
         let mut state = state.lock();

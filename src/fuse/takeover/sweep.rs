@@ -8,28 +8,33 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use crate::channels::threads::SWEEP;
+use crate::channels::threads::INODE_INVALIDATOR_THREAD;
 use crate::error::Result;
 use crate::fuse::kernel_cache::unused::drop_unused_entries;
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::os::device::duplicate;
 use crate::os::notify;
 use crate::sync::spawn;
 
 /// How long the start waits for unused entries to be dropped. The kernel then syncs the mount, which may wait for this daemon.
-const DROP_WAIT: Duration = Duration::from_secs(2);
+const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay until the attributes are dropped again, since a client thread may apply the last daemon's answer late.
-const SECOND_PASS: Duration = Duration::from_secs(1);
+const SECOND_INVALIDATION_DELAY: Duration = Duration::from_secs(1);
 
 /// Sweeps the kernel's cache of the mount at `mountpoint`. `inodes` are all numbers that the kernel may have.
-pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: Vec<u64>) -> Result<()> {
-    if let Err(e) = drop_unused_entries(device.as_fd(), mountpoint, connection, DROP_WAIT) {
+pub(super) fn sweep_kernel_cache(
+    device: &OwnedFd,
+    mountpoint: &Path,
+    connection: u32,
+    inodes: Vec<u64>,
+) -> Result<()> {
+    if let Err(e) = drop_unused_entries(device.as_fd(), mountpoint, connection, ENTRY_DROP_TIMEOUT) {
         log::warn!("{e}; a key that was missing before the daemon restarted may stay invisible for a day");
     }
     invalidate(device.as_fd(), &inodes)?;
     let device = duplicate(device)?;
-    spawn(SWEEP, move || {
-        std::thread::sleep(SECOND_PASS);
+    spawn(INODE_INVALIDATOR_THREAD, move || {
+        std::thread::sleep(SECOND_INVALIDATION_DELAY);
         if let Err(e) = invalidate(device.as_fd(), &inodes) {
             log::debug!("{e}");
         }
@@ -37,7 +42,7 @@ pub(super) fn run(device: &OwnedFd, mountpoint: &Path, connection: u32, inodes: 
 }
 
 fn invalidate(device: BorrowedFd<'_>, inodes: &[u64]) -> Result<()> {
-    let step = LongStep::begin(Phase::Sweeping);
+    let step = LongStep::begin(LongStepKind::Sweeping);
     for batch in inodes.chunks(1024) {
         for inode in batch {
             notify::invalidate_attributes(device, *inode)?;

@@ -21,12 +21,12 @@ use fuser::{Config, Filesystem, InitFlags, Session};
 use super::sweep;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::inodes::inherited::MakeDirectory;
+use crate::fuse::inodes::inherited::MissingDirectoryCreator;
 use crate::fuse::inodes::{journal, lines};
 use crate::os::{device, notify};
 use std::path::Path;
 
-const MOST_ANSWER_BYTES: usize = 4096;
+const MOST_INIT_REPLY_BYTES: usize = 4096;
 
 /// What a daemon is told of the connection that it gets. Its text form stands on the daemon's command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,18 +78,22 @@ pub struct Takeover {
     own: OwnedFd,
     known: File,
     continues_mount: bool,
-    pub(in crate::fuse) make_missing: Option<MakeDirectory>,
+    pub(in crate::fuse) make_missing: Option<MissingDirectoryCreator>,
 }
 
 impl ConnectionInfo {
     /// Clones a descriptor of the connection `kept`, and invalidates the kernel's cache. Call this before the store is
     /// opened, so that no change in the store can leave an outdated entry in that cache.
     pub fn take(self, kept: OwnedFd) -> Result<Takeover> {
-        self.take_at(kept, None)
+        self.take_over_at_mountpoint(kept, None)
     }
 
     /// Like [`ConnectionInfo::take`]. With a `mountpoint` it also works before Linux 6.16, by sweeping the kernel's cache.
-    pub(crate) fn take_at(self, kept: OwnedFd, mountpoint: Option<&Path>) -> Result<Takeover> {
+    pub(crate) fn take_over_at_mountpoint(
+        self,
+        kept: OwnedFd,
+        mountpoint: Option<&Path>,
+    ) -> Result<Takeover> {
         let own = device::clone_connection(kept.as_fd())?;
         let known = OpenOptions::new().read(true).write(true).open(&self.known);
         let known = known.map_err(|e| {
@@ -99,12 +103,17 @@ impl ConnectionInfo {
             let forgotten = notify::raise_epoch(own.as_fd()).or_else(|e| {
                 let text =
                     journal::read(&known).map_err(|e| Error::os("cannot read the list of inodes", e))?;
-                sweep::run(&own, mountpoint.ok_or(e)?, self.connection, lines::cached_numbers(&text))
+                sweep::sweep_kernel_cache(
+                    &own,
+                    mountpoint.ok_or(e)?,
+                    self.connection,
+                    lines::kernel_cached_inode_numbers(&text),
+                )
             });
             forgotten.map_err(|e| e.context("cannot take the mount over"))?;
         }
         Ok(Takeover {
-            continues_mount: self.was_served(),
+            continues_mount: self.had_earlier_daemon(),
             handed: self,
             kept,
             own,
@@ -114,12 +123,12 @@ impl ConnectionInfo {
     }
 
     /// Whether an earlier daemon has answered the kernel on this connection.
-    pub(crate) fn was_served(&self) -> bool {
+    pub(crate) fn had_earlier_daemon(&self) -> bool {
         self.answer.is_some()
     }
 
     /// Starts a fuser session by replaying the kernel's INIT to it. Returns the session and its answer.
-    pub(in crate::fuse) fn greet<F: Filesystem>(
+    pub(in crate::fuse) fn start_session_by_replaying_init<F: Filesystem>(
         &self,
         fs: F,
         config: Config,
@@ -129,15 +138,17 @@ impl ConnectionInfo {
         kernel.send(&self.first_message).map_err(failed)?;
         let session = Session::from_fd(fs, ours.into(), config.acl, config).map_err(failed)?;
         kernel.set_nonblocking(true).map_err(failed)?;
-        let mut answer = vec![0; MOST_ANSWER_BYTES];
+        let mut answer = vec![0; MOST_INIT_REPLY_BYTES];
         let length = kernel.recv(&mut answer).map_err(failed)?;
         answer.truncate(length);
         Ok((session, answer))
     }
 
     /// Whether this answer to INIT is compatible with the answer that the kernel got from the first daemon.
-    pub(in crate::fuse) fn permits(&self, answer: &[u8]) -> bool {
-        self.answer.as_ref().is_none_or(|first| are_answers_compatible(first, &binding_part(answer)))
+    pub(in crate::fuse) fn accepts_init_reply(&self, answer: &[u8]) -> bool {
+        self.answer
+            .as_ref()
+            .is_none_or(|first| are_init_replies_compatible(first, &init_reply_without_export_flag(answer)))
     }
 
     /// The connection's number in fusectl.
@@ -153,12 +164,12 @@ impl ConnectionInfo {
 
 impl Takeover {
     /// Keeps the inherited directories that the store lacks for the next daemon, and calls `make` at their use.
-    pub(crate) fn keeping_missing(self, make: MakeDirectory) -> Takeover {
+    pub(crate) fn with_missing_directories_kept(self, make: MissingDirectoryCreator) -> Takeover {
         Takeover { make_missing: Some(make), ..self }
     }
 
     /// Notes whether a mount is in place that this daemon serves or replaces.
-    pub(crate) fn continuing(self, is_mounted: bool) -> Takeover {
+    pub(crate) fn with_existing_mount(self, is_mounted: bool) -> Takeover {
         Takeover { continues_mount: self.continues_mount || is_mounted, ..self }
     }
 
@@ -168,8 +179,8 @@ impl Takeover {
     }
 
     /// Whether an earlier daemon has answered the kernel on this connection.
-    pub(in crate::fuse) fn was_served(&self) -> bool {
-        self.handed.was_served()
+    pub(in crate::fuse) fn had_earlier_daemon(&self) -> bool {
+        self.handed.had_earlier_daemon()
     }
 
     /// This daemon's sequence number on the connection.
@@ -184,7 +195,8 @@ impl Takeover {
 
     /// Whether the connection allows idmapped mounts; `None` if no daemon has served it yet.
     pub(in crate::fuse) fn allows_idmap(&self) -> Option<bool> {
-        let high_flags = u32::from_ne_bytes(self.handed.answer.as_ref()?.get(HIGH_FLAGS)?.try_into().ok()?);
+        let high_flags =
+            u32::from_ne_bytes(self.handed.answer.as_ref()?.get(INIT_REPLY_HIGH_FLAGS)?.try_into().ok()?);
         Some(InitFlags::from_bits_retain(u64::from(high_flags) << 32).contains(InitFlags::FUSE_ALLOW_IDMAP))
     }
 
@@ -196,18 +208,19 @@ impl Takeover {
     }
 
     /// Starts the session that serves the connection. Also returns the answer to INIT that the next daemon must match.
-    pub(in crate::fuse) fn session<F: Filesystem>(
+    pub(in crate::fuse) fn start_session<F: Filesystem>(
         self,
         fs: F,
         config: Config,
     ) -> Result<(Session<F>, Vec<u8>)> {
-        let (session, answer) = self.handed.greet(fs, config)?;
-        if !self.handed.permits(&answer) {
+        let (session, answer) = self.handed.start_session_by_replaying_init(fs, config)?;
+        if !self.handed.accepts_init_reply(&answer) {
             let why = "cannot take the mount over: it was made with another --passthrough or --allow-other, or by an incompatible version; unmount it and mount again";
             return Err(Error::new(Kind::Unsupported, why));
         }
         if self.handed.answer.is_none() {
-            let number = self.handed.first_message.get(REQUEST_NUMBER).and_then(|it| it.try_into().ok());
+            let number =
+                self.handed.first_message.get(REQUEST_UNIQUE_ID_BYTES).and_then(|it| it.try_into().ok());
             let refuse = |number| notify::refuse_interrupts(self.kept.as_fd(), u64::from_ne_bytes(number));
             if let Some(Err(e)) = number.map(refuse) {
                 log::info!("{e}");
@@ -216,38 +229,42 @@ impl Takeover {
             told.map_err(|e| Error::os("cannot take the mount over", e))?;
         }
         device::Number::of(session.as_fd()).becomes(self.own.as_fd())?;
-        Ok((session, binding_part(&answer)))
+        Ok((session, init_reply_without_export_flag(&answer)))
     }
 }
 
 /// An answer to INIT without `FUSE_NO_EXPORT_SUPPORT`, for which only the first daemon's choice counts. Daemons up to
 /// version 0.4 do not set that flag, and would refuse to take over after an answer that has it.
-fn binding_part(answer: &[u8]) -> Vec<u8> {
+fn init_reply_without_export_flag(answer: &[u8]) -> Vec<u8> {
     let mut answer = answer.to_vec();
     let flag = (InitFlags::FUSE_NO_EXPORT_SUPPORT.bits() >> 32) as u32;
-    answer.iter_mut().skip(HIGH_FLAGS.start).zip(flag.to_ne_bytes()).for_each(|(byte, bits)| *byte &= !bits);
+    answer
+        .iter_mut()
+        .skip(INIT_REPLY_HIGH_FLAGS.start)
+        .zip(flag.to_ne_bytes())
+        .for_each(|(byte, bits)| *byte &= !bits);
     answer
 }
 
 /// The bytes of a request's header that hold its unique id.
-const REQUEST_NUMBER: std::ops::Range<usize> = 8..16;
+const REQUEST_UNIQUE_ID_BYTES: std::ops::Range<usize> = 8..16;
 /// The bytes of an answer to INIT that hold the protocol's minor version. They follow the header and the major version.
-const MINOR: std::ops::Range<usize> = 20..24;
+const INIT_REPLY_MINOR_VERSION: std::ops::Range<usize> = 20..24;
 /// The bytes of an answer to INIT that limit background requests. The first daemon's limits stay in force.
-const BACKGROUND_LIMITS: std::ops::Range<usize> = 32..36;
+const INIT_REPLY_BACKGROUND_LIMITS: std::ops::Range<usize> = 32..36;
 /// The bytes of an answer to INIT that hold the upper half of its flags.
-const HIGH_FLAGS: std::ops::Range<usize> = 48..52;
+const INIT_REPLY_HIGH_FLAGS: std::ops::Range<usize> = 48..52;
 /// The bytes of an answer to INIT that hold the stacking depth. The first daemon's depth stays, and suits later ones.
-const STACK_DEPTH: std::ops::Range<usize> = 52..56;
+const INIT_REPLY_STACK_DEPTH: std::ops::Range<usize> = 52..56;
 /// Minor versions of the FUSE protocol that have the same messages, and differ only in features that a daemon must ask for.
 const COMPATIBLE_MINORS: std::ops::RangeInclusive<u32> = 40..=44;
 
 /// Whether a daemon that gives this `answer` to INIT can take over from a daemon that answered `first`.
-fn are_answers_compatible(first: &[u8], answer: &[u8]) -> bool {
+fn are_init_replies_compatible(first: &[u8], answer: &[u8]) -> bool {
     let split = |answer: &[u8]| {
         let mut rest = answer.to_vec();
-        let minor = u32::from_ne_bytes(rest.get(MINOR)?.try_into().ok()?);
-        for range in [MINOR, BACKGROUND_LIMITS, STACK_DEPTH] {
+        let minor = u32::from_ne_bytes(rest.get(INIT_REPLY_MINOR_VERSION)?.try_into().ok()?);
+        for range in [INIT_REPLY_MINOR_VERSION, INIT_REPLY_BACKGROUND_LIMITS, INIT_REPLY_STACK_DEPTH] {
             rest.get_mut(range)?.fill(0);
         }
         COMPATIBLE_MINORS.contains(&minor).then_some(rest)
@@ -263,23 +280,23 @@ mod tests {
     fn a_daemon_of_another_version_goes_on_where_it_says_the_same() {
         let answer = |minor: u32, last: u8| {
             let mut answer = vec![7; 80];
-            answer[MINOR].copy_from_slice(&minor.to_ne_bytes());
+            answer[INIT_REPLY_MINOR_VERSION].copy_from_slice(&minor.to_ne_bytes());
             answer[79] = last;
             answer
         };
         assert!(
-            are_answers_compatible(&answer(40, 1), &answer(44, 1))
-                && are_answers_compatible(&answer(44, 1), &answer(40, 1))
+            are_init_replies_compatible(&answer(40, 1), &answer(44, 1))
+                && are_init_replies_compatible(&answer(44, 1), &answer(40, 1))
         );
-        assert!(are_answers_compatible(&answer(50, 1), &answer(50, 1)));
-        assert!(!are_answers_compatible(&answer(40, 1), &answer(44, 2)), "other features");
+        assert!(are_init_replies_compatible(&answer(50, 1), &answer(50, 1)));
+        assert!(!are_init_replies_compatible(&answer(40, 1), &answer(44, 2)), "other features");
         assert!(
-            !are_answers_compatible(&answer(39, 1), &answer(44, 1))
-                && !are_answers_compatible(&answer(44, 1), &answer(45, 1))
+            !are_init_replies_compatible(&answer(39, 1), &answer(44, 1))
+                && !are_init_replies_compatible(&answer(44, 1), &answer(45, 1))
         );
         assert!(
-            !are_answers_compatible(&answer(40, 1), &answer(44, 1)[..79])
-                && !are_answers_compatible(&answer(40, 1), &[])
+            !are_init_replies_compatible(&answer(40, 1), &answer(44, 1)[..79])
+                && !are_init_replies_compatible(&answer(40, 1), &[])
         );
     }
 

@@ -1,5 +1,5 @@
 //! `RetryTickets` issues and ends the tickets of threads whose request was answered with ESTALE.
-//! It owns their timer, and is the only room that adds or drops a ticket in `Retries`.
+//! It owns their timer, and is the only room that adds or drops a ticket in `EstaleRetryTable`.
 //! It may call the rooms `ValuePublisher`, `NodeView` and `LookupCounter`.
 
 use std::sync::Arc;
@@ -8,17 +8,19 @@ use std::time::Instant;
 
 use crate::error::Error;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::opened::OpenedFile;
-use crate::fuse::open_files::retried_lookups::{KeptOpenValue, Retries, TICKET_LIFE};
+use crate::fuse::open_files::retried_lookups::{
+    EstaleRetryTable, RETRY_TICKET_LIFETIME, ValueKeptOpenForRetry,
+};
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::writes::state::Action;
-use crate::fuse::writes::ticket::{Arrival, Call, Ticket};
-use crate::fuse::writes::{EntryName, Flags};
+use crate::fuse::writes::state::WriteAction;
+use crate::fuse::writes::ticket::{EstaleRetryTicket, RetriedCallKind, RouteToInode};
+use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::{self, NodeId};
 use crate::workers::Workers;
 
@@ -28,11 +30,11 @@ pub(super) struct RetryTickets {
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
-    retries: Arc<Retries>,
+    retries: Arc<EstaleRetryTable>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
 }
 
 tables!(RetryTickets { retries } except { publisher, view, lookups, opens, workers, cache, inodes });
@@ -40,11 +42,11 @@ tables!(RetryTickets { retries } except { publisher, view, lookups, opens, worke
 impl RetryTickets {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
     pub(super) fn new(
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        retries: &Arc<Retries>,
+        retries: &Arc<EstaleRetryTable>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
@@ -64,25 +66,38 @@ impl RetryTickets {
 
     /// Whether the caller's call may have used its one retry.
     pub(super) fn has_ticket(&self, who: Caller) -> bool {
-        self.retries.with(who, |_| Some(())).is_some()
+        self.retries.with_callers_retry(who, |_| Some(())).is_some()
     }
 
     /// Returns the caller with `call` and `arrival` set. Drops the thread's ticket if this request is not its retry.
-    pub(super) fn arrive(&self, who: Caller, call: Call, id: NodeId) -> Caller {
-        let mut ticket = self.retries.with(who, |retry| Some(retry.ticket.clone()));
+    pub(super) fn match_request_to_retry(&self, who: Caller, call: RetriedCallKind, id: NodeId) -> Caller {
+        let mut ticket = self.retries.with_callers_retry(who, |retry| Some(retry.ticket.clone()));
         // Callers in a foreign PID namespace share one ticket, and must not end each other's.
-        if ticket.take_if(|t| who.tid != 0 && !t.covers(call, id, self.view.last_name(id).as_ref())).is_some()
+        if ticket
+            .take_if(|t| {
+                who.tid != 0 && !t.matches_request(call, id, self.view.current_or_last_name(id).as_ref())
+            })
+            .is_some()
         {
             self.drop_ticket(who);
         }
-        Caller { call, arrival: ticket.map_or(Arrival::First, |ticket| ticket.arrival(id)), ..who }
+        Caller {
+            call,
+            arrival: ticket.map_or(RouteToInode::First, |ticket| ticket.route_to_inode(id)),
+            ..who
+        }
     }
 
     /// Records a LOOKUP in the caller's ticket. Returns the call that is being retried, if the LOOKUP is part of a retry.
-    pub(super) fn begin_second_lookup(&self, who: Caller, dir: NodeId, name: &[u8]) -> Option<Call> {
-        let (call, is_covered) = self.retries.with(who, |retry| {
+    pub(super) fn begin_retry_lookup(
+        &self,
+        who: Caller,
+        dir: NodeId,
+        name: &[u8],
+    ) -> Option<RetriedCallKind> {
+        let (call, is_covered) = self.retries.with_callers_retry(who, |retry| {
             retry.kept_open = None;
-            Some((retry.ticket.call, retry.ticket.look_up(&EntryName::new(dir, name)) || who.tid == 0))
+            Some((retry.ticket.call, retry.ticket.record_lookup(&EntryName::new(dir, name)) || who.tid == 0))
         })?;
         if !is_covered {
             self.drop_ticket(who);
@@ -91,14 +106,14 @@ impl RetryTickets {
     }
 
     /// Records what a retry's lookup found, and keeps that file open. `at` is `None` for a symlink, where the walk goes on.
-    pub(super) fn end_second_lookup(
+    pub(super) fn end_retry_lookup(
         &self,
         who: Caller,
         at: Option<EntryName>,
         found: Option<NodeId>,
-        kept_open: Option<KeptOpenValue>,
+        kept_open: Option<ValueKeptOpenForRetry>,
     ) {
-        self.cancel(self.retries.with(who, |retry| {
+        self.undo_reserved_open(self.retries.with_callers_retry(who, |retry| {
             retry.kept_open = kept_open;
             retry.ticket.end_walk(at?, found);
             // Cancel a reserved open if the path led to another file. The kernel may refuse that file, and send no OPEN.
@@ -108,73 +123,86 @@ impl RetryTickets {
 
     /// Issues a ticket, and returns the ESTALE that makes the kernel walk the path again.
     pub(super) fn request_retry(self: &Arc<Self>, who: Caller, id: NodeId) -> Error {
-        self.request_retry_to(who, id, None)
+        self.request_retry_with_opened_file(who, id, None)
     }
 
     /// Issues a ticket whose second lookup leads to `reserved`.
-    pub(super) fn request_retry_to(
+    pub(super) fn request_retry_with_opened_file(
         self: &Arc<Self>,
         who: Caller,
         id: NodeId,
         reserved: Option<OpenedFile>,
     ) -> Error {
-        self.issue_ticket(who.tid, Ticket::new(who.call, id, self.view.last_name(id)), reserved);
-        Error::lost_key()
+        self.issue_ticket(
+            who.tid,
+            EstaleRetryTicket::new(who.call, id, self.view.current_or_last_name(id)),
+            reserved,
+        );
+        Error::stale_inode()
     }
 
     /// Issues tickets for the opens that the previous daemon answered with ESTALE when it handed the mount over.
-    pub(super) fn inherit_retries(self: &Arc<Self>) {
+    pub(super) fn adopt_previous_daemons_retries(self: &Arc<Self>) {
         for (tid, flags) in &self.inodes.inherited().refused_opens {
-            self.issue_ticket(*tid, Ticket::new(Call::Open(Flags(*flags)), store::NOWHERE, None), None);
+            self.issue_ticket(
+                *tid,
+                EstaleRetryTicket::new(RetriedCallKind::Open(OpenFileFlags(*flags)), store::NOWHERE, None),
+                None,
+            );
         }
     }
 
-    fn issue_ticket(self: &Arc<Self>, tid: u32, ticket: Ticket, reserved: Option<OpenedFile>) {
-        self.cancel(self.retries.insert(tid, ticket, reserved));
-        self.expire_later();
+    fn issue_ticket(self: &Arc<Self>, tid: u32, ticket: EstaleRetryTicket, reserved: Option<OpenedFile>) {
+        self.undo_reserved_open(self.retries.insert(tid, ticket, reserved));
+        self.start_expiry_timer();
     }
 
     /// Ends the ticket of a call that has its final answer.
     pub(super) fn end_retry(&self, who: Caller) {
-        if who.arrival != Arrival::First {
+        if who.arrival != RouteToInode::First {
             self.drop_ticket(who);
         }
     }
 
     fn drop_ticket(&self, who: Caller) {
-        self.cancel(self.retries.remove(who.tid));
+        self.undo_reserved_open(self.retries.remove(who.tid));
     }
 
     /// Undoes an open that the kernel will never hear of.
-    pub(super) fn cancel(&self, reserved: Option<OpenedFile>) {
+    pub(super) fn undo_reserved_open(&self, reserved: Option<OpenedFile>) {
         let Some(handle) = reserved.and_then(|reserved| self.opens.take_handle(reserved.fh.0)) else {
             return;
         };
-        self.lookups.release_node(handle.open.node, 1);
-        let action = handle.writing.as_ref().map_or(Action::Nothing, |w| w.undo_open(handle.opened_by));
+        self.lookups.lower_count_and_clean_up(handle.open.node, 1);
+        let action = handle.writing.as_ref().map_or(WriteAction::Nothing, |w| w.undo_open(handle.opened_by));
         match action {
-            Action::Nothing => self.publisher.leave(&handle.open),
+            WriteAction::Nothing => self.publisher.end_inode_open(&handle.open),
             // The other writers have closed the value, so undoing this open publishes it. That may block.
-            Action::Publish => {
+            WriteAction::Publish => {
                 let publisher = Arc::clone(&self.publisher);
                 let cache = Arc::clone(&self.cache);
-                self.workers.run(move || cache.after_forgetting(publisher.finish(&handle, action), || ()));
+                self.workers.run(move || {
+                    cache.run_after_entry_invalidated(
+                        publisher.finish_write_at_release(&handle, action),
+                        || (),
+                    )
+                });
             }
-            _ => _ = self.publisher.finish(&handle, Action::Discard),
+            _ => _ = self.publisher.finish_write_at_release(&handle, WriteAction::Discard),
         }
     }
 
     /// Drops all tickets, when the mount ends.
     pub(super) fn end_retries(&self) {
-        self.expire(Instant::now() + TICKET_LIFE);
+        self.drop_expired_tickets(Instant::now() + RETRY_TICKET_LIFETIME);
     }
 
-    fn expire(&self, due: Instant) {
-        self.retries.take_expired(due).into_iter().for_each(|retry| self.cancel(retry.reserved));
+    fn drop_expired_tickets(&self, due: Instant) {
+        self.retries.take_expired(due).into_iter().for_each(|retry| self.undo_reserved_open(retry.reserved));
     }
 
     /// Sets the timer that drops expired tickets, unless it is set already or there are no tickets.
-    fn expire_later(self: &Arc<Self>) {
+    fn start_expiry_timer(self: &Arc<Self>) {
         if self.retries.is_empty() || self.is_timer_set.swap(true, Ordering::SeqCst) {
             return;
         }
@@ -182,21 +210,27 @@ impl RetryTickets {
         let attempt = Box::new(move |is_due| {
             if let Some(tickets) = tickets.upgrade().filter(|_| is_due) {
                 tickets.is_timer_set.store(false, Ordering::SeqCst);
-                tickets.expire(Instant::now());
-                tickets.expire_later();
+                tickets.drop_expired_tickets(Instant::now());
+                tickets.start_expiry_timer();
             }
             is_due
         });
-        self.workers.fences().park(self.workers.fences().changes(), Instant::now() + TICKET_LIFE, attempt);
+        self.workers.fence_wait_queue().park(
+            self.workers.fence_wait_queue().change_count(),
+            Instant::now() + RETRY_TICKET_LIFETIME,
+            attempt,
+        );
     }
 
     /// Chooses the error for a request whose inode may have lost its key. A call by path gets ESTALE, for a new lookup.
-    pub(super) fn overtaken(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
-        match who.arrival == Arrival::ByDescriptor {
-            _ if !self.view.has_lost_key(id, &e) => e,
+    pub(super) fn error_for_replaced_inode(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
+        match who.arrival == RouteToInode::ByDescriptor {
+            _ if !self.view.is_lost_key_error(id, &e) => e,
             // A caller that has the inode open means that inode, and not the key.
-            true if self.opens.node(id).is_some() => e,
-            false if !self.retries.kept_open(who, id).is_some_and(|kept_open| kept_open.is_removed()) => {
+            true if self.opens.open_inode_of(id).is_some() => e,
+            false
+                if !self.retries.value_kept_open(who, id).is_some_and(|kept_open| kept_open.is_removed()) =>
+            {
                 self.request_retry(who, id)
             }
             true | false => Error::no_key(),

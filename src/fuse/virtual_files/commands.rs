@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use fuser::FileHandle;
 
 use super::VirtualFiles;
-use super::streams::{Asker, WrittenText};
-use crate::control::batch::Batch;
-use crate::control::permission::{Requester, Restrictions};
+use super::streams::{ControlFileUser, PendingCommandText};
+use crate::control::batch::ControlCommandBatch;
+use crate::control::permission::{MountRestrictions, Requester};
 use crate::control::wait::RemovalWait;
 use crate::error::Result;
 use crate::fuse::caller::Caller;
@@ -31,17 +31,17 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::os::calling_thread;
 
 /// The longest pause between two checks of a waiting write. A hand-over keeps its gate closed for longer.
-const CHECK_PAUSE: Duration = Duration::from_millis(100);
+const MOST_REMOVAL_POLL_PAUSE: Duration = Duration::from_millis(100);
 
-type Finish = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
+type CommandsDoneCallback = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
 
 /// Command lines that are being run, and the open file that gets their replies.
-struct RunningLines {
-    batch: Batch,
+struct RunningCommandBatch {
+    batch: ControlCommandBatch,
     who: Caller,
     file: VirtualIno,
     fh: FileHandle,
-    finish: Finish,
+    finish: CommandsDoneCallback,
 }
 
 impl VirtualFiles {
@@ -50,66 +50,80 @@ impl VirtualFiles {
         self: &Arc<Self>,
         file: VirtualIno,
         fh: FileHandle,
-        lines: WrittenText,
+        lines: PendingCommandText,
         finish: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
-        let lines_before = self.streams.count_lines(fh.0, &lines.text);
+        let lines_before = self.streams.advance_line_count(fh.0, &lines.text);
         // The kernel has accepted the write, so the mount is not read-only.
-        let restrictions = Restrictions { is_confined: lines.is_confined, is_read_only: false };
-        let batch = Batch::new(lines.text, lines_before, restrictions);
-        self.continue_lines(RunningLines { batch, who: lines.who, file, fh, finish: Box::new(finish) });
+        let restrictions = MountRestrictions { is_confined: lines.is_confined, is_read_only: false };
+        let batch = ControlCommandBatch::new(lines.text, lines_before, restrictions);
+        self.continue_lines(RunningCommandBatch {
+            batch,
+            who: lines.who,
+            file,
+            fh,
+            finish: Box::new(finish),
+        });
     }
 
-    fn continue_lines(self: &Arc<Self>, mut running: RunningLines) {
-        let facts = |asker: &Requester| self.facts(asker.tenant.as_ref());
-        match running.batch.run(&self.removals, facts, self.asker(running.who, running.file)) {
-            Ok(Some(wait)) => self.check_wait(running, Arc::new(wait)),
+    fn continue_lines(self: &Arc<Self>, mut running: RunningCommandBatch) {
+        let facts = |asker: &Requester| self.mount_facts(asker.tenant.as_ref());
+        match running.batch.run(&self.removals, facts, self.control_requester(running.who, running.file)) {
+            Ok(Some(wait)) => self.poll_removal_wait(running, Arc::new(wait)),
             done => self.finish_lines(running, done.map(drop)),
         }
     }
 
-    fn finish_lines(self: &Arc<Self>, running: RunningLines, done: Result<()>) {
+    fn finish_lines(self: &Arc<Self>, running: RunningCommandBatch, done: Result<()>) {
         let replies = running.batch.into_replies();
         let awaited = replies.removals.clone();
-        self.streams.add(running.fh.0, Asker { uid: running.who.uid, file: running.file.number() }, replies);
+        self.streams.add_replies(
+            running.fh.0,
+            ControlFileUser { uid: running.who.uid, file: running.file.number_shared_by_aliases() },
+            replies,
+        );
         for generation in awaited {
-            self.report_if_ended(generation);
+            self.report_removal_if_ended(generation);
         }
         (running.finish)(self, done);
     }
 
     /// Ends a wait, or parks it until the next check.
-    fn check_wait(self: &Arc<Self>, mut running: RunningLines, wait: Arc<RemovalWait>) {
-        if let Some(outcome) = wait.outcome().or_else(|| self.interruption(running.who, &wait)) {
+    fn poll_removal_wait(self: &Arc<Self>, mut running: RunningCommandBatch, wait: Arc<RemovalWait>) {
+        if let Some(outcome) = wait.outcome().or_else(|| self.check_signal_or_hand_over(running.who, &wait)) {
             let files = Arc::clone(self);
-            return self.workers.run(move || match running.batch.end_wait(&wait, outcome) {
+            return self.workers.run(move || match running.batch.add_reply_after_wait(&wait, outcome) {
                 Ok(()) => files.continue_lines(running),
                 Err(e) => files.finish_lines(running, Err(e)),
             });
         }
-        if wait.take_due_question() {
+        if wait.claim_due_ledger_query() {
             let wait = Arc::downgrade(&wait);
             let removals = Arc::clone(&self.removals);
-            self.streams.questions.run(move || drop(wait.upgrade().inspect(|wait| wait.ask(&removals))));
+            self.streams
+                .questions
+                .run(move || drop(wait.upgrade().inspect(|wait| wait.query_ledger(&removals))));
         }
-        let due = Instant::now() + wait.pause().min(CHECK_PAUSE);
+        let due = Instant::now() + wait.pause_before_next_query().min(MOST_REMOVAL_POLL_PAUSE);
         let mut parked = Some((Arc::clone(self), running, wait));
         let check = move |_| {
             if let Some((files, running, wait)) = parked.take() {
-                files.check_wait(running, wait);
+                files.poll_removal_wait(running, wait);
             }
             true
         };
-        self.streams.waits.park(self.streams.waits.changes(), due, Box::new(check));
+        self.streams.waits.park(self.streams.waits.change_count(), due, Box::new(check));
     }
 
     /// The error that ends a wait early, because of a signal or a hand-over. `None` if the wait may go on.
-    fn interruption(&self, who: Caller, wait: &RemovalWait) -> Option<Result<()>> {
+    fn check_signal_or_hand_over(&self, who: Caller, wait: &RemovalWait) -> Option<Result<()>> {
         if calling_thread::is_asked_to_stop(who.tid) {
             // After EINTR, shells and runtimes repeat the write, which would request another removal.
-            return Some(Err(wait.ended(libc::ECANCELED, "a signal ended the wait")));
+            return Some(Err(wait.incomplete_removal_error(libc::ECANCELED, "a signal ended the wait")));
         }
         // A hand-over delays every open on the mount for as long as a control file stays open.
-        self.gate.is_closed().then(|| Err(wait.ended(libc::ESTALE, "a new daemon is taking over the mount")))
+        self.gate.is_closed().then(|| {
+            Err(wait.incomplete_removal_error(libc::ESTALE, "a new daemon is taking over the mount"))
+        })
     }
 }

@@ -32,9 +32,9 @@ use fuser::{Errno, ReplyData};
 
 use super::VirtualFiles;
 use super::feed_readers::FeedReader;
-use crate::control::feed::{Backlog, eviction_line, removal_line};
+use crate::control::feed::{UnreadEvents, eviction_line, removal_line};
 use crate::error::{Error, Kind, Result};
-use crate::fuse::access::permissions::guard;
+use crate::fuse::access::permissions::permission_check_inputs;
 use crate::fuse::caller::Caller;
 use crate::key::{RecordKind, Tenant};
 use crate::os::access::{Credentials, READ, SEARCH};
@@ -44,24 +44,24 @@ use crate::store::{Eviction, FeedEvent, NodeAttr};
 use crate::sync::spawn;
 
 /// The most events that are queued for the feed's thread. Further events are dropped, for all readers.
-const MOST_QUEUED: usize = 16_384;
+const MOST_QUEUED_EVENTS: usize = 16_384;
 /// Most readers that one user has on one feed.
-const MOST_READERS: usize = 64;
+const MOST_READERS_PER_USER: usize = 64;
 /// How often a parked read looks for a signal.
 const SIGNAL_POLL: Duration = Duration::from_millis(250);
 
 /// Bounds the queue between the store and the feed's thread.
 #[derive(Default)]
-struct QueueCounts {
+struct EventQueueCounts {
     queued: AtomicUsize,
     /// The events that found the queue full, since the readers were last told.
     dropped: AtomicU64,
 }
 
-impl QueueCounts {
+impl EventQueueCounts {
     /// Counts one more queued event, unless the queue is full.
-    fn admits_event(&self) -> bool {
-        let add = |queued| (queued < MOST_QUEUED).then_some(queued + 1);
+    fn try_count_queued_event(&self) -> bool {
+        let add = |queued| (queued < MOST_QUEUED_EVENTS).then_some(queued + 1);
         self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 }
@@ -72,9 +72,11 @@ impl VirtualFiles {
         let who = who.credentials();
         let handle = self.streams.new_handle();
         let mut readers = self.streams.feed.0.lock();
-        if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count() >= MOST_READERS {
+        if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count()
+            >= MOST_READERS_PER_USER
+        {
             let why = format!(
-                "user {} already has the events file open {MOST_READERS} times, which is the limit",
+                "user {} already has the events file open {MOST_READERS_PER_USER} times, which is the limit",
                 who.uid
             );
             return Err(Error::new(Kind::Busy, why));
@@ -82,7 +84,8 @@ impl VirtualFiles {
         if readers.is_empty() {
             self.start_feed()?;
         }
-        let reader = FeedReader { who, tenant, backlog: Backlog::default(), has_ended: false, polled: None };
+        let reader =
+            FeedReader { who, tenant, backlog: UnreadEvents::default(), has_ended: false, polled: None };
         readers.insert(handle, reader);
         Ok(handle)
     }
@@ -98,7 +101,7 @@ impl VirtualFiles {
     fn start_feed(self: &Arc<Self>) -> Result<()> {
         // A bounded channel would allocate all its slots now, and programs that open the feed often would fragment the heap.
         let (sender, events) = mpsc::channel();
-        let counts = Arc::new(QueueCounts::default());
+        let counts = Arc::new(EventQueueCounts::default());
         let thread_counts = Arc::clone(&counts);
         let files = Arc::downgrade(self);
         spawn("fencefs-feed", move || {
@@ -106,17 +109,17 @@ impl VirtualFiles {
                 thread_counts.queued.fetch_sub(1, Ordering::Relaxed);
                 let Some(files) = files.upgrade() else { return };
                 match event {
-                    FeedEvent::Evicted(eviction) => files.feed_eviction(&eviction),
-                    FeedEvent::Removed(scope, generation) => files.feed_removal(&scope, generation),
+                    FeedEvent::Evicted(eviction) => files.send_eviction_event(&eviction),
+                    FeedEvent::Removed(scope, generation) => files.send_removal_event(&scope, generation),
                     FeedEvent::End => files.update_readers(|reader| reader.has_ended = true),
                 }
                 if let count @ 1.. = thread_counts.dropped.swap(0, Ordering::Relaxed) {
-                    files.update_readers(|reader| reader.backlog.miss(count));
+                    files.update_readers(|reader| reader.backlog.count_missed(count));
                 }
             }
         })?;
         self.events.set_feed(Some(Box::new(move |event| {
-            if !counts.admits_event() || sender.send(event).is_err() {
+            if !counts.try_count_queued_event() || sender.send(event).is_err() {
                 counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
         })));
@@ -141,10 +144,10 @@ impl VirtualFiles {
         }
     }
 
-    fn feed_eviction(&self, eviction: &Eviction) {
+    fn send_eviction_event(&self, eviction: &Eviction) {
         // A reader that learns of the eviction must not find the key in the kernel's cache any more.
-        self.cache.forget_attributes(eviction.node);
-        let may_list = self.may_list(eviction);
+        self.cache.invalidate_attributes(eviction.node);
+        let may_list = self.list_permission_check(eviction);
         let line = eviction_line(eviction);
         self.update_readers(|reader| {
             if reader.tenant.as_ref().is_none_or(|own| *own == eviction.tenant) && may_list(&reader.who) {
@@ -153,7 +156,7 @@ impl VirtualFiles {
         });
     }
 
-    fn feed_removal(&self, scope: &Scope, generation: Generation) {
+    fn send_removal_event(&self, scope: &Scope, generation: Generation) {
         self.update_readers(|reader| {
             if reader.tenant.as_ref().is_none_or(|own| scope.includes_tenant(own)) {
                 reader.backlog.push(removal_line(scope.tenant().or(reader.tenant.as_ref()), generation));
@@ -162,11 +165,11 @@ impl VirtualFiles {
     }
 
     /// Returns a test of whether a user could list the evicted key: read its directory, and search the directories above.
-    fn may_list(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
+    fn list_permission_check(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
         let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
-            let acl = self.access.access_list(daemon, id);
+            let acl = self.access.access_acl(daemon, id);
             if acl.is_err() || self.disk.has_acls() && !self.tree.is_named(id) {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;
@@ -179,7 +182,7 @@ impl VirtualFiles {
             directories
                 .iter()
                 .zip(wants)
-                .all(|((attr, acl), wants)| who.may(wants, guard(attr, acl.as_ref())))
+                .all(|((attr, acl), wants)| who.may(wants, permission_check_inputs(attr, acl.as_ref())))
         }
     }
 
@@ -192,8 +195,8 @@ impl VirtualFiles {
         blocks: bool,
         reply: ReplyData,
     ) {
-        let seen = self.streams.reads.changes();
-        match self.streams.feed.take(handle, size) {
+        let seen = self.streams.reads.change_count();
+        match self.streams.feed.take_unread_bytes(handle, size) {
             Some(text) => return reply.data(&text),
             None if !blocks => return reply.error(Errno::EAGAIN),
             None => {}
@@ -202,7 +205,7 @@ impl VirtualFiles {
         let mut reply = Some(reply);
         let attempt = move |is_due: bool| {
             let Some(files) = files.upgrade() else { return true };
-            let text = files.streams.feed.take(handle, size);
+            let text = files.streams.feed.take_unread_bytes(handle, size);
             let Some(reply) = reply.take_if(|_| is_due || text.is_some()) else { return false };
             match text {
                 Some(text) => reply.data(&text),

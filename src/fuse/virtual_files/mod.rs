@@ -34,35 +34,35 @@ use fuser::{
 use serde_json::{Map, Value};
 
 use crate::config::MountSettings;
-use crate::control::batch::MOST_WAITING_BYTES;
+use crate::control::batch::MAX_UNREAD_REPLY_BYTES;
 use crate::control::ioctl;
-use crate::control::permission::{Requester, Restrictions};
+use crate::control::permission::{MountRestrictions, Requester};
 use crate::control::removals::Removals;
 use crate::control::report::{self, MountFacts};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::AccessControl;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::Inodes;
+use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::node_view::NodeView;
-use crate::fuse::open_files::request::Position;
+use crate::fuse::open_files::request::FileHandleOffset;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::{Answer, errno};
-use crate::fuse::takeover::gate::Gate;
-use crate::fuse::virtual_files::streams::{Asker, Streams, WrittenText};
+use crate::fuse::takeover::gate::HandOverGate;
+use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText};
 use crate::key::Tenant;
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
 use crate::store::disk::Disk;
 use crate::store::records::Records;
-use crate::store::report::events::Events;
-use crate::store::survivors::Survivors;
+use crate::store::report::events::StoreEventChannels;
+use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
 /// Formats JSON objects, one on each line.
-fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
+fn to_json_lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
     let mut text = String::new();
     for object in objects {
         text.push_str(&printable::line(&Value::Object(object).to_string()));
@@ -72,7 +72,7 @@ fn lines(objects: impl IntoIterator<Item = Map<String, Value>>) -> Vec<u8> {
 }
 
 /// Logs the error of a line that ran at a close, because shells ignore the result of close(2).
-fn log_late_failure(error: &Error) {
+fn log_command_failure_at_close(error: &Error) {
     log::warn!("a command without a newline failed when its control file was closed: {error}");
 }
 
@@ -81,21 +81,21 @@ fn no_such_file() -> Error {
 }
 
 pub(super) struct VirtualFiles {
-    streams: Streams,
+    streams: OpenVirtualFiles,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
-    gate: Arc<Gate>,
+    gate: Arc<HandOverGate>,
     opens: Arc<OpenFileTable>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
-    inodes: Arc<Inodes>,
+    inodes: Arc<InodeNumberMap>,
     settings: Arc<MountSettings>,
     removals: Arc<Removals>,
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     tree: Arc<KeyTree>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    events: Arc<Events>,
+    events: Arc<StoreEventChannels>,
 }
 
 tables!(VirtualFiles {
@@ -111,16 +111,16 @@ impl VirtualFiles {
         store: &crate::store::Store,
         removals: &Arc<Removals>,
         settings: &Arc<MountSettings>,
-        inodes: &Arc<Inodes>,
+        inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
         opens: &Arc<OpenFileTable>,
-        gate: &Arc<Gate>,
+        gate: &Arc<HandOverGate>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
         Arc::new(VirtualFiles {
-            streams: Streams::new(inodes.incarnation(), workers.timer()),
+            streams: OpenVirtualFiles::new(inodes.incarnation(), workers.timer()),
             access: Arc::clone(access),
             view: Arc::clone(view),
             gate: Arc::clone(gate),
@@ -140,7 +140,8 @@ impl VirtualFiles {
 
     /// The attributes of a virtual file. Its owner, and who may write to `control`, follow the directory above `.fencefs`.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
-        let dir = if v.scope == 0 { Ok(self.inodes.top()) } else { self.tree.node_in_slot(v.scope) };
+        let dir =
+            if v.scope == 0 { Ok(self.inodes.mount_root_node()) } else { self.tree.node_in_slot(v.scope) };
         let above = dir.and_then(|d| self.tree.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
@@ -148,7 +149,11 @@ impl VirtualFiles {
             VirtualFile::ByKey => return self.access.by_key_attr(v),
             VirtualFile::Socket => {
                 let attr = Attr { mode: 0o666, ..Attr::default() };
-                return super::reply::plain(self.inodes.virtual_ino(v), FileType::Socket, &attr);
+                return super::reply::fuse_attr_without_overrides(
+                    self.inodes.virtual_ino(v),
+                    FileType::Socket,
+                    &attr,
+                );
             }
             // Anybody may write to the root's control file, since each command is checked against its user.
             VirtualFile::Control if is_root_scope => (FileType::RegularFile, 0o666),
@@ -164,8 +169,8 @@ impl VirtualFiles {
         };
         // An open file is never empty: sendfile(2) would copy nothing and report success. With a size it reads through the
         // page cache, which is refused, and programs fall back to read(2).
-        let size_bytes = match (v.what, self.streams.longest_text(v.number())) {
-            (VirtualFile::Events, _) | (VirtualFile::Control, Some(_)) => MOST_WAITING_BYTES,
+        let size_bytes = match (v.what, self.streams.longest_unread_length(v.number_shared_by_aliases())) {
+            (VirtualFile::Events, _) | (VirtualFile::Control, Some(_)) => MAX_UNREAD_REPLY_BYTES,
             // Programs such as tail(1) believe the size of a file that they have opened.
             (_, open) => open.map_or(0, |bytes| bytes.max(1)),
         };
@@ -173,21 +178,22 @@ impl VirtualFiles {
         let blocks = if v.is_control() { size_bytes.div_ceil(512) as u64 } else { 0 };
         let Attr { uid, gid, .. } = above;
         let attr = Attr { mode, size_bytes: size_bytes as u64, blocks, uid, gid, ..Attr::default() };
-        super::reply::current(self.inodes.virtual_ino(v), kind, attr)
+        super::reply::attr_with_current_times(self.inodes.virtual_ino(v), kind, attr)
     }
 
     pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
-        let found = self.rows(dir).into_iter().skip(2).find(|(row, _)| *row == name);
+        let found = self.directory_entries(dir).into_iter().skip(2).find(|(row, _)| *row == name);
         let (_, mut file) = found.ok_or_else(no_such_file)?;
         if file.is_control() {
-            file.twin = self.streams.twins.lock().look_up(who.tid, file.number());
+            file.twin =
+                self.streams.twins.lock().choose_inode_for_lookup(who.tid, file.number_shared_by_aliases());
         }
-        Ok(FileAttr { ino: self.inodes.twin_ino(file), ..self.virtual_attr(file) })
+        Ok(FileAttr { ino: self.inodes.kernel_ino_of_virtual_alias(file), ..self.virtual_attr(file) })
     }
 
     /// Whether this `.fencefs` has the file. Only a tenant's has `by-key`, and only the root's has `fleet`.
-    fn is_in_its_directory(&self, v: VirtualIno) -> bool {
-        let of_tenant = matches!(self.access.tenant_of_scope(v), Ok(Some(_)));
+    fn exists_in_its_fencefs_dir(&self, v: VirtualIno) -> bool {
+        let of_tenant = matches!(self.access.tenant_of_virtual_inode(v), Ok(Some(_)));
         match v.what {
             VirtualFile::ByKey => of_tenant,
             VirtualFile::Fleet => !of_tenant,
@@ -195,11 +201,11 @@ impl VirtualFiles {
         }
     }
 
-    pub(super) fn rows(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
-        let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.above())];
+    pub(super) fn directory_entries(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
+        let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.parent_directory())];
         if dir.what == VirtualFile::Directory {
             let files = NAMES.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
-            rows.extend(files.filter(|(_, v)| self.is_in_its_directory(*v)));
+            rows.extend(files.filter(|(_, v)| self.exists_in_its_fencefs_dir(*v)));
         }
         rows
     }
@@ -216,61 +222,66 @@ impl VirtualFiles {
         match v.what {
             VirtualFile::Control => open(),
             // The status grows with the number of tenants, and must answer even when the whole pool waits for the disk.
-            VirtualFile::Status => self.workers.run_waiting(open),
+            VirtualFile::Status => self.workers.run_job_that_waits_for_request(open),
             // Opening the other files may be slow: it reads the ledger, from etcd or the disk, or starts the feed's thread.
             _ => self.workers.run(open),
         }
     }
 
     fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool) -> Result<FileHandle> {
-        let tenant = || self.access.tenant_of_scope(v);
+        let tenant = || self.access.tenant_of_virtual_inode(v);
         let text = match v.what {
             VirtualFile::Events => return self.open_feed(who, tenant()?).map(FileHandle),
             VirtualFile::Control => None,
             VirtualFile::Status => Some(self.status_text(tenant()?.as_ref())?),
             VirtualFile::Metrics => {
-                Some(report::metrics(&self.removals, self.facts(None), tenant()?.as_ref()).into())
+                Some(report::metrics(&self.removals, self.mount_facts(None), tenant()?.as_ref()).into())
             }
             VirtualFile::Requests => {
                 let tenant = tenant()?;
                 let mut requests = self.removals.requests()?;
                 requests
                     .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
-                Some(lines(report::each_with_awaited_hosts(&self.removals, &requests)?))
+                Some(to_json_lines(report::each_with_awaited_hosts(&self.removals, &requests)?))
             }
-            VirtualFile::Fleet => Some(lines(report::fleet(&self.removals)?)),
+            VirtualFile::Fleet => Some(to_json_lines(report::fleet_file_lines(&self.removals)?)),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
         };
-        let handle = self.streams.open(who.tid, v.number(), text);
+        let handle = self.streams.open(who.tid, v.number_shared_by_aliases(), text);
         if writes
             && v.is_control()
-            && !self.streams.twins.lock().add_writer(who.tid, handle, v.number(), v.twin)
+            && !self.streams.twins.lock().try_add_writer(
+                who.tid,
+                handle,
+                v.number_shared_by_aliases(),
+                v.twin,
+            )
         {
             self.streams.close(handle);
-            return Err(Error::lost_key());
+            return Err(Error::stale_inode());
         }
-        self.cache.mark_not_empty(self.inodes.twin_ino(v));
+        self.cache.force_nonzero_cached_size(self.inodes.kernel_ino_of_virtual_alias(v));
         Ok(FileHandle(handle))
     }
 
     /// The facts about this mount for the status. With a `tenant`, only that tenant's unlinked bytes are counted.
-    pub(super) fn facts(&self, tenant: Option<&Tenant>) -> MountFacts {
+    pub(super) fn mount_facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
             passthrough: self.opens.is_passthrough(),
-            unlinked_bytes: self.opens.unlinked_bytes(&self.survivors, &self.records, tenant),
+            unlinked_bytes: self.opens.bytes_of_open_unlinked_files(&self.survivors, &self.records, tenant),
             tells_clients_apart: namespace::numbers_every_process(),
         }
     }
 
     fn status_text(&self, tenant: Option<&Tenant>) -> Result<Vec<u8>> {
-        report::status(&self.removals, self.facts(tenant), tenant).map(|status| lines([status]))
+        report::status(&self.removals, self.mount_facts(tenant), tenant).map(|status| to_json_lines([status]))
     }
 
     pub(super) fn read_virtual(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
-        Position { fh, offset }: Position,
+        FileHandleOffset { fh, offset }: FileHandleOffset,
         size: u32,
         flags: i32,
         reply: ReplyData,
@@ -287,9 +298,17 @@ impl VirtualFiles {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's control file shows only that tenant's status, which is empty if the tenant is gone.
-                let status = || files.access.tenant_of_scope(v).and_then(|t| files.status_text(t.as_ref()));
+                let status =
+                    || files.access.tenant_of_virtual_inode(v).and_then(|t| files.status_text(t.as_ref()));
                 let fresh = || status().unwrap_or_default();
-                files.streams.read(fh.0, Asker { uid: who.uid, file: v.number() }, size, waits, fresh, reply);
+                files.streams.read_replies(
+                    fh.0,
+                    ControlFileUser { uid: who.uid, file: v.number_shared_by_aliases() },
+                    size,
+                    waits,
+                    fresh,
+                    reply,
+                );
             }
         });
     }
@@ -330,7 +349,7 @@ impl VirtualFiles {
             return reply.ok();
         }
         self.run_unfinished_line_then(who, v, fh, move |_, ended| {
-            reply.answer(ended.inspect_err(log_late_failure))
+            reply.answer(ended.inspect_err(log_command_failure_at_close))
         });
     }
 
@@ -340,7 +359,8 @@ impl VirtualFiles {
         for begun in self.streams.close(fh.0) {
             let files = Arc::clone(self);
             self.workers.run(move || {
-                files.run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_late_failure)))
+                files
+                    .run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_command_failure_at_close)))
             });
         }
         reply.ok();
@@ -358,7 +378,12 @@ impl VirtualFiles {
         let files = Arc::clone(self);
         self.workers.run(move || {
             // Use the container that was found at the write, since it cannot be looked up during a close.
-            files.run_lines(v, fh, WrittenText { who: Caller { ids: begun.who.ids, ..who }, ..begun }, then);
+            files.run_lines(
+                v,
+                fh,
+                PendingCommandText { who: Caller { ids: begun.who.ids, ..who }, ..begun },
+                then,
+            );
         });
     }
 
@@ -379,10 +404,12 @@ impl VirtualFiles {
         let files = Arc::clone(self);
         self.workers.run(move || {
             // Identify the writer now, since an unfinished line may run after its writer has exited.
-            let who = who.identified();
+            let who = who.with_host_ids_and_container();
             let length = data.len() as u32;
-            let is_confined = files.is_confined(who, v);
-            let lines = files.streams.take_lines(fh.0, WrittenText { who, is_confined, text: data });
+            let is_confined = files.is_root_without_sys_admin(who, v);
+            let lines = files
+                .streams
+                .append_and_take_complete_lines(fh.0, PendingCommandText { who, is_confined, text: data });
             if lines.text.is_empty() {
                 return reply.written(length);
             }
@@ -392,7 +419,7 @@ impl VirtualFiles {
 
     /// Whether a writer is root without CAP_SYS_ADMIN, and so gets only the rights of the tenant's owner. A root whose
     /// capabilities are unknown is confined too, except on a single-tenant mount, which has no other control file.
-    fn is_confined(&self, who: Caller, v: VirtualIno) -> bool {
+    fn is_root_without_sys_admin(&self, who: Caller, v: VirtualIno) -> bool {
         let is_view = self.settings.tenant.is_some();
         who.uid == 0
             && (v.scope != 0 || is_view)
@@ -407,30 +434,32 @@ impl VirtualFiles {
         command: u32,
         argument: &[u8],
     ) -> Result<Vec<u8>> {
-        let who = who.identified();
-        let restrictions =
-            Restrictions { is_confined: self.is_confined(who, v), is_read_only: self.access.is_read_only() };
-        ioctl::execute(&self.removals, &self.asker(who, v)?, restrictions, command, argument)
+        let who = who.with_host_ids_and_container();
+        let restrictions = MountRestrictions {
+            is_confined: self.is_root_without_sys_admin(who, v),
+            is_read_only: self.access.is_read_only(),
+        };
+        ioctl::execute(&self.removals, &self.control_requester(who, v)?, restrictions, command, argument)
     }
 
     /// The caller's credentials, and the tenant of the control file that it uses.
-    fn asker(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
+    fn control_requester(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
         let daemon_uid = rustix::process::geteuid().as_raw();
-        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_scope(v)? })
+        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_virtual_inode(v)? })
     }
 
     /// The handles of the open files, each with the thread that opened it.
-    pub(super) fn openers(&self) -> Vec<(u64, u32)> {
-        self.streams.openers()
+    pub(super) fn handles_with_opener_threads(&self) -> Vec<(u64, u32)> {
+        self.streams.handles_with_opener_threads()
     }
 
     /// Leaves the waiting reads and writes unanswered, for the next daemon.
-    pub(super) fn abandon(&self, wait: Duration) {
-        self.streams.abandon(wait);
+    pub(super) fn leave_waiters_to_next_daemon(&self, wait: Duration) {
+        self.streams.leave_waiters_to_next_daemon(wait);
     }
 
     /// Ends the waiting reads and writes, once the mount is gone.
-    pub(super) fn end(&self) {
-        self.streams.end();
+    pub(super) fn end_waiters_at_unmount(&self) {
+        self.streams.end_waiters_at_unmount();
     }
 }

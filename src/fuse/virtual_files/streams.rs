@@ -49,35 +49,35 @@ use parking_lot::Mutex;
 
 use super::VirtualFiles;
 use super::feed_readers::FeedReaders;
-use super::twins::Twins;
+use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
-use crate::control::batch::{MOST_WAITING_BYTES, Replies, end_line};
+use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_line};
 use crate::control::command::{count_newlines, ends_in_unterminated_wait, whole_lines};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
 use crate::scope::Generation;
-use crate::workers::parked::Parked;
+use crate::workers::parked::ParkedJobQueue;
 use crate::workers::pool::Pool;
 use crate::workers::timer::Timer;
 
 /// A user at one control file. A container's root at a tenant's file thus gets other replies than the host's root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) struct Asker {
+pub(super) struct ControlFileUser {
     pub(super) uid: u32,
     /// The number of the virtual inode.
     pub(super) file: u64,
 }
 
 /// For how many askers the latest replies are kept.
-const MOST_ASKERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const MOST_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// How long one read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reading
 /// program.
-const READ_WAIT: Duration = Duration::from_secs(1);
+const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Text that was written to a control file and has not run yet.
 #[derive(Debug, Clone)]
-pub(super) struct WrittenText {
+pub(super) struct PendingCommandText {
     /// The caller that wrote the last part of the text.
     pub(super) who: Caller,
     /// Whether some of the text comes from a confined root, which has only the rights of the tenant's owner.
@@ -86,92 +86,96 @@ pub(super) struct WrittenText {
 }
 
 #[derive(Debug, Default)]
-struct Stream {
+struct OpenVirtualFile {
     /// The thread that opened the file.
     opener: u32,
     /// The number of its virtual inode.
     file: u64,
     /// The unfinished line of each user, which has no newline yet.
-    unfinished_lines: Vec<WrittenText>,
+    unfinished_lines: Vec<PendingCommandText>,
     /// How many newlines were written so far.
     lines: usize,
     /// The unread text, and the removals whose result is still to be added to it.
-    replies: Replies,
+    replies: UnreadReplies,
     /// Whether the stream has its own content. If not, the first read gets the user's latest replies.
     begun: bool,
     /// The kernel's notifier of a poll that waits for the next line.
     polled: Option<PollNotifier>,
 }
 
-impl Stream {
-    fn take(&mut self, size: u32) -> Vec<u8> {
+impl OpenVirtualFile {
+    fn take_unread_bytes(&mut self, size: u32) -> Vec<u8> {
         let text = &mut self.replies.text;
         text.drain(..text.len().min(size as usize)).collect()
     }
 }
 
-struct StreamTables {
+struct OpenVirtualFileTables {
     next: u64,
-    streams: HashMap<u64, Stream>,
+    streams: HashMap<u64, OpenVirtualFile>,
     /// The replies to each asker's latest write.
-    latest: LruCache<Asker, Replies>,
+    latest: LruCache<ControlFileUser, UnreadReplies>,
 }
 
-tables!(StreamTables { streams, latest });
+tables!(OpenVirtualFileTables { streams, latest });
 
 /// Open virtual files, and each user's latest replies.
-pub(super) struct Streams {
-    tables: Arc<Mutex<StreamTables>>,
+pub(super) struct OpenVirtualFiles {
+    tables: Arc<Mutex<OpenVirtualFileTables>>,
     /// Reads that wait for a line.
-    pub(super) reads: Parked,
+    pub(super) reads: ParkedJobQueue,
     /// Writes that wait for a removal.
-    pub(super) waits: Parked,
+    pub(super) waits: ParkedJobQueue,
     /// The threads on which those writes ask the ledger.
     pub(super) questions: Pool,
-    pub(super) twins: Mutex<Twins>,
+    pub(super) twins: Mutex<ControlFileWriterInodes>,
     /// The readers of the event feed. They do not count as open files, so no hand-over waits for them.
     pub(super) feed: FeedReaders,
     incarnation: Incarnation,
 }
 
-tables!(Streams { tables, reads, waits, questions, twins, feed });
+tables!(OpenVirtualFiles { tables, reads, waits, questions, twins, feed });
 
-impl Streams {
-    pub(super) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> Streams {
-        let reads = Parked::new("fencefs-line", 1, timer);
-        let waits = Parked::new("fencefs-waits", 1, timer);
+impl OpenVirtualFiles {
+    pub(super) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> OpenVirtualFiles {
+        let reads = ParkedJobQueue::new("fencefs-line", 1, timer);
+        let waits = ParkedJobQueue::new("fencefs-waits", 1, timer);
         let questions = Pool::on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
-        let tables = StreamTables { next: 0, streams: HashMap::new(), latest: LruCache::new(MOST_ASKERS) };
-        Streams {
+        let tables = OpenVirtualFileTables {
+            next: 0,
+            streams: HashMap::new(),
+            latest: LruCache::new(MOST_USERS_WITH_KEPT_REPLIES),
+        };
+        OpenVirtualFiles {
             tables: Arc::new(Mutex::new(tables)),
             reads,
             waits,
             questions,
-            twins: Mutex::new(Twins::new(incarnation != Incarnation::default())),
+            twins: Mutex::new(ControlFileWriterInodes::new(incarnation != Incarnation::default())),
             feed: FeedReaders::default(),
             incarnation,
         }
     }
 
     /// Leaves the waiting requests unanswered at a hand-over, so that the kernel sends them to the next daemon.
-    pub(super) fn abandon(&self, wait: Duration) {
-        self.reads.abandon(wait);
+    pub(super) fn leave_waiters_to_next_daemon(&self, wait: Duration) {
+        self.reads.leave_unanswered_for_next_daemon(wait);
         // The next daemon does not know these handles, so it refuses the resent writes and runs no line twice.
-        self.waits.abandon(wait);
+        self.waits.leave_unanswered_for_next_daemon(wait);
         // Wake the feed's pollers. They then poll the next daemon, which answers their read with ESTALE.
-        self.wake_readers(self.feed.take_polled());
+        self.wake_readers(self.feed.take_poll_notifiers());
     }
 
     /// Ends the waiting reads and writes, once the mount is gone.
-    pub(super) fn end(&self) {
-        self.reads.end();
-        self.waits.end();
+    pub(super) fn end_waiters_at_unmount(&self) {
+        self.reads.close_and_drop_jobs();
+        self.waits.close_and_drop_jobs();
     }
 
     pub(super) fn new_handle(&self) -> u64 {
         let mut tables = self.tables.lock();
         tables.next += 1;
-        self.incarnation.mark(tables.next)
+        self.incarnation.tag_number_for_kernel(tables.next)
     }
 
     /// Registers an open file with a fixed `text`, or a control file's stream if that is `None`. Returns its handle.
@@ -179,19 +183,21 @@ impl Streams {
         let handle = self.new_handle();
         let mut tables = self.tables.lock();
         let begun = text.is_some();
-        let replies = Replies { text: text.unwrap_or_default(), removals: Vec::new() };
-        tables.streams.insert(handle, Stream { opener, file, replies, begun, ..Stream::default() });
+        let replies = UnreadReplies { text: text.unwrap_or_default(), removals: Vec::new() };
+        tables
+            .streams
+            .insert(handle, OpenVirtualFile { opener, file, replies, begun, ..OpenVirtualFile::default() });
         handle
     }
 
     /// The length of the longest unread text among the open files of a virtual inode. `None` if it is not open.
-    pub(super) fn longest_text(&self, file: u64) -> Option<usize> {
+    pub(super) fn longest_unread_length(&self, file: u64) -> Option<usize> {
         let tables = self.tables.lock();
         tables.streams.values().filter(|s| s.file == file).map(|s| s.replies.text.len()).max()
     }
 
     /// Counts the lines of a text that is about to run. Returns how many lines the open file had before.
-    pub(super) fn count_lines(&self, handle: u64, text: &[u8]) -> usize {
+    pub(super) fn advance_line_count(&self, handle: u64, text: &[u8]) -> usize {
         let mut tables = self.tables.lock();
         let Some(stream) = tables.streams.get_mut(&handle) else { return 0 };
         let before = stream.lines;
@@ -200,18 +206,22 @@ impl Streams {
     }
 
     /// The handles of the open files, each with the thread that opened it.
-    pub(super) fn openers(&self) -> Vec<(u64, u32)> {
+    pub(super) fn handles_with_opener_threads(&self) -> Vec<(u64, u32)> {
         self.tables.lock().streams.iter().map(|(handle, stream)| (*handle, stream.opener)).collect()
     }
 
     /// Forgets an open file after its last close. Returns its unfinished lines, which have not run.
-    pub(super) fn close(&self, handle: u64) -> Vec<WrittenText> {
+    pub(super) fn close(&self, handle: u64) -> Vec<PendingCommandText> {
         self.twins.lock().close(handle);
         self.tables.lock().streams.remove(&handle).map(|s| s.unfinished_lines).unwrap_or_default()
     }
 
     /// Appends a write to its user's unfinished line. Returns the lines that are now complete, and keeps the rest.
-    pub(super) fn take_lines(&self, handle: u64, mut written: WrittenText) -> WrittenText {
+    pub(super) fn append_and_take_complete_lines(
+        &self,
+        handle: u64,
+        mut written: PendingCommandText,
+    ) -> PendingCommandText {
         let mut tables = self.tables.lock();
         let Some(stream) = tables.streams.get_mut(&handle) else { return written };
         if let Some(at) = stream.unfinished_lines.iter().position(|begun| begun.who.uid == written.who.uid) {
@@ -224,13 +234,13 @@ impl Streams {
         }
         let rest = written.text.split_off(whole_lines(&written.text));
         if !rest.is_empty() {
-            stream.unfinished_lines.push(WrittenText { text: rest, ..written });
+            stream.unfinished_lines.push(PendingCommandText { text: rest, ..written });
         }
         written
     }
 
     /// Takes this user's unfinished line, to be run as it stands or dropped.
-    pub(super) fn take_unfinished_line(&self, handle: u64, who: Caller) -> Option<WrittenText> {
+    pub(super) fn take_unfinished_line(&self, handle: u64, who: Caller) -> Option<PendingCommandText> {
         let mut tables = self.tables.lock();
         let lines = &mut tables.streams.get_mut(&handle)?.unfinished_lines;
         let at = lines.iter().position(|begun| begun.who.uid == who.uid)?;
@@ -240,7 +250,7 @@ impl Streams {
     /// The thread that opened a file in which this user has begun a line.
     pub(super) fn opener_of_unfinished_line(&self, handle: u64, who: Caller) -> Option<u32> {
         let has_begun =
-            |stream: &&Stream| stream.unfinished_lines.iter().any(|begun| begun.who.uid == who.uid);
+            |stream: &&OpenVirtualFile| stream.unfinished_lines.iter().any(|begun| begun.who.uid == who.uid);
         self.tables.lock().streams.get(&handle).filter(has_begun).map(|stream| stream.opener)
     }
 
@@ -255,10 +265,10 @@ impl Streams {
     }
 
     /// Reads a control file's replies. A user who has written no command yet gets the text that `fresh` returns.
-    pub(super) fn read(
+    pub(super) fn read_replies(
         &self,
         handle: u64,
-        asker: Asker,
+        asker: ControlFileUser,
         size: u32,
         waits: bool,
         fresh: impl FnOnce() -> Vec<u8>,
@@ -266,7 +276,7 @@ impl Streams {
     ) {
         let begun = self.tables.lock().streams.get(&handle).map(|s| s.begun);
         let fresh = if begun == Some(false) { Some(fresh()) } else { None };
-        let seen = self.reads.changes();
+        let seen = self.reads.change_count();
         let mut tables = self.tables.lock();
         let latest = fresh.map(|fresh| tables.latest.peek(&asker).map_or(fresh, |l| l.text.clone()));
         let Some(stream) = tables.streams.get_mut(&handle) else { return reply.error(Errno::EBADF) };
@@ -275,7 +285,7 @@ impl Streams {
             stream.replies.text = latest;
         }
         if !stream.replies.text.is_empty() || stream.replies.removals.is_empty() {
-            return reply.data(&stream.take(size));
+            return reply.data(&stream.take_unread_bytes(size));
         }
         drop(tables);
         if !waits {
@@ -288,22 +298,22 @@ impl Streams {
             let stream = tables.streams.get_mut(&handle);
             let ready = stream.as_ref().is_none_or(|s| !s.replies.text.is_empty());
             let Some(reply) = reply.take_if(|_| ready || last) else { return false };
-            match stream.map(|s| s.take(size)) {
+            match stream.map(|s| s.take_unread_bytes(size)) {
                 None => reply.error(Errno::EBADF),
                 Some(text) if text.is_empty() => reply.error(Errno::EINTR),
                 Some(text) => reply.data(&text),
             }
             true
         };
-        self.reads.park(seen, Instant::now() + READ_WAIT, Box::new(attempt));
+        self.reads.park(seen, Instant::now() + BLOCKING_READ_TIMEOUT, Box::new(attempt));
     }
 
     /// Adds a command's replies to its open file, and keeps them as the asker's latest.
-    pub(super) fn add(&self, handle: u64, asker: Asker, replies: Replies) {
+    pub(super) fn add_replies(&self, handle: u64, asker: ControlFileUser, replies: UnreadReplies) {
         let mut tables = self.tables.lock();
         let mut polled = None;
         if let Some(stream) = tables.streams.get_mut(&handle) {
-            if stream.replies.text.len() > MOST_WAITING_BYTES {
+            if stream.replies.text.len() > MAX_UNREAD_REPLY_BYTES {
                 // Nobody is reading the replies, so drop the unread ones.
                 stream.replies.text.clear();
             }
@@ -321,7 +331,7 @@ impl Streams {
     }
 
     /// Whether any stream or latest reply still waits for the result of this removal.
-    fn awaits(&self, generation: Generation) -> bool {
+    fn is_removal_awaited(&self, generation: Generation) -> bool {
         let tables = self.tables.lock();
         let mut all =
             tables.streams.values().map(|s| &s.replies).chain(tables.latest.iter().map(|(_, latest)| latest));
@@ -332,10 +342,12 @@ impl Streams {
     fn add_removal_result(&self, generation: Generation, line: &str) {
         let mut tables = self.tables.lock();
         for (_, latest) in &mut tables.latest {
-            latest.end(generation, line);
+            latest.append_removal_outcome(generation, line);
         }
-        let reached =
-            tables.streams.values_mut().filter_map(|s| s.replies.end(generation, line).then_some(s));
+        let reached = tables
+            .streams
+            .values_mut()
+            .filter_map(|s| s.replies.append_removal_outcome(generation, line).then_some(s));
         let polled: Vec<_> = reached.filter_map(|stream| stream.polled.take()).collect();
         drop(tables);
         self.wake_readers(polled);
@@ -343,7 +355,7 @@ impl Streams {
 
     /// Wakes the waiting reads and the `polled` notifiers, after a line was added.
     pub(super) fn wake_readers(&self, polled: impl IntoIterator<Item = PollNotifier>) {
-        self.reads.change();
+        self.reads.notify_change();
         for notifier in polled {
             if let Err(e) = notifier.notify() {
                 log::debug!("cannot wake a polling reader: {e}");
@@ -368,7 +380,7 @@ impl Streams {
 impl VirtualFiles {
     /// Reports a removal's result to the streams that wait for it, if an attempt has ended already. The attempt may have
     /// ended before they began to wait.
-    pub(super) fn report_if_ended(&self, generation: Generation) {
+    pub(super) fn report_removal_if_ended(&self, generation: Generation) {
         let Ok(request) = self.removals.request(&RequestName::Generation(generation)) else { return };
         // This store's part is enough, although other hosts may still have to acknowledge the removal.
         if request.state == RequestState::Failed || self.removals.is_over_here(&request) {
@@ -379,30 +391,31 @@ impl VirtualFiles {
     /// Sends the second reply to a removal. It lacks the member `quarantined` if that cannot be learnt.
     fn send_removal_result(&self, request: &crate::ledger::Request) {
         let mut done = self.removals.done_here(request);
-        match crate::control::leftovers::reply_members(&self.removals, request, None) {
+        match crate::control::leftovers::leftover_files_reply_members(&self.removals, request, None) {
             Ok(left) => done.extend(left),
             Err(e) => log::warn!("cannot tell what removal {} has left: {e}", request.generation),
         }
-        self.streams.add_removal_result(request.generation, &end_line(request, done));
+        self.streams.add_removal_result(request.generation, &removal_outcome_line(request, done));
     }
 }
 
 /// Adds a line to the streams that wait for a removal whenever an attempt ends, in the order of the ends.
-pub(in crate::fuse) fn report_outcomes(files: &Arc<VirtualFiles>) {
+pub(in crate::fuse) fn subscribe_to_removal_results(files: &Arc<VirtualFiles>) {
     let weak = Arc::downgrade(files);
     let timer = Arc::downgrade(files.workers.timer());
     let reporter = Arc::new(Pool::on_demand("fencefs-outcome", 1));
     files.removals.on_outcome(move |generation| {
         let files = weak.clone();
         let reporter = Arc::clone(&reporter);
-        let report = move || files.upgrade().iter().for_each(|files| report_outcome(files, generation));
+        let report =
+            move || files.upgrade().iter().for_each(|files| report_removal_result(files, generation));
         // Go through the timer's thread, since the caller holds a lock that the report needs.
         timer.upgrade().map(|timer| timer.once(Instant::now(), move || reporter.run(report))).is_some()
     });
 }
 
-fn report_outcome(files: &VirtualFiles, generation: Generation) {
-    if !files.streams.awaits(generation) {
+fn report_removal_result(files: &VirtualFiles, generation: Generation) {
+    if !files.streams.is_removal_awaited(generation) {
         return;
     }
     match files.removals.request(&RequestName::Generation(generation)) {
@@ -415,26 +428,26 @@ fn report_outcome(files: &VirtualFiles, generation: Generation) {
 mod tests {
     use super::*;
 
-    fn asker(uid: u32, file: u64) -> Asker {
-        Asker { uid, file }
+    fn asker(uid: u32, file: u64) -> ControlFileUser {
+        ControlFileUser { uid, file }
     }
 
-    fn waiting(text: &str, removals: &[u64]) -> Replies {
+    fn waiting(text: &str, removals: &[u64]) -> UnreadReplies {
         let removals = removals.iter().map(|n| Generation(*n)).collect();
-        Replies { text: text.into(), removals }
+        UnreadReplies { text: text.into(), removals }
     }
 
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
-        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
+        let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
         let one = streams.open(0, 1, None);
         let other = streams.open(0, 1, None);
-        streams.add(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
-        streams.add(other, asker(8, 1), waiting("b\n", &[2]));
-        assert!(streams.awaits(Generation(1)));
+        streams.add_replies(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
+        streams.add_replies(other, asker(8, 1), waiting("b\n", &[2]));
+        assert!(streams.is_removal_awaited(Generation(1)));
         streams.add_removal_result(Generation(1), "end 1\n");
         streams.add_removal_result(Generation(1), "end 1 again\n");
-        assert!(!streams.awaits(Generation(1)));
+        assert!(!streams.is_removal_awaited(Generation(1)));
         let text = |handle| String::from_utf8(streams.tables.lock().streams[&handle].replies.text.clone());
         assert_eq!(text(one).unwrap(), "a\nend 1\nend 1\n");
         assert_eq!(text(other).unwrap(), "b\n");
@@ -451,25 +464,25 @@ mod tests {
     /// An operator asks in the control file of each of many tenants.
     #[test]
     fn the_latest_replies_are_kept_however_many_have_asked() {
-        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
-        let asked = MOST_ASKERS.get() as u64 + 10;
+        let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
+        let asked = MOST_USERS_WITH_KEPT_REPLIES.get() as u64 + 10;
         for file in (0..asked).chain([20]) {
-            streams.add(0, asker(0, file), waiting(&format!("{file}\n"), &[]));
+            streams.add_replies(0, asker(0, file), waiting(&format!("{file}\n"), &[]));
         }
-        streams.add(0, asker(0, asked), waiting("last\n", &[]));
+        streams.add_replies(0, asker(0, asked), waiting("last\n", &[]));
         let tables = streams.tables.lock();
-        assert_eq!(tables.latest.len(), MOST_ASKERS.get());
+        assert_eq!(tables.latest.len(), MOST_USERS_WITH_KEPT_REPLIES.get());
         assert_eq!(tables.latest.peek(&asker(0, asked)).unwrap().text, b"last\n");
         assert!(tables.latest.contains(&asker(0, 20)) && !tables.latest.contains(&asker(0, 10)));
     }
 
     #[test]
     fn a_stream_is_readable_while_a_line_waits_and_writable_always() {
-        let streams = Streams::new(Incarnation::default(), &Timer::start().unwrap());
+        let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
         let handle = streams.open(0, 1, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
-        streams.add(handle, asker(0, 1), waiting("", &[1]));
+        streams.add_replies(handle, asker(0, 1), waiting("", &[1]));
         assert_eq!(streams.poll(handle, both, None), PollEvents::POLLOUT);
         streams.add_removal_result(Generation(1), "end\n");
         assert_eq!(streams.poll(handle, both, None), both);

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use lru::LruCache;
 
 /// How many inodes one control file can have in the kernel.
-pub(super) const TWINS: u16 = 1 << 12;
-const MOST_SENT_BACK: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+pub(super) const INODES_PER_CONTROL_FILE: u16 = 1 << 12;
+const MOST_REMEMBERED_RETRY_THREADS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// The kernel repeats an open only once, and a hand-over uses that up. So for this long after a hand-over,
 /// every look-up gets a twin, and no open needs to be sent back.
-const AFTER_HAND_OVER: Duration = Duration::from_secs(5);
+const ALWAYS_TWIN_AFTER_HAND_OVER: Duration = Duration::from_secs(5);
 
-pub(super) struct Twins {
+pub(super) struct ControlFileWriterInodes {
     /// The file and the twin of each handle that is open for writing.
     writers: HashMap<u64, (u64, u16)>,
     /// The threads whose open was sent back for another look-up.
@@ -27,21 +27,21 @@ pub(super) struct Twins {
     settles_at: Instant,
 }
 
-tables!(Twins { writers, sent_back });
+tables!(ControlFileWriterInodes { writers, sent_back });
 
-impl Twins {
-    pub(super) fn new(follows_hand_over: bool) -> Twins {
-        let unsettled = if follows_hand_over { AFTER_HAND_OVER } else { Duration::ZERO };
-        Twins {
+impl ControlFileWriterInodes {
+    pub(super) fn new(follows_hand_over: bool) -> ControlFileWriterInodes {
+        let unsettled = if follows_hand_over { ALWAYS_TWIN_AFTER_HAND_OVER } else { Duration::ZERO };
+        ControlFileWriterInodes {
             writers: HashMap::new(),
-            sent_back: LruCache::new(MOST_SENT_BACK),
+            sent_back: LruCache::new(MOST_REMEMBERED_RETRY_THREADS),
             last: 0,
             settles_at: Instant::now() + unsettled,
         }
     }
 
     /// Chooses the twin for a thread's look-up. Twins rotate, since earlier callers may be about to open theirs.
-    pub(super) fn look_up(&mut self, thread: u32, file: u64) -> u16 {
+    pub(super) fn choose_inode_for_lookup(&mut self, thread: u32, file: u64) -> u16 {
         let written: HashSet<u16> =
             self.writers.values().filter(|(of, _)| *of == file).map(|(_, twin)| *twin).collect();
         // The threads of another PID namespace all have the id 0, so their second open could not be recognised.
@@ -50,8 +50,8 @@ impl Twins {
         if can_be_sent_back && !written.contains(&0) {
             return 0;
         }
-        for _ in 0..TWINS {
-            self.last = self.last % (TWINS - 1) + 1;
+        for _ in 0..INODES_PER_CONTROL_FILE {
+            self.last = self.last % (INODES_PER_CONTROL_FILE - 1) + 1;
             if !written.contains(&self.last) {
                 break;
             }
@@ -61,7 +61,7 @@ impl Twins {
 
     /// Registers an open for writing. Returns `false` if another writer was quicker, and the thread must look
     /// the file up again. Its second open is always accepted, since a bind mount leads to the same inode.
-    pub(super) fn add_writer(&mut self, thread: u32, handle: u64, file: u64, twin: u16) -> bool {
+    pub(super) fn try_add_writer(&mut self, thread: u32, handle: u64, file: u64, twin: u16) -> bool {
         let is_last_try = self.sent_back.pop(&thread).is_some() || thread == 0;
         if !is_last_try && self.writers.values().any(|writer| *writer == (file, twin)) {
             self.sent_back.put(thread, ());
@@ -84,26 +84,27 @@ mod tests {
 
     #[test]
     fn two_writers_that_look_up_together_get_different_inodes() {
-        let mut twins = Twins::new(false);
-        assert_eq!([twins.look_up(7, FILE), twins.look_up(8, FILE)], [0, 0]);
-        assert!(twins.add_writer(7, 70, FILE, 0));
-        assert!(!twins.add_writer(8, 80, FILE, 0));
+        let mut twins = ControlFileWriterInodes::new(false);
+        assert_eq!([twins.choose_inode_for_lookup(7, FILE), twins.choose_inode_for_lookup(8, FILE)], [0, 0]);
+        assert!(twins.try_add_writer(7, 70, FILE, 0));
+        assert!(!twins.try_add_writer(8, 80, FILE, 0));
         twins.close(70);
-        assert_eq!([twins.look_up(8, FILE), twins.look_up(9, FILE)], [1, 0]);
-        assert!(twins.add_writer(8, 81, FILE, 1));
+        assert_eq!([twins.choose_inode_for_lookup(8, FILE), twins.choose_inode_for_lookup(9, FILE)], [1, 0]);
+        assert!(twins.try_add_writer(8, 81, FILE, 1));
     }
 
     #[test]
     fn a_twin_that_is_written_is_not_given_out_again() {
-        let mut twins = Twins::new(false);
-        assert!(twins.add_writer(7, 70, FILE, 0) && twins.add_writer(8, 80, FILE, 1));
-        let given: HashSet<u16> = (0..TWINS).map(|_| twins.look_up(9, FILE)).collect();
-        assert_eq!(given, (2..TWINS).collect());
+        let mut twins = ControlFileWriterInodes::new(false);
+        assert!(twins.try_add_writer(7, 70, FILE, 0) && twins.try_add_writer(8, 80, FILE, 1));
+        let given: HashSet<u16> =
+            (0..INODES_PER_CONTROL_FILE).map(|_| twins.choose_inode_for_lookup(9, FILE)).collect();
+        assert_eq!(given, (2..INODES_PER_CONTROL_FILE).collect());
     }
 
     #[test]
     fn an_open_is_sent_back_only_once() {
-        let mut twins = Twins::new(false);
-        assert_eq!([70, 71, 72].map(|handle| twins.add_writer(7, handle, FILE, 0)), [true, false, true]);
+        let mut twins = ControlFileWriterInodes::new(false);
+        assert_eq!([70, 71, 72].map(|handle| twins.try_add_writer(7, handle, FILE, 0)), [true, false, true]);
     }
 }

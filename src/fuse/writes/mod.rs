@@ -25,16 +25,16 @@ impl EntryName {
     }
 
     /// The placeholder name of an O_TMPFILE file, which no key can have.
-    pub(crate) fn none() -> EntryName {
+    pub(crate) fn tmpfile_placeholder() -> EntryName {
         EntryName::new(NOWHERE, [])
     }
 }
 
 /// The flags of open(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Flags(pub(crate) i32);
+pub(crate) struct OpenFileFlags(pub(crate) i32);
 
-impl Flags {
+impl OpenFileFlags {
     pub(crate) fn has(self, flag: i32) -> bool {
         self.0 & flag != 0
     }
@@ -55,12 +55,12 @@ impl Flags {
         self.has(libc::O_TRUNC)
     }
 
-    pub(crate) fn without_truncation(self) -> Flags {
-        Flags(self.0 & !libc::O_TRUNC)
+    pub(crate) fn without_truncation(self) -> OpenFileFlags {
+        OpenFileFlags(self.0 & !libc::O_TRUNC)
     }
 
     /// The permissions that the open needs on an existing file.
-    pub(crate) fn wants(self) -> u32 {
+    pub(crate) fn needed_permissions(self) -> u32 {
         (if self.reads() { READ } else { 0 }) | if self.writes() || self.truncates() { WRITE } else { 0 }
     }
 }

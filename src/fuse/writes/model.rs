@@ -9,13 +9,17 @@ use std::collections::{BTreeSet, HashSet};
 use libc::{O_APPEND, O_CREAT, O_EXCL, O_PATH, O_RDONLY, O_TMPFILE, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
 use stateright::{Checker, Model, Property};
 
-use super::rules::{self, Overwrite, OverwriteVerdict, Relation, Verdict, Via, Visibility};
-use super::state::{
-    Action, ContentSample, Event, Flush, InodeUse, LastClose, Origin, Phase, Release, Truncation, Write,
+use super::rules::{
+    self, OverwriteInodeChoice, OverwriteOpenFacts, OverwriteRequestKind, RelationToWriter,
+    StagedFileVisibility, StagedOpenVerdict,
 };
-use super::ticket::{Arrival, Call, Ticket};
-use super::{EntryName, Flags};
-use crate::os::process::{Process, Program};
+use super::state::{
+    FlushFacts, LastCloseProgress, ReleaseFacts, SizeAndMtimeSample, TmpfileOrigin, TruncationTarget,
+    WriteAction, WriteEvent, WritePhase, WriteState, WrittenInode,
+};
+use super::ticket::{EstaleRetryTicket, RetriedCallKind, RouteToInode};
+use super::{EntryName, OpenFileFlags};
+use crate::os::process::{ClosingProgram, Process};
 use crate::store::NodeId;
 
 const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
@@ -173,7 +177,7 @@ struct Node {
     /// A bit for each process whose attribute the value has. `own_marks` has the bits that the value's own writer has set.
     marks: u8,
     own_marks: u8,
-    write: Option<Write>,
+    write: Option<WriteState>,
     is_removed: bool,
     /// A process that wrote it was killed, and no writer has finished it since.
     is_torn: bool,
@@ -193,7 +197,7 @@ struct File {
     inode: usize,
     /// The node whose data it reads and writes.
     value: usize,
-    flags: Flags,
+    flags: OpenFileFlags,
     /// The process that opened the file. It distinguishes files whose other fields are equal.
     opener: usize,
 }
@@ -214,7 +218,7 @@ struct Task {
     walk: Walk,
     is_retry: bool,
     file: Option<File>,
-    ticket: Option<Ticket>,
+    ticket: Option<EstaleRetryTicket>,
     reserved: Option<usize>,
     is_unstarted: bool,
     is_fork: bool,
@@ -280,19 +284,25 @@ impl Machine {
     }
 
     /// Applies a rule about threads to an open of a written node.
-    fn apply_rule(&self, rule: rules::OpenRule, who: usize, node: usize, flags: Flags) -> bool {
+    fn apply_rule(
+        &self,
+        rule: rules::StagedOpenPredicate,
+        who: usize,
+        node: usize,
+        flags: OpenFileFlags,
+    ) -> bool {
         let is_empty = (self.is_empty(node) || self.has(Fault::ThreadsAlwaysShare))
             && !self.has(Fault::ThreadsNeverShare);
         let open = rules::OpenFacts { flags, process: self.process(who), thread: thread(who), is_empty };
         rule(self.write(node), open)
     }
 
-    fn write(&self, node: usize) -> &Write {
+    fn write(&self, node: usize) -> &WriteState {
         self.0.nodes[node].write.as_ref().expect("a written node")
     }
 
     fn is_staged(&self, node: usize) -> bool {
-        self.0.nodes[node].write.as_ref().is_some_and(Write::is_staged)
+        self.0.nodes[node].write.as_ref().is_some_and(WriteState::is_staged)
     }
 
     fn is_empty(&self, node: usize) -> bool {
@@ -307,41 +317,44 @@ impl Machine {
     }
 
     fn created_at(&self, key: usize) -> Vec<usize> {
-        self.staged_at(key).into_iter().filter(|node| self.write(*node).inode.old().is_none()).collect()
+        self.staged_at(key)
+            .into_iter()
+            .filter(|node| self.write(*node).inode.overwritten_node().is_none())
+            .collect()
     }
 
     fn files(&self) -> impl Iterator<Item = File> {
         self.0.tasks.iter().filter_map(|task| task.file).chain(self.0.releases.iter().copied())
     }
 
-    fn relation(&self, who: usize, node: usize) -> Relation {
+    fn relation(&self, who: usize, node: usize) -> RelationToWriter {
         let descends = self.0.tasks[who].is_fork && self.write(node).is_opener(self.process(who - 1));
-        let by_ancestors = if descends { Relation::Descendant } else { Relation::Stranger };
+        let by_ancestors = if descends { RelationToWriter::Descendant } else { RelationToWriter::Stranger };
         rules::relation(self.write(node), self.process(who)).unwrap_or(by_ancestors)
     }
 
     fn sees(&self, who: usize, node: usize) -> bool {
         rules::visibility(self.write(node), self.relation(who, node), self.is_empty(node))
-            != Visibility::Hidden
+            != StagedFileVisibility::Hidden
     }
 
-    fn content(&self, node: usize) -> ContentSample {
-        ContentSample { size_bytes: self.0.nodes[node].data.len() as u64 * WRITE_BYTES, mtime_nanos: 0 }
+    fn content(&self, node: usize) -> SizeAndMtimeSample {
+        SizeAndMtimeSample { size_bytes: self.0.nodes[node].data.len() as u64 * WRITE_BYTES, mtime_nanos: 0 }
     }
 
     /// Whether a request about a key must wait for a last close.
     fn awaits_close(&self, key: usize) -> bool {
-        let is_closing = |node: usize| self.write(node).last_close != LastClose::NotInSight;
+        let is_closing = |node: usize| self.write(node).last_close != LastCloseProgress::NotInSight;
         self.0.releases.iter().any(|file| self.staged_at(key).contains(&file.value) && is_closing(file.value))
     }
 
-    fn step(&mut self, node: usize, event: Event) {
-        match self.0.nodes[node].write.as_mut().map(|write| write.step(event)) {
-            Some(Action::Publish) if self.defer(node) => {}
-            Some(Action::Publish) => self.publish(node),
-            Some(Action::Discard) => {
+    fn step(&mut self, node: usize, event: WriteEvent) {
+        match self.0.nodes[node].write.as_mut().map(|write| write.apply_event(event)) {
+            Some(WriteAction::Publish) if self.defer(node) => {}
+            Some(WriteAction::Publish) => self.publish(node),
+            Some(WriteAction::Discard) => {
                 self.require(self.0.nodes[node].may_be_lost, "no finished value is lost");
-                self.step(node, Event::Dropped);
+                self.step(node, WriteEvent::Dropped);
             }
             _ => {}
         }
@@ -355,12 +368,13 @@ impl Machine {
     fn defer(&mut self, node: usize) -> bool {
         let is_alone = self.is_alone_under_name(node);
         let write = self.0.nodes[node].write.as_mut().filter(|_| is_alone);
-        write.is_some_and(|write| write.step(Event::Deferred) != Action::Refuse)
+        write.is_some_and(|write| write.apply_event(WriteEvent::Deferred) != WriteAction::Refuse)
     }
 
     fn deferred(&self) -> Option<usize> {
-        (0..self.0.nodes.len())
-            .find(|node| self.0.nodes[*node].write.as_ref().is_some_and(Write::is_deferred))
+        (0..self.0.nodes.len()).find(|node| {
+            self.0.nodes[*node].write.as_ref().is_some_and(WriteState::is_closed_awaiting_rename)
+        })
     }
 
     /// Publishes a key's deferred value, as every request that names the key does first.
@@ -386,7 +400,7 @@ impl Machine {
         self.staged_at(0).into_iter().for_each(|replaced| self.discard(replaced));
         for moved in self.staged_at(TEMPORARY).into_iter().chain([node]) {
             self.0.nodes[moved].key = 0;
-            self.step(moved, Event::Renamed(name(0)));
+            self.step(moved, WriteEvent::Renamed(name(0)));
         }
         match own {
             Some(own) => self.publish(own),
@@ -398,7 +412,7 @@ impl Machine {
     }
 
     fn discard(&mut self, node: usize) {
-        self.step(node, Event::Dropped);
+        self.step(node, WriteEvent::Dropped);
     }
 
     fn publish(&mut self, node: usize) {
@@ -410,16 +424,16 @@ impl Machine {
         if is_removed && !self.has(Fault::CloseIgnoresRemoval) {
             return self.discard(node);
         }
-        if let InodeUse::Shared { old: NodeId(old) } = inode
+        if let WrittenInode::Shared { old: NodeId(old) } = inode
             && is_empty
             && self.is_empty(old as usize)
         {
             self.discard(node);
             self.0.nodes[old as usize].is_touched = true;
-            return self.step(old as usize, Event::Touched);
+            return self.step(old as usize, WriteEvent::Touched);
         }
         let data = self.0.keys[key].filter(|value| is_empty && !self.is_empty(*value));
-        if data.is_some_and(|value| rules::empty_yields_to(self.write(node), id(value)))
+        if data.is_some_and(|value| rules::is_empty_write_dropped_for(self.write(node), id(value)))
             && !self.has(Fault::EmptyCloseAlwaysWins)
         {
             return self.discard(node);
@@ -435,7 +449,7 @@ impl Machine {
         self.require(!is_torn || is_shared, "no half value is published");
         self.require(own_marks & !self.0.nodes[node].marks == 0, "a writer keeps its attributes");
         self.0.keys[key] = Some(node);
-        self.step(node, Event::Committed);
+        self.step(node, WriteEvent::Committed);
         if self.has(Fault::PublicationHandsOnAttributes) {
             self.staged_at(key)
                 .into_iter()
@@ -443,13 +457,13 @@ impl Machine {
         }
     }
 
-    fn stage(&mut self, who: usize, key: usize, flags: Flags, inode: InodeUse) -> usize {
-        let write = Some(Write::new(name(key), inode, self.process(who), thread(who), flags));
-        let marks = inode.old().map_or(0, |old| self.0.nodes[old.0 as usize].marks);
+    fn stage(&mut self, who: usize, key: usize, flags: OpenFileFlags, inode: WrittenInode) -> usize {
+        let write = Some(WriteState::new(name(key), inode, self.process(who), thread(who), flags));
+        let marks = inode.overwritten_node().map_or(0, |old| self.0.nodes[old.0 as usize].marks);
         self.0.nodes.push(Node { key, marks, write, ..Node::default() });
         let node = self.0.nodes.len() - 1;
-        if inode.old().is_some_and(|old| self.is_empty(old.0 as usize)) {
-            self.step(node, Event::Truncated(Truncation::OfNothing));
+        if inode.overwritten_node().is_some_and(|old| self.is_empty(old.0 as usize)) {
+            self.step(node, WriteEvent::Truncated(TruncationTarget::OfNothing));
         }
         node
     }
@@ -459,27 +473,34 @@ impl Machine {
         self.0.tasks[who].reserved.take().into_iter().for_each(|node| self.discard(node));
     }
 
-    fn arrive(&mut self, who: usize, call: Call, inode: usize) -> Arrival {
-        let Some(ticket) = self.0.tasks[who].ticket.clone() else { return Arrival::First };
-        if ticket.covers(call, id(inode), Some(&name(self.0.nodes[inode].key))) {
-            return ticket.arrival(id(inode));
+    fn arrive(&mut self, who: usize, call: RetriedCallKind, inode: usize) -> RouteToInode {
+        let Some(ticket) = self.0.tasks[who].ticket.clone() else { return RouteToInode::First };
+        if ticket.matches_request(call, id(inode), Some(&name(self.0.nodes[inode].key))) {
+            return ticket.route_to_inode(id(inode));
         }
         if self.has(Fault::TicketOutlivesCall) {
-            return Arrival::ByDescriptor;
+            return RouteToInode::ByDescriptor;
         }
         self.drop_ticket(who);
-        Arrival::First
+        RouteToInode::First
     }
 
-    fn request_retry<T>(&mut self, who: usize, call: Call, inode: usize) -> Result<T, &'static str> {
+    fn request_retry<T>(
+        &mut self,
+        who: usize,
+        call: RetriedCallKind,
+        inode: usize,
+    ) -> Result<T, &'static str> {
         self.drop_ticket(who);
-        self.0.tasks[who].ticket = Some(Ticket::new(call, id(inode), Some(name(self.0.nodes[inode].key))));
+        self.0.tasks[who].ticket =
+            Some(EstaleRetryTicket::new(call, id(inode), Some(name(self.0.nodes[inode].key))));
         Err("ESTALE")
     }
 
     fn lookup(&mut self, who: usize, key: usize) -> Option<usize> {
         self.publish_deferred(key);
-        let is_covered = self.0.tasks[who].ticket.as_mut().is_none_or(|ticket| ticket.look_up(&name(key)));
+        let is_covered =
+            self.0.tasks[who].ticket.as_mut().is_none_or(|ticket| ticket.record_lookup(&name(key)));
         if !is_covered && !self.has(Fault::TicketOutlivesCall) {
             self.drop_ticket(who);
         }
@@ -492,12 +513,14 @@ impl Machine {
         found
     }
 
-    fn join(&mut self, who: usize, node: usize, flags: Flags) -> usize {
-        if self.apply_rule(rules::shares, who, node, flags) && !self.has(Fault::FirstThreadPublishes) {
+    fn join(&mut self, who: usize, node: usize, flags: OpenFileFlags) -> usize {
+        if self.apply_rule(rules::truncating_thread_joins_write, who, node, flags)
+            && !self.has(Fault::FirstThreadPublishes)
+        {
             self.require(self.is_empty(node), "a put gets no other thread's data");
-            self.step(node, Event::SharedWith(thread(who)));
+            self.step(node, WriteEvent::SharedWith(thread(who)));
         } else if flags.writes() {
-            self.step(node, Event::Joined(self.process(who), flags));
+            self.step(node, WriteEvent::Joined(self.process(who), flags));
         }
         self.require(
             flags.writes() || self.write(node).is_opener(self.process(who)),
@@ -506,15 +529,15 @@ impl Machine {
         node
     }
 
-    fn stage_on_inode(&mut self, who: usize, inode: usize, flags: Flags) -> usize {
+    fn stage_on_inode(&mut self, who: usize, inode: usize, flags: OpenFileFlags) -> usize {
         if self.has(Fault::EveryOpenerTouches) {
-            self.step(inode, Event::Touched);
+            self.step(inode, WriteEvent::Touched);
         }
-        self.stage(who, self.0.nodes[inode].key, flags, InodeUse::Shared { old: id(inode) })
+        self.stage(who, self.0.nodes[inode].key, flags, WrittenInode::Shared { old: id(inode) })
     }
 
     /// Serves a CREATE, and returns the file that it opens.
-    fn create(&mut self, who: usize, key: usize, flags: Flags) -> Result<File, &'static str> {
+    fn create(&mut self, who: usize, key: usize, flags: OpenFileFlags) -> Result<File, &'static str> {
         let file = |inode, value| Ok(File { inode, value, flags, opener: who });
         if !self.has(Fault::TicketOutlivesCall) {
             self.drop_ticket(who);
@@ -522,21 +545,25 @@ impl Machine {
         if flags.has(O_EXCL) && (self.0.keys[key].is_some() || !self.staged_at(key).is_empty()) {
             return Err("EEXIST");
         }
-        let verdict = |node: &usize| rules::create(flags, self.relation(who, *node), self.is_empty(*node));
+        let verdict = |node: &usize| {
+            rules::decide_concurrent_create(flags, self.relation(who, *node), self.is_empty(*node))
+        };
         let mut created = self.created_at(key);
-        created.retain(|node| !self.apply_rule(rules::is_second_put, who, *node, flags));
+        created.retain(|node| !self.apply_rule(rules::truncating_thread_starts_new_value, who, *node, flags));
         let with = |wanted| created.iter().copied().find(|node| verdict(node) == wanted);
-        match (with(Verdict::Join), self.0.keys[key], with(Verdict::StageOnInode)) {
+        match (with(StagedOpenVerdict::Join), self.0.keys[key], with(StagedOpenVerdict::StageOnInode)) {
             (Some(node), ..) => file(node, self.join(who, node, flags)),
-            (None, Some(old), _) => self.open(who, old, flags, Arrival::First, Via::Create),
+            (None, Some(old), _) => {
+                self.open(who, old, flags, RouteToInode::First, OverwriteRequestKind::Create)
+            }
             (None, None, Some(node)) => file(node, self.stage_on_inode(who, node, flags)),
             (None, None, None) => {
                 let marks = self.staged_at(key).first().map_or(0, |first| self.0.nodes[*first].marks);
                 let is_temporary = SCENARIOS[self.0.scenario].defers() && self.staged_at(key).is_empty();
-                let node = self.stage(who, key, flags, InodeUse::Created { by_key: false });
+                let node = self.stage(who, key, flags, WrittenInode::Created { by_key: false });
                 self.0.nodes[node].marks = marks;
                 if is_temporary {
-                    self.step(node, Event::Temporary);
+                    self.step(node, WriteEvent::Temporary);
                 }
                 if key == TEMPORARY {
                     self.0.entries[key] = is_temporary.then_some(node);
@@ -551,54 +578,62 @@ impl Machine {
         &mut self,
         who: usize,
         inode: usize,
-        flags: Flags,
-        arrival: Arrival,
-        via: Via,
+        flags: OpenFileFlags,
+        arrival: RouteToInode,
+        via: OverwriteRequestKind,
     ) -> Result<File, &'static str> {
         let file = |inode, value| Ok(File { inode, value, flags, opener: who });
-        let call = Call::Open(flags);
+        let call = RetriedCallKind::Open(flags);
         let Node { key, is_removed, .. } = self.0.nodes[inode].clone();
-        if arrival == Arrival::Found && self.0.tasks[who].reserved.take_if(|node| *node == inode).is_some() {
-            self.step(inode, Event::Claimed);
+        if arrival == RouteToInode::Found
+            && self.0.tasks[who].reserved.take_if(|node| *node == inode).is_some()
+        {
+            self.step(inode, WriteEvent::Claimed);
             return file(inode, inode);
         }
         if is_removed {
-            return if arrival == Arrival::Found && !flags.writes() {
+            return if arrival == RouteToInode::Found && !flags.writes() {
                 Err("ENOENT")
             } else {
                 self.request_retry(who, call, inode)
             };
         }
         if self.is_staged(inode) {
-            let arrival = if self.has(Fault::OpenProvesLookup) { Arrival::ByDescriptor } else { arrival };
-            return match rules::open_staged(
+            let arrival =
+                if self.has(Fault::OpenProvesLookup) { RouteToInode::ByDescriptor } else { arrival };
+            return match rules::decide_open_of_staged_file(
                 self.write(inode),
                 flags,
                 self.relation(who, inode),
                 arrival,
                 self.is_empty(inode),
             ) {
-                Verdict::Join if !self.apply_rule(rules::is_second_put, who, inode, flags) => {
+                StagedOpenVerdict::Join
+                    if !self.apply_rule(rules::truncating_thread_starts_new_value, who, inode, flags) =>
+                {
                     file(inode, self.join(who, inode, flags))
                 }
-                Verdict::Join | Verdict::StageOnInode | Verdict::StageApart => {
+                StagedOpenVerdict::Join | StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
                     file(inode, self.stage_on_inode(who, inode, flags))
                 }
-                Verdict::Retry if arrival == Arrival::AfterMiss && !flags.writes() => Err("ENOENT"),
-                Verdict::Retry => self.request_retry(who, call, inode),
-                Verdict::Miss => Err("ENOENT"),
+                StagedOpenVerdict::Retry if arrival == RouteToInode::AfterMiss && !flags.writes() => {
+                    Err("ENOENT")
+                }
+                StagedOpenVerdict::Retry => self.request_retry(who, call, inode),
+                StagedOpenVerdict::Miss => Err("ENOENT"),
             };
         }
-        let is_whole = self.0.nodes[inode].write.as_ref().is_none_or(|write| write.phase == Phase::Published);
-        let is_kept = self.0.keys[key] == Some(inode) || arrival == Arrival::Found;
+        let is_whole =
+            self.0.nodes[inode].write.as_ref().is_none_or(|write| write.phase == WritePhase::Published);
+        let is_kept = self.0.keys[key] == Some(inode) || arrival == RouteToInode::Found;
         if !flags.truncates() {
             let is_shared = !flags.writes() && self.files().any(|file| file.inode == inode);
             return match () {
-                () if !flags.writes() && !is_whole && arrival != Arrival::First => Err("ENOENT"),
+                () if !flags.writes() && !is_whole && arrival != RouteToInode::First => Err("ENOENT"),
                 () if is_kept || is_shared && rules::may_read_unlinked(arrival, is_whole) => {
                     file(inode, inode)
                 }
-                () if !flags.writes() && rules::reads_successor(arrival) => {
+                () if !flags.writes() && rules::reader_gets_replacement_value(arrival) => {
                     file(inode, self.0.keys[key].ok_or("ENOENT")?)
                 }
                 () => self.request_retry(who, call, inode),
@@ -608,25 +643,27 @@ impl Machine {
             return self.request_retry(who, call, inode);
         };
         let is_joined = |node: &usize| {
-            self.write(*node).inode.old().is_some()
+            self.write(*node).inode.overwritten_node().is_some()
                 && self.apply_rule(rules::joins_overwrite, who, *node, flags)
         };
         match self.staged_at(key).into_iter().find(is_joined).map(|own| (own, self.write(own).inode)) {
-            Some((own, InodeUse::Shared { old })) if old == id(inode) => {
+            Some((own, WrittenInode::Shared { old })) if old == id(inode) => {
                 return file(inode, self.join(who, own, flags));
             }
-            Some((own, _)) if via == Via::Create => return file(own, self.join(who, own, flags)),
-            Some((own, _)) if arrival == Arrival::First => {
+            Some((own, _)) if via == OverwriteRequestKind::Create => {
+                return file(own, self.join(who, own, flags));
+            }
+            Some((own, _)) if arrival == RouteToInode::First => {
                 let retry = self.request_retry(who, call, inode);
                 self.0.tasks[who].reserved = Some(self.join(who, own, flags));
                 return retry;
             }
             _ => {}
         }
-        let is_read = self.files().any(|file| file.inode == inode && file.flags == Flags(O_RDONLY));
+        let is_read = self.files().any(|file| file.inode == inode && file.flags == OpenFileFlags(O_RDONLY));
         let old_bytes = self.content(old).size_bytes;
         let is_replaced = old != inode;
-        let facts = Overwrite {
+        let facts = OverwriteOpenFacts {
             flags,
             arrival,
             via,
@@ -636,23 +673,23 @@ impl Machine {
             is_replaced,
             may_reopen: false,
         };
-        match rules::overwrite(facts) {
-            OverwriteVerdict::OwnInode => {
-                let node = self.stage(who, key, flags, InodeUse::Own { old: id(old) });
-                self.step(node, Event::Claimed);
+        match rules::choose_overwrite_inode(facts) {
+            OverwriteInodeChoice::OwnInode => {
+                let node = self.stage(who, key, flags, WrittenInode::Own { old: id(old) });
+                self.step(node, WriteEvent::Claimed);
                 file(node, node)
             }
-            OverwriteVerdict::RetryToOwnInode => {
+            OverwriteInodeChoice::RetryToOwnInode => {
                 let retry = self.request_retry(who, call, inode);
                 self.0.tasks[who].reserved =
-                    Some(self.stage(who, key, flags, InodeUse::Own { old: id(old) }));
+                    Some(self.stage(who, key, flags, WrittenInode::Own { old: id(old) }));
                 retry
             }
-            OverwriteVerdict::Retry => self.request_retry(who, call, inode),
-            OverwriteVerdict::ShareInodeAfterReaders if is_read => Err("EBUSY"),
-            OverwriteVerdict::ShareInode | OverwriteVerdict::ShareInodeAfterReaders => {
+            OverwriteInodeChoice::Retry => self.request_retry(who, call, inode),
+            OverwriteInodeChoice::ShareInodeAfterReaders if is_read => Err("EBUSY"),
+            OverwriteInodeChoice::ShareInode | OverwriteInodeChoice::ShareInodeAfterReaders => {
                 self.require(!is_read || self.is_empty(inode), "no reader is cut off");
-                file(inode, self.stage(who, key, flags, InodeUse::Shared { old: id(inode) }))
+                file(inode, self.stage(who, key, flags, WrittenInode::Shared { old: id(inode) }))
             }
         }
     }
@@ -673,7 +710,7 @@ impl Machine {
         // What the manual promises, stated without the state machine.
         let is_opener = self.write(node).is_opener(self.process(who));
         let is_stopped = task.has_execed && signal == Some(SIGTERM);
-        let is_finished = self.write(node).is_deferred();
+        let is_finished = self.write(node).is_closed_awaiting_rename();
         let value = &mut self.0.nodes[node];
         match signal.filter(|_| !is_stopped && !is_finished) {
             Some(_) => {
@@ -682,7 +719,7 @@ impl Machine {
             }
             None => value.is_torn &= !(is_opener || task.has_written),
         }
-        let program = Program {
+        let program = ClosingProgram {
             name: if task.is_renamed { "worker" } else { "python" }.to_owned(),
             is_fork: task.is_fork
                 && !task.has_execed
@@ -693,7 +730,7 @@ impl Machine {
         let content = self.content(node);
         self.step(
             node,
-            Event::Flushed(Flush {
+            WriteEvent::Flushed(FlushFacts {
                 process: self.process(who),
                 opened_by: thread(file.opener),
                 signal,
@@ -706,10 +743,10 @@ impl Machine {
     }
 
     fn tmpfile(&mut self, who: usize) -> File {
-        let flags = Flags(O_WRONLY | O_TMPFILE);
-        let node = self.stage(who, 0, flags, InodeUse::Created { by_key: false });
+        let flags = OpenFileFlags(O_WRONLY | O_TMPFILE);
+        let node = self.stage(who, 0, flags, WrittenInode::Created { by_key: false });
         (self.0.nodes[node].is_unnamed, self.0.nodes[node].may_be_lost) = (true, true);
-        self.step(node, Event::Unnamed(Origin { dir: NodeId(0), uid: 0 }));
+        self.step(node, WriteEvent::Unnamed(TmpfileOrigin { dir: NodeId(0), uid: 0 }));
         File { inode: node, value: node, flags, opener: who }
     }
 
@@ -719,16 +756,16 @@ impl Machine {
         if self.0.tasks[who].linking.take().is_some() {
             self.require(self.0.keys[key].is_none(), "a link replaces nothing");
             self.publish(node);
-            self.step(node, Event::LinkEnded);
+            self.step(node, WriteEvent::LinkEnded);
             return Some(if self.0.nodes[node].is_removed { Err("ESTALE") } else { Ok(String::new()) });
         }
         let refusal = match self.lookup(who, key) {
             Some(_) => "EEXIST",
-            None if self.write(node).phase == Phase::Published => "EPERM",
+            None if self.write(node).phase == WritePhase::Published => "EPERM",
             None if self.0.nodes[node].is_removed => "ESTALE",
             None if !self.staged_at(key).is_empty() => "EEXIST",
-            None => match self.0.nodes[node].write.as_mut()?.step(Event::LinkBegun(name(key))) {
-                Action::Refuse => "ENOENT",
+            None => match self.0.nodes[node].write.as_mut()?.apply_event(WriteEvent::LinkBegun(name(key))) {
+                WriteAction::Refuse => "ENOENT",
                 _ => {
                     self.require(self.0.nodes[node].is_unnamed, "a file gets one name");
                     (self.0.nodes[node].key, self.0.nodes[node].is_unnamed) = (key, false);
@@ -755,7 +792,7 @@ impl Machine {
 /// The kernel.
 impl Machine {
     /// Sends the next request of an open(2). Returns the outcome after the last request.
-    fn walk(&mut self, who: usize, key: usize, flags: Flags) -> Option<Outcome> {
+    fn walk(&mut self, who: usize, key: usize, flags: OpenFileFlags) -> Option<Outcome> {
         let Task { walk, is_retry, .. } = self.0.tasks[who];
         let opened = match walk {
             Walk::NotStarted => {
@@ -776,8 +813,8 @@ impl Machine {
             Walk::At(inode) if flags.has(O_PATH) => Ok(File { inode, value: inode, flags, opener: who }),
             Walk::At(inode) => {
                 self.publish_deferred(self.0.nodes[inode].key);
-                let arrival = self.arrive(who, Call::Open(flags), inode);
-                let opened = self.open(who, inode, flags, arrival, Via::Open);
+                let arrival = self.arrive(who, RetriedCallKind::Open(flags), inode);
+                let opened = self.open(who, inode, flags, arrival, OverwriteRequestKind::Open);
                 if opened != Err("ESTALE") {
                     self.drop_ticket(who);
                 }
@@ -827,12 +864,12 @@ impl Machine {
                 self.0.nodes[node].data.push_str(&who.to_string());
                 self.0.tasks[who].has_written = true;
                 if SCENARIOS[self.0.scenario].passthrough == Some(false) {
-                    self.step(node, Event::Wrote(self.process(who)));
+                    self.step(node, WriteEvent::Wrote(self.process(who)));
                 }
             }
             // The kernel does not retry this ESTALE.
             Syscall::Fstat if self.0.keys[self.0.nodes[file?.inode].key].is_none() => {
-                return self.request_retry(who, Call::Inspect, file?.inode);
+                return self.request_retry(who, RetriedCallKind::Inspect, file?.inode);
             }
             Syscall::Fstat => {}
             Syscall::Mark => {
@@ -893,7 +930,7 @@ impl Machine {
         match step {
             Move::Run(who) => {
                 let outcome = match self.next_call(who)? {
-                    Syscall::Open(key, flags) => self.walk(who, key, Flags(flags))?,
+                    Syscall::Open(key, flags) => self.walk(who, key, OpenFileFlags(flags))?,
                     Syscall::Link(key) => self.link(who, key)?,
                     call => self.call(who, call),
                 };
@@ -920,7 +957,7 @@ impl Machine {
             Move::Release => {
                 let File { inode, value, opener, .. } = self.0.releases.remove(0);
                 let is_inode_in_use = self.files().any(|file| file.inode == inode);
-                let release = Release {
+                let release = ReleaseFacts {
                     opened_by: thread(opener),
                     content: self.content(value),
                     is_opener_killed: None,
@@ -929,8 +966,10 @@ impl Machine {
                 if self.has(Fault::LastCloseLinks) && self.write(value).is_unnamed() {
                     self.publish(value);
                 }
-                self.step(value, Event::Released(release));
-                if !is_inode_in_use && self.0.nodes[inode].write.as_ref().is_some_and(Write::is_abandoned) {
+                self.step(value, WriteEvent::Released(release));
+                if !is_inode_in_use
+                    && self.0.nodes[inode].write.as_ref().is_some_and(WriteState::is_staged_without_writer)
+                {
                     self.discard(inode);
                 }
             }
@@ -984,7 +1023,7 @@ impl Model for WritePath {
                 world.nodes[*node]
                     .write
                     .as_ref()
-                    .is_some_and(|write| write.is_staged() && !write.is_deferred())
+                    .is_some_and(|write| write.is_staged() && !write.is_closed_awaiting_rename())
             };
             // No value stays staged without a handle, except a deferred value, which the timer publishes.
             world.broken.is_none() && (0..world.nodes.len()).filter(is_staged).all(is_open)

@@ -80,21 +80,21 @@
 //! - An overwrite with O_RDWR waits for those readers even with passthrough, and fails with EBUSY if one
 //!   remains.
 
-use super::Flags;
-use super::state::{Intent, Origin, Phase, Truncation, Write};
-use super::ticket::Arrival;
+use super::OpenFileFlags;
+use super::state::{FirstOpenIntent, TmpfileOrigin, TruncationTarget, WritePhase, WriteState};
+use super::ticket::RouteToInode;
 use crate::key::is_temporary_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 
 /// The greatest length of a value that may be a pid file: enough for a process id, a host name and a time.
-pub(crate) const PID_FILE_BYTES: u64 = 512;
+pub(crate) const MOST_PID_FILE_BYTES: u64 = 512;
 /// The least length of a pool. A lock file that is sized for a shared map is shorter.
-const POOL_BYTES: u64 = 1 << 20;
+const LEAST_POOL_FILE_BYTES: u64 = 1 << 20;
 
 /// How a calling process is related to the processes that opened a written file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Relation {
+pub(crate) enum RelationToWriter {
     Opener,
     /// An opener started the caller with the file's name as an argument.
     GivenName,
@@ -106,17 +106,18 @@ pub(crate) enum Relation {
 }
 
 /// The relation of a process to a write. `None` if that depends on the process's ancestors, which are costly to read.
-pub(crate) fn relation(write: &Write, process: Process) -> Option<Relation> {
+pub(crate) fn relation(write: &WriteState, process: Process) -> Option<RelationToWriter> {
     match () {
-        () if process == Process::UNKNOWN => Some(Relation::Unknown),
-        () if write.is_opener(process) => Some(Relation::Opener),
-        () if process.is_among(&write.readers) => Some(Relation::GivenName),
-        () => (!write.is_read_write && write.intent != Intent::Exclusive).then_some(Relation::Stranger),
+        () if process == Process::UNKNOWN => Some(RelationToWriter::Unknown),
+        () if write.is_opener(process) => Some(RelationToWriter::Opener),
+        () if process.is_among(&write.readers) => Some(RelationToWriter::GivenName),
+        () => (!write.is_read_write && write.intent != FirstOpenIntent::Exclusive)
+            .then_some(RelationToWriter::Stranger),
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Visibility {
+pub(crate) enum StagedFileVisibility {
     Hidden,
     /// stat and readdir find the file, but it cannot be read.
     NameOnly,
@@ -124,37 +125,41 @@ pub(crate) enum Visibility {
 }
 
 /// How much a caller sees of an unpublished new file. The rules are under "Who sees a new file" above.
-pub(crate) fn visibility(write: &Write, who: Relation, is_empty: bool) -> Visibility {
+pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bool) -> StagedFileVisibility {
     match who {
-        Relation::Opener | Relation::GivenName => Visibility::Readable,
+        RelationToWriter::Opener | RelationToWriter::GivenName => StagedFileVisibility::Readable,
         // Unknown callers count as one process, since the writer among them must be able to rename its file.
-        Relation::Unknown if write.openers.contains(&Process::UNKNOWN) => Visibility::Readable,
-        Relation::Descendant if write.is_read_write && is_empty => Visibility::Readable,
+        RelationToWriter::Unknown if write.openers.contains(&Process::UNKNOWN) => {
+            StagedFileVisibility::Readable
+        }
+        RelationToWriter::Descendant if write.is_read_write && is_empty => StagedFileVisibility::Readable,
         // A scanner looks the name up while the creator waits for it with the directory locked. A miss needs that lock.
-        _ if (write.intent == Intent::Exclusive || write.is_scanned) && is_empty => Visibility::NameOnly,
-        _ => Visibility::Hidden,
+        _ if (write.intent == FirstOpenIntent::Exclusive || write.is_scanned) && is_empty => {
+            StagedFileVisibility::NameOnly
+        }
+        _ => StagedFileVisibility::Hidden,
     }
 }
 
 /// Whether a staged file is a pool: it is open for reading, and was given a large length ahead of its data.
-pub(crate) fn is_pool(write: &Write) -> bool {
-    write.is_read_write && write.sized_bytes >= POOL_BYTES
+pub(crate) fn is_presized_read_write_file(write: &WriteState) -> bool {
+    write.is_read_write && write.sized_bytes >= LEAST_POOL_FILE_BYTES
 }
 
 /// Whether a staged file makes a create with O_EXCL fail. Even a hidden file does, since it may be a lock with content, as
 /// git's are. The exception is a hidden pool that the next engine has tried to unlink.
-pub(crate) fn refuses_exclusive(write: &Write, seen: Visibility) -> bool {
-    seen != Visibility::Hidden || !write.is_unlink_attempted
+pub(crate) fn fails_exclusive_create(write: &WriteState, seen: StagedFileVisibility) -> bool {
+    seen != StagedFileVisibility::Hidden || !write.is_unlink_attempted
 }
 
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.
-pub(crate) fn is_temporary(name: &[u8], flags: Flags) -> bool {
+pub(crate) fn is_temporary(name: &[u8], flags: OpenFileFlags) -> bool {
     flags.writes() && !flags.reads() && is_temporary_name(name)
 }
 
 /// What an open of a staged file gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum StagedOpenVerdict {
     /// The same staged value.
     Join,
     /// A separate value on the same inode, which may be a lock file.
@@ -168,153 +173,172 @@ pub(crate) enum Verdict {
 }
 
 /// Decides a CREATE without O_EXCL of a key that is being created. See "Several writers of one key" above.
-pub(crate) fn create(flags: Flags, who: Relation, is_empty: bool) -> Verdict {
-    if !flags.truncates() || who == Relation::Opener || flags.is_read_write() && is_empty {
-        Verdict::Join
+pub(crate) fn decide_concurrent_create(
+    flags: OpenFileFlags,
+    who: RelationToWriter,
+    is_empty: bool,
+) -> StagedOpenVerdict {
+    if !flags.truncates() || who == RelationToWriter::Opener || flags.is_read_write() && is_empty {
+        StagedOpenVerdict::Join
     } else if flags.writes() && is_empty {
-        Verdict::StageOnInode
+        StagedOpenVerdict::StageOnInode
     } else {
-        Verdict::StageApart
+        StagedOpenVerdict::StageApart
     }
 }
 
 /// What the rules need to know about one more open of a file that is being written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OpenFacts {
-    pub(crate) flags: Flags,
+    pub(crate) flags: OpenFileFlags,
     pub(crate) process: Process,
     pub(crate) thread: u32,
     pub(crate) is_empty: bool,
 }
 
 /// A yes-or-no rule about an open of a file that is being written.
-pub(crate) type OpenRule = fn(&Write, OpenFacts) -> bool;
+pub(crate) type StagedOpenPredicate = fn(&WriteState, OpenFacts) -> bool;
 
 /// Whether an open is an O_TRUNC by an opener's thread, while another of its threads may be writing the value.
-fn is_other_threads_put(write: &Write, OpenFacts { flags, process, thread, .. }: OpenFacts) -> bool {
+fn is_other_threads_put(write: &WriteState, OpenFacts { flags, process, thread, .. }: OpenFacts) -> bool {
     let is_alone = thread == write.thread && !write.is_shared_by_threads;
     flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
 }
 
 /// Whether another thread's O_TRUNC joins a value. It does while the value is empty, so that threads can write one file in
 /// parts. Later the open begins a separate value, so that it truncates no written data.
-pub(crate) fn shares(write: &Write, open: OpenFacts) -> bool {
-    is_other_threads_put(write, open) && open.is_empty && write.is_shareable()
+pub(crate) fn truncating_thread_joins_write(write: &WriteState, open: OpenFacts) -> bool {
+    is_other_threads_put(write, open) && open.is_empty && write.can_another_thread_join()
 }
 
 /// Whether another thread's O_TRUNC of a new key begins a separate value. It does not if the file is open for reading too,
 /// or a shell has moved its descriptor, since such a file is opened again on purpose.
-pub(crate) fn is_second_put(write: &Write, open: OpenFacts) -> bool {
+pub(crate) fn truncating_thread_starts_new_value(write: &WriteState, open: OpenFacts) -> bool {
     let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
-    let is_put = write.intent == Intent::Plain
+    let is_put = write.intent == FirstOpenIntent::Plain
         && !write.is_unnamed()
         && !write.is_read_write
         && !is_moved
         && !open.flags.reads();
-    is_put && is_other_threads_put(write, open) && !shares(write, open)
+    is_put && is_other_threads_put(write, open) && !truncating_thread_joins_write(write, open)
 }
 
 /// Decides an OPEN of a staged file's inode. The OPEN does not prove that the caller's lookup found the file, since CREATE
 /// fills a negative entry in place while other path walks pass it. A retry tells such a walk from a reopened descriptor.
-pub(crate) fn open_staged(
-    write: &Write,
-    flags: Flags,
-    who: Relation,
-    arrival: Arrival,
+pub(crate) fn decide_open_of_staged_file(
+    write: &WriteState,
+    flags: OpenFileFlags,
+    who: RelationToWriter,
+    arrival: RouteToInode,
     is_empty: bool,
-) -> Verdict {
+) -> StagedOpenVerdict {
     if write.is_unnamed() {
         // Only a descriptor leads to an O_TMPFILE file.
-        return Verdict::Join;
+        return StagedOpenVerdict::Join;
     }
-    let as_create = match create(flags, who, is_empty) {
-        Verdict::Join => Verdict::Join,
+    let as_create = match decide_concurrent_create(flags, who, is_empty) {
+        StagedOpenVerdict::Join => StagedOpenVerdict::Join,
         // An OPEN cannot answer with another inode.
-        _ => Verdict::StageOnInode,
+        _ => StagedOpenVerdict::StageOnInode,
     };
-    if who == Relation::Unknown {
-        return if flags.writes() || is_empty { as_create } else { Verdict::Miss };
+    if who == RelationToWriter::Unknown {
+        return if flags.writes() || is_empty { as_create } else { StagedOpenVerdict::Miss };
     }
-    if visibility(write, who, is_empty) == Visibility::Readable || arrival == Arrival::ByDescriptor {
-        return Verdict::Join;
+    if visibility(write, who, is_empty) == StagedFileVisibility::Readable
+        || arrival == RouteToInode::ByDescriptor
+    {
+        return StagedOpenVerdict::Join;
     }
-    let saw_name_only = write.intent == Intent::Exclusive && who == Relation::Stranger;
-    match (arrival == Arrival::Found, flags.writes()) {
+    let saw_name_only = write.intent == FirstOpenIntent::Exclusive && who == RelationToWriter::Stranger;
+    match (arrival == RouteToInode::Found, flags.writes()) {
         (true, true) => as_create,
         (false, true) if saw_name_only && is_empty => as_create,
-        (true, false) => Verdict::Miss,
-        (false, false) if saw_name_only => Verdict::Miss,
-        (false, _) => Verdict::Retry,
+        (true, false) => StagedOpenVerdict::Miss,
+        (false, false) if saw_name_only => StagedOpenVerdict::Miss,
+        (false, _) => StagedOpenVerdict::Retry,
     }
 }
 
 /// Whether `process` may link a file by an ioctl on a descriptor whose own file has this `origin`. Processes in a foreign PID namespace
 /// cannot be told apart, so there the user and the directory decide.
-pub(crate) fn may_link_in_batch(write: &Write, origin: Option<Origin>, process: Process) -> bool {
+pub(crate) fn may_link_in_batch(write: &WriteState, origin: Option<TmpfileOrigin>, process: Process) -> bool {
     origin.is_some() && write.origin == origin && write.openers.first().is_some_and(|maker| maker.is(process))
 }
 
 /// Whether a reader may open an inode that is still open but has lost its key. A discarded value is incomplete, so it may
 /// be reached only through a descriptor or by the lookup of the caller's own retry.
-pub(crate) fn may_read_unlinked(arrival: Arrival, is_whole: bool) -> bool {
-    matches!(arrival, Arrival::ByDescriptor | Arrival::Found) || arrival != Arrival::First && is_whole
+pub(crate) fn may_read_unlinked(arrival: RouteToInode, is_whole: bool) -> bool {
+    matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::Found)
+        || arrival != RouteToInode::First && is_whole
 }
 
 /// Whether a reader of a replaced inode that nobody has open gets the key's present value. Such a reader has no retry left
 /// and no file kept open for it: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
-pub(crate) fn reads_successor(arrival: Arrival) -> bool {
-    matches!(arrival, Arrival::ByDescriptor | Arrival::AfterMiss)
+pub(crate) fn reader_gets_replacement_value(arrival: RouteToInode) -> bool {
+    matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::AfterMiss)
 }
 
 /// Whether another open of a key gets the overwrite that the caller's process has staged.
-pub(crate) fn joins_overwrite(write: &Write, open: OpenFacts) -> bool {
+pub(crate) fn joins_overwrite(write: &WriteState, open: OpenFacts) -> bool {
     if is_other_threads_put(write, open) {
-        return shares(write, open);
+        return truncating_thread_joins_write(write, open);
     }
-    write.phase == Phase::Staged && write.is_open() && write.is_opener(open.process) && open.flags.writes()
+    write.phase == WritePhase::Staged
+        && write.is_open()
+        && write.is_opener(open.process)
+        && open.flags.writes()
 }
 
 /// Whether reopening a descriptor of the old inode gives this overwrite. An unlinked overwrite of an empty file does not
 /// count: the reopen gets that old file, which other descriptors may read (`exec 3>$t 4<$t; rm $t`).
-pub(crate) fn is_reopened(write: &Write) -> bool {
-    write.shares_inode() && (write.phase != Phase::Discarded || write.truncation != Truncation::OfNothing)
+pub(crate) fn is_reached_by_reopening_old_inode(write: &WriteState) -> bool {
+    write.uses_old_values_inode()
+        && (write.phase != WritePhase::Discarded || write.truncation != TruncationTarget::OfNothing)
 }
 
 /// Whether a rename publishes an overwrite of its source, since the new name would get the old bytes otherwise. `is_lock_file`: both
 /// values are empty, and the inode must keep its locks. A caller that cannot be told from the writer needs a sync as evidence.
-pub(crate) fn rename_publishes(write: &Write, who: Relation, is_lock_file: bool) -> bool {
-    let is_writer = who == Relation::Opener || who == Relation::Unknown && write.is_synced;
-    write.phase == Phase::Staged && is_writer && !is_lock_file
+pub(crate) fn rename_publishes_overwrite(
+    write: &WriteState,
+    who: RelationToWriter,
+    is_lock_file: bool,
+) -> bool {
+    let is_writer = who == RelationToWriter::Opener || who == RelationToWriter::Unknown && write.is_synced;
+    write.phase == WritePhase::Staged && is_writer && !is_lock_file
 }
 
 /// Whether an empty staged value is dropped in favour of `value`, which the key has at the last close. On ext4 a truncation
 /// takes effect at the open, and what others write afterwards stays.
-pub(crate) fn empty_yields_to(write: &Write, value: NodeId) -> bool {
+pub(crate) fn is_empty_write_dropped_for(write: &WriteState, value: NodeId) -> bool {
     match write.truncation {
-        Truncation::OfNothing => true,
-        Truncation::Of(old) => old != value,
-        Truncation::OfAnyValue => false,
+        TruncationTarget::OfNothing => true,
+        TruncationTarget::Of(old) => old != value,
+        TruncationTarget::OfAnyValue => false,
     }
 }
 
 /// Whether a reader's open should wait for an overwrite. The kernel gives a shared inode the overwrite's length, at which the reader's
 /// map, sendfile(2) and copy_file_range(2) would end. Callers in a foreign PID namespace always share it, and may be the writer.
-pub(crate) fn disturbs_reader(write: &Write, thread: u32, arrival: Arrival) -> bool {
+pub(crate) fn reader_must_wait_for_overwrite(write: &WriteState, thread: u32, arrival: RouteToInode) -> bool {
     let is_another = thread != write.thread && thread != 0 && write.thread != 0;
-    write.shares_inode() && write.is_staged() && is_another && arrival == Arrival::First
+    write.uses_old_values_inode() && write.is_staged() && is_another && arrival == RouteToInode::First
 }
 
 /// Whether a writer on a shared inode could map the old value. With passthrough, a map shows the backing file.
-pub(crate) fn may_map_old(flags: Flags, is_passed_through: bool, old_bytes: u64) -> bool {
+pub(crate) fn writer_could_mmap_old_value(
+    flags: OpenFileFlags,
+    is_passed_through: bool,
+    old_bytes: u64,
+) -> bool {
     flags.is_read_write() && is_passed_through && old_bytes > 0
 }
 
 /// The facts of an O_TRUNC open of a published key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Overwrite {
-    pub(crate) flags: Flags,
-    pub(crate) arrival: Arrival,
-    pub(crate) via: Via,
+pub(crate) struct OverwriteOpenFacts {
+    pub(crate) flags: OpenFileFlags,
+    pub(crate) arrival: RouteToInode,
+    pub(crate) via: OverwriteRequestKind,
     /// The length of the old value, or of a value that is staged on its inode and mapped.
     pub(crate) old_bytes: u64,
     /// Readers of the inode use the page cache.
@@ -329,7 +353,7 @@ pub(crate) struct Overwrite {
 
 /// How an overwrite was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Via {
+pub(crate) enum OverwriteRequestKind {
     /// CREATE, whose answer can name another inode.
     Create,
     Open,
@@ -338,7 +362,7 @@ pub(crate) enum Via {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OverwriteVerdict {
+pub(crate) enum OverwriteInodeChoice {
     OwnInode,
     /// The kernel retries only once, so the new inode is reserved before ESTALE is returned.
     RetryToOwnInode,
@@ -349,22 +373,30 @@ pub(crate) enum OverwriteVerdict {
 }
 
 /// Chooses an overwrite's inode. The kernel empties an inode at O_TRUNC, so only a possible lock file is shared by choice.
-pub(crate) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
-    let Overwrite { flags, arrival, via, old_bytes, is_cached, is_only_read, is_replaced, may_reopen } =
-        facts;
-    let may_be_pid_file =
-        old_bytes <= PID_FILE_BYTES && !(flags.is_read_write() || is_cached || is_only_read || is_replaced);
+pub(crate) fn choose_overwrite_inode(facts: OverwriteOpenFacts) -> OverwriteInodeChoice {
+    let OverwriteOpenFacts {
+        flags,
+        arrival,
+        via,
+        old_bytes,
+        is_cached,
+        is_only_read,
+        is_replaced,
+        may_reopen,
+    } = facts;
+    let may_be_pid_file = old_bytes <= MOST_PID_FILE_BYTES
+        && !(flags.is_read_write() || is_cached || is_only_read || is_replaced);
     let needs_inode = old_bytes > 0 && !may_be_pid_file;
-    let can_retry = !matches!(arrival, Arrival::ByDescriptor | Arrival::Found);
-    let has_no_inode = arrival == Arrival::Found || via == Via::AnonymousOpen;
+    let can_retry = !matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::Found);
+    let has_no_inode = arrival == RouteToInode::Found || via == OverwriteRequestKind::AnonymousOpen;
     match via {
-        Via::Create if needs_inode => OverwriteVerdict::OwnInode,
-        Via::Open if needs_inode && can_retry => OverwriteVerdict::RetryToOwnInode,
-        _ if may_reopen || is_replaced && can_retry => OverwriteVerdict::Retry,
+        OverwriteRequestKind::Create if needs_inode => OverwriteInodeChoice::OwnInode,
+        OverwriteRequestKind::Open if needs_inode && can_retry => OverwriteInodeChoice::RetryToOwnInode,
+        _ if may_reopen || is_replaced && can_retry => OverwriteInodeChoice::Retry,
         _ if has_no_inode && old_bytes > 0 && (is_cached || flags.is_read_write()) => {
-            OverwriteVerdict::ShareInodeAfterReaders
+            OverwriteInodeChoice::ShareInodeAfterReaders
         }
-        _ => OverwriteVerdict::ShareInode,
+        _ => OverwriteInodeChoice::ShareInode,
     }
 }
 
@@ -372,8 +404,8 @@ pub(crate) fn overwrite(facts: Overwrite) -> OverwriteVerdict {
 mod tests {
     use libc::{O_APPEND, O_EXCL, O_RDONLY, O_RDWR, O_TRUNC, O_WRONLY};
 
-    use super::Relation::{Descendant, GivenName, Opener, Stranger, Unknown};
-    use super::Visibility::{Hidden, NameOnly, Readable};
+    use super::RelationToWriter::{Descendant, GivenName, Opener, Stranger, Unknown};
+    use super::StagedFileVisibility::{Hidden, NameOnly, Readable};
     use super::*;
     use crate::fuse::writes::state::tests::{OPENER, OTHER, created};
 
@@ -386,8 +418,13 @@ mod tests {
         O_WRONLY | O_EXCL,
         O_RDWR | O_EXCL,
     ];
-    const ARRIVALS: [Arrival; 5] =
-        [Arrival::First, Arrival::ByDescriptor, Arrival::AfterLookup, Arrival::Found, Arrival::AfterMiss];
+    const ARRIVALS: [RouteToInode; 5] = [
+        RouteToInode::First,
+        RouteToInode::ByDescriptor,
+        RouteToInode::AfterLookup,
+        RouteToInode::Found,
+        RouteToInode::AfterMiss,
+    ];
 
     #[test]
     fn who_sees_a_new_file() {
@@ -408,28 +445,34 @@ mod tests {
     #[test]
     fn several_writers_of_one_key() {
         for (flags, who, when_empty, with_data) in [
-            (O_WRONLY | O_TRUNC, Opener, Verdict::Join, Verdict::Join),
-            (O_WRONLY | O_APPEND, Stranger, Verdict::Join, Verdict::Join),
-            (O_RDWR | O_TRUNC, Stranger, Verdict::Join, Verdict::StageApart),
-            (O_WRONLY | O_TRUNC, Stranger, Verdict::StageOnInode, Verdict::StageApart),
+            (O_WRONLY | O_TRUNC, Opener, StagedOpenVerdict::Join, StagedOpenVerdict::Join),
+            (O_WRONLY | O_APPEND, Stranger, StagedOpenVerdict::Join, StagedOpenVerdict::Join),
+            (O_RDWR | O_TRUNC, Stranger, StagedOpenVerdict::Join, StagedOpenVerdict::StageApart),
+            (O_WRONLY | O_TRUNC, Stranger, StagedOpenVerdict::StageOnInode, StagedOpenVerdict::StageApart),
         ] {
-            let got = [true, false].map(|is_empty| create(Flags(flags), who, is_empty));
+            let got =
+                [true, false].map(|is_empty| decide_concurrent_create(OpenFileFlags(flags), who, is_empty));
             assert_eq!(got, [when_empty, with_data], "{flags:o}, {who:?}");
         }
     }
 
     #[test]
     fn in_every_case_an_open_by_path_keeps_staged_data_from_other_processes() {
-        for (first, flags) in FLAGS[1..].iter().flat_map(|first| FLAGS.map(|flags| (*first, Flags(flags)))) {
+        for (first, flags) in
+            FLAGS[1..].iter().flat_map(|first| FLAGS.map(|flags| (*first, OpenFileFlags(flags))))
+        {
             for (who, arrival) in
                 [Descendant, Stranger, Unknown].iter().flat_map(|w| ARRIVALS.map(|a| (*w, a)))
             {
-                let verdict = open_staged(&created(first), flags, who, arrival, false);
+                let verdict = decide_open_of_staged_file(&created(first), flags, who, arrival, false);
                 let case = format!("{first:o}, {flags:?}, {who:?}, {arrival:?}: {verdict:?}");
-                let has_retried = matches!(arrival, Arrival::ByDescriptor | Arrival::Found);
-                assert!(verdict != Verdict::Retry || !has_retried, "{case}");
+                let has_retried = matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::Found);
+                assert!(verdict != StagedOpenVerdict::Retry || !has_retried, "{case}");
                 let appends = flags.writes() && !flags.truncates();
-                assert!(verdict != Verdict::Join || appends || arrival == Arrival::ByDescriptor, "{case}");
+                assert!(
+                    verdict != StagedOpenVerdict::Join || appends || arrival == RouteToInode::ByDescriptor,
+                    "{case}"
+                );
             }
         }
     }
@@ -444,8 +487,10 @@ mod tests {
             (O_RDWR | O_TRUNC, O_WRONLY | O_TRUNC, 7, false),
             (O_WRONLY | O_EXCL, O_WRONLY | O_TRUNC, 7, false),
         ] {
-            let open = |is_empty| OpenFacts { flags: Flags(second), process: OPENER, thread, is_empty };
-            let got = [true, false].map(|is_empty| is_second_put(&created(first), open(is_empty)));
+            let open =
+                |is_empty| OpenFacts { flags: OpenFileFlags(second), process: OPENER, thread, is_empty };
+            let got = [true, false]
+                .map(|is_empty| truncating_thread_starts_new_value(&created(first), open(is_empty)));
             assert_eq!(got, [false, is_separate], "{first:o}, {second:o}, {thread}");
         }
     }
@@ -453,14 +498,14 @@ mod tests {
     #[test]
     fn an_empty_value_replaces_only_what_its_writer_has_truncated() {
         for (truncation, yields) in [
-            (Truncation::OfNothing, true),
-            (Truncation::Of(NodeId(4)), true),
-            (Truncation::Of(NodeId(5)), false),
-            (Truncation::OfAnyValue, false),
+            (TruncationTarget::OfNothing, true),
+            (TruncationTarget::Of(NodeId(4)), true),
+            (TruncationTarget::Of(NodeId(5)), false),
+            (TruncationTarget::OfAnyValue, false),
         ] {
             let mut write = created(O_WRONLY);
             write.truncation = truncation;
-            assert_eq!(empty_yields_to(&write, NodeId(5)), yields, "{truncation:?}");
+            assert_eq!(is_empty_write_dropped_for(&write, NodeId(5)), yields, "{truncation:?}");
         }
     }
 
@@ -476,7 +521,11 @@ mod tests {
         ] {
             let mut write = created(O_WRONLY);
             write.is_synced = is_synced;
-            assert_eq!(rename_publishes(&write, who, is_lock_file), publishes, "{who:?}, {is_synced}");
+            assert_eq!(
+                rename_publishes_overwrite(&write, who, is_lock_file),
+                publishes,
+                "{who:?}, {is_synced}"
+            );
         }
     }
 
@@ -489,7 +538,7 @@ mod tests {
             (O_RDONLY, OPENER, 1, false, false),
             (O_WRONLY, OTHER, 2, false, false),
         ] {
-            let open = |is_empty| OpenFacts { flags: Flags(flags), process, thread, is_empty };
+            let open = |is_empty| OpenFacts { flags: OpenFileFlags(flags), process, thread, is_empty };
             let joins = |is_empty| joins_overwrite(&created(O_WRONLY), open(is_empty));
             assert_eq!([true, false].map(joins), [when_empty, with_data], "{flags:o}");
         }
@@ -500,10 +549,10 @@ mod tests {
         for (bits, old_bytes) in (0..32).flat_map(|bits| [0, 512, 513].map(|bytes| (bits, bytes))) {
             let [is_cached, is_only_read, is_replaced, may_reopen, maps] =
                 [1, 2, 4, 8, 16].map(|b| bits & b != 0);
-            let flags = Flags(O_TRUNC | if maps { O_RDWR } else { O_WRONLY });
-            let arrival = Arrival::First;
-            let via = Via::Open;
-            let facts = Overwrite {
+            let flags = OpenFileFlags(O_TRUNC | if maps { O_RDWR } else { O_WRONLY });
+            let arrival = RouteToInode::First;
+            let via = OverwriteRequestKind::Open;
+            let facts = OverwriteOpenFacts {
                 flags,
                 arrival,
                 via,
@@ -515,14 +564,23 @@ mod tests {
             };
             let is_pid_file = old_bytes == 512 && !(is_cached || is_only_read || is_replaced || maps);
             let needs_inode = old_bytes > 0 && !is_pid_file;
-            assert_eq!(overwrite(facts) == OverwriteVerdict::RetryToOwnInode, needs_inode, "{facts:?}");
-            let created = overwrite(Overwrite { via: Via::Create, ..facts });
-            assert_eq!(created == OverwriteVerdict::OwnInode, needs_inode, "{facts:?}");
-            let retried = overwrite(Overwrite { arrival: Arrival::Found, may_reopen: false, ..facts });
-            let waits = retried == OverwriteVerdict::ShareInodeAfterReaders;
+            assert_eq!(
+                choose_overwrite_inode(facts) == OverwriteInodeChoice::RetryToOwnInode,
+                needs_inode,
+                "{facts:?}"
+            );
+            let created =
+                choose_overwrite_inode(OverwriteOpenFacts { via: OverwriteRequestKind::Create, ..facts });
+            assert_eq!(created == OverwriteInodeChoice::OwnInode, needs_inode, "{facts:?}");
+            let retried = choose_overwrite_inode(OverwriteOpenFacts {
+                arrival: RouteToInode::Found,
+                may_reopen: false,
+                ..facts
+            });
+            let waits = retried == OverwriteInodeChoice::ShareInodeAfterReaders;
             assert!(
                 waits == ((is_cached || maps) && old_bytes > 0)
-                    && (waits || retried == OverwriteVerdict::ShareInode)
+                    && (waits || retried == OverwriteInodeChoice::ShareInode)
             );
         }
     }

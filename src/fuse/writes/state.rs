@@ -1,4 +1,4 @@
-//! The state of one written file, and [`Write::step`], the only function that changes it. ARCHITECTURE.md has the diagram.
+//! The state of one written file, and [`WriteState::apply_event`], the only function that changes it. ARCHITECTURE.md has the diagram.
 //!
 //! The kernel closes the descriptors of a killed process like any others, so the requests do not show that
 //! the value is incomplete. But the closing thread still exists during its FLUSH, and its exit code in
@@ -66,24 +66,24 @@
 //! If only an io_uring holds the file, and the killed writer has already been reaped, the daemon needs Linux
 //! 6.15 to learn of the signal.
 
-use super::{EntryName, Flags};
-use crate::os::process::{Process, Program};
+use super::{EntryName, OpenFileFlags};
+use crate::os::process::{ClosingProgram, Process};
 use crate::store::NodeId;
 
 /// The state of a written file, from the open that stages it to its last RELEASE.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Write {
+pub(crate) struct WriteState {
     /// The name under which the value will be published.
     pub(crate) name: EntryName,
-    pub(crate) inode: InodeUse,
+    pub(crate) inode: WrittenInode,
     /// Set if the file was opened with O_TMPFILE.
-    pub(crate) origin: Option<Origin>,
-    pub(crate) intent: Intent,
+    pub(crate) origin: Option<TmpfileOrigin>,
+    pub(crate) intent: FirstOpenIntent,
     pub(crate) is_read_write: bool,
     /// The id of the thread that began the write.
     pub(crate) thread: u32,
-    pub(crate) phase: Phase,
-    pub(crate) last_close: LastClose,
+    pub(crate) phase: WritePhase,
+    pub(crate) last_close: LastCloseProgress,
     /// The writer is expected to rename the file. The kernel caches its entry, and its publication may be deferred.
     pub(crate) is_temporary: bool,
     /// The greatest length that the writer has set with ftruncate or fallocate.
@@ -105,7 +105,7 @@ pub(crate) struct Write {
     pub(crate) hidden_from: Vec<Process>,
     /// The kernel may have dirty pages of the file, from a memory map.
     pub(crate) is_mapped: bool,
-    pub(crate) truncation: Truncation,
+    pub(crate) truncation: TruncationTarget,
     /// Another value was staged on the same inode during this write.
     is_crowded: bool,
     /// Threads that have opened the file with O_TRUNC and not closed it yet.
@@ -115,15 +115,15 @@ pub(crate) struct Write {
     handles: u32,
     /// The length at the last FLUSH.
     flushed_bytes: Option<u64>,
-    sharing: Sharing,
+    sharing: SharingWithOtherProcess,
     /// The opener that closed the file first, while it was empty. It may be a shell that sets up a redirection.
-    shell: Option<Shell>,
+    shell: Option<PossibleRedirectingShell>,
     /// Set when a signal has ended a process that had the file open, until a normal close cancels that.
-    kill: Option<Kill>,
+    kill: Option<WriterKill>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Phase {
+pub(crate) enum WritePhase {
     /// Staged for an open that the kernel has yet to retry.
     Reserved,
     /// Opened with O_TMPFILE. Only a link publishes the file.
@@ -139,14 +139,14 @@ pub(crate) enum Phase {
 
 /// The directory and the user of an open with O_TMPFILE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct Origin {
+pub(crate) struct TmpfileOrigin {
     pub(crate) dir: NodeId,
     pub(crate) uid: u32,
 }
 
 /// The kernel inode that the file is written through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum InodeUse {
+pub(crate) enum WrittenInode {
     /// A new inode for a new key. The kernel has no entry at the path of a key that is created in `by-key`.
     Created { by_key: bool },
     /// A new inode for an overwrite of `old`.
@@ -155,18 +155,18 @@ pub(crate) enum InodeUse {
     Shared { old: NodeId },
 }
 
-impl InodeUse {
-    pub(crate) fn old(self) -> Option<NodeId> {
+impl WrittenInode {
+    pub(crate) fn overwritten_node(self) -> Option<NodeId> {
         match self {
-            InodeUse::Created { .. } => None,
-            InodeUse::Own { old } | InodeUse::Shared { old } => Some(old),
+            WrittenInode::Created { .. } => None,
+            WrittenInode::Own { old } | WrittenInode::Shared { old } => Some(old),
         }
     }
 }
 
 /// Which value the writer's truncation applies to. An empty close replaces only that value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Truncation {
+pub(crate) enum TruncationTarget {
     /// The key was absent or empty at the open.
     OfNothing,
     Of(NodeId),
@@ -176,7 +176,7 @@ pub(crate) enum Truncation {
 
 /// What the flags of the first open say about the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Intent {
+pub(crate) enum FirstOpenIntent {
     Plain,
     /// O_EXCL: a temporary file or a lock. With O_TMPFILE, a file that cannot be linked.
     Exclusive,
@@ -186,7 +186,7 @@ pub(crate) enum Intent {
 
 /// How far the last close has come. The last RELEASE arrives after close(2) returns, so any FLUSH may have been the last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum LastClose {
+pub(crate) enum LastCloseProgress {
     NotInSight,
     Possible,
     Running,
@@ -194,7 +194,7 @@ pub(crate) enum LastClose {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Sharing {
+enum SharingWithOtherProcess {
     Alone,
     /// Another process opened the file with O_TRUNC, possibly to lock it.
     AsLockFile,
@@ -205,46 +205,46 @@ enum Sharing {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Shell {
+struct PossibleRedirectingShell {
     process: Process,
-    program: Program,
+    program: ClosingProgram,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Kill {
-    content: ContentSample,
+struct WriterKill {
+    content: SizeAndMtimeSample,
     /// Only processes that are not known to have written were stopped, and by TERM, INT or HUP.
     is_of_helpers: bool,
 }
 
 /// The file's size and mtime at one moment. They reveal passthrough writes, which the daemon does not see.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct ContentSample {
+pub(crate) struct SizeAndMtimeSample {
     pub(crate) size_bytes: u64,
     pub(crate) mtime_nanos: i128,
 }
 
 /// What the state machine needs to know about a FLUSH.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Flush {
+pub(crate) struct FlushFacts {
     pub(crate) process: Process,
     /// The thread that opened the handle, which need not be the thread that closes it.
     pub(crate) opened_by: u32,
     /// The signal that is ending the process.
     pub(crate) signal: Option<i32>,
     /// The closing program. It is read only if there is a signal, or for the first close of an empty file.
-    pub(crate) program: Option<Program>,
-    pub(crate) content: ContentSample,
+    pub(crate) program: Option<ClosingProgram>,
+    pub(crate) content: SizeAndMtimeSample,
     /// A write, sync or allocation has failed, which the close must report.
     pub(crate) has_failed_call: bool,
 }
 
 /// What the state machine needs to know about a RELEASE.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Release {
+pub(crate) struct ReleaseFacts {
     /// The thread that opened the handle.
     pub(crate) opened_by: u32,
-    pub(crate) content: ContentSample,
+    pub(crate) content: SizeAndMtimeSample,
     /// Whether a signal has ended the opener; `None` unless it was watched because an io_uring may hold the file.
     pub(crate) is_opener_killed: Option<bool>,
     /// Another handle is open on the same inode, and may hold a file lock on it.
@@ -252,9 +252,9 @@ pub(crate) struct Release {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) enum Event {
+pub(crate) enum WriteEvent {
     /// The file was opened with O_TMPFILE.
-    Unnamed(Origin),
+    Unnamed(TmpfileOrigin),
     /// A link is about to publish the file under this name.
     LinkBegun(EntryName),
     /// The link has succeeded or failed.
@@ -264,12 +264,12 @@ pub(crate) enum Event {
     /// The file's name and flags mark it as a temporary file.
     Temporary,
     /// One more open for writing.
-    Joined(Process, Flags),
+    Joined(Process, OpenFileFlags),
     /// One more open, with O_TRUNC, by another thread of an opener that found the file empty.
     SharedWith(u32),
     /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
     Touched,
-    Truncated(Truncation),
+    Truncated(TruncationTarget),
     /// The writer has set this length, with ftruncate or fallocate.
     Sized(u64),
     /// A process from which the file is hidden has tried to unlink its name.
@@ -285,14 +285,14 @@ pub(crate) enum Event {
     HiddenFrom(Process),
     Synced,
     Renamed(EntryName),
-    Flushed(Flush),
+    Flushed(FlushFacts),
     /// The publication that a FLUSH has asked for waits for the file's rename.
     Deferred,
     /// No RELEASE followed the first `flushes` FLUSH requests.
     StillOpen {
         flushes: u32,
     },
-    Released(Release),
+    Released(ReleaseFacts),
     /// The store has published the value.
     Committed,
     /// The store has dropped the value.
@@ -301,9 +301,9 @@ pub(crate) enum Event {
     Closed,
 }
 
-/// What the caller of [`Write::step`] must do.
+/// What the caller of [`WriteState::apply_event`] must do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Action {
+pub(crate) enum WriteAction {
     Nothing,
     /// Fail the open or the link: a close or another link has come first.
     Refuse,
@@ -321,23 +321,33 @@ fn add_once(processes: &mut Vec<Process>, process: Process) {
     }
 }
 
-impl Write {
+impl WriteState {
     /// A file with one handle, opened by `thread` of `opener`.
-    pub(crate) fn new(name: EntryName, inode: InodeUse, opener: Process, thread: u32, flags: Flags) -> Write {
+    pub(crate) fn new(
+        name: EntryName,
+        inode: WrittenInode,
+        opener: Process,
+        thread: u32,
+        flags: OpenFileFlags,
+    ) -> WriteState {
         let intent = match flags.0 & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_EXCL | libc::O_DIRECT) {
-            libc::O_RDWR => Intent::Journal,
-            bits if bits & libc::O_EXCL != 0 => Intent::Exclusive,
-            _ => Intent::Plain,
+            libc::O_RDWR => FirstOpenIntent::Journal,
+            bits if bits & libc::O_EXCL != 0 => FirstOpenIntent::Exclusive,
+            _ => FirstOpenIntent::Plain,
         };
-        Write {
+        WriteState {
             name,
             inode,
             origin: None,
             intent,
             is_read_write: flags.is_read_write(),
             thread,
-            phase: if matches!(inode, InodeUse::Own { .. }) { Phase::Reserved } else { Phase::Staged },
-            last_close: LastClose::NotInSight,
+            phase: if matches!(inode, WrittenInode::Own { .. }) {
+                WritePhase::Reserved
+            } else {
+                WritePhase::Staged
+            },
+            last_close: LastCloseProgress::NotInSight,
             is_temporary: false,
             sized_bytes: 0,
             is_unlink_attempted: false,
@@ -349,13 +359,13 @@ impl Write {
             readers: Vec::new(),
             hidden_from: Vec::new(),
             is_mapped: false,
-            truncation: inode.old().map_or(Truncation::OfNothing, Truncation::Of),
+            truncation: inode.overwritten_node().map_or(TruncationTarget::OfNothing, TruncationTarget::Of),
             is_crowded: false,
             unclosed_threads: flags.truncates().then_some(thread).into_iter().collect(),
             is_shared_by_threads: false,
             handles: 1,
             flushed_bytes: None,
-            sharing: Sharing::Alone,
+            sharing: SharingWithOtherProcess::Alone,
             shell: None,
             kill: None,
         }
@@ -367,29 +377,30 @@ impl Write {
     }
 
     /// Whether the file is closed and waits for its rename.
-    pub(crate) fn is_deferred(&self) -> bool {
-        self.phase == Phase::Deferred
+    pub(crate) fn is_closed_awaiting_rename(&self) -> bool {
+        self.phase == WritePhase::Deferred
     }
 
     /// Whether the publication may wait for a rename: the file is temporary, has one handle and needs no sync.
-    pub(crate) fn may_be_deferred(&self) -> bool {
-        let is_alone = self.handles == 1 && self.sharing == Sharing::Alone && !self.is_crowded;
-        self.is_temporary && self.phase == Phase::Staged && is_alone && !self.is_synced
+    pub(crate) fn may_await_rename(&self) -> bool {
+        let is_alone =
+            self.handles == 1 && self.sharing == SharingWithOtherProcess::Alone && !self.is_crowded;
+        self.is_temporary && self.phase == WritePhase::Staged && is_alone && !self.is_synced
     }
 
     /// Whether the value is staged for a name, so that a close or a sync can publish it.
     pub(crate) fn is_staged_under_name(&self) -> bool {
-        matches!(self.phase, Phase::Reserved | Phase::Staged | Phase::Deferred)
+        matches!(self.phase, WritePhase::Reserved | WritePhase::Staged | WritePhase::Deferred)
     }
 
     /// Whether the file is from O_TMPFILE, and no link has published it yet.
     pub(crate) fn is_unnamed(&self) -> bool {
-        matches!(self.phase, Phase::Unnamed | Phase::Linking)
+        matches!(self.phase, WritePhase::Unnamed | WritePhase::Linking)
     }
 
     /// Whether the value is written through the old value's inode.
-    pub(crate) fn shares_inode(&self) -> bool {
-        matches!(self.inode, InodeUse::Shared { .. })
+    pub(crate) fn uses_old_values_inode(&self) -> bool {
+        matches!(self.inode, WrittenInode::Shared { .. })
     }
 
     /// Whether a handle can still write the value.
@@ -399,8 +410,8 @@ impl Write {
 
     /// Whether the value has no writer, and stays staged only while its inode is open. Either a killed writer left it empty
     /// and another process may have locked it, or it is unnamed and may be linked through a reader's descriptor.
-    pub(crate) fn is_abandoned(&self) -> bool {
-        self.is_staged() && !self.is_open() && self.last_close == LastClose::NotInSight
+    pub(crate) fn is_staged_without_writer(&self) -> bool {
+        self.is_staged() && !self.is_open() && self.last_close == LastCloseProgress::NotInSight
     }
 
     /// Whether mapped writes may be lost: values on one inode share a page cache, so resizing or mapping one harms another.
@@ -414,123 +425,131 @@ impl Write {
     }
 
     /// Whether another thread can still join the write. It cannot once a close has seen data, which it may be publishing.
-    pub(crate) fn is_shareable(&self) -> bool {
+    pub(crate) fn can_another_thread_join(&self) -> bool {
         self.is_staged() && self.is_open() && self.flushed_bytes.is_none_or(|bytes| bytes == 0)
     }
 
-    pub(crate) fn step(&mut self, event: Event) -> Action {
+    pub(crate) fn apply_event(&mut self, event: WriteEvent) -> WriteAction {
         match event {
-            Event::Unnamed(origin) => (self.phase, self.origin) = (Phase::Unnamed, Some(origin)),
-            Event::LinkBegun(name) => return self.begin_link(name),
-            Event::LinkEnded => return self.end_link(),
-            Event::Flushed(_) if self.is_unnamed() => {}
-            Event::Claimed if self.phase == Phase::Reserved => self.phase = Phase::Staged,
-            Event::Joined(..) if !self.is_open() && !self.is_abandoned() => return Action::Refuse,
-            Event::Joined(process, flags) => {
+            WriteEvent::Unnamed(origin) => (self.phase, self.origin) = (WritePhase::Unnamed, Some(origin)),
+            WriteEvent::LinkBegun(name) => return self.begin_link(name),
+            WriteEvent::LinkEnded => return self.end_link(),
+            WriteEvent::Flushed(_) if self.is_unnamed() => {}
+            WriteEvent::Claimed if self.phase == WritePhase::Reserved => self.phase = WritePhase::Staged,
+            WriteEvent::Joined(..) if !self.is_open() && !self.is_staged_without_writer() => {
+                return WriteAction::Refuse;
+            }
+            WriteEvent::Joined(process, flags) => {
                 self.handles += 1;
                 if !process.is_among(&self.openers) {
                     self.openers.push(process);
-                    let sharing = if flags.truncates() { Sharing::AsLockFile } else { Sharing::Joined };
+                    let sharing = if flags.truncates() {
+                        SharingWithOtherProcess::AsLockFile
+                    } else {
+                        SharingWithOtherProcess::Joined
+                    };
                     self.sharing = self.sharing.max(sharing);
                 }
             }
-            Event::SharedWith(_) if !self.is_shareable() => return Action::Refuse,
-            Event::SharedWith(thread) => {
+            WriteEvent::SharedWith(_) if !self.can_another_thread_join() => return WriteAction::Refuse,
+            WriteEvent::SharedWith(thread) => {
                 self.handles += 1;
                 self.unclosed_threads.push(thread);
                 self.is_shared_by_threads = true;
             }
-            Event::Touched if self.is_abandoned() => {
-                self.last_close = LastClose::Running;
-                return Action::Publish;
+            WriteEvent::Touched if self.is_staged_without_writer() => {
+                self.last_close = LastCloseProgress::Running;
+                return WriteAction::Publish;
             }
-            Event::Touched => self.sharing = self.sharing.max(Sharing::Touched),
-            Event::Truncated(truncation) => self.truncation = truncation,
-            Event::Sized(bytes) => self.sized_bytes = self.sized_bytes.max(bytes),
-            Event::Temporary => self.is_temporary = true,
-            Event::Crowded => self.is_crowded = true,
-            Event::Mapped => self.is_mapped = true,
-            Event::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
+            WriteEvent::Touched => self.sharing = self.sharing.max(SharingWithOtherProcess::Touched),
+            WriteEvent::Truncated(truncation) => self.truncation = truncation,
+            WriteEvent::Sized(bytes) => self.sized_bytes = self.sized_bytes.max(bytes),
+            WriteEvent::Temporary => self.is_temporary = true,
+            WriteEvent::Crowded => self.is_crowded = true,
+            WriteEvent::Mapped => self.is_mapped = true,
+            WriteEvent::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
                 add_once(&mut self.heirs, process);
             }
-            Event::UnlinkAttempted => self.is_unlink_attempted = true,
-            Event::Scanned => self.is_scanned = true,
-            Event::GivenTo(process) => add_once(&mut self.readers, process),
-            Event::HiddenFrom(process) if process != Process::UNKNOWN => {
+            WriteEvent::UnlinkAttempted => self.is_unlink_attempted = true,
+            WriteEvent::Scanned => self.is_scanned = true,
+            WriteEvent::GivenTo(process) => add_once(&mut self.readers, process),
+            WriteEvent::HiddenFrom(process) if process != Process::UNKNOWN => {
                 add_once(&mut self.hidden_from, process)
             }
-            Event::Synced => self.is_synced = true,
-            Event::Renamed(name) => self.name = name,
-            Event::Deferred if !self.may_be_deferred() => return Action::Refuse,
-            Event::Deferred => self.phase = Phase::Deferred,
+            WriteEvent::Synced => self.is_synced = true,
+            WriteEvent::Renamed(name) => self.name = name,
+            WriteEvent::Deferred if !self.may_await_rename() => return WriteAction::Refuse,
+            WriteEvent::Deferred => self.phase = WritePhase::Deferred,
             // The deferred close would have published the value, so any later FLUSH does, whatever has happened since.
-            Event::Flushed(_) if self.is_deferred() => return Action::Publish,
-            Event::Flushed(flush) if self.is_staged() => return self.flush(flush),
-            Event::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
-                self.last_close = LastClose::NotInSight;
+            WriteEvent::Flushed(_) if self.is_closed_awaiting_rename() => return WriteAction::Publish,
+            WriteEvent::Flushed(flush) if self.is_staged() => return self.flush(flush),
+            WriteEvent::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
+                self.last_close = LastCloseProgress::NotInSight;
             }
-            Event::Released(release) => return self.release(release),
-            Event::Committed => self.phase = Phase::Published,
-            Event::Dropped if self.is_staged() => self.phase = Phase::Discarded,
-            Event::Closed => self.last_close = LastClose::Done,
-            Event::Claimed
-            | Event::Wrote(_)
-            | Event::HiddenFrom(_)
-            | Event::Flushed(_)
-            | Event::StillOpen { .. }
-            | Event::Dropped => {}
+            WriteEvent::Released(release) => return self.release(release),
+            WriteEvent::Committed => self.phase = WritePhase::Published,
+            WriteEvent::Dropped if self.is_staged() => self.phase = WritePhase::Discarded,
+            WriteEvent::Closed => self.last_close = LastCloseProgress::Done,
+            WriteEvent::Claimed
+            | WriteEvent::Wrote(_)
+            | WriteEvent::HiddenFrom(_)
+            | WriteEvent::Flushed(_)
+            | WriteEvent::StillOpen { .. }
+            | WriteEvent::Dropped => {}
         }
-        Action::Nothing
+        WriteAction::Nothing
     }
 
-    fn begin_link(&mut self, name: EntryName) -> Action {
-        let is_reachable = self.is_open() || self.is_abandoned();
-        if self.phase != Phase::Unnamed || self.intent == Intent::Exclusive || !is_reachable {
-            return Action::Refuse;
+    fn begin_link(&mut self, name: EntryName) -> WriteAction {
+        let is_reachable = self.is_open() || self.is_staged_without_writer();
+        if self.phase != WritePhase::Unnamed || self.intent == FirstOpenIntent::Exclusive || !is_reachable {
+            return WriteAction::Refuse;
         }
-        (self.phase, self.name) = (Phase::Linking, name);
+        (self.phase, self.name) = (WritePhase::Linking, name);
         self.handles += 1;
-        Action::Nothing
+        WriteAction::Nothing
     }
 
-    fn end_link(&mut self) -> Action {
+    fn end_link(&mut self) -> WriteAction {
         self.handles = self.handles.saturating_sub(1);
-        if self.phase == Phase::Linking {
-            (self.phase, self.name) = (Phase::Unnamed, EntryName::none());
+        if self.phase == WritePhase::Linking {
+            (self.phase, self.name) = (WritePhase::Unnamed, EntryName::tmpfile_placeholder());
         } else if !self.is_open() {
-            self.last_close = LastClose::Running;
-            return Action::Finish;
+            self.last_close = LastCloseProgress::Running;
+            return WriteAction::Finish;
         }
-        Action::Nothing
+        WriteAction::Nothing
     }
 
     /// Decides whether a FLUSH publishes the value. See "When a value is published" in docs/semantics.md.
-    fn flush(&mut self, flush: Flush) -> Action {
+    fn flush(&mut self, flush: FlushFacts) -> WriteAction {
         let is_opener = self.is_opener(flush.process);
         let has_written = flush.process.is_among(&self.heirs);
         let is_empty = flush.content.size_bytes == 0;
         self.flushed_bytes = Some(flush.content.size_bytes);
         match flush.signal.filter(|_| !self.is_stopped_redirection(&flush)) {
-            Some(_) if is_opener && self.intent == Intent::Journal => return Action::Publish,
+            Some(_) if is_opener && self.intent == FirstOpenIntent::Journal => return WriteAction::Publish,
             // A forked worker that merely held a copy of the descriptor.
             Some(_) if !is_opener && is_empty && flush.program.as_ref().is_some_and(|p| p.is_fork) => {}
             Some(signal) => {
-                let is_helper = !is_opener && !has_written && asks_to_stop(signal);
+                let is_helper = !is_opener && !has_written && is_termination_signal(signal);
                 let is_of_helpers = is_helper && self.kill.is_none_or(|kill| kill.is_of_helpers);
-                self.kill = Some(Kill { content: flush.content, is_of_helpers });
+                self.kill = Some(WriterKill { content: flush.content, is_of_helpers });
             }
             None if is_opener => {
                 self.kill = None;
                 self.unclosed_threads.retain(|thread| *thread != flush.opened_by);
                 let awaits_thread = self.is_shared_by_threads && !self.unclosed_threads.is_empty();
                 if !is_empty && !awaits_thread || flush.has_failed_call {
-                    return Action::Publish;
+                    return WriteAction::Publish;
                 }
-                if self.sharing == Sharing::AsLockFile {
-                    self.sharing = Sharing::Touched;
+                if self.sharing == SharingWithOtherProcess::AsLockFile {
+                    self.sharing = SharingWithOtherProcess::Touched;
                 }
                 if self.flushes == 0 {
-                    self.shell = flush.program.map(|program| Shell { process: flush.process, program });
+                    self.shell = flush
+                        .program
+                        .map(|program| PossibleRedirectingShell { process: flush.process, program });
                 }
             }
             None => {
@@ -539,13 +558,13 @@ impl Write {
         }
         self.flushes = self.flushes.wrapping_add(1);
         if self.is_open() {
-            self.last_close = LastClose::Possible;
+            self.last_close = LastCloseProgress::Possible;
         }
-        Action::Nothing
+        WriteAction::Nothing
     }
 
     /// Whether the closer is a command with the file as a shell redirection, stopped by a signal as `tail -f` normally is.
-    fn is_stopped_redirection(&self, flush: &Flush) -> bool {
+    fn is_stopped_redirection(&self, flush: &FlushFacts) -> bool {
         let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
         let is_another_program = command.name != shell.program.name;
         let has_execed = match flush.process.is(shell.process) {
@@ -553,51 +572,55 @@ impl Write {
             true => shell.program.is_fork || shell.program.has_file_as_output && is_another_program,
             false => is_another_program,
         };
-        flush.signal.is_some_and(asks_to_stop) && !command.is_fork && has_execed
+        flush.signal.is_some_and(is_termination_signal) && !command.is_fork && has_execed
     }
 
-    fn release(&mut self, release: Release) -> Action {
-        let Release { opened_by, content, is_opener_killed, is_inode_in_use } = release;
+    fn release(&mut self, release: ReleaseFacts) -> WriteAction {
+        let ReleaseFacts { opened_by, content, is_opener_killed, is_inode_in_use } = release;
         self.unclosed_threads.retain(|thread| *thread != opened_by);
         let is_empty = content.size_bytes == 0;
         // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it. So its opener died in open(2).
         let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
         if self.flushed_bytes != Some(content.size_bytes) && is_opener_killed.unwrap_or(is_unopened) {
-            self.kill = Some(Kill { content, is_of_helpers: false });
+            self.kill = Some(WriterKill { content, is_of_helpers: false });
         }
         self.handles = self.handles.saturating_sub(1);
         if self.is_open() {
-            return Action::Nothing;
+            return WriteAction::Nothing;
         }
-        self.last_close = LastClose::Running;
+        self.last_close = LastCloseProgress::Running;
         match self.phase {
-            Phase::Staged if self.kill.is_none() || self.survives_kill(content) => Action::Publish,
-            Phase::Staged if is_empty && is_inode_in_use && self.inode.old().is_none() => {
-                self.last_close = LastClose::NotInSight;
-                Action::Nothing
+            WritePhase::Staged if self.kill.is_none() || self.is_published_despite_kill(content) => {
+                WriteAction::Publish
             }
-            Phase::Unnamed if is_inode_in_use => {
-                self.last_close = LastClose::NotInSight;
-                Action::Nothing
+            WritePhase::Staged if is_empty && is_inode_in_use && self.inode.overwritten_node().is_none() => {
+                self.last_close = LastCloseProgress::NotInSight;
+                WriteAction::Nothing
             }
-            Phase::Staged | Phase::Reserved | Phase::Unnamed | Phase::Linking => Action::Discard,
-            Phase::Deferred => Action::Keep,
-            Phase::Published | Phase::Discarded => Action::Finish,
+            WritePhase::Unnamed if is_inode_in_use => {
+                self.last_close = LastCloseProgress::NotInSight;
+                WriteAction::Nothing
+            }
+            WritePhase::Staged | WritePhase::Reserved | WritePhase::Unnamed | WritePhase::Linking => {
+                WriteAction::Discard
+            }
+            WritePhase::Deferred => WriteAction::Keep,
+            WritePhase::Published | WritePhase::Discarded => WriteAction::Finish,
         }
     }
 
     /// Whether the value is published although a writer was killed. See "Killed writers" in docs/semantics.md.
-    fn survives_kill(&self, content: ContentSample) -> bool {
+    fn is_published_despite_kill(&self, content: SizeAndMtimeSample) -> bool {
         match self.sharing {
-            _ if self.intent == Intent::Journal => true,
-            Sharing::Alone | Sharing::AsLockFile => false,
-            Sharing::Touched => content.size_bytes == 0,
-            Sharing::Joined => true,
+            _ if self.intent == FirstOpenIntent::Journal => true,
+            SharingWithOtherProcess::Alone | SharingWithOtherProcess::AsLockFile => false,
+            SharingWithOtherProcess::Touched => content.size_bytes == 0,
+            SharingWithOtherProcess::Joined => true,
         }
     }
 }
 
-fn asks_to_stop(signal: i32) -> bool {
+fn is_termination_signal(signal: i32) -> bool {
     matches!(signal, libc::SIGTERM | libc::SIGINT | libc::SIGHUP)
 }
 
@@ -605,57 +628,64 @@ fn asks_to_stop(signal: i32) -> bool {
 pub(super) mod tests {
     use libc::{O_APPEND, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
 
-    use super::Action::{Discard, Finish, Publish, Refuse};
+    use super::WriteAction::{Discard, Finish, Publish, Refuse};
     use super::*;
 
     pub(in crate::fuse::writes) const OPENER: Process = Process { pid: 1, identity: Some(1) };
     pub(in crate::fuse::writes) const OTHER: Process = Process { pid: 2, identity: Some(2) };
     const THIRD: Process = Process { pid: 3, identity: Some(3) };
 
-    pub(in crate::fuse::writes) fn created(flags: i32) -> Write {
-        let inode = InodeUse::Created { by_key: false };
-        Write::new(EntryName::new(NodeId(1), *b"k"), inode, OPENER, OPENER.pid, Flags(flags))
+    pub(in crate::fuse::writes) fn created(flags: i32) -> WriteState {
+        let inode = WrittenInode::Created { by_key: false };
+        WriteState::new(EntryName::new(NodeId(1), *b"k"), inode, OPENER, OPENER.pid, OpenFileFlags(flags))
     }
 
     /// A program by its name. `+` marks a fork that has executed nothing, `>` one whose standard output is the file.
-    fn program(text: &str) -> Option<Program> {
+    fn program(text: &str) -> Option<ClosingProgram> {
         let name = text.trim_end_matches(['+', '>']).to_owned();
-        Some(Program { name, is_fork: text.contains('+'), has_file_as_output: text.contains('>') })
+        Some(ClosingProgram { name, is_fork: text.contains('+'), has_file_as_output: text.contains('>') })
     }
 
-    fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> Event {
-        let content = ContentSample { size_bytes, mtime_nanos: 0 };
+    fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> WriteEvent {
+        let content = SizeAndMtimeSample { size_bytes, mtime_nanos: 0 };
         let opened_by = OPENER.pid;
         let program = program(name);
-        Event::Flushed(Flush { process, opened_by, signal, program, content, has_failed_call: false })
+        WriteEvent::Flushed(FlushFacts {
+            process,
+            opened_by,
+            signal,
+            program,
+            content,
+            has_failed_call: false,
+        })
     }
 
-    fn close(process: Process, name: &str, size_bytes: u64) -> Event {
+    fn close(process: Process, name: &str, size_bytes: u64) -> WriteEvent {
         flush(process, name, size_bytes, None)
     }
 
-    fn kill(process: Process, name: &str, size_bytes: u64, signal: i32) -> Event {
+    fn kill(process: Process, name: &str, size_bytes: u64, signal: i32) -> WriteEvent {
         flush(process, name, size_bytes, Some(signal))
     }
 
-    fn released(content: ContentSample, is_opener_killed: Option<bool>) -> Event {
-        Event::Released(Release { content, is_opener_killed, ..Release::default() })
+    fn released(content: SizeAndMtimeSample, is_opener_killed: Option<bool>) -> WriteEvent {
+        WriteEvent::Released(ReleaseFacts { content, is_opener_killed, ..ReleaseFacts::default() })
     }
 
     /// Applies the events and then releases every handle. Returns the first action that decides the value.
-    fn outcome(flags: i32, events: Vec<Event>) -> Action {
+    fn outcome(flags: i32, events: Vec<WriteEvent>) -> WriteAction {
         let mut write = created(flags);
-        let mut content = ContentSample::default();
+        let mut content = SizeAndMtimeSample::default();
         for event in events {
-            if let Event::Flushed(flush) = &event {
+            if let WriteEvent::Flushed(flush) = &event {
                 content = flush.content;
             }
-            if let action @ (Publish | Discard) = write.step(event) {
+            if let action @ (Publish | Discard) = write.apply_event(event) {
                 return action;
             }
         }
-        std::iter::repeat_with(|| write.step(released(content, None)))
-            .find(|a| *a != Action::Nothing)
+        std::iter::repeat_with(|| write.apply_event(released(content, None)))
+            .find(|a| *a != WriteAction::Nothing)
             .unwrap()
     }
 
@@ -664,24 +694,27 @@ pub(super) mod tests {
         let reused_pid = Process { identity: Some(9), ..OPENER };
         for (event, action) in [
             (close(OPENER, "a", 4), Publish),
-            (close(OPENER, "a", 0), Action::Nothing),
-            (close(OTHER, "a", 4), Action::Nothing),
-            (close(reused_pid, "a", 4), Action::Nothing),
-            (close(Process::UNKNOWN, "a", 4), Action::Nothing),
-            (kill(OPENER, "a", 4, SIGTERM), Action::Nothing),
+            (close(OPENER, "a", 0), WriteAction::Nothing),
+            (close(OTHER, "a", 4), WriteAction::Nothing),
+            (close(reused_pid, "a", 4), WriteAction::Nothing),
+            (close(Process::UNKNOWN, "a", 4), WriteAction::Nothing),
+            (kill(OPENER, "a", 4, SIGTERM), WriteAction::Nothing),
         ] {
-            assert_eq!(created(O_WRONLY).step(event.clone()), action, "{event:?}");
+            assert_eq!(created(O_WRONLY).apply_event(event.clone()), action, "{event:?}");
         }
     }
 
     #[test]
     fn a_value_that_threads_share_waits_for_the_last_of_them() {
         let closes = |opened_by, size_bytes| match close(OPENER, "a", size_bytes) {
-            Event::Flushed(flush) => Event::Flushed(Flush { opened_by, ..flush }),
+            WriteEvent::Flushed(flush) => WriteEvent::Flushed(FlushFacts { opened_by, ..flush }),
             other => other,
         };
-        let undone =
-            Event::Released(Release { opened_by: 7, is_opener_killed: Some(false), ..Release::default() });
+        let undone = WriteEvent::Released(ReleaseFacts {
+            opened_by: 7,
+            is_opener_killed: Some(false),
+            ..ReleaseFacts::default()
+        });
         for (case, flags, events) in [
             ("first, then second", O_WRONLY | O_TRUNC, vec![closes(1, 4), closes(7, 8)]),
             ("second, then first", O_WRONLY | O_TRUNC, vec![closes(7, 4), closes(1, 4)]),
@@ -690,28 +723,33 @@ pub(super) mod tests {
             ("a temporary file that its creator keeps open", O_RDWR | O_EXCL, vec![closes(7, 4)]),
         ] {
             let mut write = created(flags);
-            write.step(Event::SharedWith(7));
-            let actions: Vec<_> = events.into_iter().map(|event| write.step(event)).collect();
+            write.apply_event(WriteEvent::SharedWith(7));
+            let actions: Vec<_> = events.into_iter().map(|event| write.apply_event(event)).collect();
             assert_eq!(actions.iter().position(|a| *a == Publish), Some(actions.len() - 1), "{case}");
-            assert_eq!(write.step(Event::SharedWith(8)), Refuse, "{case}");
+            assert_eq!(write.apply_event(WriteEvent::SharedWith(8)), Refuse, "{case}");
         }
     }
 
     #[test]
     fn what_a_kill_leaves() {
         let killed = |size_bytes| kill(OPENER, "a", size_bytes, SIGKILL);
-        let joined = |flags| Event::Joined(OTHER, Flags(flags));
+        let joined = |flags| WriteEvent::Joined(OTHER, OpenFileFlags(flags));
         for (case, flags, events, action) in [
             ("alone", O_WRONLY, vec![killed(4)], Discard),
             ("temporary file", O_RDWR | O_EXCL, vec![killed(4)], Discard),
             ("inside open(2)", O_WRONLY, vec![], Discard),
-            ("io_uring", O_WRONLY, vec![released(ContentSample::default(), Some(true))], Discard),
-            ("io_uring, no kill", O_WRONLY, vec![released(ContentSample::default(), Some(false))], Publish),
+            ("io_uring", O_WRONLY, vec![released(SizeAndMtimeSample::default(), Some(true))], Discard),
+            (
+                "io_uring, no kill",
+                O_WRONLY,
+                vec![released(SizeAndMtimeSample::default(), Some(false))],
+                Publish,
+            ),
             ("direct put", O_RDWR | libc::O_DIRECT, vec![killed(4)], Discard),
             ("journal", O_RDWR, vec![killed(4)], Publish),
             ("shared log", O_WRONLY, vec![joined(O_WRONLY | O_APPEND), killed(4)], Publish),
-            ("touched by another", O_WRONLY, vec![Event::Touched, killed(0)], Publish),
-            ("touched, then written", O_WRONLY, vec![Event::Touched, killed(4)], Discard),
+            ("touched by another", O_WRONLY, vec![WriteEvent::Touched, killed(0)], Publish),
+            ("touched, then written", O_WRONLY, vec![WriteEvent::Touched, killed(4)], Discard),
             ("lock file", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), close(OTHER, "b", 0), killed(0)], Publish),
             (
                 "two puts",
@@ -725,7 +763,7 @@ pub(super) mod tests {
             (
                 "heir wrote before",
                 O_WRONLY,
-                vec![Event::Wrote(OTHER), killed(4), close(OTHER, "b", 4)],
+                vec![WriteEvent::Wrote(OTHER), killed(4), close(OTHER, "b", 4)],
                 Publish,
             ),
             (
@@ -742,12 +780,18 @@ pub(super) mod tests {
     #[test]
     fn a_killed_writers_empty_file_stays_staged_while_its_inode_is_in_use() {
         let mut write = created(O_WRONLY | O_TRUNC);
-        write.step(kill(OPENER, "a", 0, SIGKILL));
-        let release = Release { is_inode_in_use: true, ..Release::default() };
-        assert_eq!((write.step(Event::Released(release)), write.is_abandoned()), (Action::Nothing, true));
-        assert_eq!(write.clone().step(Event::Touched), Publish);
-        assert_eq!(write.step(Event::Joined(OTHER, Flags(O_WRONLY | O_APPEND))), Action::Nothing);
-        assert_eq!(write.step(close(OTHER, "b", 4)), Publish);
+        write.apply_event(kill(OPENER, "a", 0, SIGKILL));
+        let release = ReleaseFacts { is_inode_in_use: true, ..ReleaseFacts::default() };
+        assert_eq!(
+            (write.apply_event(WriteEvent::Released(release)), write.is_staged_without_writer()),
+            (WriteAction::Nothing, true)
+        );
+        assert_eq!(write.clone().apply_event(WriteEvent::Touched), Publish);
+        assert_eq!(
+            write.apply_event(WriteEvent::Joined(OTHER, OpenFileFlags(O_WRONLY | O_APPEND))),
+            WriteAction::Nothing
+        );
+        assert_eq!(write.apply_event(close(OTHER, "b", 4)), Publish);
     }
 
     #[test]
@@ -761,7 +805,7 @@ pub(super) mod tests {
             ("a job's child is killed", vec![kill(OTHER, "a", 4, SIGKILL), job_ends()], Discard),
             (
                 "its writer is stopped",
-                vec![Event::Wrote(OTHER), kill(OTHER, "a", 4, SIGTERM), job_ends()],
+                vec![WriteEvent::Wrote(OTHER), kill(OTHER, "a", 4, SIGTERM), job_ends()],
                 Discard,
             ),
         ] {
@@ -789,8 +833,8 @@ pub(super) mod tests {
     #[test]
     fn nothing_joins_once_the_last_close_runs() {
         let mut write = created(O_WRONLY);
-        write.step(Event::Committed);
-        assert_eq!(write.step(Event::Released(Release::default())), Finish);
-        assert_eq!(write.step(Event::Joined(OTHER, Flags(O_WRONLY))), Refuse);
+        write.apply_event(WriteEvent::Committed);
+        assert_eq!(write.apply_event(WriteEvent::Released(ReleaseFacts::default())), Finish);
+        assert_eq!(write.apply_event(WriteEvent::Joined(OTHER, OpenFileFlags(O_WRONLY))), Refuse);
     }
 }

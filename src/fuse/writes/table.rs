@@ -1,4 +1,4 @@
-//! The one owner of every [`Write`]: their states, their names, and the locks on names.
+//! The one owner of every [`WriteState`]: their states, their names, and the locks on names.
 //!
 //! A create, an unlink or a rename changes the key and then the writes under its name, and no publication may come in between. The
 //! kernel's lock on the directory keeps out neither a close nor a request through `by-key`, so the table locks names itself.
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 
 use super::EntryName;
-use super::state::{Action, Event, Write};
+use super::state::{WriteAction, WriteEvent, WriteState};
 use crate::store::NodeId;
 use crate::sync::{Condvar, Mutex, MutexGuard};
 
@@ -18,15 +18,15 @@ use crate::sync::{Condvar, Mutex, MutexGuard};
 ///
 /// The lock is never held during I/O, and no `F` is dropped under it.
 pub(crate) struct WriteTable<F> {
-    inner: Mutex<Inner<F>>,
+    inner: Mutex<WriteTableMaps<F>>,
     /// Signalled when a write is no longer staged under its name, or a name is unlocked.
     changed: Condvar,
 }
 
 tables!(WriteTable<F> { inner });
 
-struct Inner<F> {
-    writes: HashMap<NodeId, Row<F>>,
+struct WriteTableMaps<F> {
+    writes: HashMap<NodeId, WriteTableRow<F>>,
     /// The nodes of the staged writes under each name, oldest first.
     by_name: BTreeMap<EntryName, Vec<NodeId>>,
     /// For each overwritten node, the nodes of its overwrites. They stay listed until their `F` is dropped.
@@ -35,10 +35,10 @@ struct Inner<F> {
     locked: HashMap<EntryName, Option<NodeId>>,
 }
 
-tables!(Inner<F> { writes, by_name, by_old, locked });
+tables!(WriteTableMaps<F> { writes, by_name, by_old, locked });
 
-struct Row<F> {
-    write: Write,
+struct WriteTableRow<F> {
+    write: WriteState,
     file: Weak<F>,
 }
 
@@ -53,7 +53,7 @@ impl<F> Drop for NameGuard<'_, F> {
 }
 
 /// Removes a node from an index, and returns whether it was there.
-fn unlist<K: Ord>(index: &mut BTreeMap<K, Vec<NodeId>>, key: &K, node: NodeId) -> bool {
+fn remove_from_index<K: Ord>(index: &mut BTreeMap<K, Vec<NodeId>>, key: &K, node: NodeId) -> bool {
     let Some(nodes) = index.get_mut(key) else { return false };
     let was_listed = nodes.extract_if(.., |other| *other == node).count() > 0;
     if nodes.is_empty() {
@@ -65,45 +65,49 @@ fn unlist<K: Ord>(index: &mut BTreeMap<K, Vec<NodeId>>, key: &K, node: NodeId) -
 impl<F> Default for WriteTable<F> {
     fn default() -> Self {
         let (writes, by_name, by_old, locked) = Default::default();
-        WriteTable { inner: Mutex::new(Inner { writes, by_name, by_old, locked }), changed: Condvar::new() }
+        WriteTable {
+            inner: Mutex::new(WriteTableMaps { writes, by_name, by_old, locked }),
+            changed: Condvar::new(),
+        }
     }
 }
 
 impl<F> WriteTable<F> {
-    /// Adds a write. It is found by name only after [`WriteTable::list`].
-    pub(crate) fn insert(&self, node: NodeId, write: Write, file: &Arc<F>) {
-        self.inner.lock().writes.insert(node, Row { write, file: Arc::downgrade(file) });
+    /// Adds a write. It is found by name only after [`WriteTable::index_by_name`].
+    pub(crate) fn insert(&self, node: NodeId, write: WriteState, file: &Arc<F>) {
+        self.inner.lock().writes.insert(node, WriteTableRow { write, file: Arc::downgrade(file) });
     }
 
     /// Makes a write visible, so that it follows its name through renames and unlinks.
-    pub(crate) fn list(&self, node: NodeId) {
-        let Inner { writes, by_name, by_old, .. } = &mut *self.inner.lock();
+    pub(crate) fn index_by_name(&self, node: NodeId) {
+        let WriteTableMaps { writes, by_name, by_old, .. } = &mut *self.inner.lock();
         let write = &writes[&node].write;
         by_name.entry(write.name.clone()).or_default().push(node);
-        write.inode.old().into_iter().for_each(|old| by_old.entry(old).or_default().push(node));
+        write.inode.overwritten_node().into_iter().for_each(|old| by_old.entry(old).or_default().push(node));
     }
 
     pub(crate) fn remove(&self, node: NodeId) {
         let mut inner = self.inner.lock();
-        let Some(Row { write, .. }) = inner.writes.remove(&node) else { return };
-        write.inode.old().map(|old| unlist(&mut inner.by_old, &old, node));
-        if unlist(&mut inner.by_name, &write.name, node) {
+        let Some(WriteTableRow { write, .. }) = inner.writes.remove(&node) else { return };
+        write.inode.overwritten_node().map(|old| remove_from_index(&mut inner.by_old, &old, node));
+        if remove_from_index(&mut inner.by_name, &write.name, node) {
             self.changed.notify_all();
         }
     }
 
     /// Reads the state of a write. `read` must not block.
-    pub(crate) fn read<T>(&self, node: NodeId, read: impl FnOnce(&Write) -> T) -> T {
+    pub(crate) fn with_state<T>(&self, node: NodeId, read: impl FnOnce(&WriteState) -> T) -> T {
         read(&self.inner.lock().writes[&node].write)
     }
 
     /// Changes the state of a write, and the index of names with it.
-    pub(crate) fn step(&self, node: NodeId, event: Event) -> Action {
-        let Inner { writes, by_name, .. } = &mut *self.inner.lock();
-        let Some(Row { write, .. }) = writes.get_mut(&node) else { return Action::Nothing };
-        let leaves_name = matches!(event, Event::Renamed(_) | Event::Committed | Event::Dropped);
-        let was_listed = leaves_name && unlist(by_name, &write.name, node);
-        let action = write.step(event);
+    pub(crate) fn apply_event(&self, node: NodeId, event: WriteEvent) -> WriteAction {
+        let WriteTableMaps { writes, by_name, .. } = &mut *self.inner.lock();
+        let Some(WriteTableRow { write, .. }) = writes.get_mut(&node) else { return WriteAction::Nothing };
+        let leaves_name =
+            matches!(event, WriteEvent::Renamed(_) | WriteEvent::Committed | WriteEvent::Dropped);
+        let was_listed = leaves_name && remove_from_index(by_name, &write.name, node);
+        let action = write.apply_event(event);
         if was_listed && write.is_staged() {
             by_name.entry(write.name.clone()).or_default().push(node);
         } else if was_listed {
@@ -122,7 +126,7 @@ impl<F> WriteTable<F> {
     }
 
     /// The staged writes under a name, or under any name in `dir`.
-    pub(crate) fn staged(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<F>> {
+    pub(crate) fn staged_writes_at(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<F>> {
         let inner = self.inner.lock();
         if inner.by_name.is_empty() {
             return Vec::new();
@@ -133,14 +137,14 @@ impl<F> WriteTable<F> {
     }
 
     /// The overwrites of a node whose state passes `filter`.
-    pub(crate) fn overwrites(&self, old: NodeId, filter: impl Fn(&Write) -> bool) -> Vec<Arc<F>> {
+    pub(crate) fn overwrites_of(&self, old: NodeId, filter: impl Fn(&WriteState) -> bool) -> Vec<Arc<F>> {
         let inner = self.inner.lock();
         let rows = inner.by_old.get(&old).into_iter().flatten().map(|node| &inner.writes[node]);
         rows.filter(|row| filter(&row.write)).filter_map(|row| row.file.upgrade()).collect()
     }
 
     /// Waits up to `wait` until none of `nodes` is staged. Returns `false` on a timeout.
-    pub(crate) fn wait_for(&self, nodes: &[NodeId], wait: Duration) -> bool {
+    pub(crate) fn wait_until_unstaged(&self, nodes: &[NodeId], wait: Duration) -> bool {
         let deadline = Instant::now() + wait;
         let mut inner = self.inner.lock();
         while nodes.iter().any(|node| inner.writes[node].write.is_staged()) {
@@ -152,7 +156,11 @@ impl<F> WriteTable<F> {
     }
 
     /// Locks names, all at once. Meanwhile only the write `own` can begin a publication under them.
-    pub(crate) fn lock<'a>(&'a self, names: &'a [&'a EntryName], own: Option<NodeId>) -> NameGuard<'a, F> {
+    pub(crate) fn lock_names<'a>(
+        &'a self,
+        names: &'a [&'a EntryName],
+        own: Option<NodeId>,
+    ) -> NameGuard<'a, F> {
         let mut inner = self.inner.lock();
         while names.iter().any(|name| inner.locked.contains_key(*name)) {
             self.changed.wait(&mut inner);

@@ -2,7 +2,7 @@
 //!
 //! - A daemon's poll of etcd first checks whether anything has changed. Every tenant that has been cleared
 //!   has rows in etcd, so reading them all each time would be costly. etcd returns the rows only if they have
-//!   changed (`Compare::as_found`). The poll compares values as well as revisions, because an etcd that was
+//!   changed (`Compare::same_revision_and_value`). The poll compares values as well as revisions, because an etcd that was
 //!   restored from a backup reuses revisions.
 //! - Whether a request is complete is derived from the acknowledgements, and then recorded. After a host has
 //!   acknowledged a request, it searches for a missing acknowledgement, in batches that double in size. If
@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::failure::corrupt;
-use super::keys::{self, number};
+use super::keys::{self, encode_generation};
 use super::members::require_token;
 use super::rows::{self, DoneRow, FailRow, RequestRow, SessionRow, StorageRow};
 use super::watermarks::not_a_member_error;
@@ -33,38 +33,38 @@ use crate::scope::{Generation, Scope};
 impl EtcdLedger {
     /// Polls a storage's progress, and renews its session if that is due. Every tenant that was ever cleared has a floor
     /// and a watermark, so these are read only if one may have changed. Otherwise the cached progress is returned.
-    pub(super) fn standing_of(&self, storage: Uuid) -> Result<StorageProgress> {
+    pub(super) fn poll_storage_progress(&self, storage: Uuid) -> Result<StorageProgress> {
         let (same, known) = self.standings.lock().get(&storage).cloned().unzip();
-        let standing = match self.read_unless(same.unwrap_or_default(), self.standing_ranges(storage))? {
-            Some(found) => self.check_and_cache_standing(storage, &found)?,
-            None => {
-                known.ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?
-            }
-        };
+        let standing =
+            match self.read_unless_unchanged(same.unwrap_or_default(), self.progress_key_ranges(storage))? {
+                Some(found) => self.check_and_cache_progress(storage, &found)?,
+                None => known
+                    .ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?,
+            };
         // These come after the read, so that an unreachable cluster fails the poll after one timeout and not after several.
-        self.keep_session(storage);
+        self.keep_session_alive(storage);
         self.record_missed_completions();
         Ok(standing)
     }
 
     /// Reads the progress of a storage identity, without checking which daemon has that identity now.
-    pub(super) fn recorded_standing(&self, storage: Uuid) -> Result<StorageProgress> {
-        self.to_standing(storage, &self.read(self.standing_ranges(storage))?)
+    pub(super) fn read_storage_progress(&self, storage: Uuid) -> Result<StorageProgress> {
+        self.parse_storage_progress(storage, &self.read(self.progress_key_ranges(storage))?)
     }
 
-    fn standing_ranges(&self, storage: Uuid) -> [Range; 7] {
+    fn progress_key_ranges(&self, storage: Uuid) -> [Range; 7] {
         [
             Range::one(&self.keys.storage(storage)),
             Range::one(&self.keys.retired(storage)),
-            Range::one(&self.keys.seq()),
-            Range::one(&self.keys.seen(storage)),
-            self.keys.all("floor"),
+            Range::one(&self.keys.highest_generation_key()),
+            Range::one(&self.keys.last_seen_key(storage)),
+            self.keys.range_of_kind("floor"),
             self.keys.acks_of(storage),
             Range::one(&self.keys.baseline(&Scope::Global)),
         ]
     }
 
-    fn to_standing(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
+    fn parse_storage_progress(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
         let [row, _, seq, _, floors, acked, baseline] = found;
         let mut requested = Vec::new();
         let mut marks = BTreeMap::new();
@@ -75,11 +75,11 @@ impl EtcdLedger {
             marks.insert(floor.highest(), mark);
         }
         let acked = self.parse_watermarks(acked)?.remove(&storage).unwrap_or_default();
-        let pending = rules::pending(&requested, &acked);
-        let row = row.one().map(rows::parse_row::<StorageRow>).transpose()?;
+        let pending = rules::pending_removals(&requested, &acked);
+        let row = row.first_entry().map(rows::parse_row::<StorageRow>).transpose()?;
         let baseline = rows::baseline(baseline)?;
         Ok(StorageProgress {
-            highest: rows::number(seq)?,
+            highest: rows::parse_generation_or_zero(seq)?,
             acked,
             pending,
             marks,
@@ -89,21 +89,21 @@ impl EtcdLedger {
         })
     }
 
-    fn check_and_cache_standing(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
+    fn check_and_cache_progress(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
         let [row, retired, seq, seen, floors, _, baseline] = found;
         let member = Member::require_active(self.member(storage, row, retired)?, storage)?;
         if let Some(own) = self.own_token(storage) {
             require_token(storage, member.token, own)?;
             self.note_removals_before_joining(row, floors)?;
         }
-        let standing = self.to_standing(storage, found)?;
+        let standing = self.parse_storage_progress(storage, found)?;
         // These keys show every change: a submission writes `seq` and a floor, and an acknowledgement writes `seen`.
-        let mut same = Compare::same(&self.keys.storage(storage), row);
-        same.extend(Compare::same(&self.keys.seq(), seq));
-        same.extend(Compare::same(&self.keys.seen(storage), seen));
-        same.extend(Compare::same(&self.keys.baseline(&Scope::Global), baseline));
+        let mut same = Compare::unchanged_since_read(&self.keys.storage(storage), row);
+        same.extend(Compare::unchanged_since_read(&self.keys.highest_generation_key(), seq));
+        same.extend(Compare::unchanged_since_read(&self.keys.last_seen_key(storage), seen));
+        same.extend(Compare::unchanged_since_read(&self.keys.baseline(&Scope::Global), baseline));
         if let Some(last) = floors.kvs.iter().max_by_key(|entry| entry.mod_revision) {
-            same.extend(Compare::as_found(last));
+            same.extend(Compare::same_revision_and_value(last));
         }
         if self.own_token(storage).is_some() {
             self.standings.lock().insert(storage, (same, standing.clone()));
@@ -112,7 +112,9 @@ impl EtcdLedger {
     }
 
     fn note_removals_before_joining(&self, row: &RangeResponse, floors: &RangeResponse) -> Result<()> {
-        let Some(row) = row.one().filter(|_| self.before_joining.get().is_none()) else { return Ok(()) };
+        let Some(row) = row.first_entry().filter(|_| self.before_joining.get().is_none()) else {
+            return Ok(());
+        };
         let first = rows::parse_row::<StorageRow>(row)?.first;
         let mut before = Applied::default();
         for (scope, latest) in self.latest_removals(floors)?.scopes() {
@@ -149,8 +151,8 @@ impl EtcdLedger {
     }
 
     pub(super) fn request_has_mark(&self, generation: Generation, mark: Uuid) -> Result<bool> {
-        let [found] = self.read_keys([&self.keys.numbered("req", generation)])?;
-        let row = found.one().map(rows::parse_row::<RequestRow>).transpose()?;
+        let [found] = self.read_keys([&self.keys.generation_key("req", generation)])?;
+        let row = found.first_entry().map(rows::parse_row::<RequestRow>).transpose()?;
         Ok(row.is_some_and(|row| row.nonce == mark))
     }
 
@@ -159,40 +161,50 @@ impl EtcdLedger {
         let mark = self.keys.ack(storage, scope);
         let session_key = self.keys.session(storage);
         let mut has_tried = false;
-        self.until_committed(|| {
+        self.retry_until_committed(|| {
             let [found, retired, seq, request, global, own, session, floor] = self.read_keys([
                 &mine,
                 &self.keys.retired(storage),
-                &self.keys.seq(),
-                &self.keys.numbered("req", generation),
+                &self.keys.highest_generation_key(),
+                &self.keys.generation_key("req", generation),
                 &self.keys.ack(storage, &Scope::Global),
                 &mark,
                 &session_key,
                 &self.keys.floor(scope),
             ])?;
             Member::require_active(self.member(storage, &found, &retired)?, storage)?;
-            let mut compare =
-                vec![Compare::unchanged(&mine, found.revision()), Compare::unchanged(&mark, own.revision())];
+            let mut compare = vec![
+                Compare::has_mod_revision(&mine, found.first_mod_revision()),
+                Compare::has_mod_revision(&mark, own.first_mod_revision()),
+            ];
             let own_token = self.own_token(storage);
-            if let (Some(token), Some(entry)) = (own_token, found.one()) {
+            if let (Some(token), Some(entry)) = (own_token, found.first_entry()) {
                 require_token(storage, rows::parse_row::<StorageRow>(entry)?.token, token)?;
-                let Some(session) = session.one() else {
+                let Some(session) = session.first_entry() else {
                     self.begin_session(storage)?;
                     return Ok(None);
                 };
                 require_token(storage, rows::parse_row::<SessionRow>(session)?.token, token)?;
-                compare.push(Compare::unchanged(&session_key, session.mod_revision));
+                compare.push(Compare::has_mod_revision(&session_key, session.mod_revision));
             }
-            let kept = request.one().map(rows::parse_row::<RequestRow>).transpose()?;
+            let kept = request.first_entry().map(rows::parse_row::<RequestRow>).transpose()?;
             let kept = kept.map(|row| row.request(generation)).transpose()?;
             let mut marks = Applied::default();
-            marks.advance(&Scope::Global, rows::number(&global)?);
-            marks.advance(scope, rows::number(&own)?);
+            marks.advance(&Scope::Global, rows::parse_generation_or_zero(&global)?);
+            marks.advance(scope, rows::parse_generation_or_zero(&own)?);
             // A copy of a store may owe a request whose record was dropped. The floor still proves the request's scope.
-            let floor = floor.one().map(rows::to_floor).transpose()?;
+            let floor = floor.first_entry().map(rows::to_floor).transpose()?;
             let is_floor = floor.is_some_and(|(floor, _)| floor.highest() == generation);
             let is_owed = is_floor && !marks.covers(scope, generation);
-            if !is_owed && !rules::advances(scope, generation, rows::number(&seq)?, kept.as_ref(), &marks)? {
+            if !is_owed
+                && !rules::ack_raises_watermark(
+                    scope,
+                    generation,
+                    rows::parse_generation_or_zero(&seq)?,
+                    kept.as_ref(),
+                    &marks,
+                )?
+            {
                 return Ok(Some(()));
             }
             // A daemon may have changed its identity since the caller has read it.
@@ -201,8 +213,8 @@ impl EtcdLedger {
             }
             step!("ledger.ack");
             has_tried = true;
-            let change = vec![Op::put(&mark, number(generation)), self.put_seen(storage)];
-            Ok(self.commit(compare, change)?.then_some(()))
+            let change = vec![Op::put(&mark, encode_generation(generation)), self.heartbeat_put_op(storage)];
+            Ok(self.commit_if_unchanged(compare, change)?.then_some(()))
         })?;
         // This also covers a commit whose reply was lost, and which the next attempt found to have happened.
         if has_tried {
@@ -213,31 +225,31 @@ impl EtcdLedger {
     }
 
     pub(super) fn record_failure(&self, generation: Generation, error: &str) -> Result<()> {
-        let open = self.keys.numbered("open", generation);
-        let fail = self.keys.numbered("fail", generation);
-        self.until_committed(|| {
-            let [waits, before, seq] = self.read_keys([&open, &fail, &self.keys.seq()])?;
-            if generation == Generation(0) || generation > rows::number(&seq)? {
+        let open = self.keys.generation_key("open", generation);
+        let fail = self.keys.generation_key("fail", generation);
+        self.retry_until_committed(|| {
+            let [waits, before, seq] = self.read_keys([&open, &fail, &self.keys.highest_generation_key()])?;
+            if generation == Generation(0) || generation > rows::parse_generation_or_zero(&seq)? {
                 return Err(no_such_generation(generation));
             }
-            if waits.one().is_none() {
+            if waits.first_entry().is_none() {
                 return Ok(Some(()));
             }
             let attempts =
-                before.one().map(rows::parse_row::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
+                before.first_entry().map(rows::parse_row::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
             let row = FailRow {
                 attempts: attempts + 1,
                 host: self.host.clone(),
-                storage: self.only_storage(),
+                storage: self.sole_storage_with_session(),
                 failed_ms: Some(now_ms()),
                 error: error.to_owned(),
             };
             let compare = vec![
-                Compare::unchanged(&open, waits.revision()),
-                Compare::unchanged(&fail, before.revision()),
+                Compare::has_mod_revision(&open, waits.first_mod_revision()),
+                Compare::has_mod_revision(&fail, before.first_mod_revision()),
             ];
             step!("ledger.note");
-            Ok(self.commit(compare, vec![Op::put(&fail, row::to_text(&row))])?.then_some(()))
+            Ok(self.commit_if_unchanged(compare, vec![Op::put(&fail, row::to_text(&row))])?.then_some(()))
         })
     }
 
@@ -259,11 +271,11 @@ impl EtcdLedger {
         let mut after = start_key.clone();
         let mut at_once = limits::ETCD_FIRST_MARKS;
         let mut is_round = false;
-        let [open, mut page] =
-            self.read([self.keys.all("open"), self.keys.storages_after(&after).first(at_once)])?;
+        let [open, mut page] = self
+            .read([self.keys.range_of_kind("open"), self.keys.storages_after(&after).with_limit(at_once)])?;
         let mut settled = Vec::new();
         for entry in open.kvs {
-            let Some((generation, of)) = self.open_request(&entry)? else { continue };
+            let Some((generation, of)) = self.parse_incomplete_request(&entry)? else { continue };
             if generation <= last && scope.includes(&of) {
                 settled.push((generation, of, entry.mod_revision));
             }
@@ -292,33 +304,35 @@ impl EtcdLedger {
             }
             if !settled.is_empty() {
                 at_once = (4 * at_once).min(limits::ETCD_MARKS_AT_ONCE);
-                [page] = self.read([self.keys.storages_after(&after).first(at_once)])?;
+                [page] = self.read([self.keys.storages_after(&after).with_limit(at_once)])?;
             }
         }
         for (generation, _, revision) in settled {
-            self.record_complete(generation, revision)?;
+            self.mark_request_complete(generation, revision)?;
         }
         Ok(())
     }
 
-    pub(super) fn open_requests(&self) -> Result<BTreeMap<Generation, Scope>> {
-        let [open] = self.read([self.keys.all("open")])?;
-        open.kvs.iter().filter_map(|entry| self.open_request(entry).transpose()).collect()
+    pub(super) fn incomplete_requests(&self) -> Result<BTreeMap<Generation, Scope>> {
+        let [open] = self.read([self.keys.range_of_kind("open")])?;
+        open.kvs.iter().filter_map(|entry| self.parse_incomplete_request(entry).transpose()).collect()
     }
 
-    pub(super) fn open_request(&self, entry: &KeyValue) -> Result<Option<(Generation, Scope)>> {
-        let Some(generation) = self.generation_of("open", entry) else { return Ok(None) };
+    pub(super) fn parse_incomplete_request(&self, entry: &KeyValue) -> Result<Option<(Generation, Scope)>> {
+        let Some(generation) = self.generation_in_key("open", entry) else { return Ok(None) };
         let scope = std::str::from_utf8(&entry.value.0).ok().and_then(keys::to_scope);
         Ok(Some((generation, scope.ok_or_else(|| invalid_value_error(entry))?)))
     }
 
-    fn record_complete(&self, generation: Generation, revision: Int) -> Result<()> {
-        let open = self.keys.numbered("open", generation);
+    fn mark_request_complete(&self, generation: Generation, revision: Int) -> Result<()> {
+        let open = self.keys.generation_key("open", generation);
         let row = DoneRow { completed_ms: now_ms() };
-        let change =
-            vec![Op::delete(&open), Op::put(&self.keys.numbered("done", generation), row::to_text(&row))];
+        let change = vec![
+            Op::delete(&open),
+            Op::put(&self.keys.generation_key("done", generation), row::to_text(&row)),
+        ];
         // If the comparison fails, another daemon has recorded the completion.
-        self.commit(vec![Compare::unchanged(&open, revision)], change).map(drop)
+        self.commit_if_unchanged(vec![Compare::has_mod_revision(&open, revision)], change).map(drop)
     }
 
     /// Reads the storages' global watermarks and those of `scopes`. Reading all would take a key per storage and tenant.
@@ -348,14 +362,15 @@ impl EtcdLedger {
                 Uuid::parse_str(id).ok().zip(keys::to_scope(scope))
             });
             let Some((id, scope)) = named else { continue };
-            let generation = keys::to_number(&entry.value.0).ok_or_else(|| invalid_value_error(entry))?;
+            let generation =
+                keys::decode_generation(&entry.value.0).ok_or_else(|| invalid_value_error(entry))?;
             marks.entry(id).or_default().advance(&scope, generation);
         }
         Ok(marks)
     }
 
-    pub(super) fn generation_of(&self, kind: &str, entry: &KeyValue) -> Option<Generation> {
-        self.parse_key(kind, entry, |name| keys::to_number(name.as_bytes()))
+    pub(super) fn generation_in_key(&self, kind: &str, entry: &KeyValue) -> Option<Generation> {
+        self.parse_key(kind, entry, |name| keys::decode_generation(name.as_bytes()))
     }
 
     /// Parses the storage's identity from a key of the form `{kind}/{id}`.

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use ureq::Agent;
 use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 
-use super::failure::{Failure, code};
-use super::wire::{Authenticated, Refusal, Version};
+use super::failure::{EtcdCallError, code};
+use super::wire::{Authenticated, EtcdErrorResponse, Version};
 use crate::config::{Again, Coordinator, EtcdSettings, EtcdTls, EtcdUser, limits, saved_text};
 use crate::error::{Error, Kind, Result};
 
@@ -66,11 +66,11 @@ enum AttemptError {
     /// Another endpoint may answer, or this one later.
     Transient(String),
     /// This endpoint is not a usable etcd, but the other endpoints may be.
-    Unusable(Failure),
+    Unusable(EtcdCallError),
     /// The authentication token is missing, invalid or expired.
     BadToken,
     /// Every other endpoint would give the same error, so the call is not retried.
-    Final(Failure),
+    Final(EtcdCallError),
 }
 
 impl fmt::Debug for Client {
@@ -99,7 +99,11 @@ impl Client {
     }
 
     /// Posts `body` to `path`, and returns the response. Retries on all endpoints for up to [`limits::ETCD_PATIENCE`].
-    pub(super) fn call<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Failure> {
+    pub(super) fn call<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, EtcdCallError> {
         let body = serde_json::to_vec(body).expect("plain fields have a text");
         let began = Instant::now();
         let mut pause = limits::ETCD_FIRST_PAUSE;
@@ -111,7 +115,7 @@ impl Client {
             for n in 0..self.endpoints.len() {
                 let n = (first + n) % self.endpoints.len();
                 let endpoint = &self.endpoints[n];
-                match self.attempt(endpoint, path, &body) {
+                match self.call_endpoint(endpoint, path, &body) {
                     Ok(answer) => {
                         let mut state = self.state.lock();
                         (state.current, state.silent_since) = (n, None);
@@ -121,9 +125,10 @@ impl Client {
                             let lost = &self.endpoints[earlier].name;
                             log::warn!("etcd at {lost} does not serve, so {} is used", endpoint.name);
                         }
-                        return serde_json::from_value(answer).map_err(|e| garbled(endpoint, e));
+                        return serde_json::from_value(answer)
+                            .map_err(|e| garbled_response_error(endpoint, e));
                     }
-                    Err(AttemptError::Final(Failure::Auth { .. }))
+                    Err(AttemptError::Final(EtcdCallError::Auth { .. }))
                         if may_renew && self.reread_credentials() =>
                     {
                         may_renew = false;
@@ -162,7 +167,7 @@ impl Client {
             }
             // Once the cluster has been unreachable for longer than the limit, each call makes only one round.
             if silent + pause >= limits::ETCD_PATIENCE {
-                return Err(self.unreachable(silent, last));
+                return Err(self.unreachable_error(silent, last));
             }
             std::thread::sleep(pause);
             pause = (2 * pause).min(limits::ETCD_LAST_PAUSE);
@@ -205,13 +210,19 @@ impl Client {
     /// because the events are only hints that it is time to poll.
     ///
     /// An idle stream looks like a dead one, so it ends after [`limits::ETCD_WATCH`]. The polls notice a dead member sooner.
-    pub(super) fn stream(&self, path: &str, body: &impl Serialize, heard: &dyn Fn()) -> Result<(), Failure> {
+    pub(super) fn watch_stream(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        heard: &dyn Fn(),
+    ) -> Result<(), EtcdCallError> {
         let body = serde_json::to_vec(body).expect("plain fields have a text");
         let (endpoint, token) = {
             let state = self.state.lock();
             (&self.endpoints[state.current], state.token.clone())
         };
-        let failed = |why: String| self.unreachable(Duration::ZERO, format!("{}: {why}", endpoint.name));
+        let failed =
+            |why: String| self.unreachable_error(Duration::ZERO, format!("{}: {why}", endpoint.name));
         let request = self.agent().post(format!("{}{path}", endpoint.url));
         let mut request = request
             .config()
@@ -229,7 +240,8 @@ impl Client {
         let mut lines = BufReader::new(answer.body_mut().as_reader()).take(limits::ETCD_ANSWER_BYTES);
         let mut line = Vec::new();
         while lines.read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
-            if let Some(refusal) = serde_json::from_slice(&line).ok().as_ref().and_then(Refusal::in_response)
+            if let Some(refusal) =
+                serde_json::from_slice(&line).ok().as_ref().and_then(EtcdErrorResponse::in_response)
             {
                 return Err(failed(refusal.message));
             }
@@ -240,20 +252,20 @@ impl Client {
     }
 
     /// Fails at once if the last call reached no endpoint. The regular polls find out when the cluster is back.
-    pub(super) fn require_answering(&self) -> Result<(), Failure> {
+    pub(super) fn require_answering(&self) -> Result<(), EtcdCallError> {
         match self.state.lock().silent_since.map(|since| since.elapsed()) {
             None => Ok(()),
-            Some(silent) => Err(self.unreachable(silent, "nothing".to_owned())),
+            Some(silent) => Err(self.unreachable_error(silent, "nothing".to_owned())),
         }
     }
 
-    fn unreachable(&self, silent: Duration, last: String) -> Failure {
+    fn unreachable_error(&self, silent: Duration, last: String) -> EtcdCallError {
         let endpoints = self.endpoints.iter().map(|e| e.name.clone()).collect();
-        Failure::Unreachable { endpoints, silent, last }
+        EtcdCallError::Unreachable { endpoints, silent, last }
     }
 
     /// Makes one call to one endpoint. If the token is rejected, it authenticates and repeats the call once.
-    fn attempt(&self, endpoint: &Endpoint, path: &str, body: &[u8]) -> Result<Value, AttemptError> {
+    fn call_endpoint(&self, endpoint: &Endpoint, path: &str, body: &[u8]) -> Result<Value, AttemptError> {
         let token = self.state.lock().token.clone();
         match self.send(endpoint, path, body, token.as_deref()) {
             Err(AttemptError::BadToken) => {
@@ -266,24 +278,25 @@ impl Client {
 
     /// Gets a new authentication token. Returns `None` if the cluster has authentication turned off.
     fn authenticate(&self, endpoint: &Endpoint) -> Result<Option<Arc<str>>, AttemptError> {
-        let refused =
-            |message: String| AttemptError::Final(Failure::Auth { endpoint: endpoint.name.clone(), message });
+        let refused = |message: String| {
+            AttemptError::Final(EtcdCallError::Auth { endpoint: endpoint.name.clone(), message })
+        };
         let Some(user) = self.access.lock().user.clone() else {
             return Err(refused("it requires a user, and none is given".into()));
         };
         let body = json!({ "name": user.name, "password": user.password.expose() }).to_string();
         let answer = match self.send(endpoint, "/v3/auth/authenticate", body.as_bytes(), None) {
-            Err(AttemptError::Final(Failure::Refused { code: code::FAILED_PRECONDITION, .. })) => {
+            Err(AttemptError::Final(EtcdCallError::Refused { code: code::FAILED_PRECONDITION, .. })) => {
                 return Ok(None);
             }
-            Err(AttemptError::Final(Failure::Refused { message, .. })) => return Err(refused(message)),
+            Err(AttemptError::Final(EtcdCallError::Refused { message, .. })) => return Err(refused(message)),
             Err(AttemptError::BadToken) => {
                 return Err(refused("it rejects the user name or password".into()));
             }
             other => other?,
         };
-        let answer: Authenticated =
-            serde_json::from_value(answer).map_err(|e| AttemptError::Final(garbled(endpoint, e)))?;
+        let answer: Authenticated = serde_json::from_value(answer)
+            .map_err(|e| AttemptError::Final(garbled_response_error(endpoint, e)))?;
         log::debug!("got a new token for user {} from etcd at {}", user.name, endpoint.name);
         let token: Arc<str> = answer.token.into();
         self.state.lock().token = Some(Arc::clone(&token));
@@ -312,7 +325,7 @@ impl Client {
             .read_to_vec()
             .map_err(transient)?;
         let answer = serde_json::from_slice::<Value>(&bytes);
-        if let Some(refusal) = answer.as_ref().ok().and_then(Refusal::in_response) {
+        if let Some(refusal) = answer.as_ref().ok().and_then(EtcdErrorResponse::in_response) {
             return Err(classify_refusal(endpoint, status, refusal));
         }
         match (status, answer) {
@@ -325,7 +338,7 @@ impl Client {
             // A plain-text refusal, as for a client certificate with a common name, or for HTTP on a TLS port.
             (400..=407, _) => {
                 let message = one_short_line(&String::from_utf8_lossy(&bytes));
-                Err(AttemptError::Unusable(Failure::Refused {
+                Err(AttemptError::Unusable(EtcdCallError::Refused {
                     endpoint: endpoint.name.clone(),
                     code: 0,
                     message,
@@ -336,15 +349,19 @@ impl Client {
     }
 
     /// Finds out why an endpoint has answered 404: its gateway is off, it is too old, or it is not etcd.
-    fn diagnose_missing_gateway(&self, endpoint: &Endpoint) -> Result<Failure, AttemptError> {
+    fn diagnose_missing_gateway(&self, endpoint: &Endpoint) -> Result<EtcdCallError, AttemptError> {
         let transient = |e: ureq::Error| AttemptError::Transient(describe_http_error(&e));
         let mut answer = self.agent().get(format!("{}/version", endpoint.url)).call().map_err(transient)?;
         let text = answer.body_mut().with_config().limit(limits::ETCD_ANSWER_BYTES).read_to_string();
         let name = endpoint.name.clone();
         Ok(match serde_json::from_str::<Version>(&text.map_err(transient)?) {
-            Ok(version) if version.is_at_least(OLDEST_ETCD_RELEASE) => Failure::GatewayOff { endpoint: name },
-            Ok(version) => Failure::TooOld { endpoint: name, version: version.etcdserver },
-            Err(_) => Failure::Garbled { endpoint: name, what: "it serves neither /v3 nor /version".into() },
+            Ok(version) if version.is_at_least(OLDEST_ETCD_RELEASE) => {
+                EtcdCallError::GatewayOff { endpoint: name }
+            }
+            Ok(version) => EtcdCallError::TooOld { endpoint: name, version: version.etcdserver },
+            Err(_) => {
+                EtcdCallError::Garbled { endpoint: name, what: "it serves neither /v3 nor /version".into() }
+            }
         })
     }
 }
@@ -368,8 +385,8 @@ impl Credentials {
 }
 
 /// Classifies an error from etcd: try another endpoint, get a new token, or give up.
-fn classify_refusal(endpoint: &Endpoint, status: u16, refusal: Refusal) -> AttemptError {
-    let Refusal { code, message } = refusal;
+fn classify_refusal(endpoint: &Endpoint, status: u16, refusal: EtcdErrorResponse) -> AttemptError {
+    let EtcdErrorResponse { code, message } = refusal;
     let name = endpoint.name.clone();
     let message = one_short_line(&message);
     let says = |part: &str| message.contains(part);
@@ -382,12 +399,12 @@ fn classify_refusal(endpoint: &Endpoint, status: u16, refusal: Refusal) -> Attem
         code::INVALID_ARGUMENT if says("auth store is old") || says("user name is empty") => {
             AttemptError::BadToken
         }
-        code::PERMISSION_DENIED => AttemptError::Final(Failure::Auth { endpoint: name, message }),
+        code::PERMISSION_DENIED => AttemptError::Final(EtcdCallError::Auth { endpoint: name, message }),
         code::UNAVAILABLE | code::CANCELLED | code::DEADLINE_EXCEEDED => AttemptError::Transient(message),
         code::RESOURCE_EXHAUSTED if !says("database space") => AttemptError::Transient(message),
         // Old releases report transient errors with the code UNKNOWN.
         _ if status == 503 || says("leader") || says("timed out") => AttemptError::Transient(message),
-        _ => AttemptError::Final(Failure::Refused { endpoint: name, code, message }),
+        _ => AttemptError::Final(EtcdCallError::Refused { endpoint: name, code, message }),
     }
 }
 
@@ -407,8 +424,8 @@ fn one_short_line(text: &str) -> String {
     }
 }
 
-fn garbled(endpoint: &Endpoint, e: serde_json::Error) -> Failure {
-    Failure::Garbled { endpoint: endpoint.name.clone(), what: e.to_string() }
+fn garbled_response_error(endpoint: &Endpoint, e: serde_json::Error) -> EtcdCallError {
+    EtcdCallError::Garbled { endpoint: endpoint.name.clone(), what: e.to_string() }
 }
 
 fn describe_http_error(e: &ureq::Error) -> String {

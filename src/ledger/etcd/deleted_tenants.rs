@@ -18,7 +18,7 @@ use crate::ledger::row;
 use crate::scope::{Generation, Scope};
 
 /// The most tenants that one transaction drops. Each takes two operations, and the baseline takes one more.
-const TENANTS_AT_ONCE: usize = limits::ETCD_MARKS_AT_ONCE / 2;
+const TENANTS_DROPPED_PER_TXN: usize = limits::ETCD_MARKS_AT_ONCE / 2;
 
 /// A deleted tenant whose keys in etcd are to be dropped.
 struct DeletedTenant<'a> {
@@ -41,9 +41,9 @@ impl EtcdLedger {
                 None => {}
             }
         }
-        baseline
-            .named
-            .extend(self.by_tenant("floor", floors).into_keys().map(|tenant| (tenant, Generation(0))));
+        baseline.named.extend(
+            self.entries_by_tenant("floor", floors).into_keys().map(|tenant| (tenant, Generation(0))),
+        );
         Ok(baseline)
     }
 
@@ -51,54 +51,55 @@ impl EtcdLedger {
     pub(crate) fn drop_deleted_tenants(&self, goes_on: &dyn Fn() -> bool) -> Result<()> {
         let key = self.keys.baseline(&Scope::Global);
         let [floors, baselines, open, current] = self.read([
-            self.keys.all("floor"),
-            self.keys.all("baseline"),
-            self.keys.all("open"),
+            self.keys.range_of_kind("floor"),
+            self.keys.range_of_kind("baseline"),
+            self.keys.range_of_kind("open"),
             Range::one(&key),
         ])?;
-        let floors = self.by_tenant("floor", &floors);
+        let floors = self.entries_by_tenant("floor", &floors);
         if floors.len() <= limits::KEPT_DELETED_TENANTS {
             return Ok(());
         }
-        let Some(mut in_use) = self.tenants_if_all_follow()? else { return Ok(()) };
+        let Some(mut in_use) = self.all_tenants_if_baseline_followed()? else { return Ok(()) };
         for entry in &open.kvs {
-            in_use.extend(self.open_request(entry)?.and_then(|(_, scope)| scope.tenant().cloned()));
+            in_use
+                .extend(self.parse_incomplete_request(entry)?.and_then(|(_, scope)| scope.tenant().cloned()));
         }
-        let named = self.by_tenant("baseline", &baselines);
-        let deleted = choose_deleted(&floors, &named, &in_use)?;
+        let named = self.entries_by_tenant("baseline", &baselines);
+        let deleted = choose_tenants_to_drop(&floors, &named, &in_use)?;
         if deleted.is_empty() {
             return Ok(());
         }
         let mut generation = rows::baseline(&current)?.map(|row| row.generation).unwrap_or_default();
-        let mut unchanged = Compare::same(&key, &current);
+        let mut unchanged = Compare::unchanged_since_read(&key, &current);
         in_use.retain(|tenant| !floors.contains_key(tenant) && !named.contains_key(tenant));
         let name = |tenant| Op::put(&self.keys.baseline(&Scope::Tenant(tenant)), row::to_text(&generation));
         for part in Vec::from_iter(in_use.into_iter().map(name)).chunks(limits::ETCD_MARKS_AT_ONCE) {
-            if !self.commit(unchanged.clone(), part.to_vec())? {
+            if !self.commit_if_unchanged(unchanged.clone(), part.to_vec())? {
                 return Ok(());
             }
         }
-        for part in deleted.chunks(TENANTS_AT_ONCE).take_while(|_| goes_on()) {
+        for part in deleted.chunks(TENANTS_DROPPED_PER_TXN).take_while(|_| goes_on()) {
             let mut change = Vec::new();
             for DeletedTenant { latest, scope, floor } in part {
                 generation = generation.max(*latest);
                 let revision = floor.map(|entry| entry.mod_revision).unwrap_or_default();
-                unchanged.push(Compare::unchanged(&self.keys.floor(scope), revision));
+                unchanged.push(Compare::has_mod_revision(&self.keys.floor(scope), revision));
                 change.push(Op::delete(&self.keys.floor(scope)));
                 change.push(Op::delete(&self.keys.baseline(scope)));
             }
             let text = row::to_text(&BaselineRow { generation, mark: Uuid::new_v4() });
             change.push(Op::put(&key, text.as_str()));
-            if !self.commit(unchanged, change)? {
+            if !self.commit_if_unchanged(unchanged, change)? {
                 break;
             }
-            unchanged = vec![Compare::holds(&key, &text)];
+            unchanged = vec![Compare::has_value(&key, &text)];
         }
         Ok(())
     }
 
     /// Every tenant of the fleet. `None` if they are not all known, or a member does not follow the baseline.
-    fn tenants_if_all_follow(&self) -> Result<Option<BTreeSet<Tenant>>> {
+    fn all_tenants_if_baseline_followed(&self) -> Result<Option<BTreeSet<Tenant>>> {
         let [storages] = self.read_paged(["storage"])?;
         let mut members = Vec::new();
         for entry in &storages.kvs {
@@ -113,33 +114,33 @@ impl EtcdLedger {
 
     /// Deletes a storage's acknowledgements of the tenants that have no floor. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_acknowledgements(&self, storage: Uuid, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        let [floors, acks] = self.read([self.keys.all("floor"), self.keys.acks_of(storage)])?;
-        let floors = self.by_tenant("floor", &floors);
-        let mut unused = Vec::from_iter(self.by_tenant(&format!("ack/{storage}"), &acks));
+        let [floors, acks] = self.read([self.keys.range_of_kind("floor"), self.keys.acks_of(storage)])?;
+        let floors = self.entries_by_tenant("floor", &floors);
+        let mut unused = Vec::from_iter(self.entries_by_tenant(&format!("ack/{storage}"), &acks));
         unused.retain(|(tenant, _)| !floors.contains_key(tenant));
         for part in unused.chunks(limits::ETCD_MARKS_AT_ONCE).take_while(|_| goes_on()) {
-            let mut compare = vec![Compare::unchanged(&self.keys.retired(storage), super::Int(0))];
+            let mut compare = vec![Compare::has_mod_revision(&self.keys.retired(storage), super::Int(0))];
             // A poll reads the acknowledgements again only if `seen` has changed.
-            let mut change = vec![self.put_seen(storage)];
+            let mut change = vec![self.heartbeat_put_op(storage)];
             for (tenant, entry) in part {
                 let key = self.keys.ack(storage, &Scope::Tenant(tenant.clone()));
-                compare.push(Compare::unchanged(&key, entry.mod_revision));
+                compare.push(Compare::has_mod_revision(&key, entry.mod_revision));
                 change.push(Op::delete(&key));
             }
-            self.commit(compare, change)?;
+            self.commit_if_unchanged(compare, change)?;
         }
         Ok(())
     }
 
     /// Maps each tenant to its key of this kind in `found`. The key of the global scope is left out.
-    fn by_tenant<'a>(&self, kind: &str, found: &'a RangeResponse) -> BTreeMap<Tenant, &'a KeyValue> {
+    fn entries_by_tenant<'a>(&self, kind: &str, found: &'a RangeResponse) -> BTreeMap<Tenant, &'a KeyValue> {
         let tenant_of = |entry| self.parse_key(kind, entry, keys::to_scope)?.tenant().cloned();
         found.kvs.iter().filter_map(|entry| Some((tenant_of(entry)?, entry))).collect()
     }
 }
 
 /// The tenants whose keys are to be dropped, oldest first. The list is empty unless one of them has a floor.
-fn choose_deleted<'a>(
+fn choose_tenants_to_drop<'a>(
     floors: &BTreeMap<Tenant, &'a KeyValue>,
     named: &BTreeMap<Tenant, &KeyValue>,
     in_use: &BTreeSet<Tenant>,

@@ -7,7 +7,7 @@ use crate::error::{Error, Kind};
 
 /// Why a call to etcd has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(super) enum EtcdCallError {
     /// No endpoint has answered for the time `silent`. The call may have taken effect all the same.
     Unreachable { endpoints: Vec<String>, silent: Duration, last: String },
     /// etcd has answered with an error.
@@ -23,11 +23,14 @@ pub(super) enum Failure {
 }
 
 /// The kind of error for an invalid value in etcd, or an invalid response from it.
-pub(super) const UNREADABLE: Kind = Kind::Coordinator(libc::EIO);
+pub(super) const INVALID_DATA_ERROR_KIND: Kind = Kind::Coordinator(libc::EIO);
 
 /// The error for an invalid value in etcd, or an invalid response from it.
 pub(super) fn corrupt(what: impl Display) -> Error {
-    Error::new(UNREADABLE, format!("the ledger in etcd is damaged, or was changed by hand: {what}"))
+    Error::new(
+        INVALID_DATA_ERROR_KIND,
+        format!("the ledger in etcd is damaged, or was changed by hand: {what}"),
+    )
 }
 
 /// gRPC status codes.
@@ -42,10 +45,10 @@ pub(super) mod code {
     pub(in super::super) const UNAUTHENTICATED: i64 = 16;
 }
 
-impl From<Failure> for Error {
-    fn from(failure: Failure) -> Self {
+impl From<EtcdCallError> for Error {
+    fn from(failure: EtcdCallError) -> Self {
         let (kind, sentence) = match failure {
-            Failure::Unreachable { endpoints, silent, last } => (
+            EtcdCallError::Unreachable { endpoints, silent, last } => (
                 Kind::Unreachable,
                 format!(
                     "no etcd answers at {} (for {} s; last error: {last}): is it running, and does it have \
@@ -54,38 +57,39 @@ impl From<Failure> for Error {
                     silent.as_secs()
                 ),
             ),
-            Failure::Refused { endpoint, code: code::RESOURCE_EXHAUSTED, message } => (
+            EtcdCallError::Refused { endpoint, code: code::RESOURCE_EXHAUSTED, message } => (
                 Kind::NoSpace,
                 format!(
                     "etcd at {endpoint} refuses: {message} (compact and defragment it, then: etcdctl alarm disarm)"
                 ),
             ),
-            Failure::Refused { endpoint, message, .. } => {
+            EtcdCallError::Refused { endpoint, message, .. } => {
                 (Kind::Coordinator(libc::EREMOTEIO), format!("etcd at {endpoint} refuses: {message}"))
             }
-            Failure::TooOld { endpoint, version } => (
+            EtcdCallError::TooOld { endpoint, version } => (
                 Kind::Unsupported,
                 format!(
                     "etcd at {endpoint} is version {version}: fencefs needs 3.4 or newer in the whole cluster"
                 ),
             ),
-            Failure::GatewayOff { endpoint } => (
+            EtcdCallError::GatewayOff { endpoint } => (
                 Kind::Unsupported,
                 format!(
                     "etcd at {endpoint} does not offer its JSON gateway: start it without \
                      --enable-grpc-gateway=false"
                 ),
             ),
-            Failure::Auth { endpoint, message } => (
+            EtcdCallError::Auth { endpoint, message } => (
                 Kind::AccessDenied,
                 format!(
                     "etcd at {endpoint} denies access: {message} (put user and password in \
                      --coordinator-file, and give the user a role that may read and write below the prefix)"
                 ),
             ),
-            Failure::Garbled { endpoint, what } => {
-                (UNREADABLE, format!("the server at {endpoint} does not answer like etcd: {what}"))
-            }
+            EtcdCallError::Garbled { endpoint, what } => (
+                INVALID_DATA_ERROR_KIND,
+                format!("the server at {endpoint} does not answer like etcd: {what}"),
+            ),
         };
         Error::new(kind, sentence)
     }

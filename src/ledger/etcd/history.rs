@@ -15,12 +15,12 @@ use crate::scope::{Generation, Scope};
 
 /// The storages and the scopes whose watermarks must be read.
 #[derive(Default)]
-struct HistoryQuery {
+struct WatermarkQuery {
     storages: BTreeSet<Uuid>,
     scopes: BTreeSet<Scope>,
 }
 
-impl HistoryQuery {
+impl WatermarkQuery {
     fn add(&mut self, scope: &Scope, storages: Vec<Uuid>) {
         if !storages.is_empty() {
             self.scopes.insert(scope.clone());
@@ -31,22 +31,26 @@ impl HistoryQuery {
 
 impl EtcdLedger {
     pub(super) fn request_by_id(&self, id: &str) -> Result<Request> {
-        let rid = self.keys.rid(id);
-        self.until_committed(|| {
+        let rid = self.keys.request_id_key(id);
+        self.retry_until_committed(|| {
             let [found] = self.read_keys([&rid])?;
-            if found.one().is_none() {
+            if found.first_entry().is_none() {
                 return Err(no_such_id(id));
             }
-            let generation = rows::number(&found)?;
+            let generation = rows::parse_generation_or_zero(&found)?;
             // A request moves from `req` to `past`, and is then dropped with its id. It may move between these reads.
-            let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
-            if let Some(entry) = past.one() {
+            let [past, again] = self.read_keys([&self.keys.generation_key("past", generation), &rid])?;
+            if let Some(entry) = past.first_entry() {
                 return rows::parse_row::<RequestRow>(entry)?.request(generation).map(Some);
             }
             match self.request_by_generation(generation) {
-                Err(e) if e.kind() == Kind::NotFound && again.revision() == found.revision() => {
-                    let [past, again] = self.read_keys([&self.keys.numbered("past", generation), &rid])?;
-                    if past.one().is_none() && again.one().is_some() {
+                Err(e)
+                    if e.kind() == Kind::NotFound
+                        && again.first_mod_revision() == found.first_mod_revision() =>
+                {
+                    let [past, again] =
+                        self.read_keys([&self.keys.generation_key("past", generation), &rid])?;
+                    if past.first_entry().is_none() && again.first_entry().is_some() {
                         return Err(corrupt(format!(
                             "the id {id:?} refers to request {generation}, which is missing"
                         )));
@@ -59,31 +63,33 @@ impl EtcdLedger {
     }
 
     pub(super) fn request_by_generation(&self, generation: Generation) -> Result<Request> {
-        let key = |kind: &str| self.keys.numbered(kind, generation);
+        let key = |kind: &str| self.keys.generation_key(kind, generation);
         let [request, done, failed, seq] =
-            self.read_keys([&key("req"), &key("done"), &key("fail"), &self.keys.seq()])?;
-        let Some(entry) = request.one() else {
-            return Err(if generation == Generation(0) || generation > rows::number(&seq)? {
-                no_such_generation(generation)
-            } else {
-                let sentence = format!("request {generation} was complete and is no longer kept");
-                Error::new(Kind::NotFound, sentence)
-            });
+            self.read_keys([&key("req"), &key("done"), &key("fail"), &self.keys.highest_generation_key()])?;
+        let Some(entry) = request.first_entry() else {
+            return Err(
+                if generation == Generation(0) || generation > rows::parse_generation_or_zero(&seq)? {
+                    no_such_generation(generation)
+                } else {
+                    let sentence = format!("request {generation} was complete and is no longer kept");
+                    Error::new(Kind::NotFound, sentence)
+                },
+            );
         };
         let made = StoredRequest {
             generation,
             row: rows::parse_row(entry)?,
-            done: done.one().map(rows::parse_row).transpose()?,
-            failed: failed.one().map(rows::parse_row).transpose()?,
+            done: done.first_entry().map(rows::parse_row).transpose()?,
+            failed: failed.first_entry().map(rows::parse_row).transpose()?,
         };
-        Ok(self.assemble_requests(vec![made])?.remove(0))
+        Ok(self.add_targets_and_state(vec![made])?.remove(0))
     }
 
     pub(super) fn every_request(&self) -> Result<Vec<Request>> {
         let [requests, done, failed] = self.read_paged(["req", "done", "fail"])?;
-        let mut done = self.numbered("done", &done);
-        let mut failed = self.numbered("fail", &failed);
-        let made = self.numbered("req", &requests).into_iter().map(|(generation, entry)| {
+        let mut done = self.entries_by_generation("done", &done);
+        let mut failed = self.entries_by_generation("fail", &failed);
+        let made = self.entries_by_generation("req", &requests).into_iter().map(|(generation, entry)| {
             Ok(StoredRequest {
                 generation,
                 row: rows::parse_row(entry)?,
@@ -91,19 +97,19 @@ impl EtcdLedger {
                 failed: failed.remove(&generation).map(rows::parse_row).transpose()?,
             })
         });
-        self.assemble_requests(made.collect::<Result<_>>()?)
+        self.add_targets_and_state(made.collect::<Result<_>>()?)
     }
 
     /// Adds the targets and the state to stored requests. A storage that joined after they were read is not their target.
-    fn assemble_requests(&self, made: Vec<StoredRequest>) -> Result<Vec<Request>> {
+    fn add_targets_and_state(&self, made: Vec<StoredRequest>) -> Result<Vec<Request>> {
         let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
         // For a complete request only the retired targets' watermarks are needed, since all others have acknowledged it.
-        let mut here = HistoryQuery::default();
-        let mut gone = HistoryQuery::default();
+        let mut here = WatermarkQuery::default();
+        let mut gone = WatermarkQuery::default();
         for made in &made {
             let scope = made.row.scope()?;
-            let targets = members.targets(made.generation);
+            let targets = members.targets_of_generation(made.generation);
             let (retired, there): (Vec<Uuid>, Vec<Uuid>) =
                 targets.into_iter().partition(|id| members.is_retired(*id));
             gone.add(&scope, retired);
@@ -113,10 +119,14 @@ impl EtcdLedger {
         }
         let mut marks = self.read_watermarks(here.storages.into_iter(), &here.scopes)?;
         marks.extend(self.read_watermarks(gone.storages.into_iter(), &gone.scopes)?);
-        made.into_iter().map(|made| rows::assemble(made, &members, &marks)).collect()
+        made.into_iter().map(|made| rows::derive_request_state(made, &members, &marks)).collect()
     }
 
-    fn numbered<'f>(&self, kind: &str, found: &'f RangeResponse) -> BTreeMap<Generation, &'f KeyValue> {
-        found.kvs.iter().filter_map(|entry| Some((self.generation_of(kind, entry)?, entry))).collect()
+    fn entries_by_generation<'f>(
+        &self,
+        kind: &str,
+        found: &'f RangeResponse,
+    ) -> BTreeMap<Generation, &'f KeyValue> {
+        found.kvs.iter().filter_map(|entry| Some((self.generation_in_key(kind, entry)?, entry))).collect()
     }
 }

@@ -18,27 +18,30 @@ use crate::ledger::row;
 use crate::scope::Generation;
 
 /// The last word of the stamp of a store whose daemon has stopped, so that its tenants cannot change.
-const FINAL: &str = "final";
+const STOPPED_DAEMON_SUFFIX: &str = "final";
 
 /// The value of `has/{id}/g`, which says what a store's list of tenants was compared with: the last bump, and a digest
 /// of the tenants.
-fn stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, is_final: bool) -> String {
+fn tenant_list_stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, is_final: bool) -> String {
     let names: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
     let digest = xxh3_64(names.join("/").as_bytes());
-    format!("{bumped} {digest:016x} {}", if is_final { FINAL } else { "running" })
+    format!("{bumped} {digest:016x} {}", if is_final { STOPPED_DAEMON_SUFFIX } else { "running" })
 }
 
 /// Whether a member's list of tenants can be relied on. One that has lost contact may have made tenants since, and a
 /// bump follows a restore. A daemon of 0.7.0 writes no stamp.
 fn is_tenant_list_current(stamp: Option<&str>, has_session: bool, bumped: Generation) -> bool {
     match stamp {
-        Some(stamp) => stamp.starts_with(&format!("{bumped} ")) && (has_session || stamp.ends_with(FINAL)),
+        Some(stamp) => {
+            stamp.starts_with(&format!("{bumped} "))
+                && (has_session || stamp.ends_with(STOPPED_DAEMON_SUFFIX))
+        }
         None => has_session && bumped == Generation(0),
     }
 }
 
 fn text_of(found: &RangeResponse) -> Option<&str> {
-    std::str::from_utf8(&found.one()?.value.0).ok()
+    std::str::from_utf8(&found.first_entry()?.value.0).ok()
 }
 
 impl EtcdLedger {
@@ -52,7 +55,7 @@ impl EtcdLedger {
     ) -> Result<()> {
         let mut last = self.recorded_tenants.lock();
         let is_known = |(of, recorded, at): &(Uuid, _, Instant)| {
-            *of == storage && tenants == *recorded && at.elapsed() < self.pace_without_jitter().renew
+            *of == storage && tenants == *recorded && at.elapsed() < self.intervals_without_jitter().renew
         };
         if is_final {
             self.client.require_answering()?;
@@ -60,9 +63,9 @@ impl EtcdLedger {
             return Ok(());
         }
         *last = None;
-        let key = self.keys.has_stamp(storage);
-        let [found, bump] = self.read_keys([&key, &self.keys.bump()])?;
-        let wanted = stamp(rows::bumped(&bump)?, &tenants, is_final);
+        let key = self.keys.tenant_list_stamp_key(storage);
+        let [found, bump] = self.read_keys([&key, &self.keys.last_bump_key()])?;
+        let wanted = tenant_list_stamp(rows::parse_bump_generation(&bump)?, &tenants, is_final);
         if text_of(&found) != Some(&wanted) {
             self.write_tenants(storage, &tenants, Op::put(&key, wanted))?;
         }
@@ -72,14 +75,14 @@ impl EtcdLedger {
 
     /// Makes etcd's list equal to `tenants`, then writes `stamp`. Between several transactions, the stamp is void.
     fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
-        let record = |tenant: &Tenant| match self.keys.has(storage, tenant) {
+        let record = |tenant: &Tenant| match self.keys.storage_has_tenant_key(storage, tenant) {
             key if tenants.contains(tenant) => Op::put(&key, ""),
             key => Op::delete(&key),
         };
         let mut change: Vec<Op> =
             tenants.symmetric_difference(&self.tenants_of(storage)?).map(record).collect();
         if change.len() >= limits::ETCD_MARKS_AT_ONCE {
-            change.insert(0, Op::put(&self.keys.has_stamp(storage), ""));
+            change.insert(0, Op::put(&self.keys.tenant_list_stamp_key(storage), ""));
         }
         change.push(stamp);
         change
@@ -103,15 +106,20 @@ impl EtcdLedger {
             .filter_map(|entry| self.storage_in_key("storage", entry))
             .filter(|id| *id != own)
             .collect();
-        let [bump] = self.read_keys([&self.keys.bump()])?;
-        let bumped = rows::bumped(&bump)?;
-        let keys_of =
-            |id: &Uuid| [self.keys.has(*id, tenant), self.keys.has_stamp(*id), self.keys.session(*id)];
+        let [bump] = self.read_keys([&self.keys.last_bump_key()])?;
+        let bumped = rows::parse_bump_generation(&bump)?;
+        let keys_of = |id: &Uuid| {
+            [
+                self.keys.storage_has_tenant_key(*id, tenant),
+                self.keys.tenant_list_stamp_key(*id),
+                self.keys.session(*id),
+            ]
+        };
         for part in others.chunks(limits::ETCD_QUESTIONS / 3) {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [has, stamp, session] in found.as_chunks().0 {
-                if has.one().is_some()
-                    || !is_tenant_list_current(text_of(stamp), session.one().is_some(), bumped)
+                if has.first_entry().is_some()
+                    || !is_tenant_list_current(text_of(stamp), session.first_entry().is_some(), bumped)
                 {
                     return Ok(true);
                 }
@@ -119,20 +127,20 @@ impl EtcdLedger {
         }
         // Test that etcd takes writes. While it does not, as when it is full, the other hosts cannot record new tenants.
         if !others.is_empty() {
-            self.commit_as_member(own, vec![self.put_seen(own)])?;
+            self.commit_as_member(own, vec![self.heartbeat_put_op(own)])?;
         }
         Ok(false)
     }
 
     /// Every tenant that a member has. `None` if one of them may have others without etcd's knowledge.
     pub(super) fn tenants_of_all(&self, members: &[Uuid]) -> Result<Option<BTreeSet<Tenant>>> {
-        let [bump] = self.read_keys([&self.keys.bump()])?;
-        let bumped = rows::bumped(&bump)?;
-        let keys_of = |id: &Uuid| [self.keys.has_stamp(*id), self.keys.session(*id)];
+        let [bump] = self.read_keys([&self.keys.last_bump_key()])?;
+        let bumped = rows::parse_bump_generation(&bump)?;
+        let keys_of = |id: &Uuid| [self.keys.tenant_list_stamp_key(*id), self.keys.session(*id)];
         for part in members.chunks(limits::ETCD_QUESTIONS / 2) {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [stamp, session] in found.as_chunks().0 {
-                if !is_tenant_list_current(text_of(stamp), session.one().is_some(), bumped) {
+                if !is_tenant_list_current(text_of(stamp), session.first_entry().is_some(), bumped) {
                     return Ok(None);
                 }
             }
@@ -149,12 +157,12 @@ impl EtcdLedger {
     }
 
     /// Records the files that removals have left in the daemon's store. The agent calls this before each acknowledgement.
-    pub(crate) fn record_leftovers(&self, storage: Uuid, left: Leftovers) -> Result<()> {
-        let key = self.keys.left(storage);
+    pub(crate) fn record_undeleted_files(&self, storage: Uuid, left: Leftovers) -> Result<()> {
+        let key = self.keys.undeleted_files_key(storage);
         let has_any = !left.quarantined.is_empty() || left.attached > Some(0);
         let text = has_any.then(|| row::to_text(&Leftovers { host: Some(self.host.clone()), ..left }));
         let [found] = self.read_keys([&key])?;
-        if found.one().map(|entry| &entry.value.0[..]) == text.as_ref().map(String::as_bytes) {
+        if found.first_entry().map(|entry| &entry.value.0[..]) == text.as_ref().map(String::as_bytes) {
             return Ok(());
         }
         self.commit_as_member(
@@ -164,7 +172,7 @@ impl EtcdLedger {
     }
 
     /// The files that removals have left, for each store that has any.
-    pub(crate) fn leftovers(&self) -> Result<BTreeMap<Uuid, Leftovers>> {
+    pub(crate) fn undeleted_files_by_store(&self) -> Result<BTreeMap<Uuid, Leftovers>> {
         let [found] = self.read_paged(["left"])?;
         let named = found.kvs.iter().filter_map(|entry| Some((self.storage_in_key("left", entry)?, entry)));
         named.map(|(storage, entry)| Ok((storage, rows::parse_row(entry)?))).collect()
@@ -183,7 +191,7 @@ mod tests {
     #[test]
     fn a_list_is_current_if_it_follows_the_last_bump_and_cannot_have_changed_unseen() {
         let [running, stopped] =
-            [false, true].map(|is_final| stamp(Generation(70), &BTreeSet::new(), is_final));
+            [false, true].map(|is_final| tenant_list_stamp(Generation(70), &BTreeSet::new(), is_final));
         assert!(is_tenant_list_current(Some(&running), true, Generation(70)));
         assert!(is_tenant_list_current(Some(&stopped), false, Generation(70)));
         assert!(!is_tenant_list_current(Some(&running), false, Generation(70)));

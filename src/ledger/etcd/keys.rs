@@ -33,25 +33,25 @@ use crate::percent::{decode, encode};
 use crate::scope::{Generation, Scope};
 
 /// Numbers in keys are padded to this many digits, so that the keys sort in numeric order.
-const DIGITS: usize = 20;
+const PADDED_NUMBER_DIGITS: usize = 20;
 /// The kinds of keys of which a ledger has many. A key's kind is its first path component below the prefix.
-pub(super) const KINDS: [&str; 16] = [
+pub(super) const KEY_KINDS: [&str; 16] = [
     "storage", "retired", "session", "seen", "rid", "req", "open", "done", "fail", "past", "floor", "ack",
     "has", "left", "baseline", "gone",
 ];
 /// The kinds whose keys have the form `{kind}/{generation}`.
-const NUMBERED: [&str; 5] = ["req", "open", "done", "fail", "past"];
+const KINDS_KEYED_BY_GENERATION: [&str; 5] = ["req", "open", "done", "fail", "past"];
 
 /// Builds the names of the etcd keys below one ledger's prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Keys {
+pub(super) struct EtcdKeyNames {
     /// Ends in a slash.
     prefix: String,
 }
 
-impl Keys {
-    pub(super) fn below(prefix: &str) -> Keys {
-        Keys { prefix: format!("{}/", prefix.trim_end_matches('/')) }
+impl EtcdKeyNames {
+    pub(super) fn for_prefix(prefix: &str) -> EtcdKeyNames {
+        EtcdKeyNames { prefix: format!("{}/", prefix.trim_end_matches('/')) }
     }
 
     /// The prefix without its final slash.
@@ -60,7 +60,7 @@ impl Keys {
     }
 
     /// Every key below the prefix, whoever wrote it.
-    pub(super) fn everything(&self) -> Range {
+    pub(super) fn whole_prefix_range(&self) -> Range {
         Range::below(&self.prefix)
     }
 
@@ -77,15 +77,15 @@ impl Keys {
         self.with_prefix("ledger_id")
     }
 
-    pub(super) fn seq(&self) -> String {
+    pub(super) fn highest_generation_key(&self) -> String {
         self.with_prefix("seq")
     }
 
-    pub(super) fn bump(&self) -> String {
+    pub(super) fn last_bump_key(&self) -> String {
         self.with_prefix("bump")
     }
 
-    pub(super) fn mver(&self) -> String {
+    pub(super) fn members_version_key(&self) -> String {
         self.with_prefix("mver")
     }
 
@@ -97,7 +97,7 @@ impl Keys {
         self.with_prefix(&format!("retired/{id}"))
     }
 
-    pub(super) fn gone(&self, id: Uuid) -> String {
+    pub(super) fn long_retired_storage_key(&self, id: Uuid) -> String {
         self.with_prefix(&format!("gone/{id}"))
     }
 
@@ -105,11 +105,11 @@ impl Keys {
         self.with_prefix(&format!("session/{id}"))
     }
 
-    pub(super) fn seen(&self, id: Uuid) -> String {
+    pub(super) fn last_seen_key(&self, id: Uuid) -> String {
         self.with_prefix(&format!("seen/{id}"))
     }
 
-    pub(super) fn rid(&self, request: &str) -> String {
+    pub(super) fn request_id_key(&self, request: &str) -> String {
         self.with_prefix(&format!("rid/{}", encode(request.as_bytes())))
     }
 
@@ -125,33 +125,33 @@ impl Keys {
         self.with_prefix(&format!("ack/{id}/{}", scope_name(scope)))
     }
 
-    pub(super) fn has(&self, id: Uuid, tenant: &Tenant) -> String {
+    pub(super) fn storage_has_tenant_key(&self, id: Uuid, tenant: &Tenant) -> String {
         self.with_prefix(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
     }
 
-    pub(super) fn has_stamp(&self, id: Uuid) -> String {
+    pub(super) fn tenant_list_stamp_key(&self, id: Uuid) -> String {
         self.with_prefix(&format!("has/{id}/g"))
     }
 
-    pub(super) fn left(&self, id: Uuid) -> String {
+    pub(super) fn undeleted_files_key(&self, id: Uuid) -> String {
         self.with_prefix(&format!("left/{id}"))
     }
 
-    /// The key `{kind}/{generation}`, where `kind` is one of [`NUMBERED`].
-    pub(super) fn numbered(&self, kind: &str, generation: Generation) -> String {
-        self.with_prefix(&format!("{kind}/{}", number(generation)))
+    /// The key `{kind}/{generation}`, where `kind` is one of [`KINDS_KEYED_BY_GENERATION`].
+    pub(super) fn generation_key(&self, kind: &str, generation: Generation) -> String {
+        self.with_prefix(&format!("{kind}/{}", encode_generation(generation)))
     }
 
     /// Every key of a kind.
-    pub(super) fn all(&self, kind: &str) -> Range {
+    pub(super) fn range_of_kind(&self, kind: &str) -> Range {
         let all = Range::below(&self.with_prefix(&format!("{kind}/")));
         // Leave out foreign keys, such as those of a ledger with a nested prefix, so that etcd does not count them.
-        if NUMBERED.contains(&kind) { all.of_numbers() } else { all }
+        if KINDS_KEYED_BY_GENERATION.contains(&kind) { all.only_numeric_keys() } else { all }
     }
 
     /// The range of the `storage` keys that sort after `key`.
     pub(super) fn storages_after(&self, key: &[u8]) -> Range {
-        self.all("storage").from([key, b"\0"].concat())
+        self.range_of_kind("storage").starting_at([key, b"\0"].concat())
     }
 
     /// Every acknowledgement of a storage.
@@ -182,13 +182,13 @@ pub(super) fn to_scope(name: &str) -> Option<Scope> {
 }
 
 /// Encodes a generation for a key or a value, padded with zeros.
-pub(super) fn number(generation: Generation) -> String {
-    format!("{:0DIGITS$}", generation.0)
+pub(super) fn encode_generation(generation: Generation) -> String {
+    format!("{:0PADDED_NUMBER_DIGITS$}", generation.0)
 }
 
-/// Decodes a generation that is padded to [`DIGITS`] digits.
-pub(super) fn to_number(text: &[u8]) -> Option<Generation> {
-    if text.len() != DIGITS || !text.iter().all(u8::is_ascii_digit) {
+/// Decodes a generation that is padded to [`PADDED_NUMBER_DIGITS`] digits.
+pub(super) fn decode_generation(text: &[u8]) -> Option<Generation> {
+    if text.len() != PADDED_NUMBER_DIGITS || !text.iter().all(u8::is_ascii_digit) {
         return None;
     }
     std::str::from_utf8(text).ok()?.parse().ok().map(Generation)
@@ -204,12 +204,12 @@ mod tests {
 
     #[test]
     fn keys_are_named_as_the_table_says() {
-        let keys = Keys::below("fleet/a");
+        let keys = EtcdKeyNames::for_prefix("fleet/a");
         let id = Uuid::from_u128(1);
-        assert_eq!(keys, Keys::below("fleet/a/"));
-        assert_eq!(keys.seq(), "fleet/a/seq");
-        assert_eq!(keys.rid("a b/%"), "fleet/a/rid/a%20b%2F%25");
-        assert_eq!(keys.numbered("req", Generation(7)), "fleet/a/req/00000000000000000007");
+        assert_eq!(keys, EtcdKeyNames::for_prefix("fleet/a/"));
+        assert_eq!(keys.highest_generation_key(), "fleet/a/seq");
+        assert_eq!(keys.request_id_key("a b/%"), "fleet/a/rid/a%20b%2F%25");
+        assert_eq!(keys.generation_key("req", Generation(7)), "fleet/a/req/00000000000000000007");
         assert_eq!(keys.floor(&Scope::Global), "fleet/a/floor/g");
         assert_eq!(keys.ack(id, &tenant("a_b")), format!("fleet/a/ack/{id}/t/a_b"));
         assert_eq!(
@@ -224,11 +224,14 @@ mod tests {
     #[test]
     fn numbers_sort_as_their_keys_do() {
         for generation in [0, 1, 9, 10, u64::MAX] {
-            assert_eq!(to_number(number(Generation(generation)).as_bytes()), Some(Generation(generation)));
+            assert_eq!(
+                decode_generation(encode_generation(Generation(generation)).as_bytes()),
+                Some(Generation(generation))
+            );
         }
-        assert!(number(Generation(9)) < number(Generation(10)));
+        assert!(encode_generation(Generation(9)) < encode_generation(Generation(10)));
         for bad in ["", "7", "0000000000000000000x", "+0000000000000000007", "99999999999999999999"] {
-            assert_eq!(to_number(bad.as_bytes()), None, "{bad}");
+            assert_eq!(decode_generation(bad.as_bytes()), None, "{bad}");
         }
     }
 

@@ -30,25 +30,26 @@ impl EtcdLedger {
         before_pause: &mut dyn FnMut(&str) -> Result<()>,
     ) -> Result<Liveness> {
         let session_key = self.keys.session(storage);
-        let seen_key = self.keys.seen(storage);
+        let seen_key = self.keys.last_seen_key(storage);
         let [session, seen] = self.read_keys([&session_key, &seen_key])?;
-        let Some(entry) = session.one() else { return Ok(Liveness::Silent { session: Int(0) }) };
+        let Some(entry) = session.first_entry() else { return Ok(Liveness::Silent { session: Int(0) }) };
         let host = rows::parse_row::<SessionRow>(entry).map(|row| row.host).unwrap_or_default();
-        let overdue_after = self.pace_without_jitter().latest_renewal().as_secs().cast_signed();
+        let overdue_after =
+            self.intervals_without_jitter().longest_time_to_lease_renewal().as_secs().cast_signed();
         let mut earlier = None;
         loop {
             let lease: TimeToLive =
                 self.client.call("/v3/lease/timetolive", &json!({ "ID": entry.lease }))?;
             let [session_now, seen_now] = self.read_keys([&session_key, &seen_key])?;
-            let has_written =
-                seen_now.revision() > seen.revision() || session_now.revision() > entry.mod_revision;
-            if has_written && session_now.one().is_none() {
+            let has_written = seen_now.first_mod_revision() > seen.first_mod_revision()
+                || session_now.first_mod_revision() > entry.mod_revision;
+            if has_written && session_now.first_entry().is_none() {
                 return Ok(Liveness::Stopped { host });
             }
             if has_written || earlier.is_some_and(|earlier| was_renewed(&earlier, &lease)) {
                 return Ok(Liveness::Running { host });
             }
-            let is_over = session_now.one().is_none() || lease.seconds < Int(0);
+            let is_over = session_now.first_entry().is_none() || lease.seconds < Int(0);
             if is_over || lease.granted.0.saturating_sub(lease.seconds.0) > overdue_after {
                 return Ok(Liveness::Silent { session: entry.mod_revision });
             }

@@ -20,7 +20,7 @@ use crate::scope::{Generation, Scope};
 
 /// A running daemon's session, a key under an etcd lease. It shows presence only: a storage stays a member without it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Session {
+pub(super) struct DaemonSession {
     pub(super) token: Token,
     lease: Int,
     lease_length: Duration,
@@ -31,16 +31,16 @@ pub(super) struct Session {
     previous_revision: Int,
 }
 
-impl Session {
+impl DaemonSession {
     /// Whether this daemon has brought its storage into the fleet.
-    pub(super) fn is_first(&self) -> bool {
+    pub(super) fn is_storages_first_join(&self) -> bool {
         self.previous_revision == Int(0)
     }
 }
 
 /// The terms on which a daemon registers an identity.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Claim {
+pub(super) enum IdentityClaimMode {
     /// Only the token is checked, even if another daemon has a session under this identity.
     ByToken,
     /// No other daemon may have a session, except the one of this revision, which was seen to be silent.
@@ -51,49 +51,55 @@ pub(super) enum Claim {
 
 impl EtcdLedger {
     /// Registers a storage. Returns `false`, and changes nothing, if the claim is `IfVacant` and another daemon may run.
-    pub(super) fn join(&self, storage: Uuid, known: &[Token], next: Token, claim: Claim) -> Result<bool> {
+    pub(super) fn join(
+        &self,
+        storage: Uuid,
+        known: &[Token],
+        next: Token,
+        claim: IdentityClaimMode,
+    ) -> Result<bool> {
         self.get_or_create_id()?;
-        self.look_for_neighbours()?;
+        self.check_for_overlapping_ledgers()?;
         self.count()?;
         let mut session = self.grant_session(next)?;
         let session_key = self.keys.session(storage);
         let mine = self.keys.storage(storage);
         let gone = self.keys.retired(storage);
-        let seq = self.keys.seq();
+        let seq = self.keys.highest_generation_key();
         let mut has_tried = false;
-        let has_joined = self.until_committed(|| {
+        let has_joined = self.retry_until_committed(|| {
             let [found, retired, highest, bump, earlier] =
-                self.read_keys([&mine, &gone, &seq, &self.keys.bump(), &session_key])?;
-            let bumped = rows::bumped(&bump)?;
+                self.read_keys([&mine, &gone, &seq, &self.keys.last_bump_key(), &session_key])?;
+            let bumped = rows::parse_bump_generation(&bump)?;
             let before = self.member(storage, &found, &retired)?;
             if has_tried && before.as_ref().is_some_and(|m| m.token == next && !m.retired) {
                 return Ok(Some(true));
             }
             let is_new = before.is_none();
-            let row = found.one().map(rows::parse_row::<StorageRow>).transpose()?;
+            let row = found.first_entry().map(rows::parse_row::<StorageRow>).transpose()?;
             // A restored ledger may have an old token that the storage has dropped. After a bump, accept that token once.
             let excused = row.as_ref().filter(|row| row.bumped < bumped).map(|row| row.token);
             let known: Vec<Token> = known.iter().copied().chain(excused).collect();
             Member::after_registration(before, &known, next)?;
             let mut compare = vec![
-                Compare::unchanged(&mine, found.revision()),
-                Compare::unchanged(&gone, retired.revision()),
+                Compare::has_mod_revision(&mine, found.first_mod_revision()),
+                Compare::has_mod_revision(&gone, retired.first_mod_revision()),
             ];
-            if let Claim::IfVacant { silent_session } = claim {
+            if let IdentityClaimMode::IfVacant { silent_session } = claim {
                 if self.may_be_running(&earlier, silent_session)? {
                     return Ok(Some(false));
                 }
-                compare.push(Compare::unchanged(&session_key, earlier.revision()));
+                compare.push(Compare::has_mod_revision(&session_key, earlier.first_mod_revision()));
             }
-            session.previous_revision = found.revision();
-            // Read before `put_seen` reads the clock, so that the last contact does not predate the registration.
+            session.previous_revision = found.first_mod_revision();
+            // Read before `heartbeat_put_op` reads the clock, so that the last contact does not predate the registration.
             let host = self.host.clone();
             let registered_ms = now_ms();
-            let mut change = vec![self.put_session(storage, &session), self.put_seen(storage)];
+            let mut change = vec![self.session_put_op(storage, &session), self.heartbeat_put_op(storage)];
             let first = match (row, claim) {
                 (Some(row), _) => row.first,
-                (None, Claim::AsCopy { first }) => first,
-                (None, _) => rows::number(&highest)?,
+                (None, IdentityClaimMode::AsCopy { first }) => first,
+                (None, _) => rows::parse_generation_or_zero(&highest)?,
             };
             let row = StorageRow {
                 token: next,
@@ -107,13 +113,16 @@ impl EtcdLedger {
             change.push(Op::put(&mine, row::to_text(&row)));
             if is_new {
                 // The new storage has no value that a request up to `first` removes.
-                compare.push(Compare::unchanged(&seq, highest.revision()));
-                change.push(Op::put(&self.keys.ack(storage, &Scope::Global), super::keys::number(first)));
-                change.push(Op::put(&self.keys.mver(), storage.to_string()));
+                compare.push(Compare::has_mod_revision(&seq, highest.first_mod_revision()));
+                change.push(Op::put(
+                    &self.keys.ack(storage, &Scope::Global),
+                    super::keys::encode_generation(first),
+                ));
+                change.push(Op::put(&self.keys.members_version_key(), storage.to_string()));
             }
             step!("ledger.register");
             has_tried = true;
-            Ok(self.commit(compare, change)?.then_some(true))
+            Ok(self.commit_if_unchanged(compare, change)?.then_some(true))
         })?;
         if !has_joined {
             return Ok(false);
@@ -135,8 +144,8 @@ impl EtcdLedger {
         let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = Arc::new(self.to_members(&storages, &retired)?);
         // The read takes several calls, so cache the list only if no member came or went meanwhile.
-        let [now] = self.read_keys([&self.keys.mver()])?;
-        if now.revision() == mver {
+        let [now] = self.read_keys([&self.keys.members_version_key()])?;
+        if now.first_mod_revision() == mver {
             *self.members.lock() = Some((mver, Arc::clone(&members)));
         }
         Ok(members)
@@ -148,13 +157,13 @@ impl EtcdLedger {
 
     /// Whether a session may belong to a running daemon. It cannot if it names the file that this daemon has locked.
     fn may_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
-        let Some(entry) = session.one() else { return Ok(false) };
+        let Some(entry) = session.first_entry() else { return Ok(false) };
         Ok(entry.mod_revision != silent_session && rows::parse_row::<SessionRow>(entry)?.lock != self.lock)
     }
 
     /// The registration of another daemon that has taken this storage's identity since this daemon registered. A restored
     /// ledger also has a different token, but in an older revision, and does not count.
-    pub(super) fn displaced_by(&self, storage: Uuid) -> Result<Option<Registration>> {
+    pub(super) fn displacing_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
         let last = self.last_registration(storage)?;
         Ok(last.filter(|last| last.token != session.token && last.revision > session.previous_revision))
@@ -163,7 +172,7 @@ impl EtcdLedger {
     /// The last registration of an identity, even a retired one. A retirement applies only to the store that made it.
     pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
         let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
-        let Some(entry) = found.one().or(retired.one()) else { return Ok(None) };
+        let Some(entry) = found.first_entry().or(retired.first_entry()) else { return Ok(None) };
         Ok(Some(Registration { revision: entry.mod_revision, ..rows::parse_row(entry)? }))
     }
 
@@ -174,7 +183,7 @@ impl EtcdLedger {
 
     /// Renews the lease of a storage's session if that is due, or begins a new session. An error is only logged, because
     /// removals do not depend on the session.
-    pub(super) fn keep_session(&self, storage: Uuid) {
+    pub(super) fn keep_session_alive(&self, storage: Uuid) {
         let trouble = self.write_trouble.now();
         match self.renew_if_due(storage) {
             Err(e) if trouble.is_some_and(|known| known.kind == e.kind()) => {
@@ -189,7 +198,7 @@ impl EtcdLedger {
     pub(super) fn renew_if_due(&self, storage: Uuid) -> Result<()> {
         let Some(_renewing) = self.renewing.try_lock() else { return Ok(()) };
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(()) };
-        let pace = self.pace();
+        let pace = self.jittered_intervals();
         if session.renewed.elapsed() < pace.renew.min(session.lease_length / 2) {
             return Ok(());
         }
@@ -209,10 +218,10 @@ impl EtcdLedger {
     /// Counts the fleet's members, updates the census, and returns their number, which sets the pace of the polls.
     pub fn count(&self) -> Result<usize> {
         if self.advice.lock().is_some() {
-            self.look_for_neighbours()?;
+            self.check_for_overlapping_ledgers()?;
         }
         let kinds = ["storage", "session"];
-        let counted = self.read(kinds.map(|kind| self.keys.all(kind).count_only()))?;
+        let counted = self.read(kinds.map(|kind| self.keys.range_of_kind(kind).count_only()))?;
         let [mut size, mut present] = counted.map(|found| usize::try_from(found.count.0).unwrap_or(0));
         // Read all keys, which is costly, only if some may be foreign. A host joins with both keys, so one alone is
         // suspect.
@@ -231,13 +240,13 @@ impl EtcdLedger {
     }
 
     /// The storage that has a session in this process, if there is exactly one.
-    pub(super) fn only_storage(&self) -> Option<Uuid> {
+    pub(super) fn sole_storage_with_session(&self) -> Option<Uuid> {
         let sessions = self.sessions.lock();
         sessions.keys().next().copied().filter(|_| sessions.len() == 1)
     }
 
     fn write_heartbeat(&self, storage: Uuid, token: Token) -> Result<()> {
-        self.commit_if_token(storage, token, vec![self.put_seen(storage)])?;
+        self.commit_if_token(storage, token, vec![self.heartbeat_put_op(storage)])?;
         if let Some(session) = self.sessions.lock().get_mut(&storage) {
             session.last_heartbeat = Instant::now();
         }
@@ -248,13 +257,13 @@ impl EtcdLedger {
     pub(super) fn commit_if_token(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
         let key = self.keys.storage(storage);
         let [found] = self.read_keys([&key])?;
-        let Some(entry) = found.one() else { return Ok(false) };
+        let Some(entry) = found.first_entry() else { return Ok(false) };
         require_token(storage, rows::parse_row::<StorageRow>(entry)?.token, token)?;
-        self.commit(vec![Compare::unchanged(&key, found.revision())], change)
+        self.commit_if_unchanged(vec![Compare::has_mod_revision(&key, found.first_mod_revision())], change)
     }
 
-    pub(super) fn put_seen(&self, storage: Uuid) -> Op {
-        Op::put(&self.keys.seen(storage), now_ms().to_string())
+    pub(super) fn heartbeat_put_op(&self, storage: Uuid) -> Op {
+        Op::put(&self.keys.last_seen_key(storage), now_ms().to_string())
     }
 
     /// Deletes the session of a daemon that stops, so that other hosts need not wait for its lease to expire. Does nothing
@@ -262,13 +271,13 @@ impl EtcdLedger {
     pub(super) fn end_session(&self, storage: Uuid) {
         let session = self.sessions.lock().remove(&storage);
         let Some(session) = session.filter(|_| self.client.require_answering().is_ok()) else { return };
-        let change = vec![Op::delete(&self.keys.session(storage)), self.put_seen(storage)];
+        let change = vec![Op::delete(&self.keys.session(storage)), self.heartbeat_put_op(storage)];
         if let Err(e) = self.commit_if_token(storage, session.token, change) {
             log::warn!("cannot end this daemon's session: {e}");
         }
     }
 
-    fn renew(&self, storage: Uuid, session: &Session) -> Result<()> {
+    fn renew(&self, storage: Uuid, session: &DaemonSession) -> Result<()> {
         let renewed: LeaseRenewed =
             self.client.call("/v3/lease/keepalive", &json!({ "ID": session.lease }))?;
         if renewed.result.seconds <= Int(0) {
@@ -287,20 +296,20 @@ impl EtcdLedger {
     pub(super) fn begin_session(&self, storage: Uuid) -> Result<()> {
         let Some(token) = self.own_token(storage) else { return Ok(()) };
         let session = self.grant_session(token)?;
-        if self.commit_if_token(storage, token, vec![self.put_session(storage, &session)])?
+        if self.commit_if_token(storage, token, vec![self.session_put_op(storage, &session)])?
             && let Some(kept) = self.sessions.lock().get_mut(&storage)
         {
-            *kept = Session { previous_revision: kept.previous_revision, ..session };
+            *kept = DaemonSession { previous_revision: kept.previous_revision, ..session };
         }
         Ok(())
     }
 
-    fn grant_session(&self, token: Token) -> Result<Session> {
-        let lease_length = Duration::from_secs((3 * self.pace_without_jitter().renew).as_secs());
+    fn grant_session(&self, token: Token) -> Result<DaemonSession> {
+        let lease_length = Duration::from_secs((3 * self.intervals_without_jitter().renew).as_secs());
         let granted: LeaseGranted =
             self.client.call("/v3/lease/grant", &json!({ "TTL": lease_length.as_secs().to_string() }))?;
         let now = Instant::now();
-        Ok(Session {
+        Ok(DaemonSession {
             token,
             lease: granted.id,
             lease_length,
@@ -310,7 +319,7 @@ impl EtcdLedger {
         })
     }
 
-    fn put_session(&self, storage: Uuid, session: &Session) -> Op {
+    fn session_put_op(&self, storage: Uuid, session: &DaemonSession) -> Op {
         let row = SessionRow {
             token: session.token,
             host: self.host.clone(),

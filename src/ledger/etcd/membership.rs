@@ -33,7 +33,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::liveness::Liveness;
-use super::members::Claim;
+use super::members::IdentityClaimMode;
 use super::watermarks::not_a_member_error;
 use super::wire::Int;
 use crate::config::EtcdSettings;
@@ -78,7 +78,7 @@ impl Membership {
         });
         let ledger = Arc::new(ledger);
         let weak = Arc::downgrade(&ledger);
-        spawn("fencefs-lease", move || keep_renewing(&weak))?;
+        spawn("fencefs-lease", move || keep_renewing_session(&weak))?;
         Ok(Membership { ledger, storage, unfinished: RwLock::new(None) })
     }
 
@@ -87,25 +87,25 @@ impl Membership {
     }
 
     /// Joins the fleet at a start. `progress` is called with a phase and a count while the start waits.
-    pub(crate) fn take_part(&self, progress: &mut dyn FnMut(&str, u64)) -> Result<()> {
-        self.storage.take_part_by(&*self.ledger, || self.register(progress))
+    pub(crate) fn join_fleet_at_start(&self, progress: &mut dyn FnMut(&str, u64)) -> Result<()> {
+        self.storage.join_fleet_with(&*self.ledger, || self.register(progress))
     }
 
     /// Polls the store's progress. If a copy has taken the store's identity, the store first joins under a new one.
-    pub(crate) fn standing(&self) -> Result<StorageProgress> {
+    pub(crate) fn poll_storage_progress(&self) -> Result<StorageProgress> {
         let unchanging = self.unfinished.read();
-        let standing = self.ledger.standing_of(self.storage.identity());
+        let standing = self.ledger.poll_storage_progress(self.storage.identity());
         drop(unchanging);
         if !standing.as_ref().is_err_and(|e| e.kind() == Kind::Stale) {
             return standing;
         }
         let mut unfinished = self.unfinished.write();
         let identity = self.storage.identity();
-        if let Some(other) = self.ledger.displaced_by(identity)? {
-            self.storage.require_up_to_date(&*self.ledger, &self.ledger.recorded_standing(identity)?)?;
+        if let Some(other) = self.ledger.displacing_registration(identity)? {
+            self.storage.require_up_to_date(&*self.ledger, &self.ledger.read_storage_progress(identity)?)?;
             self.take_new_identity(&mut unfinished, &other.host)?;
         }
-        self.ledger.standing_of(self.storage.identity())
+        self.ledger.poll_storage_progress(self.storage.identity())
     }
 
     fn register(&self, progress: &mut dyn FnMut(&str, u64)) -> Result<()> {
@@ -125,7 +125,7 @@ impl Membership {
             Ok(())
         };
         let mut silent_session = Int(0);
-        while !self.ledger.join(identity, &known, next, Claim::IfVacant { silent_session })? {
+        while !self.ledger.join(identity, &known, next, IdentityClaimMode::IfVacant { silent_session })? {
             match self.ledger.watch_session(identity, &mut tell)? {
                 Liveness::Silent { session } => silent_session = session,
                 Liveness::Running { host } | Liveness::Stopped { host } => {
@@ -134,7 +134,7 @@ impl Membership {
             }
         }
         self.storage.registered(next)?;
-        let missed = self.ledger.lower_watermarks(&self.storage)?;
+        let missed = self.ledger.retract_unapplied_acknowledgements(&self.storage)?;
         if missed > 0 {
             log::warn!(
                 "this store is an older state of storage {identity}: it lacks {missed} of its removals, and \
@@ -169,8 +169,13 @@ impl Membership {
     /// Registers the new identity in etcd before it goes to the disk, so that removals wait for it even if the disk fails.
     fn join_as(&self, new: NewIdentity) -> Result<()> {
         let old = self.storage.identity();
-        self.ledger.join(new.storage, &[new.token], new.token, Claim::AsCopy { first: new.first })?;
-        self.ledger.seed_watermarks(new.storage, &self.storage.applied(), new.first)?;
+        self.ledger.join(
+            new.storage,
+            &[new.token],
+            new.token,
+            IdentityClaimMode::AsCopy { first: new.first },
+        )?;
+        self.ledger.acknowledge_under_new_identity(new.storage, &self.storage.applied(), new.first)?;
         self.storage.change_identity(new.storage, new.token)?;
         self.ledger.sessions.lock().remove(&old);
         self.ledger.standings.lock().remove(&old);
@@ -179,11 +184,11 @@ impl Membership {
 }
 
 /// Renews the session also while nobody polls, as during a scan. A copy would take a silent daemon for dead.
-fn keep_renewing(ledger: &Weak<EtcdLedger>) {
+fn keep_renewing_session(ledger: &Weak<EtcdLedger>) {
     while let Some(ledger) = ledger.upgrade() {
-        let pace = ledger.pace_without_jitter();
+        let pace = ledger.intervals_without_jitter();
         let mut pause = pace.poll;
-        if let Some(storage) = ledger.only_storage()
+        if let Some(storage) = ledger.sole_storage_with_session()
             && let Err(e) = ledger.renew_if_due(storage)
         {
             log::debug!("cannot renew this daemon's session: {e}");

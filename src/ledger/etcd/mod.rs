@@ -37,8 +37,8 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use self::client::Client;
-use self::keys::Keys;
-use self::members::{Claim, Session};
+use self::keys::EtcdKeyNames;
+use self::members::{DaemonSession, IdentityClaimMode};
 use self::rows::Members;
 use self::wire::{Compare, Int};
 use super::baseline::Baseline;
@@ -57,13 +57,13 @@ use crate::scope::{Generation, Mode, Scope};
 #[derive(Debug)]
 pub struct EtcdLedger {
     client: Client,
-    keys: Keys,
+    keys: EtcdKeyNames,
     name: String,
     kept: HistoryLimits,
     /// The ledger's UUID at the first read. If it changes, the prefix was emptied or replaced, and is refused.
     ledger_id: OnceLock<Uuid>,
     /// The sessions of the storages that this process has registered.
-    sessions: Mutex<BTreeMap<Uuid, Session>>,
+    sessions: Mutex<BTreeMap<Uuid, DaemonSession>>,
     /// A cache of the members, with the revision of the key `mver` at which they were read.
     members: Mutex<Option<(Int, Arc<Members>)>>,
     host: String,
@@ -102,7 +102,7 @@ impl EtcdLedger {
     pub fn new(settings: &EtcdSettings) -> Result<EtcdLedger> {
         Ok(EtcdLedger {
             client: Client::new(settings)?,
-            keys: Keys::below(&settings.prefix),
+            keys: EtcdKeyNames::for_prefix(&settings.prefix),
             name: format!("etcd://{}/{}", settings.endpoints.join(","), settings.prefix),
             kept: KEPT_HISTORY,
             ledger_id: OnceLock::new(),
@@ -147,11 +147,11 @@ impl Ledger for EtcdLedger {
     }
 
     fn raise(&self, least: Generation) -> Result<()> {
-        self.raise_to(least)
+        self.raise_highest_generation_to(least)
     }
 
     fn register(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()> {
-        self.join(storage, known, next, Claim::ByToken).map(drop)
+        self.join(storage, known, next, IdentityClaimMode::ByToken).map(drop)
     }
 
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
@@ -159,16 +159,17 @@ impl Ledger for EtcdLedger {
     }
 
     fn bumped(&self) -> Result<Generation> {
-        let [bump] = self.read_keys([&self.keys.bump()])?;
-        rows::bumped(&bump)
+        let [bump] = self.read_keys([&self.keys.last_bump_key()])?;
+        rows::parse_bump_generation(&bump)
     }
 
     fn standing(&self, storage: Uuid) -> Result<StorageProgress> {
-        self.standing_of(storage)
+        self.poll_storage_progress(storage)
     }
 
     fn baseline(&self) -> Result<Baseline> {
-        let [floors, baselines] = self.read([self.keys.all("floor"), self.keys.all("baseline")])?;
+        let [floors, baselines] =
+            self.read([self.keys.range_of_kind("floor"), self.keys.range_of_kind("baseline")])?;
         self.to_baseline(&floors, &baselines)
     }
 
@@ -196,11 +197,11 @@ impl Ledger for EtcdLedger {
     }
 
     fn unfinished(&self) -> Result<BTreeMap<Generation, Scope>> {
-        self.open_requests()
+        self.incomplete_requests()
     }
 
     fn poll_every(&self) -> Option<Duration> {
-        Some(self.pace().poll)
+        Some(self.jittered_intervals().poll)
     }
 
     fn watch(&self, heard: &dyn Fn()) -> Result<()> {
@@ -230,8 +231,8 @@ impl Ledger for EtcdLedger {
     /// Fails at once if etcd is known to be unreachable, because the status calls this and must not wait.
     fn highest(&self) -> Result<Generation> {
         self.client.require_answering()?;
-        let [seq] = self.read_keys([&self.keys.seq()])?;
-        rows::number(&seq)
+        let [seq] = self.read_keys([&self.keys.highest_generation_key()])?;
+        rows::parse_generation_or_zero(&seq)
     }
 
     fn forget(&self, storage: Uuid) -> Result<()> {
@@ -246,8 +247,13 @@ impl Ledger for EtcdLedger {
 #[cfg(any(test, feature = "fuzzing"))]
 /// A fuzz target: parses `bytes` as each type of response, and its values as each type of row.
 pub(super) fn fuzz(bytes: &[u8]) {
-    use wire::{Authenticated, LeaseGranted, LeaseRenewed, RangeResponse, Refusal, TxnAnswer, Version};
-    drop(serde_json::from_slice::<serde_json::Value>(bytes).map(|answer| Refusal::in_response(&answer)));
+    use wire::{
+        Authenticated, EtcdErrorResponse, LeaseGranted, LeaseRenewed, RangeResponse, TxnAnswer, Version,
+    };
+    drop(
+        serde_json::from_slice::<serde_json::Value>(bytes)
+            .map(|answer| EtcdErrorResponse::in_response(&answer)),
+    );
     drop(serde_json::from_slice::<LeaseGranted>(bytes));
     drop(serde_json::from_slice::<LeaseRenewed>(bytes));
     drop(serde_json::from_slice::<Authenticated>(bytes));
@@ -255,7 +261,7 @@ pub(super) fn fuzz(bytes: &[u8]) {
     let transaction = serde_json::from_slice::<TxnAnswer>(bytes).map(|answer| answer.responses);
     let ranges = transaction.unwrap_or_default().into_iter().filter_map(|response| response.response_range);
     for found in ranges.chain(serde_json::from_slice::<RangeResponse>(bytes)) {
-        drop(rows::number(&found));
+        drop(rows::parse_generation_or_zero(&found));
         drop(rows::member(&found, &RangeResponse::default()));
         drop(rows::member(&RangeResponse::default(), &found));
         for entry in &found.kvs {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use uuid::Uuid;
 
 use super::EtcdLedger;
-use super::keys::{KINDS, Keys};
+use super::keys::{EtcdKeyNames, KEY_KINDS};
 use super::wire::{KeyValue, Range};
 use crate::config::limits;
 use crate::error::{Kind, Result, invalid};
@@ -17,12 +17,12 @@ use crate::error::{Kind, Result, invalid};
 impl EtcdLedger {
     /// Refuses to create a ledger whose prefix would lie within another ledger's prefix, or contain it.
     pub(super) fn refuse_nested_prefix(&self) -> Result<()> {
-        let other = match self.fleet_around()? {
+        let other = match self.enclosing_fleet_prefix()? {
             Some(around) => Some(around),
             None => {
-                let [found] = self.read([self.keys.everything().first(limits::ETCD_PART)])?;
+                let [found] = self.read([self.keys.whole_prefix_range().with_limit(limits::ETCD_PART)])?;
                 let keys = found.kvs.iter().filter_map(|entry| self.keys.after_prefix(&entry.key.0));
-                self.fleet_within(keys.flat_map(directories).collect())?
+                self.nested_fleet_prefix(keys.flat_map(ancestor_prefixes).collect())?
             }
         };
         let Some(other) = other else { return Ok(()) };
@@ -30,20 +30,20 @@ impl EtcdLedger {
             "cannot create a fleet at {}: the fleet {} is there, and nested prefixes would mix their \
              keys (use a separate prefix, such as {}-2)",
             self.name,
-            self.name_of(&other),
-            self.name_of(other.split('/').next().unwrap_or(&other))
+            self.fleet_url_for_prefix(&other),
+            self.fleet_url_for_prefix(other.split('/').next().unwrap_or(&other))
         )))
     }
 
     /// Checks whether an older version has created a ledger with an overlapping prefix, and updates the advice.
-    pub(super) fn look_for_neighbours(&self) -> Result<()> {
-        let within = KINDS.iter().map(|kind| (*kind).to_owned()).collect();
-        let other = match self.fleet_within(within)? {
+    pub(super) fn check_for_overlapping_ledgers(&self) -> Result<()> {
+        let within = KEY_KINDS.iter().map(|kind| (*kind).to_owned()).collect();
+        let other = match self.nested_fleet_prefix(within)? {
             Some(within) => Some(within),
-            None => self.fleet_around()?,
+            None => self.enclosing_fleet_prefix()?,
         };
         let advice = other.map(|other| {
-            let one = self.name_of(&other);
+            let one = self.fleet_url_for_prefix(&other);
             let two = &self.name;
             format!(
                 "the prefixes of the fleets {one} and {two} overlap, so their keys are mixed: move one of \
@@ -71,13 +71,13 @@ impl EtcdLedger {
     }
 
     /// The prefix of a fleet that contains this ledger's prefix. Prefixes that the etcd user may not read are skipped.
-    fn fleet_around(&self) -> Result<Option<String>> {
+    fn enclosing_fleet_prefix(&self) -> Result<Option<String>> {
         let prefix = self.keys.prefix();
         for (end, _) in prefix.match_indices('/') {
-            match self.read_keys([&Keys::below(&prefix[..end]).ledger_id()]) {
+            match self.read_keys([&EtcdKeyNames::for_prefix(&prefix[..end]).ledger_id()]) {
                 Err(e) if e.kind() == Kind::AccessDenied => {}
                 Err(e) => return Err(e),
-                Ok([found]) if found.one().is_some_and(is_ledger_id) => {
+                Ok([found]) if found.first_entry().is_some_and(is_ledger_id) => {
                     return Ok(Some(prefix[..end].to_owned()));
                 }
                 Ok(_) => {}
@@ -87,14 +87,14 @@ impl EtcdLedger {
     }
 
     /// The prefix of a fleet that lies at one of `places`, which are paths below this ledger's prefix.
-    fn fleet_within(&self, places: BTreeSet<String>) -> Result<Option<String>> {
+    fn nested_fleet_prefix(&self, places: BTreeSet<String>) -> Result<Option<String>> {
         let places: Vec<String> =
             places.into_iter().map(|place| format!("{}/{place}", self.keys.prefix())).collect();
         for some in places.chunks(limits::ETCD_QUESTIONS) {
-            let asked = some.iter().map(|place| Range::one(&Keys::below(place).ledger_id()));
+            let asked = some.iter().map(|place| Range::one(&EtcdKeyNames::for_prefix(place).ledger_id()));
             let found = self.read_all(asked.collect())?;
             let mut there =
-                some.iter().zip(&found).filter(|(_, found)| found.one().is_some_and(is_ledger_id));
+                some.iter().zip(&found).filter(|(_, found)| found.first_entry().is_some_and(is_ledger_id));
             if let Some((place, _)) = there.next() {
                 return Ok(Some(place.clone()));
             }
@@ -103,7 +103,7 @@ impl EtcdLedger {
     }
 
     /// The URL of the fleet at another prefix of the same etcd, for messages.
-    fn name_of(&self, prefix: &str) -> String {
+    fn fleet_url_for_prefix(&self, prefix: &str) -> String {
         let endpoints = self.name.strip_suffix(self.keys.prefix()).unwrap_or_default();
         format!("{endpoints}{prefix}")
     }
@@ -114,7 +114,7 @@ fn is_ledger_id(entry: &KeyValue) -> bool {
 }
 
 /// The ancestors of a key: for `a/b/c` these are `a` and `a/b`.
-fn directories(key: &str) -> impl Iterator<Item = String> + '_ {
+fn ancestor_prefixes(key: &str) -> impl Iterator<Item = String> + '_ {
     key.match_indices('/').map(|(end, _)| key[..end].to_owned())
 }
 
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_key_is_in_every_directory_above_it() {
-        assert_eq!(directories("a/b/c").collect::<Vec<_>>(), ["a", "a/b"]);
-        assert_eq!(directories("a").count(), 0);
+        assert_eq!(ancestor_prefixes("a/b/c").collect::<Vec<_>>(), ["a", "a/b"]);
+        assert_eq!(ancestor_prefixes("a").count(), 0);
     }
 }

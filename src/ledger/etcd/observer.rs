@@ -20,23 +20,27 @@ pub(crate) struct FleetRemovals {
 
 impl FleetRemovals {
     /// The generation up to which no removal is missing.
-    pub(crate) fn highest(&self) -> Generation {
+    pub(crate) fn complete_through_generation(&self) -> Generation {
         self.version.0
     }
 }
 
 impl EtcdLedger {
     /// The fleet's removals, unless they are still the `known` ones.
-    pub(crate) fn removals_since(&self, known: Option<&FleetRemovals>) -> Result<Option<FleetRemovals>> {
-        let [sequence, baseline] = self.read_keys([&self.keys.seq(), &self.keys.baseline(&Scope::Global)])?;
-        let version = (rows::number(&sequence)?, rows::baseline(&baseline)?);
+    pub(crate) fn read_removals_if_changed(
+        &self,
+        known: Option<&FleetRemovals>,
+    ) -> Result<Option<FleetRemovals>> {
+        let [sequence, baseline] =
+            self.read_keys([&self.keys.highest_generation_key(), &self.keys.baseline(&Scope::Global)])?;
+        let version = (rows::parse_generation_or_zero(&sequence)?, rows::baseline(&baseline)?);
         if known.is_some_and(|known| known.version == version) {
             return Ok(None);
         }
         let [floors, baselines, storages] = self.read([
-            self.keys.all("floor"),
-            self.keys.all("baseline"),
-            self.keys.all("storage").count_only(),
+            self.keys.range_of_kind("floor"),
+            self.keys.range_of_kind("baseline"),
+            self.keys.range_of_kind("storage").count_only(),
         ])?;
         // The fleet's size sets the pace of the polls.
         self.fleet_size.store(usize::try_from(storages.count.0).unwrap_or(0), Ordering::Relaxed);

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::failure::corrupt;
-use super::keys::number;
+use super::keys::encode_generation;
 use super::liveness::Liveness;
 use super::rows::{self, RetiredRow, StorageRow};
 use super::wire::{Compare, Int, Op, RangeResponse};
@@ -26,49 +26,57 @@ impl EtcdLedger {
     pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
         let mine = self.keys.storage(storage);
         let gone = self.keys.retired(storage);
-        let seq = self.keys.seq();
-        let seen_key = self.keys.seen(storage);
+        let seq = self.keys.highest_generation_key();
+        let seen_key = self.keys.last_seen_key(storage);
         let session_key = self.keys.session(storage);
-        let left_behind = if must_be_absent { self.require_absent(storage)? } else { Int(0) };
-        self.until_committed(|| {
+        let left_behind = if must_be_absent { self.require_daemon_not_running(storage)? } else { Int(0) };
+        self.retry_until_committed(|| {
             let [found, retired, highest, seen, session] =
                 self.read_keys([&mine, &gone, &seq, &seen_key, &session_key])?;
             if Member::require_registered(self.member(storage, &found, &retired)?, storage)?.retired {
                 return Ok(Some(()));
             }
-            let entry = found.one().ok_or_else(|| corrupt("a member's entry is missing"))?;
+            let entry = found.first_entry().ok_or_else(|| corrupt("a member's entry is missing"))?;
             let StorageRow { token, first, host, registered_ms, .. } = rows::parse_row(entry)?;
-            if must_be_absent && session.one().is_some_and(|entry| entry.mod_revision != left_behind) {
+            if must_be_absent && session.first_entry().is_some_and(|entry| entry.mod_revision != left_behind)
+            {
                 return Err(daemon_running_error(storage, &host));
             }
-            let seen_ms = seen.one().map(rows::milliseconds).transpose()?.unwrap_or(registered_ms);
+            let seen_ms = seen.first_entry().map(rows::milliseconds).transpose()?.unwrap_or(registered_ms);
             // The requests up to `last` stop waiting for this storage, and it is not a target of later ones.
-            let last = rows::number(&highest)?;
+            let last = rows::parse_generation_or_zero(&highest)?;
             let retired_ms = now_ms();
             let row = RetiredRow { token, first, last, host, registered_ms, seen_ms, retired_ms };
             let mut compare = vec![
-                Compare::unchanged(&mine, found.revision()),
-                Compare::unchanged(&gone, Int(0)),
-                Compare::unchanged(&seq, highest.revision()),
+                Compare::has_mod_revision(&mine, found.first_mod_revision()),
+                Compare::has_mod_revision(&gone, Int(0)),
+                Compare::has_mod_revision(&seq, highest.first_mod_revision()),
                 // Each acknowledgement writes this key.
-                Compare::unchanged(&seen_key, seen.revision()),
+                Compare::has_mod_revision(&seen_key, seen.first_mod_revision()),
             ];
             if must_be_absent {
-                compare.push(Compare::unchanged(&session_key, session.revision()));
+                compare.push(Compare::has_mod_revision(&session_key, session.first_mod_revision()));
             }
             let change = vec![
                 Op::put(&gone, row::to_text(&row)),
                 Op::delete(&mine),
                 Op::delete(&session_key),
                 Op::delete(&seen_key),
-                Op::put(&self.keys.ack(storage, &Scope::Global), number(self.acknowledged_through(storage)?)),
-                Op::put(&self.keys.mver(), storage.to_string()),
+                Op::put(
+                    &self.keys.ack(storage, &Scope::Global),
+                    encode_generation(self.acknowledged_through(storage)?),
+                ),
+                Op::put(&self.keys.members_version_key(), storage.to_string()),
             ];
             step!("ledger.forget");
-            Ok(self.commit(compare, [change, self.delete_holdings(storage)].concat())?.then_some(()))
+            Ok(self
+                .commit_if_unchanged(compare, [change, self.ops_to_delete_content_keys(storage)].concat())?
+                .then_some(()))
         })?;
         self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
-        if let Err(e) = self.trim_retired(storage).and_then(|()| self.drop_oldest_retired()) {
+        if let Err(e) =
+            self.delete_redundant_keys_of_retired(storage).and_then(|()| self.drop_oldest_retired())
+        {
             log::warn!("cannot delete all keys of the retired storage {storage} (forget it again): {e}");
         }
         Ok(())
@@ -84,37 +92,40 @@ impl EtcdLedger {
         if let Some(member) = rows::member(row, retired)? {
             return Ok(Some(member));
         }
-        let [gone] = self.read_keys([&self.keys.gone(storage)])?;
-        Ok(gone.one().map(|_| Member { token: Uuid::nil(), retired: true }))
+        let [gone] = self.read_keys([&self.keys.long_retired_storage_key(storage)])?;
+        Ok(gone.first_entry().map(|_| Member { token: Uuid::nil(), retired: true }))
     }
 
     /// The generation up to which a storage has acknowledged every request.
     fn acknowledged_through(&self, storage: Uuid) -> Result<Generation> {
-        let standing = self.recorded_standing(storage)?;
-        let mut open = self.open_requests()?;
+        let standing = self.read_storage_progress(storage)?;
+        let mut open = self.incomplete_requests()?;
         open.retain(|generation, scope| !standing.acked.covers(scope, *generation));
         // A copy of a store may owe a request that is complete, and so no longer open.
         let missed = open.into_keys().chain(standing.pending.iter().map(|pending| pending.generation));
         Ok(missed.min().map_or(standing.highest, |first| Generation(first.0.saturating_sub(1))))
     }
 
-    fn delete_holdings(&self, storage: Uuid) -> Vec<Op> {
-        vec![Op::DeleteRange(self.keys.all(&format!("has/{storage}"))), Op::delete(&self.keys.left(storage))]
+    fn ops_to_delete_content_keys(&self, storage: Uuid) -> Vec<Op> {
+        vec![
+            Op::DeleteRange(self.keys.range_of_kind(&format!("has/{storage}"))),
+            Op::delete(&self.keys.undeleted_files_key(storage)),
+        ]
     }
 
     /// Deletes those acknowledgements of a retired storage that its global one covers. Also deletes its `has` and `left`
     /// keys, which remain if an older release retired it.
-    fn trim_retired(&self, storage: Uuid) -> Result<()> {
+    fn delete_redundant_keys_of_retired(&self, storage: Uuid) -> Result<()> {
         let [acked] = self.read([self.keys.acks_of(storage)])?;
         let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
-        let mut change = self.delete_holdings(storage);
+        let mut change = self.ops_to_delete_content_keys(storage);
         for (tenant, generation) in acked.tenants {
             if generation <= acked.global {
                 change.push(Op::delete(&self.keys.ack(storage, &Scope::Tenant(tenant))));
             }
         }
         for part in change.chunks(limits::ETCD_MARKS_AT_ONCE) {
-            self.commit(Vec::new(), part.to_vec())?;
+            self.commit_if_unchanged(Vec::new(), part.to_vec())?;
         }
         Ok(())
     }
@@ -130,25 +141,26 @@ impl EtcdLedger {
         }
         retired.sort_by_key(|(revision, ..)| *revision);
         retired.truncate(retired.len().saturating_sub(limits::KEPT_RETIRED_STORAGES));
-        let [oldest] = self.read([self.keys.all("req").first(1)])?;
-        let oldest = oldest.one().and_then(|entry| self.generation_of("req", entry));
+        let [oldest] = self.read([self.keys.range_of_kind("req").with_limit(1)])?;
+        let oldest = oldest.first_entry().and_then(|entry| self.generation_in_key("req", entry));
         retired.retain(|(.., row)| row.first == row.last || oldest.is_some_and(|oldest| row.last < oldest));
         for (_, storage, _) in retired.into_iter().take(limits::DROPPED_AT_ONCE) {
-            let mut change = self.delete_holdings(storage);
+            let mut change = self.ops_to_delete_content_keys(storage);
             change.push(Op::delete(&self.keys.retired(storage)));
-            change.push(Op::put(&self.keys.gone(storage), ""));
+            change.push(Op::put(&self.keys.long_retired_storage_key(storage), ""));
             change.push(Op::DeleteRange(self.keys.acks_of(storage)));
-            change.push(Op::put(&self.keys.mver(), storage.to_string()));
-            self.commit(Vec::new(), change)?;
+            change.push(Op::put(&self.keys.members_version_key(), storage.to_string()));
+            self.commit_if_unchanged(Vec::new(), change)?;
         }
         Ok(())
     }
 
     /// Fails if the storage's daemon runs. A crashed daemon keeps its lease for a while, so this waits until a renewal is
     /// overdue, or fails if that would take too long. Returns the revision of the dead daemon's session, or 0.
-    fn require_absent(&self, storage: Uuid) -> Result<Int> {
-        let takes_long = self.pace_without_jitter().latest_renewal().as_secs().cast_signed()
-            > limits::ETCD_ABSENCE_SECONDS;
+    fn require_daemon_not_running(&self, storage: Uuid) -> Result<Int> {
+        let takes_long =
+            self.intervals_without_jitter().longest_time_to_lease_renewal().as_secs().cast_signed()
+                > limits::ETCD_ABSENCE_SECONDS;
         let mut may_wait =
             |host: &str| if takes_long { Err(daemon_running_error(storage, host)) } else { Ok(()) };
         match self.watch_session(storage, &mut may_wait)? {

@@ -81,9 +81,9 @@ impl EtcdLedger {
 
     /// The absent stores of this host that this daemon's store may have replaced. For a store that is new to
     /// the fleet these are all of them, since a new drive may have another path.
-    pub(crate) fn predecessors(&self) -> Result<Vec<StorageStatus>> {
-        let Some(own) = self.only_storage() else { return Ok(Vec::new()) };
-        let is_new = self.sessions.lock().get(&own).is_some_and(|session| session.is_first());
+    pub(crate) fn possibly_replaced_stores(&self) -> Result<Vec<StorageStatus>> {
+        let Some(own) = self.sole_storage_with_session() else { return Ok(Vec::new()) };
+        let is_new = self.sessions.lock().get(&own).is_some_and(|session| session.is_storages_first_join());
         let mut found = Vec::new();
         for RosterEntry { status, replaced_by } in self.roster()? {
             let is_absent_here = status.presence == Presence::Absent && status.host == self.host;

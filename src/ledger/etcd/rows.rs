@@ -159,10 +159,10 @@ impl RequestRow {
 /// Parses a key's value as JSON.
 pub(super) fn parse_row<T: serde::de::DeserializeOwned>(entry: &KeyValue) -> Result<T> {
     // Replace the error, since `from_text` returns one that would blame the store's disk.
-    row::from_text(&text(entry)?).map_err(|e| corrupt(format!("{}: {e}", key_name(entry))))
+    row::from_text(&value_text(entry)?).map_err(|e| corrupt(format!("{}: {e}", key_name(entry))))
 }
 
-fn text(entry: &KeyValue) -> Result<String> {
+fn value_text(entry: &KeyValue) -> Result<String> {
     String::from_utf8(entry.value.0.clone())
         .map_err(|_| corrupt(format!("{} is not UTF-8 text", key_name(entry))))
 }
@@ -172,40 +172,40 @@ fn key_name(entry: &KeyValue) -> String {
 }
 
 /// Parses a key's value as a generation. A missing key counts as 0.
-pub(super) fn number(found: &RangeResponse) -> Result<Generation> {
-    found.one().map_or(Ok(Generation(0)), |entry| {
-        keys::to_number(&entry.value.0)
+pub(super) fn parse_generation_or_zero(found: &RangeResponse) -> Result<Generation> {
+    found.first_entry().map_or(Ok(Generation(0)), |entry| {
+        keys::decode_generation(&entry.value.0)
             .ok_or_else(|| corrupt(format!("{} does not hold a number", key_name(entry))))
     })
 }
 
 /// Parses a key's value as a time in milliseconds since 1970.
 pub(super) fn milliseconds(entry: &KeyValue) -> Result<u64> {
-    text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", key_name(entry))))
+    value_text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", key_name(entry))))
 }
 
 /// The generation that the last bump moved the ledger to, from the key `bump`. It is 0 if there was no bump.
-pub(super) fn bumped(found: &RangeResponse) -> Result<Generation> {
-    found.one().map_or(Ok(Generation(0)), |entry| Ok(parse_row::<BumpRow>(entry)?.to))
+pub(super) fn parse_bump_generation(found: &RangeResponse) -> Result<Generation> {
+    found.first_entry().map_or(Ok(Generation(0)), |entry| Ok(parse_row::<BumpRow>(entry)?.to))
 }
 
 /// The baseline's row, if the fleet has one.
 pub(super) fn baseline(found: &RangeResponse) -> Result<Option<BaselineRow>> {
-    found.one().map(parse_row).transpose()
+    found.first_entry().map(parse_row).transpose()
 }
 
 /// Encodes the value of a `floor` key: the physical and the logical generation, and the mark of the latest request.
 pub(super) fn floor_text(floor: Floor, mark: Uuid) -> String {
-    format!("{} {} {mark}", keys::number(floor.physical), keys::number(floor.logical))
+    format!("{} {} {mark}", keys::encode_generation(floor.physical), keys::encode_generation(floor.logical))
 }
 
 pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
-    let text = text(entry)?;
+    let text = value_text(entry)?;
     let mut parts = text.split(' ');
     let mut part = || parts.next();
     let floor = (|| {
-        let physical = keys::to_number(part()?.as_bytes())?;
-        let logical = keys::to_number(part()?.as_bytes())?;
+        let physical = keys::decode_generation(part()?.as_bytes())?;
+        let logical = keys::decode_generation(part()?.as_bytes())?;
         let mark = Uuid::parse_str(part()?).ok()?;
         part().is_none().then_some((Floor { physical, logical }, mark))
     })();
@@ -214,24 +214,24 @@ pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
 
 /// A storage's registration, from its `storage` and `retired` keys.
 pub(super) fn member(storage: &RangeResponse, retired: &RangeResponse) -> Result<Option<Member>> {
-    if let Some(entry) = retired.one() {
+    if let Some(entry) = retired.first_entry() {
         let token = parse_row::<RetiredRow>(entry)?.token;
         return Ok(Some(Member { token, retired: true }));
     }
-    let Some(entry) = storage.one() else { return Ok(None) };
+    let Some(entry) = storage.first_entry() else { return Ok(None) };
     Ok(Some(Member { token: parse_row::<StorageRow>(entry)?.token, retired: false }))
 }
 
 /// The ledger's highest generation when a storage joined, and when it was retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct MemberSpan {
+struct MembershipGenerations {
     first: Generation,
     last: Option<Generation>,
 }
 
 /// Every current or retired storage, with the generations that it is a target of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Members(BTreeMap<Uuid, MemberSpan>);
+pub(super) struct Members(BTreeMap<Uuid, MembershipGenerations>);
 
 impl Members {
     pub(super) fn from_rows(
@@ -241,19 +241,23 @@ impl Members {
     ) -> Result<Members> {
         let mut members = BTreeMap::new();
         for (id, entry) in storages.kvs.iter().filter_map(|entry| Some((name("storage", entry)?, entry))) {
-            members.insert(id, MemberSpan { first: parse_row::<StorageRow>(entry)?.first, last: None });
+            members.insert(
+                id,
+                MembershipGenerations { first: parse_row::<StorageRow>(entry)?.first, last: None },
+            );
         }
         for (id, entry) in retired.kvs.iter().filter_map(|entry| Some((name("retired", entry)?, entry))) {
             let RetiredRow { first, last, .. } = parse_row(entry)?;
-            members.insert(id, MemberSpan { first, last: Some(last) });
+            members.insert(id, MembershipGenerations { first, last: Some(last) });
         }
         Ok(Members(members))
     }
 
     /// The targets of a generation, in order of their identity.
-    pub(super) fn targets(&self, generation: Generation) -> Vec<Uuid> {
-        let is_target =
-            |stay: &MemberSpan| stay.first < generation && stay.last.is_none_or(|last| generation <= last);
+    pub(super) fn targets_of_generation(&self, generation: Generation) -> Vec<Uuid> {
+        let is_target = |stay: &MembershipGenerations| {
+            stay.first < generation && stay.last.is_none_or(|last| generation <= last)
+        };
         self.0.iter().filter(|(_, stay)| is_target(stay)).map(|(id, _)| *id).collect()
     }
 
@@ -272,7 +276,7 @@ pub(super) struct StoredRequest {
 }
 
 /// Derives a request's targets and state. For a complete request, `marks` needs only the retired storages' watermarks.
-pub(super) fn assemble(
+pub(super) fn derive_request_state(
     made: StoredRequest,
     members: &Members,
     marks: &BTreeMap<Uuid, Applied>,
@@ -283,7 +287,7 @@ pub(super) fn assemble(
         (done.is_some() && !members.is_retired(*id))
             || marks.get(id).is_some_and(|marks| marks.covers(&request.scope, generation))
     };
-    let targets = members.targets(generation);
+    let targets = members.targets_of_generation(generation);
     let (acked, others): (Vec<Uuid>, Vec<Uuid>) = targets.iter().partition(|id| has_done(id));
     let (retired, waited): (Vec<Uuid>, Vec<Uuid>) =
         others.into_iter().partition(|id| members.is_retired(*id));
@@ -305,12 +309,12 @@ pub(super) fn assemble(
 
 #[cfg(test)]
 mod tests {
-    use super::super::failure::UNREADABLE;
+    use super::super::failure::INVALID_DATA_ERROR_KIND;
     use super::super::wire::{Bytes, Int};
     use super::*;
 
-    fn stay(first: u64, last: Option<u64>) -> MemberSpan {
-        MemberSpan { first: Generation(first), last: last.map(Generation) }
+    fn stay(first: u64, last: Option<u64>) -> MembershipGenerations {
+        MembershipGenerations { first: Generation(first), last: last.map(Generation) }
     }
 
     fn id(n: u128) -> Uuid {
@@ -321,9 +325,9 @@ mod tests {
     fn targets_are_those_who_were_there() {
         let members =
             Members([(id(1), stay(0, None)), (id(2), stay(3, None)), (id(3), stay(0, Some(3)))].into());
-        assert_eq!(members.targets(Generation(1)), [id(1), id(3)]);
-        assert_eq!(members.targets(Generation(3)), [id(1), id(3)]);
-        assert_eq!(members.targets(Generation(4)), [id(1), id(2)]);
+        assert_eq!(members.targets_of_generation(Generation(1)), [id(1), id(3)]);
+        assert_eq!(members.targets_of_generation(Generation(3)), [id(1), id(3)]);
+        assert_eq!(members.targets_of_generation(Generation(4)), [id(1), id(2)]);
     }
 
     #[test]
@@ -341,23 +345,25 @@ mod tests {
         });
         let made = StoredRequest { generation: Generation(4), row, done: None, failed: failed.clone() };
         let mut marks: BTreeMap<Uuid, Applied> = [(id(1), mark(4)), (id(2), mark(3))].into();
-        let half = assemble(made.clone(), &members, &marks).unwrap();
+        let half = derive_request_state(made.clone(), &members, &marks).unwrap();
         assert_eq!((half.state, half.acked, half.retired), (RequestState::Failed, vec![id(1)], vec![id(3)]));
         assert_eq!((half.last_error.as_deref(), half.failed_attempts), (Some("at h: no"), 2));
         assert_eq!(half.failed_ms, Some(6));
         let of_another = failed.clone().map(|f| FailRow { storage: Some(id(1)), ..f });
-        let over = assemble(StoredRequest { failed: of_another, ..made.clone() }, &members, &marks).unwrap();
+        let over =
+            derive_request_state(StoredRequest { failed: of_another, ..made.clone() }, &members, &marks)
+                .unwrap();
         assert_eq!(
             (over.state, over.last_error),
             (RequestState::Pending, None),
             "who failed has done it since"
         );
         marks.insert(id(2), mark(5));
-        let whole = assemble(made.clone(), &members, &marks).unwrap();
+        let whole = derive_request_state(made.clone(), &members, &marks).unwrap();
         assert_eq!((whole.state, whole.last_error, whole.failed_attempts), (RequestState::Complete, None, 2));
         // A complete request needs only the watermarks of the retired storages.
         let made = StoredRequest { done: Some(DoneRow { completed_ms: 9 }), ..made };
-        let whole = assemble(made, &members, &[(id(3), mark(4))].into()).unwrap();
+        let whole = derive_request_state(made, &members, &[(id(3), mark(4))].into()).unwrap();
         assert_eq!((whole.acked, whole.retired), (vec![id(1), id(2), id(3)], vec![]));
     }
 
@@ -374,13 +380,13 @@ mod tests {
         };
         for bad in [&b""[..], b"7", b"\xff", b"{}"] {
             let found = holding(bad);
-            let entry = found.one().unwrap();
-            assert_eq!(number(&found).unwrap_err().kind(), UNREADABLE);
-            assert_eq!(to_floor(entry).unwrap_err().kind(), UNREADABLE);
-            assert_eq!(parse_row::<StorageRow>(entry).unwrap_err().kind(), UNREADABLE);
+            let entry = found.first_entry().unwrap();
+            assert_eq!(parse_generation_or_zero(&found).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
+            assert_eq!(to_floor(entry).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
+            assert_eq!(parse_row::<StorageRow>(entry).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
         }
         let floor = Floor { physical: Generation(3), logical: Generation(u64::MAX) };
         let kept = holding(floor_text(floor, id(7)).as_bytes());
-        assert_eq!(to_floor(kept.one().unwrap()).unwrap(), (floor, id(7)));
+        assert_eq!(to_floor(kept.first_entry().unwrap()).unwrap(), (floor, id(7)));
     }
 }

@@ -6,7 +6,7 @@
 use uuid::Uuid;
 
 use super::EtcdLedger;
-use super::keys::{number, scope_name};
+use super::keys::{encode_generation, scope_name};
 use super::rows::{self, BumpRow, DoneRow, RequestRow};
 use super::wire::{Compare, KeyValue, Op, Range, RangeResponse};
 use crate::config::limits;
@@ -25,57 +25,62 @@ impl EtcdLedger {
         self.get_or_create_id()?;
         let nonce = Uuid::new_v4();
         let mut tried: Option<Generation> = None;
-        let submitted = self.until_committed(|| {
+        let submitted = self.retry_until_committed(|| {
             // The last commit may have succeeded although it seemed to fail, if the client sent it twice.
             if let Some(generation) = tried
                 && self.request_has_mark(generation, nonce)?
             {
                 return Ok(Some(Submitted { request: self.request_by_generation(generation)?, fresh: true }));
             }
-            let rid = self.keys.rid(id.unwrap_or_default());
-            let [seq, mver, used, floor] =
-                self.read_keys([&self.keys.seq(), &self.keys.mver(), &rid, &self.keys.floor(scope)])?;
+            let rid = self.keys.request_id_key(id.unwrap_or_default());
+            let [seq, mver, used, floor] = self.read_keys([
+                &self.keys.highest_generation_key(),
+                &self.keys.members_version_key(),
+                &rid,
+                &self.keys.floor(scope),
+            ])?;
             if let Some(id) = id
-                && used.one().is_some()
+                && used.first_entry().is_some()
             {
-                return rules::answered(self.request_by_id(id)?, scope, mode).map(Some);
+                return rules::answer_repeated_submission(self.request_by_id(id)?, scope, mode).map(Some);
             }
-            let generation = Generation(rows::number(&seq)?.0 + 1);
-            let members = self.members_at(mver.revision())?;
+            let generation = Generation(rows::parse_generation_or_zero(&seq)?.0 + 1);
+            let members = self.members_at(mver.first_mod_revision())?;
             let now_ms = now_ms();
             let row = RequestRow::new(scope, mode, id, nonce, now_ms);
-            let targets = members.targets(generation);
+            let targets = members.targets_of_generation(generation);
             let request = Request::new(generation, scope.clone(), mode, row.id.clone(), targets, now_ms);
 
             let mut compare = vec![
-                Compare::unchanged(&self.keys.seq(), seq.revision()),
-                Compare::unchanged(&self.keys.mver(), mver.revision()),
+                Compare::has_mod_revision(&self.keys.highest_generation_key(), seq.first_mod_revision()),
+                Compare::has_mod_revision(&self.keys.members_version_key(), mver.first_mod_revision()),
                 // A floor changes only together with `seq`. This comparison guards against edits by hand.
-                Compare::unchanged(&self.keys.floor(scope), floor.revision()),
+                Compare::has_mod_revision(&self.keys.floor(scope), floor.first_mod_revision()),
             ];
-            let (mut raised, _) = floor.one().map(rows::to_floor).transpose()?.unwrap_or_default();
+            let (mut raised, _) = floor.first_entry().map(rows::to_floor).transpose()?.unwrap_or_default();
             raised.raise(mode, generation);
             let mut change = vec![
-                Op::put(&self.keys.seq(), number(generation)),
-                Op::put(&self.keys.numbered("req", generation), row::to_text(&row)),
+                Op::put(&self.keys.highest_generation_key(), encode_generation(generation)),
+                Op::put(&self.keys.generation_key("req", generation), row::to_text(&row)),
                 Op::put(&self.keys.floor(scope), rows::floor_text(raised, nonce)),
             ];
             if id.is_some() {
-                compare.push(Compare::unchanged(&rid, used.revision()));
-                change.push(Op::put(&rid, number(generation)));
+                compare.push(Compare::has_mod_revision(&rid, used.first_mod_revision()));
+                change.push(Op::put(&rid, encode_generation(generation)));
             }
             change.push(match request.completed_ms {
-                Some(completed_ms) => {
-                    Op::put(&self.keys.numbered("done", generation), row::to_text(&DoneRow { completed_ms }))
-                }
-                None => Op::put(&self.keys.numbered("open", generation), scope_name(scope)),
+                Some(completed_ms) => Op::put(
+                    &self.keys.generation_key("done", generation),
+                    row::to_text(&DoneRow { completed_ms }),
+                ),
+                None => Op::put(&self.keys.generation_key("open", generation), scope_name(scope)),
             });
             step!("ledger.submit");
             tried = Some(generation);
-            Ok(self.commit(compare, change)?.then_some(Submitted { request, fresh: true }))
+            Ok(self.commit_if_unchanged(compare, change)?.then_some(Submitted { request, fresh: true }))
         })?;
         if submitted.fresh
-            && let Err(e) = self.drop_oldest()
+            && let Err(e) = self.drop_oldest_complete_requests()
         {
             log::warn!("cannot drop old requests of the ledger: {e}");
         }
@@ -83,15 +88,17 @@ impl EtcdLedger {
         Ok(submitted)
     }
 
-    pub(super) fn raise_to(&self, least: Generation) -> Result<()> {
-        let key = self.keys.seq();
-        self.until_committed(|| {
+    pub(super) fn raise_highest_generation_to(&self, least: Generation) -> Result<()> {
+        let key = self.keys.highest_generation_key();
+        self.retry_until_committed(|| {
             let [seq] = self.read_keys([&key])?;
-            if rows::number(&seq)? >= least {
+            if rows::parse_generation_or_zero(&seq)? >= least {
                 return Ok(Some(()));
             }
-            let unchanged = vec![Compare::unchanged(&key, seq.revision())];
-            Ok(self.commit(unchanged, vec![Op::put(&key, number(least))])?.then_some(()))
+            let unchanged = vec![Compare::has_mod_revision(&key, seq.first_mod_revision())];
+            Ok(self
+                .commit_if_unchanged(unchanged, vec![Op::put(&key, encode_generation(least))])?
+                .then_some(()))
         })
     }
 
@@ -101,31 +108,32 @@ impl EtcdLedger {
     /// # Errors
     /// [`Kind::NotFound`] if there is no ledger at the prefix.
     pub fn bump(&self) -> Result<(Generation, Generation)> {
-        let seq_key = self.keys.seq();
-        let bump_key = self.keys.bump();
-        self.until_committed(|| {
+        let seq_key = self.keys.highest_generation_key();
+        let bump_key = self.keys.last_bump_key();
+        self.retry_until_committed(|| {
             let [seq, bump] = self.read_keys([&seq_key, &bump_key])?;
             if self.ledger_id.get().is_none() {
                 return Err(Error::new(Kind::NotFound, format!("there is no ledger at {}", self.name)));
             }
-            let from = rows::number(&seq)?;
+            let from = rows::parse_generation_or_zero(&seq)?;
             let to = Generation(from.0.saturating_add(limits::BUMP_GENERATIONS));
             let row = BumpRow { from, to, host: self.host.clone(), bumped_ms: now_ms() };
             let compare = vec![
-                Compare::unchanged(&seq_key, seq.revision()),
-                Compare::unchanged(&bump_key, bump.revision()),
+                Compare::has_mod_revision(&seq_key, seq.first_mod_revision()),
+                Compare::has_mod_revision(&bump_key, bump.first_mod_revision()),
             ];
-            let change = vec![Op::put(&seq_key, number(to)), Op::put(&bump_key, row::to_text(&row))];
-            Ok(self.commit(compare, change)?.then_some((from, to)))
+            let change =
+                vec![Op::put(&seq_key, encode_generation(to)), Op::put(&bump_key, row::to_text(&row))];
+            Ok(self.commit_if_unchanged(compare, change)?.then_some((from, to)))
         })
     }
 
     /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all. If two
     /// hosts try this at the same time, only one commits.
-    fn drop_oldest(&self) -> Result<()> {
+    fn drop_oldest_complete_requests(&self) -> Result<()> {
         let oldest = self.oldest_over_limit("done", self.kept.requests)?;
         if !oldest.is_empty() {
-            let requests = oldest.iter().map(|(generation, _)| self.keys.numbered("req", *generation));
+            let requests = oldest.iter().map(|(generation, _)| self.keys.generation_key("req", *generation));
             let requests = self.read_all(requests.map(|key| Range::one(&key)).collect())?;
             self.drop_requests(&oldest, &requests)?;
         }
@@ -136,24 +144,24 @@ impl EtcdLedger {
         let mut compare = Vec::new();
         let mut change = Vec::new();
         for (generation, entry) in &oldest {
-            let key = self.keys.numbered("past", *generation);
-            compare.push(Compare::unchanged(&key, entry.mod_revision));
+            let key = self.keys.generation_key("past", *generation);
+            compare.push(Compare::has_mod_revision(&key, entry.mod_revision));
             change.push(Op::delete(&key));
             if let Some(id) = rows::parse_row::<RequestRow>(entry)?.id {
-                change.push(Op::delete(&self.keys.rid(&id)));
+                change.push(Op::delete(&self.keys.request_id_key(&id)));
             }
         }
-        self.commit(compare, change).map(drop)
+        self.commit_if_unchanged(compare, change).map(drop)
     }
 
     fn drop_requests(&self, oldest: &[(Generation, KeyValue)], requests: &[RangeResponse]) -> Result<()> {
         let mut compare = Vec::new();
         let mut change = Vec::new();
         for ((generation, done), request) in oldest.iter().zip(requests) {
-            let key = |kind: &str| self.keys.numbered(kind, *generation);
-            compare.push(Compare::unchanged(&key("done"), done.mod_revision));
+            let key = |kind: &str| self.keys.generation_key(kind, *generation);
+            compare.push(Compare::has_mod_revision(&key("done"), done.mod_revision));
             change.extend(["done", "req", "fail"].map(|kind| Op::delete(&key(kind))));
-            if let Some(request) = request.one() {
+            if let Some(request) = request.first_entry() {
                 let DoneRow { completed_ms } = rows::parse_row(done)?;
                 let row: RequestRow = rows::parse_row(request)?;
                 if row.id.is_some() {
@@ -162,16 +170,16 @@ impl EtcdLedger {
                 }
             }
         }
-        self.commit(compare, change).map(drop)
+        self.commit_if_unchanged(compare, change).map(drop)
     }
 
     /// The oldest keys of a kind that exceed the limit `most`, but no more than [`limits::DROPPED_AT_ONCE`].
     fn oldest_over_limit(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
-        let [found] = self.read([self.keys.all(kind).first(limits::DROPPED_AT_ONCE)])?;
+        let [found] = self.read([self.keys.range_of_kind(kind).with_limit(limits::DROPPED_AT_ONCE)])?;
         let all = u64::try_from(found.count.0).unwrap_or(0);
         let excess = usize::try_from(all.saturating_sub(most)).unwrap_or(usize::MAX);
         let named =
-            found.kvs.into_iter().filter_map(|entry| Some((self.generation_of(kind, &entry)?, entry)));
+            found.kvs.into_iter().filter_map(|entry| Some((self.generation_in_key(kind, &entry)?, entry)));
         Ok(named.take(excess).collect())
     }
 }

@@ -10,7 +10,7 @@ use super::wire::{Compare, Op, Range, RangeResponse, Txn, TxnAnswer};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
-const TXN: &str = "/v3/kv/txn";
+const TXN_URL_PATH: &str = "/v3/kv/txn";
 
 impl EtcdLedger {
     /// Reads these ranges in one linearizable transaction, so that a stale etcd member cannot answer.
@@ -31,7 +31,7 @@ impl EtcdLedger {
     }
 
     /// Like [`Self::read`], but returns `None` if `same` is not empty and all its comparisons succeed.
-    pub(super) fn read_unless<const N: usize>(
+    pub(super) fn read_unless_unchanged<const N: usize>(
         &self,
         same: Vec<Compare>,
         ranges: [Range; N],
@@ -52,7 +52,7 @@ impl EtcdLedger {
             false => Txn { success: ranges, ..Txn::default() },
         };
         let knew = self.ledger_id.get().copied();
-        let answer: TxnAnswer = self.client.call(TXN, &txn)?;
+        let answer: TxnAnswer = self.client.call(TXN_URL_PATH, &txn)?;
         let is_same = compares && answer.succeeded;
         let expected = if is_same { 1 } else { asked + 1 };
         let found: Option<Vec<RangeResponse>> =
@@ -69,7 +69,7 @@ impl EtcdLedger {
     /// not a snapshot. But watermarks only rise, and a member vanishes only by retirement. So if the result shows a request
     /// that was read earlier as complete, that request is complete.
     pub(super) fn read_paged<const N: usize>(&self, kinds: [&str; N]) -> Result<[RangeResponse; N]> {
-        let part = |kind: &str| self.keys.all(kind).first(limits::ETCD_PART);
+        let part = |kind: &str| self.keys.range_of_kind(kind).with_limit(limits::ETCD_PART);
         let mut whole: [RangeResponse; N] = std::array::from_fn(|_| RangeResponse::default());
         let mut rest: Vec<(usize, Range)> =
             kinds.iter().enumerate().map(|(n, kind)| (n, part(kind))).collect();
@@ -79,7 +79,7 @@ impl EtcdLedger {
             for ((n, _), found) in rest.into_iter().zip(found) {
                 if let Some(last) = found.kvs.get(limits::ETCD_PART - 1) {
                     let behind = [&last.key.0[..], &[0]].concat();
-                    next.push((n, part(kinds[n]).from(behind)));
+                    next.push((n, part(kinds[n]).starting_at(behind)));
                 }
                 whole[n].kvs.extend(found.kvs);
             }
@@ -89,10 +89,10 @@ impl EtcdLedger {
     }
 
     /// Commits `success` if all of `compare` succeeds and the ledger's ID is unchanged. Returns whether it committed.
-    pub(super) fn commit(&self, mut compare: Vec<Compare>, success: Vec<Op>) -> Result<bool> {
+    pub(super) fn commit_if_unchanged(&self, mut compare: Vec<Compare>, success: Vec<Op>) -> Result<bool> {
         let id = self.known_ledger_id()?;
-        compare.push(Compare::holds(&self.keys.ledger_id(), &id.to_string()));
-        let asked = self.client.call(TXN, &Txn { compare, success, ..Txn::default() });
+        compare.push(Compare::has_value(&self.keys.ledger_id(), &id.to_string()));
+        let asked = self.client.call(TXN_URL_PATH, &Txn { compare, success, ..Txn::default() });
         let answer: Result<TxnAnswer> = asked.map_err(Error::from);
         // A failed comparison says nothing about whether etcd takes writes, and the polls report an unreachable etcd.
         let says = match &answer {
@@ -106,7 +106,10 @@ impl EtcdLedger {
     }
 
     /// Repeats `attempt` while it returns `None`, which means that its commit lost a race, up to a time limit.
-    pub(super) fn until_committed<T>(&self, mut attempt: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    pub(super) fn retry_until_committed<T>(
+        &self,
+        mut attempt: impl FnMut() -> Result<Option<T>>,
+    ) -> Result<T> {
         let began = Instant::now();
         let mut pause = Duration::from_millis(1);
         loop {
@@ -127,7 +130,7 @@ impl EtcdLedger {
 
     /// Returns the ledger's ID, and first creates the ledger if the prefix has none.
     pub(super) fn get_or_create_id(&self) -> Result<Uuid> {
-        self.until_committed(|| {
+        self.retry_until_committed(|| {
             let [] = self.read([])?;
             if let Some(id) = self.ledger_id.get() {
                 return Ok(Some(*id));
@@ -135,11 +138,11 @@ impl EtcdLedger {
             self.refuse_nested_prefix()?;
             let key = self.keys.ledger_id();
             let txn = Txn {
-                compare: vec![Compare::unchanged(&key, super::Int(0))],
+                compare: vec![Compare::has_mod_revision(&key, super::Int(0))],
                 success: vec![Op::put(&key, Uuid::new_v4().to_string())],
                 ..Txn::default()
             };
-            let _: TxnAnswer = self.client.call(TXN, &txn)?;
+            let _: TxnAnswer = self.client.call(TXN_URL_PATH, &txn)?;
             Ok(None)
         })
     }
@@ -151,7 +154,7 @@ impl EtcdLedger {
     /// Fails if the ledger ID in a response differs from `knew`, the ID that was known before the call. The current ID
     /// cannot serve for this, because another thread may have created the ledger after etcd answered.
     fn require_same_ledger(&self, knew: Option<Uuid>, found: &RangeResponse) -> Result<()> {
-        let id = found.one().map(|entry| {
+        let id = found.first_entry().map(|entry| {
             let text = std::str::from_utf8(&entry.value.0).ok();
             text.and_then(|text| Uuid::parse_str(text).ok())
                 .ok_or_else(|| corrupt(format!("{} does not hold a valid ledger ID", self.keys.ledger_id())))
@@ -179,26 +182,27 @@ use crate::scope::{Generation, Scope};
 impl EtcdLedger {
     /// Deletes every key below the prefix, as an operator might.
     pub(in super::super) fn empty_for_a_test(&self) {
-        let txn = Txn { success: vec![Op::DeleteRange(self.keys.everything())], ..Txn::default() };
-        self.client.call::<TxnAnswer>(TXN, &txn).unwrap();
+        let txn = Txn { success: vec![Op::DeleteRange(self.keys.whole_prefix_range())], ..Txn::default() };
+        self.client.call::<TxnAnswer>(TXN_URL_PATH, &txn).unwrap();
     }
 
     /// Writes an acknowledgement without recording any completion, like a daemon that dies between the two.
-    pub(super) fn mark_for_a_test(&self, storage: Uuid, scope: &Scope, generation: Generation) {
-        let put = Op::put(&self.keys.ack(storage, scope), super::keys::number(generation));
-        assert!(self.commit(Vec::new(), vec![put]).unwrap());
+    pub(super) fn write_bare_ack_for_a_test(&self, storage: Uuid, scope: &Scope, generation: Generation) {
+        let put = Op::put(&self.keys.ack(storage, scope), super::keys::encode_generation(generation));
+        assert!(self.commit_if_unchanged(Vec::new(), vec![put]).unwrap());
     }
 
     /// Returns every key and value below the prefix, as a backup.
     pub(crate) fn dump_for_a_test(&self) -> Vec<(String, String)> {
-        let [found] = self.read([self.keys.everything()]).unwrap();
+        let [found] = self.read([self.keys.whole_prefix_range()]).unwrap();
         let text = |bytes: &super::wire::Bytes| String::from_utf8(bytes.0.clone()).unwrap();
         found.kvs.iter().map(|entry| (text(&entry.key), text(&entry.value))).collect()
     }
 
     /// The number of keys of each kind, by the first part of their names.
     pub(crate) fn keys_by_kind(&self) -> std::collections::BTreeMap<String, usize> {
-        let mut kinds = std::collections::BTreeMap::from(super::keys::KINDS.map(|kind| (kind.to_owned(), 0)));
+        let mut kinds =
+            std::collections::BTreeMap::from(super::keys::KEY_KINDS.map(|kind| (kind.to_owned(), 0)));
         for (key, _) in self.dump_for_a_test() {
             let kind =
                 self.keys.after_prefix(key.as_bytes()).and_then(|name| name.split('/').next()).unwrap();
@@ -211,6 +215,6 @@ impl EtcdLedger {
     pub(crate) fn restore_for_a_test(&self, backup: &[(String, String)]) {
         self.empty_for_a_test();
         let success = backup.iter().map(|(key, value)| Op::put(key, value.as_str())).collect();
-        self.client.call::<TxnAnswer>(TXN, &Txn { success, ..Txn::default() }).unwrap();
+        self.client.call::<TxnAnswer>(TXN_URL_PATH, &Txn { success, ..Txn::default() }).unwrap();
     }
 }

@@ -14,11 +14,15 @@ impl EtcdLedger {
     pub fn try_out(&self, storage: Uuid) -> Result<()> {
         let mine = self.keys.storage(storage);
         let [found] = self.read_keys([&mine])?;
-        if found.one().is_none() {
+        if found.first_entry().is_none() {
             let why = format!("storage {storage} is not a member of the ledger {}", self.name);
             return Err(Error::new(Kind::NotFound, why));
         }
         // The comparison fails if the storage has just registered again, which also proves that etcd takes writes.
-        self.commit(vec![Compare::unchanged(&mine, found.revision())], vec![self.put_seen(storage)]).map(drop)
+        self.commit_if_unchanged(
+            vec![Compare::has_mod_revision(&mine, found.first_mod_revision())],
+            vec![self.heartbeat_put_op(storage)],
+        )
+        .map(drop)
     }
 }

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::EtcdLedger;
-use super::keys::number;
+use super::keys::encode_generation;
 use super::rows::{self, StorageRow};
 use super::wire::{Op, Range};
 use crate::config::limits;
@@ -15,17 +15,18 @@ use crate::scope::{Generation, Scope};
 impl EtcdLedger {
     /// Takes back the acknowledgements of removals that this disk has not applied, which makes them pending
     /// again. A snapshot lacks the removals that its original acknowledged later. Returns how many there are.
-    pub(super) fn lower_watermarks(&self, disk: &StorageFile) -> Result<usize> {
+    pub(super) fn retract_unapplied_acknowledgements(&self, disk: &StorageFile) -> Result<usize> {
         let storage = disk.identity();
         let applied = disk.applied();
         let [row, acked] =
             self.read([Range::one(&self.keys.storage(storage)), self.keys.acks_of(storage)])?;
         let first =
-            rows::parse_row::<StorageRow>(row.one().ok_or_else(|| not_a_member_error(storage))?)?.first;
+            rows::parse_row::<StorageRow>(row.first_entry().ok_or_else(|| not_a_member_error(storage))?)?
+                .first;
         let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
         let mut lowered = Vec::new();
         for (scope, generation) in scopes_above(&acked, first) {
-            if !disk.is_over(&scope, generation) {
+            if !disk.has_finished_removal(&scope, generation) {
                 let own = applied.of(&scope).max(first);
                 lowered.push((scope, own));
             }
@@ -35,7 +36,12 @@ impl EtcdLedger {
     }
 
     /// Acknowledges under a store's new identity what it has `applied` since the generation `first`.
-    pub(super) fn seed_watermarks(&self, storage: Uuid, applied: &Applied, first: Generation) -> Result<()> {
+    pub(super) fn acknowledge_under_new_identity(
+        &self,
+        storage: Uuid,
+        applied: &Applied,
+        first: Generation,
+    ) -> Result<()> {
         self.put_watermarks(storage, &scopes_above(applied, first))?;
         self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
         Ok(())
@@ -45,9 +51,9 @@ impl EtcdLedger {
         let token = self.own_token(storage).ok_or_else(|| not_a_member_error(storage))?;
         for part in watermarks.chunks(limits::ETCD_MARKS_AT_ONCE) {
             // A poll reads the watermarks again only if `seen` has changed.
-            let mut change = vec![self.put_seen(storage)];
+            let mut change = vec![self.heartbeat_put_op(storage)];
             for (scope, generation) in part {
-                change.push(Op::put(&self.keys.ack(storage, scope), number(*generation)));
+                change.push(Op::put(&self.keys.ack(storage, scope), encode_generation(*generation)));
             }
             if !self.commit_if_token(storage, token, change)? {
                 return Err(not_a_member_error(storage));

@@ -74,13 +74,13 @@ impl Range {
     }
 
     /// Narrows a prefix range to the keys in which a digit follows the prefix.
-    pub(super) fn of_numbers(self) -> Range {
+    pub(super) fn only_numeric_keys(self) -> Range {
         let with = |end: u8| Bytes([&self.key.0[..], &[end]].concat());
         Range { key: with(b'0'), range_end: Some(with(b'9' + 1)), ..self }
     }
 
     /// Moves the start of the range to `key`.
-    pub(super) fn from(self, key: impl Into<Vec<u8>>) -> Range {
+    pub(super) fn starting_at(self, key: impl Into<Vec<u8>>) -> Range {
         Range { key: Bytes(key.into()), ..self }
     }
 
@@ -90,7 +90,7 @@ impl Range {
     }
 
     /// Asks only for the first `limit` keys. The response's `count` still includes all keys of the range.
-    pub(super) fn first(self, limit: usize) -> Range {
+    pub(super) fn with_limit(self, limit: usize) -> Range {
         Range { limit: Some(Int(i64::try_from(limit).unwrap_or(i64::MAX))), ..self }
     }
 }
@@ -113,19 +113,20 @@ impl Compare {
     }
 
     /// The condition that the key still has this revision. Revision 0 means that the key does not exist.
-    pub(super) fn unchanged(key: &str, revision: Int) -> Compare {
+    pub(super) fn has_mod_revision(key: &str, revision: Int) -> Compare {
         Compare { mod_revision: Some(revision), ..Compare::equal("MOD", key.as_bytes()) }
     }
 
     /// The conditions that the key still has the revision and the value in `found`, or is still missing.
-    pub(super) fn same(key: &str, found: &RangeResponse) -> Vec<Compare> {
-        found
-            .one()
-            .map_or_else(|| vec![Compare::unchanged(key, Int(0))], |entry| Compare::as_found(entry).into())
+    pub(super) fn unchanged_since_read(key: &str, found: &RangeResponse) -> Vec<Compare> {
+        found.first_entry().map_or_else(
+            || vec![Compare::has_mod_revision(key, Int(0))],
+            |entry| Compare::same_revision_and_value(entry).into(),
+        )
     }
 
     /// The conditions that a key's revision and value are unchanged. A restored etcd reuses revisions for other values.
-    pub(super) fn as_found(entry: &KeyValue) -> [Compare; 2] {
+    pub(super) fn same_revision_and_value(entry: &KeyValue) -> [Compare; 2] {
         [
             Compare { mod_revision: Some(entry.mod_revision), ..Compare::equal("MOD", &entry.key.0) },
             Compare { value: Some(entry.value.clone()), ..Compare::equal("VALUE", &entry.key.0) },
@@ -133,7 +134,7 @@ impl Compare {
     }
 
     /// The condition that the key has this value.
-    pub(super) fn holds(key: &str, value: &str) -> Compare {
+    pub(super) fn has_value(key: &str, value: &str) -> Compare {
         Compare { value: Some(Bytes(value.into())), ..Compare::equal("VALUE", key.as_bytes()) }
     }
 }
@@ -204,13 +205,13 @@ pub(super) struct RangeResponse {
 
 impl RangeResponse {
     /// The first key of the response, which is the only one if a single key was requested.
-    pub(super) fn one(&self) -> Option<&KeyValue> {
+    pub(super) fn first_entry(&self) -> Option<&KeyValue> {
         self.kvs.first()
     }
 
     /// The revision at which the first key was last modified, or 0 if there is no key.
-    pub(super) fn revision(&self) -> Int {
-        self.one().map(|entry| entry.mod_revision).unwrap_or_default()
+    pub(super) fn first_mod_revision(&self) -> Int {
+        self.first_entry().map(|entry| entry.mod_revision).unwrap_or_default()
     }
 }
 
@@ -299,14 +300,14 @@ impl Version {
 
 /// An error response from etcd: a gRPC status code and a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Refusal {
+pub(super) struct EtcdErrorResponse {
     pub(super) code: i64,
     pub(super) message: String,
 }
 
-impl Refusal {
+impl EtcdErrorResponse {
     /// Extracts the error from a response, if any. The HTTP status does not tell, since streams send errors with 200.
-    pub(super) fn in_response(answer: &Value) -> Option<Refusal> {
+    pub(super) fn in_response(answer: &Value) -> Option<EtcdErrorResponse> {
         let inner = match answer.get("error") {
             Some(Value::Object(_)) => &answer["error"],
             Some(_) => answer,
@@ -319,7 +320,7 @@ impl Refusal {
         let message = text("message").or_else(|| text("error")).unwrap_or("an error without a message");
         // 2 is the gRPC code UNKNOWN.
         let code = number("code").or_else(|| number("grpc_code")).unwrap_or(2);
-        Some(Refusal { code, message: message.to_owned() })
+        Some(EtcdErrorResponse { code, message: message.to_owned() })
     }
 }
 
@@ -335,12 +336,12 @@ mod tests {
     #[test]
     fn a_transaction_is_spelled_as_the_gateway_reads_it() {
         let txn = Txn {
-            compare: vec![Compare::unchanged("p/seq", Int(7)), Compare::holds("p/ledger_id", "u")],
+            compare: vec![Compare::has_mod_revision("p/seq", Int(7)), Compare::has_value("p/ledger_id", "u")],
             success: vec![
                 Op::put("p/seq", "8"),
                 Op::put_leased("p/session/x", "", Int(i64::MAX)),
                 Op::delete("p/open/1"),
-                Op::Range(Range::below("p/req/").first(2)),
+                Op::Range(Range::below("p/req/").with_limit(2)),
             ],
             failure: Vec::new(),
         };
@@ -368,7 +369,7 @@ mod tests {
         .unwrap();
         assert!(!none.succeeded);
         let found = none.responses[0].response_range.clone().unwrap();
-        assert_eq!((found.kvs.len(), found.count, found.revision()), (0, Int(0), Int(0)));
+        assert_eq!((found.kvs.len(), found.count, found.first_mod_revision()), (0, Int(0), Int(0)));
 
         let some: TxnAnswer = serde_json::from_str(
             r#"{"header":{"revision":"6"},"succeeded":true,"responses":[{"response_put":{"header":{"revision":"6"}}},{"response_range":{"header":{"revision":"6"},"kvs":[{"key":"YQ==","create_revision":"2","mod_revision":"6","version":"3"}],"count":"4"}}]}"#,
@@ -376,8 +377,8 @@ mod tests {
         .unwrap();
         assert!(some.succeeded && some.responses[0].response_range.is_none());
         let found = some.responses[1].response_range.clone().unwrap();
-        assert_eq!((found.count, found.revision()), (Int(4), Int(6)));
-        assert_eq!(found.one().unwrap().value, Bytes(Vec::new()));
+        assert_eq!((found.count, found.first_mod_revision()), (Int(4), Int(6)));
+        assert_eq!(found.first_entry().unwrap().value, Bytes(Vec::new()));
     }
 
     #[test]
@@ -398,7 +399,7 @@ mod tests {
     #[test]
     fn refusals_are_found_wherever_they_stand() {
         let of = |text: &str| {
-            Refusal::in_response(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message))
+            EtcdErrorResponse::in_response(&serde_json::from_str(text).unwrap()).map(|r| (r.code, r.message))
         };
         // The error formats of etcd 3.4, of 3.5 and later, and of the streams of both.
         for (answer, code) in [

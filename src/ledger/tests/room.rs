@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 
 use redb::StorageBackend;
 
-use super::super::backend::Backend;
+use super::super::backend::PreallocatingRedbFile;
 use super::*;
 
 /// The file's length and its allocated size, in bytes.
@@ -53,7 +53,7 @@ fn growing_and_shrinking_keep_room() {
         return;
     }
     let path = dir.path().join("file");
-    let backend = Backend::new(
+    let backend = PreallocatingRedbFile::new(
         OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).unwrap(),
     );
     for length in [64 << 10, 256 << 10, 128 << 10] {

@@ -11,14 +11,14 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr, SetTime, XattrMode};
 use crate::store::disk::user_attributes::attributes_of;
 use crate::store::index::{DirAttr, NodeId};
-use crate::store::lifetimes::ttl::{own_ttl, write_own};
+use crate::store::lifetimes::ttl::{own_ttl, write_per_key_ttl};
 use crate::store::quotas::pins::CountedPins;
-use crate::store::record_file::{RecordLookup, absent};
+use crate::store::record_file::{RecordLookup, key_not_found_error};
 use crate::store::records::lookup::LockedKey;
-use crate::store::records::top_mode::{set_top_mode, top_attr};
+use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
 
-pub(crate) use crate::store::disk::user_attributes::PIN;
+pub(crate) use crate::store::disk::user_attributes::CLIENT_PIN_XATTR;
 pub use crate::store::disk::user_attributes::copy_attributes;
 /// Changes of attributes. `None` or `SetTime::Keep` leaves one as it is.
 #[derive(Debug, Clone, Copy)]
@@ -52,18 +52,22 @@ impl AttributeWriter {
         if is_dir {
             return self.set_dir_attr(id, set);
         }
-        self.mover.migrate(id)?;
-        let (tenant_epoch, place) = self.records.locate(id)?;
+        self.mover.copy_attached_value_into_store(id)?;
+        let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| absent(&place.key))?;
+        let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| key_not_found_error(&place.key))?;
         let place = &locked.place;
-        let opened = self.records.open_or_forget(&locked)?;
-        let (file, _) = opened.ok_or_else(|| absent(&place.key))?;
+        let opened = self.records.open_record_or_drop_key(&locked)?;
+        let (file, _) = opened.ok_or_else(|| key_not_found_error(&place.key))?;
         if set.mode.or(set.uid).or(set.gid).is_some() {
             self.lifetimes.set_known_reader(id, None);
         }
         apply(&file, set)?;
-        if set.mtime == SetTime::Keep { Ok(()) } else { self.lifetimes.note_change(id, &file) }
+        if set.mtime == SetTime::Keep {
+            Ok(())
+        } else {
+            self.lifetimes.update_deadline_after_change(id, &file)
+        }
     }
 
     /// Reads a short attribute that the mount keeps on the directory of a node's tenant.
@@ -73,7 +77,7 @@ impl AttributeWriter {
 
     /// Durably sets or removes an attribute that [`AttributeWriter::tenant_attribute`] reads.
     pub(crate) fn set_tenant_attribute(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
-        crate::at_once::may_block("a sync")?;
+        crate::at_once::require_blocking_allowed("a sync")?;
         self.records.tenant_epoch_of(id)?.top.with(|top| {
             match value {
                 Some(value) => os::xattr_set(top, name, value, XattrMode::Set)?,
@@ -84,12 +88,12 @@ impl AttributeWriter {
     }
 
     /// Returns whether removals keep a tenant's directories and delete only its values.
-    pub(crate) fn keeps_directories(&self, tenant_dir: NodeId) -> Result<bool> {
+    pub(crate) fn removals_keep_directories(&self, tenant_dir: NodeId) -> Result<bool> {
         Ok(self.tenant_attribute(tenant_dir, KEEP_DIRECTORIES)?.is_some())
     }
 
     /// Sets, durably, whether removals keep a tenant's directories.
-    pub(crate) fn set_keeps_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
+    pub(crate) fn set_removals_keep_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
         if !self.records.is_tenant_dir(tenant_dir) {
             let why = format!("only a tenant's directory has {KEEP_DIRECTORIES}");
             return Err(Error::new(Kind::NotPermitted, why));
@@ -99,14 +103,14 @@ impl AttributeWriter {
 
     fn set_dir_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let mut attr = if id == crate::store::index::ROOT {
-            set_top_attr(self.disk.tenants(), set)?
+            set_root_or_tenant_dir_attr(self.disk.tenants_dir(), set)?
         } else if self.index.lock().is_tenant_dir(id.slot()) {
-            self.records.tenant_epoch_of(id)?.top.with(|top| set_top_attr(top, set))?
+            self.records.tenant_epoch_of(id)?.top.with(|top| set_root_or_tenant_dir_attr(top, set))?
         } else {
             if set.mode.or(set.uid).or(set.gid).is_some() {
-                self.mover.record_subdirectories(id)?;
+                self.mover.create_missing_subdirectory_records(id)?;
             }
-            self.change_attributes(id, |file| set_record_attr(file, set))?
+            self.change_record_and_recount(id, |file| set_directory_record_attr(file, set))?
         };
         let mut index = self.index.lock();
         let dir = index.dir_mut(id)?;
@@ -124,7 +128,7 @@ impl AttributeWriter {
 
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
     /// and for tenant directories.
-    pub(crate) fn attribute_file(&self, id: NodeId) -> Result<Option<File>> {
+    pub(crate) fn open_attribute_file(&self, id: NodeId) -> Result<Option<File>> {
         if id == crate::store::index::ROOT || self.index.lock().is_tenant_dir(id.slot()) {
             return Ok(None);
         }
@@ -139,20 +143,20 @@ impl AttributeWriter {
         let gone = || Error::new(Kind::NotFound, "no such key any more");
         let locked = self.records.lock_key(id)?.ok_or_else(gone)?;
         let opened = self.records.open_linked(&locked)?;
-        let file = opened.ok_or_else(|| absent(&locked.place.key))?.file;
+        let file = opened.ok_or_else(|| key_not_found_error(&locked.place.key))?.file;
         Ok((locked, file))
     }
 
     /// Runs `change` on the record of a node below a tenant's directory, and counts the record's space again.
     /// The key is locked meanwhile, so `change` must not evict. An attached value must be migrated first.
-    pub(crate) fn change_attributes<T>(
+    pub(crate) fn change_record_and_recount<T>(
         &self,
         id: NodeId,
         change: impl FnOnce(&File) -> Result<T>,
     ) -> Result<T> {
         let (locked, file) = self.lock_attribute_file(id)?;
-        self.records.delete_surplus(&locked.tenant_epoch, &locked.place)?;
-        let done = change(&file).inspect_err(|_| self.index.lock().doubt_count(id))?;
+        self.records.delete_rename_leftover_record(&locked.tenant_epoch, &locked.place)?;
+        let done = change(&file).inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?;
         self.meter.recount(id, &file)?;
         Ok(done)
     }
@@ -160,27 +164,32 @@ impl AttributeWriter {
     /// Pins a linked value without an end, or ends its pin and its retention, durably.
     pub(crate) fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
-        self.change_value(id, "only values can be pinned, not directories", |file, mut record| {
-            if pinned && !record.pinned {
-                // A retained value adds nothing to the sum of pins and retentions, but it adds to the pins.
-                let is_retained = self.index.lock().retained_until(id).is_some();
-                let counted = if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
-                let bytes = os::stat(file)?.allocated_bytes();
-                self.quotas.room_to_pin(&tenant_epoch, file, bytes, counted)?;
-            }
-            if !pinned {
-                self.lifetimes.end_retention(id, file)?;
-            }
-            record.pinned = pinned;
-            self.disk.update_record(file, &record)?;
-            {
-                let mut index = self.index.lock();
-                if index.linked(id).is_ok() {
-                    index.set_pinned(id, pinned)?;
+        self.change_value_record_under_lock(
+            id,
+            "only values can be pinned, not directories",
+            |file, mut record| {
+                if pinned && !record.pinned {
+                    // A retained value adds nothing to the sum of pins and retentions, but it adds to the pins.
+                    let is_retained = self.index.lock().retained_until(id).is_some();
+                    let counted =
+                        if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
+                    let bytes = os::stat(file)?.allocated_bytes();
+                    self.quotas.check_pin_limit(&tenant_epoch, file, bytes, counted)?;
                 }
-            }
-            self.lifetimes.note_change(id, file)
-        })
+                if !pinned {
+                    self.lifetimes.end_retention(id, file)?;
+                }
+                record.pinned = pinned;
+                self.disk.update_record_xattr(file, &record)?;
+                {
+                    let mut index = self.index.lock();
+                    if index.linked(id).is_ok() {
+                        index.set_pinned(id, pinned)?;
+                    }
+                }
+                self.lifetimes.update_deadline_after_change(id, file)
+            },
+        )
     }
 
     /// Protects a linked value from eviction and expiry for at least `seconds`. A later deadline stays, and so
@@ -190,9 +199,9 @@ impl AttributeWriter {
     /// [`Kind::TenantQuota`] if the tenant has no room to retain it.
     pub(crate) fn set_retention(&self, id: NodeId, seconds: u64) -> Result<()> {
         if seconds > 0 {
-            self.lifetimes.note_retentions()?;
+            self.lifetimes.mark_store_as_having_retentions()?;
         }
-        self.change_value(id, "only values can be retained, not directories", |file, _| {
+        self.change_value_record_under_lock(id, "only values can be retained, not directories", |file, _| {
             self.lifetimes.retain_record(id, file, seconds)
         })
     }
@@ -205,7 +214,7 @@ impl AttributeWriter {
         seconds: u64,
         permit: impl FnOnce(&File, Attr) -> Result<()>,
     ) -> Result<bool> {
-        if self.lifetimes.retention(id).is_none() || self.disk.health().is_failed() {
+        if self.lifetimes.retention_seconds_left(id).is_none() || self.disk.health().is_failed() {
             return Ok(false);
         }
         let Ok(tenant_epoch) = self.index.lock().tenant_of(id).map(|tenant| Arc::clone(&tenant.home)) else {
@@ -213,41 +222,44 @@ impl AttributeWriter {
         };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.records.lock_key_to_change(id)? else { return Ok(false) };
-        let Ok(Some(file)) = tenant_epoch.dir.open_known(locked.place.on_disk(&tenant_epoch).path()) else {
+        let Ok(Some(file)) =
+            tenant_epoch.dir.open_known(locked.place.current_location_during_rename(&tenant_epoch).path())
+        else {
             return Ok(false);
         };
         let attr = os::stat(&file)?;
-        if self.horizon.is_known_lost(id.0, &file, &attr)? {
+        if self.horizon.may_be_damaged_by_known_errors(id.0, &file, &attr)? {
             return Ok(false);
         }
         permit(&file, attr)?;
-        self.lifetimes.move_deadline(id, &file, seconds)
+        self.lifetimes.prolong_existing_retention(id, &file, seconds)
     }
 
     /// Runs `change` on the record of a linked value, under a lease and the key's lock. A directory is
     /// refused with the message `refusal`.
-    pub(in crate::store) fn change_value<T>(
+    pub(in crate::store) fn change_value_record_under_lock<T>(
         &self,
         id: NodeId,
         refusal: &'static str,
         change: impl FnOnce(&File, Record) -> Result<T>,
     ) -> Result<T> {
-        self.mover.migrate(id)?;
-        let (tenant_epoch, place) = self.records.locate(id)?;
+        self.mover.copy_attached_value_into_store(id)?;
+        let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         if place.kind == RecordKind::Directory {
             return Err(Error::new(Kind::IsDirectory, refusal));
         }
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| absent(&place.key))?;
+        let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| key_not_found_error(&place.key))?;
         let place = &locked.place;
         match self.records.open_record(&tenant_epoch, place, false)? {
             RecordLookup::Record(file, _, record) => {
-                let done = change(&file, record).inspect_err(|_| self.index.lock().doubt_count(id))?;
+                let done = change(&file, record)
+                    .inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?;
                 // The changed metadata may take a block of its own.
                 self.meter.recount(id, &file)?;
                 Ok(done)
             }
-            _ => Err(absent(&place.key)),
+            _ => Err(key_not_found_error(&place.key)),
         }
     }
 
@@ -261,43 +273,48 @@ impl AttributeWriter {
         if self.index.lock().tenant_of(id)?.ttl_seconds.is_some() {
             return Ok(true);
         }
-        if !self.lifetimes.ttls().is_used() {
+        if !self.lifetimes.ttls().is_any_ttl_in_use() {
             return Ok(false);
         }
-        self.attribute_file(id)?.map_or(Ok(false), |file| Ok(own_ttl(&file)?.is_some()))
+        self.open_attribute_file(id)?.map_or(Ok(false), |file| Ok(own_ttl(&file)?.is_some()))
     }
 
     /// Durably sets the time to live of a linked value. With `None`, the tenant's time to live applies to it.
     /// Returns whether the value had a time to live of its own before.
     pub(crate) fn set_ttl(&self, id: NodeId, seconds: Option<u64>) -> Result<bool> {
-        self.change_value(id, "only values can have a time to live, not directories", |file, _| {
-            let old = own_ttl(file)?;
-            let before = os::stat(file)?.allocated_bytes();
-            self.lifetimes.set_ttl_of(file, seconds)?;
-            // Space is reserved after the write, because only the write shows whether the attribute fits in the
-            // inode or takes a block. If the space is refused, the old time to live is restored.
-            let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);
-            let reserved =
-                self.quotas.reserve_for_attributes(self.records.tenant_epoch_of(id)?.number, grown);
-            let _reservation = reserved.or_else(|refusal| write_own(file, old).and(Err(refusal)))?;
-            self.meter.recount(id, file)?;
-            self.lifetimes.note_change(id, file)?;
-            Ok(old.is_some())
-        })
+        self.change_value_record_under_lock(
+            id,
+            "only values can have a time to live, not directories",
+            |file, _| {
+                let old = own_ttl(file)?;
+                let before = os::stat(file)?.allocated_bytes();
+                self.lifetimes.set_ttl_of_staged_or_unlinked(file, seconds)?;
+                // Space is reserved after the write, because only the write shows whether the attribute fits in the
+                // inode or takes a block. If the space is refused, the old time to live is restored.
+                let grown = os::stat(file)?.allocated_bytes().saturating_sub(before);
+                let reserved =
+                    self.quotas.reserve_for_attributes(self.records.tenant_epoch_of(id)?.number, grown);
+                let _reservation =
+                    reserved.or_else(|refusal| write_per_key_ttl(file, old).and(Err(refusal)))?;
+                self.meter.recount(id, file)?;
+                self.lifetimes.update_deadline_after_change(id, file)?;
+                Ok(old.is_some())
+            },
+        )
     }
 
     /// Checks that a pinned value has not grown in place beyond the limit on pinned bytes. If it has, unpins the
     /// value, which is kept, and fails with [`Kind::TenantQuota`]. A retention that no longer fits ends without an error.
-    pub(in crate::store) fn check_pin(&self, id: NodeId, file: &File) -> Result<()> {
-        self.quotas.check_pin_kept(id)?;
+    pub(in crate::store) fn unpin_and_fail_if_over_pin_limit(&self, id: NodeId, file: &File) -> Result<()> {
+        self.quotas.require_not_unpinned_for_growth(id)?;
         // Filesystems allocate blocks ahead of a writer, so count no more than the file's length rounded up to a
         // block.
         let attr = os::stat(file)?;
         let bytes = attr.allocated_bytes().min(attr.size_bytes.next_multiple_of(4096));
-        self.lifetimes.check_retained_growth(id, file, bytes)?;
-        let Err(e) = self.quotas.room_to_stay_pinned(id, attr.uid, bytes) else { return Ok(()) };
+        self.lifetimes.end_retention_if_growth_over_limit(id, file, bytes)?;
+        let Err(e) = self.quotas.check_pin_limit_for_growth(id, attr.uid, bytes) else { return Ok(()) };
         log::warn!("a pinned value grew in place and was unpinned: {e}");
-        self.writes.lose_pin(id);
+        self.writes.note_unpinned_for_growth(id);
         self.set_pinned(id, false)?;
         Err(e.context("the value is kept, but no longer pinned"))
     }
@@ -327,7 +344,7 @@ pub fn apply(fd: impl std::os::fd::AsFd, set: &SetAttr) -> Result<()> {
 }
 
 /// Applies attribute changes to the record of a directory. Returns the attributes that it then has.
-fn set_record_attr(record: &File, set: &SetAttr) -> Result<DirAttr> {
+fn set_directory_record_attr(record: &File, set: &SetAttr) -> Result<DirAttr> {
     // chown clears the set-id bits of a file, but not of a directory. A directory's record is a file, so set
     // the mode again after changing the owner.
     let changes_owner = set.uid.is_some() || set.gid.is_some();
@@ -338,8 +355,8 @@ fn set_record_attr(record: &File, set: &SetAttr) -> Result<DirAttr> {
 
 /// Applies attribute changes to the mount's root or a tenant's directory. Returns the attributes that the
 /// mount then shows.
-fn set_top_attr(top: &os::Dir, set: &SetAttr) -> Result<DirAttr> {
+fn set_root_or_tenant_dir_attr(top: &os::Dir, set: &SetAttr) -> Result<DirAttr> {
     apply(top, &SetAttr { mode: None, ..*set })?;
-    set.mode.map_or(Ok(()), |mode| set_top_mode(top, mode))?;
-    top_attr(top)
+    set.mode.map_or(Ok(()), |mode| set_root_or_tenant_dir_mode(top, mode))?;
+    shown_attr_of_root_or_tenant_dir(top)
 }

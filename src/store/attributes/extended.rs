@@ -11,7 +11,7 @@ use crate::store::quotas::reservation::{Reservation, SpaceRequest};
 impl AttributeWriter {
     /// Sets an extended attribute on the record of a linked node. Reserves space for it first, and counts
     /// that space afterwards.
-    pub(crate) fn set_attribute(
+    pub(crate) fn set_xattr_on_open_record(
         &self,
         id: NodeId,
         file: &File,
@@ -19,12 +19,12 @@ impl AttributeWriter {
         mode: XattrMode,
     ) -> Result<()> {
         let _reservation = self.reserve_for_attribute(id, attribute.1)?;
-        self.write_attribute(file, attribute, mode)?;
+        self.write_xattr_without_accounting(file, attribute, mode)?;
         self.meter.recount(id, file)
     }
 
-    /// Like [`AttributeWriter::set_attribute`], but opens the record itself, and keeps a rename from copying it meanwhile.
-    pub(crate) fn set_key_attribute(
+    /// Like [`AttributeWriter::set_xattr_on_open_record`], but opens the record itself, and keeps a rename from copying it meanwhile.
+    pub(crate) fn lock_record_and_set_xattr(
         &self,
         id: NodeId,
         attribute: (&str, &[u8]),
@@ -33,7 +33,7 @@ impl AttributeWriter {
         // Reserving may evict, so it runs without the key's lock. Check the key first, so as not to evict in vain.
         drop(self.records.lock_key_to_change(id)?.ok_or_else(Error::no_key)?);
         let _reservation = self.reserve_for_attribute(id, attribute.1)?;
-        self.change_attributes(id, |file| self.write_attribute(file, attribute, mode))
+        self.change_record_and_recount(id, |file| self.write_xattr_without_accounting(file, attribute, mode))
     }
 
     fn reserve_for_attribute(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
@@ -45,7 +45,7 @@ impl AttributeWriter {
     /// Writes an extended attribute to a file, without updating the store's usage. Fails with
     /// [`AttributesFull`](crate::error::Kind::AttributesFull) if the disk has room but the file cannot hold any more
     /// attribute data.
-    pub(crate) fn write_attribute(
+    pub(crate) fn write_xattr_without_accounting(
         &self,
         file: &File,
         attribute: (&str, &[u8]),

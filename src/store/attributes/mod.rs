@@ -1,7 +1,7 @@
 //! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin,
 //! retention and time to live. It owns no state.
 //!
-//! It may call `RecordMover`, `Capacity`, `Lifetimes`, and the lower rooms among its fields.
+//! It may call `RecordMover`, `Capacity`, `TtlAndRetentionManager`, and the lower rooms among its fields.
 
 pub mod change;
 mod extended;
@@ -9,14 +9,14 @@ mod sync;
 
 use std::sync::Arc;
 
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::root::store_root::StoreRoot;
@@ -26,24 +26,24 @@ use crate::store::space::Capacity;
 pub(crate) struct AttributeWriter {
     mover: Arc<RecordMover>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
     root: Arc<StoreRoot>,
 }
 
 impl AttributeWriter {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         capacity: &Arc<Capacity>,
         mover: &Arc<RecordMover>,
     ) -> Self {

@@ -13,21 +13,21 @@ impl AttributeWriter {
     /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
     /// the next start trusts it.
     pub(crate) fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
-        if self.disk.is_durable() || self.horizon.covers(file) {
+        if self.disk.is_durable() || self.horizon.covers_file_creation(file) {
             let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
-            return self.horizon.sync_record(id.0, file, sync);
+            return self.horizon.sync_record_or_mark_damaged(id.0, file, sync);
         }
         if !self.root.notes_syncs || self.records.is_attached(id) {
             return self
                 .horizon
-                .sync_record(id.0, file, |file| os::sync_file(file))
-                .and_then(|()| self.horizon.sync_names());
+                .sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))
+                .and_then(|()| self.horizon.sync_filesystem_and_advance());
         }
         if !is_marked_synced(file)? {
-            self.horizon.sync_record(id.0, file, |file| os::write_out(file))?;
+            self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;
             let note =
-                |file: &File, record| self.disk.update_record(file, &Record { synced: true, ..record });
-            match self.change_value(id, "a directory has no value", note) {
+                |file: &File, record| self.disk.update_record_xattr(file, &Record { synced: true, ..record });
+            match self.change_value_record_under_lock(id, "a directory has no value", note) {
                 // The value was unlinked meanwhile, so it need not survive.
                 Err(e) if e.kind() == Kind::NotFound => {}
                 noted => noted?,
@@ -35,6 +35,6 @@ impl AttributeWriter {
         }
         // This sync also makes the record's `synced` flag durable, and the rename that published the record if that
         // was recent.
-        self.horizon.sync_record(id.0, file, |file| os::sync_file(file))
+        self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))
     }
 }

@@ -3,25 +3,25 @@
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LoanRefusal {
+pub(crate) enum DescriptorLoanRefusal {
     Private,
     Client,
     Attached,
     Unverified,
 }
 
-impl LoanRefusal {
+impl DescriptorLoanRefusal {
     /// Describes the reason in words, for messages to users.
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            LoanRefusal::Private => {
+            DescriptorLoanRefusal::Private => {
                 "the value was stored without read permission for others, as under umask 077"
             }
-            LoanRefusal::Client => {
+            DescriptorLoanRefusal::Client => {
                 "the client has CAP_DAC_READ_SEARCH or CAP_LEASE, or the daemon cannot see it"
             }
-            LoanRefusal::Attached => "the value is in the attached directory",
-            LoanRefusal::Unverified => "the value's checksum was not verified since a crash",
+            DescriptorLoanRefusal::Attached => "the value is in the attached directory",
+            DescriptorLoanRefusal::Unverified => "the value's checksum was not verified since a crash",
         }
     }
 }
@@ -37,22 +37,22 @@ pub(crate) struct RefusedLoans {
 }
 
 impl RefusedLoans {
-    pub(super) fn count(&mut self, why: LoanRefusal) {
+    pub(super) fn count(&mut self, why: DescriptorLoanRefusal) {
         match why {
-            LoanRefusal::Private => self.private += 1,
-            LoanRefusal::Client => self.client += 1,
-            LoanRefusal::Attached => self.legacy += 1,
-            LoanRefusal::Unverified => self.unverified += 1,
+            DescriptorLoanRefusal::Private => self.private += 1,
+            DescriptorLoanRefusal::Client => self.client += 1,
+            DescriptorLoanRefusal::Attached => self.legacy += 1,
+            DescriptorLoanRefusal::Unverified => self.unverified += 1,
         }
     }
 
     /// The reasons for which at least one loan was refused.
-    pub(crate) fn reasons(&self) -> impl Iterator<Item = LoanRefusal> {
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = DescriptorLoanRefusal> {
         let all = [
-            (LoanRefusal::Private, self.private),
-            (LoanRefusal::Client, self.client),
-            (LoanRefusal::Attached, self.legacy),
-            (LoanRefusal::Unverified, self.unverified),
+            (DescriptorLoanRefusal::Private, self.private),
+            (DescriptorLoanRefusal::Client, self.client),
+            (DescriptorLoanRefusal::Attached, self.legacy),
+            (DescriptorLoanRefusal::Unverified, self.unverified),
         ];
         all.into_iter().filter(|(_, count)| *count > 0).map(|(why, _)| why)
     }

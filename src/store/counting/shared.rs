@@ -33,7 +33,7 @@ pub(crate) struct SharedCounters(OnceLock<Weak<dyn HasCounters>>);
 
 impl SharedCounters {
     /// Makes [`SharedCounters::get`] return the counters of `owner`.
-    pub(in crate::store) fn bind(&self, owner: &Arc<impl HasCounters + 'static>) {
+    pub(in crate::store) fn set_owner(&self, owner: &Arc<impl HasCounters + 'static>) {
         let owner = Arc::downgrade(owner);
         self.0.get_or_init(|| owner);
     }

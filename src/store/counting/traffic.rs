@@ -1,6 +1,6 @@
 //! Each tenant's traffic since the store was opened: bytes read and written, and what eviction took.
 //!
-//! The index owns the [`Traffic`], since hits, publications and evictions hold the index lock anyway. It needs one
+//! The index owns the [`TrafficByTenant`], since hits, publications and evictions hold the index lock anyway. It needs one
 //! bit of memory per key.
 
 use std::time::Duration;
@@ -8,26 +8,27 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
-use super::refused_loans::{LoanRefusal, RefusedLoans};
+use super::refused_loans::{DescriptorLoanRefusal, RefusedLoans};
 use crate::os::Timespec;
 use crate::store::evict::Slot;
-use crate::tables::Sparse;
+use crate::tables::SparseArray;
 
-/// The upper bounds of the buckets of [`AgeHistogram`], in seconds: from ten seconds to a week.
-const AGE_BOUNDS: [u64; 9] = [10, 60, 300, 900, 3600, 3 * 3600, 8 * 3600, 86_400, 7 * 86_400];
+/// The upper bounds of the buckets of [`EvictionAgeHistogram`], in seconds: from ten seconds to a week.
+const AGE_BUCKET_BOUNDS_SECONDS: [u64; 9] = [10, 60, 300, 900, 3600, 3 * 3600, 8 * 3600, 86_400, 7 * 86_400];
 
 /// The ages of evicted values.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct AgeHistogram {
+pub(crate) struct EvictionAgeHistogram {
     /// The count of each bucket, not cumulative. The last bucket has no upper bound.
-    counts: [u64; AGE_BOUNDS.len() + 1],
+    counts: [u64; AGE_BUCKET_BOUNDS_SECONDS.len() + 1],
     sum: Duration,
     max: Duration,
 }
 
-impl AgeHistogram {
+impl EvictionAgeHistogram {
     fn add(&mut self, age: Duration) {
-        let bucket = AGE_BOUNDS.iter().take_while(|bound| age > Duration::from_secs(**bound)).count();
+        let bucket =
+            AGE_BUCKET_BOUNDS_SECONDS.iter().take_while(|bound| age > Duration::from_secs(**bound)).count();
         self.counts[bucket] += 1;
         self.sum = self.sum.saturating_add(age);
         self.max = self.max.max(age);
@@ -35,7 +36,11 @@ impl AgeHistogram {
 
     /// Each bucket's upper bound in seconds, and its count. The last bound is infinity.
     pub(crate) fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
-        AGE_BOUNDS.into_iter().map(|bound| bound as f64).chain([f64::INFINITY]).zip(self.counts)
+        AGE_BUCKET_BOUNDS_SECONDS
+            .into_iter()
+            .map(|bound| bound as f64)
+            .chain([f64::INFINITY])
+            .zip(self.counts)
     }
 
     pub(crate) fn sum_seconds(&self) -> f64 {
@@ -67,7 +72,7 @@ pub(crate) struct TenantTraffic {
     /// Allocated bytes of values that were published since the store was opened, and evicted without a hit.
     pub(crate) evicted_unread_bytes: u64,
     /// The time from each evicted value's modification time to its eviction.
-    pub(crate) eviction_age_seconds: AgeHistogram,
+    pub(crate) eviction_age_seconds: EvictionAgeHistogram,
     /// How many retention requests were refused because the tenant had no room. A batch of keys counts once.
     pub(crate) refused_retentions: u64,
     pub(crate) refused_loans: RefusedLoans,
@@ -75,16 +80,16 @@ pub(crate) struct TenantTraffic {
 
 /// The traffic of all tenants, and which values have had no hit yet.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Traffic {
+pub(in crate::store) struct TrafficByTenant {
     by_tenant_number: HashMap<u32, TenantTraffic>,
     /// A bit for each slot of the index, set from a value's publication until its first hit. The bit is clear for
     /// values that existed before the daemon started.
-    unread: Sparse<u64>,
+    unread: SparseArray<u64>,
 }
 
-tables!(Traffic { by_tenant_number, unread });
+tables!(TrafficByTenant { by_tenant_number, unread });
 
-impl Traffic {
+impl TrafficByTenant {
     /// The traffic of the tenant with this number.
     pub(in crate::store) fn of(&self, tenant: u32) -> TenantTraffic {
         self.by_tenant_number.get(&tenant).copied().unwrap_or_default()
@@ -98,7 +103,7 @@ impl Traffic {
     /// Counts the publication of a value, which is unread from now on.
     pub(in crate::store) fn count_put(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
         self.count_written(tenant, size_bytes);
-        let (word, bit) = bit_of(slot);
+        let (word, bit) = unread_word_and_mask(slot);
         *self.unread.at_mut(word) |= bit;
     }
 
@@ -106,7 +111,7 @@ impl Traffic {
         self.by_tenant_number.entry(tenant).or_default().refused_retentions += 1;
     }
 
-    pub(in crate::store) fn count_refused_loan(&mut self, tenant: u32, why: LoanRefusal) {
+    pub(in crate::store) fn count_refused_loan(&mut self, tenant: u32, why: DescriptorLoanRefusal) {
         self.by_tenant_number.entry(tenant).or_default().refused_loans.count(why);
     }
 
@@ -145,7 +150,7 @@ impl Traffic {
 
     /// Clears a slot's unread bit, and returns whether it was set.
     pub(in crate::store) fn clear_unread(&mut self, slot: Slot) -> bool {
-        let (word, bit) = bit_of(slot);
+        let (word, bit) = unread_word_and_mask(slot);
         let was_set = self.unread.get(word).is_some_and(|bits| bits & bit != 0);
         if was_set {
             *self.unread.at_mut(word) &= !bit;
@@ -154,7 +159,7 @@ impl Traffic {
     }
 }
 
-/// The index of a slot's word in [`Traffic::unread`], and the mask of its bit.
-fn bit_of(slot: Slot) -> (usize, u64) {
+/// The index of a slot's word in [`TrafficByTenant::unread`], and the mask of its bit.
+fn unread_word_and_mask(slot: Slot) -> (usize, u64) {
     (slot as usize / 64, 1 << (slot % 64))
 }

@@ -16,7 +16,7 @@ pub struct Allocation {
 impl Allocation {
     /// An upper bound on the bytes allocated to the file described by `attr` after this fallocate call. It is only
     /// a bound because part of the range may be allocated already.
-    pub(in crate::store) fn most_bytes_after(&self, attr: &Attr) -> u64 {
+    pub(in crate::store) fn max_allocated_bytes_after(&self, attr: &Attr) -> u64 {
         let has = attr.allocated_bytes();
         let end = self.offset.saturating_add(self.length).max(attr.size_bytes);
         let behind = has.saturating_sub(attr.size_bytes);
@@ -24,7 +24,7 @@ impl Allocation {
     }
 
     /// An upper bound on the bytes that this fallocate call adds to the file described by `attr`.
-    pub(in crate::store) fn adds(&self, attr: &Attr) -> u64 {
-        self.most_bytes_after(attr) - attr.allocated_bytes()
+    pub(in crate::store) fn max_added_bytes(&self, attr: &Attr) -> u64 {
+        self.max_allocated_bytes_after(attr) - attr.allocated_bytes()
     }
 }

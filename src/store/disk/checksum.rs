@@ -55,7 +55,7 @@ pub fn read_sum(file: &File) -> Result<(u64, u64)> {
                 hasher.update(&buf[..n]);
                 at += n as u64;
                 if at > limits::SUMMED_INLINE_BYTES {
-                    crate::at_once::blocks("reading a value for its checksum");
+                    crate::at_once::assert_off_event_loop("reading a value for its checksum");
                 }
             }
             Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
@@ -67,10 +67,10 @@ pub fn read_sum(file: &File) -> Result<(u64, u64)> {
 /// The running checksum of a value that is written through the daemon. It is valid while the writes are
 /// sequential.
 #[derive(Default)]
-pub struct StreamingChecksum(Mutex<HashedPrefix>);
+pub struct StreamingChecksum(Mutex<RunningChecksumState>);
 
 #[derive(Default)]
-struct HashedPrefix {
+struct RunningChecksumState {
     hasher: Xxh3,
     bytes: u64,
     is_invalid: bool,
@@ -99,7 +99,7 @@ impl StreamingChecksum {
     pub fn cut(&self, size_bytes: u64) {
         let mut passed = self.0.lock();
         if size_bytes == 0 {
-            *passed = HashedPrefix::default();
+            *passed = RunningChecksumState::default();
         } else if size_bytes != passed.bytes {
             passed.is_invalid = true;
         }
@@ -121,10 +121,10 @@ impl StreamingChecksum {
 /// A checksum that was computed without holding the key's lock, so an edit may have outdated it. `size_bytes` and
 /// `edits` allow checking for such an edit.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct UnlockedChecksum {
+pub(in crate::store) struct ChecksumComputedWithoutLock {
     pub(in crate::store) value: u64,
     pub(in crate::store) size_bytes: u64,
-    /// The node's edit count (`Writes::edits_of`) before the checksum was computed.
+    /// The node's edit count (`Writes::edit_count_of`) before the checksum was computed.
     pub(in crate::store) edits: u64,
 }
 

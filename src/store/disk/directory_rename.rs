@@ -11,13 +11,13 @@ use crate::store::epoch::home::TenantEpoch;
 impl Disk {
     /// Stores a pending directory rename in the epoch directory's attribute. Removes the attribute instead if the
     /// rename has no more records to move.
-    pub(in crate::store) fn note_rename(
+    pub(in crate::store) fn store_pending_rename(
         &self,
         tenant_epoch: &TenantEpoch,
         rename: &DirectoryRename,
     ) -> Result<()> {
         if rename.moves()?.is_empty() {
-            return self.forget_rename_of(tenant_epoch);
+            return self.remove_pending_rename_xattr(tenant_epoch);
         }
         tenant_epoch.dir.with(|dir| {
             os::xattr_set(dir, XATTR, &rename.encode_with_epoch(tenant_epoch.epoch), XattrMode::Set)
@@ -26,14 +26,19 @@ impl Disk {
 
     /// Removes the attribute that records a pending directory rename from each of these epoch directories. Use it when
     /// the attribute is known to be out of date, as when the checkpoint says that no rename was pending.
-    pub(in crate::store) fn forget_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+    pub(in crate::store) fn remove_pending_rename_xattrs(
+        &self,
+        tenant_epochs: &[Arc<TenantEpoch>],
+    ) -> Result<()> {
         tenant_epochs.iter().try_for_each(|tenant_epoch| {
-            if has_epoch_dir(tenant_epoch)? { self.forget_rename_of(tenant_epoch) } else { Ok(()) }
+            if has_epoch_dir(tenant_epoch)? { self.remove_pending_rename_xattr(tenant_epoch) } else { Ok(()) }
         })
     }
 
-    fn forget_rename_of(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
-        self.spare.retry(|| tenant_epoch.dir.with(|dir| os::xattr_remove(dir, XATTR))).map(drop)
+    fn remove_pending_rename_xattr(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
+        self.spare
+            .release_and_retry_if_disk_full(|| tenant_epoch.dir.with(|dir| os::xattr_remove(dir, XATTR)))
+            .map(drop)
     }
 }
 

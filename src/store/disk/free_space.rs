@@ -10,7 +10,7 @@ use crate::error::{Kind, Result};
 use crate::os::{self, FsSpace};
 
 /// XFS frees a deleted file on a worker thread, which starts after one tick of at most 10 ms.
-const FREEING_PAUSE: Duration = Duration::from_millis(15);
+const XFS_BLOCK_FREEING_WAIT: Duration = Duration::from_millis(15);
 
 impl Disk {
     pub(in crate::store) fn set_min_free_bytes(&self, bytes: u64) {
@@ -31,7 +31,7 @@ impl Disk {
         if self.min_free_inodes_percent.load(Ordering::Relaxed) == 0 {
             return false;
         }
-        let Ok(space) = self.data().space() else { return false };
+        let Ok(space) = self.data_dir().space() else { return false };
         // btrfs has no fixed number of inodes, and reports none.
         space.total_inodes > 0 && space.available_inodes <= self.min_free_inodes(&space)
     }
@@ -55,14 +55,14 @@ impl Disk {
     }
 
     /// An upper bound on the bytes that were evicted but that the filesystem does not show as free yet.
-    pub(in crate::store) fn coming_bytes(&self) -> u64 {
-        self.late_space.coming_bytes(Instant::now())
+    pub(in crate::store) fn evicted_bytes_not_yet_freed(&self) -> u64 {
+        self.late_space.evicted_bytes_not_yet_freed(Instant::now())
     }
 
     /// On XFS, waits until evicted records have usually been freed. The kernel gives no notice of that.
     pub(in crate::store) fn let_xfs_free_blocks(&self) {
         if self.is_xfs {
-            std::thread::sleep(FREEING_PAUSE);
+            std::thread::sleep(XFS_BLOCK_FREEING_WAIT);
         }
     }
 
@@ -70,39 +70,40 @@ impl Disk {
     pub(in crate::store) fn await_freed_blocks(&self) {
         self.let_xfs_free_blocks();
         if self.has_subvolumes
-            && let Err(e) = self.late_space.reclaim(Instant::now, || self.data.sync_filesystem())
+            && let Err(e) =
+                self.late_space.sync_if_free_space_is_stale(Instant::now, || self.data.sync_filesystem())
         {
             log::debug!("cannot sync the store to free the space of evicted keys: {e}");
         }
     }
 
     /// Sleeps briefly if evicted bytes may not be freed yet, unless `deadline` has passed. Returns whether it slept.
-    pub(in crate::store) fn pause_for_coming_bytes(&self, deadline: Instant) -> Result<bool> {
-        if self.coming_bytes() == 0 || Instant::now() >= deadline {
+    pub(in crate::store) fn sleep_if_evicted_bytes_not_freed(&self, deadline: Instant) -> Result<bool> {
+        if self.evicted_bytes_not_yet_freed() == 0 || Instant::now() >= deadline {
             return Ok(false);
         }
-        crate::at_once::may_block("evicted blocks")?;
-        std::thread::sleep(FREEING_PAUSE);
+        crate::at_once::require_blocking_allowed("evicted blocks")?;
+        std::thread::sleep(XFS_BLOCK_FREEING_WAIT);
         Ok(true)
     }
 
     /// Brings the free space up to date after the filesystem has refused an allocation. btrfs shows neither recent
     /// allocations nor recent deletions until it has synced. Returns `false` if the free space was exact.
-    pub(in crate::store) fn settle_free_space(&self) -> Result<bool> {
+    pub(in crate::store) fn sync_to_refresh_free_space(&self) -> Result<bool> {
         if !self.frees_blocks_late() {
             return Ok(false);
         }
-        crate::at_once::may_block("a sync")?;
+        crate::at_once::require_blocking_allowed("a sync")?;
         self.late_space.request_sync();
         self.await_freed_blocks();
         Ok(true)
     }
 
     /// Truncates a file and measures the free space, which makes a full btrfs release the blocks.
-    pub(in crate::store) fn free_blocks_of(&self, file: &File) -> Result<()> {
+    pub(in crate::store) fn truncate_to_release_blocks(&self, file: &File) -> Result<()> {
         os::truncate(file, 0)?;
         self.late_space.request_sync();
-        self.space().map(drop)
+        self.measure_usable_space().map(drop)
     }
 
     pub(in crate::store) fn min_free_bytes(&self) -> u64 {
@@ -112,7 +113,7 @@ impl Disk {
     /// The size and free space of the backing filesystem, each reduced by `--min-free`. The store treats what
     /// remains as its whole disk: it evicts before that space runs out, and refuses writes once it has.
     pub(in crate::store) fn usable_space(&self) -> Result<FsSpace> {
-        let space = self.data().space()?;
+        let space = self.data_dir().space()?;
         let set_aside = self.min_free_bytes();
         Ok(FsSpace {
             total_bytes: space.total_bytes.saturating_sub(set_aside),
@@ -127,53 +128,57 @@ impl Disk {
         if usable.available_bytes > 0 || self.min_free_bytes() == 0 {
             return 0;
         }
-        self.data().space().map_or(0, |space| self.min_free_bytes().saturating_sub(space.available_bytes))
+        self.data_dir().space().map_or(0, |space| self.min_free_bytes().saturating_sub(space.available_bytes))
     }
 
     /// Measures the free space that the store may use, which excludes `--min-free`.
-    pub(in crate::store) fn space(&self) -> Result<FsSpace> {
-        self.space_with_margin(0)
+    pub(in crate::store) fn measure_usable_space(&self) -> Result<FsSpace> {
+        self.measure_space_syncing_if_low(0)
     }
 
     /// Measures the free space that the store may use. If that may be less than the floor plus `margin`, and the
     /// filesystem shows deletions and writes late (btrfs), may sync the filesystem and measure again.
-    pub(in crate::store) fn space_with_margin(&self, margin: u64) -> Result<FsSpace> {
-        let sample = || self.usable_space().inspect(|space| self.headroom.note(space));
+    pub(in crate::store) fn measure_space_syncing_if_low(&self, margin: u64) -> Result<FsSpace> {
+        let sample = || self.usable_space().inspect(|space| self.headroom.record_sample(space));
         let space = sample()?;
-        let surely_free_bytes = space.available_bytes.saturating_sub(self.late_space.hidden_bytes());
+        let surely_free_bytes =
+            space.available_bytes.saturating_sub(self.late_space.written_bytes_still_shown_free());
         if surely_free_bytes >= free_floor(&space).saturating_add(margin) || !self.has_subvolumes {
             return Ok(space);
         }
-        crate::at_once::may_block("a sync")?;
-        self.late_space.reclaim(Instant::now, || self.data().sync_filesystem())?;
+        crate::at_once::require_blocking_allowed("a sync")?;
+        self.late_space.sync_if_free_space_is_stale(Instant::now, || self.data_dir().sync_filesystem())?;
         // Measure again even if this thread did not sync: it may have waited for the sync of another.
         sample()
     }
 
-    /// Like [`Disk::space`], but skips the sync if this thread must not wait. `None` if the disk cannot be measured.
-    pub(in crate::store) fn recent_space(&self) -> Option<FsSpace> {
-        self.space().or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) }).ok()
+    /// Like [`Disk::measure_usable_space`], but skips the sync if this thread must not wait. `None` if the disk cannot be measured.
+    pub(in crate::store) fn measure_space_without_blocking(&self) -> Option<FsSpace> {
+        self.measure_usable_space()
+            .or_else(|e| if e.kind() == Kind::WouldWait { self.usable_space() } else { Err(e) })
+            .ok()
     }
 
     /// Returns whether the disk is so full that a passthrough write may have failed without the daemon noticing.
     pub(in crate::store) fn is_full(&self) -> bool {
-        self.recent_space().is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES)
+        self.measure_space_without_blocking()
+            .is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES)
     }
 
     /// Returns whether the disk may be full although it shows room. btrfs shows recent writes only after a sync.
-    pub(in crate::store) fn may_hide_shortage(&self) -> bool {
+    pub(in crate::store) fn may_overreport_free_space(&self) -> bool {
         self.has_subvolumes && !self.has_ample_room()
     }
 
     /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.
     pub(crate) fn has_ample_room(&self) -> bool {
-        self.headroom.ample_now().is_some()
+        self.headroom.token_if_space_is_ample().is_some()
     }
 }
 
 /// The free space to keep so that values that now occupy `bytes` can grow: enough for them to double, but at most
 /// an eighth of the disk.
-pub(in crate::store) fn room_to_grow(space: &FsSpace, bytes: u64) -> u64 {
+pub(in crate::store) fn free_bytes_to_keep_for_growth(space: &FsSpace, bytes: u64) -> u64 {
     bytes.min(space.total_bytes / limits::DISK_PART)
 }
 
@@ -184,7 +189,7 @@ pub(crate) fn free_floor(space: &FsSpace) -> u64 {
 
 /// With less free space than this, the disk could fill up before the next free-space check. It is at most half the
 /// floor that eviction keeps free.
-pub(in crate::store) fn nearly_full_bytes(space: &FsSpace) -> u64 {
+pub(in crate::store) fn nearly_full_threshold_bytes(space: &FsSpace) -> u64 {
     (free_floor(space) / 2).min(limits::STAGED_RUSH_BYTES)
 }
 

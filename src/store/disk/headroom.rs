@@ -8,13 +8,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::free_space::nearly_full_bytes;
+use super::free_space::nearly_full_threshold_bytes;
 use crate::config::limits;
 use crate::os::FsSpace;
 
 /// The results of sampling the disk's free space.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Headroom {
+pub(in crate::store) struct FreeSpaceSampleState {
     is_ample: AtomicBool,
     is_nearly_full: AtomicBool,
     has_hidden_quota: AtomicBool,
@@ -25,12 +25,12 @@ pub(in crate::store) struct Headroom {
 /// A token for a moment at which the disk had ample room. It holds the number of samples that had found the disk nearly
 /// full by that moment. If that number is higher later, the disk was nearly full in between.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct AmpleAt(u64);
+pub(in crate::store) struct AmpleFreeSpaceToken(u64);
 
-impl Headroom {
-    pub(in crate::store) fn note(&self, space: &FsSpace) {
+impl FreeSpaceSampleState {
+    pub(in crate::store) fn record_sample(&self, space: &FsSpace) {
         self.is_ample.store(space.available_bytes >= limits::AMPLE_DISK_BYTES, Ordering::SeqCst);
-        let is_nearly_full = space.available_bytes < nearly_full_bytes(space);
+        let is_nearly_full = space.available_bytes < nearly_full_threshold_bytes(space);
         self.is_nearly_full.store(is_nearly_full, Ordering::SeqCst);
         self.shortages.fetch_add(u64::from(is_nearly_full), Ordering::SeqCst);
     }
@@ -50,13 +50,13 @@ impl Headroom {
     }
 
     /// Returns a token for the present moment, if the last sample found ample free space.
-    pub(in crate::store) fn ample_now(&self) -> Option<AmpleAt> {
-        let now = AmpleAt(self.shortages.load(Ordering::SeqCst));
+    pub(in crate::store) fn token_if_space_is_ample(&self) -> Option<AmpleFreeSpaceToken> {
+        let now = AmpleFreeSpaceToken(self.shortages.load(Ordering::SeqCst));
         (self.is_ample.load(Ordering::SeqCst) && !self.has_hidden_quota()).then_some(now)
     }
 
     /// Returns whether a sample has found the disk nearly full since `then`, so that a write may have failed.
-    pub(in crate::store) fn was_short_since(&self, then: AmpleAt) -> bool {
+    pub(in crate::store) fn was_nearly_full_since(&self, then: AmpleFreeSpaceToken) -> bool {
         self.shortages.load(Ordering::SeqCst) != then.0
     }
 }
@@ -67,17 +67,22 @@ mod tests {
 
     #[test]
     fn a_shortage_is_remembered_after_the_disk_has_room_again() {
-        let headroom = Headroom::default();
+        let headroom = FreeSpaceSampleState::default();
         let sample = |mib: u64| {
             let total_bytes = 100 << 30;
             let available_bytes = mib << 20;
-            headroom.note(&FsSpace { total_bytes, available_bytes, total_inodes: 0, available_inodes: 0 });
-            headroom.ample_now()
+            headroom.record_sample(&FsSpace {
+                total_bytes,
+                available_bytes,
+                total_inodes: 0,
+                available_inodes: 0,
+            });
+            headroom.token_if_space_is_ample()
         };
         let begun = sample(512).unwrap();
-        assert!(sample(128).is_none() && !headroom.was_short_since(begun));
+        assert!(sample(128).is_none() && !headroom.was_nearly_full_since(begun));
         sample(127);
         let later = sample(9999).unwrap();
-        assert!(headroom.was_short_since(begun) && !headroom.was_short_since(later));
+        assert!(headroom.was_nearly_full_since(begun) && !headroom.was_nearly_full_since(later));
     }
 }

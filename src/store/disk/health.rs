@@ -5,7 +5,7 @@
 //! program can cause such an error on a sound disk, by writing its file with O_DIRECT and through a memory map at once.
 //!
 //! Linux reports a writeback error once and marks the pages clean, so a later sync succeeds although data is missing.
-//! A failed sync therefore also starts a [`WriteLoss`], which lasts until the affected values are deleted.
+//! A failed sync therefore also starts a [`WritebackLossWindow`], which lasts until the affected values are deleted.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
@@ -14,7 +14,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::stand_in_cause::StandInCause;
-use super::superseded::OpeningStore;
+use super::superseded::StoreBeingOpened;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Timespec};
@@ -26,7 +26,7 @@ pub(in crate::store) type ValueId = u64;
 
 /// The writes that a writeback error may have affected: those since the horizon, to files created before `until`.
 #[derive(Debug, Default)]
-struct WriteLoss {
+struct WritebackLossWindow {
     /// When the disk worked again; `None` until it does.
     until: Option<Timespec>,
 }
@@ -87,28 +87,28 @@ pub(crate) struct DiskStatus {
 
 /// Identifies the errors that were known when a check began. A check cannot clear a later error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(in crate::store) struct ErrorCount(u64);
+pub(in crate::store) struct DiskErrorSequenceNumber(u64);
 
 #[derive(Default)]
-struct HealthState {
+struct DiskHealthState {
     failure: Option<DiskFailure>,
-    loss: Option<WriteLoss>,
+    loss: Option<WritebackLossWindow>,
     /// The values whose own file has had a write error, until they are deleted.
     damaged: BTreeSet<ValueId>,
-    errors: ErrorCount,
+    errors: DiskErrorSequenceNumber,
     failures: u64,
     lost_values: u64,
     checked_at: Option<Instant>,
 }
 
-tables!(HealthState { damaged });
+tables!(DiskHealthState { damaged });
 
 /// Tracks whether the disk works. The atomic flags mirror `state`, so that a request on a sound disk takes no lock.
 #[derive(Default)]
-pub(in crate::store) struct Health {
-    state: Mutex<HealthState>,
+pub(in crate::store) struct DiskHealth {
+    state: Mutex<DiskHealthState>,
     /// Set if this store is the stand-in for a store that is being opened (`store/stand_in/`).
-    pub(in crate::store) opening: OnceLock<OpeningStore>,
+    pub(in crate::store) opening: OnceLock<StoreBeingOpened>,
     /// Set if the store stands in for a drive that cannot serve.
     pub(in crate::store) missing_drive: OnceLock<MissingDrive>,
     is_failed: AtomicBool,
@@ -119,16 +119,16 @@ pub(in crate::store) struct Health {
     signal: Arc<WakeSignal>,
 }
 
-tables!(Health { state, opening });
+tables!(DiskHealth { state, opening });
 
-impl Health {
+impl DiskHealth {
     pub(in crate::store) fn is_stand_in(&self) -> bool {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
     /// If this store stands in for one being opened, lists a key that is about to change in the file `superseded`.
-    pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        self.opening.get().map_or(Ok(()), |store| store.supersede(tenant, key))
+    pub(in crate::store) fn list_key_as_superseded(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        self.opening.get().map_or(Ok(()), |store| store.list_key_as_superseded(tenant, key))
     }
 
     pub(in crate::store) fn is_failed(&self) -> bool {
@@ -136,7 +136,7 @@ impl Health {
     }
 
     /// Returns whether values that a write error may have damaged are still in the store.
-    pub(in crate::store) fn has_loss(&self) -> bool {
+    pub(in crate::store) fn has_unresolved_writeback_loss(&self) -> bool {
         self.has_loss.load(Ordering::SeqCst)
     }
 
@@ -146,7 +146,7 @@ impl Health {
     }
 
     /// The signal that the checking thread waits on.
-    pub(in crate::store) fn signal(&self) -> &Arc<WakeSignal> {
+    pub(in crate::store) fn checker_wake_signal(&self) -> &Arc<WakeSignal> {
         &self.signal
     }
 
@@ -172,16 +172,16 @@ impl Health {
     }
 
     /// Marks the disk as failed.
-    pub(in crate::store) fn fail(&self, cause: &Error) {
-        self.fail_and(cause, |_| ());
+    pub(in crate::store) fn mark_failed(&self, cause: &Error) {
+        self.mark_failed_and_update_state(cause, |_| ());
     }
 
     /// Marks the disk as failed after a sync of the filesystem has reported a writeback error.
-    pub(super) fn fail_with_loss(&self, cause: &Error) {
-        self.fail_and(cause, |state| state.loss = Some(WriteLoss::default()));
+    pub(super) fn mark_failed_by_writeback_error(&self, cause: &Error) {
+        self.mark_failed_and_update_state(cause, |state| state.loss = Some(WritebackLossWindow::default()));
     }
 
-    fn fail_and(&self, cause: &Error, change: impl FnOnce(&mut HealthState)) {
+    fn mark_failed_and_update_state(&self, cause: &Error, change: impl FnOnce(&mut DiskHealthState)) {
         let is_new = self.update(|state| {
             state.errors.0 += 1;
             change(state);
@@ -217,27 +217,31 @@ impl Health {
     }
 
     /// Returns whether a disk error may have cost a value that the index still lists.
-    pub(in crate::store) fn is_in_doubt(&self, value: ValueId) -> bool {
-        self.is_failed() || self.has_loss() || self.is_damaged(value)
+    pub(in crate::store) fn may_have_lost_value(&self, value: ValueId) -> bool {
+        self.is_failed() || self.has_unresolved_writeback_loss() || self.is_damaged(value)
     }
 
     /// The values with a write error of their own that are not deleted yet.
-    pub(in crate::store) fn damaged(&self) -> BTreeSet<ValueId> {
+    pub(in crate::store) fn damaged_values(&self) -> BTreeSet<ValueId> {
         self.state.lock().damaged.clone()
     }
 
     /// Returns whether a file created at `born` existed during a writeback error whose damaged values are not deleted yet.
-    pub(super) fn has_loss_since(&self, born: Timespec) -> bool {
+    pub(super) fn writeback_loss_affects_file_born_at(&self, born: Timespec) -> bool {
         self.state.lock().loss.as_ref().is_some_and(|loss| loss.until.is_none_or(|until| born < until))
     }
 
-    pub(in crate::store) fn errors(&self) -> ErrorCount {
+    pub(in crate::store) fn error_sequence_number(&self) -> DiskErrorSequenceNumber {
         self.state.lock().errors
     }
 
     /// Marks the disk as working since the time `at`, unless there was an error after `known`. Returns whether that
     /// ended a failure.
-    pub(super) fn recover(&self, known: ErrorCount, at: Timespec) -> bool {
+    pub(super) fn mark_working_unless_newer_error(
+        &self,
+        known: DiskErrorSequenceNumber,
+        at: Timespec,
+    ) -> bool {
         self.update(|state| {
             if state.errors != known {
                 return false;
@@ -250,7 +254,7 @@ impl Health {
     }
 
     /// Clears the writeback error once the values it may have damaged are deleted, unless an error came after `known`.
-    pub(in crate::store) fn end_loss(&self, known: ErrorCount) {
+    pub(in crate::store) fn clear_loss_unless_newer_error(&self, known: DiskErrorSequenceNumber) {
         self.update(|state| {
             if state.errors == known {
                 state.loss = None;
@@ -259,7 +263,7 @@ impl Health {
     }
 
     /// Counts a value that was deleted because it may be damaged.
-    pub(in crate::store) fn count_lost(&self) {
+    pub(in crate::store) fn count_lost_value(&self) {
         self.state.lock().lost_values += 1;
     }
 
@@ -282,7 +286,7 @@ impl Health {
         }
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut HealthState) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut DiskHealthState) -> T) -> T {
         let mut state = self.state.lock();
         let result = change(&mut state);
         self.has_ever_failed.store(state.failures > 0, Ordering::SeqCst);
@@ -295,7 +299,7 @@ impl Health {
 
 /// Writes and syncs one block in `dir`. A lack of room or of descriptors is no failure of the disk, and neither is a filesystem
 /// without unnamed files.
-pub(in crate::store) fn probe(dir: &os::Dir) -> Result<()> {
+pub(in crate::store) fn write_and_sync_probe_block(dir: &os::Dir) -> Result<()> {
     let written = dir.create_unnamed_file().and_then(|file| {
         file.write_all_at(&[1; 4096], 0).map_err(|e| Error::os("cannot write a test block", e))?;
         Ok(file)
@@ -313,22 +317,22 @@ mod tests {
 
     #[test]
     fn a_check_clears_no_error_that_came_after_its_start() {
-        let health = Health::default();
+        let health = DiskHealth::default();
         let error = Error::os("sync", std::io::Error::from_raw_os_error(libc::ENOSPC));
         let [early, recovered, late] = [1, 2, 3].map(|sec| Timespec { sec, nsec: 0 });
-        health.fail_with_loss(&error);
+        health.mark_failed_by_writeback_error(&error);
         assert_eq!(health.require_working().unwrap_err().errno(), libc::EIO);
-        let known = health.errors();
-        health.fail_with_loss(&error);
-        assert!(!health.recover(known, recovered));
-        health.end_loss(known);
-        assert!(health.is_failed() && health.has_loss_since(late));
+        let known = health.error_sequence_number();
+        health.mark_failed_by_writeback_error(&error);
+        assert!(!health.mark_working_unless_newer_error(known, recovered));
+        health.clear_loss_unless_newer_error(known);
+        assert!(health.is_failed() && health.writeback_loss_affects_file_born_at(late));
 
-        assert!(health.recover(health.errors(), recovered));
+        assert!(health.mark_working_unless_newer_error(health.error_sequence_number(), recovered));
         assert!(health.require_working().is_ok());
-        assert_eq!([early, late].map(|born| health.has_loss_since(born)), [true, false]);
-        health.end_loss(health.errors());
-        assert!(!health.has_loss());
+        assert_eq!([early, late].map(|born| health.writeback_loss_affects_file_born_at(born)), [true, false]);
+        health.clear_loss_unless_newer_error(health.error_sequence_number());
+        assert!(!health.has_unresolved_writeback_loss());
         assert_eq!(health.status().failures, 1);
     }
 }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::Disk;
-use super::health::{ErrorCount, ValueId};
+use super::health::{DiskErrorSequenceNumber, ValueId};
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::format::record::Record;
@@ -35,12 +35,12 @@ use crate::sync::Mutex;
 
 /// The attribute of the data directory that holds the horizon (seconds and nanoseconds), followed by an id that
 /// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
-const XATTR: &str = "user.fencefs.horizon";
-/// Replaces the page cache's id in [`XATTR`] after a writeback error. Older versions take it for a power loss.
-const WRITE_ERROR: &str = "write-error";
+const HORIZON_XATTR: &str = "user.fencefs.horizon";
+/// Replaces the page cache's id in [`HORIZON_XATTR`] after a writeback error. Older versions take it for a power loss.
+const WRITEBACK_ERROR_CACHE_ID: &str = "write-error";
 /// A horizon in the infinite future, which covers all values. Used by a store that syncs every value before
 /// publishing it.
-const ALL: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
+const HORIZON_COVERING_ALL_VALUES: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
 
 #[derive(Debug, Clone, Copy)]
 struct HorizonTimes {
@@ -52,7 +52,7 @@ struct HorizonTimes {
 }
 
 /// The time up to which published values are on the disk, and the state of the syncs that advance it.
-pub(crate) struct Horizon {
+pub(crate) struct SyncHorizon {
     times: Mutex<HorizonTimes>,
     /// The latest creation time of a value that was published. A sync covers it even if the clock is now earlier.
     newest: Mutex<Timespec>,
@@ -77,42 +77,42 @@ pub(crate) struct Horizon {
 }
 
 /// The id that changes when the page cache of the data directory's filesystem is lost.
-fn cache_id(data: &Dir) -> Result<String> {
+fn page_cache_lifetime_id(data: &Dir) -> Result<String> {
     let dev = os::stat(data)?.dev;
     let instance = os::mount_instance(dev).map_or(String::new(), |number| format!(" {number}"));
     Ok(os::process::life_of_cache(dev) + &instance)
 }
 
-fn parse(text: &[u8]) -> Option<(Timespec, &str)> {
+fn parse_horizon_xattr(text: &[u8]) -> Option<(Timespec, &str)> {
     let (time, cache_id) = std::str::from_utf8(text).ok()?.split_once(' ')?;
     let (sec, nsec) = time.split_once('.')?;
     Some((Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? }, cache_id))
 }
 
-impl Horizon {
+impl SyncHorizon {
     /// Reads the stored horizon and detects whether the page cache was lost since. `unclean` means that the
     /// last daemon did not stop cleanly.
-    pub(in crate::store) fn of(disk: &Arc<Disk>, unclean: bool) -> Result<Horizon> {
-        let data: &Dir = disk.data();
-        let text = os::xattr_get(data, XATTR, 256)?;
-        let noted = text.as_deref().and_then(parse);
+    pub(in crate::store) fn load_from_disk(disk: &Arc<Disk>, unclean: bool) -> Result<SyncHorizon> {
+        let data: &Dir = disk.data_dir();
+        let text = os::xattr_get(data, HORIZON_XATTR, 256)?;
+        let noted = text.as_deref().and_then(parse_horizon_xattr);
         let mut is_copy = false;
         let mut is_cut_off = false;
         if let Some((at, then)) = noted {
             // If the data directory was created later than the horizon stored on it, the store must have been copied.
             // A time in the future says only that the clock was set back.
             let born = os::born(data)?;
-            is_copy = at != ALL && born > at && born <= Timespec::now();
-            let now = cache_id(data)?;
+            is_copy = at != HORIZON_COVERING_ALL_VALUES && born > at && born <= Timespec::now();
+            let now = page_cache_lifetime_id(data)?;
             // A copy of the store may be on another device, but that does not mean that data was lost: the copying
             // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
             // loss of the cache.
             // Older versions stored fewer words, so only the words that both ids have are compared.
             let mut words = then.split(' ').zip(now.split(' ')).take(if is_copy { 1 } else { usize::MAX });
             let is_same = words.all(|(then, now)| then == now);
-            is_cut_off = unclean && at != ALL && !is_same;
+            is_cut_off = unclean && at != HORIZON_COVERING_ALL_VALUES && !is_same;
         }
-        let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITE_ERROR);
+        let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITEBACK_ERROR_CACHE_ID);
         let synced_dir = data.open_dir(".")?;
         // A new descriptor reports a writeback error that nobody has seen yet. This start deletes the values that the error
         // may have damaged, so consume the error now, before it can be blamed on new values.
@@ -120,7 +120,7 @@ impl Horizon {
             log::debug!("a writeback error from before this start: {e}");
         }
         let noted = noted.map(|(at, _)| at);
-        Ok(Horizon {
+        Ok(SyncHorizon {
             disk: Arc::clone(disk),
             times: Mutex::new(HorizonTimes { noted, next: noted.unwrap_or_default() }),
             newest: Mutex::default(),
@@ -140,7 +140,7 @@ impl Horizon {
     }
 
     /// Returns whether values were published since the last sync.
-    pub(in crate::store) fn is_behind(&self) -> bool {
+    pub(in crate::store) fn has_unsynced_publications(&self) -> bool {
         self.behind.load(Ordering::Relaxed)
     }
 
@@ -156,7 +156,7 @@ impl Horizon {
 
     /// Returns whether a file was created before the stored horizon, so that a start after a power loss would trust
     /// it.
-    pub(in crate::store) fn covers(&self, file: &File) -> bool {
+    pub(in crate::store) fn covers_file_creation(&self, file: &File) -> bool {
         os::born(file).is_ok_and(|born| self.covers_time(born))
     }
 
@@ -176,17 +176,21 @@ impl Horizon {
     }
 
     /// Stores the horizon that fits this daemon's durability mode. Called once the store is recovered.
-    pub(in crate::store) fn resume(&self, was_unclean: bool) -> Result<()> {
+    pub(in crate::store) fn store_for_durability_mode(&self, was_unclean: bool) -> Result<()> {
         let noted = self.times.lock().noted;
         match noted {
             // This daemon does not sync each put, but the stored horizon is missing or says that all values are on the
             // disk. Durably store the present time before the first put, so that the horizon does not cover new files.
-            None | Some(ALL) if !self.disk.is_durable() => self.note_horizon(Timespec::now()),
+            None | Some(HORIZON_COVERING_ALL_VALUES) if !self.disk.is_durable() => {
+                self.store_horizon_durably(Timespec::now())
+            }
             Some(at) if !self.disk.is_durable() => self.write_horizon(at),
             // This daemon syncs each put, but the last daemon may have left unsynced values in the page cache. Sync
             // those values before storing a horizon that says that all values are on the disk.
-            _ if was_unclean && noted != Some(ALL) => self.sync_names(),
-            _ => self.note_horizon(ALL),
+            _ if was_unclean && noted != Some(HORIZON_COVERING_ALL_VALUES) => {
+                self.sync_filesystem_and_advance()
+            }
+            _ => self.store_horizon_durably(HORIZON_COVERING_ALL_VALUES),
         }
     }
 
@@ -199,7 +203,7 @@ impl Horizon {
 
     /// Returns whether a writeback error before this start may have damaged a value. A matching checksum does not prove the
     /// value intact, since the page cache may still hold the bytes that the disk lacks.
-    pub(in crate::store) fn was_lost(&self, file: &File, attr: &Attr) -> Result<bool> {
+    pub(in crate::store) fn may_be_damaged_before_start(&self, file: &File, attr: &Attr) -> Result<bool> {
         let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
         // The last daemon may have died before it learned of the error.
         if os::take_write_error(file).is_some() {
@@ -211,31 +215,43 @@ impl Horizon {
 
     /// Returns whether a writeback error may have damaged a published value. For a value that has changed since the
     /// horizon this asks the kernel, which may know of an error that no sync has reported yet.
-    pub(in crate::store) fn is_lost(&self, value: ValueId, file: &File, attr: &Attr) -> Result<bool> {
+    pub(in crate::store) fn may_be_damaged_asking_kernel(
+        &self,
+        value: ValueId,
+        file: &File,
+        attr: &Attr,
+    ) -> Result<bool> {
         let is_recent = self.times.lock().noted.is_some_and(|from| attr.ctime >= from);
         if is_recent && let Some(error) = os::take_write_error(file) {
             self.disk.health().note_damaged(value, &error);
             return Ok(true);
         }
-        self.is_known_lost(value, file, attr)
+        self.may_be_damaged_by_known_errors(value, file, attr)
     }
 
-    /// Like [`Horizon::is_lost`], but considers only the errors reported so far. Makes no system call on a sound disk.
-    pub(in crate::store) fn is_known_lost(&self, value: ValueId, file: &File, attr: &Attr) -> Result<bool> {
+    /// Like [`SyncHorizon::may_be_damaged_asking_kernel`], but considers only the errors reported so far. Makes no system call on a sound disk.
+    pub(in crate::store) fn may_be_damaged_by_known_errors(
+        &self,
+        value: ValueId,
+        file: &File,
+        attr: &Attr,
+    ) -> Result<bool> {
         let health = self.disk.health();
         if health.is_damaged(value) {
             return Ok(true);
         }
-        if !health.has_loss() {
+        if !health.has_unresolved_writeback_loss() {
             return Ok(false);
         }
         let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
         let born = os::born(file)?;
-        Ok(born.max(attr.mtime) >= from && health.has_loss_since(born) && !is_marked_synced(file)?)
+        Ok(born.max(attr.mtime) >= from
+            && health.writeback_loss_affects_file_born_at(born)
+            && !is_marked_synced(file)?)
     }
 
     /// Runs `sync` on a published value. If it fails the value is lost, even if a second sync would succeed.
-    pub(in crate::store) fn sync_record(
+    pub(in crate::store) fn sync_record_or_mark_damaged(
         &self,
         value: ValueId,
         file: &File,
@@ -243,8 +259,8 @@ impl Horizon {
     ) -> Result<()> {
         // A disk that fails the sync may fail a later stat too.
         let attr = os::stat_unsettled(file)?;
-        if self.is_known_lost(value, file, &attr)? {
-            return Err(write_loss());
+        if self.may_be_damaged_by_known_errors(value, file, &attr)? {
+            return Err(lost_writes_error());
         }
         sync(file).inspect_err(|e| {
             if e.is_of_disk() {
@@ -254,12 +270,12 @@ impl Horizon {
     }
 
     /// Returns whether a completely written value must be synced before its publication. Fails on a failed disk.
-    pub(in crate::store) fn syncs(&self, file: &File) -> Result<bool> {
-        self.syncs_born(os::born(file)?)
+    pub(in crate::store) fn must_sync_before_publishing(&self, file: &File) -> Result<bool> {
+        self.must_sync_file_born_at(os::born(file)?)
     }
 
-    /// [`Horizon::syncs`] for a file that was created at `born`, by its filesystem's clock.
-    pub(in crate::store) fn syncs_born(&self, born: Timespec) -> Result<bool> {
+    /// [`SyncHorizon::must_sync_before_publishing`] for a file that was created at `born`, by its filesystem's clock.
+    pub(in crate::store) fn must_sync_file_born_at(&self, born: Timespec) -> Result<bool> {
         self.disk.health().require_working()?;
         if self.disk.is_durable() {
             return Ok(true);
@@ -275,33 +291,36 @@ impl Horizon {
     }
 
     /// Predicts whether a file created at about the time `created` must be synced before it is published. Unlike
-    /// [`Horizon::syncs`], this needs no system call.
-    pub(crate) fn is_behind_horizon(&self, created: Timespec) -> bool {
+    /// [`SyncHorizon::must_sync_before_publishing`], this needs no system call.
+    pub(crate) fn predicts_sync_before_publishing(&self, created: Timespec) -> bool {
         created < self.times.lock().next
     }
 
     /// Syncs the filesystem and advances the horizon to now. Callers that arrive during a sync share the next
     /// one. Fails after a writeback error, until the values that may be damaged are deleted.
-    pub(crate) fn sync_names(&self) -> Result<()> {
+    pub(crate) fn sync_filesystem_and_advance(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
         let mut last_success = self.last_success.lock();
         if *last_success > before {
             return Ok(());
         }
-        let last = Some(self.times.lock().next).filter(|last| *last != ALL);
-        self.sync_up_to(&mut last_success, last.unwrap_or_default().max(self.next_horizon()))
+        let last = Some(self.times.lock().next).filter(|last| *last != HORIZON_COVERING_ALL_VALUES);
+        self.sync_and_store_horizon(&mut last_success, last.unwrap_or_default().max(self.next_horizon()))
     }
 
     /// Returns whether the clock was set back by more than the time between two syncs.
-    pub(in crate::store) fn is_ahead(&self) -> bool {
+    pub(in crate::store) fn is_ahead_of_clock(&self) -> bool {
         let soon = Timespec::now().sec.saturating_add(limits::SYNC_INTERVAL.as_secs().cast_signed());
-        self.times.lock().noted.is_some_and(|at| at != ALL && at.sec > soon)
+        self.times.lock().noted.is_some_and(|at| at != HORIZON_COVERING_ALL_VALUES && at.sec > soon)
     }
 
     /// Moves a horizon that is ahead of the clock back to the present. Between two syncs it calls `flag` with the present
     /// time. `flag` must mark as synced the values that were created after that time and before the old horizon.
-    pub(in crate::store) fn move_back(&self, flag: impl FnOnce(Timespec) -> Result<()>) -> Result<()> {
-        self.sync_names()?;
+    pub(in crate::store) fn move_back_to_present(
+        &self,
+        flag: impl FnOnce(Timespec) -> Result<()>,
+    ) -> Result<()> {
+        self.sync_filesystem_and_advance()?;
         let covered = self.times.lock().next;
         let mut newest = self.newest.lock();
         if *newest < covered {
@@ -309,10 +328,10 @@ impl Horizon {
         }
         drop(newest);
         flag(Timespec::now())?;
-        self.sync_up_to(&mut self.last_success.lock(), self.next_horizon())
+        self.sync_and_store_horizon(&mut self.last_success.lock(), self.next_horizon())
     }
 
-    /// The clock's time, or a later time if that is needed to cover all values published since [`Horizon::move_back`].
+    /// The clock's time, or a later time if that is needed to cover all values published since [`SyncHorizon::move_back_to_present`].
     fn next_horizon(&self) -> Timespec {
         let newest = *self.newest.lock();
         let now = Timespec::now();
@@ -320,13 +339,13 @@ impl Horizon {
     }
 
     /// Syncs the filesystem, and then stores the horizon `at`. The caller holds `last_success`.
-    fn sync_up_to(&self, last_success: &mut u64, at: Timespec) -> Result<()> {
-        if self.disk.health().has_loss() {
+    fn sync_and_store_horizon(&self, last_success: &mut u64, at: Timespec) -> Result<()> {
+        if self.disk.health().has_unresolved_writeback_loss() {
             self.store_write_error();
-            return Err(write_loss());
+            return Err(lost_writes_error());
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let next = if self.disk.is_durable() { ALL } else { at };
+        let next = if self.disk.is_durable() { HORIZON_COVERING_ALL_VALUES } else { at };
         self.behind.store(false, Ordering::Relaxed);
         // Set `next`, the coming horizon, before syncing. It will also cover files that are still open and get more data after
         // this sync, so a publication syncs any file created before `next` by itself.
@@ -334,7 +353,7 @@ impl Horizon {
         let mut times = self.times.lock();
         times.next = times.next.max(next);
         drop(times);
-        let done = self.sync_filesystem().and_then(|()| self.note_horizon(next));
+        let done = self.sync_filesystem().and_then(|()| self.store_horizon_durably(next));
         match done {
             Ok(()) => *last_success = number,
             Err(_) => self.behind.store(true, Ordering::Relaxed),
@@ -344,10 +363,10 @@ impl Horizon {
 
     /// Syncs the filesystem of a disk that has failed. If that succeeds and there was no error after `known`, the disk
     /// counts as working again. Returns whether that ended a failure.
-    pub(in crate::store) fn recover(&self, known: ErrorCount) -> bool {
+    pub(in crate::store) fn sync_to_recover_failed_disk(&self, known: DiskErrorSequenceNumber) -> bool {
         let _no_other_sync = self.last_success.lock();
         let now = Timespec::now();
-        if self.disk.health().has_loss() {
+        if self.disk.health().has_unresolved_writeback_loss() {
             self.store_write_error();
             // Files that are still being written may have lost data too. Their own sync at publication reports that.
             let mut times = self.times.lock();
@@ -358,13 +377,13 @@ impl Horizon {
         }
         // Let the filesystem's coarse clock pass `now`, so that no new file seems to predate the recovery.
         std::thread::sleep(limits::CLOCK_STEP);
-        self.disk.health().recover(known, now)
+        self.disk.health().mark_working_unless_newer_error(known, now)
     }
 
     /// Syncs the filesystem. If that fails, marks the disk failed and tells the next start. The caller holds `last_success`.
     fn sync_filesystem(&self) -> Result<()> {
         self.synced_dir.sync_filesystem().inspect_err(|e| {
-            self.disk.health().fail_with_loss(e);
+            self.disk.health().mark_failed_by_writeback_error(e);
             self.store_write_error();
         })
     }
@@ -372,32 +391,36 @@ impl Horizon {
     /// Tells the next start of a writeback error. The attribute need not reach the disk: if it does not, the page cache
     /// is lost before that start, which then deletes recent values as after a power loss. The caller holds `last_success`.
     fn store_write_error(&self) {
-        let Some(at) = self.times.lock().noted.filter(|at| *at != ALL) else { return };
-        if let Err(e) = self.write_attribute(at, WRITE_ERROR) {
+        let Some(at) = self.times.lock().noted.filter(|at| *at != HORIZON_COVERING_ALL_VALUES) else {
+            return;
+        };
+        if let Err(e) = self.write_attribute(at, WRITEBACK_ERROR_CACHE_ID) {
             log::debug!("cannot record the write error in the store: {e}");
         }
     }
 
-    fn note_horizon(&self, at: Timespec) -> Result<()> {
-        if self.times.lock().noted != Some(ALL) || at != ALL {
+    fn store_horizon_durably(&self, at: Timespec) -> Result<()> {
+        if self.times.lock().noted != Some(HORIZON_COVERING_ALL_VALUES) || at != HORIZON_COVERING_ALL_VALUES {
             self.write_horizon(at)?;
-            self.disk.data().sync()?;
+            self.disk.data_dir().sync()?;
         }
         *self.times.lock() = HorizonTimes { noted: Some(at), next: at };
         Ok(())
     }
 
     fn write_horizon(&self, at: Timespec) -> Result<()> {
-        self.write_attribute(at, &cache_id(self.disk.data())?)
+        self.write_attribute(at, &page_cache_lifetime_id(self.disk.data_dir())?)
     }
 
     fn write_attribute(&self, at: Timespec, cache_id: &str) -> Result<()> {
         let text = format!("{}.{} {cache_id}", at.sec, at.nsec);
-        self.disk.spare().retry(|| os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set))
+        self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
+            os::xattr_set(self.disk.data_dir(), HORIZON_XATTR, text.as_bytes(), XattrMode::Set)
+        })
     }
 }
 
-fn write_loss() -> Error {
+fn lost_writes_error() -> Error {
     Error::os("recent writes did not reach the disk", std::io::Error::from_raw_os_error(libc::EIO))
 }
 

@@ -33,35 +33,35 @@ use crate::format::{layout, record};
 use crate::key::{Digest, MAX_KEY_BYTES, Tenant};
 use crate::os::device::Number;
 use crate::os::{self, Dir, XattrMode};
-use crate::store::threads::chore::Chore;
-use headroom::Headroom;
-use health::Health;
-use late_space::LateSpace;
-use open_shards::OpenShards;
-use spare::Spare;
+use crate::store::threads::chore::OccasionalBackgroundTask;
+use headroom::FreeSpaceSampleState;
+use health::DiskHealth;
+use late_space::FreeSpaceLagTracker;
+use open_shards::OpenShardDirCache;
+use spare::SpareDiskBlocks;
 
 /// The attribute that is set on the data directory once any record has an ACL.
-const ACLS_XATTR: &str = "user.fencefs.acls";
+const STORE_HAS_ACLS_XATTR: &str = "user.fencefs.acls";
 
 /// A change that has taken effect on the disk. The caller must update the index to match, even if `outcome` is an
 /// error.
 #[must_use]
 #[derive(Debug)]
-pub(super) struct Applied<T = ()> {
+pub(super) struct AppliedDiskChange<T = ()> {
     /// The result of the steps after the change, such as its sync.
     pub(super) outcome: Result<T>,
 }
 
-impl<T> Applied<T> {
+impl<T> AppliedDiskChange<T> {
     /// Converts the value of a successful outcome.
-    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Applied<U> {
-        Applied { outcome: self.outcome.map(convert) }
+    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> AppliedDiskChange<U> {
+        AppliedDiskChange { outcome: self.outcome.map(convert) }
     }
 }
 
-impl Applied {
+impl AppliedDiskChange {
     /// A change that has no further step that could fail.
-    pub(super) const DONE: Applied = Applied { outcome: Ok(()) };
+    pub(super) const DONE: AppliedDiskChange = AppliedDiskChange { outcome: Ok(()) };
 }
 
 /// The store's directories below `data/`, and the state of their filesystem.
@@ -71,7 +71,7 @@ pub(crate) struct Disk {
     trash: Dir,
     quarantine: Dir,
     tenants: Arc<Dir>,
-    shards: OpenShards,
+    shards: OpenShardDirCache,
     daemon: (u32, u32),
     /// The maximum size in bytes of a record's metadata attribute on this filesystem.
     record_bytes: usize,
@@ -80,23 +80,23 @@ pub(crate) struct Disk {
     is_durable: bool,
     has_subvolumes: bool,
     is_xfs: bool,
-    spare: Spare,
-    headroom: Headroom,
-    health: Health,
-    late_space: LateSpace,
+    spare: SpareDiskBlocks,
+    headroom: FreeSpaceSampleState,
+    health: DiskHealth,
+    late_space: FreeSpaceLagTracker,
     /// The bytes that `--min-free` leaves to other programs.
     min_free_bytes: AtomicU64,
     /// The percentage of the inodes that `--min-free-inodes` leaves to other programs.
     min_free_inodes_percent: AtomicU64,
-    read_ahead: Chore,
-    ready: crate::sync::Mutex<ready_files::ReadyFiles>,
+    read_ahead: OccasionalBackgroundTask,
+    ready: crate::sync::Mutex<ready_files::PrecreatedStagingFilePool>,
 }
 
 tables!(Disk { shards, health, ready });
 
 impl Disk {
     /// Opens the directories below `data`, and makes those that are missing.
-    pub(super) fn open(data: Dir, spare: Spare, durability: Durability) -> Result<Disk> {
+    pub(super) fn open(data: Dir, spare: SpareDiskBlocks, durability: Durability) -> Result<Disk> {
         let tenants = Arc::new(ensure_dir(&data, layout::TENANTS)?);
         let staging = ensure_dir(&data, layout::STAGING)?;
         let now = os::Timespec::now();
@@ -106,15 +106,15 @@ impl Disk {
             has_subvolumes: os::frees_late(&data),
             is_xfs: os::is_xfs(&data),
             headroom: Default::default(),
-            health: Health::default(),
+            health: DiskHealth::default(),
             late_space: Default::default(),
             min_free_bytes: Default::default(),
             min_free_inodes_percent: Default::default(),
-            read_ahead: Chore::new("fencefs-ahead"),
+            read_ahead: OccasionalBackgroundTask::new("fencefs-ahead"),
             ready: Default::default(),
             tenants,
-            shards: OpenShards::default(),
-            record_bytes: probe_record_bytes(&staging)?,
+            shards: OpenShardDirCache::default(),
+            record_bytes: probe_max_record_xattr_bytes(&staging)?,
             staging,
             trash: ensure_dir(&data, layout::TRASH)?,
             quarantine: ensure_dir(&data, layout::QUARANTINE)?,
@@ -122,13 +122,13 @@ impl Disk {
             serial: AtomicU64::new(
                 (now.sec as u64).wrapping_mul(1_000_000_000).wrapping_add(now.nsec.into()),
             ),
-            has_acls: AtomicBool::new(os::xattr_get(&data, ACLS_XATTR, 8)?.is_some()),
+            has_acls: AtomicBool::new(os::xattr_get(&data, STORE_HAS_ACLS_XATTR, 8)?.is_some()),
             data,
         })
     }
 
     /// Recreates the directories of `data/` that another program has deleted. Returns whether there were any.
-    pub(super) fn restore(&self) -> Result<bool> {
+    pub(super) fn recreate_deleted_directories(&self) -> Result<bool> {
         let mut is_restored = false;
         for (dir, name) in [
             (&self.staging, layout::STAGING),
@@ -137,7 +137,7 @@ impl Disk {
             (&*self.tenants, layout::TENANTS),
         ] {
             if !dir.attr()?.named {
-                crate::at_once::may_block("a sync")?;
+                crate::at_once::require_blocking_allowed("a sync")?;
                 Number::of(dir.as_fd()).becomes(ensure_dir(&self.data, name)?.as_fd())?;
                 self.data.sync()?;
                 log::warn!(
@@ -152,9 +152,9 @@ impl Disk {
 
     /// Runs an operation in a directory of `data/`, and retries once if a deleted directory had to be
     /// recreated.
-    pub(super) fn restoring<T>(&self, run: impl Fn() -> Result<T>) -> Result<T> {
+    pub(super) fn retry_after_recreating_directories<T>(&self, run: impl Fn() -> Result<T>) -> Result<T> {
         match run() {
-            Err(e) if e.kind() == Kind::NotFound && self.restore()? => run(),
+            Err(e) if e.kind() == Kind::NotFound && self.recreate_deleted_directories()? => run(),
             done => done,
         }
     }
@@ -164,15 +164,15 @@ impl Disk {
         self.is_durable
     }
 
-    pub(super) fn spare(&self) -> &Spare {
+    pub(super) fn spare_blocks(&self) -> &SpareDiskBlocks {
         &self.spare
     }
 
-    pub(super) fn headroom(&self) -> &Headroom {
+    pub(super) fn free_space_samples(&self) -> &FreeSpaceSampleState {
         &self.headroom
     }
 
-    pub(super) fn health(&self) -> &Health {
+    pub(super) fn health(&self) -> &DiskHealth {
         &self.health
     }
 
@@ -187,11 +187,11 @@ impl Disk {
         digest: Digest,
         publish: impl FnOnce(&str) -> Result<T>,
     ) -> Result<T> {
-        let name = format!("{digest}.{}", self.next_serial());
+        let name = format!("{digest}.{}", self.next_file_name_serial());
         publish(&name).or_else(|e| self.staging.unlink(&name).and(Err(e)))
     }
 
-    pub(super) fn data(&self) -> &Dir {
+    pub(super) fn data_dir(&self) -> &Dir {
         &self.data
     }
 
@@ -206,22 +206,22 @@ impl Disk {
     }
 
     /// The directory that has one subdirectory for each tenant.
-    pub(super) fn tenants(&self) -> &Arc<Dir> {
+    pub(super) fn tenants_dir(&self) -> &Arc<Dir> {
         &self.tenants
     }
 
-    pub(super) fn shards(&self) -> &OpenShards {
+    pub(super) fn shards(&self) -> &OpenShardDirCache {
         &self.shards
     }
 
     /// Returns a serial number for making a unique file name. The numbers start from the clock's time, so that
     /// names from before a restart are not reused.
-    pub(super) fn next_serial(&self) -> u64 {
+    pub(super) fn next_file_name_serial(&self) -> u64 {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
     /// The daemon's uid and gid, which own the files that it creates.
-    pub(super) fn daemon(&self) -> (u32, u32) {
+    pub(super) fn daemon_uid_and_gid(&self) -> (u32, u32) {
         self.daemon
     }
 
@@ -230,7 +230,7 @@ impl Disk {
     }
 
     /// Changes the owner of a new file or directory to `uid` and `gid`, unless they are the daemon's own.
-    pub(super) fn own(&self, fd: impl AsFd, uid: u32, gid: u32) -> Result<()> {
+    pub(super) fn chown_unless_daemon_owned(&self, fd: impl AsFd, uid: u32, gid: u32) -> Result<()> {
         if (uid, gid) == self.daemon { Ok(()) } else { os::chown(fd, Some(uid), Some(gid)) }
     }
 
@@ -238,9 +238,9 @@ impl Disk {
         self.has_acls.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_acls(&self) {
+    pub(crate) fn mark_store_as_having_acls(&self) {
         if !self.has_acls.swap(true, Ordering::Relaxed)
-            && let Err(e) = os::xattr_set(&self.data, ACLS_XATTR, b"1", XattrMode::Set)
+            && let Err(e) = os::xattr_set(&self.data, STORE_HAS_ACLS_XATTR, b"1", XattrMode::Set)
         {
             log::warn!(
                 "cannot record that the store uses ACLs, so they are enforced only until the next start: \
@@ -260,9 +260,9 @@ impl Disk {
     }
 
     /// Returns whether the store's filesystem may be stacked on another one, as overlayfs is.
-    pub(crate) fn is_stacked(&self) -> bool {
+    pub(crate) fn may_be_on_stacked_filesystem(&self) -> bool {
         // On an error, assume that it is stacked: passthrough then uses a stack depth that works on any filesystem.
-        os::kernel::is_stacked(self.data()).unwrap_or(true)
+        os::kernel::is_stacked(self.data_dir()).unwrap_or(true)
     }
 }
 
@@ -272,15 +272,15 @@ fn ensure_dir(data: &Dir, name: &str) -> Result<Dir> {
 }
 
 /// The name of the temporary file in staging with which the attribute size is probed.
-const PROBE: &str = "probe.attribute";
+const XATTR_SIZE_PROBE_FILE: &str = "probe.attribute";
 
 /// Finds the size of the largest record attribute that this filesystem can store, by trial writes. A full disk cannot
 /// be probed, so there the result is the record format's own limit, and a key that is too long fails only when it is
 /// written.
-fn probe_record_bytes(staging: &Dir) -> Result<usize> {
-    staging.unlink(PROBE)?;
-    let tried = staging.create_file(PROBE, 0o600).and_then(|file| {
-        staging.unlink(PROBE)?;
+fn probe_max_record_xattr_bytes(staging: &Dir) -> Result<usize> {
+    staging.unlink(XATTR_SIZE_PROBE_FILE)?;
+    let tried = staging.create_file(XATTR_SIZE_PROBE_FILE, 0o600).and_then(|file| {
+        staging.unlink(XATTR_SIZE_PROBE_FILE)?;
         let value = [0; record::MAX_XATTR_BYTES];
         let fits = |bytes: usize| match os::xattr_set(&file, record::XATTR, &value[..bytes], XattrMode::Set) {
             Ok(()) => Ok(true),
@@ -318,15 +318,17 @@ mod tests {
     #[test]
     fn a_restart_knows_of_acls_and_repeats_no_name() {
         let dir = tempfile::tempdir().unwrap();
-        let open =
-            || Disk::open(Dir::open_root(dir.path()).unwrap(), Spare::default(), Durability::Rename).unwrap();
+        let open = || {
+            Disk::open(Dir::open_root(dir.path()).unwrap(), SpareDiskBlocks::default(), Durability::Rename)
+                .unwrap()
+        };
         let first = open();
         assert!(!first.has_acls());
         assert!(first.staging().entries().unwrap().is_empty(), "the probe leaves nothing");
-        let serials = [first.next_serial(), first.next_serial()];
-        first.note_acls();
+        let serials = [first.next_file_name_serial(), first.next_file_name_serial()];
+        first.mark_store_as_having_acls();
         let second = open();
         assert!(second.has_acls());
-        assert!(serials[0] < serials[1] && serials[1] < second.next_serial());
+        assert!(serials[0] < serials[1] && serials[1] < second.next_file_name_serial());
     }
 }

@@ -37,9 +37,9 @@ impl ShardId {
 }
 
 #[derive(Default)]
-pub(in crate::store) struct OpenShards(Mutex<Option<CachedShards>>);
+pub(in crate::store) struct OpenShardDirCache(Mutex<Option<CachedShards>>);
 
-tables!(OpenShards { 0 });
+tables!(OpenShardDirCache { 0 });
 
 struct CachedShards {
     dirs: HashMap<ShardId, Arc<Dir>>,
@@ -59,7 +59,7 @@ impl CachedShards {
     }
 }
 
-impl OpenShards {
+impl OpenShardDirCache {
     /// Returns the cached shard directory, unless it has been deleted since it was opened.
     pub(in crate::store) fn get(&self, id: ShardId) -> Result<Option<Arc<Dir>>> {
         let Some(dir) = self.get_unchecked(id) else { return Ok(None) };
@@ -76,7 +76,7 @@ impl OpenShards {
     }
 
     /// Adds an open shard directory to the cache, if the cache has room.
-    pub(in crate::store) fn keep(&self, id: ShardId, dir: Dir) -> Arc<Dir> {
+    pub(in crate::store) fn insert_if_room(&self, id: ShardId, dir: Dir) -> Arc<Dir> {
         let dir = Arc::new(dir);
         let mut kept = self.0.lock();
         let CachedShards { dirs, most, .. } = kept.get_or_insert_with(CachedShards::new);
@@ -88,18 +88,18 @@ impl OpenShards {
     }
 
     /// Closes all cached shards. Call it before deleting shards, since an open directory keeps its blocks.
-    pub(in crate::store) fn close(&self) {
+    pub(in crate::store) fn close_all(&self) {
         let _kept = self.0.lock().take();
     }
 
-    pub(in crate::store) fn close_when_due(&self, now: Instant) {
+    pub(in crate::store) fn close_all_if_expired(&self, now: Instant) {
         let _kept = self.0.lock().take_if(|kept| now >= kept.since + limits::SHARDS_STAY_OPEN);
     }
 }
 
 impl Disk {
     /// Opens the shard directory of a digest; `None` if it does not exist.
-    pub(in crate::store) fn shard(
+    pub(in crate::store) fn open_shard_dir(
         &self,
         tenant_epoch: &TenantEpoch,
         digest: Digest,
@@ -110,7 +110,7 @@ impl Disk {
         }
         let path = tenant_epoch.shards.path(digest);
         if let Some(known) = tenant_epoch.dir.open_known_dir(&path)? {
-            return Ok(Some(self.shards().keep(id, known)));
+            return Ok(Some(self.shards().insert_if_room(id, known)));
         }
         self.read_shards_ahead(tenant_epoch);
         Ok(tenant_epoch.dir.open_dir_if_any(path)?.map(Arc::new))
@@ -126,19 +126,20 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let top = Dir::open_root(top.path()).unwrap();
         let since = Instant::now();
-        let shards = OpenShards(Mutex::new(Some(CachedShards { dirs: HashMap::new(), most: 2, since })));
+        let shards =
+            OpenShardDirCache(Mutex::new(Some(CachedShards { dirs: HashMap::new(), most: 2, since })));
         let id = |shard| ShardId { tenant: 0, epoch: Epoch(0), shard };
         let open = || [0, 1, 2].map(|n| shards.get(id(n)).unwrap().is_some());
         for n in 0..3 {
-            shards.keep(id(n), top.ensure_dir(n.to_string(), 0o700).unwrap());
+            shards.insert_if_room(id(n), top.ensure_dir(n.to_string(), 0o700).unwrap());
         }
         assert_eq!(open(), [true, true, false], "there is room for two");
         assert!(shards.get(ShardId { epoch: Epoch(1), ..id(0) }).unwrap().is_none());
         top.rmdir("0").unwrap();
         top.ensure_dir("0", 0o700).unwrap();
-        shards.close_when_due(since);
+        shards.close_all_if_expired(since);
         assert_eq!(open(), [false, true, false]);
-        shards.close_when_due(since + limits::SHARDS_STAY_OPEN);
+        shards.close_all_if_expired(since + limits::SHARDS_STAY_OPEN);
         assert_eq!(open(), [false; 3]);
     }
 }

@@ -22,6 +22,7 @@ impl Disk {
         new_name: &str,
         how: RenameHow,
     ) -> Result<()> {
-        self.spare().retry_for_quarantine(|| dir.rename(name, &self.quarantine, new_name, how))
+        self.spare_blocks()
+            .release_and_retry_for_quarantine(|| dir.rename(name, &self.quarantine, new_name, how))
     }
 }

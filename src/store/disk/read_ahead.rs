@@ -11,11 +11,11 @@ use crate::os::{Below, Dir};
 use crate::store::epoch::home::TenantEpoch;
 
 /// A name that no record has. Looking it up makes the kernel read the directory.
-const ABSENT_NAME: &str = "-";
+const NONEXISTENT_LOOKUP_NAME: &str = "-";
 
-fn read(epoch: &Below, upper: &[u8]) -> Result<()> {
+fn prefetch_shards_below(epoch: &Below, upper: &[u8]) -> Result<()> {
     let Some(upper) = epoch.open_dir_if_any(upper)? else { return Ok(()) };
-    let read = |shard: Dir| shard.stat(ABSENT_NAME).map(drop);
+    let read = |shard: Dir| shard.stat(NONEXISTENT_LOOKUP_NAME).map(drop);
     upper.entries()?.iter().try_for_each(|lower| upper.open_dir_if_any(&lower.name)?.map_or(Ok(()), read))
 }
 
@@ -32,7 +32,7 @@ impl Disk {
             thread::scope(|scope| {
                 for upper in uppers.iter().take(limits::READ_AHEAD_AT_ONCE) {
                     // Errors are ignored: an operation that needs the shard gets the error itself.
-                    let read = || drop(read(&epoch, &upper.name));
+                    let read = || drop(prefetch_shards_below(&epoch, &upper.name));
                     drop(thread::Builder::new().name("fencefs-ahead".into()).spawn_scoped(scope, read));
                 }
             });

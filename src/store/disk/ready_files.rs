@@ -8,12 +8,12 @@ use super::Disk;
 use crate::os::Timespec;
 
 /// The most ready files that exist at once: enough for several concurrent writers.
-const MOST_READY: usize = 8;
+const MAX_PRECREATED_FILES: usize = 8;
 /// The ready files are deleted once no client has created a temporary file for this long.
-const KEPT_FOR: Duration = Duration::from_millis(500);
+const PRECREATED_FILES_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An empty file that was created in staging in advance, for a client's next temporary file.
-pub(in crate::store) struct ReadyFile {
+pub(in crate::store) struct PrecreatedStagingFile {
     pub(in crate::store) name: String,
     pub(in crate::store) file: File,
     mode: u32,
@@ -21,60 +21,60 @@ pub(in crate::store) struct ReadyFile {
 }
 
 #[derive(Default)]
-pub(super) struct ReadyFiles {
+pub(super) struct PrecreatedStagingFilePool {
     /// The mode of the last temporary file that a client created, and the time of that create.
     wanted: Option<(u32, Instant)>,
     /// How many more ready files may be made. Each create by a client allows one more.
     to_make: usize,
     /// The files that wait to be used, oldest first.
-    files: std::collections::VecDeque<ReadyFile>,
+    files: std::collections::VecDeque<PrecreatedStagingFile>,
 }
 
-tables!(ReadyFiles { files });
+tables!(PrecreatedStagingFilePool { files });
 
 impl Disk {
     /// Takes the oldest ready file, unless it has another mode or `is_outdated`. Later ready files get this mode.
-    pub(in crate::store) fn take_ready_file(
+    pub(in crate::store) fn take_precreated_file(
         &self,
         mode: u32,
         is_outdated: impl Fn(Timespec) -> bool,
-    ) -> Option<ReadyFile> {
+    ) -> Option<PrecreatedStagingFile> {
         let mut ready = self.ready.lock();
         ready.wanted = Some((mode, Instant::now()));
-        ready.to_make = MOST_READY.min(ready.to_make + 1);
+        ready.to_make = MAX_PRECREATED_FILES.min(ready.to_make + 1);
         let oldest = ready.files.pop_front()?;
         drop(ready);
         if oldest.mode == mode && !is_outdated(oldest.made_at) {
             return Some(oldest);
         }
-        self.delete_ready_file(&oldest);
+        self.delete_precreated_file(&oldest);
         None
     }
 
     /// Makes a ready file, at most one for each recent create. A failure is left for the next create to report.
-    pub(in crate::store) fn make_ready_file(&self) {
+    pub(in crate::store) fn precreate_staging_file(&self) {
         let mut ready = self.ready.lock();
-        let is_due = ready.to_make > 0 && ready.files.len() < MOST_READY;
+        let is_due = ready.to_make > 0 && ready.files.len() < MAX_PRECREATED_FILES;
         let Some((mode, _)) = ready.wanted.filter(|_| is_due) else { return };
         ready.to_make -= 1;
         drop(ready);
-        let name = format!("ready.{}", self.next_serial());
+        let name = format!("ready.{}", self.next_file_name_serial());
         let made_at = Timespec::now();
         if let Ok(file) = self.staging.create_file(&name, mode) {
-            self.ready.lock().files.push_back(ReadyFile { name, file, mode, made_at });
+            self.ready.lock().files.push_back(PrecreatedStagingFile { name, file, mode, made_at });
         }
     }
 
     /// Deletes the ready files if no temporary file was created lately, or if the store `is_closing`.
-    pub(in crate::store) fn drop_ready_files(&self, is_closing: bool) {
+    pub(in crate::store) fn delete_idle_precreated_files(&self, is_closing: bool) {
         let mut ready = self.ready.lock();
-        ready.wanted.take_if(|(_, at)| is_closing || at.elapsed() >= KEPT_FOR);
+        ready.wanted.take_if(|(_, at)| is_closing || at.elapsed() >= PRECREATED_FILES_IDLE_TIMEOUT);
         let unwanted = if ready.wanted.is_none() { std::mem::take(&mut *ready).files } else { return };
         drop(ready);
-        unwanted.iter().for_each(|file| self.delete_ready_file(file));
+        unwanted.iter().for_each(|file| self.delete_precreated_file(file));
     }
 
-    fn delete_ready_file(&self, file: &ReadyFile) {
+    fn delete_precreated_file(&self, file: &PrecreatedStagingFile) {
         if let Err(e) = self.staging.unlink(&file.name) {
             log::debug!("an empty file stays in data/.staging until the next start: {e}");
         }

@@ -8,22 +8,22 @@ use crate::format::record::{self, Record};
 use crate::os::{self, XattrMode};
 
 impl Disk {
-    pub(in crate::store) fn write_record(&self, file: &File, rec: &Record) -> Result<()> {
+    pub(in crate::store) fn write_record_xattr(&self, file: &File, rec: &Record) -> Result<()> {
         self.write_attribute(file, record::XATTR, &rec.encode()?, XattrMode::Set)
     }
 
     /// Rewrites the flags or the length in a record's metadata. The change needs no more space and should succeed
     /// on a full disk, so it may use the spare blocks.
-    pub(in crate::store) fn update_record(&self, file: &File, rec: &Record) -> Result<()> {
-        self.spare.retry(|| self.write_record(file, rec))
+    pub(in crate::store) fn update_record_xattr(&self, file: &File, rec: &Record) -> Result<()> {
+        self.spare.release_and_retry_if_disk_full(|| self.write_record_xattr(file, rec))
     }
 
     /// Writes the metadata of a complete value. Omits the checksum if the file's other attributes leave no
     /// room for it.
-    pub(in crate::store) fn write_final_record(&self, file: &File, rec: &Record) -> Result<()> {
-        match self.write_record(file, rec) {
+    pub(in crate::store) fn write_complete_value_xattr(&self, file: &File, rec: &Record) -> Result<()> {
+        match self.write_record_xattr(file, rec) {
             Err(e) if e.kind() == Kind::AttributesFull && rec.checksum.is_some() => {
-                self.write_record(file, &Record { checksum: None, ..rec.clone() })
+                self.write_record_xattr(file, &Record { checksum: None, ..rec.clone() })
             }
             written => written,
         }
@@ -50,8 +50,8 @@ impl Disk {
 
     /// Removes the old key (`origin`) from the metadata of a renamed record, and returns the file's block count
     /// afterwards. On failure returns `None`, and the record stays valid.
-    pub(in crate::store) fn drop_origin(&self, file: &File, record: &Record) -> Option<u64> {
-        let written = self.write_record(file, &Record { origin: None, ..record.clone() });
+    pub(in crate::store) fn remove_old_key_from_record(&self, file: &File, record: &Record) -> Option<u64> {
+        let written = self.write_record_xattr(file, &Record { origin: None, ..record.clone() });
         let attr = written.and_then(|()| os::stat(file));
         attr.inspect_err(|e| {
             log::info!("cannot drop the old key from the record of {}, which stays valid: {e}", record.key)

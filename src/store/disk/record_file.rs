@@ -26,7 +26,7 @@ pub struct RecordPath {
     /// The layout of the tenant's shard directories.
     pub shards: Shards,
     /// Whether `key` is already the key under which the file is stored on the disk. If false, a pending directory
-    /// rename may still have the file under its old key, which `on_disk` finds.
+    /// rename may still have the file under its old key, which `current_location_during_rename` finds.
     pub is_resolved: bool,
 }
 
@@ -43,18 +43,22 @@ impl RecordPath {
 
     /// Returns where the record is on the disk right now: at this path, or at its old path if a pending directory
     /// rename has not moved it yet. The caller holds the key's lock.
-    pub(in crate::store) fn on_disk(&self, tenant_epoch: &TenantEpoch) -> Cow<'_, RecordPath> {
+    pub(in crate::store) fn current_location_during_rename(
+        &self,
+        tenant_epoch: &TenantEpoch,
+    ) -> Cow<'_, RecordPath> {
         if !self.is_resolved
-            && let Some(route) = tenant_epoch.relocation.route(self.digest, &self.key, self.kind)
+            && let Some(route) =
+                tenant_epoch.relocation.unmoved_record_location(self.digest, &self.key, self.kind)
         {
-            return Cow::Owned(self.resolved(tenant_epoch, route.now, route.kind));
+            return Cow::Owned(self.under_stored_key(tenant_epoch, route.now, route.kind));
         }
         Cow::Borrowed(self)
     }
 
     /// During a directory rename, a record's file may be stored under another key than the one that clients see.
     /// Returns the record's path under that other `key`. The result still uses the same key lock as `self`.
-    pub(in crate::store) fn resolved(
+    pub(in crate::store) fn under_stored_key(
         &self,
         tenant_epoch: &TenantEpoch,
         key: Key,
@@ -83,21 +87,23 @@ pub enum RecordLookup {
 }
 
 /// The reason given for a record that is invalid because it is stored under another key's digest.
-pub(in crate::store) const MISPLACED: &str = "its file name does not match its key";
+pub(in crate::store) const WRONG_DIGEST_REASON: &str = "its file name does not match its key";
 /// The reason given for a record whose file and attribute disagree on the value's length.
-pub(in crate::store) const OTHER_LENGTH: &str = "its length has changed since it was published";
+pub(in crate::store) const LENGTH_MISMATCH_REASON: &str = "its length has changed since it was published";
 
 /// Validates an open file as the record named `digest`. If it is valid, also returns the key that it holds.
 pub fn judge(file: File, tenant_epoch: &TenantEpoch, digest: Digest) -> Result<(RecordLookup, Option<Key>)> {
     let attr = os::stat(&file)?;
-    Ok(match judge_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, digest)? {
-        Validation::Valid { record, key } => (RecordLookup::Record(file, attr, record), Some(key)),
-        Validation::Invalid(why) => (RecordLookup::Invalid(why), None),
+    Ok(match validate_record_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, digest)? {
+        RecordValidationResult::Valid { record, key } => {
+            (RecordLookup::Record(file, attr, record), Some(key))
+        }
+        RecordValidationResult::Invalid(why) => (RecordLookup::Invalid(why), None),
     })
 }
 
 /// The result of validating a file as a record.
-pub(in crate::store) enum Validation {
+pub(in crate::store) enum RecordValidationResult {
     /// The record's metadata, and the key that matches the file's name.
     Valid { record: Record, key: Key },
     /// The reason why the file is not a valid record.
@@ -105,48 +111,48 @@ pub(in crate::store) enum Validation {
 }
 
 /// Validates an open file as the record named `digest` in a tenant's epoch.
-pub(in crate::store) fn judge_file(
+pub(in crate::store) fn validate_record_file(
     file: &File,
     attr: Attr,
     tenant: &Tenant,
     epoch: Epoch,
     digest: Digest,
-) -> Result<Validation> {
+) -> Result<RecordValidationResult> {
     if !attr.is_file() {
-        return Ok(Validation::Invalid("it is not a regular file"));
+        return Ok(RecordValidationResult::Invalid("it is not a regular file"));
     }
     let packed = match read_record_attribute(file) {
         Ok(Some(packed)) => packed,
-        Ok(None) => return Ok(Validation::Invalid("it has no record metadata")),
+        Ok(None) => return Ok(RecordValidationResult::Invalid("it has no record metadata")),
         Err(e) if e.kind() == Kind::Range => {
-            return Ok(Validation::Invalid("its record metadata is too long"));
+            return Ok(RecordValidationResult::Invalid("its record metadata is too long"));
         }
         Err(e) => return Err(e),
     };
     let Ok(rec) = Record::decode(&packed) else {
-        return Ok(Validation::Invalid("its record metadata cannot be read"));
+        return Ok(RecordValidationResult::Invalid("its record metadata cannot be read"));
     };
     if rec.tenant != *tenant {
-        return Ok(Validation::Invalid("it belongs to another tenant"));
+        return Ok(RecordValidationResult::Invalid("it belongs to another tenant"));
     }
     if rec.epoch != epoch {
-        return Ok(Validation::Invalid("it was published in another epoch"));
+        return Ok(RecordValidationResult::Invalid("it was published in another epoch"));
     }
     if !rec.editing && rec.payload_bytes != attr.size_bytes {
-        return Ok(Validation::Invalid(OTHER_LENGTH));
+        return Ok(RecordValidationResult::Invalid(LENGTH_MISMATCH_REASON));
     }
     let Some(key) = rec.key_at(digest).cloned() else {
-        return Ok(Validation::Invalid(MISPLACED));
+        return Ok(RecordValidationResult::Invalid(WRONG_DIGEST_REASON));
     };
-    Ok(Validation::Valid { record: rec, key })
+    Ok(RecordValidationResult::Valid { record: rec, key })
 }
 
 /// Returns whether an open failed because a link, a foreign mount or a special file is at a record's path.
-pub(in crate::store) fn is_obstacle(e: &Error) -> bool {
+pub(in crate::store) fn is_obstructed_path_error(e: &Error) -> bool {
     matches!(e.errno(), libc::ELOOP | libc::EXDEV | libc::ENXIO | libc::EISDIR | libc::ENOTDIR)
 }
 
 /// The error for a key that does not exist.
-pub(in crate::store) fn absent(key: &Key) -> Error {
+pub(in crate::store) fn key_not_found_error(key: &Key) -> Error {
     Error::new(Kind::NotFound, format!("no such key: {key}"))
 }

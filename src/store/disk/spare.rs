@@ -14,17 +14,17 @@ use crate::os::{self, Dir};
 use crate::sync::Mutex;
 
 /// The size of the spare file: several times the most that XFS reserves for one operation (creating a file).
-const SPARE_BYTES: u64 = 2 << 20;
+const SPARE_FILE_BYTES: u64 = 2 << 20;
 /// The size of the spare file on ext4, which is enough for the directory of a full quarantine.
-const QUARANTINE_BYTES: u64 = 128 << 10;
+const EXT4_SPARE_FILE_BYTES: u64 = 128 << 10;
 
 /// The spare blocks of one store.
 #[derive(Debug, Default, Clone)]
-pub(in crate::store) struct Spare(Option<Arc<Mutex<SpareFile>>>);
+pub(in crate::store) struct SpareDiskBlocks(Option<Arc<Mutex<SpareFile>>>);
 
-// This keeps the public type `legacy::Tree`, which contains a `Spare`, unwind-safe. The state is still valid after
+// This keeps the public type `legacy::Tree`, which contains a `SpareDiskBlocks`, unwind-safe. The state is still valid after
 // a panic: at worst the spare blocks are not allocated again.
-impl std::panic::UnwindSafe for Spare {}
+impl std::panic::UnwindSafe for SpareDiskBlocks {}
 
 #[derive(Debug)]
 struct SpareFile {
@@ -36,39 +36,42 @@ struct SpareFile {
     is_only_for_quarantine: bool,
 }
 
-impl Spare {
+impl SpareDiskBlocks {
     /// Opens or creates the spare file, if the filesystem needs one. If the disk is too full for that, there
     /// are no spare blocks.
-    pub(in crate::store) fn open(root: &Dir) -> Result<Spare> {
+    pub(in crate::store) fn open(root: &Dir) -> Result<SpareDiskBlocks> {
         let is_only_for_quarantine = os::is_ext4(root);
         if !os::needs_spare_blocks(root) && !is_only_for_quarantine {
-            return Ok(Spare::default());
+            return Ok(SpareDiskBlocks::default());
         }
-        let file = match root.open_file(layout::SPARE, true)? {
+        let file = match root.open_file(layout::RESERVED_BLOCKS_FILE, true)? {
             Some(file) => file,
-            None => match root.create_file(layout::SPARE, 0o600) {
-                Err(e) if e.is_full_disk() => return Ok(Spare::default()),
+            None => match root.create_file(layout::RESERVED_BLOCKS_FILE, 0o600) {
+                Err(e) if e.is_full_disk() => return Ok(SpareDiskBlocks::default()),
                 created => created?,
             },
         };
         let state = SpareFile { file, users: 0, is_complete: false, is_only_for_quarantine };
-        let spare = Spare(Some(Arc::new(Mutex::new(state))));
+        let spare = SpareDiskBlocks(Some(Arc::new(Mutex::new(state))));
         spare.refill();
         Ok(spare)
     }
 
     /// Runs an operation that frees space or needs none. If the operation fails because the disk is full, releases
     /// the spare blocks and runs it again.
-    pub(in crate::store) fn retry<T>(&self, run: impl FnMut() -> Result<T>) -> Result<T> {
-        self.retry_if(|state| !state.is_only_for_quarantine, run)
+    pub(in crate::store) fn release_and_retry_if_disk_full<T>(
+        &self,
+        run: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        self.release_and_retry_if(|state| !state.is_only_for_quarantine, run)
     }
 
-    /// [`Spare::retry`] for a rename into the quarantine.
-    pub(super) fn retry_for_quarantine(&self, run: impl FnMut() -> Result<()>) -> Result<()> {
-        self.retry_if(|_| true, run)
+    /// [`SpareDiskBlocks::release_and_retry_if_disk_full`] for a rename into the quarantine.
+    pub(super) fn release_and_retry_for_quarantine(&self, run: impl FnMut() -> Result<()>) -> Result<()> {
+        self.release_and_retry_if(|_| true, run)
     }
 
-    fn retry_if<T>(
+    fn release_and_retry_if<T>(
         &self,
         may_release: fn(&SpareFile) -> bool,
         mut run: impl FnMut() -> Result<T>,
@@ -99,7 +102,7 @@ impl Spare {
     pub(in crate::store) fn refill(&self) {
         let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
         if state.users == 0 && !state.is_complete {
-            let bytes = if state.is_only_for_quarantine { QUARANTINE_BYTES } else { SPARE_BYTES };
+            let bytes = if state.is_only_for_quarantine { EXT4_SPARE_FILE_BYTES } else { SPARE_FILE_BYTES };
             state.is_complete = os::reserve_blocks(&state.file, bytes);
         }
     }

@@ -28,7 +28,7 @@ impl StandInCause {
     /// Classifies the error with which a store failed to open.
     pub(crate) fn of_error(error: &Error) -> Self {
         match error.kind() {
-            _ if error.is_of_coordinator() => Self::Coordinator,
+            _ if error.is_coordinator_failure() => Self::Coordinator,
             Kind::Io(_) if error.is_of_disk() => Self::Drive,
             _ => Self::Store,
         }
@@ -46,12 +46,12 @@ impl StandInCause {
     }
 
     /// The cause with this [`StandInCause::name`].
-    pub(crate) fn named(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|cause| cause.name() == name)
     }
 
     /// The words that follow "the mount serves" in a message.
-    pub(crate) fn circumstance(self) -> &'static str {
+    pub(crate) fn message_phrase(self) -> &'static str {
         match self {
             Self::Opening => "while its store is being opened",
             Self::Drive => "without its drive",
@@ -69,7 +69,7 @@ impl Disk {
 
     /// Why this store stands in for another, if it does.
     pub(crate) fn stand_in_cause(&self) -> Option<StandInCause> {
-        let opening = self.opening_store().map(|_| StandInCause::Opening);
+        let opening = self.path_of_store_being_opened().map(|_| StandInCause::Opening);
         self.missing_drive().map(MissingDrive::cause).or(opening)
     }
 
@@ -84,7 +84,7 @@ impl Disk {
     }
 
     /// The store that is being opened, if this one stands in for it.
-    pub(crate) fn opening_store(&self) -> Option<&Path> {
+    pub(crate) fn path_of_store_being_opened(&self) -> Option<&Path> {
         self.health().opening.get().map(|store| &*store.path)
     }
 }

@@ -18,13 +18,13 @@ use crate::os::{self, Dir};
 use crate::percent::{decode, encode};
 
 /// The most keys that are listed for one tenant. The limit exists because clients wait while the old values are deleted.
-const MOST_KEYS: usize = 4096;
+const MAX_SUPERSEDED_KEYS_PER_TENANT: usize = 4096;
 
 pub(in crate::store) type KeysByTenant = BTreeMap<Tenant, HashSet<Key>>;
 
 /// A store that another process is opening, as its stand-in sees it.
 #[derive(Debug)]
-pub(in crate::store) struct OpeningStore {
+pub(in crate::store) struct StoreBeingOpened {
     pub(in crate::store) path: PathBuf,
     /// The store's sharding and applied removals, which determine its records' paths. `None` if it was still being created.
     pub(in crate::store) layout: Option<(Shards, Applied)>,
@@ -35,33 +35,38 @@ pub(in crate::store) struct OpeningStore {
     listed: Mutex<KeysByTenant>,
 }
 
-tables!(OpeningStore { listed } except { layout });
+tables!(StoreBeingOpened { listed } except { layout });
 
-impl OpeningStore {
+impl StoreBeingOpened {
     pub(in crate::store) fn new(
         path: &Path,
         layout: Option<(Shards, Applied)>,
         has_attached: bool,
-    ) -> OpeningStore {
-        let listed = keys(&std::fs::read(path.join(layout::SUPERSEDED)).unwrap_or_default()).into();
-        OpeningStore { path: path.to_owned(), layout, has_attached, learning: Mutex::default(), listed }
+    ) -> StoreBeingOpened {
+        let listed = parse_superseded_keys(
+            &std::fs::read(path.join(layout::SUPERSEDED_KEYS_FILE)).unwrap_or_default(),
+        )
+        .into();
+        StoreBeingOpened { path: path.to_owned(), layout, has_attached, learning: Mutex::default(), listed }
     }
 
-    pub(in crate::store) fn is_listed(&self, tenant: &Tenant, key: &Key) -> bool {
+    pub(in crate::store) fn is_listed_as_superseded(&self, tenant: &Tenant, key: &Key) -> bool {
         self.listed.lock().get(tenant).is_some_and(|keys| keys.contains(key))
     }
 
-    /// Durably appends a key to the file `superseded`. Fails if the tenant already has [`MOST_KEYS`] other keys listed.
-    pub(in crate::store) fn supersede(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+    /// Durably appends a key to the file `superseded`. Fails if the tenant already has [`MAX_SUPERSEDED_KEYS_PER_TENANT`] other keys listed.
+    pub(in crate::store) fn list_key_as_superseded(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         match self.listed.lock().get(tenant) {
             Some(keys) if keys.contains(key) => return Ok(()),
-            Some(keys) if keys.len() >= MOST_KEYS => {
-                let why = format!("a tenant can write only {MOST_KEYS} keys while the store is being opened");
+            Some(keys) if keys.len() >= MAX_SUPERSEDED_KEYS_PER_TENANT => {
+                let why = format!(
+                    "a tenant can write only {MAX_SUPERSEDED_KEYS_PER_TENANT} keys while the store is being opened"
+                );
                 return Err(Error::new(Kind::NoSpace, why));
             }
             _ => {}
         }
-        let list = self.path.join(layout::SUPERSEDED);
+        let list = self.path.join(layout::SUPERSEDED_KEYS_FILE);
         let failed = |e| Error::os(format!("cannot write {}", list.display()), e);
         // A store that is still being created has no values, and its directory must stay empty.
         if !self.path.join(layout::SUPERBLOCK).try_exists().map_err(failed)? {
@@ -70,7 +75,7 @@ impl OpeningStore {
         let mut options = File::options();
         options.append(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let mut file = options.open(&list).map_err(failed)?;
-        file.write_all(entry(tenant, key).as_bytes()).map_err(failed)?;
+        file.write_all(format_entry(tenant, key).as_bytes()).map_err(failed)?;
         os::sync_data(&file)?;
         Dir::open_root(&self.path)?.sync()?;
         self.listed.lock().entry(tenant.clone()).or_default().insert(key.clone());
@@ -80,7 +85,7 @@ impl OpeningStore {
 
 /// Formats a line of the file. It starts with a newline and ends with `;`, so a truncated entry neither names another key
 /// nor spoils the next entry. Version 0.6 reads the 0 as the writer's user ID.
-fn entry(tenant: &Tenant, key: &Key) -> String {
+fn format_entry(tenant: &Tenant, key: &Key) -> String {
     format!("\n{tenant}/{} 0;", encode(key.as_bytes()))
 }
 
@@ -91,7 +96,7 @@ fn parse_entry(line: &str) -> Option<(Tenant, Key)> {
 }
 
 /// Parses the content of the file `superseded`, and skips damaged entries.
-pub(in crate::store) fn keys(content: &[u8]) -> KeysByTenant {
+pub(in crate::store) fn parse_superseded_keys(content: &[u8]) -> KeysByTenant {
     let mut keys = KeysByTenant::new();
     for (tenant, key) in String::from_utf8_lossy(content).split(['\n', '\0']).filter_map(parse_entry) {
         keys.entry(tenant).or_default().insert(key);
@@ -107,13 +112,17 @@ mod tests {
     fn an_entry_that_was_cut_off_is_skipped() {
         let tenant = Tenant::default_tenant();
         let key = Key::new(b"a b;\n/c".to_vec()).unwrap();
-        let whole = entry(&tenant, &key);
+        let whole = format_entry(&tenant, &key);
         assert_eq!(whole, "\ndefault/a%20b%3B%0A%2Fc 0;");
         let listed = KeysByTenant::from([(tenant, [key].into())]);
-        assert_eq!(keys(b"\ndefault/a%20b%3B%0A%2Fc 1000 100 50;"), listed, "an entry of version 0.6");
+        assert_eq!(
+            parse_superseded_keys(b"\ndefault/a%20b%3B%0A%2Fc 1000 100 50;"),
+            listed,
+            "an entry of version 0.6"
+        );
         for cut in 0..=whole.len() {
             let content = format!("{}{whole}\0\0", &whole[..cut]);
-            assert_eq!(keys(content.as_bytes()), listed);
+            assert_eq!(parse_superseded_keys(content.as_bytes()), listed);
         }
     }
 
@@ -122,11 +131,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let tenant = Tenant::default_tenant();
         let key = |n: usize| Key::new(n.to_string().into_bytes()).unwrap();
-        let list: String = (0..MOST_KEYS).map(|n| entry(&tenant, &key(n))).collect();
-        std::fs::write(dir.path().join(layout::SUPERSEDED), list).unwrap();
-        let store = OpeningStore::new(dir.path(), None, false);
-        assert_eq!(store.supersede(&tenant, &key(MOST_KEYS)).unwrap_err().kind(), Kind::NoSpace);
-        store.supersede(&tenant, &key(7)).unwrap();
-        store.supersede(&Tenant::new(b"other").unwrap(), &key(MOST_KEYS)).unwrap();
+        let list: String =
+            (0..MAX_SUPERSEDED_KEYS_PER_TENANT).map(|n| format_entry(&tenant, &key(n))).collect();
+        std::fs::write(dir.path().join(layout::SUPERSEDED_KEYS_FILE), list).unwrap();
+        let store = StoreBeingOpened::new(dir.path(), None, false);
+        assert_eq!(
+            store.list_key_as_superseded(&tenant, &key(MAX_SUPERSEDED_KEYS_PER_TENANT)).unwrap_err().kind(),
+            Kind::NoSpace
+        );
+        store.list_key_as_superseded(&tenant, &key(7)).unwrap();
+        store
+            .list_key_as_superseded(&Tenant::new(b"other").unwrap(), &key(MAX_SUPERSEDED_KEYS_PER_TENANT))
+            .unwrap();
     }
 }

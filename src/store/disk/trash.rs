@@ -8,7 +8,7 @@ use crate::scope::Generation;
 
 /// An epoch directory in the trash.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::store) struct Trashed {
+pub(in crate::store) struct TrashedEpochDir {
     /// The generation of the removal that moved the directory to the trash.
     pub(in crate::store) generation: Generation,
     pub(in crate::store) tenant: Tenant,
@@ -16,13 +16,13 @@ pub(in crate::store) struct Trashed {
     pub(in crate::store) name: String,
 }
 
-impl Trashed {
-    fn parse(generation: Generation, name: &[u8]) -> Option<Trashed> {
+impl TrashedEpochDir {
+    fn parse(generation: Generation, name: &[u8]) -> Option<TrashedEpochDir> {
         let name = std::str::from_utf8(name).ok()?;
         let (tenant, rest) = name.split_once('@')?;
         let (epoch, serial) = rest.split_once('.')?;
         serial.parse::<u64>().ok()?;
-        Some(Trashed {
+        Some(TrashedEpochDir {
             generation,
             tenant: Tenant::new(tenant.as_bytes()).ok()?,
             epoch: layout::parse_epoch(epoch.as_bytes())?,
@@ -37,7 +37,10 @@ impl Trashed {
 }
 
 /// Lists the epoch directories in the trash. Calls `stranger` with the path of every other entry.
-pub(in crate::store) fn list(trash: &Dir, stranger: &mut dyn FnMut(String)) -> Result<Vec<Trashed>> {
+pub(in crate::store) fn list_trashed_epoch_dirs(
+    trash: &Dir,
+    stranger: &mut dyn FnMut(String),
+) -> Result<Vec<TrashedEpochDir>> {
     let shown = format!("{}/{}", layout::DATA, layout::TRASH);
     let mut found = Vec::new();
     for entry in trash.entries()? {
@@ -48,7 +51,7 @@ pub(in crate::store) fn list(trash: &Dir, stranger: &mut dyn FnMut(String)) -> R
         };
         let Some(dir) = trash.open_dir_if_any(&entry.name)? else { continue };
         for entry in dir.entries()? {
-            match Trashed::parse(generation, &entry.name) {
+            match TrashedEpochDir::parse(generation, &entry.name) {
                 Some(trashed) if entry.kind == EntryType::Dir => found.push(trashed),
                 _ => stranger(format!("{shown}/{generation}/{}", entry.name.escape_ascii())),
             }
@@ -63,11 +66,11 @@ mod tests {
 
     #[test]
     fn names_in_the_trash_have_one_spelling() {
-        let trashed = Trashed::parse(Generation(7), b"a.b@3.12").unwrap();
+        let trashed = TrashedEpochDir::parse(Generation(7), b"a.b@3.12").unwrap();
         assert_eq!((trashed.tenant.as_str(), trashed.epoch), ("a.b", Epoch(3)));
         assert_eq!(trashed.path_in_store(), "data/.trash/7/a.b@3.12");
         for bad in ["a", "a@3", "@3.1", "a@.1", "a@03.1", "a@3.x", ".a@3.1", "a@3.1.2"] {
-            assert_eq!(Trashed::parse(Generation(7), bad.as_bytes()), None, "{bad}");
+            assert_eq!(TrashedEpochDir::parse(Generation(7), bad.as_bytes()), None, "{bad}");
         }
     }
 }

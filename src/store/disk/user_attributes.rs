@@ -7,12 +7,12 @@ use crate::format::record;
 use crate::os;
 
 /// The extended attribute by which clients pin a value. The pin itself is stored in the record's metadata.
-pub(crate) const PIN: &str = "user.fencefs.pin";
+pub(crate) const CLIENT_PIN_XATTR: &str = "user.fencefs.pin";
 
 /// The `user.` attributes of a record, including its ACLs. Empty if the only one is the record metadata attribute.
 pub(in crate::store) fn attributes_of(file: &File) -> Result<Vec<(String, Vec<u8>)>> {
     let mut names = os::xattr_list(file)?;
-    names.retain(|name| name.starts_with("user.") && name != READABLE_XATTR);
+    names.retain(|name| name.starts_with("user.") && name != STAGED_OPEN_FOR_READING_XATTR);
     let mut attributes = Vec::new();
     if names.iter().any(|name| name != record::XATTR) {
         for name in names {
@@ -37,5 +37,5 @@ pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
     }
 }
 
-/// Marks a staged file that a client has open for reading, so that the next daemon does not truncate it. Holds a `Label`.
-pub(in crate::store) const READABLE_XATTR: &str = "user.fencefs.readable";
+/// Marks a staged file that a client has open for reading, so that the next daemon does not truncate it. Holds a `ReadableStagedFileXattr`.
+pub(in crate::store) const STAGED_OPEN_FOR_READING_XATTR: &str = "user.fencefs.readable";

@@ -19,20 +19,20 @@ use crate::store::NodeId;
 use crate::store::index::NodeState;
 
 impl DiskCheck {
-    /// Returns whether [`DiskCheck::follow_clock`] has work to do.
-    pub(in crate::store) fn is_ahead_of_clock(&self) -> bool {
-        self.root.notes_syncs && self.horizon.is_ahead() && !self.disk.is_disk_failed()
+    /// Returns whether [`DiskCheck::move_horizon_back_to_clock`] has work to do.
+    pub(in crate::store) fn is_horizon_ahead_of_clock(&self) -> bool {
+        self.root.notes_syncs && self.horizon.is_ahead_of_clock() && !self.disk.is_disk_failed()
     }
 
     /// Moves the horizon back to the present. It opens every value, while requests are served.
-    pub(in crate::store) fn follow_clock(&self) -> Result<()> {
-        self.horizon.move_back(|now| {
+    pub(in crate::store) fn move_horizon_back_to_clock(&self) -> Result<()> {
+        self.horizon.move_back_to_present(|now| {
             for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
                 if self.removing.is_stopping() {
                     return Err(Error::new(Kind::Busy, "the store is being closed"));
                 }
                 self.disk.health().note_checked();
-                match self.flag_if_born_after(id, now) {
+                match self.mark_synced_if_born_after(id, now) {
                     // The value is gone.
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {}
                     flagged => flagged?,
@@ -42,16 +42,20 @@ impl DiskCheck {
         })
     }
 
-    fn flag_if_born_after(&self, id: NodeId, now: Timespec) -> Result<()> {
-        if self.records.is_attached(id) || self.tree.is_hidden(id) {
+    fn mark_synced_if_born_after(&self, id: NodeId, now: Timespec) -> Result<()> {
+        if self.records.is_attached(id) || self.tree.is_hidden_by_removal(id) {
             return Ok(());
         }
-        self.attributes.change_value(id, "a directory has no value", |file: &File, record| {
-            let born = os::born(file)?;
-            if record.synced || born < now || !self.horizon.covers_time(born) {
-                return Ok(());
-            }
-            self.disk.update_record(file, &Record { synced: true, ..record })
-        })
+        self.attributes.change_value_record_under_lock(
+            id,
+            "a directory has no value",
+            |file: &File, record| {
+                let born = os::born(file)?;
+                if record.synced || born < now || !self.horizon.covers_time(born) {
+                    return Ok(());
+                }
+                self.disk.update_record_xattr(file, &Record { synced: true, ..record })
+            },
+        )
     }
 }

@@ -9,14 +9,14 @@ mod probes;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::index::check::Checked;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::store::tree::KeyTree;
@@ -29,16 +29,16 @@ pub(crate) struct DiskCheck {
     capacity: Arc<Capacity>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    events: Arc<Events>,
-    errors: Arc<Errors>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    events: Arc<StoreEventChannels>,
+    errors: Arc<BackgroundErrorLog>,
     root: Arc<StoreRoot>,
 }
 
 impl DiskCheck {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         capacity: &Arc<Capacity>,
         removing: &Arc<Removing>,

@@ -36,11 +36,11 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::store::Event;
-use crate::store::disk::health::{DiskStatus, probe};
+use crate::store::disk::health::{DiskStatus, write_and_sync_probe_block};
 use crate::store::index::{Node, NodeId, NodeState};
 use crate::store::threads::worker::start_thread;
 
-const PROBE_POLL: Duration = Duration::from_millis(50);
+const PROBE_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn is_value(node: &Node) -> bool {
     node.state == NodeState::Linked && node.dir.is_none()
@@ -51,7 +51,7 @@ impl DiskCheck {
     pub(in crate::store) fn start_disk_check(self: &Arc<Self>) -> Result<()> {
         self.disk.health().note_checked();
         let disk_check = Arc::downgrade(self);
-        let signal = Arc::clone(self.disk.health().signal());
+        let signal = Arc::clone(self.disk.health().checker_wake_signal());
         let run = move || {
             let mut pause = limits::DISK_PROBE_INTERVAL;
             let mut sync_due = Instant::now() + limits::SYNC_INTERVAL;
@@ -63,17 +63,19 @@ impl DiskCheck {
                 if is_sync_due {
                     sync_due = Instant::now() + limits::SYNC_INTERVAL;
                 }
-                disk_check
-                    .check_disk(health.take_check_request() || is_sync_due && disk_check.horizon.is_behind());
-                if disk_check.is_ahead_of_clock()
-                    && let Err(e) = disk_check.follow_clock()
+                disk_check.check_disk(
+                    health.take_check_request()
+                        || is_sync_due && disk_check.horizon.has_unsynced_publications(),
+                );
+                if disk_check.is_horizon_ahead_of_clock()
+                    && let Err(e) = disk_check.move_horizon_back_to_clock()
                 {
                     log::info!("the clock was set back, and each put is synced until the next attempt: {e}");
                 }
                 failed_checks = if health.is_failed() { failed_checks + 1 } else { 0 };
                 // An error that has passed by the second check is not worth emptying the kernel's cache.
                 if failed_checks == 2 {
-                    disk_check.invalidate_values();
+                    disk_check.invalidate_values_in_kernel_cache();
                 }
                 pause = if health.is_failed() {
                     limits::FAILED_DISK_INTERVAL
@@ -81,7 +83,7 @@ impl DiskCheck {
                     limits::DISK_PROBE_INTERVAL
                 };
                 drop(disk_check);
-                signal.rest(limits::DISK_CHECK_REST);
+                signal.sleep_ignoring_wakeups(limits::DISK_CHECK_REST);
             }
         };
         start_thread("fencefs-horizon", run)
@@ -92,34 +94,41 @@ impl DiskCheck {
     pub(in crate::store) fn check_disk(&self, syncs: bool) {
         const SYNCING: &str = "cannot sync the store, so recent writes may not be on the disk";
         let health = self.disk.health();
-        self.disk.look_for_hidden_quota();
-        let known = health.errors();
-        let needs_recovery = health.is_failed() || health.has_loss();
-        let probed = probe(self.disk.data()).and_then(|()| self.require_part(layout::DATA));
-        let probed = probed.inspect_err(|e| health.fail(e));
-        self.errors.note_work("the store is damaged", &self.require_parts());
+        self.disk.detect_quota_hidden_from_statfs();
+        let known = health.error_sequence_number();
+        let needs_recovery = health.is_failed() || health.has_unresolved_writeback_loss();
+        let probed = write_and_sync_probe_block(self.disk.data_dir())
+            .and_then(|()| self.require_store_file_exists(layout::DATA));
+        let probed = probed.inspect_err(|e| health.mark_failed(e));
+        self.errors.note_task_outcome("the store is damaged", &self.require_store_files_exist());
         if needs_recovery && probed.is_ok() {
-            if self.horizon.recover(known) {
+            if self.horizon.sync_to_recover_failed_disk(known) {
                 log::warn!("the store's disk works again");
             }
-            if health.has_loss() && !health.is_failed() {
-                let dropped = self.drop_lost_values().map(|()| health.end_loss(known));
-                self.errors
-                    .note_work("cannot delete the values that a write error may have damaged", &dropped);
+            if health.has_unresolved_writeback_loss() && !health.is_failed() {
+                let dropped = self
+                    .delete_possibly_damaged_values()
+                    .map(|()| health.clear_loss_unless_newer_error(known));
+                self.errors.note_task_outcome(
+                    "cannot delete the values that a write error may have damaged",
+                    &dropped,
+                );
             }
         }
         if syncs || needs_recovery || probed.is_err() {
-            let synced = self.horizon.sync_names();
+            let synced = self.horizon.sync_filesystem_and_advance();
             if !health.is_failed() {
-                self.errors.note_work(SYNCING, &synced);
+                self.errors.note_task_outcome(SYNCING, &synced);
             }
         }
         if !health.is_failed() {
-            self.errors
-                .note_work("cannot delete a value whose write has failed", &self.drop_damaged_values());
+            self.errors.note_task_outcome(
+                "cannot delete a value whose write has failed",
+                &self.delete_values_with_write_errors(),
+            );
         }
         if let Some(failure) = health.status().failure.filter(|_| !needs_recovery) {
-            self.note_disk_cause(&failure.cause, true);
+            self.set_last_disk_error(&failure.cause, true);
         }
         health.note_checked();
     }
@@ -128,24 +137,24 @@ impl DiskCheck {
     pub(crate) fn await_probe(&self) -> bool {
         let health = self.disk.health();
         let began = Instant::now();
-        health.signal().wake();
+        health.checker_wake_signal().wake();
         while health.status().check_age >= began.elapsed() {
-            if health.signal().is_stopped() {
+            if health.checker_wake_signal().is_stopped() {
                 return false;
             }
-            std::thread::sleep(PROBE_POLL);
+            std::thread::sleep(PROBE_WAIT_POLL_INTERVAL);
         }
         true
     }
 
     /// Fails if somebody has deleted a part of the open store.
-    pub(crate) fn require_parts(&self) -> Result<()> {
+    pub(crate) fn require_store_files_exist(&self) -> Result<()> {
         let parts = [layout::DATA, layout::SUPERBLOCK, layout::LEDGER, layout::LOCK];
-        parts.into_iter().try_for_each(|part| self.require_part(part))
+        parts.into_iter().try_for_each(|part| self.require_store_file_exists(part))
     }
 
     /// Fails if `name` is missing from the store. An I/O error is ignored here, since the probe reports it.
-    fn require_part(&self, name: &str) -> Result<()> {
+    fn require_store_file_exists(&self, name: &str) -> Result<()> {
         let Ok(None) = self.root.dir.stat(name) else { return Ok(()) };
         let store = self.root.path.display();
         let why = format!("{store}/{name} was deleted (for a new store, empty {store} and mount or reload)");
@@ -153,7 +162,7 @@ impl DiskCheck {
     }
 
     /// Makes the kernel drop its cached entries of values, so that a test for a key's existence misses too.
-    fn invalidate_values(&self) {
+    fn invalidate_values_in_kernel_cache(&self) {
         for id in self.index.nodes_where(|node| is_value(node) && node.is_referred_to()) {
             let index = self.index.lock();
             let Ok(node) = index.linked(id) else { continue };
@@ -164,7 +173,7 @@ impl DiskCheck {
     }
 
     /// Deletes every value that a write error may have damaged. Requests are served meanwhile, and miss such values.
-    fn drop_lost_values(&self) -> Result<()> {
+    fn delete_possibly_damaged_values(&self) -> Result<()> {
         let lost_values = || self.disk.health().status().lost_values;
         let before = lost_values();
         let mut outcome = Ok(());
@@ -174,7 +183,7 @@ impl DiskCheck {
             }
             self.disk.health().require_working()?;
             self.disk.health().note_checked();
-            outcome = outcome.and(self.drop_if_lost(id));
+            outcome = outcome.and(self.delete_if_possibly_damaged(id));
         }
         let message = format!(
             "the disk failed to write: {} recently written values may have been incomplete and were deleted",
@@ -186,15 +195,16 @@ impl DiskCheck {
     }
 
     /// Deletes the values whose own file has had a write error.
-    pub(in crate::store) fn drop_damaged_values(&self) -> Result<()> {
+    pub(in crate::store) fn delete_values_with_write_errors(&self) -> Result<()> {
         let health = self.disk.health();
-        let drop_one = |value| self.drop_if_lost(NodeId(value)).map(|()| health.forget_damaged(value));
-        health.damaged().into_iter().map(drop_one).fold(Ok(()), Result::and)
+        let drop_one =
+            |value| self.delete_if_possibly_damaged(NodeId(value)).map(|()| health.forget_damaged(value));
+        health.damaged_values().into_iter().map(drop_one).fold(Ok(()), Result::and)
     }
 
     /// Deletes a value if a write error has damaged it. The error names no key, since all tenants can read the status.
-    fn drop_if_lost(&self, id: NodeId) -> Result<()> {
-        self.records.drop_if_lost(id).map_err(|e| {
+    fn delete_if_possibly_damaged(&self, id: NodeId) -> Result<()> {
+        self.records.drop_if_damaged_by_write_error(id).map_err(|e| {
             log::warn!("cannot check a value after a write error: {e}");
             Error::new(e.kind(), e.os_message().unwrap_or_else(|| e.errno_name().to_owned()))
         })
@@ -210,7 +220,7 @@ impl DiskCheck {
     /// Reports a request that failed with a disk error. Requests a check, unless the disk is full or a record is corrupt.
     pub(crate) fn note_disk_error(&self, error: &Error) {
         if error.is_filesystem_quota() {
-            self.capacity.note_filesystem_quota();
+            self.capacity.note_filesystem_quota_refusal();
         }
         let is_failure = !error.is_full_disk() && error.kind() != Kind::Corrupt;
         if self.errors.count_request_error(error.errno()) && !self.disk.is_disk_failed() {
@@ -218,7 +228,7 @@ impl DiskCheck {
                 "{error} (more errors of this kind are not logged until a minute passes without one)"
             );
         }
-        self.note_disk_cause(
+        self.set_last_disk_error(
             &error.os_message().unwrap_or_else(|| "a record is damaged".to_owned()),
             is_failure,
         );
@@ -228,14 +238,14 @@ impl DiskCheck {
     }
 
     /// Sets `last_error`, which all tenants can read, so `cause` names no key. The store's path is public anyway.
-    fn note_disk_cause(&self, cause: &str, is_failure: bool) {
+    fn set_last_disk_error(&self, cause: &str, is_failure: bool) {
         let advice = if is_failure { " (the kernel's log says more)" } else { "" };
         self.errors
             .note_error(format!("the disk of the store {}: {cause}{advice}", self.root.path.display()));
     }
 
     /// The number of requests that failed with an error of the disk, by errno.
-    pub(crate) fn disk_errors(&self) -> Vec<(i32, u64)> {
+    pub(crate) fn error_counts_by_errno(&self) -> Vec<(i32, u64)> {
         self.errors.request_errors()
     }
 }

@@ -14,52 +14,58 @@ use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::UnlockedChecksum;
+use crate::store::disk::checksum::ChecksumComputedWithoutLock;
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
-use crate::store::record_file::{RecordLookup, absent};
+use crate::store::record_file::{RecordLookup, key_not_found_error};
 
 impl ValueEditor {
     /// Opens a value to edit it in place; `None` when the key is gone. Ends with [`ValueEditor::end_edit`].
     pub(crate) fn begin_edit(&self, id: NodeId) -> Result<Option<(Arc<File>, Attr)>> {
-        self.begin_edit_by(id, None, true)
+        self.begin_edit_for_client(id, None, true)
     }
 
     /// [`ValueEditor::begin_edit`] for a client. With `reads`, the open counts as a hit if the value is unchanged
     /// at its close.
-    pub(crate) fn begin_edit_by(
+    pub(crate) fn begin_edit_for_client(
         &self,
         id: NodeId,
         opener: Option<Opener>,
         reads: bool,
     ) -> Result<Option<(Arc<File>, Attr)>> {
-        let begun = self.edit(id, opener)?;
+        let begun = self.flag_record_and_open_for_writing(id, opener)?;
         if let Some((_, attr)) = begun.as_ref().filter(|_| reads) {
-            self.hits.note_read_write(id, attr.mtime);
+            self.hits.note_read_write_open(id, attr.mtime);
         }
         Ok(begun)
     }
 
     /// Flags a record as being edited and opens it for writing. Also used for a truncation by path, and for a
     /// writer that outlived the last daemon.
-    pub(in crate::store) fn edit(
+    pub(in crate::store) fn flag_record_and_open_for_writing(
         &self,
         id: NodeId,
         opener: Option<Opener>,
     ) -> Result<Option<(Arc<File>, Attr)>> {
         self.disk.health().require_working()?;
-        self.reader.verify_first(id)?;
-        self.mover.migrate(id)?;
-        let Ok((tenant_epoch, _)) = self.records.locate(id) else { return Ok(None) };
+        self.reader.verify_checksum_before_first_use(id)?;
+        self.mover.copy_attached_value_into_store(id)?;
+        let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(None) };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
         match self.records.open_record(&tenant_epoch, place, true)? {
-            RecordLookup::Record(file, attr, _) if self.lifetimes.is_expired(id, &file, &attr)? => Ok(None),
-            RecordLookup::Record(file, attr, _) if self.horizon.is_lost(id.0, &file, &attr)? => {
+            RecordLookup::Record(file, attr, _)
+                if self.lifetimes.refresh_deadline_and_check_expired(id, &file, &attr)? =>
+            {
+                Ok(None)
+            }
+            RecordLookup::Record(file, attr, _)
+                if self.horizon.may_be_damaged_asking_kernel(id.0, &file, &attr)? =>
+            {
                 drop(locked);
-                self.records.drop_if_lost(id).map(|()| None)
+                self.records.drop_if_damaged_by_write_error(id).map(|()| None)
             }
             RecordLookup::Record(file, attr, mut record) => {
                 self.horizon.note_edit();
@@ -67,13 +73,13 @@ impl ValueEditor {
                 if !record.editing {
                     record.editing = true;
                     record.checksum = None;
-                    let on_disk = place.on_disk(&tenant_epoch);
+                    let on_disk = place.current_location_during_rename(&tenant_epoch);
                     if record.key != on_disk.key {
                         // A failed rename left its target key in the record's metadata. Write the record's real key
                         // back, and clear the `origin` field, since the metadata may have no room for two keys.
                         (record.key, record.origin) = (on_disk.key.clone(), None);
                     }
-                    self.disk.update_record(&file, &record)?;
+                    self.disk.update_record_xattr(&file, &record)?;
                     self.meter.count_freed_blocks(id, &file, &attr);
                 }
                 {
@@ -82,16 +88,16 @@ impl ValueEditor {
                     index.opened(id, opener, None);
                 }
                 let file = Arc::new(file);
-                self.meter.watch_edited(id, &file);
+                self.meter.start_sampling_edited_value(id, &file);
                 Ok(Some((file, attr)))
             }
             RecordLookup::Invalid(why) => {
                 self.records.quarantine_key(&tenant_epoch, place, why)?;
-                self.records.forget_linked(id);
+                self.records.unlink_node_of_missing_record(id);
                 Ok(None)
             }
             RecordLookup::Absent | RecordLookup::OtherKey => {
-                self.records.forget_linked(id);
+                self.records.unlink_node_of_missing_record(id);
                 Ok(None)
             }
         }
@@ -100,31 +106,36 @@ impl ValueEditor {
     /// Ends one edit in place. When the last editor finishes, the record's length and checksum are stored and usage
     /// is updated, unless the key is gone.
     pub(crate) fn end_edit(&self, id: NodeId, file: &File) -> Result<()> {
-        self.end_edit_with(id, file, None)
+        self.end_edit_with_checksum(id, file, None)
     }
 
     /// [`ValueEditor::end_edit`] with the checksum of the written bytes, if the daemon computed one.
-    pub(in crate::store) fn end_edit_with(
+    pub(in crate::store) fn end_edit_with_checksum(
         &self,
         id: NodeId,
         file: &File,
-        streamed_sum: Option<UnlockedChecksum>,
+        streamed_sum: Option<ChecksumComputedWithoutLock>,
     ) -> Result<()> {
-        self.hits.end_read_write(id, file);
-        let ended = self.remove_editor(id, file, streamed_sum);
-        // Release the value's grant (its promised space) only after `remove_editor`. Until that call has run, the
+        self.hits.count_hit_at_close_if_unmodified(id, file);
+        let ended = self.remove_writer_and_finalize_if_last(id, file, streamed_sum);
+        // Release the value's grant (its promised space) only after `remove_writer_and_finalize_if_last`. Until that call has run, the
         // tenant's usage does not include everything that was written.
         let mut index = self.index.lock();
         index.end_grant(id);
         // The value can be evicted from now on.
         index.waiting.wake(None);
         if ended.is_err() {
-            index.doubt_count(id);
+            index.schedule_recount_after_error(id);
         }
         ended
     }
 
-    fn remove_editor(&self, id: NodeId, file: &File, streamed_sum: Option<UnlockedChecksum>) -> Result<()> {
+    fn remove_writer_and_finalize_if_last(
+        &self,
+        id: NodeId,
+        file: &File,
+        streamed_sum: Option<ChecksumComputedWithoutLock>,
+    ) -> Result<()> {
         let (left, linked) = {
             let mut index = self.index.lock();
             let linked = index.linked(id).is_ok();
@@ -145,8 +156,8 @@ impl ValueEditor {
         if self.capacity.evict_overgrown(id, os::stat(file)?.allocated_bytes()) {
             return Ok(());
         }
-        if (self.records.is_pinned(id) || self.lifetimes.retention(id).is_some())
-            && let Err(e) = self.attributes.check_pin(id, file)
+        if (self.records.is_pinned(id) || self.lifetimes.retention_seconds_left(id).is_some())
+            && let Err(e) = self.attributes.unpin_and_fail_if_over_pin_limit(id, file)
         {
             log::debug!("a value lost its pin after its last close: {e}");
         }
@@ -159,11 +170,16 @@ impl ValueEditor {
     }
 
     /// Writes a record's current length and checksum into its metadata, and clears its editing flag.
-    fn finalize_record(&self, id: NodeId, file: &File, streamed_sum: Option<UnlockedChecksum>) -> Result<()> {
+    fn finalize_record(
+        &self,
+        id: NodeId,
+        file: &File,
+        streamed_sum: Option<ChecksumComputedWithoutLock>,
+    ) -> Result<()> {
         // Compute the checksum before locking the key, or lookups of the key would wait for the read.
         let sum = streamed_sum
-            .filter(|s| s.edits == self.writes.edits_of(id))
-            .or_else(|| self.reader.sum_unlocked(id, file));
+            .filter(|s| s.edits == self.writes.edit_count_of(id))
+            .or_else(|| self.reader.checksum_without_key_lock(id, file));
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
         let place = &locked.place;
         // Another editor has opened the value meanwhile, and will finalize the record.
@@ -171,7 +187,7 @@ impl ValueEditor {
             return Ok(());
         }
         let packed = read_record_attribute(file)?;
-        let Some(packed) = packed else { return Err(absent(&place.key)) };
+        let Some(packed) = packed else { return Err(key_not_found_error(&place.key)) };
         let mut record = Record::decode(&packed)?;
         let mut attr = os::stat(file)?;
         let mut _reservation = None;
@@ -181,46 +197,49 @@ impl ValueEditor {
             record.editing = false;
             record.payload_bytes = attr.size_bytes;
             record.checksum = match sum {
-                Some(sum) if self.reader.is_sum_current(id, sum, attr.size_bytes) => Some(sum.value),
+                Some(sum) if self.reader.is_checksum_current(id, sum, attr.size_bytes) => Some(sum.value),
                 // The value was edited while its checksum was computed.
-                Some(_) => self.reader.sum_unlocked(id, file).map(|s| s.value),
+                Some(_) => self.reader.checksum_without_key_lock(id, file).map(|s| s.value),
                 None => None,
             };
             if self.disk.is_durable() {
-                self.horizon.sync_record(id.0, file, |file| os::sync_file(file))?;
+                self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
             }
-            let written = self.disk.write_final_record(file, &record);
+            let written = self.disk.write_complete_value_xattr(file, &record);
             match written.and_then(|()| self.capacity.reserve_beyond_grant(id, file, &attr)) {
                 // The disk or the tenant is full, but the edit has already taken effect. Store the metadata without
                 // the checksum, which may need a new block and is optional.
                 Err(e) if e.is_full_disk() || e.kind() == Kind::TenantQuota => {
-                    self.disk.update_record(file, &Record { checksum: None, ..record })?
+                    self.disk.update_record_xattr(file, &Record { checksum: None, ..record })?
                 }
                 reserved => _reservation = reserved?,
             }
             attr = os::stat(file)?;
         }
-        self.meter.recount_as(id, &attr)?;
-        self.records.note_valid(id, &attr);
-        self.lifetimes.note_change(id, file)
+        self.meter.recount_from_attr(id, &attr)?;
+        self.records.note_record_validated(id, &attr);
+        self.lifetimes.update_deadline_after_change(id, file)
     }
 
     /// Truncates or extends a linked value that the caller has not opened, as truncate(2) does. Begins and ends an
     /// edit in place for this.
     pub(crate) fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
-        let (file, _) =
-            self.edit(id, None)?.ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
-        let done = self.capacity.resize(id, &file, size_bytes, || os::truncate(&file, size_bytes));
+        let (file, _) = self
+            .flag_record_and_open_for_writing(id, None)?
+            .ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
+        let done = self
+            .capacity
+            .truncate_and_adjust_grant(id, &file, size_bytes, || os::truncate(&file, size_bytes));
         self.end_edit(id, &file)?;
         done
     }
 
     /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
     /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
-    pub(crate) fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
-        self.writes.note_closed(id);
-        self.capacity.keeps_edit(id)?;
+    pub(crate) fn enforce_limits_at_edit_close(&self, id: NodeId, file: &File) -> Result<()> {
+        self.writes.note_editor_flushed(id);
+        self.capacity.require_edited_value_within_quota(id)?;
         self.capacity.refuse_overgrown(id, os::stat(file)?.allocated_bytes())?;
-        self.attributes.check_pin(id, file)
+        self.attributes.unpin_and_fail_if_over_pin_limit(id, file)
     }
 }

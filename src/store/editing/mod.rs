@@ -8,18 +8,18 @@ pub(super) mod unlinked;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::root::run_state::RunState;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::space::Capacity;
 
 /// Edits values in place.
@@ -29,23 +29,23 @@ pub(crate) struct ValueEditor {
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    run_state: Arc<RunState>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    run_state: Arc<StartupRecoveryState>,
 }
 
 impl ValueEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         capacity: &Arc<Capacity>,
         hits: &Arc<HitCounter>,
         reader: &Arc<ValueReader>,

@@ -22,10 +22,10 @@ pub fn is_sound(file: &File) -> bool {
 impl ValueEditor {
     /// Flags an unlinked value as being edited before its length changes, so that [`is_sound`] does not take
     /// the change for damage.
-    pub(crate) fn flag_nameless(&self, file: &File) -> Result<()> {
+    pub(crate) fn flag_unlinked_value_as_edited(&self, file: &File) -> Result<()> {
         match record_of(file).filter(|record| !record.editing) {
             Some(record) => {
-                self.disk.update_record(file, &Record { editing: true, checksum: None, ..record })
+                self.disk.update_record_xattr(file, &Record { editing: true, checksum: None, ..record })
             }
             None => Ok(()),
         }
@@ -33,13 +33,13 @@ impl ValueEditor {
 
     /// Begins an edit of an unlinked value, under the write watch like any other. End it with
     /// [`ValueEditor::end_edit`].
-    pub(crate) fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
+    pub(crate) fn begin_edit_of_unlinked_value(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
         // Lock the key, because the value may not really be unlinked: an expired value is hidden but still linked.
         // Without the lock, another editor's close of such a value could clear the editing flag that is set here.
         let _key = self.records.lock_key(id)?;
-        self.flag_nameless(file)?;
+        self.flag_unlinked_value_as_edited(file)?;
         self.index.lock().add_writers(id, 1)?;
-        self.meter.watch_edited(id, file);
+        self.meter.start_sampling_edited_value(id, file);
         Ok(())
     }
 }

@@ -20,11 +20,11 @@ use crate::sync::Mutex;
 #[derive(Debug)]
 pub struct Evidence {
     shards: Shards,
-    known: Mutex<ProvenSums>,
+    known: Mutex<ProvenRecordHashSums>,
 }
 
 #[derive(Debug, Default)]
-struct ProvenSums {
+struct ProvenRecordHashSums {
     /// The sum of each group that has records.
     sums: HashMap<u16, u64>,
     /// For each shard, its directory's ctime (in nanoseconds) as of the last listing that found only proven records.
@@ -36,7 +36,7 @@ struct ProvenSums {
     in_use: bool,
 }
 
-impl ProvenSums {
+impl ProvenRecordHashSums {
     fn sum(&self, group: u16) -> u64 {
         self.sums.get(&group).copied().unwrap_or(0)
     }
@@ -52,7 +52,7 @@ impl ProvenSums {
 
 /// The result of comparing a shard's listing with the evidence.
 #[derive(Debug)]
-pub(in crate::store) struct ListedShard {
+pub(in crate::store) struct ShardListingComparison {
     shards: Shards,
     number: u16,
     /// The sum of each of the shard's groups, computed from the listing.
@@ -63,7 +63,7 @@ pub(in crate::store) struct ListedShard {
     has_others: bool,
 }
 
-impl ListedShard {
+impl ShardListingComparison {
     /// Returns an entry's group, as an index within the shard, and its digest. `None` if it cannot be a
     /// record of this shard.
     fn group_of(&self, entry: &DirEntry) -> Option<(usize, Digest)> {
@@ -73,12 +73,12 @@ impl ListedShard {
     }
 
     /// Returns whether the shard holds exactly the proven records.
-    pub(in crate::store) fn is_known(&self) -> bool {
+    pub(in crate::store) fn has_exactly_proven_records(&self) -> bool {
         !self.has_others && self.are_known.iter().all(|known| *known)
     }
 
     /// Returns whether the evidence proves `entry`, so that it need not be read.
-    pub(in crate::store) fn knows(&self, entry: &DirEntry) -> bool {
+    pub(in crate::store) fn is_entry_proven(&self, entry: &DirEntry) -> bool {
         self.group_of(entry).is_some_and(|(group, _)| self.are_known[group])
     }
 }
@@ -86,7 +86,7 @@ impl ListedShard {
 /// When a shard directory last changed, and when it was listed. Filesystem clocks are coarse, so if the two times are
 /// too close together, a change after the listing might leave the directory's ctime the same and go unnoticed.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct ListingTimes {
+pub(in crate::store) struct ShardChangeAndListingTimes {
     /// The directory's ctime before it was listed.
     pub(in crate::store) changed: Timespec,
     /// When the listing began.
@@ -102,7 +102,7 @@ fn group_of(digest: Digest) -> u16 {
 }
 
 /// Hashes a record's name and inode into its term of the group's sum.
-fn record_term(digest: Digest, inode: u64) -> u64 {
+fn hash_digest_and_inode(digest: Digest, inode: u64) -> u64 {
     let mixed = |n: u64| (n ^ (n >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed(mixed(mixed(digest.low()) ^ digest.high()) ^ inode)
 }
@@ -113,7 +113,7 @@ impl Evidence {
         Evidence { shards, known: Mutex::default() }
     }
 
-    fn change(&self, digest: Digest, to: impl FnOnce(u64) -> u64) {
+    fn update_group_sum(&self, digest: Digest, to: impl FnOnce(u64) -> u64) {
         let mut known = self.known.lock();
         let sum = to(known.sum(group_of(digest)));
         known.set(group_of(digest), sum);
@@ -123,37 +123,41 @@ impl Evidence {
     }
 
     /// Adds a record that this daemon has written or validated.
-    pub(in crate::store) fn add(&self, digest: Digest, inode: u64) {
-        self.change(digest, |sum| sum.wrapping_add(record_term(digest, inode)));
+    pub(in crate::store) fn add_record(&self, digest: Digest, inode: u64) {
+        self.update_group_sum(digest, |sum| sum.wrapping_add(hash_digest_and_inode(digest, inode)));
     }
 
     /// Subtracts a record that was unlinked or moved away.
-    pub(in crate::store) fn take(&self, digest: Digest, inode: u64) {
-        self.change(digest, |sum| sum.wrapping_sub(record_term(digest, inode)));
+    pub(in crate::store) fn subtract_record(&self, digest: Digest, inode: u64) {
+        self.update_group_sum(digest, |sum| sum.wrapping_sub(hash_digest_and_inode(digest, inode)));
     }
 
     /// The numbers of the groups in `shard`. A group is the records whose digests share their first 16 bits; the evidence keeps
     /// one sum for each.
-    fn groups(&self, shard: u16) -> impl Iterator<Item = u16> + use<> {
+    fn groups_in_shard(&self, shard: u16) -> impl Iterator<Item = u16> + use<> {
         let count = 1 << 16 >> self.shards.bits();
         (0..count).map(move |n| (u32::from(shard) * count + n) as u16)
     }
 
     /// Returns the sum over all proven records of a shard.
-    pub(in crate::store) fn of(&self, shard: u16) -> u64 {
+    pub(in crate::store) fn shard_sum(&self, shard: u16) -> u64 {
         let known = self.known.lock();
-        self.groups(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
+        self.groups_in_shard(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
     }
 
     /// Returns whether a shard still has the ctime that it had when a listing found only proven records.
-    pub(in crate::store) fn is_unchanged(&self, shard: u16, changed: Timespec) -> bool {
+    pub(in crate::store) fn is_shard_unchanged_since_proof(&self, shard: u16, changed: Timespec) -> bool {
         self.known.lock().unchanged_since.get(&shard) == Some(&nanoseconds(changed))
     }
 
     /// Compares a shard's listing with the evidence, group by group.
-    pub(in crate::store) fn compare(&self, shard: u16, entries: &[DirEntry]) -> ListedShard {
-        let sums = vec![0_u64; self.groups(shard).count()];
-        let mut listed = ListedShard {
+    pub(in crate::store) fn compare_with_listing(
+        &self,
+        shard: u16,
+        entries: &[DirEntry],
+    ) -> ShardListingComparison {
+        let sums = vec![0_u64; self.groups_in_shard(shard).count()];
+        let mut listed = ShardListingComparison {
             shards: self.shards,
             number: shard,
             sums,
@@ -163,14 +167,15 @@ impl Evidence {
         for entry in entries {
             match listed.group_of(entry) {
                 Some((group, digest)) => {
-                    listed.sums[group] = listed.sums[group].wrapping_add(record_term(digest, entry.inode));
+                    listed.sums[group] =
+                        listed.sums[group].wrapping_add(hash_digest_and_inode(digest, entry.inode));
                 }
                 None => listed.has_others = true,
             }
         }
         let known = self.known.lock();
         let same = |(group, sum): (u16, &u64)| known.sum(group) == *sum;
-        listed.are_known = self.groups(shard).zip(&listed.sums).map(same).collect();
+        listed.are_known = self.groups_in_shard(shard).zip(&listed.sums).map(same).collect();
         listed
     }
 
@@ -179,25 +184,35 @@ impl Evidence {
     ///
     /// A very recent ctime is not stored: filesystem clocks are coarse, so a further change in the same tick
     /// would go unnoticed.
-    pub(in crate::store) fn learn(&self, listed: &ListedShard, before: u64, times: ListingTimes) {
+    pub(in crate::store) fn store_sums_of_proven_listing(
+        &self,
+        listed: &ShardListingComparison,
+        before: u64,
+        times: ShardChangeAndListingTimes,
+    ) {
         let shard = listed.number;
-        if listed.has_others || self.of(shard) != before {
+        if listed.has_others || self.shard_sum(shard) != before {
             return;
         }
         let changed = nanoseconds(times.changed);
         let at = nanoseconds(times.listed);
         let mut known = self.known.lock();
-        self.groups(shard).zip(&listed.sums).for_each(|(group, sum)| known.set(group, *sum));
+        self.groups_in_shard(shard).zip(&listed.sums).for_each(|(group, sum)| known.set(group, *sum));
         if at.saturating_sub(changed) > limits::CLOCK_STEP.as_nanos() as i64 {
             known.unchanged_since.insert(shard, changed);
         }
     }
 
     /// Stores the ctime of a shard that the recovery scan has read, if it holds only proven records.
-    pub(in crate::store) fn confirm(&self, shard: u16, times: ListingTimes, entries: &[DirEntry]) {
-        let listed = self.compare(shard, entries);
-        if listed.is_known() {
-            self.learn(&listed, self.of(shard), times);
+    pub(in crate::store) fn store_ctime_if_shard_proven(
+        &self,
+        shard: u16,
+        times: ShardChangeAndListingTimes,
+        entries: &[DirEntry],
+    ) {
+        let listed = self.compare_with_listing(shard, entries);
+        if listed.has_exactly_proven_records() {
+            self.store_sums_of_proven_listing(&listed, self.shard_sum(shard), times);
         }
     }
 
@@ -230,20 +245,24 @@ impl Evidence {
     }
 
     /// Replaces the group sums with those loaded from the evidence file.
-    pub(in crate::store) fn replace(&self, sums: HashMap<u16, u64>) {
+    pub(in crate::store) fn replace_group_sums(&self, sums: HashMap<u16, u64>) {
         self.known.lock().sums = sums;
     }
 }
 
 /// Consumes the sums that [`Evidence::encode`] wrote from the front of `rest`. Returns `None` if they are
 /// truncated.
-pub(in crate::store) fn decode(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
-    let count = u32::from_le_bytes(cut(rest)?);
-    (0..count).map(|_| Some((u16::from_le_bytes(cut(rest)?), u64::from_le_bytes(cut(rest)?)))).collect()
+pub(in crate::store) fn decode_group_sums(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
+    let count = u32::from_le_bytes(take_first_bytes(rest)?);
+    (0..count)
+        .map(|_| {
+            Some((u16::from_le_bytes(take_first_bytes(rest)?), u64::from_le_bytes(take_first_bytes(rest)?)))
+        })
+        .collect()
 }
 
 /// Consumes the first `N` bytes of `rest`.
-pub(in crate::store) fn cut<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+pub(in crate::store) fn take_first_bytes<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (cut, left) = rest.split_first_chunk()?;
     *rest = left;
     Some(*cut)
@@ -265,10 +284,12 @@ mod tests {
             let a = entry(1, 10);
             let b = entry(2, 11);
             for (digest, inode) in [(1, 10), (2, 11), (3, 12)] {
-                evidence.add(Digest::from_u128(digest), inode);
+                evidence.add_record(Digest::from_u128(digest), inode);
             }
-            evidence.take(Digest::from_u128(3), 12);
-            let covers = |shard, entries: &[DirEntry]| evidence.compare(shard, entries).is_known();
+            evidence.subtract_record(Digest::from_u128(3), 12);
+            let covers = |shard, entries: &[DirEntry]| {
+                evidence.compare_with_listing(shard, entries).has_exactly_proven_records()
+            };
             assert!(covers(0, &[entry(2, 11), entry(1, 10)]));
             assert!(!covers(0, std::slice::from_ref(&a)), "one is gone");
             assert!(!covers(0, &[a, entry(2, 12)]), "another file has its name");
@@ -284,12 +305,13 @@ mod tests {
     fn what_others_have_changed_has_no_more_than_its_own_group_looked_into() {
         let evidence = Evidence::new(Shards::FEW);
         let mut entries: Vec<_> = (0..256_u128).map(|n| entry(n << 112, n as u64)).collect();
-        (0..256_u128).for_each(|n| evidence.add(Digest::from_u128(n << 112), n as u64));
+        (0..256_u128).for_each(|n| evidence.add_record(Digest::from_u128(n << 112), n as u64));
         entries[7].inode += 1;
         entries.push(entry(9 << 112 | 1, 1));
-        let listed = evidence.compare(0, &entries);
-        let unknown: Vec<usize> = (0..entries.len()).filter(|n| !listed.knows(&entries[*n])).collect();
-        assert_eq!((unknown, listed.is_known()), (vec![7, 9, 256], false));
+        let listed = evidence.compare_with_listing(0, &entries);
+        let unknown: Vec<usize> =
+            (0..entries.len()).filter(|n| !listed.is_entry_proven(&entries[*n])).collect();
+        assert_eq!((unknown, listed.has_exactly_proven_records()), (vec![7, 9, 256], false));
     }
 
     #[test]
@@ -297,22 +319,28 @@ mod tests {
         for evidence in BOTH.map(Evidence::new) {
             let digest = Digest::from_u128(1);
             let at = |sec| Timespec { sec, nsec: 7 };
-            evidence.add(digest, 10);
+            evidence.add_record(digest, 10);
             let learn = |changed, listed| {
-                evidence.learn(
-                    &evidence.compare(0, &[entry(1, 10)]),
-                    evidence.of(0),
-                    ListingTimes { changed, listed },
+                evidence.store_sums_of_proven_listing(
+                    &evidence.compare_with_listing(0, &[entry(1, 10)]),
+                    evidence.shard_sum(0),
+                    ShardChangeAndListingTimes { changed, listed },
                 );
             };
-            assert!(!evidence.is_unchanged(0, at(5)), "it was never listed");
+            assert!(!evidence.is_shard_unchanged_since_proof(0, at(5)), "it was never listed");
             learn(at(5), Timespec { sec: 5, nsec: 8 });
-            assert!(!evidence.is_unchanged(0, at(5)), "more may come in the same step of the clock");
+            assert!(
+                !evidence.is_shard_unchanged_since_proof(0, at(5)),
+                "more may come in the same step of the clock"
+            );
             learn(at(5), at(6));
-            assert!(evidence.is_unchanged(0, at(5)) && !evidence.is_unchanged(0, at(6)));
-            evidence.add(Digest::from_u128(2), 11);
-            evidence.take(Digest::from_u128(2), 11);
-            assert!(!evidence.is_unchanged(0, at(5)), "this daemon has changed it");
+            assert!(
+                evidence.is_shard_unchanged_since_proof(0, at(5))
+                    && !evidence.is_shard_unchanged_since_proof(0, at(6))
+            );
+            evidence.add_record(Digest::from_u128(2), 11);
+            evidence.subtract_record(Digest::from_u128(2), 11);
+            assert!(!evidence.is_shard_unchanged_since_proof(0, at(5)), "this daemon has changed it");
         }
     }
 
@@ -320,7 +348,7 @@ mod tests {
     fn shards_are_looked_through_once_much_has_changed_and_nothing_changes_any_more() {
         let evidence = Evidence::new(Shards::FEW);
         assert!(!evidence.take_verification_due());
-        let add = |n: u128| evidence.add(Digest::from_u128(n << 112), 1);
+        let add = |n: u128| evidence.add_record(Digest::from_u128(n << 112), 1);
         (0..200).for_each(add);
         assert_eq!([(); 3].map(|()| evidence.take_verification_due()), [false, true, false]);
         add(0);

@@ -13,12 +13,12 @@ use crate::sync::{Condvar, Mutex};
 #[derive(Debug)]
 struct FenceState {
     epoch: Epoch,
-    gate: Gate,
+    gate: FenceOpenState,
     leases: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Gate {
+enum FenceOpenState {
     Open,
     /// Closed briefly by `Fence::hold`, not by a removal.
     Paused,
@@ -38,14 +38,14 @@ pub struct Fence {
 #[must_use = "a mutation holds its lease through the commit"]
 pub struct Lease(Arc<Fence>);
 
-fn stale(admitted: Epoch, now: Epoch) -> Error {
+fn stale_epoch_error(admitted: Epoch, now: Epoch) -> Error {
     Error::new(
         Kind::Stale,
         format!("this write began in epoch {admitted}, before a removal; the tenant is now in epoch {now}"),
     )
 }
 
-fn busy() -> Error {
+fn removal_in_progress_error() -> Error {
     Error::new(Kind::Busy, "the tenant is being removed; try again")
 }
 
@@ -53,7 +53,7 @@ impl Fence {
     /// Creates an open fence at `epoch`.
     pub fn new(epoch: Epoch) -> Arc<Fence> {
         Arc::new(Fence {
-            state: Mutex::new(FenceState { epoch, gate: Gate::Open, leases: 0 }),
+            state: Mutex::new(FenceState { epoch, gate: FenceOpenState::Open, leases: 0 }),
             changed: Condvar::new(),
         })
     }
@@ -66,8 +66,8 @@ impl Fence {
     /// Returns the epoch that will follow the current removal, or `None` if no removal has closed the fence.
     pub fn closed_towards(&self) -> Option<Epoch> {
         match self.state.lock().gate {
-            Gate::Closed(next) => Some(next),
-            Gate::Open | Gate::Paused => None,
+            FenceOpenState::Closed(next) => Some(next),
+            FenceOpenState::Open | FenceOpenState::Paused => None,
         }
     }
 
@@ -75,11 +75,11 @@ impl Fence {
     /// and with [`Kind::Stale`] if the epoch has changed.
     pub fn enter(self: &Arc<Self>, epoch: Epoch) -> Result<Lease> {
         let mut state = self.state.lock();
-        if state.gate != Gate::Open {
-            return Err(busy());
+        if state.gate != FenceOpenState::Open {
+            return Err(removal_in_progress_error());
         }
         if state.epoch != epoch {
-            return Err(stale(epoch, state.epoch));
+            return Err(stale_epoch_error(epoch, state.epoch));
         }
         state.leases += 1;
         Ok(Lease(Arc::clone(self)))
@@ -96,9 +96,9 @@ impl Fence {
     pub fn admits(&self, epoch: Epoch) -> Result<()> {
         let state = self.state.lock();
         match state.gate {
-            Gate::Closed(next) if epoch < next => Err(stale(epoch, next)),
-            Gate::Closed(_) => Ok(()),
-            _ if state.epoch != epoch => Err(stale(epoch, state.epoch)),
+            FenceOpenState::Closed(next) if epoch < next => Err(stale_epoch_error(epoch, next)),
+            FenceOpenState::Closed(_) => Ok(()),
+            _ if state.epoch != epoch => Err(stale_epoch_error(epoch, state.epoch)),
             _ => Ok(()),
         }
     }
@@ -108,14 +108,14 @@ impl Fence {
     pub fn close(&self, next: Epoch) {
         let mut state = self.state.lock();
         state.gate = match state.gate {
-            Gate::Closed(other) => Gate::Closed(next.max(other)),
-            Gate::Open | Gate::Paused => Gate::Closed(next),
+            FenceOpenState::Closed(other) => FenceOpenState::Closed(next.max(other)),
+            FenceOpenState::Open | FenceOpenState::Paused => FenceOpenState::Closed(next),
         };
     }
 
     /// Waits for every lease in progress.
     pub fn drain(&self) {
-        crate::at_once::blocks("waiting for leases");
+        crate::at_once::assert_off_event_loop("waiting for leases");
         let mut state = self.state.lock();
         while state.leases > 0 {
             self.changed.wait(&mut state);
@@ -126,10 +126,10 @@ impl Fence {
     /// [`Kind::Busy`] if it is not open.
     pub fn hold(&self) -> Result<()> {
         let mut state = self.state.lock();
-        if state.gate != Gate::Open {
-            return Err(busy());
+        if state.gate != FenceOpenState::Open {
+            return Err(removal_in_progress_error());
         }
-        state.gate = Gate::Paused;
+        state.gate = FenceOpenState::Paused;
         drop(state);
         self.drain();
         Ok(())
@@ -138,8 +138,8 @@ impl Fence {
     /// Ends [`Fence::hold`], unless a removal has closed the fence meanwhile.
     pub fn unhold(&self) {
         let mut state = self.state.lock();
-        if state.gate == Gate::Paused {
-            state.gate = Gate::Open;
+        if state.gate == FenceOpenState::Paused {
+            state.gate = FenceOpenState::Open;
         }
     }
 
@@ -153,8 +153,8 @@ impl Fence {
     pub fn open(&self, epoch: Epoch) {
         let mut state = self.state.lock();
         state.epoch = state.epoch.max(epoch);
-        if !matches!(state.gate, Gate::Closed(next) if next > state.epoch) {
-            state.gate = Gate::Open;
+        if !matches!(state.gate, FenceOpenState::Closed(next) if next > state.epoch) {
+            state.gate = FenceOpenState::Open;
         }
     }
 }
@@ -175,7 +175,7 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
-    use crate::sync::scheduled::{self, point};
+    use crate::sync::scheduled::{self, allow_thread_switch};
 
     #[test]
     fn a_closed_fence_is_busy_and_an_old_epoch_is_stale() {
@@ -258,7 +258,7 @@ mod tests {
             let written = Arc::clone(&written);
             move || {
                 while let Err(e) = fence.enter(epoch).map(|lease| {
-                    point();
+                    allow_thread_switch();
                     written.fetch_add(1, Ordering::Relaxed);
                     leave(lease);
                 }) {
@@ -272,7 +272,7 @@ mod tests {
         let writers = [write(Epoch(0)), write(Epoch(0)), write(Epoch(1))].map(shuttle::thread::spawn);
         shut(&fence);
         let taken = written.swap(0, Ordering::Relaxed);
-        point();
+        allow_thread_switch();
         assert_eq!(written.load(Ordering::Relaxed), 0, "written while it was being removed, after {taken}");
         fence.open(Epoch(1));
         writers.into_iter().for_each(|writer| writer.join().unwrap());
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn in_every_order_nobody_writes_while_a_removal_takes() {
-        scheduled::explore(4000, || removal_beside_writers(drop, close_and_drain));
+        scheduled::explore_interleavings(4000, || removal_beside_writers(drop, close_and_drain));
     }
 
     #[test]
@@ -295,7 +295,8 @@ mod tests {
             fence.drain();
             fence.close(Epoch(1));
         };
-        let found = scheduled::find(4000, move || removal_beside_writers(drop, drain_and_close));
+        let found =
+            scheduled::find_failing_interleaving(4000, move || removal_beside_writers(drop, drain_and_close));
         assert!(
             found.contains("written while it was being removed") || found.contains("only the new"),
             "{found}"
@@ -308,7 +309,9 @@ mod tests {
             lease.0.state.lock().leases -= 1;
             std::mem::forget(lease);
         };
-        let found = scheduled::find(4000, move || removal_beside_writers(leave_silently, close_and_drain));
+        let found = scheduled::find_failing_interleaving(4000, move || {
+            removal_beside_writers(leave_silently, close_and_drain)
+        });
         assert!(found.contains("max_steps"), "{found}");
     }
 }

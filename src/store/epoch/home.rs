@@ -51,11 +51,25 @@ impl TenantEpoch {
         shards: Shards,
         fence: Arc<Fence>,
     ) -> TenantEpoch {
-        TenantEpoch::at(Below::new(tenants, tenant.to_string()), tenant, number, epoch, shards, fence)
+        TenantEpoch::in_tenant_dir(
+            Below::new(tenants, tenant.to_string()),
+            tenant,
+            number,
+            epoch,
+            shards,
+            fence,
+        )
     }
 
     /// Describes an epoch in the tenant's directory `top`.
-    fn at(top: Below, tenant: Tenant, number: u32, epoch: Epoch, shards: Shards, fence: Arc<Fence>) -> Self {
+    fn in_tenant_dir(
+        top: Below,
+        tenant: Tenant,
+        number: u32,
+        epoch: Epoch,
+        shards: Shards,
+        fence: Arc<Fence>,
+    ) -> Self {
         TenantEpoch {
             tenant,
             number,
@@ -77,21 +91,22 @@ impl TenantEpoch {
     }
 
     /// Returns the tenant's state for a later `epoch`, with the same fence and counters.
-    pub(in crate::store) fn after(&self, epoch: Epoch) -> TenantEpoch {
+    pub(in crate::store) fn for_later_epoch(&self, epoch: Epoch) -> TenantEpoch {
         let top = self.top.clone();
         let fence = Arc::clone(&self.fence);
-        let next = TenantEpoch::at(top, self.tenant.clone(), self.number, epoch, self.shards, fence);
+        let next =
+            TenantEpoch::in_tenant_dir(top, self.tenant.clone(), self.number, epoch, self.shards, fence);
         TenantEpoch { counters: Arc::clone(&self.counters), ..next }
     }
 
     /// Returns fresh state for the same epoch, with another fence.
     #[cfg(test)]
     pub(in crate::store) fn with_fence(&self, fence: Arc<Fence>) -> TenantEpoch {
-        TenantEpoch { fence, ..self.after(self.epoch) }
+        TenantEpoch { fence, ..self.for_later_epoch(self.epoch) }
     }
 
     /// Returns the metadata to store in the extended attribute of a new record of this epoch: an empty, unpinned value.
-    pub(in crate::store) fn record(&self, kind: RecordKind, key: Key) -> Record {
+    pub(in crate::store) fn new_record_metadata(&self, kind: RecordKind, key: Key) -> Record {
         Record {
             kind,
             editing: false,

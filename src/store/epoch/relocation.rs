@@ -1,7 +1,7 @@
 //! Tracks the records that are still stored under their directory's old name. Renaming a directory changes
 //! only the index and one attribute; the records are then moved one by one (`store/records/relocation.rs`).
 //!
-//! INVARIANT: nothing is published under a key for which `Relocation::blocks` is true.
+//! INVARIANT: nothing is published under a key for which `Relocation::blocks_publication_of` is true.
 //!
 //! A rename consists of one or more *moves*, each of which takes records from one path to another. A record's *index key*
 //! is the key that the index already has for it, and under which it will be stored after the last move.
@@ -17,24 +17,24 @@ use crate::sync::Mutex;
 /// Tracks a tenant's unfinished directory rename, if it has one. A rename is unfinished until all its records have been
 /// moved to their new keys.
 #[derive(Debug, Default)]
-pub struct Relocation(Mutex<Option<Plan>>);
+pub struct Relocation(Mutex<Option<DirectoryRenamePlan>>);
 
 /// A directory rename in progress: its remaining steps (moves), and the records that each must still rename.
 #[derive(Debug)]
-pub(in crate::store) struct Plan {
+pub(in crate::store) struct DirectoryRenamePlan {
     rename: DirectoryRename,
     /// The remaining moves, each with its records. The first is the *current* move.
     moves: Vec<(Move, RecordsToMove)>,
     /// How many records the rename gives a longer key. Each may need one more block.
     lengthened: u64,
     /// The obsolete records that the current move will overwrite, by the digest of the key whose record replaces each.
-    surplus: BTreeMap<Digest, Surplus>,
+    surplus: BTreeMap<Digest, ObsoleteRecordAtRenameTarget>,
 }
 
 /// An obsolete record that lies where a directory rename has yet to move another record. It belongs to an empty directory
 /// that the rename replaced, or is a copy left by an error.
 #[derive(Debug, Clone)]
-pub(in crate::store) struct Surplus {
+pub(in crate::store) struct ObsoleteRecordAtRenameTarget {
     /// The key under which the record is stored.
     pub key: Key,
     /// The record's size in 512-byte blocks.
@@ -46,7 +46,7 @@ pub(in crate::store) struct Surplus {
 type RecordsToMove = BTreeMap<Digest, (Key, RecordKind)>;
 
 /// Where a record is stored while a directory rename has not yet moved it to the key that the index has for it.
-pub(in crate::store) struct Route {
+pub(in crate::store) struct UnmovedRecordLocation {
     /// The key under which the record is stored now.
     pub now: Key,
     /// The key to which the current step of the rename will move the record. `None` if that step has no move left to make
@@ -56,21 +56,26 @@ pub(in crate::store) struct Route {
     pub kind: RecordKind,
 }
 
-impl Plan {
+impl DirectoryRenamePlan {
     /// Creates the plan for `rename`, with no records yet.
-    pub(in crate::store) fn new(rename: DirectoryRename) -> Result<Plan> {
+    pub(in crate::store) fn new(rename: DirectoryRename) -> Result<DirectoryRenamePlan> {
         let moves = rename.moves()?.into_iter().map(|one| (one, RecordsToMove::new())).collect();
-        Ok(Plan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
+        Ok(DirectoryRenamePlan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
     }
 
     /// How many records the rename gives a longer key. Each may need one more block.
-    pub(in crate::store) fn lengthened(&self) -> u64 {
+    pub(in crate::store) fn records_getting_longer_key(&self) -> u64 {
         self.lengthened
     }
 
     /// Registers the record stored under `key` with each step of the rename that will move it. Returns the key that the
     /// record will have after the last step.
-    pub(in crate::store) fn add(&mut self, tenant: &Tenant, mut key: Key, kind: RecordKind) -> Key {
+    pub(in crate::store) fn add_record_and_get_final_key(
+        &mut self,
+        tenant: &Tenant,
+        mut key: Key,
+        kind: RecordKind,
+    ) -> Key {
         let mut taken_by = Vec::new();
         let old_bytes = key.as_bytes().len();
         for (one, followers) in &mut self.moves {
@@ -89,7 +94,7 @@ impl Plan {
 
 impl Relocation {
     /// Starts tracking the moves of a directory rename.
-    pub(in crate::store) fn begin(&self, plan: Plan) {
+    pub(in crate::store) fn begin(&self, plan: DirectoryRenamePlan) {
         *self.0.lock() = Some(plan);
     }
 
@@ -100,34 +105,34 @@ impl Relocation {
     }
 
     /// Counts the record renames left in all moves. `None` if no directory rename is in progress.
-    pub(in crate::store) fn left(&self) -> Option<usize> {
+    pub(in crate::store) fn record_moves_left(&self) -> Option<usize> {
         Some(self.0.lock().as_ref()?.moves.iter().map(|(_, followers)| followers.len()).sum())
     }
 
     /// Returns an upper bound on the records that have yet to get a longer key.
-    pub(in crate::store) fn lengthened_left(&self) -> u64 {
-        let left = self.left().unwrap_or(0) as u64;
+    pub(in crate::store) fn records_yet_to_get_longer_key(&self) -> u64 {
+        let left = self.record_moves_left().unwrap_or(0) as u64;
         self.0.lock().as_ref().map_or(0, |plan| plan.lengthened.min(left))
     }
 
     /// Returns the move in progress, if a directory rename is unfinished.
-    pub(in crate::store) fn current(&self) -> Option<Move> {
+    pub(in crate::store) fn current_move(&self) -> Option<Move> {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
 
     /// Returns a copy of the directory rename's description, with the current step counted as done. `None` if that step
     /// still has records to move, or if no rename is in progress.
-    pub(in crate::store) fn advanced(&self) -> Option<DirectoryRename> {
+    pub(in crate::store) fn rename_with_current_step_done(&self) -> Option<DirectoryRename> {
         let plan = self.0.lock();
-        let Plan { rename, moves, .. } = plan.as_ref()?;
+        let DirectoryRenamePlan { rename, moves, .. } = plan.as_ref()?;
         let is_done = moves.first()?.1.is_empty();
         is_done.then(|| DirectoryRename { moves_done: rename.moves_done + 1, ..rename.clone() })
     }
 
     /// Begins the next move, or ends the rename after the last.
-    pub(in crate::store) fn advance(&self) {
+    pub(in crate::store) fn advance_to_next_move(&self) {
         match &mut *self.0.lock() {
-            Some(Plan { rename, moves, .. }) if moves.len() > 1 => {
+            Some(DirectoryRenamePlan { rename, moves, .. }) if moves.len() > 1 => {
                 moves.remove(0);
                 rename.moves_done += 1;
             }
@@ -137,7 +142,10 @@ impl Relocation {
 
     /// Returns the next record that the current step of the rename must move, in digest order. If `behind` is given,
     /// starts after that digest.
-    pub(in crate::store) fn next(&self, behind: Option<Digest>) -> Option<(Digest, Key, RecordKind)> {
+    pub(in crate::store) fn next_record_to_move(
+        &self,
+        behind: Option<Digest>,
+    ) -> Option<(Digest, Key, RecordKind)> {
         let behind = behind.map_or(Bound::Unbounded, Bound::Excluded);
         let plan = self.0.lock();
         let (digest, (key, kind)) =
@@ -147,36 +155,47 @@ impl Relocation {
 
     /// Returns where the record of `key` is, or would be, stored during a directory rename. `None` if the record is
     /// stored under `key` itself, as usual.
-    pub(in crate::store) fn route(&self, digest: Digest, key: &Key, kind: RecordKind) -> Option<Route> {
+    pub(in crate::store) fn unmoved_record_location(
+        &self,
+        digest: Digest,
+        key: &Key,
+        kind: RecordKind,
+    ) -> Option<UnmovedRecordLocation> {
         let plan = self.0.lock();
         let ((current, followers), later) = plan.as_ref()?.moves.split_first()?;
         let moved = later.iter().rfold(key.clone(), |key, (one, _)| one.undo(&key, kind).unwrap_or(key));
         match followers.get(&digest) {
-            Some(&(_, kind)) => Some(Route { now: current.undo(&moved, kind)?, next: Some(moved), kind }),
-            None => (moved != *key).then_some(Route { now: moved, next: None, kind }),
+            Some(&(_, kind)) => {
+                Some(UnmovedRecordLocation { now: current.undo(&moved, kind)?, next: Some(moved), kind })
+            }
+            None => (moved != *key).then_some(UnmovedRecordLocation { now: moved, next: None, kind }),
         }
     }
 
     /// Returns whether publishing under `key` must wait for the directory rename to finish. It must if a remaining step
     /// of the rename would move the new record by mistake, or if a step after the current one moves records onto `key`.
-    pub(in crate::store) fn blocks(&self, key: &Key, kind: RecordKind) -> bool {
+    pub(in crate::store) fn blocks_publication_of(&self, key: &Key, kind: RecordKind) -> bool {
         let plan = self.0.lock();
         let mut moves = plan.iter().flat_map(|plan| &plan.moves).enumerate();
         moves.any(|(n, (one, _))| one.apply(key, kind).is_some() || n > 0 && one.undo(key, kind).is_some())
     }
 
     /// Adds a record found by the recovery scan to the rename in progress, if any, and returns its final key.
-    pub(in crate::store) fn add(&self, tenant: &Tenant, key: Key, kind: RecordKind) -> Key {
+    pub(in crate::store) fn add_scanned_record(&self, tenant: &Tenant, key: Key, kind: RecordKind) -> Key {
         match &mut *self.0.lock() {
-            Some(plan) => plan.add(tenant, key, kind),
+            Some(plan) => plan.add_record_and_get_final_key(tenant, key, kind),
             None => key,
         }
     }
 
     /// Sets or clears the note of a key's surplus record. The note is set only if the current step of the directory
     /// rename has yet to move the key's real record, which will then overwrite the surplus one.
-    pub(in crate::store) fn set_surplus(&self, digest: Digest, record: Option<Surplus>) {
-        if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut() {
+    pub(in crate::store) fn set_obsolete_record(
+        &self,
+        digest: Digest,
+        record: Option<ObsoleteRecordAtRenameTarget>,
+    ) {
+        if let Some(DirectoryRenamePlan { moves, surplus, .. }) = self.0.lock().as_mut() {
             let has_to_follow = moves.first().is_some_and(|(_, followers)| followers.contains_key(&digest));
             surplus.remove(&digest);
             surplus.extend(record.filter(|_| has_to_follow).map(|record| (digest, record)));
@@ -184,19 +203,19 @@ impl Relocation {
     }
 
     /// Returns a key's surplus record, if the key's own record has not replaced it yet.
-    pub(in crate::store) fn surplus(&self, digest: Digest) -> Option<Surplus> {
+    pub(in crate::store) fn obsolete_record(&self, digest: Digest) -> Option<ObsoleteRecordAtRenameTarget> {
         self.0.lock().as_ref()?.surplus.get(&digest).cloned()
     }
 
     /// Whether an obsolete record lies anywhere that the directory rename has yet to move another record to.
-    pub(in crate::store) fn has_surplus(&self) -> bool {
+    pub(in crate::store) fn has_obsolete_records(&self) -> bool {
         self.0.lock().as_ref().is_some_and(|plan| !plan.surplus.is_empty())
     }
 
     /// Takes the record `digest` off the list of those that the pending directory rename has yet to move, because it was moved
     /// or no longer exists.
-    pub(in crate::store) fn followed(&self, digest: Digest) {
-        if let Some(Plan { moves, surplus, .. }) = self.0.lock().as_mut()
+    pub(in crate::store) fn mark_record_moved(&self, digest: Digest) {
+        if let Some(DirectoryRenamePlan { moves, surplus, .. }) = self.0.lock().as_mut()
             && let Some((_, followers)) = moves.first_mut()
         {
             followers.remove(&digest);

@@ -9,31 +9,31 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::skip_ranges::{SkipRange, SkipRanges};
 use super::{SearchScope, Slot, VictimVerdict};
-use crate::tables::Sparse;
+use crate::tables::SparseArray;
 
 /// The link beyond either end of a list.
 const NIL: Slot = Slot::MAX;
 /// The `hotter` link of a slot that is in no list.
-const ABSENT: Slot = Slot::MAX - 1;
+const NOT_IN_LIST: Slot = Slot::MAX - 1;
 
 /// One doubly linked list of slots: its two ends (eviction starts at `cold`), and the ranges of slots that searches for a
 /// victim can skip.
 #[derive(Debug, Clone)]
-pub(super) struct List {
+pub(super) struct SlotList {
     cold: Slot,
     hot: Slot,
     pub(super) skip_ranges: SkipRanges,
 }
 
-tables!(List { skip_ranges });
+tables!(SlotList { skip_ranges });
 
-impl Default for List {
+impl Default for SlotList {
     fn default() -> Self {
-        List { cold: NIL, hot: NIL, skip_ranges: SkipRanges::default() }
+        SlotList { cold: NIL, hot: NIL, skip_ranges: SkipRanges::default() }
     }
 }
 
-impl List {
+impl SlotList {
     pub(super) fn coldest(&self) -> Option<Slot> {
         Some(self.cold).filter(|s| *s != NIL)
     }
@@ -41,7 +41,7 @@ impl List {
 
 /// Where a slot enters a list.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Position {
+pub(super) enum ListInsertPosition {
     /// As the hottest slot.
     HotEnd,
     /// Next to this slot of the list, on its cold side.
@@ -59,7 +59,7 @@ struct LinkEntry<T: Copy> {
 
 impl<T: Copy + Default> Default for LinkEntry<T> {
     fn default() -> Self {
-        LinkEntry { colder: NIL, hotter: ABSENT, value: T::default() }
+        LinkEntry { colder: NIL, hotter: NOT_IN_LIST, value: T::default() }
     }
 }
 
@@ -68,31 +68,31 @@ impl<T: Copy + Default> Default for LinkEntry<T> {
 pub struct Walk {
     /// The walk continues with the first list that has this number or a higher one, once it has finished the current list.
     next_list: u32,
-    /// The next slot to visit in the current list. `Links::unlink` advances the cursor if that slot leaves its place.
+    /// The next slot to visit in the current list. `SlotLinkTable::unlink` advances the cursor if that slot leaves its place.
     cursor: Option<Arc<AtomicU32>>,
 }
 
 /// The links of all slots, and a value for each slot that is in a list.
 #[derive(Clone, Default)]
-pub(super) struct Links<T: Copy> {
+pub(super) struct SlotLinkTable<T: Copy> {
     // INVARIANT: following `hotter` from a list's cold end visits each of its slots once and ends at its hot end.
-    // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `ABSENT`.
-    entries: Sparse<LinkEntry<T>>,
+    // `colder` gives the same order in reverse. The lists have `len` slots together, and every other entry is `NOT_IN_LIST`.
+    entries: SparseArray<LinkEntry<T>>,
     len: usize,
     /// The cursors of the walks in progress.
     cursors: Vec<Arc<AtomicU32>>,
 }
 
-tables!(Links<T: Copy> { entries, cursors });
+tables!(SlotLinkTable<T: Copy> { entries, cursors });
 
-impl<T: Copy + Default> Links<T> {
+impl<T: Copy + Default> SlotLinkTable<T> {
     /// How many slots are in lists.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
     fn entry(&self, slot: Slot) -> Option<&LinkEntry<T>> {
-        self.entries.get(slot as usize).filter(|e| e.hotter != ABSENT)
+        self.entries.get(slot as usize).filter(|e| e.hotter != NOT_IN_LIST)
     }
 
     /// The value of a slot, if it is in a list.
@@ -106,12 +106,12 @@ impl<T: Copy + Default> Links<T> {
     }
 
     /// Inserts a slot that is in no list.
-    pub(super) fn link(&mut self, list: &mut List, slot: Slot, value: T, at: Position) {
-        assert!(slot < ABSENT, "the index hands out slots below {ABSENT}");
+    pub(super) fn link(&mut self, list: &mut SlotList, slot: Slot, value: T, at: ListInsertPosition) {
+        assert!(slot < NOT_IN_LIST, "the index hands out slots below {NOT_IN_LIST}");
         debug_assert!(self.entry(slot).is_none(), "a slot is in one list at most");
         let (colder, hotter) = match at {
-            Position::HotEnd => (list.hot, NIL),
-            Position::ColderThan(hotter) => (self.entries.at_mut(hotter as usize).colder, hotter),
+            ListInsertPosition::HotEnd => (list.hot, NIL),
+            ListInsertPosition::ColderThan(hotter) => (self.entries.at_mut(hotter as usize).colder, hotter),
         };
         *self.entries.at_mut(slot as usize) = LinkEntry { colder, hotter, value };
         match colder {
@@ -126,7 +126,7 @@ impl<T: Copy + Default> Links<T> {
     }
 
     /// Removes a slot from its list. A slot that is in no list is ignored.
-    pub(super) fn unlink(&mut self, list: &mut List, slot: Slot) {
+    pub(super) fn unlink(&mut self, list: &mut SlotList, slot: Slot) {
         let Some(&LinkEntry { colder, hotter, .. }) = self.entry(slot) else { return };
         match colder {
             NIL => list.cold = hotter,
@@ -143,16 +143,16 @@ impl<T: Copy + Default> Links<T> {
             }
             Arc::strong_count(cursor) > 1
         });
-        self.entries.at_mut(slot as usize).hotter = ABSENT;
+        self.entries.at_mut(slot as usize).hotter = NOT_IN_LIST;
         self.len -= 1;
     }
 
     /// Finds the victim: walks the list from its cold end until `ask` answers `Goes`, and jumps over the range saved for
     /// `scope`. Also returns a range that the next search can jump over: the longest stretch of slots that this search
     /// jumped over or for which `ask` answered `Passed`.
-    pub(super) fn search(
+    pub(super) fn find_victim(
         &self,
-        list: &List,
+        list: &SlotList,
         scope: SearchScope,
         ask: &mut dyn FnMut(Slot) -> VictimVerdict,
     ) -> (Option<Slot>, Option<SkipRange>) {
@@ -179,10 +179,10 @@ impl<T: Copy + Default> Links<T> {
 
     /// Passes the next slots of a walk to `visit`, at most `most`: list after list, each from its cold end. `list_from`
     /// returns the first list with a given number or a higher one, and its number. Returns whether the walk has ended.
-    pub(super) fn walk<'a>(
+    pub(super) fn visit_next_slots<'a>(
         &mut self,
         walk: &mut Walk,
-        list_from: impl Fn(u32) -> Option<(u32, &'a List)>,
+        list_from: impl Fn(u32) -> Option<(u32, &'a SlotList)>,
         mut most: usize,
         mut visit: impl FnMut(Slot, T),
     ) -> bool {
@@ -209,7 +209,7 @@ impl<T: Copy + Default> Links<T> {
     }
 
     /// The slots of a list, coldest first.
-    pub(super) fn iter(&self, list: &List) -> impl Iterator<Item = Slot> + '_ {
+    pub(super) fn iter(&self, list: &SlotList) -> impl Iterator<Item = Slot> + '_ {
         let hotter = |slot: &Slot| Some(self.entry(*slot)?.hotter).filter(|hotter| *hotter != NIL);
         std::iter::successors(list.coldest(), hotter)
     }
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     /// The slots of the only list, coldest first. Checks that the links of both directions agree.
-    fn order(entries: &Links<()>, list: &List) -> Vec<Slot> {
+    fn order(entries: &SlotLinkTable<()>, list: &SlotList) -> Vec<Slot> {
         let mut backward = Vec::new();
         let mut at = list.hot;
         while let Some(entry) = entries.entry(at) {
@@ -236,14 +236,14 @@ mod tests {
 
     #[test]
     fn a_slot_is_linked_at_the_given_position() {
-        let mut entries = Links::default();
-        let mut list = List::default();
+        let mut entries = SlotLinkTable::default();
+        let mut list = SlotList::default();
         for (slot, at, expected) in [
-            (2, Position::HotEnd, &[2][..]),
-            (0, Position::HotEnd, &[2, 0]),
-            (5, Position::ColderThan(2), &[5, 2, 0]),
-            (1, Position::ColderThan(0), &[5, 2, 1, 0]),
-            (3, Position::ColderThan(5), &[3, 5, 2, 1, 0]),
+            (2, ListInsertPosition::HotEnd, &[2][..]),
+            (0, ListInsertPosition::HotEnd, &[2, 0]),
+            (5, ListInsertPosition::ColderThan(2), &[5, 2, 0]),
+            (1, ListInsertPosition::ColderThan(0), &[5, 2, 1, 0]),
+            (3, ListInsertPosition::ColderThan(5), &[3, 5, 2, 1, 0]),
         ] {
             entries.link(&mut list, slot, (), at);
             assert_eq!(order(&entries, &list), expected);
@@ -253,10 +253,10 @@ mod tests {
     #[test]
     fn both_directions_agree_whatever_goes_first() {
         for removals in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
-            let mut entries = Links::default();
-            let mut list = List::default();
+            let mut entries = SlotLinkTable::default();
+            let mut list = SlotList::default();
             for slot in [2, 0, 1] {
-                entries.link(&mut list, slot, (), Position::HotEnd);
+                entries.link(&mut list, slot, (), ListInsertPosition::HotEnd);
             }
             let mut left = vec![2, 0, 1];
             for slot in removals {
@@ -270,20 +270,20 @@ mod tests {
 
     #[test]
     fn a_walk_goes_on_where_it_was_whatever_leaves_the_list() {
-        let mut entries = Links::default();
-        let mut list = List::default();
+        let mut entries = SlotLinkTable::default();
+        let mut list = SlotList::default();
         let mut walk = Walk::default();
-        (0..6).for_each(|slot| entries.link(&mut list, slot, (), Position::HotEnd));
-        let mut step = |entries: &mut Links<()>, list: &List, most| {
+        (0..6).for_each(|slot| entries.link(&mut list, slot, (), ListInsertPosition::HotEnd));
+        let mut step = |entries: &mut SlotLinkTable<()>, list: &SlotList, most| {
             let mut seen = Vec::new();
             let only = |number| (number == 0).then_some((0, list));
-            let has_ended = entries.walk(&mut walk, only, most, |slot, ()| seen.push(slot));
+            let has_ended = entries.visit_next_slots(&mut walk, only, most, |slot, ()| seen.push(slot));
             (seen, has_ended)
         };
         assert_eq!(step(&mut entries, &list, 2), (vec![0, 1], false));
         // The slot that was visited last and the two next ones leave. One of them returns at the hot end.
         [1, 2, 3].into_iter().for_each(|slot| entries.unlink(&mut list, slot));
-        entries.link(&mut list, 2, (), Position::HotEnd);
+        entries.link(&mut list, 2, (), ListInsertPosition::HotEnd);
         assert_eq!(step(&mut entries, &list, 9), (vec![4, 5, 2], true));
         entries.unlink(&mut list, 0);
         assert!(entries.cursors.is_empty());
@@ -291,11 +291,11 @@ mod tests {
 
     #[test]
     fn the_sentinels_are_unknown_slots() {
-        let mut entries = Links::default();
-        let mut list = List::default();
-        entries.link(&mut list, 0, (), Position::HotEnd);
+        let mut entries = SlotLinkTable::default();
+        let mut list = SlotList::default();
+        entries.link(&mut list, 0, (), ListInsertPosition::HotEnd);
         entries.unlink(&mut list, NIL);
-        entries.unlink(&mut list, ABSENT);
+        entries.unlink(&mut list, NOT_IN_LIST);
         assert_eq!(order(&entries, &list), [0]);
     }
 }

@@ -23,9 +23,9 @@ mod tests;
 mod young;
 
 use list::Walk;
+pub(in crate::store) use order::EvictionOrderCursor;
 pub use order::Order;
-pub(in crate::store) use order::OrderWalk;
-pub(in crate::store) use runs::Tenant;
+pub(in crate::store) use runs::TenantNumberAndSize;
 pub use runs::{Opener, Use};
 
 /// A key's slot number in the index. Slots are dense, and reused after [`Policy::remove`].
@@ -106,7 +106,7 @@ impl Heat {
         self.0 >> Self::BITS
     }
 
-    fn incremented(frequency: u8) -> u8 {
+    fn incremented_frequency(frequency: u8) -> u8 {
         (frequency + 1).min(Self::MOST)
     }
 }
@@ -116,7 +116,7 @@ pub type Later = Box<dyn FnOnce() -> Vec<(Slot, Heat)> + Send>;
 
 #[cfg(feature = "failpoints")]
 impl census::Census for Box<dyn Policy> {
-    fn count_rows(&self, name: &str, sizes: &mut census::Sizes) {
+    fn count_rows(&self, name: &str, sizes: &mut census::RowCountsByTable) {
         self.count_tables(name, sizes);
     }
 }
@@ -141,7 +141,7 @@ pub trait Policy: Send {
 
     /// Adds the number of rows in each of the policy's tables to `sizes`, for the test that no table keeps growing.
     #[cfg(feature = "failpoints")]
-    fn count_tables(&self, _name: &str, _sizes: &mut census::Sizes) {}
+    fn count_tables(&self, _name: &str, _sizes: &mut census::RowCountsByTable) {}
 
     /// Whether [`Policy::touch`] changes the order.
     fn moves(&self) -> bool {
@@ -207,15 +207,15 @@ pub trait Policy: Send {
 /// Creates an empty policy.
 pub fn new(name: PolicyName, options: EvictOptions) -> Box<dyn Policy> {
     match name {
-        PolicyName::Fifo => Box::new(one_list::OneList::fifo()),
-        PolicyName::Lru => Box::new(one_list::OneList::lru(false)),
-        PolicyName::LruChain => Box::new(one_list::OneList::lru(true)),
-        PolicyName::Mq => Box::new(mq::Mq::new(options, false)),
-        PolicyName::MqChain => Box::new(mq::Mq::new(options, true)),
+        PolicyName::Fifo => Box::new(one_list::SingleListPolicy::fifo()),
+        PolicyName::Lru => Box::new(one_list::SingleListPolicy::lru(false)),
+        PolicyName::LruChain => Box::new(one_list::SingleListPolicy::lru(true)),
+        PolicyName::Mq => Box::new(mq::MultiQueuePolicy::new(options, false)),
+        PolicyName::MqChain => Box::new(mq::MultiQueuePolicy::new(options, true)),
     }
 }
 
 /// Creates an empty policy that keeps its order but never proposes a victim.
 pub fn keeping_all(name: PolicyName, options: EvictOptions) -> Box<dyn Policy> {
-    Box::new(no_eviction::NoEviction(new(name, options)))
+    Box::new(no_eviction::NoEvictionPolicy(new(name, options)))
 }

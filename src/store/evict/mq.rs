@@ -1,7 +1,7 @@
 //! Multi-queue replacement (Zhou, Philbin and Li, USENIX ATC 2001), optionally with chains.
 //!
 //! A key's frequency is the number of its uses, and the key is in the queue numbered log2(frequency). The victim is the
-//! coldest key of the lowest queue. A key that goes unused for a period, the *lifetime*, drops one queue. [`Ghosts`]
+//! coldest key of the lowest queue. A key that goes unused for a period, the *lifetime*, drops one queue. [`EvictedKeyHistory`]
 //! remembers an evicted key's frequency for a while, in case the key is written again.
 //!
 //! The lifetime is measured on a clock that uses of keys advance, and a hit advances it far more than a new key. A store
@@ -9,25 +9,25 @@
 //! the rest of the store is replaced many times. A large store has many hits, so idle keys drop quickly and the policy
 //! behaves almost like LRU, which is hard to beat at that size.
 
-use super::ghosts::Ghosts;
-use super::list::{Links, List, Position};
+use super::ghosts::EvictedKeyHistory;
+use super::list::{ListInsertPosition, SlotLinkTable, SlotList};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 use crate::config::EvictOptions;
 
 /// The policy's clock counts ticks, and this many ticks make one nominal access to a key. Periods such as
 /// [`EvictOptions::lifetime_percent`] are given in these accesses.
-const ACCESS_TICKS: u32 = 16;
+const TICKS_PER_ACCESS: u32 = 16;
 /// The ticks by which a hit advances the clock. In `scripts/replay`, values from 40 to 48 do about equally well.
 const HIT_TICKS: u32 = 44;
 /// The ticks by which the clock advances when a key is written again after its eviction or replacement.
-const GHOST_HIT_TICKS: u32 = ACCESS_TICKS;
+const TICKS_PER_REWRITTEN_KEY: u32 = TICKS_PER_ACCESS;
 /// The ticks by which the clock advances for a new key, or for a hit that closely follows another on the same key. It is
 /// not 0, so that unused keys age under any traffic.
-const LEAST_TICKS: u32 = 1;
+const MIN_TICKS_PER_USE: u32 = 1;
 /// Hits on one key within a short period count as one use, because with tensor parallelism every GPU worker may read the
 /// same file for one request. This is that period's length: 3 means 3 accesses for every 100 keys in the store. It is the
 /// "correlated reference period" of O'Neil, O'Neil and Weikum (SIGMOD 1993).
-const CORRELATED_PERCENT: u32 = 3;
+const CORRELATED_HIT_PERIOD_PERCENT: u32 = 3;
 
 /// A slot's state in the queues. With its links it takes 14 bytes.
 #[derive(Clone, Copy, Default)]
@@ -46,24 +46,24 @@ impl QueueEntry {
 }
 
 /// The policies `mq` and `mq-chain`.
-pub(super) struct Mq {
-    links: Links<QueueEntry>,
-    queues: Vec<List>,
-    ghosts: Ghosts,
+pub(super) struct MultiQueuePolicy {
+    links: SlotLinkTable<QueueEntry>,
+    queues: Vec<SlotList>,
+    ghosts: EvictedKeyHistory,
     /// The ticks so far. Wrapping is harmless: an idle key drops to the lowest queue before its age could wrap.
     clock: u32,
     options: EvictOptions,
     chain: bool,
 }
 
-tables!(Mq { links, queues, ghosts });
+tables!(MultiQueuePolicy { links, queues, ghosts });
 
-impl Mq {
-    pub(super) fn new(options: EvictOptions, chain: bool) -> Mq {
-        Mq {
-            links: Links::default(),
-            queues: vec![List::default(); options.queues.into()],
-            ghosts: Ghosts::default(),
+impl MultiQueuePolicy {
+    pub(super) fn new(options: EvictOptions, chain: bool) -> MultiQueuePolicy {
+        MultiQueuePolicy {
+            links: SlotLinkTable::default(),
+            queues: vec![SlotList::default(); options.queues.into()],
+            ghosts: EvictedKeyHistory::default(),
             clock: 0,
             options,
             chain,
@@ -76,13 +76,13 @@ impl Mq {
     }
 
     /// The state of a key that has just reached this frequency.
-    fn just_used(&self, frequency: u8) -> QueueEntry {
+    fn entry_for_just_used_key(&self, frequency: u8) -> QueueEntry {
         QueueEntry { placed_at: self.clock, frequency, queue: self.queue_of(frequency) }
     }
 
     /// Returns the length, in clock ticks, of a period that grows with the store: `percent` accesses for every 100 keys.
-    fn period(&self, percent: u32) -> u32 {
-        let ticks = self.links.len() as u64 * u64::from(ACCESS_TICKS) * u64::from(percent) / 100;
+    fn period_ticks(&self, percent: u32) -> u32 {
+        let ticks = self.links.len() as u64 * u64::from(TICKS_PER_ACCESS) * u64::from(percent) / 100;
         ticks.min(u64::from(u32::MAX / 2)) as u32
     }
 
@@ -98,11 +98,11 @@ impl Mq {
 
     /// Moves a slot to the hot end of the queue that `entry` names. Under `mq-chain`, if `after` (the previous key of the
     /// run) is in that queue, the slot is instead placed so that it is evicted just before `after`.
-    fn place(&mut self, slot: Slot, entry: QueueEntry, after: Option<Slot>) {
+    fn move_to_hot_end_or_predecessor(&mut self, slot: Slot, entry: QueueEntry, after: Option<Slot>) {
         let is_in_queue = |slot: &Slot| self.links.get(*slot).is_some_and(|other| other.queue == entry.queue);
         let position = match after.filter(|after| self.chain && is_in_queue(after)) {
             Some(after) if after == slot => return self.links.set(slot, entry),
-            after => after.map_or(Position::HotEnd, Position::ColderThan),
+            after => after.map_or(ListInsertPosition::HotEnd, ListInsertPosition::ColderThan),
         };
         self.unlink(slot);
         self.links.link(&mut self.queues[usize::from(entry.queue)], slot, entry, position);
@@ -110,35 +110,39 @@ impl Mq {
 
     /// Advances the clock. Then moves each queue's coldest key down one queue, if that key has been idle for longer than
     /// the lifetime.
-    fn advance(&mut self, ticks: u32) {
+    fn advance_clock_and_demote_idle(&mut self, ticks: u32) {
         self.clock = self.clock.wrapping_add(ticks);
         // Make the lifetime at least two hits long. In a tiny store, a key could otherwise be demoted before the next key
         // of its run is queued after it.
-        let lifetime = self.period(self.options.lifetime_percent).max(2 * HIT_TICKS);
+        let lifetime = self.period_ticks(self.options.lifetime_percent).max(2 * HIT_TICKS);
         for queue in 1..self.options.queues {
             if let Some(slot) = self.queues[usize::from(queue)].coldest()
                 && let Some(entry) = self.links.get(slot).filter(|entry| self.age(*entry) > lifetime)
             {
-                self.place(slot, QueueEntry { placed_at: self.clock, queue: queue - 1, ..entry }, None);
+                self.move_to_hot_end_or_predecessor(
+                    slot,
+                    QueueEntry { placed_at: self.clock, queue: queue - 1, ..entry },
+                    None,
+                );
             }
         }
     }
 }
 
-impl Policy for Mq {
+impl Policy for MultiQueuePolicy {
     #[cfg(feature = "failpoints")]
-    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::Sizes) {
+    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::RowCountsByTable) {
         crate::tables::census::Census::count_rows(self, name, sizes);
     }
 
     fn insert(&mut self, slot: Slot, admission: Admission) {
         let old = self.links.get(slot);
-        let ghost = self.ghosts.take(admission.key);
-        let frequency = old.map_or(1, |old| old.frequency).max(ghost.map_or(1, Heat::incremented));
-        self.place(slot, self.just_used(frequency), admission.after);
+        let ghost = self.ghosts.take_frequency(admission.key);
+        let frequency = old.map_or(1, |old| old.frequency).max(ghost.map_or(1, Heat::incremented_frequency));
+        self.move_to_hot_end_or_predecessor(slot, self.entry_for_just_used_key(frequency), admission.after);
         match (ghost, old) {
-            (Some(_), _) => self.advance(GHOST_HIT_TICKS),
-            (None, None) => self.advance(LEAST_TICKS),
+            (Some(_), _) => self.advance_clock_and_demote_idle(TICKS_PER_REWRITTEN_KEY),
+            (None, None) => self.advance_clock_and_demote_idle(MIN_TICKS_PER_USE),
             // The key was only renamed. That is not another use, so the clock stands still.
             (None, Some(_)) => {}
         }
@@ -146,20 +150,24 @@ impl Policy for Mq {
 
     fn restore(&mut self, slot: Slot, heat: Heat) {
         let queue = heat.queue().min(self.options.queues - 1);
-        self.place(slot, QueueEntry { queue, ..self.just_used(heat.frequency()) }, None);
+        self.move_to_hot_end_or_predecessor(
+            slot,
+            QueueEntry { queue, ..self.entry_for_just_used_key(heat.frequency()) },
+            None,
+        );
     }
 
     fn touch(&mut self, slot: Slot, after: Option<Slot>) {
         let Some(old) = self.links.get(slot) else { return };
         let is_correlated = old.frequency > 1
             && old.queue == self.queue_of(old.frequency)
-            && self.age(old) < self.period(CORRELATED_PERCENT);
+            && self.age(old) < self.period_ticks(CORRELATED_HIT_PERIOD_PERCENT);
         let (entry, ticks) = match is_correlated {
-            true => (old, LEAST_TICKS),
-            false => (self.just_used(Heat::incremented(old.frequency)), HIT_TICKS),
+            true => (old, MIN_TICKS_PER_USE),
+            false => (self.entry_for_just_used_key(Heat::incremented_frequency(old.frequency)), HIT_TICKS),
         };
-        self.place(slot, entry, after);
-        self.advance(ticks);
+        self.move_to_hot_end_or_predecessor(slot, entry, after);
+        self.advance_clock_and_demote_idle(ticks);
     }
 
     fn remove(&mut self, slot: Slot) {
@@ -180,7 +188,7 @@ impl Policy for Mq {
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch {
         let mut found = VictimSearch::default();
         for (queue, list) in (0..).zip(&self.queues) {
-            let (slot, range) = self.links.search(list, scope, ask);
+            let (slot, range) = self.links.find_victim(list, scope, ask);
             found.passed.extend(range.map(|range| (queue, range)));
             if slot.is_some() {
                 return VictimSearch { slot, ..found };
@@ -214,7 +222,7 @@ impl Policy for Mq {
 
     fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
         let queue = |number| Some((number, self.queues.get(number as usize)?));
-        self.links.walk(walk, queue, most, |slot, entry| found.push((slot, entry.heat())))
+        self.links.visit_next_slots(walk, queue, most, |slot, entry| found.push((slot, entry.heat())))
     }
 
     fn len(&self) -> usize {

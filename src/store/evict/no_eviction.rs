@@ -3,9 +3,9 @@
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 
 /// Wraps a policy: keeps its order up to date, but never proposes a victim.
-pub(super) struct NoEviction(pub(super) Box<dyn Policy>);
+pub(super) struct NoEvictionPolicy(pub(super) Box<dyn Policy>);
 
-impl Policy for NoEviction {
+impl Policy for NoEvictionPolicy {
     fn insert(&mut self, slot: Slot, admission: Admission) {
         self.0.insert(slot, admission);
     }

@@ -9,7 +9,7 @@ pub struct NodeId(pub u64);
 
 /// How many times a slot can be reused before its node IDs repeat. The number is so large that nothing still uses an old
 /// ID when it repeats.
-const GENERATIONS: u32 = 1 << 24;
+const GENERATIONS_PER_SLOT: u32 = 1 << 24;
 
 impl NodeId {
     pub(in crate::store) fn new(slot: Slot, generation: u32) -> Self {
@@ -26,7 +26,7 @@ impl NodeId {
     }
 
     /// Returns the generation that follows `generation`.
-    pub(in crate::store) fn after(generation: u32) -> u32 {
-        (generation + 1) % GENERATIONS
+    pub(in crate::store) fn next_generation(generation: u32) -> u32 {
+        (generation + 1) % GENERATIONS_PER_SLOT
     }
 }

@@ -1,27 +1,27 @@
 //! The policies with one list: `fifo`, `lru`, and `lru-chain`, which evicts the keys of a run from its end.
 
-use super::list::{Links, List, Position};
+use super::list::{ListInsertPosition, SlotLinkTable, SlotList};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 
 /// Slots in the order of their publication or last use.
 #[derive(Default, Clone)]
-pub(super) struct OneList {
-    links: Links<()>,
-    list: List,
+pub(super) struct SingleListPolicy {
+    links: SlotLinkTable<()>,
+    list: SlotList,
     /// Whether using a key moves its slot in the list: true for LRU, false for FIFO.
     moves: bool,
     chain: bool,
 }
 
-tables!(OneList { links, list });
+tables!(SingleListPolicy { links, list });
 
-impl OneList {
-    pub(super) fn fifo() -> OneList {
-        OneList::default()
+impl SingleListPolicy {
+    pub(super) fn fifo() -> SingleListPolicy {
+        SingleListPolicy::default()
     }
 
-    pub(super) fn lru(chain: bool) -> OneList {
-        OneList { moves: true, chain, ..OneList::default() }
+    pub(super) fn lru(chain: bool) -> SingleListPolicy {
+        SingleListPolicy { moves: true, chain, ..SingleListPolicy::default() }
     }
 
     fn place(&mut self, slot: Slot, after: Option<Slot>) {
@@ -31,13 +31,18 @@ impl OneList {
         }
         self.links.unlink(&mut self.list, slot);
         let after = after.filter(|a| self.chain && self.links.get(*a).is_some());
-        self.links.link(&mut self.list, slot, (), after.map_or(Position::HotEnd, Position::ColderThan));
+        self.links.link(
+            &mut self.list,
+            slot,
+            (),
+            after.map_or(ListInsertPosition::HotEnd, ListInsertPosition::ColderThan),
+        );
     }
 }
 
-impl Policy for OneList {
+impl Policy for SingleListPolicy {
     #[cfg(feature = "failpoints")]
-    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::Sizes) {
+    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::RowCountsByTable) {
         crate::tables::census::Census::count_rows(self, name, sizes);
     }
 
@@ -68,7 +73,7 @@ impl Policy for OneList {
     }
 
     fn victim(&self, scope: SearchScope, ask: &mut dyn FnMut(Slot) -> VictimVerdict) -> VictimSearch {
-        let (slot, range) = self.links.search(&self.list, scope, ask);
+        let (slot, range) = self.links.find_victim(&self.list, scope, ask);
         VictimSearch { slot, passed: range.into_iter().map(|range| (0, range)).collect() }
     }
 
@@ -87,7 +92,7 @@ impl Policy for OneList {
 
     fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
         let only = |number| (number == 0).then_some((0, &self.list));
-        self.links.walk(walk, only, most, |slot, ()| found.push((slot, Heat::default())))
+        self.links.visit_next_slots(walk, only, most, |slot, ()| found.push((slot, Heat::default())))
     }
 
     fn len(&self) -> usize {

@@ -8,9 +8,9 @@
 use std::time::Instant;
 
 use super::node_id::NodeId;
-use super::protected_keys::ProtectedKeys;
-use super::runs::{Access, Runs, Tenant, Use};
-use super::young::{YoungKeys, Youth};
+use super::protected_keys::ReserveProtectedKeys;
+use super::runs::{AccessRunsByProcess, KeyAccess, TenantNumberAndSize, Use};
+use super::young::{RecentlyClosedKeys, YoungKeyReason};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 
 /// The eviction order of every linked value and symlink.
@@ -18,17 +18,17 @@ pub struct Order {
     policy: Box<dyn Policy>,
     /// Keys that were taken out of the policy because their tenant's reserve protects them. Once a key loses that
     /// protection, it is evicted before any key of the policy.
-    protected: ProtectedKeys,
-    young: YoungKeys,
-    runs: Runs,
+    protected: ReserveProtectedKeys,
+    young: RecentlyClosedKeys,
+    runs: AccessRunsByProcess,
     uses: u64,
 }
 
 tables!(Order { policy, protected, young, runs });
 
-/// The position of a walk that lists the whole eviction order in steps ([`Order::walk`]).
+/// The position of a walk that lists the whole eviction order in steps ([`Order::list_next_slots`]).
 #[derive(Debug, Default)]
-pub(in crate::store) struct OrderWalk {
+pub(in crate::store) struct EvictionOrderCursor {
     protected: Walk,
     policy: Walk,
     is_in_policy: bool,
@@ -39,42 +39,42 @@ impl Order {
     pub fn new(policy: Box<dyn Policy>) -> Order {
         Order {
             policy,
-            protected: ProtectedKeys::default(),
-            young: YoungKeys::default(),
-            runs: Runs::default(),
+            protected: ReserveProtectedKeys::default(),
+            young: RecentlyClosedKeys::default(),
+            runs: AccessRunsByProcess::default(),
             uses: 0,
         }
     }
 
     /// Describes tenant `number` as if it owned every key of the store, for callers that do not know its key count.
-    fn only_tenant(&self, number: u32) -> Tenant {
-        Tenant { number, keys: self.len() }
+    fn as_sole_tenant(&self, number: u32) -> TenantNumberAndSize {
+        TenantNumberAndSize { number, keys: self.len() }
     }
 
     /// Records a use of a key, and places the key next to the previous key of its run if possible. Returns that previous
     /// key if so. `apply` must report the use to the policy, and pass its own second argument on as `after`.
     fn record_use(
         &mut self,
-        access: Option<Access>,
+        access: Option<KeyAccess>,
         is_linked: impl Fn(NodeId) -> bool,
         apply: impl FnOnce(&mut dyn Policy, Option<Slot>),
     ) -> Option<NodeId> {
         self.uses += 1;
         let Some(access) = access else {
-            self.runs.record_anonymous();
+            self.runs.count_access_by_unknown_process();
             apply(&mut *self.policy, None);
             return None;
         };
         let slot = access.id.slot();
         // A key that is used again within one run keeps its place, so that the keys that followed it are still evicted
         // first. It moves only if the use takes it to another queue.
-        let is_repeat = self.runs.record(&access, self.len());
+        let is_repeat = self.runs.record_access(&access, self.len());
         let old_queue = self.policy.heat(slot).map(Heat::queue).filter(|_| is_repeat);
         apply(&mut *self.policy, is_repeat.then_some(slot));
         let queue_of = |slot| self.policy.heat(slot).map(Heat::queue);
         let queue = queue_of(slot).filter(|queue| Some(*queue) != old_queue)?;
         let is_in_queue = |id: NodeId| is_linked(id) && queue_of(id.slot()) == Some(queue);
-        let predecessor = self.runs.enter_queue(&access, queue, is_in_queue)?;
+        let predecessor = self.runs.enter_queue_and_find_predecessor(&access, queue, is_in_queue)?;
         self.policy.insert(slot, Admission { key: 0, after: Some(predecessor.slot()) });
         Some(predecessor)
     }
@@ -87,13 +87,13 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.opened_in(self.only_tenant(0), id, by, is_linked);
+        self.record_open(self.as_sole_tenant(0), id, by, is_linked);
     }
 
     /// Records that a key of a tenant was opened or touched.
-    pub(in crate::store) fn opened_in(
+    pub(in crate::store) fn record_open(
         &mut self,
-        tenant: Tenant,
+        tenant: TenantNumberAndSize,
         id: NodeId,
         by: Option<Use>,
         is_linked: impl Fn(NodeId) -> bool,
@@ -101,7 +101,7 @@ impl Order {
         if self.policy.moves() {
             self.return_to_policy(id.slot());
         }
-        let access = by.map(|by| Access { by, tenant, id, publishes: false });
+        let access = by.map(|by| KeyAccess { by, tenant, id, publishes: false });
         self.record_use(access, is_linked, |policy, after| policy.touch(id.slot(), after));
     }
 
@@ -115,30 +115,30 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.finished_in(self.only_tenant(tenant), id, key, by, is_linked);
+        self.record_close_and_publication(self.as_sole_tenant(tenant), id, key, by, is_linked);
     }
 
     /// Records that a value of `tenant` was closed and published, and is now young. Unlike [`Order::finished`], it takes
     /// the tenant's own key count, so it suits a store with several tenants.
-    pub(in crate::store) fn finished_in(
+    pub(in crate::store) fn record_close_and_publication(
         &mut self,
-        tenant: Tenant,
+        tenant: TenantNumberAndSize,
         id: NodeId,
         key: u64,
         by: Option<Use>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        let after = self.published_in(tenant, id, key, by, is_linked);
+        let after = self.record_publication_or_rename(tenant, id, key, by, is_linked);
         if self.policy.gives() {
-            self.young.insert(id.slot(), tenant.number, Youth::Closed, after, Instant::now());
+            self.young.insert(id.slot(), tenant.number, YoungKeyReason::Closed, after, Instant::now());
         }
     }
 
     /// Has a temporary file evicted last until its rename. Call it right after the file was published or restored.
-    pub(in crate::store) fn await_rename(&mut self, slot: Slot, tenant: u32) {
+    pub(in crate::store) fn evict_last_until_renamed(&mut self, slot: Slot, tenant: u32) {
         if self.policy.gives() {
             let after = self.young.predecessor(slot);
-            self.young.insert(slot, tenant, Youth::Temporary, after, Instant::now());
+            self.young.insert(slot, tenant, YoungKeyReason::Temporary, after, Instant::now());
         }
     }
 
@@ -152,14 +152,14 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.published_in(self.only_tenant(0), id, key, by, is_linked);
+        self.record_publication_or_rename(self.as_sole_tenant(0), id, key, by, is_linked);
     }
 
     /// Records that a value of a tenant was published or renamed. If the value is placed next to its predecessor in its
     /// run, returns that predecessor.
-    pub(in crate::store) fn published_in(
+    pub(in crate::store) fn record_publication_or_rename(
         &mut self,
-        tenant: Tenant,
+        tenant: TenantNumberAndSize,
         id: NodeId,
         key: u64,
         by: Option<Use>,
@@ -167,7 +167,7 @@ impl Order {
     ) -> Option<NodeId> {
         self.return_to_policy(id.slot());
         self.young.remove(id.slot());
-        let access = by.map(|by| Access { by, tenant, id, publishes: true });
+        let access = by.map(|by| KeyAccess { by, tenant, id, publishes: true });
         self.record_use(access, is_linked, |policy, after| policy.insert(id.slot(), Admission { key, after }))
     }
 
@@ -175,11 +175,11 @@ impl Order {
     /// of the scope's keys are young. Call it before searching `scope` for a victim. `keys` is the number of keys in the
     /// scope.
     pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
-        self.grow_up_some(scope, keys, usize::MAX, is_linked);
+        self.unprotect_some_young_keys(scope, keys, usize::MAX, is_linked);
     }
 
     /// Like [`Order::grow_up`], but ends the youth of at most `most` keys. Returns `false` if more keys may be due.
-    pub(in crate::store) fn grow_up_some(
+    pub(in crate::store) fn unprotect_some_young_keys(
         &mut self,
         scope: SearchScope,
         keys: u64,
@@ -188,7 +188,9 @@ impl Order {
     ) -> bool {
         let now = Instant::now();
         for _ in 0..most {
-            let Some((slot, tenant)) = self.young.next_expired(scope, keys, now) else { return true };
+            let Some((slot, tenant)) = self.young.next_key_to_unprotect(scope, keys, now) else {
+                return true;
+            };
             let Some((heat, after)) = self.young.remove(slot) else { continue };
             self.policy.restore(slot, heat);
             if let Some(after) = after.filter(|id| is_linked(tenant, *id)) {
@@ -205,7 +207,7 @@ impl Order {
 
     /// Whether a value was closed a moment ago and has not been renamed since.
     pub fn is_fresh(&self, slot: Slot) -> bool {
-        self.young.is_fresh(slot)
+        self.young.is_within_protection_period(slot)
     }
 
     /// Takes a young key out of the policy, so that searches for a victim do not meet it again until it is used or stops
@@ -213,7 +215,7 @@ impl Order {
     pub fn hold_young(&mut self, slot: Slot) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
-            self.young.park(slot, heat);
+            self.young.mark_out_of_policy(slot, heat);
         }
     }
 
@@ -259,7 +261,7 @@ impl Order {
 
     /// Puts a key back into the policy if it was taken out, either for its tenant's reserve or for being young.
     fn return_to_policy(&mut self, slot: Slot) {
-        if let Some(heat) = self.protected.take(slot).or_else(|| self.young.unpark(slot)) {
+        if let Some(heat) = self.protected.take(slot).or_else(|| self.young.mark_back_in_policy(slot)) {
             self.policy.restore(slot, heat);
         }
     }
@@ -287,7 +289,7 @@ impl Order {
     }
 
     /// Records that a key was pinned. It returns to the policy, where searches for a victim can skip it.
-    pub(in crate::store) fn pinned(&mut self, slot: Slot) {
+    pub(in crate::store) fn record_pin(&mut self, slot: Slot) {
         self.return_to_policy(slot);
     }
 
@@ -302,7 +304,7 @@ impl Order {
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
         self.return_to_policy(slot);
         if self.move_to_back(slot) {
-            self.young.insert(slot, tenant, Youth::Closed, None, Instant::now());
+            self.young.insert(slot, tenant, YoungKeyReason::Closed, None, Instant::now());
         }
     }
 
@@ -316,21 +318,22 @@ impl Order {
     }
 
     pub(in crate::store) fn contains(&self, slot: Slot) -> bool {
-        self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_parked(slot)
+        self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_out_of_policy(slot)
     }
 
     /// Appends about `most` further slots of a walk to `found`, and returns whether the walk has ended. Restoring the
     /// slots one by one reproduces the order. A key that moves between the calls may be missed or repeated.
-    pub(in crate::store) fn walk(
+    pub(in crate::store) fn list_next_slots(
         &mut self,
-        walk: &mut OrderWalk,
+        walk: &mut EvictionOrderCursor,
         most: usize,
         found: &mut Vec<(Slot, Heat)>,
     ) -> bool {
-        walk.is_in_policy = walk.is_in_policy || self.protected.walk(&mut walk.protected, most, found);
+        walk.is_in_policy =
+            walk.is_in_policy || self.protected.list_next_slots(&mut walk.protected, most, found);
         let has_ended = walk.is_in_policy && self.policy.walk(&mut walk.policy, most, found);
         if has_ended {
-            found.extend(self.young.all_parked());
+            found.extend(self.young.keys_out_of_policy());
         }
         has_ended
     }
@@ -344,7 +347,7 @@ impl Order {
     pub fn all_later(&self) -> Later {
         let mut all = self.protected.all();
         let rest = self.policy.order_later();
-        let young = self.young.all_parked();
+        let young = self.young.keys_out_of_policy();
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {
@@ -365,7 +368,7 @@ impl Order {
 
     /// The number of slots in the order.
     pub fn len(&self) -> usize {
-        self.policy.len() + self.protected.len() + self.young.parked_len()
+        self.policy.len() + self.protected.len() + self.young.count_out_of_policy()
     }
 
     /// Whether the order has no slots.

@@ -4,23 +4,28 @@
 
 use std::collections::BTreeMap;
 
-use super::list::{Links, List, Position, Walk};
+use super::list::{ListInsertPosition, SlotLinkTable, SlotList, Walk};
 use super::{Heat, Slot};
 
 /// The keys that were taken out of the policy because a reserve protects them. INVARIANT: no queue is empty.
 #[derive(Default)]
-pub(super) struct ProtectedKeys {
+pub(super) struct ReserveProtectedKeys {
     /// Each key's tenant, and the rank that it had in the policy.
-    links: Links<(u32, Heat)>,
-    queues: BTreeMap<u32, List>,
+    links: SlotLinkTable<(u32, Heat)>,
+    queues: BTreeMap<u32, SlotList>,
 }
 
-tables!(ProtectedKeys { links, queues });
+tables!(ReserveProtectedKeys { links, queues });
 
-impl ProtectedKeys {
+impl ReserveProtectedKeys {
     /// Adds a protected key at the back of its tenant's queue. `heat` is kept for the key's return to the policy.
     pub(super) fn put(&mut self, tenant: u32, slot: Slot, heat: Heat) {
-        self.links.link(self.queues.entry(tenant).or_default(), slot, (tenant, heat), Position::HotEnd);
+        self.links.link(
+            self.queues.entry(tenant).or_default(),
+            slot,
+            (tenant, heat),
+            ListInsertPosition::HotEnd,
+        );
     }
 
     /// Removes a key and returns the rank that it had in the policy. `None` if the key is not here.
@@ -49,10 +54,15 @@ impl ProtectedKeys {
         slots.filter_map(|slot| Some((slot, self.links.get(slot)?.1))).collect()
     }
 
-    /// Lists the keys of [`ProtectedKeys::all`] in steps, like [`super::Policy::walk`].
-    pub(super) fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
+    /// Lists the keys of [`ReserveProtectedKeys::all`] in steps, like [`super::Policy::walk`].
+    pub(super) fn list_next_slots(
+        &mut self,
+        walk: &mut Walk,
+        most: usize,
+        found: &mut Vec<(Slot, Heat)>,
+    ) -> bool {
         let queue_from = |tenant| self.queues.range(tenant..).next().map(|(tenant, queue)| (*tenant, queue));
-        self.links.walk(walk, queue_from, most, |slot, (_, heat)| found.push((slot, heat)))
+        self.links.visit_next_slots(walk, queue_from, most, |slot, (_, heat)| found.push((slot, heat)))
     }
 
     pub(super) fn len(&self) -> usize {
@@ -67,7 +77,7 @@ mod tests {
     #[test]
     fn each_tenant_has_a_fifo_queue() {
         let heat = Heat::new(1, 3);
-        let mut protected = ProtectedKeys::default();
+        let mut protected = ReserveProtectedKeys::default();
         for (tenant, slot) in [(2, 9), (1, 5), (2, 4), (1, 6)] {
             protected.put(tenant, slot, heat);
         }

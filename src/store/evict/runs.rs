@@ -25,15 +25,15 @@ pub struct Opener(pub u32);
 
 impl Opener {
     /// The number of bits in the largest process id that Linux gives out (`PID_MAX_LIMIT`).
-    const PROCESS_BITS: u32 = 22;
+    const PID_BITS: u32 = 22;
 
     /// The thread `tid` of a process.
     pub(crate) fn thread_of(process: u32, tid: u32) -> Opener {
-        Opener(process | tid.wrapping_sub(process) << Self::PROCESS_BITS)
+        Opener(process | tid.wrapping_sub(process) << Self::PID_BITS)
     }
 
     fn process(self) -> u32 {
-        self.0 % (1 << Self::PROCESS_BITS)
+        self.0 % (1 << Self::PID_BITS)
     }
 }
 
@@ -50,7 +50,7 @@ pub struct Use {
 
 /// The tenant of a key that is being used: the tenant's number and size.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Tenant {
+pub(in crate::store) struct TenantNumberAndSize {
     pub(in crate::store) number: u32,
     /// How many keys the tenant has.
     pub(in crate::store) keys: usize,
@@ -58,50 +58,50 @@ pub(in crate::store) struct Tenant {
 
 /// One use of a key, with the facts that decide which run the use belongs to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Access {
+pub(super) struct KeyAccess {
     pub(super) by: Use,
-    pub(in crate::store) tenant: Tenant,
+    pub(in crate::store) tenant: TenantNumberAndSize,
     pub(super) id: NodeId,
     pub(super) publishes: bool,
 }
 
-impl Access {
-    fn client(&self) -> RunOwner {
-        RunOwner { process: self.by.opener.process(), tenant: self.tenant.number }
+impl KeyAccess {
+    fn run_owner(&self) -> ProcessAndTenant {
+        ProcessAndTenant { process: self.by.opener.process(), tenant: self.tenant.number }
     }
 }
 
 /// The process and tenant that a run belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-struct RunOwner {
+struct ProcessAndTenant {
     process: u32,
     tenant: u32,
 }
 
-struct Run {
-    /// The value of [`Runs::clock`] when the run began.
+struct KeyAccessRun {
+    /// The value of [`AccessRunsByProcess::clock`] when the run began.
     began: u64,
-    last: Access,
+    last: KeyAccess,
     keys: HashSet<NodeId>,
     /// For each queue of the policy, the run's keys in the order in which they entered it. Some may have left it since.
     queues: [Vec<NodeId>; MAX_QUEUES as usize],
 }
 
-impl Run {
-    fn new(began: u64, first: Access) -> Run {
-        Run { began, last: first, keys: HashSet::new(), queues: Default::default() }
+impl KeyAccessRun {
+    fn new(began: u64, first: KeyAccess) -> KeyAccessRun {
+        KeyAccessRun { began, last: first, keys: HashSet::new(), queues: Default::default() }
     }
 
     /// Guesses whether a new request begins with `next`. The signs are a pause, a read after a publication (a request
     /// reads before it publishes), and a read of a key that the run already has (requests share their first keys).
-    fn suggests_new_request(&self, next: &Access) -> bool {
+    fn suggests_new_request(&self, next: &KeyAccess) -> bool {
         let has_paused = next.by.at.saturating_duration_since(self.last.by.at) > limits::RUN_PAUSE;
         has_paused || !next.publishes && (self.last.publishes || self.keys.contains(&next.id))
     }
 
     /// Returns whether the run must end before the use `next`, because it is too old or too long. `clock` is the current
-    /// `Runs::clock`, and `store_keys` is the number of keys in the store.
-    fn ends_before(&self, next: &Access, clock: u64, store_keys: usize) -> bool {
+    /// `AccessRunsByProcess::clock`, and `store_keys` is the number of keys in the store.
+    fn is_too_old_or_long_for(&self, next: &KeyAccess, clock: u64, store_keys: usize) -> bool {
         if next.id == self.last.id && next.publishes {
             // The last key is published again, as when a temporary file is renamed. That is not a new use.
             return false;
@@ -118,25 +118,25 @@ impl Run {
 
 /// The current run of each process in each tenant.
 #[derive(Default)]
-pub(super) struct Runs {
-    runs: HashMap<RunOwner, Run>,
+pub(super) struct AccessRunsByProcess {
+    runs: HashMap<ProcessAndTenant, KeyAccessRun>,
     /// How many keys have been placed in the eviction order so far. The age of a run is measured by this count.
     clock: u64,
 }
 
-tables!(Runs { runs });
+tables!(AccessRunsByProcess { runs });
 
-impl Runs {
+impl AccessRunsByProcess {
     /// Adds a use to its process's run, or begins a new run with it. Returns whether the run already had the key.
-    pub(super) fn record(&mut self, access: &Access, store_keys: usize) -> bool {
-        let client = access.client();
+    pub(super) fn record_access(&mut self, access: &KeyAccess, store_keys: usize) -> bool {
+        let client = access.run_owner();
         if self.runs.len() >= limits::RUNS && !self.runs.contains_key(&client) {
             let idlest = self.runs.iter().min_by_key(|(_, run)| run.last.by.at).map(|(client, _)| *client);
             idlest.and_then(|client| self.runs.remove(&client));
         }
-        let run = self.runs.entry(client).or_insert_with(|| Run::new(self.clock, *access));
-        if run.ends_before(access, self.clock, store_keys) {
-            *run = Run::new(self.clock, *access);
+        let run = self.runs.entry(client).or_insert_with(|| KeyAccessRun::new(self.clock, *access));
+        if run.is_too_old_or_long_for(access, self.clock, store_keys) {
+            *run = KeyAccessRun::new(self.clock, *access);
         }
         run.last = *access;
         let is_repeat = !run.keys.insert(access.id);
@@ -145,19 +145,19 @@ impl Runs {
     }
 
     /// Counts a use by an unknown process, which ages all runs.
-    pub(super) fn record_anonymous(&mut self) {
+    pub(super) fn count_access_by_unknown_process(&mut self) {
         self.clock += 1;
     }
 
     /// Notes that a key has entered a queue of the policy. Call `record` for the key's use first. Returns the key's
     /// predecessor: of the same run's keys that are still in that queue (`is_in_queue`), the one that entered last.
-    pub(super) fn enter_queue(
+    pub(super) fn enter_queue_and_find_predecessor(
         &mut self,
-        access: &Access,
+        access: &KeyAccess,
         queue: u8,
         is_in_queue: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let keys = self.runs.get_mut(&access.client())?.queues.get_mut(usize::from(queue))?;
+        let keys = self.runs.get_mut(&access.run_owner())?.queues.get_mut(usize::from(queue))?;
         while keys.pop_if(|id| *id == access.id || !is_in_queue(*id)).is_some() {}
         let predecessor = keys.last().copied();
         keys.push(access.id);
@@ -324,9 +324,15 @@ mod tests {
     fn a_small_tenant_in_a_large_store_loses_its_old_keys_first() {
         for policy in CHAINED {
             let mut engine = Engine::new(policy);
-            let tenant = Tenant { number: 1, keys: 32 };
+            let tenant = TenantNumberAndSize { number: 1, keys: 32 };
             for key in 0..32 {
-                engine.order.published_in(tenant, NodeId(key), key + 2, Some(engine.by), |_| true);
+                engine.order.record_publication_or_rename(
+                    tenant,
+                    NodeId(key),
+                    key + 2,
+                    Some(engine.by),
+                    |_| true,
+                );
             }
             assert_eq!(engine.victims(100)[..8], [7, 6, 5, 4, 3, 2, 1, 0], "{policy:?}");
         }
@@ -334,15 +340,19 @@ mod tests {
 
     #[test]
     fn runs_are_bounded_in_length_and_number() {
-        let mut runs = Runs::default();
+        let mut runs = AccessRunsByProcess::default();
         let mut at = Instant::now();
         let mut put = |process, key| {
             at += Duration::from_micros(1);
             let by = Use { opener: Opener(process), directory: 0, at };
-            let access =
-                Access { by, tenant: Tenant { number: 0, keys: 1 << 20 }, id: NodeId(key), publishes: true };
-            runs.record(&access, 1 << 20);
-            runs.enter_queue(&access, 0, |_| true)
+            let access = KeyAccess {
+                by,
+                tenant: TenantNumberAndSize { number: 0, keys: 1 << 20 },
+                id: NodeId(key),
+                publishes: true,
+            };
+            runs.record_access(&access, 1 << 20);
+            runs.enter_queue_and_find_predecessor(&access, 0, |_| true)
         };
         assert_eq!((0..6 * limits::RUN_KEYS as u64).filter(|key| put(1, *key).is_none()).count(), 3);
         let processes = 2 * limits::RUNS as u32;

@@ -20,38 +20,38 @@ use crate::tables::SplitMap;
 
 /// Why a key is young. Keys of an earlier variant are evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Youth {
+pub(super) enum YoungKeyReason {
     Closed,
     Temporary,
 }
 
-impl Youth {
-    fn lasts(self) -> Duration {
+impl YoungKeyReason {
+    fn protection_duration(self) -> Duration {
         match self {
-            Youth::Closed => limits::YOUNG,
-            Youth::Temporary => limits::RENAME_AWAITED,
+            YoungKeyReason::Closed => limits::YOUNG,
+            YoungKeyReason::Temporary => limits::RENAME_AWAITED,
         }
     }
 
     /// How many of a scope's `keys` may be young. Above that number, a key of this kind stops being young early. A few
     /// temporary files may always be young: a large one may have evicted nearly all other keys, and still awaits its
     /// rename.
-    fn most_among(self, keys: u64) -> u64 {
+    fn max_young_keys_among(self, keys: u64) -> u64 {
         match self {
-            Youth::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
-            Youth::Closed => keys / 2,
-            Youth::Temporary => (keys / 2).max(limits::FEWEST_WITH_YOUNG),
+            YoungKeyReason::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
+            YoungKeyReason::Closed => keys / 2,
+            YoungKeyReason::Temporary => (keys / 2).max(limits::FEWEST_WITH_YOUNG),
         }
     }
 }
 
 /// A key's position in the queues of young keys: its kind of youth, and a sequence number.
-type Position = (Youth, u64);
+type YoungQueuePosition = (YoungKeyReason, u64);
 
 /// The eviction state of a key written too recently to be a normal victim.
 #[derive(Debug, Clone, Copy)]
 struct YoungEntry {
-    position: Position,
+    position: YoungQueuePosition,
     tenant: u32,
     since: Instant,
     /// The key's predecessor in its run.
@@ -63,22 +63,22 @@ struct YoungEntry {
 
 /// The recently closed keys. INVARIANT: each is once in `all` and once in its tenant's queue, under its position.
 #[derive(Debug, Default)]
-pub(super) struct YoungKeys {
+pub(super) struct RecentlyClosedKeys {
     entries: SplitMap<Slot, YoungEntry>,
-    all: BTreeMap<Position, Slot>,
-    by_tenant: HashMap<u32, BTreeMap<Position, Slot>>,
+    all: BTreeMap<YoungQueuePosition, Slot>,
+    by_tenant: HashMap<u32, BTreeMap<YoungQueuePosition, Slot>>,
     last_sequence: u64,
     parked: usize,
 }
 
-tables!(YoungKeys { entries, all, by_tenant });
+tables!(RecentlyClosedKeys { entries, all, by_tenant });
 
-impl YoungKeys {
+impl RecentlyClosedKeys {
     pub(super) fn insert(
         &mut self,
         slot: Slot,
         tenant: u32,
-        youth: Youth,
+        youth: YoungKeyReason,
         after: Option<NodeId>,
         now: Instant,
     ) {
@@ -115,18 +115,18 @@ impl YoungKeys {
     }
 
     /// Whether a young key is out of the policy.
-    pub(super) fn is_parked(&self, slot: Slot) -> bool {
+    pub(super) fn is_out_of_policy(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.parked.is_some())
     }
 
     /// Whether a key became young within the last [`limits::YOUNG`]. `contains` can stay true for longer, because old
     /// entries are dropped only at a close, and before a search for a victim.
-    pub(super) fn is_fresh(&self, slot: Slot) -> bool {
+    pub(super) fn is_within_protection_period(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.since.elapsed() <= limits::YOUNG)
     }
 
     /// Notes that a young key was taken out of the policy.
-    pub(super) fn park(&mut self, slot: Slot, heat: Heat) {
+    pub(super) fn mark_out_of_policy(&mut self, slot: Slot, heat: Heat) {
         if let Some(entry) = self.entries.get_mut(&slot) {
             self.last_sequence += 1;
             self.parked += usize::from(entry.parked.replace((heat, self.last_sequence)).is_none());
@@ -135,7 +135,7 @@ impl YoungKeys {
 
     /// Notes that a young key returns to the policy; it stays young. Returns its saved rank, or `None` if it was not
     /// taken out.
-    pub(super) fn unpark(&mut self, slot: Slot) -> Option<Heat> {
+    pub(super) fn mark_back_in_policy(&mut self, slot: Slot) -> Option<Heat> {
         let (heat, _) = self.entries.get_mut(&slot)?.parked.take()?;
         self.parked -= 1;
         Some(heat)
@@ -143,27 +143,36 @@ impl YoungKeys {
 
     /// Returns the next key that should stop being young, with its tenant: one whose time is up, or else the scope's first
     /// if too many of the scope's keys are young. `keys` is the number of keys in the scope.
-    pub(super) fn next_expired(&self, scope: SearchScope, keys: u64, now: Instant) -> Option<(Slot, u32)> {
-        let first_from = |queue: &BTreeMap<Position, Slot>, youth| {
+    pub(super) fn next_key_to_unprotect(
+        &self,
+        scope: SearchScope,
+        keys: u64,
+        now: Instant,
+    ) -> Option<(Slot, u32)> {
+        let first_from = |queue: &BTreeMap<YoungQueuePosition, Slot>, youth| {
             let (_, slot) = queue.range((youth, 0)..).next()?;
             self.entries.get(slot).map(|entry| (*slot, entry))
         };
-        let first = |queue| first_from(queue, Youth::Closed);
+        let first = |queue| first_from(queue, YoungKeyReason::Closed);
         let is_old = |(_, entry): &(Slot, &YoungEntry)| {
             let (youth, _) = entry.position;
-            now.saturating_duration_since(entry.since) > youth.lasts()
+            now.saturating_duration_since(entry.since) > youth.protection_duration()
         };
-        let too_many = |queue: &&BTreeMap<Position, Slot>| {
-            queue.keys().next().is_some_and(|(youth, _)| queue.len() as u64 > youth.most_among(keys))
+        let too_many = |queue: &&BTreeMap<YoungQueuePosition, Slot>| {
+            queue
+                .keys()
+                .next()
+                .is_some_and(|(youth, _)| queue.len() as u64 > youth.max_young_keys_among(keys))
         };
-        let mut oldest =
-            [Youth::Closed, Youth::Temporary].into_iter().filter_map(|youth| first_from(&self.all, youth));
+        let mut oldest = [YoungKeyReason::Closed, YoungKeyReason::Temporary]
+            .into_iter()
+            .filter_map(|youth| first_from(&self.all, youth));
         let old = oldest.find(is_old);
         let expired = old.or_else(|| self.queue(scope).filter(too_many).and_then(first));
         expired.map(|(slot, entry)| (slot, entry.tenant))
     }
 
-    fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<Position, Slot>> {
+    fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<YoungQueuePosition, Slot>> {
         scope.map_or(Some(&self.all), |tenant| self.by_tenant.get(&tenant))
     }
 
@@ -173,7 +182,7 @@ impl YoungKeys {
     }
 
     /// The young keys that are out of the policy, in the order in which they were taken out.
-    pub(super) fn all_parked(&self) -> Vec<(Slot, Heat)> {
+    pub(super) fn keys_out_of_policy(&self) -> Vec<(Slot, Heat)> {
         if self.parked == 0 {
             return Vec::new();
         }
@@ -184,7 +193,7 @@ impl YoungKeys {
     }
 
     /// The number of young keys that are out of the policy.
-    pub(super) fn parked_len(&self) -> usize {
+    pub(super) fn count_out_of_policy(&self) -> usize {
         self.parked
     }
 }
@@ -193,73 +202,76 @@ impl YoungKeys {
 mod tests {
     use super::*;
 
-    fn of(young: &YoungKeys, scope: SearchScope) -> Vec<Slot> {
+    fn of(young: &RecentlyClosedKeys, scope: SearchScope) -> Vec<Slot> {
         young.in_scope(scope).collect()
     }
 
     #[test]
     fn the_oldest_keys_expire_by_age_or_when_too_many_are_young() {
-        let mut young = YoungKeys::default();
+        let mut young = RecentlyClosedKeys::default();
         let begin = Instant::now();
         for (slot, tenant) in [(7, 1), (3, 2), (5, 1), (9, 1)] {
-            young.insert(slot, tenant, Youth::Closed, None, begin);
+            young.insert(slot, tenant, YoungKeyReason::Closed, None, begin);
         }
         assert_eq!((of(&young, None), of(&young, Some(1))), (vec![7, 3, 5, 9], vec![7, 5, 9]));
-        assert_eq!(young.next_expired(None, 8, begin), None, "half of all");
-        assert_eq!(young.next_expired(None, 7, begin), Some((7, 1)));
-        assert_eq!(young.next_expired(Some(1), 5, begin), Some((7, 1)));
-        assert_eq!(young.next_expired(Some(2), 4, begin), None);
-        assert_eq!(young.next_expired(Some(2), 3, begin), Some((3, 2)), "in a store of few keys");
+        assert_eq!(young.next_key_to_unprotect(None, 8, begin), None, "half of all");
+        assert_eq!(young.next_key_to_unprotect(None, 7, begin), Some((7, 1)));
+        assert_eq!(young.next_key_to_unprotect(Some(1), 5, begin), Some((7, 1)));
+        assert_eq!(young.next_key_to_unprotect(Some(2), 4, begin), None);
+        assert_eq!(young.next_key_to_unprotect(Some(2), 3, begin), Some((3, 2)), "in a store of few keys");
         let later = begin + limits::YOUNG + Duration::from_millis(1);
-        young.insert(4, 2, Youth::Closed, None, later);
-        assert_eq!(young.next_expired(Some(2), 1000, later), Some((7, 1)), "in any scope");
+        young.insert(4, 2, YoungKeyReason::Closed, None, later);
+        assert_eq!(young.next_key_to_unprotect(Some(2), 1000, later), Some((7, 1)), "in any scope");
         for slot in [7, 3, 5, 9] {
             young.remove(slot);
         }
-        assert_eq!(young.next_expired(None, 1000, later), None);
+        assert_eq!(young.next_key_to_unprotect(None, 1000, later), None);
         assert_eq!((young.contains(4), young.contains(7), young.by_tenant.len()), (true, false, 1));
     }
 
     #[test]
     fn a_temporary_file_outlasts_other_young_keys_but_not_its_own_time() {
-        let mut young = YoungKeys::default();
+        let mut young = RecentlyClosedKeys::default();
         let begin = Instant::now();
-        young.insert(1, 1, Youth::Temporary, None, begin);
-        young.insert(2, 1, Youth::Closed, None, begin);
+        young.insert(1, 1, YoungKeyReason::Temporary, None, begin);
+        young.insert(2, 1, YoungKeyReason::Closed, None, begin);
         assert_eq!(of(&young, Some(1)), [2, 1]);
-        assert_eq!(young.next_expired(None, 3, begin), Some((2, 1)), "too many are young");
+        assert_eq!(young.next_key_to_unprotect(None, 3, begin), Some((2, 1)), "too many are young");
         let later = begin + limits::RENAME_AWAITED;
-        young.insert(2, 1, Youth::Closed, None, later);
-        assert_eq!(young.next_expired(None, 1000, later), None);
-        assert_eq!(young.next_expired(None, 1000, later + Duration::from_millis(1)), Some((1, 1)));
+        young.insert(2, 1, YoungKeyReason::Closed, None, later);
+        assert_eq!(young.next_key_to_unprotect(None, 1000, later), None);
+        assert_eq!(young.next_key_to_unprotect(None, 1000, later + Duration::from_millis(1)), Some((1, 1)));
     }
 
     #[test]
     fn a_few_temporary_files_stay_young_among_few_keys() {
-        let mut young = YoungKeys::default();
+        let mut young = RecentlyClosedKeys::default();
         let now = Instant::now();
         for slot in 1..=4 {
-            young.insert(slot, 1, Youth::Temporary, None, now);
-            assert_eq!(young.next_expired(None, slot.into(), now), None);
+            young.insert(slot, 1, YoungKeyReason::Temporary, None, now);
+            assert_eq!(young.next_key_to_unprotect(None, slot.into(), now), None);
         }
-        young.insert(5, 1, Youth::Temporary, None, now);
-        assert_eq!(young.next_expired(None, 9, now), Some((1, 1)));
-        assert_eq!(young.next_expired(None, 10, now), None);
+        young.insert(5, 1, YoungKeyReason::Temporary, None, now);
+        assert_eq!(young.next_key_to_unprotect(None, 9, now), Some((1, 1)));
+        assert_eq!(young.next_key_to_unprotect(None, 10, now), None);
     }
 
     #[test]
     fn what_is_held_is_counted_and_given_back_once() {
-        let mut young = YoungKeys::default();
+        let mut young = RecentlyClosedKeys::default();
         let now = Instant::now();
         let heat = Heat::new(1, 3);
-        young.insert(1, 1, Youth::Closed, Some(NodeId(8)), now);
-        young.insert(2, 1, Youth::Closed, None, now);
-        young.park(1, heat);
-        young.park(6, heat);
-        assert_eq!((young.all_parked(), young.parked_len()), (vec![(1, heat)], 1));
-        assert_eq!((young.unpark(1), young.unpark(1), young.contains(1)), (Some(heat), None, true));
-        young.park(1, heat);
+        young.insert(1, 1, YoungKeyReason::Closed, Some(NodeId(8)), now);
+        young.insert(2, 1, YoungKeyReason::Closed, None, now);
+        young.mark_out_of_policy(1, heat);
+        young.mark_out_of_policy(6, heat);
+        assert_eq!((young.keys_out_of_policy(), young.count_out_of_policy()), (vec![(1, heat)], 1));
+        assert_eq!(
+            (young.mark_back_in_policy(1), young.mark_back_in_policy(1), young.contains(1)),
+            (Some(heat), None, true)
+        );
+        young.mark_out_of_policy(1, heat);
         assert_eq!((young.remove(1), young.remove(1)), (Some((heat, Some(NodeId(8)))), None));
-        assert_eq!((young.remove(2), young.parked_len()), (None, 0));
+        assert_eq!((young.remove(2), young.count_out_of_policy()), (None, 0));
     }
 }

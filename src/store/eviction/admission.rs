@@ -9,34 +9,34 @@
 use std::time::Instant;
 
 use crate::config::limits;
-use crate::store::index::waiting::{Place, Standing};
-use crate::store::metering::tally::{Obstacle, Tally};
-use crate::store::quotas::limit::{Level, Limit};
+use crate::store::index::waiting::{PutQueuePosition, RoomDivisionAmongPuts};
+use crate::store::metering::tally::{UnevictableBytesTally, UnevictableReason};
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 /// The state of one limit at the moment when a put checks it.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct LimitState {
-    pub(in crate::store) level: Level,
+    pub(in crate::store) level: EvictionGoal,
     pub(in crate::store) used: u64,
     /// What the put adds, in the limit's unit.
     pub(in crate::store) adds: u64,
-    pub(in crate::store) standing: Standing,
+    pub(in crate::store) standing: RoomDivisionAmongPuts,
     /// The bytes that the put cannot evict. `None` if the limit is not a quota in bytes, or if nothing is in the put's way.
-    pub(in crate::store) tally: Option<Tally>,
+    pub(in crate::store) tally: Option<UnevictableBytesTally>,
     /// The writer's reserve. A put that fits into it may exceed this limit.
-    pub(in crate::store) reserve: Option<Reserve>,
+    pub(in crate::store) reserve: Option<WriterReserveState>,
 }
 
 /// The writer's reserve, and what is in the put's way within its tenant.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Reserve {
+pub(in crate::store) struct WriterReserveState {
     pub(in crate::store) bytes: u64,
-    pub(in crate::store) tally: Tally,
+    pub(in crate::store) tally: UnevictableBytesTally,
 }
 
 /// What a put does about a limit that has no room for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Remedy {
+pub(in crate::store) enum FullLimitRemedy {
     Evict,
     /// The put evicts only if it finds so many bytes in whole keys above other tenants' reserves.
     TakeSurplus {
@@ -52,7 +52,7 @@ pub(in crate::store) enum Remedy {
 
 /// The outcome of an eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum EvictionEnd {
+pub(in crate::store) enum EvictionOutcome {
     /// Usage is down to the target.
     Enough,
     /// Unevictable keys fill the limit, but the put may exceed it: it is within its reserve, or the keys are retained.
@@ -66,18 +66,18 @@ pub(in crate::store) enum EvictionEnd {
 
 /// What a put does after it has tried a remedy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum AfterEviction {
+pub(in crate::store) enum PutStepAfterEviction {
     LookAgain,
     /// The put goes on without this limit, and the keeper evicts the rest.
     Pass,
-    /// The put sleeps until room may have come, and fails at its [`deadline`].
+    /// The put sleeps until room may have come, and fails at its [`waiting_put_deadline`].
     Sleep,
     Refuse,
 }
 
 /// The state of the disk at the moment when an allocation checks it.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct DiskRoom {
+pub(in crate::store) struct DiskSpaceSnapshot {
     /// The bytes that must be freed before the allocation.
     pub(in crate::store) lacking: u64,
     pub(in crate::store) evictable: u64,
@@ -89,51 +89,56 @@ pub(in crate::store) struct DiskRoom {
 
 /// What an allocation does about the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum DiskStep {
+pub(in crate::store) enum DiskAllocationStep {
     Evict,
     /// The allocation goes ahead once the coming bytes have made enough room.
     Await,
     Refuse,
 }
 
-impl DiskRoom {
+impl DiskSpaceSnapshot {
     /// An allocation evicts only if that alone can make its room, and fails only if the coming bytes cannot help either.
-    pub(in crate::store) fn next_step(self) -> DiskStep {
+    pub(in crate::store) fn next_step(self) -> DiskAllocationStep {
         if self.lacking > self.evictable.saturating_add(self.coming) {
-            DiskStep::Refuse
+            DiskAllocationStep::Refuse
         } else if self.lacking <= self.evictable && self.passes_floor {
-            DiskStep::Evict
+            DiskAllocationStep::Evict
         } else {
-            DiskStep::Await
+            DiskAllocationStep::Await
         }
     }
 }
 
 /// How much must still be freed for a put that `adds` this much to a limit's use. The use must be down to `target`, and the
 /// put must not take the room of other waiting puts, which is ensured once it has freed as much as it adds.
-pub(super) fn lacking(used: u64, target: u64, adds: u64, standing: Standing) -> u64 {
+pub(super) fn amount_still_to_free(
+    used: u64,
+    target: u64,
+    adds: u64,
+    standing: RoomDivisionAmongPuts,
+) -> u64 {
     let beside_others = used.saturating_add(standing.of_others).saturating_sub(target);
     used.saturating_sub(target).max(beside_others.min(adds.saturating_sub(standing.freed)))
 }
 
 impl LimitState {
-    pub(in crate::store) fn is_lacking(&self) -> bool {
-        lacking(self.used, self.level.target, self.adds, self.standing) > 0
+    pub(in crate::store) fn lacks_room(&self) -> bool {
+        amount_still_to_free(self.used, self.level.target, self.adds, self.standing) > 0
     }
 
     /// The room that a put of `bytes` would still lack if only `obstacle` and the firmer ones were left.
-    fn missing_bytes(&self, bytes: u64, obstacle: Obstacle) -> u64 {
+    fn missing_bytes(&self, bytes: u64, obstacle: UnevictableReason) -> u64 {
         let Some(tally) = self.tally else { return 0 };
         if self.reserve.is_some_and(|it| it.tally.unevictable(obstacle).saturating_add(bytes) <= it.bytes) {
             return 0;
         }
         // Later puts could otherwise keep so much reserved that a large one never fits.
-        let ahead = if obstacle == Obstacle::Passing && bytes > 0 { self.standing.ahead } else { 0 };
+        let ahead = if obstacle == UnevictableReason::Passing && bytes > 0 { self.standing.ahead } else { 0 };
         let unevictable = tally.unevictable(obstacle).saturating_add(ahead);
         let most = self.level.size.saturating_add(tally.retained);
         let missing = unevictable.saturating_add(bytes).saturating_sub(most);
         match obstacle {
-            Obstacle::Protected => missing,
+            UnevictableReason::Protected => missing,
             // If the quota is far exceeded, a put that could fit in the end need only reach its own eviction target.
             _ => missing.min(unevictable.saturating_sub(self.level.target)),
         }
@@ -141,69 +146,77 @@ impl LimitState {
 }
 
 /// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
-pub(in crate::store) fn next_step(
+pub(in crate::store) fn next_limit_and_remedy(
     rooms: &[LimitState],
     bytes: u64,
     has_reserve: bool,
-) -> Option<(&LimitState, Remedy)> {
-    for obstacle in Obstacle::FIRMEST_FIRST {
+) -> Option<(&LimitState, FullLimitRemedy)> {
+    for obstacle in UnevictableReason::FIRMEST_FIRST {
         let mut blocked = rooms.iter().filter(|room| room.missing_bytes(bytes, obstacle) > 0);
         let room = match obstacle {
             // A value that is too large for both quotas gets the store's error.
-            Obstacle::Protected => blocked.min_by_key(|room| room.level.limit != Limit::Quota),
+            UnevictableReason::Protected => {
+                blocked.min_by_key(|room| room.level.limit != CapacityLimit::Quota)
+            }
             _ => blocked.next(),
         };
         let Some(room) = room else { continue };
         let remedy = match obstacle {
-            Obstacle::Protected | Obstacle::InUse => Remedy::Refuse,
-            Obstacle::KeptDirectories => Remedy::ReclaimDirectories { may_evict: false },
+            UnevictableReason::Protected | UnevictableReason::InUse => FullLimitRemedy::Refuse,
+            UnevictableReason::KeptDirectories => FullLimitRemedy::ReclaimDirectories { may_evict: false },
             // A client may use a directory at any moment, so no reserve is given up in order to empty one.
-            Obstacle::Directories => Remedy::ReclaimDirectories { may_evict: !has_reserve },
-            Obstacle::Passing => Remedy::Wait,
-            Obstacle::Surplus => Remedy::TakeSurplus { bytes: room.missing_bytes(bytes, obstacle) },
+            UnevictableReason::Directories => FullLimitRemedy::ReclaimDirectories { may_evict: !has_reserve },
+            UnevictableReason::Passing => FullLimitRemedy::Wait,
+            UnevictableReason::Surplus => {
+                FullLimitRemedy::TakeSurplus { bytes: room.missing_bytes(bytes, obstacle) }
+            }
         };
         return Some((room, remedy));
     }
-    rooms.iter().find(|room| room.is_lacking()).map(|room| (room, Remedy::Evict))
+    rooms.iter().find(|room| room.lacks_room()).map(|room| (room, FullLimitRemedy::Evict))
 }
 
-/// The limit to evict for, after [`next_step`] has chosen `room`. What a tenant frees for its own quota counts for the
+/// The limit to evict for, after [`next_limit_and_remedy`] has chosen `room`. What a tenant frees for its own quota counts for the
 /// store too, so the first limit that lacks room comes first.
-pub(in crate::store) fn level_to_evict_for(rooms: &[LimitState], room: &LimitState) -> Level {
-    rooms.iter().find(|room| room.is_lacking()).unwrap_or(room).level
+pub(in crate::store) fn level_to_evict_for(rooms: &[LimitState], room: &LimitState) -> EvictionGoal {
+    rooms.iter().find(|room| room.lacks_room()).unwrap_or(room).level
 }
 
 /// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
 /// may also exceed the store's quota within its reserve, and any limit where only retained keys are in its way.
-pub(in crate::store) fn after_eviction(limit: Limit, end: EvictionEnd) -> AfterEviction {
+pub(in crate::store) fn after_eviction(limit: CapacityLimit, end: EvictionOutcome) -> PutStepAfterEviction {
     match end {
-        _ if limit.is_of_disk() => AfterEviction::Pass,
-        EvictionEnd::MayPass => AfterEviction::Pass,
-        EvictionEnd::Enough | EvictionEnd::TurnOver => AfterEviction::LookAgain,
-        EvictionEnd::RoomComes => AfterEviction::Sleep,
-        EvictionEnd::Lacking => AfterEviction::Refuse,
+        _ if limit.is_of_disk() => PutStepAfterEviction::Pass,
+        EvictionOutcome::MayPass => PutStepAfterEviction::Pass,
+        EvictionOutcome::Enough | EvictionOutcome::TurnOver => PutStepAfterEviction::LookAgain,
+        EvictionOutcome::RoomComes => PutStepAfterEviction::Sleep,
+        EvictionOutcome::Lacking => PutStepAfterEviction::Refuse,
     }
 }
 
 /// Whether a put that sleeps under `limit` waits for the deletion of a victim, or for an earlier put, whose failure
 /// would free room.
-pub(in crate::store) fn awaits_another(limit: Limit, rooms: &[LimitState], is_deleting: bool) -> bool {
+pub(in crate::store) fn waits_for_deletion_or_earlier_put(
+    limit: CapacityLimit,
+    rooms: &[LimitState],
+    is_deleting: bool,
+) -> bool {
     is_deleting || rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0)
 }
 
 /// Whether a put that is about to be refused goes to the end of the queue instead, once. A later overwrite protects its old
 /// value from eviction, so the put may find room after that overwrite has ended.
-pub(in crate::store) fn steps_back(
-    place: Place,
-    mut overwrites: impl Iterator<Item = Place>,
+pub(in crate::store) fn should_requeue_behind_overwrites(
+    place: PutQueuePosition,
+    mut overwrites: impl Iterator<Item = PutQueuePosition>,
     has_stepped_back: bool,
 ) -> bool {
     !has_stepped_back && overwrites.any(|other| other > place)
 }
 
 /// The time at which a sleeping put fails. The timeout restarts whenever this put or an earlier one comes closer to its
-/// room, which happens only a limited number of times. The timeout is longer while the put [`awaits_another`].
-pub(in crate::store) fn deadline(
+/// room, which happens only a limited number of times. The timeout is longer while the put [`waits_for_deletion_or_earlier_put`].
+pub(in crate::store) fn waiting_put_deadline(
     first_slept_at: Instant,
     advanced_at: Option<Instant>,
     awaits_another: bool,
@@ -216,7 +229,7 @@ pub(in crate::store) fn deadline(
 mod tests {
     use super::*;
     use crate::store::index::tenant_entry::Usage;
-    use crate::store::index::waiting::{Account, Place, WaitingPuts};
+    use crate::store::index::waiting::{ExactlyCountedLimit, PutQueuePosition, WaitingPutQueue};
 
     /// The bytes behind each obstacle, firmest first, and then the evictable ones.
     type Content = [u64; 7];
@@ -226,53 +239,55 @@ mod tests {
         (0..base.pow(7)).map(move |number| std::array::from_fn(|kind| number / base.pow(kind as u32) % base))
     }
 
-    fn tally(content: Content) -> Tally {
-        Tally::default().with_obstacles(0, |obstacle| content[..=obstacle as usize].iter().sum())
+    fn tally(content: Content) -> UnevictableBytesTally {
+        UnevictableBytesTally::default()
+            .with_obstacles(0, |obstacle| content[..=obstacle as usize].iter().sum())
     }
 
-    fn room(limit: Limit, size: u64, content: Content, bytes: u64) -> LimitState {
-        let level = Level { limit, size, target: size.saturating_sub(bytes) };
+    fn room(limit: CapacityLimit, size: u64, content: Content, bytes: u64) -> LimitState {
+        let level = EvictionGoal { limit, size, target: size.saturating_sub(bytes) };
         let used = content.iter().sum();
-        let standing = Standing::default();
+        let standing = RoomDivisionAmongPuts::default();
         LimitState { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
     }
 
-    fn remedy(rooms: &[LimitState], bytes: u64) -> Option<Remedy> {
-        next_step(rooms, bytes, false).map(|(_, remedy)| remedy)
+    fn remedy(rooms: &[LimitState], bytes: u64) -> Option<FullLimitRemedy> {
+        next_limit_and_remedy(rooms, bytes, false).map(|(_, remedy)| remedy)
     }
 
     /// The reference model: frees one kind of bytes after another until the put fits, and returns the last kind's remedy.
-    fn by_trying(content: Content, size: u64, bytes: u64, has_reserve: bool) -> Option<Remedy> {
+    fn by_trying(content: Content, size: u64, bytes: u64, has_reserve: bool) -> Option<FullLimitRemedy> {
         let [_, _, kept_directories, directories, passing, surplus, evictable] = content;
         let mut lacking = (content.iter().sum::<u64>() + bytes).saturating_sub(size);
         for (freed, remedy) in [
             (0, None),
-            (evictable, Some(Remedy::Evict)),
-            (surplus, Some(Remedy::TakeSurplus { bytes: lacking.saturating_sub(evictable) })),
-            (passing, Some(Remedy::Wait)),
-            (directories, Some(Remedy::ReclaimDirectories { may_evict: !has_reserve })),
-            (kept_directories, Some(Remedy::ReclaimDirectories { may_evict: false })),
+            (evictable, Some(FullLimitRemedy::Evict)),
+            (surplus, Some(FullLimitRemedy::TakeSurplus { bytes: lacking.saturating_sub(evictable) })),
+            (passing, Some(FullLimitRemedy::Wait)),
+            (directories, Some(FullLimitRemedy::ReclaimDirectories { may_evict: !has_reserve })),
+            (kept_directories, Some(FullLimitRemedy::ReclaimDirectories { may_evict: false })),
         ] {
             if lacking <= freed {
                 return remedy;
             }
             lacking -= freed;
         }
-        Some(Remedy::Refuse)
+        Some(FullLimitRemedy::Refuse)
     }
 
     #[test]
     fn a_put_gets_the_mildest_remedy_that_makes_room() {
         for content in contents(3) {
             for (size, bytes) in (0..=16).flat_map(|size| [(size, 1), (size, 3)]) {
-                let exact = room(Limit::Quota, size, content, bytes);
+                let exact = room(CapacityLimit::Quota, size, content, bytes);
                 let sum = |obstacle| tally(content).unevictable(obstacle);
                 let bounded = LimitState {
-                    tally: Some(Tally::default().with_obstacles(exact.level.target, sum)),
+                    tally: Some(UnevictableBytesTally::default().with_obstacles(exact.level.target, sum)),
                     ..exact
                 };
                 for (room, has_reserve) in [(exact, false), (bounded, true)] {
-                    let decided = next_step(&[room], bytes, has_reserve).map(|(_, remedy)| remedy);
+                    let decided =
+                        next_limit_and_remedy(&[room], bytes, has_reserve).map(|(_, remedy)| remedy);
                     assert_eq!(decided, by_trying(content, size, bytes, has_reserve), "{room:?}");
                 }
             }
@@ -282,32 +297,41 @@ mod tests {
     #[test]
     fn a_put_evicts_for_one_quota_only_if_the_other_can_have_room_too() {
         for (own, all) in contents(2).flat_map(|own| contents(2).map(move |all| (own, all))) {
-            let rooms = [room(Limit::TenantQuota(0), 2, own, 1), room(Limit::Quota, 2, all, 1)];
+            let rooms =
+                [room(CapacityLimit::TenantQuota(0), 2, own, 1), room(CapacityLimit::Quota, 2, all, 1)];
             let alone = rooms.map(|room| remedy(&[room], 1));
             let together = remedy(&rooms, 1);
-            let is_sure = |remedy: &Option<Remedy>| matches!(remedy, None | Some(Remedy::Evict));
+            let is_sure =
+                |remedy: &Option<FullLimitRemedy>| matches!(remedy, None | Some(FullLimitRemedy::Evict));
             assert!(alone.contains(&together), "{rooms:?}");
             assert_eq!(together.is_none(), alone == [None, None], "{rooms:?}");
             assert_eq!(is_sure(&together), alone.iter().all(is_sure), "{rooms:?}");
-            assert_eq!(together == Some(Remedy::Refuse), alone.contains(&Some(Remedy::Refuse)), "{rooms:?}");
+            assert_eq!(
+                together == Some(FullLimitRemedy::Refuse),
+                alone.contains(&Some(FullLimitRemedy::Refuse)),
+                "{rooms:?}"
+            );
         }
     }
 
     #[test]
     fn a_reserve_a_retention_or_a_lowered_quota_lets_a_put_go_on() {
         for content in contents(2).filter(|content| content.iter().sum::<u64>() > 1) {
-            let full = room(Limit::Quota, 2, content, 1);
-            let reserve = Some(Reserve { bytes: 1, tally: Tally::default() });
-            assert_eq!(remedy(&[LimitState { reserve, ..full }], 1), Some(Remedy::Evict));
+            let full = room(CapacityLimit::Quota, 2, content, 1);
+            let reserve = Some(WriterReserveState { bytes: 1, tally: UnevictableBytesTally::default() });
+            assert_eq!(remedy(&[LimitState { reserve, ..full }], 1), Some(FullLimitRemedy::Evict));
 
-            let mut retained = Tally::default();
+            let mut retained = UnevictableBytesTally::default();
             retained.retained = content[0];
             let retained = retained.with_obstacles(0, |obstacle| tally(content).unevictable(obstacle));
             let decided = remedy(&[LimitState { tally: Some(retained), ..full }], 1);
-            assert_eq!(decided, by_trying(content, 2 + content[0], 1, false).or(Some(Remedy::Evict)));
+            assert_eq!(
+                decided,
+                by_trying(content, 2 + content[0], 1, false).or(Some(FullLimitRemedy::Evict))
+            );
 
-            let lowered = LimitState { level: Level { target: full.used, ..full.level }, ..full };
-            assert_eq!(remedy(&[lowered], 2), (content[0] > 0).then_some(Remedy::Refuse));
+            let lowered = LimitState { level: EvictionGoal { target: full.used, ..full.level }, ..full };
+            assert_eq!(remedy(&[lowered], 2), (content[0] > 0).then_some(FullLimitRemedy::Refuse));
         }
     }
 
@@ -315,11 +339,13 @@ mod tests {
     fn a_put_waits_for_earlier_ones_only_if_it_cannot_fit_beside_them() {
         for content in contents(2) {
             for (size, ahead) in (1..=8).flat_map(|size| (1..=3).map(move |ahead| (size, ahead))) {
-                let alone = room(Limit::Quota, size, content, 1);
-                let behind = LimitState { standing: Standing { ahead, ..alone.standing }, ..alone };
-                let fits_beside = |bytes| tally(content).unevictable(Obstacle::Passing) + bytes < size;
+                let alone = room(CapacityLimit::Quota, size, content, 1);
+                let behind =
+                    LimitState { standing: RoomDivisionAmongPuts { ahead, ..alone.standing }, ..alone };
+                let fits_beside =
+                    |bytes| tally(content).unevictable(UnevictableReason::Passing) + bytes < size;
                 let must_wait = fits_beside(0) && !fits_beside(ahead);
-                let expected = if must_wait { Some(Remedy::Wait) } else { remedy(&[alone], 1) };
+                let expected = if must_wait { Some(FullLimitRemedy::Wait) } else { remedy(&[alone], 1) };
                 assert_eq!(remedy(&[behind], 1), expected, "{behind:?}");
             }
         }
@@ -328,10 +354,10 @@ mod tests {
     #[test]
     fn an_allocation_evicts_only_what_can_help_and_counts_on_coming_bytes() {
         let step = |lacking, evictable, coming, passes_floor| {
-            DiskRoom { lacking, evictable, coming, passes_floor }.next_step()
+            DiskSpaceSnapshot { lacking, evictable, coming, passes_floor }.next_step()
         };
         let by_lack = |passes_floor| [0, 2, 3, 5, 6].map(|lacking| step(lacking, 2, 3, passes_floor));
-        use DiskStep::{Await, Evict, Refuse};
+        use DiskAllocationStep::{Await, Evict, Refuse};
         assert_eq!(by_lack(true), [Evict, Evict, Await, Await, Refuse]);
         assert_eq!(by_lack(false), [Await, Await, Await, Await, Refuse]);
         assert_eq!(step(u64::MAX, 1, u64::MAX, true), Await);
@@ -341,24 +367,24 @@ mod tests {
     fn only_a_put_that_advances_gets_more_time() {
         let begin = Instant::now();
         let later = begin + limits::ROOM_WAIT;
-        assert_eq!(deadline(begin, None, false), later);
-        assert_eq!(deadline(begin, Some(later), false), later + limits::ROOM_WAIT);
-        assert_eq!(deadline(later, Some(begin), false), later + limits::ROOM_WAIT);
-        assert_eq!(deadline(begin, None, true), begin + limits::VICTIM_WAIT);
+        assert_eq!(waiting_put_deadline(begin, None, false), later);
+        assert_eq!(waiting_put_deadline(begin, Some(later), false), later + limits::ROOM_WAIT);
+        assert_eq!(waiting_put_deadline(later, Some(begin), false), later + limits::ROOM_WAIT);
+        assert_eq!(waiting_put_deadline(begin, None, true), begin + limits::VICTIM_WAIT);
     }
 
     /// A quota that is full of keys of one byte, and the puts that want room under it.
     struct Crowd {
         used: u64,
         evictable: u64,
-        queue: WaitingPuts,
+        queue: WaitingPutQueue,
         puts: [CrowdPut; 3],
     }
 
     #[derive(Clone, Copy, PartialEq)]
     struct CrowdPut {
         bytes: u64,
-        place: Option<Place>,
+        place: Option<PutQueuePosition>,
         evicted: u64,
         is_admitted: bool,
     }
@@ -368,13 +394,16 @@ mod tests {
 
         fn new(evictable: u64, sizes: [u64; 3]) -> Crowd {
             let puts = sizes.map(|bytes| CrowdPut { bytes, place: None, evicted: 0, is_admitted: false });
-            Crowd { used: Crowd::SIZE, evictable, queue: WaitingPuts::default(), puts }
+            Crowd { used: Crowd::SIZE, evictable, queue: WaitingPutQueue::default(), puts }
         }
 
         fn lacking(&self, put: CrowdPut) -> u64 {
-            let standing =
-                self.queue.standing(put.place.unwrap_or(Place::LAST), Account::StoreBytes, self.used);
-            lacking(self.used, Crowd::SIZE - put.bytes, put.bytes, standing)
+            let standing = self.queue.divide_free_room(
+                put.place.unwrap_or(PutQueuePosition::LAST),
+                ExactlyCountedLimit::StoreBytes,
+                self.used,
+            );
+            amount_still_to_free(self.used, Crowd::SIZE - put.bytes, put.bytes, standing)
         }
 
         /// Lets one put take its next step. An admitted value is evictable at once.
@@ -385,7 +414,7 @@ mod tests {
                 return;
             }
             if lacking == 0 {
-                self.queue.leave(put.place.unwrap_or(Place::LAST), true);
+                self.queue.leave(put.place.unwrap_or(PutQueuePosition::LAST), true);
                 self.used += put.bytes;
                 self.evictable += put.bytes;
                 self.puts[number].is_admitted = true;
@@ -394,15 +423,20 @@ mod tests {
             let place =
                 put.place.unwrap_or_else(|| self.queue.join(0, Usage { bytes: put.bytes, keys: 1 }, false));
             self.puts[number].place = Some(place);
-            self.queue.note_lack(place, Account::StoreBytes, self.used, Crowd::SIZE - put.bytes);
+            self.queue.record_room_needed(
+                place,
+                ExactlyCountedLimit::StoreBytes,
+                self.used,
+                Crowd::SIZE - put.bytes,
+            );
             if self.evictable == 0 {
-                self.queue.take_from_later(place, Account::StoreBytes, lacking);
+                self.queue.take_room_from_later_puts(place, ExactlyCountedLimit::StoreBytes, lacking);
                 return;
             }
             self.used -= 1;
             self.evictable -= 1;
             self.puts[number].evicted += 1;
-            self.queue.note_freed(place, 0, Usage { bytes: 1, keys: 1 });
+            self.queue.credit_freed_room(place, 0, Usage { bytes: 1, keys: 1 });
         }
     }
 
@@ -417,7 +451,7 @@ mod tests {
                     let before = crowd.puts.map(|put| crowd.lacking(put));
                     let had_victims = crowd.evictable > 0;
                     crowd.step(number);
-                    let actor = crowd.puts[number].place.unwrap_or(Place::LAST);
+                    let actor = crowd.puts[number].place.unwrap_or(PutQueuePosition::LAST);
                     for (put, before) in crowd.puts.into_iter().zip(before) {
                         let keeps_room = |place| !put.is_admitted && (had_victims || place < actor);
                         assert!(

@@ -23,50 +23,52 @@ use crate::config::limits;
 use crate::error::Result;
 use crate::store::Event;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
-use crate::store::index::directory_tally::{Cost, DirectoryTally};
-use crate::store::index::grants::BLOCK_BYTES;
-use crate::store::index::node::InKernel;
+use crate::store::index::directory_tally::{DirectoryStorageCost, DirectoryTally};
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::index::node::KernelForgetStage;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
-use crate::store::quotas::limit::{Level, Limit, percent};
-use crate::store::threads::turn::Turn;
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
+use crate::store::threads::turn::TimeSlice;
 
 /// The limits that one tenant is close to.
 #[derive(Debug, Clone, Copy)]
-struct Pressure {
+struct NearlyFullLimits {
     /// The size in bytes of the smallest limit that is nearly used up. `None` if no byte limit is.
     full_quota: Option<u64>,
     lacks_inodes: bool,
     keys: u64,
 }
 
-impl Pressure {
+impl NearlyFullLimits {
     /// How many empty directories with this `cost` the tenant may keep before some are reclaimed.
-    fn allowance(self, cost: Cost) -> usize {
-        let blocks = |bytes: u64| (bytes / BLOCK_BYTES) as usize;
+    fn allowed_empty_directories(self, cost: DirectoryStorageCost) -> usize {
+        let blocks = |bytes: u64| (bytes / GRANT_BLOCK_BYTES) as usize;
         let allowed = match (cost, self.full_quota) {
-            (Cost::Memory, Some(_)) => limits::KEPT_DIRECTORIES.max(self.keys as usize),
-            (Cost::Inode | Cost::Block, _) if self.lacks_inodes => limits::KEPT_DIRECTORIES,
-            (Cost::Block, Some(quota)) => {
+            (DirectoryStorageCost::Memory, Some(_)) => limits::KEPT_DIRECTORIES.max(self.keys as usize),
+            (DirectoryStorageCost::Inode | DirectoryStorageCost::Block, _) if self.lacks_inodes => {
+                limits::KEPT_DIRECTORIES
+            }
+            (DirectoryStorageCost::Block, Some(quota)) => {
                 blocks(quota / 20).max(blocks(quota / 4).min(limits::KEPT_DIRECTORIES))
             }
-            (Cost::Inode, _) | (_, None) => usize::MAX,
+            (DirectoryStorageCost::Inode, _) | (_, None) => usize::MAX,
         };
         allowed.min(limits::EMPTY_DIRECTORIES)
     }
 
     /// The number of empty directories to reclaim: those over the allowance, plus an eighth of the allowance, so that the
     /// next mkdir does not trigger another reclaim at once.
-    fn excess(self, tally: &DirectoryTally, cost: Cost) -> usize {
-        let empty = tally.empty(cost);
-        let allowed = self.allowance(cost);
+    fn empty_directories_to_reclaim(self, tally: &DirectoryTally, cost: DirectoryStorageCost) -> usize {
+        let empty = tally.empty_directory_count(cost);
+        let allowed = self.allowed_empty_directories(cost);
         if empty > allowed { empty - allowed + allowed / 8 } else { 0 }
     }
 }
 
 impl Evicting {
     /// Reclaims each tenant's empty directories beyond its allowance. Returns whether the turn has ended first.
-    pub(in crate::store) fn reclaim_directories(&self, turn: Turn) -> bool {
+    pub(in crate::store) fn reclaim_directories(&self, turn: TimeSlice) -> bool {
         let space = self.quotas.sample_disk(0).ok();
         let lacks_inodes = space.is_some_and(|space| {
             space.available_inodes < 2 * free_inodes_floor(&space) + self.disk.min_free_inodes(&space)
@@ -74,23 +76,27 @@ impl Evicting {
         // Other programs can leave the store no room at all for a while, and that must not cost a program its fixed directories.
         let least_disk_bytes = space
             .map_or(u64::MAX, |space| free_floor(&space))
-            .min(4 * limits::KEPT_DIRECTORIES as u64 * BLOCK_BYTES);
+            .min(4 * limits::KEPT_DIRECTORIES as u64 * GRANT_BLOCK_BYTES);
         let mut surplus = Vec::new();
         let index = self.index.lock();
-        for (tenant, tally) in reclaimable(&index) {
-            let pressure = Pressure {
-                full_quota: self.full_quota(&index, tenant, least_disk_bytes),
+        for (tenant, tally) in tenants_with_reclaimable_dirs(&index) {
+            let pressure = NearlyFullLimits {
+                full_quota: self.smallest_nearly_full_limit_bytes(&index, tenant, least_disk_bytes),
                 lacks_inodes,
                 keys: tenant.usage.keys,
             };
-            let of_cost = |cost| (tenant.home.number, cost, pressure.excess(tally, cost));
+            let of_cost =
+                |cost| (tenant.home.number, cost, pressure.empty_directories_to_reclaim(tally, cost));
             surplus.extend(
-                [Cost::Memory, Cost::Inode, Cost::Block].map(of_cost).into_iter().filter(|(.., n)| *n > 0),
+                [DirectoryStorageCost::Memory, DirectoryStorageCost::Inode, DirectoryStorageCost::Block]
+                    .map(of_cost)
+                    .into_iter()
+                    .filter(|(.., n)| *n > 0),
             );
         }
         drop(index);
         for (tenant, cost, count) in surplus {
-            if self.reclaim(tenant, cost, count, turn) > 0 && turn.is_over() {
+            if self.reclaim_empty_directories_of_tenant(tenant, cost, count, turn) > 0 && turn.is_over() {
                 return true;
             }
         }
@@ -99,38 +105,50 @@ impl Evicting {
 
     /// Removes empty directories when a write would otherwise fail for a quota, since no key can be evicted. Returns whether
     /// any were removed.
-    pub(in crate::store) fn reclaim_directories_for_room(&self, limit: Limit) -> bool {
+    pub(in crate::store) fn reclaim_directories_for_room(&self, limit: CapacityLimit) -> bool {
         let tenant = self.tenant_with_most_empty_directories(limit);
         tenant.is_some_and(|tenant| {
-            self.reclaim(tenant, Cost::Block, limits::EVICTED_FOR_ROOM, Turn::endless()) > 0
+            self.reclaim_empty_directories_of_tenant(
+                tenant,
+                DirectoryStorageCost::Block,
+                limits::EVICTED_FOR_ROOM,
+                TimeSlice::endless(),
+            ) > 0
         })
     }
 
     /// The tenant whose empty directories take most of a quota, if any take room and may be reclaimed.
-    pub(in crate::store) fn tenant_with_most_empty_directories(&self, limit: Limit) -> Option<u32> {
+    pub(in crate::store) fn tenant_with_most_empty_directories(&self, limit: CapacityLimit) -> Option<u32> {
         if limit.counts_keys() || limit.is_of_disk() {
             return None;
         }
         let only = limit.tenant();
         let index = self.index.lock();
-        let tenants =
-            reclaimable(&index).map(|(tenant, tally)| (tally.empty(Cost::Block), tenant.home.number));
+        let tenants = tenants_with_reclaimable_dirs(&index).map(|(tenant, tally)| {
+            (tally.empty_directory_count(DirectoryStorageCost::Block), tenant.home.number)
+        });
         let (empty, tenant) = tenants.filter(|(_, number)| only.is_none_or(|only| only == *number)).max()?;
         (empty > 0).then_some(tenant)
     }
 
     /// The size of the tenant's smallest byte limit that is nearly full, meaning that its use is at least 90 % of the low
     /// watermark. The disk counts as at least `least_disk_bytes`.
-    fn full_quota(&self, index: &Index, tenant: &TenantEntry, least_disk_bytes: u64) -> Option<u64> {
-        let is_full = |level: &Level| {
-            level.limit.stored(index) >= percent(level.size, self.settings.quota.low_percent) / 10 * 9
+    fn smallest_nearly_full_limit_bytes(
+        &self,
+        index: &Index,
+        tenant: &TenantEntry,
+        least_disk_bytes: u64,
+    ) -> Option<u64> {
+        let is_full = |level: &EvictionGoal| {
+            level.limit.used_by_published_records(index)
+                >= percent(level.size, self.settings.quota.low_percent) / 10 * 9
         };
         let of_bytes = self
             .quotas
-            .levels(index, tenant.home.number)
+            .eviction_goals_for_tenant(index, tenant.home.number)
             .into_iter()
             .filter(|level| !level.limit.counts_keys());
-        let size = |level: Level| {
+        let size = |level: EvictionGoal| {
             if level.limit.is_of_disk() { level.size.max(least_disk_bytes) } else { level.size }
         };
         of_bytes.filter(is_full).map(size).min()
@@ -139,7 +157,13 @@ impl Evicting {
     /// Takes the next step in deleting up to `count` empty, idle directories of a tenant. A directory that the kernel may
     /// have cached is only invalidated, so that a later call can delete it; any other is deleted now. Returns the number
     /// deleted.
-    pub(in crate::store) fn reclaim(&self, tenant: u32, cost: Cost, count: usize, turn: Turn) -> usize {
+    pub(in crate::store) fn reclaim_empty_directories_of_tenant(
+        &self,
+        tenant: u32,
+        cost: DirectoryStorageCost,
+        count: usize,
+        turn: TimeSlice,
+    ) -> usize {
         let mut candidates = self.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_SAMPLE);
         candidates.sort_unstable();
         let mut reclaimed = 0;
@@ -160,36 +184,36 @@ impl Evicting {
         let node = index.linked(id)?;
         let parent = index.parent_of(node);
         let name = node.name.clone();
-        let is_cached = node.is_cached_directory();
+        let is_cached = node.may_be_directory_in_kernel_cache();
         if !index.dir(id)?.is_idle(Instant::now()) {
             return Ok(false);
         }
         if is_cached {
             index.note_directory_use(id.slot());
-            index.dir_mut(id)?.in_kernel = InKernel::Invalidated;
+            index.dir_mut(id)?.in_kernel = KernelForgetStage::Invalidated;
             drop(index);
             self.events.send(Event::Ages { parent, name, node: id });
             return Ok(false);
         }
         drop(index);
         let is_unused = |index: &Index| {
-            index.linked(id).is_ok_and(|node| !node.is_cached_directory())
+            index.linked(id).is_ok_and(|node| !node.may_be_directory_in_kernel_cache())
                 && index.dir(id).is_ok_and(|dir| dir.is_idle(Instant::now()))
                 && index.tenant_of(id).is_ok_and(|tenant| !tenant.never_evicts())
         };
         let went = self.records.remove_dir_if(id, is_unused)?;
         if went {
-            self.events.gone(parent, &name, id);
+            self.events.send_entry_gone(parent, &name, id);
         }
         Ok(went)
     }
 }
 
 /// The tenants whose directories may be reclaimed.
-fn reclaimable(index: &Index) -> impl Iterator<Item = (&TenantEntry, &DirectoryTally)> {
+fn tenants_with_reclaimable_dirs(index: &Index) -> impl Iterator<Item = (&TenantEntry, &DirectoryTally)> {
     let all = index
         .directories
         .iter()
         .filter_map(|(number, tally)| Some((index.tenants.get(*number as usize)?, tally)));
-    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_closed(tenant.home.number))
+    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_fence_closed(tenant.home.number))
 }

@@ -9,12 +9,12 @@ use crate::os::Timespec;
 use crate::store::counters::Reason;
 use crate::store::index::NodeId;
 use crate::store::index::expiry::time_between;
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 
 impl Evicting {
     /// Deletes the key of this name if it has expired, so that the name can be created again.
-    pub(in crate::store) fn give_way(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        if !self.lifetimes.ttls().is_used() {
+    pub(in crate::store) fn delete_entry_if_expired(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        if !self.lifetimes.ttls().is_any_ttl_in_use() {
             return Ok(());
         }
         match self.records.child(parent, name).filter(|id| self.lifetimes.has_expired(*id)) {
@@ -25,27 +25,27 @@ impl Evicting {
 
     /// Scans one batch for deadlines, and deletes one batch of expired keys, each for one turn at most. Returns the time
     /// until there is more to do.
-    pub(in crate::store) fn expire_due(&self, turn: Turn) -> Duration {
-        if !self.lifetimes.ttls().is_used() || !self.settings.evicts {
+    pub(in crate::store) fn scan_deadlines_and_delete_expired(&self, turn: TimeSlice) -> Duration {
+        if !self.lifetimes.ttls().is_any_ttl_in_use() || !self.settings.evicts {
             return Duration::MAX;
         }
         let looks_on = self.lifetimes.scan_for_deadlines(turn);
-        if self.expire_some(turn.again()) || looks_on {
+        if self.delete_batch_of_expired_keys(turn.restart()) || looks_on {
             return Duration::ZERO;
         }
-        let next = self.index.lock().deadlines.next();
+        let next = self.index.lock().deadlines.next_due_time();
         next.map_or(Duration::MAX, |turn| time_between(Timespec::now(), turn))
     }
 
     /// Deletes one batch of expired keys, the earliest first. Returns whether more may be due.
-    fn expire_some(&self, turn: Turn) -> bool {
+    fn delete_batch_of_expired_keys(&self, turn: TimeSlice) -> bool {
         let now = Timespec::now();
-        let due = self.index.lock().deadlines.due(now, limits::EXPIRED_AT_ONCE);
-        let _batch = self.records.batch_evictions();
+        let due = self.index.lock().deadlines.due_keys(now, limits::EXPIRED_AT_ONCE);
+        let _batch = self.records.begin_legacy_eviction_batch();
         for id in &due {
             let closed = {
                 let index = self.index.lock();
-                index.linked(*id).is_ok_and(|node| index.is_closed(node.tenant))
+                index.linked(*id).is_ok_and(|node| index.is_fence_closed(node.tenant))
             };
             // Skip a tenant whose fence is closed, since its removal deletes the key. `Busy` only means that the store is
             // stopping, so it is not logged.

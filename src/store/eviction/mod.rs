@@ -2,7 +2,7 @@
 //! the evictions that are under way. An eviction takes its victim's key lock, so nothing that may evict is called
 //! while a key's lock is held.
 //!
-//! It may call `Lifetimes`, `SpaceMeter`, `Quotas` and `Records`.
+//! It may call `TtlAndRetentionManager`, `SpaceMeter`, `Quotas` and `Records`.
 
 pub(super) mod admission;
 mod directories;
@@ -17,39 +17,39 @@ mod watermarks;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
-use crate::store::report::sizing::Sizing;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
+use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::sync::{Condvar, Mutex};
 
 /// Evicts and expires keys.
 pub(crate) struct Evicting {
-    relief: Mutex<relief::Relief>,
+    relief: Mutex<relief::DiskShortageHistory>,
     /// The bytes that each tenant's puts have evicted from its reserve for disk space beyond their need (`swap.rs`).
     swap_credits: Mutex<BytesByTenant>,
     /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
     departed: Condvar,
     unfinished: Mutex<watermarks::UnfinishedEvictions>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    events: Arc<Events>,
-    errors: Arc<Errors>,
-    sizing: Arc<Sizing>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    events: Arc<StoreEventChannels>,
+    errors: Arc<BackgroundErrorLog>,
+    sizing: Arc<SharedHitRatioEstimator>,
     counters: Arc<SharedCounters>,
     settings: Arc<StoreSettings>,
 }
@@ -58,11 +58,11 @@ tables!(Evicting { swap_credits, unfinished } except { lifetimes, meter, quotas,
 
 impl Evicting {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
     ) -> Self {
         Evicting {
             relief: Mutex::default(),

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 use super::Evicting;
 use crate::config::limits;
 use crate::store::disk::free_space::free_floor;
-use crate::store::quotas::limit::{Level, Limit};
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 /// If other programs fill the disk no faster than this, the store keeps evicting to make room for them, and never pauses.
-const SLOW_BYTES_A_SECOND: u64 = 1 << 20;
+const TOLERATED_FOREIGN_BYTES_PER_SECOND: u64 = 1 << 20;
 
 /// The history of the current shortage of disk space.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Relief {
+pub(in crate::store) struct DiskShortageHistory {
     /// The disk space that other programs used when this series of evictions began.
     others_bytes: u64,
     /// When the disk was last short of space.
@@ -54,7 +54,7 @@ struct DiskUse {
     written_bytes: u64,
 }
 
-impl Relief {
+impl DiskShortageHistory {
     /// Returns the most bytes to evict now, or 0 during a pause. `defended_bytes` is the free space that eviction tries
     /// to keep.
     fn most_to_evict(&mut self, found: DiskUse, defended_bytes: u64, now: Instant) -> u64 {
@@ -65,8 +65,10 @@ impl Relief {
         // only slowly during that period.
         let pause = self.short_at.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
         let growth = others_bytes.saturating_sub(self.last_others_bytes);
-        if pause > limits::RELIEF_QUIET && growth <= pause.as_secs().saturating_mul(SLOW_BYTES_A_SECOND) {
-            *self = Relief { others_bytes: most_others_bytes, ..Relief::default() };
+        if pause > limits::RELIEF_QUIET
+            && growth <= pause.as_secs().saturating_mul(TOLERATED_FOREIGN_BYTES_PER_SECOND)
+        {
+            *self = DiskShortageHistory { others_bytes: most_others_bytes, ..DiskShortageHistory::default() };
         }
         (self.short_at, self.last_others_bytes) = (Some(now), others_bytes);
         self.written_bytes = self.written_bytes.max(written_bytes);
@@ -96,7 +98,7 @@ impl Relief {
 
 /// The purpose of an eviction for disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum RoomFor {
+pub(in crate::store) enum DiskEvictionPurpose {
     /// Room for values of unknown length that are being written or will be written next.
     Writing,
     /// Room for a known amount that a program allocates at once.
@@ -106,29 +108,42 @@ pub(in crate::store) enum RoomFor {
 impl Evicting {
     /// Returns `level` with its target raised, if need be, so that eviction stops once it no longer relieves the disk.
     /// Only the limits on the disk's bytes and inodes are affected.
-    pub(in crate::store) fn unless_futile(&self, level: Level, room: RoomFor) -> Level {
+    pub(in crate::store) fn cap_level_to_useful_eviction(
+        &self,
+        level: EvictionGoal,
+        room: DiskEvictionPurpose,
+    ) -> EvictionGoal {
         let used = level.limit.used(&self.index.lock());
         let most = match level.limit {
-            Limit::DiskBytes if used > level.target => self.relieving_bytes(room),
+            CapacityLimit::DiskBytes if used > level.target => self.max_bytes_worth_evicting(room),
             // On XFS, a disk filled by another program also runs out of inodes. If evicting cannot relieve the disk, do
             // not evict for inodes either.
-            Limit::Inodes if self.disk.headroom().is_nearly_full() && self.relieving_bytes(room) == 0 => 0,
+            CapacityLimit::Inodes
+                if self.disk.free_space_samples().is_nearly_full()
+                    && self.max_bytes_worth_evicting(room) == 0 =>
+            {
+                0
+            }
             _ => u64::MAX,
         };
-        Level { target: level.target.max(used.saturating_sub(most)), ..level }
+        EvictionGoal { target: level.target.max(used.saturating_sub(most)), ..level }
     }
 
     /// The most bytes that are worth evicting now, for a disk that is short of space.
-    fn relieving_bytes(&self, room: RoomFor) -> u64 {
+    fn max_bytes_worth_evicting(&self, room: DiskEvictionPurpose) -> u64 {
         let own = || {
-            let written = self.meter.written_bytes();
+            let written = self.meter.uncounted_bytes_being_written();
             let index = self.index.lock();
-            (index.usage.bytes + index.unlinked_bytes + written, written, index.leaving(None).bytes)
+            (
+                index.usage.bytes + index.unlinked_bytes + written,
+                written,
+                index.usage_being_evicted(None).bytes,
+            )
         };
         // Measure the store's own use before and after the free space, and take the larger, so that concurrent writes and
         // evictions are not mistaken for another program's use.
         let before = own();
-        let Ok(space) = self.disk.space() else { return u64::MAX };
+        let Ok(space) = self.disk.measure_usable_space() else { return u64::MAX };
         let after = own();
         let own = before.0.max(after.0);
         let written = before.1.max(after.1);
@@ -141,7 +156,7 @@ impl Evicting {
         let found = DiskUse {
             others_bytes: others,
             doubt_bytes: before.0.abs_diff(after.0) + after.2,
-            coming_bytes: self.disk.coming_bytes(),
+            coming_bytes: self.disk.evicted_bytes_not_yet_freed(),
             written_bytes: written,
         };
         let in_quota = self.quotas.learned_sizes().bytes_of(None).unwrap_or(u64::MAX);
@@ -152,10 +167,10 @@ impl Evicting {
         // store's.
         let known_others = relief.others_bytes.max(others.saturating_sub(relief.written_bytes));
         let stays = match room {
-            RoomFor::Writing => {
+            DiskEvictionPurpose::Writing => {
                 space.total_bytes.saturating_sub(known_others).min(in_quota) / limits::DISK_PART
             }
-            RoomFor::Allocation => 0,
+            DiskEvictionPurpose::Allocation => 0,
         };
         let is_futile = relief.futile_rounds > times;
         let is_misfit = used <= stays && space.available_bytes < limits::FULL_DISK_BYTES && written > 0;
@@ -163,7 +178,8 @@ impl Evicting {
         relief.is_misfit_reported |= reports_misfit;
         drop(relief);
         if is_futile || reports_misfit {
-            let sentence = if is_futile { OTHERS_TAKE_ALL } else { DOES_NOT_FIT };
+            let sentence =
+                if is_futile { OTHER_PROGRAM_FILLS_DISK_MESSAGE } else { WRITES_TOO_LARGE_MESSAGE };
             if reports_misfit || times == 0 {
                 log::warn!("{sentence}");
             }
@@ -174,10 +190,10 @@ impl Evicting {
 }
 
 /// The status message for when another program takes the disk space that eviction frees.
-const OTHERS_TAKE_ALL: &str = "another program fills the store's disk as fast as eviction frees it, so \
+const OTHER_PROGRAM_FILLS_DISK_MESSAGE: &str = "another program fills the store's disk as fast as eviction frees it, so \
                                fencefs evicts less for it; free some space on that disk";
 /// The status message for when the values being written are too large for the disk, and eviction for them has stopped.
-const DOES_NOT_FIT: &str = "the values being written do not fit on the store's disk, and eviction leaves an \
+const WRITES_TOO_LARGE_MESSAGE: &str = "the values being written do not fit on the store's disk, and eviction leaves an \
                             eighth of it to existing keys; write smaller values, preallocate them, or use a \
                             larger disk";
 #[cfg(test)]
@@ -192,7 +208,7 @@ mod tests {
 
     #[test]
     fn evictions_stop_while_others_take_what_they_free() {
-        let mut relief = Relief::default();
+        let mut relief = DiskShortageHistory::default();
         let mut now = Instant::now();
         let mut others = 100 * MIB;
         let mut evicted = 0;
@@ -215,7 +231,7 @@ mod tests {
 
     #[test]
     fn what_was_written_and_given_up_is_not_others() {
-        let mut relief = Relief::default();
+        let mut relief = DiskShortageHistory::default();
         let now = Instant::now();
         relief.most_to_evict(DiskUse { written_bytes: 300 * MIB, ..of_others(100 * MIB) }, 16 * MIB, now);
         assert_eq!(relief.most_to_evict(of_others(400 * MIB), 16 * MIB, now), u64::MAX);
@@ -226,7 +242,7 @@ mod tests {
     #[test]
     fn evicted_bytes_that_are_not_free_yet_are_not_others() {
         let now = Instant::now();
-        let mut relief = Relief::default();
+        let mut relief = DiskShortageHistory::default();
         relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now);
         let late = DiskUse { coming_bytes: 300 * MIB, ..of_others(400 * MIB) };
         assert_eq!((relief.most_to_evict(late, 16 * MIB, now), relief.futile_rounds), (0, 0));
@@ -239,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_margin_between_shortages_does_not_hide_a_program_that_fills_the_disk() {
-        let mut relief = Relief::default();
+        let mut relief = DiskShortageHistory::default();
         let now = Instant::now();
         // The program takes 10 MiB a second, and uses up the margin every 10 seconds.
         let allowed = [0, 1, 2].map(|n| {
@@ -250,7 +266,7 @@ mod tests {
 
     #[test]
     fn what_others_take_slowly_is_given() {
-        let mut relief = Relief::default();
+        let mut relief = DiskShortageHistory::default();
         let mut now = Instant::now();
         for n in 0..1000 {
             assert_eq!(relief.most_to_evict(of_others(n * MIB), 64 * MIB, now), u64::MAX);

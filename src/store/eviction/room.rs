@@ -39,22 +39,22 @@
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
 
 use super::Evicting;
-use super::admission::EvictionEnd;
-use super::relief::RoomFor;
-use super::victims::{Evictor, Victims};
-use crate::at_once::blocks;
+use super::admission::EvictionOutcome;
+use super::relief::DiskEvictionPurpose;
+use super::victims::{EvictionRequester, VictimChooser};
+use crate::at_once::assert_off_event_loop;
 use crate::config::limits;
 use crate::store::counters::Reason;
 use crate::store::index::NodeId;
-use crate::store::index::waiting::Place;
-use crate::store::quotas::limit::{Level, Limit, percent};
-use crate::store::threads::turn::Turn;
+use crate::store::index::waiting::PutQueuePosition;
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
+use crate::store::threads::turn::TimeSlice;
 
-/// The result of [`Evicting::evict_to`].
-pub(in crate::store) struct Evicted {
+/// The result of [`Evicting::evict_to_level`].
+pub(in crate::store) struct EvictionResult {
     pub(in crate::store) keys: u64,
-    pub(in crate::store) end: EvictionEnd,
-    /// The part of the eviction's budget (`Victims::most`) that was not used.
+    pub(in crate::store) end: EvictionOutcome,
+    /// The part of the eviction's budget (`VictimChooser::most`) that was not used.
     pub(super) most_left: u64,
 }
 
@@ -66,38 +66,49 @@ impl Evicting {
 
     /// Evicts until at most `bytes` are used. Returns the number of keys evicted.
     pub(in crate::store) fn evict_down_to(&self, bytes: u64) -> u64 {
-        let level = Level { limit: Limit::Quota, size: self.quotas.quota_bytes(), target: bytes };
-        self.evict_to(level, Evictor::Command).keys
+        let level =
+            EvictionGoal { limit: CapacityLimit::Quota, size: self.quotas.quota_bytes(), target: bytes };
+        self.evict_to_level(level, EvictionRequester::Command).keys
     }
 
     /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the number
     /// of keys freed, including those that concurrent evictors have deleted towards the same target.
-    pub(in crate::store) fn evict_keys(&self, count: usize, by: Evictor) -> u64 {
+    pub(in crate::store) fn evict_keys(&self, count: usize, by: EvictionRequester) -> u64 {
         let index = self.index.lock();
-        let used = Limit::Inodes.used(&index);
+        let used = CapacityLimit::Inodes.used(&index);
         let target = used.saturating_sub(count as u64);
-        let level = Level { target, ..self.quotas.level(&index, Limit::Inodes) };
+        let level = EvictionGoal { target, ..self.quotas.eviction_goal_of(&index, CapacityLimit::Inodes) };
         drop(index);
-        let level = self.unless_futile(level, RoomFor::Writing);
-        let evicted = self.evict_to(level, by);
-        if evicted.end == EvictionEnd::Enough { used.saturating_sub(level.target) } else { evicted.keys }
+        let level = self.cap_level_to_useful_eviction(level, DiskEvictionPurpose::Writing);
+        let evicted = self.evict_to_level(level, by);
+        if evicted.end == EvictionOutcome::Enough { used.saturating_sub(level.target) } else { evicted.keys }
     }
 
     /// Evicts until the limit's use is down to `level.target`, or nothing more can be evicted.
-    pub(in crate::store) fn evict_to(&self, level: Level, by: Evictor) -> Evicted {
-        self.evict_in_turn(level, by, Turn::endless())
+    pub(in crate::store) fn evict_to_level(
+        &self,
+        level: EvictionGoal,
+        by: EvictionRequester,
+    ) -> EvictionResult {
+        self.evict_to_level_in_time_slice(level, by, TimeSlice::endless())
     }
 
-    /// Like [`Evicting::evict_to`], but stops when the turn is over.
-    pub(super) fn evict_in_turn(&self, level: Level, by: Evictor, turn: Turn) -> Evicted {
-        blocks("eviction");
-        let reason = if by == Evictor::Command { Reason::Command } else { level.limit.reason() };
-        let _batch = self.records.batch_evictions();
-        let mut victims = Victims::new(self, level, by);
+    /// Like [`Evicting::evict_to_level`], but stops when the turn is over.
+    pub(super) fn evict_to_level_in_time_slice(
+        &self,
+        level: EvictionGoal,
+        by: EvictionRequester,
+        turn: TimeSlice,
+    ) -> EvictionResult {
+        assert_off_event_loop("eviction");
+        let reason =
+            if by == EvictionRequester::Command { Reason::Command } else { level.limit.eviction_reason() };
+        let _batch = self.records.begin_legacy_eviction_batch();
+        let mut victims = VictimChooser::new(self, level, by);
         let mut keys = 0;
         let end = loop {
-            match victims.choose(turn) {
-                Ok(victim) => match self.evict_for(victim.id, reason, by.tenant().is_some()) {
+            match victims.claim_next(turn) {
+                Ok(victim) => match self.evict_and_count_wait(victim.id, reason, by.tenant().is_some()) {
                     Ok(true) => {
                         keys += 1;
                         victims.note_evicted(&victim);
@@ -105,41 +116,45 @@ impl Evicting {
                     Ok(false) => {}
                     Err(_) => victims.stuck.push(victim.id),
                 },
-                Err(end @ (EvictionEnd::Enough | EvictionEnd::MayPass)) => break end,
+                Err(end @ (EvictionOutcome::Enough | EvictionOutcome::MayPass)) => break end,
                 Err(end) if by.tenant().is_none() => break end,
                 Err(_) if self.reclaim_directories_for_room(level.limit) => {}
                 Err(end) => {
                     let index = self.index.lock();
-                    let lacking = by.lacking(&index, level);
+                    let lacking = by.amount_still_to_free(&index, level);
                     if lacking == 0 {
                         // Room has just come. The put must check the limit again, since another put may take it.
-                        break EvictionEnd::Enough;
+                        break EvictionOutcome::Enough;
                     }
-                    let may_pass = level.lacks_only_retained(&index, lacking, by.adds());
-                    break if may_pass { EvictionEnd::MayPass } else { end };
+                    let may_pass = level.is_blocked_only_by_retained_keys(&index, lacking, by.usage_to_add());
+                    break if may_pass { EvictionOutcome::MayPass } else { end };
                 }
             }
             if victims.stuck.len() >= limits::STUCK_VICTIMS {
-                break EvictionEnd::Lacking;
+                break EvictionOutcome::Lacking;
             }
             if turn.is_over() {
                 // If every deletion failed, do not ask for another turn, or a broken disk would keep the keeper spinning.
                 break if keys == 0 && !victims.stuck.is_empty() {
-                    EvictionEnd::Lacking
+                    EvictionOutcome::Lacking
                 } else {
-                    EvictionEnd::TurnOver
+                    EvictionOutcome::TurnOver
                 };
             }
         };
-        Evicted { keys, end, most_left: victims.most }
+        EvictionResult { keys, end, most_left: victims.most }
     }
 
-    /// Evicts the keys that [`Evicting::choose_surplus`] has chosen.
-    pub(in crate::store) fn evict_surplus(&self, keys: Vec<NodeId>, place: Place) {
-        let _batch = self.records.batch_evictions();
-        for victim in keys.into_iter().filter_map(|id| self.claim_surplus(id, place)) {
+    /// Evicts the keys that [`Evicting::choose_victims_above_reserves`] has chosen.
+    pub(in crate::store) fn evict_chosen_keys_above_reserves(
+        &self,
+        keys: Vec<NodeId>,
+        place: PutQueuePosition,
+    ) {
+        let _batch = self.records.begin_legacy_eviction_batch();
+        for victim in keys.into_iter().filter_map(|id| self.claim_victim_above_reserve(id, place)) {
             // The error is ignored, because the ordinary eviction that follows skips a key that cannot be deleted.
-            drop(self.evict_for(victim.id, Reason::Quota, true));
+            drop(self.evict_and_count_wait(victim.id, Reason::Quota, true));
         }
     }
 }

@@ -4,49 +4,55 @@
 //! short by any amount, so for the disk a put evicts only as much as it adds.
 
 use super::Evicting;
-use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
-use crate::store::quotas::limit::Limit;
+use crate::store::quotas::limit::CapacityLimit;
 
 /// What one publication may still evict from its tenant's reserve, for one limit.
-pub(super) struct ReserveSwap<'a> {
+pub(super) struct OwnReserveEvictionBudget<'a> {
     evicting: &'a Evicting,
     tenant: u32,
-    limit: Limit,
+    limit: CapacityLimit,
     /// The amount that may still be evicted, in the limit's unit.
     left: u64,
 }
 
-impl<'a> ReserveSwap<'a> {
+impl<'a> OwnReserveEvictionBudget<'a> {
     /// `short` is by how much the limit is exceeded, with the value.
-    pub(super) fn new(evicting: &'a Evicting, tenant: u32, limit: Limit, adds: Usage, short: u64) -> Self {
+    pub(super) fn new(
+        evicting: &'a Evicting,
+        tenant: u32,
+        limit: CapacityLimit,
+        adds: Usage,
+        short: u64,
+    ) -> Self {
         let left = match limit {
             _ if limit.amount_in(adds) == 0 => 0,
             // The search within a tenant has covered its reserve already.
-            Limit::TenantQuota(_) | Limit::OwnerQuota(_) => 0,
-            Limit::Quota | Limit::MaxKeys => u64::MAX,
-            Limit::Inodes => adds.keys,
-            Limit::DiskBytes => {
+            CapacityLimit::TenantQuota(_) | CapacityLimit::OwnerQuota(_) => 0,
+            CapacityLimit::Quota | CapacityLimit::MaxKeys => u64::MAX,
+            CapacityLimit::Inodes => adds.keys,
+            CapacityLimit::DiskBytes => {
                 // One more block allows for the growth of the store's own directories.
                 let mut credits = evicting.swap_credits.lock();
-                let needs = adds.bytes + BLOCK_BYTES;
+                let needs = adds.bytes + GRANT_BLOCK_BYTES;
                 // A credit is dropped once the disk lacks no more than this put needs.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
                 credits.extend((credit > needs).then(|| (tenant, credit - needs)));
                 needs.saturating_sub(credit)
             }
         };
-        ReserveSwap { evicting, tenant, limit, left }
+        OwnReserveEvictionBudget { evicting, tenant, limit, left }
     }
 
-    pub(super) fn is_due(&self) -> bool {
+    pub(super) fn has_budget_left(&self) -> bool {
         self.left > 0
     }
 
     /// Counts an evicted key of `bytes`. What it frees on the disk beyond the need is credited to the tenant's next puts.
     pub(super) fn note_evicted(&mut self, bytes: u64) {
         let freed = self.limit.amount_in(Usage { bytes, keys: 1 });
-        if self.limit == Limit::DiskBytes && freed > self.left {
+        if self.limit == CapacityLimit::DiskBytes && freed > self.left {
             *self.evicting.swap_credits.lock().entry(self.tenant).or_default() += freed - self.left;
         }
         self.left = self.left.saturating_sub(freed);

@@ -6,7 +6,7 @@ use super::Evicting;
 use crate::error::{Error, Result};
 use crate::os::Timespec;
 use crate::store::counters::Reason;
-use crate::store::disk::Applied;
+use crate::store::disk::AppliedDiskChange;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Node, NodeId};
 use crate::store::records::lookup::LockedKey;
@@ -16,15 +16,15 @@ impl Evicting {
     /// Evicts one value, and returns whether it did. If the value has changed since it was chosen, it is kept and the
     /// result is `false`.
     pub(in crate::store) fn evict(&self, id: NodeId, reason: Reason) -> Result<bool> {
-        self.evict_for(id, reason, false)
+        self.evict_and_count_wait(id, reason, false)
     }
 
     /// Like [`Evicting::evict`]. If a client's operation `waited` for the eviction, the counters record it as an inline
     /// eviction.
-    pub(super) fn evict_for(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
-        let Ok((tenant_epoch, _)) = self.records.locate(id) else { return Ok(false) };
+    pub(super) fn evict_and_count_wait(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
+        let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(false) };
         let evicted = self.evict_unless_changed(id, &tenant_epoch, reason);
-        self.records.probe_deleted(1);
+        self.records.count_deleted_records_still_open(1);
         if evicted.is_err() && tenant_epoch.fence.admits(tenant_epoch.epoch).is_err() {
             // A removal has closed the tenant's fence and will delete the victim, so do not count a failed eviction.
             return evicted.map(|_| false);
@@ -71,18 +71,19 @@ impl Evicting {
         let index = self.index.lock();
         let id = locked.id;
         // A value that has outgrown its quota is evicted even if it is pinned or being written.
-        let is_free = |node: &Node| reason == Reason::Overgrown || !node.pinned && !index.is_in_use(id);
+        let is_free =
+            |node: &Node| reason == Reason::Overgrown || !node.pinned && !index.is_written_or_protected(id);
         let is_kept = index.is_never_evicted(id) && !matches!(reason, Reason::Expired | Reason::Overgrown);
-        Ok(index.linked(id).is_ok_and(is_free) && !is_kept && !index.in_transaction(id))
+        Ok(index.linked(id).is_ok_and(is_free) && !is_kept && !index.is_in_legacy_replacement(id))
     }
 
     /// Deletes a victim's files, and returns its record's modification time. A victim that cannot be deleted is retried later.
     fn delete_victim(&self, locked: &LockedKey<'_>) -> Result<Option<Timespec>> {
         step!("evict.record");
         let TenantEpoch { tenant, number, .. } = &*locked.tenant_epoch;
-        match self.records.delete_copies(locked) {
-            Ok(Applied { outcome: Ok(modified) }) => Ok(modified),
-            Ok(Applied { outcome: Err(e) }) => {
+        match self.records.delete_legacy_copy_and_record(locked) {
+            Ok(AppliedDiskChange { outcome: Ok(modified) }) => Ok(modified),
+            Ok(AppliedDiskChange { outcome: Err(e) }) => {
                 self.errors.note_error(format!("an evicted key may reappear after a power loss: {e}"));
                 Ok(None)
             }
@@ -108,15 +109,15 @@ impl Evicting {
         let parent = index.id_of(node.parent);
         let name = node.name.clone();
         let bytes = node.blocks * 512;
-        let report = self.events.eviction(&index, id, reason);
+        let report = self.events.build_eviction_event(&index, id, reason);
         index.traffic.count_eviction(locked.tenant_epoch.number, id.slot(), bytes, modified);
-        index.give_room_to_evictor(id);
+        index.credit_victims_room_to_waiting_put(id);
         index.unlink_for_later(id, Timespec::now())?;
         drop(index);
         if matches!(reason, Reason::Expired | Reason::Command) {
-            self.sizing.unlinked(locked.place.name);
+            self.sizing.record_unlink(locked.place.name);
         }
-        self.events.gone(parent, &name, id);
+        self.events.send_entry_gone(parent, &name, id);
         self.events.publish(report);
         Ok(bytes)
     }

@@ -10,29 +10,29 @@
 use std::time::Instant;
 
 use super::Evicting;
-use super::admission::{EvictionEnd, lacking};
-use super::swap::ReserveSwap;
-use crate::at_once::may_block;
+use super::admission::{EvictionOutcome, amount_still_to_free};
+use super::swap::OwnReserveEvictionBudget;
+use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
-use crate::store::index::check::Guard;
+use crate::store::index::check::IndexLockGuard;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
-use crate::store::index::victims::{Exclusions, Search};
-use crate::store::index::waiting::Place;
+use crate::store::index::victims::{Search, VictimSearchExclusions};
+use crate::store::index::waiting::PutQueuePosition;
 use crate::store::index::{Index, NodeId};
-use crate::store::metering::tally::Put;
-use crate::store::quotas::limit::{Level, Limit};
-use crate::store::threads::turn::Turn;
+use crate::store::metering::tally::RoomRequest;
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
+use crate::store::threads::turn::TimeSlice;
 
 /// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
 /// if less), so that a tiny tenant has room for its lock files.
-const LEAST_SHARE_OF_KEYS: u64 = 64;
+const MIN_TENANT_SHARE_OF_EMPTY_KEYS: u64 = 64;
 
 /// The most victims that a put chooses before it evicts the first.
-const CHOSEN_AT_ONCE: usize = 256;
+const MAX_VICTIMS_CHOSEN_AT_ONCE: usize = 256;
 
 /// On whose behalf an eviction runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Evictor {
+pub(in crate::store) enum EvictionRequester {
     Keeper,
     /// The control file's `evict`.
     Command,
@@ -43,58 +43,58 @@ pub(in crate::store) enum Evictor {
         /// What the operation publishes once it has the room. Only this much may displace keys of the tenant's reserve,
         /// because a value that is still being written may yet fail.
         adds: Usage,
-        place: Place,
+        place: PutQueuePosition,
     },
 }
 
-impl Evictor {
+impl EvictionRequester {
     /// An operation of this tenant that publishes nothing yet.
-    pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> Evictor {
-        Evictor::Writer { tenant, replaces, adds: Usage::default(), place: Place::LAST }
+    pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> EvictionRequester {
+        EvictionRequester::Writer { tenant, replaces, adds: Usage::default(), place: PutQueuePosition::LAST }
     }
 
     pub(super) fn tenant(self) -> Option<u32> {
-        if let Evictor::Writer { tenant, .. } = self { Some(tenant) } else { None }
+        if let EvictionRequester::Writer { tenant, .. } = self { Some(tenant) } else { None }
     }
 
-    pub(super) fn adds(self) -> Usage {
-        if let Evictor::Writer { adds, .. } = self { adds } else { Usage::default() }
+    pub(super) fn usage_to_add(self) -> Usage {
+        if let EvictionRequester::Writer { adds, .. } = self { adds } else { Usage::default() }
     }
 
-    fn place(self) -> Place {
-        if let Evictor::Writer { place, .. } = self { place } else { Place::LAST }
+    fn queue_place(self) -> PutQueuePosition {
+        if let EvictionRequester::Writer { place, .. } = self { place } else { PutQueuePosition::LAST }
     }
 
     /// How much must still be freed under a limit for this evictor.
-    pub(super) fn lacking(self, index: &Index, level: Level) -> u64 {
+    pub(super) fn amount_still_to_free(self, index: &Index, level: EvictionGoal) -> u64 {
         let used = level.limit.used(index);
-        let standing = level.limit.standing(index, self.place(), used);
-        lacking(used, level.target, level.limit.amount_in(self.adds()), standing)
+        let standing = level.limit.standing_among_waiting_puts(index, self.queue_place(), used);
+        amount_still_to_free(used, level.target, level.limit.amount_in(self.usage_to_add()), standing)
     }
 }
 
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
-pub(super) struct Victim<'a> {
+pub(super) struct ClaimedVictim<'a> {
     evicting: &'a Evicting,
     pub(super) id: NodeId,
     bytes: u64,
     is_from_reserve: bool,
 }
 
-impl<'a> Victim<'a> {
+impl<'a> ClaimedVictim<'a> {
     fn claim(
         evicting: &'a Evicting,
         index: &mut Index,
         id: NodeId,
         is_from_reserve: bool,
-        place: Place,
+        place: PutQueuePosition,
     ) -> Self {
         index.departures.victims.insert(id, place);
-        Victim { evicting, id, bytes: index.counted_bytes(id), is_from_reserve }
+        ClaimedVictim { evicting, id, bytes: index.counted_bytes(id), is_from_reserve }
     }
 }
 
-impl Drop for Victim<'_> {
+impl Drop for ClaimedVictim<'_> {
     fn drop(&mut self) {
         let mut index = self.evicting.index.lock();
         index.departures.victims.remove(&self.id);
@@ -108,10 +108,10 @@ impl Drop for Victim<'_> {
 }
 
 /// Chooses the victims of one eviction, one at a time.
-pub(super) struct Victims<'a> {
+pub(super) struct VictimChooser<'a> {
     evicting: &'a Evicting,
-    level: Level,
-    by: Evictor,
+    level: EvictionGoal,
+    by: EvictionRequester,
     payers: Vec<u32>,
     /// The victims that could not be deleted.
     pub(super) stuck: Vec<NodeId>,
@@ -121,11 +121,11 @@ pub(super) struct Victims<'a> {
     pub(super) most: u64,
     /// Whether the evictor still waits for other evictors' victims. It stops once such a wait has timed out.
     is_patient: bool,
-    swap: Option<ReserveSwap<'a>>,
+    swap: Option<OwnReserveEvictionBudget<'a>>,
 }
 
 /// The result of one search of the index for a victim.
-enum Choice {
+enum VictimChoice {
     Take {
         id: NodeId,
         is_from_reserve: bool,
@@ -133,54 +133,60 @@ enum Choice {
     /// The victims of other evictors free enough.
     Wait,
     Again,
-    NoVictim(EvictionEnd),
+    NoVictim(EvictionOutcome),
 }
 
-impl<'a> Victims<'a> {
-    pub(super) fn new(evicting: &'a Evicting, level: Level, by: Evictor) -> Self {
+impl<'a> VictimChooser<'a> {
+    pub(super) fn new(evicting: &'a Evicting, level: EvictionGoal, by: EvictionRequester) -> Self {
         let index = evicting.index.lock();
-        let payers = evicting.over_their_share(&index, level);
-        let is_bounded = level.limit.is_of_disk() || by == Evictor::Command;
-        let most = if is_bounded { level.lacking(&index) } else { u64::MAX };
-        Victims { evicting, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
+        let payers = evicting.tenants_over_their_share(&index, level);
+        let is_bounded = level.limit.is_of_disk() || by == EvictionRequester::Command;
+        let most = if is_bounded { level.usage_above_target(&index) } else { u64::MAX };
+        VictimChooser { evicting, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
     }
 
     /// Claims the next victim, or says how the eviction ends. It may wait for the victims of other evictors, but not
     /// beyond the end of `turn`.
-    pub(super) fn choose(&mut self, turn: Turn) -> Result<Victim<'a>, EvictionEnd> {
+    pub(super) fn claim_next(&mut self, turn: TimeSlice) -> Result<ClaimedVictim<'a>, EvictionOutcome> {
         let evicting = self.evicting;
         let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_WAIT);
         // An evictor that finds no victim waits only for the keys being deleted now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
             let mut index = evicting.index.lock();
-            let lacking = self.by.lacking(&index, self.level);
+            let lacking = self.by.amount_still_to_free(&index, self.level);
             if lacking == 0 || self.most == 0 {
-                return Err(EvictionEnd::Enough);
+                return Err(EvictionOutcome::Enough);
             }
             match self.find_victim(&mut index) {
-                Choice::Take { id, is_from_reserve } => {
-                    return Ok(Victim::claim(evicting, &mut index, id, is_from_reserve, self.by.place()));
+                VictimChoice::Take { id, is_from_reserve } => {
+                    return Ok(ClaimedVictim::claim(
+                        evicting,
+                        &mut index,
+                        id,
+                        is_from_reserve,
+                        self.by.queue_place(),
+                    ));
                 }
-                Choice::Again => continue,
-                Choice::Wait => {}
-                Choice::NoVictim(EvictionEnd::RoomComes)
+                VictimChoice::Again => continue,
+                VictimChoice::Wait => {}
+                VictimChoice::NoVictim(EvictionOutcome::RoomComes)
                     if self.takes_room_of_later_puts(&mut index, lacking) =>
                 {
                     continue;
                 }
-                Choice::NoVictim(end) => {
-                    let leaving = || Vec::from_iter(index.leaving_keys(self.level.limit.tenant()));
+                VictimChoice::NoVictim(end) => {
+                    let leaving = || Vec::from_iter(index.keys_being_evicted(self.level.limit.tenant()));
                     let is_awaited =
-                        awaited.get_or_insert_with(leaving).iter().any(|id| index.is_leaving(*id));
+                        awaited.get_or_insert_with(leaving).iter().any(|id| index.is_being_evicted(*id));
                     if !is_awaited || !self.is_patient {
                         return Err(end);
                     }
                 }
             }
-            let was_woken = Guard::wait_until(&mut index, &evicting.departed, deadline);
+            let was_woken = IndexLockGuard::wait_until(&mut index, &evicting.departed, deadline);
             if !was_woken && turn.is_over() {
-                return Err(EvictionEnd::TurnOver);
+                return Err(EvictionOutcome::TurnOver);
             }
             self.is_patient &= was_woken;
         }
@@ -189,82 +195,107 @@ impl<'a> Victims<'a> {
     /// Takes room from later puts, if nothing is being evicted and only the room of other puts is lacking.
     fn takes_room_of_later_puts(&self, index: &mut Index, lacking: u64) -> bool {
         let limit = self.level.limit;
-        let Some(account) = limit.account() else { return false };
-        self.level.lacking(index) == 0
-            && index.leaving_keys(limit.tenant()).next().is_none()
-            && index.waiting.take_from_later(self.by.place(), account, lacking)
+        let Some(account) = limit.waiting_puts_account() else { return false };
+        self.level.usage_above_target(index) == 0
+            && index.keys_being_evicted(limit.tenant()).next().is_none()
+            && index.waiting.take_room_from_later_puts(self.by.queue_place(), account, lacking)
     }
 
-    fn find_victim(&mut self, index: &mut Index) -> Choice {
+    fn find_victim(&mut self, index: &mut Index) -> VictimChoice {
         let limit = self.level.limit;
-        let used_by_all = limit.used(index).saturating_add(self.wanted_by_others(index, limit.tenant()));
-        if self.is_leaving(index, limit.tenant(), used_by_all.saturating_sub(self.level.target)) {
-            return Choice::Wait;
+        let used_by_all =
+            limit.used(index).saturating_add(self.amount_wanted_by_other_puts(index, limit.tenant()));
+        if self.ongoing_evictions_will_free(
+            index,
+            limit.tenant(),
+            used_by_all.saturating_sub(self.level.target),
+        ) {
+            return VictimChoice::Wait;
         }
-        let except = exclusions(self.level, None, &self.stuck);
+        let except = keys_excluded_from_eviction(self.level, None, &self.stuck);
         let search = self.evicting.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
-            (Search::Nothing, Evictor::Writer { tenant, replaces, .. }) => {
-                self.find_victim_in_reserve(index, Put { tenant, replaces })
+            (Search::Nothing, EvictionRequester::Writer { tenant, replaces, .. }) => {
+                self.find_victim_in_reserve(index, RoomRequest { tenant, replaces })
             }
-            _ => self.choice(index, search, false),
+            _ => self.choice_from_search_result(index, search, false),
         }
     }
 
     /// Looks among the keys that the writer's own reserve protects.
-    fn find_victim_in_reserve(&mut self, index: &mut Index, put: Put) -> Choice {
+    fn find_victim_in_reserve(&mut self, index: &mut Index, put: RoomRequest) -> VictimChoice {
         let level = self.level;
-        let adds = self.by.adds();
+        let adds = self.by.usage_to_add();
         let spares_reserve = match level.limit {
-            Limit::Quota => index.fits_reserve(put.tenant, adds.bytes),
-            Limit::MaxKeys => level.lacks_only_retained(index, self.by.lacking(index, level), adds),
+            CapacityLimit::Quota => index.fits_reserve(put.tenant, adds.bytes),
+            CapacityLimit::MaxKeys => level.is_blocked_only_by_retained_keys(
+                index,
+                self.by.amount_still_to_free(index, level),
+                adds,
+            ),
             _ => false,
         };
         if spares_reserve {
-            return Choice::NoVictim(EvictionEnd::MayPass);
+            return VictimChoice::NoVictim(EvictionOutcome::MayPass);
         }
         let short = level.limit.used(index).saturating_sub(level.size);
-        let new = || ReserveSwap::new(self.evicting, put.tenant, level.limit, adds, short);
-        if !self.swap.get_or_insert_with(new).is_due() {
-            return self.choice(index, Search::Nothing, true);
+        let new = || OwnReserveEvictionBudget::new(self.evicting, put.tenant, level.limit, adds, short);
+        if !self.swap.get_or_insert_with(new).has_budget_left() {
+            return self.choice_from_search_result(index, Search::Nothing, true);
         }
         // Keys in a reserve are evicted only for the room that its own tenant's puts want.
-        let wanted =
-            level.limit.amount_in(adds).saturating_add(self.wanted_by_others(index, Some(put.tenant)));
-        if self.is_leaving(index, Some(put.tenant), wanted) {
-            return Choice::Wait;
+        let wanted = level
+            .limit
+            .amount_in(adds)
+            .saturating_add(self.amount_wanted_by_other_puts(index, Some(put.tenant)));
+        if self.ongoing_evictions_will_free(index, Some(put.tenant), wanted) {
+            return VictimChoice::Wait;
         }
-        let search = index.victim(Some(put.tenant), exclusions(level, put.replaces, &self.stuck));
-        self.choice(index, search, true)
+        let search = index.find_victim_excluding(
+            Some(put.tenant),
+            keys_excluded_from_eviction(level, put.replaces, &self.stuck),
+        );
+        self.choice_from_search_result(index, search, true)
     }
 
     /// What the other waiting puts of a tenant, or of the store, will add to the limit's use.
-    fn wanted_by_others(&self, index: &Index, tenant: Option<u32>) -> u64 {
+    fn amount_wanted_by_other_puts(&self, index: &Index, tenant: Option<u32>) -> u64 {
         let limit = self.level.limit;
-        limit.amount_in(index.waiting.wanted(tenant)).saturating_sub(limit.amount_in(self.by.adds()))
+        limit
+            .amount_in(index.waiting.total_usage_to_add(tenant))
+            .saturating_sub(limit.amount_in(self.by.usage_to_add()))
     }
 
     /// Returns whether the evictions under way in a tenant, or in the store, can be counted on to free `amount`.
-    fn is_leaving(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
-        self.is_patient && self.level.limit.amount_in(index.leaving(tenant)) >= amount.max(1)
+    fn ongoing_evictions_will_free(&self, index: &Index, tenant: Option<u32>, amount: u64) -> bool {
+        self.is_patient && self.level.limit.amount_in(index.usage_being_evicted(tenant)) >= amount.max(1)
     }
 
-    fn choice(&self, index: &Index, search: Search, is_from_reserve: bool) -> Choice {
+    fn choice_from_search_result(
+        &self,
+        index: &Index,
+        search: Search,
+        is_from_reserve: bool,
+    ) -> VictimChoice {
         match search {
-            Search::Found(id) => Choice::Take { id, is_from_reserve },
-            Search::Again => Choice::Again,
-            Search::Nothing if self.is_behind_other_puts(index) => Choice::NoVictim(EvictionEnd::RoomComes),
-            Search::Nothing => Choice::NoVictim(self.evicting.end_without_victim(index, self.level.limit)),
+            Search::Found(id) => VictimChoice::Take { id, is_from_reserve },
+            Search::Again => VictimChoice::Again,
+            Search::Nothing if self.is_behind_other_puts(index) => {
+                VictimChoice::NoVictim(EvictionOutcome::RoomComes)
+            }
+            Search::Nothing => {
+                VictimChoice::NoVictim(self.evicting.outcome_without_victim(index, self.level.limit))
+            }
         }
     }
 
     /// Returns whether the lacking room is set aside for other puts, or an earlier overwrite protects its old value.
     fn is_behind_other_puts(&self, index: &Index) -> bool {
-        let mut overwrites = index.waiting.overwrites(self.level.limit.tenant());
-        self.level.lacking(index) == 0 || overwrites.any(|place| place < self.by.place())
+        let mut overwrites = index.waiting.positions_of_overwrites(self.level.limit.tenant());
+        self.level.usage_above_target(index) == 0 || overwrites.any(|place| place < self.by.queue_place())
     }
 
-    pub(super) fn note_evicted(&mut self, victim: &Victim<'_>) {
+    pub(super) fn note_evicted(&mut self, victim: &ClaimedVictim<'_>) {
         if let Some(swap) = self.swap.as_mut().filter(|_| victim.is_from_reserve) {
             swap.note_evicted(victim.bytes);
         }
@@ -274,32 +305,40 @@ impl<'a> Victims<'a> {
 }
 
 impl Evicting {
-    fn end_without_victim(&self, index: &Index, limit: Limit) -> EvictionEnd {
-        if self.meter.is_room_coming(index, limit) { EvictionEnd::RoomComes } else { EvictionEnd::Lacking }
+    fn outcome_without_victim(&self, index: &Index, limit: CapacityLimit) -> EvictionOutcome {
+        if self.meter.may_room_become_available_soon(index, limit) {
+            EvictionOutcome::RoomComes
+        } else {
+            EvictionOutcome::Lacking
+        }
     }
 
     /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
     /// reserve stays, so the victims may not be enough, and the error then says how the put ends.
     /// `used_before` is the use of the quota from which `bytes` was computed.
-    pub(in crate::store) fn choose_surplus(
+    pub(in crate::store) fn choose_victims_above_reserves(
         &self,
-        put: Put,
+        put: RoomRequest,
         bytes: u64,
         used_before: u64,
-    ) -> Result<Vec<NodeId>, EvictionEnd> {
+    ) -> Result<Vec<NodeId>, EvictionOutcome> {
         let mut chosen = Vec::new();
         let mut victims = Vec::new();
         let is_surplus = |index: &Index, id| {
             index.tenant_of(id).is_ok_and(|it| it.reserve_bytes > 0 && it.home.number != put.tenant)
         };
         let index = self.index.lock();
-        let leaving = index.leaving_keys(None).filter(|id| is_surplus(&index, *id));
+        let leaving = index.keys_being_evicted(None).filter(|id| is_surplus(&index, *id));
         let mut freed_bytes: u64 = leaving.map(|id| index.counted_bytes(id)).sum();
         drop(index);
-        while freed_bytes < bytes && chosen.len() < CHOSEN_AT_ONCE {
+        while freed_bytes < bytes && chosen.len() < MAX_VICTIMS_CHOSEN_AT_ONCE {
             let mut index = self.index.lock();
-            let except = Exclusions { protect: put.replaces, chosen: &chosen, ..Exclusions::default() };
-            match index.victim(None, except) {
+            let except = VictimSearchExclusions {
+                protect: put.replaces,
+                chosen: &chosen,
+                ..VictimSearchExclusions::default()
+            };
+            match index.find_victim_excluding(None, except) {
                 Search::Found(id) => {
                     chosen.push(id);
                     if is_surplus(&index, id) {
@@ -307,43 +346,57 @@ impl Evicting {
                         freed_bytes += index.counted_bytes(id);
                     }
                 }
-                Search::Again if may_block("a long search").is_err() => break,
+                Search::Again if require_blocking_allowed("a long search").is_err() => break,
                 Search::Again => {}
                 // Another thread may have evicted the surplus meanwhile.
-                Search::Nothing if Limit::Quota.used(&index) != used_before => {
-                    return Err(EvictionEnd::RoomComes);
+                Search::Nothing if CapacityLimit::Quota.used(&index) != used_before => {
+                    return Err(EvictionOutcome::RoomComes);
                 }
-                Search::Nothing => return Err(self.end_without_victim(&index, Limit::Quota)),
+                Search::Nothing => return Err(self.outcome_without_victim(&index, CapacityLimit::Quota)),
             }
         }
         Ok(victims)
     }
 
-    /// Claims a key of [`Evicting::choose_surplus`], unless other evictors have taken it or the surplus meanwhile.
-    pub(super) fn claim_surplus(&self, id: NodeId, place: Place) -> Option<Victim<'_>> {
+    /// Claims a key of [`Evicting::choose_victims_above_reserves`], unless other evictors have taken it or the surplus meanwhile.
+    pub(super) fn claim_victim_above_reserve(
+        &self,
+        id: NodeId,
+        place: PutQueuePosition,
+    ) -> Option<ClaimedVictim<'_>> {
         let mut index = self.index.lock();
-        let is_free = index.linked(id).is_ok() && !index.is_leaving(id) && !index.is_reserved(id.slot());
-        is_free.then(|| Victim::claim(self, &mut index, id, false, place))
+        let is_free = index.linked(id).is_ok()
+            && !index.is_being_evicted(id)
+            && !index.is_protected_by_reserve(id.slot());
+        is_free.then(|| ClaimedVictim::claim(self, &mut index, id, false, place))
     }
 
     /// Returns whether a put that `adds` so much must fail for `--max-keys`, since too few keys can be evicted for it.
-    pub(in crate::store) fn is_out_of_keys(&self, level: Level, put: Put, adds: Usage) -> bool {
+    pub(in crate::store) fn must_fail_for_max_keys(
+        &self,
+        level: EvictionGoal,
+        put: RoomRequest,
+        adds: Usage,
+    ) -> bool {
         let mut index = self.index.lock();
-        let mut payers = self.over_their_share(&index, level);
-        let by = Evictor::writer(put.tenant, put.replaces);
-        let lacking = level.lacking(&index);
-        let needed = lacking.min(level.lacking_beyond_retained(&index, lacking, adds));
+        let mut payers = self.tenants_over_their_share(&index, level);
+        let by = EvictionRequester::writer(put.tenant, put.replaces);
+        let lacking = level.usage_above_target(&index);
+        let needed = lacking.min(level.amount_to_free_beyond_retained(&index, lacking, adds));
         let mut chosen = Vec::new();
         while (chosen.len() as u64) < needed {
-            let except = Exclusions { chosen: &chosen, ..exclusions(level, put.replaces, &[]) };
+            let except = VictimSearchExclusions {
+                chosen: &chosen,
+                ..keys_excluded_from_eviction(level, put.replaces, &[])
+            };
             let search = match self.next_victim(&mut index, level, by, &mut payers, except) {
-                Search::Nothing => index.victim(Some(put.tenant), except),
+                Search::Nothing => index.find_victim_excluding(Some(put.tenant), except),
                 search => search,
             };
             match search {
                 Search::Found(id) => chosen.push(id),
                 Search::Again => return false,
-                Search::Nothing => return !self.meter.is_room_coming(&index, level.limit),
+                Search::Nothing => return !self.meter.may_room_become_available_soon(&index, level.limit),
             }
         }
         false
@@ -355,64 +408,73 @@ impl Evicting {
     fn next_victim(
         &self,
         index: &mut Index,
-        level: Level,
-        by: Evictor,
+        level: EvictionGoal,
+        by: EvictionRequester,
         payers: &mut Vec<u32>,
-        except: Exclusions<'_>,
+        except: VictimSearchExclusions<'_>,
     ) -> Search {
         // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
         // newest value, and for a tenant's own quota also that tenant's reserve and its last key.
-        let leaving = index.leaving(level.limit.tenant());
-        let staying = level.limit.stored(index).saturating_sub(level.limit.amount_in(leaving));
-        let is_ahead = by == Evictor::Keeper && staying <= level.size;
+        let leaving = index.usage_being_evicted(level.limit.tenant());
+        let staying =
+            level.limit.used_by_published_records(index).saturating_sub(level.limit.amount_in(leaving));
+        let is_ahead = by == EvictionRequester::Keeper && staying <= level.size;
         let protect = match by {
-            Evictor::Writer { replaces, .. } => replaces,
+            EvictionRequester::Writer { replaces, .. } => replaces,
             _ => index.newest.filter(|_| is_ahead),
         };
-        let except = Exclusions { protect, ..except };
-        if let Limit::OwnerQuota(tenant) = level.limit {
-            return match index.victim(Some(tenant), Exclusions { keeps_reserve: true, ..except }) {
-                Search::Found(id) if index.is_reserved(id.slot()) => Search::Nothing,
+        let except = VictimSearchExclusions { protect, ..except };
+        if let CapacityLimit::OwnerQuota(tenant) = level.limit {
+            return match index
+                .find_victim_excluding(Some(tenant), VictimSearchExclusions { keeps_reserve: true, ..except })
+            {
+                Search::Found(id) if index.is_protected_by_reserve(id.slot()) => Search::Nothing,
                 search => search,
             };
         }
         if let Some(tenant) = level.limit.tenant() {
             let is_last =
                 index.tenants.get(tenant as usize).is_some_and(|t| t.usage.keys <= 1 + leaving.keys);
-            return match index.victim(Some(tenant), except) {
-                Search::Found(id) if is_ahead && (is_last || index.is_reserved(id.slot())) => Search::Nothing,
+            return match index.find_victim_excluding(Some(tenant), except) {
+                Search::Found(id) if is_ahead && (is_last || index.is_protected_by_reserve(id.slot())) => {
+                    Search::Nothing
+                }
                 search => search,
             };
         }
         while let Some(&payer) = payers.last() {
-            let paid = level.limit.amount_in(index.leaving(Some(payer)));
+            let paid = level.limit.amount_in(index.usage_being_evicted(Some(payer)));
             if index
                 .tenants
                 .get(payer as usize)
-                .is_some_and(|tenant| self.excess(index, tenant, level) > paid)
+                .is_some_and(|tenant| self.usage_above_share(index, tenant, level) > paid)
             {
-                match index.victim(Some(payer), Exclusions { keeps_reserve: true, ..except }) {
+                match index.find_victim_excluding(
+                    Some(payer),
+                    VictimSearchExclusions { keeps_reserve: true, ..except },
+                ) {
                     // A just-closed value may be a temporary file, so other tenants' keys go before it.
                     Search::Found(id) if index.order.is_young(id.slot()) => {}
                     // An empty key in a reserve is evicted only for a limit on the number of keys.
-                    Search::Found(id) if !level.limit.counts_keys() && index.is_reserved(id.slot()) => {}
+                    Search::Found(id)
+                        if !level.limit.counts_keys() && index.is_protected_by_reserve(id.slot()) => {}
                     Search::Nothing => {}
                     search => return search,
                 }
             }
             payers.pop();
         }
-        index.victim(None, except)
+        index.find_victim_excluding(None, except)
     }
 
     /// The tenants that use more than their share of a limit, sorted so that the largest excess comes last.
-    fn over_their_share(&self, index: &Index, level: Level) -> Vec<u32> {
+    fn tenants_over_their_share(&self, index: &Index, level: EvictionGoal) -> Vec<u32> {
         if level.limit.tenant().is_some() {
             return Vec::new();
         }
         let mut over: Vec<_> =
-            index.tenants.iter().filter(|tenant| self.excess(index, tenant, level) > 0).collect();
-        over.sort_by_key(|tenant| self.excess(index, tenant, level));
+            index.tenants.iter().filter(|tenant| self.usage_above_share(index, tenant, level) > 0).collect();
+        over.sort_by_key(|tenant| self.usage_above_share(index, tenant, level));
         over.into_iter().map(|tenant| tenant.home.number).collect()
     }
 
@@ -420,19 +482,29 @@ impl Evicting {
     /// bytes, the share is the tenant's quota, and on the disk its open files count too. Under a limit on keys only empty
     /// keys count, since the quota bounds the others: the share is the same fraction of the limit as the tenant's quota
     /// is of the store's.
-    fn excess(&self, index: &Index, tenant: &TenantEntry, level: Level) -> u64 {
+    fn usage_above_share(&self, index: &Index, tenant: &TenantEntry, level: EvictionGoal) -> u64 {
         let Some(quota) = tenant.quota_bytes else { return 0 };
         if !level.limit.counts_keys() {
             let open = if level.limit.is_of_disk() { index.open_bytes.of(tenant.home.number) } else { 0 };
             return (tenant.charged_bytes() + open).saturating_sub(quota);
         }
         let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quotas.quota_bytes().max(1));
-        let share = u64::try_from(share).unwrap_or(u64::MAX).max(LEAST_SHARE_OF_KEYS.min(level.size / 4));
-        index.empty_keys(tenant).saturating_sub(share)
+        let share =
+            u64::try_from(share).unwrap_or(u64::MAX).max(MIN_TENANT_SHARE_OF_EMPTY_KEYS.min(level.size / 4));
+        index.empty_key_count(tenant).saturating_sub(share)
     }
 }
 
 /// The keys that no eviction for `level` may take.
-fn exclusions(level: Level, protect: Option<NodeId>, stuck: &[NodeId]) -> Exclusions<'_> {
-    Exclusions { protect, skip: stuck, frees_disk: level.limit.is_of_disk(), ..Exclusions::default() }
+fn keys_excluded_from_eviction(
+    level: EvictionGoal,
+    protect: Option<NodeId>,
+    stuck: &[NodeId],
+) -> VictimSearchExclusions<'_> {
+    VictimSearchExclusions {
+        protect,
+        skip: stuck,
+        frees_disk: level.limit.is_of_disk(),
+        ..VictimSearchExclusions::default()
+    }
 }

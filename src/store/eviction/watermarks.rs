@@ -6,18 +6,18 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use super::Evicting;
-use super::admission::EvictionEnd;
-use super::relief::RoomFor;
-use super::victims::Evictor;
-use crate::store::disk::free_space::room_to_grow;
-use crate::store::quotas::limit::{Level, Limit, percent};
-use crate::store::threads::turn::Turn;
+use super::admission::EvictionOutcome;
+use super::relief::DiskEvictionPurpose;
+use super::victims::EvictionRequester;
+use crate::store::disk::free_space::free_bytes_to_keep_for_growth;
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
+use crate::store::threads::turn::TimeSlice;
 
 /// The background eviction that the keeper's next round continues.
 #[derive(Default)]
 pub(super) struct UnfinishedEvictions {
     /// The most that each unfinished eviction may still free.
-    evictions: HashMap<Limit, u64>,
+    evictions: HashMap<CapacityLimit, u64>,
     /// The position in the list of the tenants' limits at which the next round starts.
     first_tenant: usize,
 }
@@ -27,26 +27,26 @@ tables!(UnfinishedEvictions { evictions });
 impl Evicting {
     /// Brings each limit that is above its high watermark down to the low one, however long that takes.
     pub(in crate::store) fn evict_to_watermarks(&self) {
-        self.evict_in_background(Turn::endless());
+        self.evict_in_background(TimeSlice::endless());
     }
 
     /// One round of background eviction. The tenants' limits share `turn`, and each limit of the store gets another.
     /// Returns whether work is left.
-    pub(in crate::store) fn evict_in_background(&self, turn: Turn) -> bool {
+    pub(in crate::store) fn evict_in_background(&self, turn: TimeSlice) -> bool {
         let mut unfinished = std::mem::take(&mut *self.unfinished.lock());
         let has_skipped_tenants = self.evict_for_tenants(&mut unfinished, turn);
-        for limit in [Limit::Quota, Limit::MaxKeys] {
-            self.evict_for_limit(limit, 0, &mut unfinished, turn.again());
+        for limit in [CapacityLimit::Quota, CapacityLimit::MaxKeys] {
+            self.evict_for_limit(limit, 0, &mut unfinished, turn.restart());
         }
         self.evict_for_disk(&mut unfinished, turn);
-        self.disk.spare().refill();
+        self.disk.spare_blocks().refill();
         let is_work_left = has_skipped_tenants || !unfinished.evictions.is_empty();
         *self.unfinished.lock() = unfinished;
         is_work_left
     }
 
     /// Evicts for the tenants' limits in rotation. Returns whether the turn has ended before the last of them.
-    fn evict_for_tenants(&self, unfinished: &mut UnfinishedEvictions, turn: Turn) -> bool {
+    fn evict_for_tenants(&self, unfinished: &mut UnfinishedEvictions, turn: TimeSlice) -> bool {
         let limits = self.limits_of_tenants();
         unfinished.evictions.retain(|limit, _| limit.tenant().is_none() || limits.contains(limit));
         let first = std::mem::take(&mut unfinished.first_tenant);
@@ -59,19 +59,19 @@ impl Evicting {
         false
     }
 
-    fn limits_of_tenants(&self) -> Vec<Limit> {
+    fn limits_of_tenants(&self) -> Vec<CapacityLimit> {
         let mut index = self.index.lock();
         index.drop_removed_tenants();
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
-        let mut limits: Vec<_> = with_quota.map(|t| Limit::TenantQuota(t.home.number)).collect();
+        let mut limits: Vec<_> = with_quota.map(|t| CapacityLimit::TenantQuota(t.home.number)).collect();
         let exists = |number| index.tenants.get(number as usize).is_some_and(|tenant| tenant.live);
-        let with_owner_quota = self.quotas.learned_sizes().keep_current(Instant::now(), exists);
-        limits.extend(with_owner_quota.into_iter().map(Limit::OwnerQuota));
+        let with_owner_quota = self.quotas.learned_sizes().prune_and_list_tenants(Instant::now(), exists);
+        limits.extend(with_owner_quota.into_iter().map(CapacityLimit::OwnerQuota));
         limits
     }
 
-    fn evict_for_disk(&self, unfinished: &mut UnfinishedEvictions, turn: Turn) {
-        let stored = Limit::DiskBytes.stored(&self.index.lock());
+    fn evict_for_disk(&self, unfinished: &mut UnfinishedEvictions, turn: TimeSlice) {
+        let stored = CapacityLimit::DiskBytes.used_by_published_records(&self.index.lock());
         let Ok(space) = self.quotas.sample_disk(stored - percent(stored, self.settings.quota.high_percent))
         else {
             unfinished.evictions.retain(|limit, _| !limit.is_of_disk());
@@ -79,10 +79,11 @@ impl Evicting {
         };
         // Measure the values being written again. The last sample may include values that have since been published,
         // and those need no room to grow.
-        let written = if self.writes.staged_bytes() > 0 { self.meter.written_bytes() } else { 0 };
-        let ahead = room_to_grow(&space, written);
-        let mut evicted = self.evict_for_limit(Limit::DiskBytes, ahead, unfinished, turn.again());
-        evicted += self.evict_for_limit(Limit::Inodes, 0, unfinished, turn.again());
+        let written =
+            if self.writes.staged_bytes() > 0 { self.meter.uncounted_bytes_being_written() } else { 0 };
+        let ahead = free_bytes_to_keep_for_growth(&space, written);
+        let mut evicted = self.evict_for_limit(CapacityLimit::DiskBytes, ahead, unfinished, turn.restart());
+        evicted += self.evict_for_limit(CapacityLimit::Inodes, 0, unfinished, turn.restart());
         if evicted > 0 {
             // The next round would otherwise evict for the same shortage again.
             self.disk.let_xfs_free_blocks();
@@ -93,22 +94,26 @@ impl Evicting {
     /// reduced by `ahead`, which stays free for values that are still growing.
     fn evict_for_limit(
         &self,
-        limit: Limit,
+        limit: CapacityLimit,
         ahead: u64,
         unfinished: &mut UnfinishedEvictions,
-        turn: Turn,
+        turn: TimeSlice,
     ) -> u64 {
         let left = unfinished.evictions.remove(&limit);
         let index = self.index.lock();
-        let size = self.quotas.level(&index, limit).size.saturating_sub(ahead);
-        let mut level = Level { limit, size, target: percent(size, self.settings.quota.low_percent) };
-        if limit.stored(&index) <= self.quotas.high_watermark(&index, level) {
+        let size = self.quotas.eviction_goal_of(&index, limit).size.saturating_sub(ahead);
+        let mut level = EvictionGoal { limit, size, target: percent(size, self.settings.quota.low_percent) };
+        if limit.used_by_published_records(&index) <= self.quotas.high_watermark(&index, level) {
             let Some(left) = left else { return 0 };
             level.target = level.target.max(limit.used(&index).saturating_sub(left));
         }
         drop(index);
-        let evicted = self.evict_in_turn(self.unless_futile(level, RoomFor::Writing), Evictor::Keeper, turn);
-        if evicted.end == EvictionEnd::TurnOver {
+        let evicted = self.evict_to_level_in_time_slice(
+            self.cap_level_to_useful_eviction(level, DiskEvictionPurpose::Writing),
+            EvictionRequester::Keeper,
+            turn,
+        );
+        if evicted.end == EvictionOutcome::TurnOver {
             unfinished.evictions.insert(limit, evicted.most_left);
         }
         evicted.keys

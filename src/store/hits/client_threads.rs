@@ -25,7 +25,7 @@ pub(in crate::store) struct ClientThread {
     pub(in crate::store) creates_in_place: bool,
     /// What the thread created last. If this is `Some`, the thread's next mkdir may be treated as made just for the
     /// next put, and may then get no record (see `namespace/on_demand.rs`).
-    pub(in crate::store) made: Option<Made>,
+    pub(in crate::store) made: Option<LastCreatedByThread>,
 }
 
 /// A look-up of a missing name. It counts as a miss unless a create of that name follows.
@@ -40,7 +40,7 @@ pub(in crate::store) struct PendingMiss {
 
 /// What a client thread created last.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) enum Made {
+pub(in crate::store) enum LastCreatedByThread {
     Value,
     /// A directory, in a chain of nested directories that the thread began after creating a value.
     Path(NodeId),
@@ -56,7 +56,7 @@ impl Default for ClientThreads {
 impl ClientThreads {
     /// Updates the state of a thread. Also returns the state of a thread that was dropped from the table to
     /// make room.
-    pub(in crate::store) fn change<T>(
+    pub(in crate::store) fn update_thread_state<T>(
         &self,
         tid: u32,
         change: impl FnOnce(&mut ClientThread) -> T,
@@ -80,7 +80,9 @@ mod tests {
     fn only_the_least_recent_thread_is_forgotten() {
         let threads = ClientThreads::default();
         let most = limits::THREADS_REMEMBERED as u32;
-        let mark = |tid| threads.change(tid, |thread| std::mem::replace(&mut thread.creates_in_place, true));
+        let mark = |tid| {
+            threads.update_thread_state(tid, |thread| std::mem::replace(&mut thread.creates_in_place, true))
+        };
         assert!((0..most).chain([0]).all(|tid| mark(tid).1.is_none()));
         assert!(mark(most).1.is_some_and(|forgotten| forgotten.creates_in_place));
         assert_eq!([mark(0).0, mark(2).0, mark(1).0], [true, true, false]);

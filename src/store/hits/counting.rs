@@ -18,27 +18,27 @@ use crate::os::{self, Timespec};
 use crate::store::counters::Counters;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
-use crate::store::index::check::Guard;
+use crate::store::index::check::IndexLockGuard;
 use crate::sync::Mutex;
 
 /// How many missed names the index remembers. An inference engine puts a prompt's keys soon after it has missed them.
-const MISSES_REMEMBERED: usize = 1 << 16;
+const MAX_REMEMBERED_MISSED_NAMES: usize = 1 << 16;
 
 /// State for counting hits and misses whose outcome is not known yet. An open for reading and writing is a hit only if
 /// the value is unchanged at the close. A failed look-up is a miss only if no create of the same name follows; names
 /// are compared by their hash.
 #[derive(Default)]
-pub(in crate::store) struct PendingHits {
+pub(in crate::store) struct UndecidedHitsAndMisses {
     /// The modification time of each value that is open for reading and writing, as of that open.
     read_write: Mutex<HashMap<NodeId, Timespec>>,
     hasher: DefaultHashBuilder,
 }
 
-tables!(PendingHits { read_write });
+tables!(UndecidedHitsAndMisses { read_write });
 
 /// The kind of call that creates a name, which decides whether the kernel looks the name up first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NewName {
+pub(crate) enum NameCreationKind {
     /// An open(2) with O_CREAT and without O_EXCL. The kernel looks the name up only if it has not already cached that
     /// the name is missing.
     Created,
@@ -69,7 +69,7 @@ impl HitCounter {
     /// and know the key's digest.
     pub(in crate::store) fn count_hit_locked(
         &self,
-        mut index: Guard<'_>,
+        mut index: IndexLockGuard<'_>,
         id: NodeId,
         digest: Digest,
         size_bytes: u64,
@@ -83,7 +83,7 @@ impl HitCounter {
     }
 
     /// Adds `size_bytes` to the tenant's bytes read, unless the value has been unlinked. Call it after
-    /// [`HitCounter::touch`], which counts the hit but no bytes.
+    /// [`HitCounter::record_use_and_count_hit`], which counts the hit but no bytes.
     pub(crate) fn count_read_bytes(&self, id: NodeId, size_bytes: u64) {
         let mut index = self.index.lock();
         if let Ok(tenant) = index.linked(id).map(|node| node.tenant) {
@@ -99,7 +99,7 @@ impl HitCounter {
         }
     }
 
-    fn commit_miss(&self, miss: Option<PendingMiss>) {
+    fn count_pending_miss(&self, miss: Option<PendingMiss>) {
         if let Some(miss) = miss {
             self.increment(&miss.tenant, |c| &c.misses);
         }
@@ -112,8 +112,8 @@ impl HitCounter {
         tid: u32,
         change: impl FnOnce(&mut ClientThread) -> T,
     ) -> T {
-        let (result, forgotten) = self.clients.change(tid, change);
-        self.commit_miss(forgotten.and_then(|thread| thread.miss));
+        let (result, forgotten) = self.clients.update_thread_state(tid, change);
+        self.count_pending_miss(forgotten.and_then(|thread| thread.miss));
         result
     }
 
@@ -122,10 +122,10 @@ impl HitCounter {
     /// Once the kernel caches the negative entry, a create sends no look-up of its own. A real miss followed by a
     /// create would then look the same as a create alone. So for a thread that creates files directly under their
     /// final names, caching is allowed only from its second look-up of the name.
-    pub(crate) fn note_missing(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
+    pub(crate) fn note_miss_and_decide_negative_cache(&self, tid: u32, dir: NodeId, name: &[u8]) -> bool {
         let tenant = {
             let index = self.index.lock();
-            let is_counted = index.missed.contains(&index.hash(dir.slot(), name));
+            let is_counted = index.missed.contains(&index.hash_parent_and_name(dir.slot(), name));
             let Some(tenant) = index.tenant_of(dir).ok().filter(|_| !is_counted) else { return true };
             let tenant_epoch = Arc::clone(&tenant.home);
             self.sample_miss(index, &tenant_epoch.tenant, dir, name);
@@ -135,7 +135,7 @@ impl HitCounter {
         self.with_thread(tid, |thread| {
             let is_repeated = thread.miss.as_ref().is_some_and(|miss| miss.entry == entry);
             let earlier = thread.miss.replace(PendingMiss { entry, is_repeated, tenant });
-            self.commit_miss(earlier.filter(|_| !is_repeated));
+            self.count_pending_miss(earlier.filter(|_| !is_repeated));
             is_repeated || !thread.creates_in_place
         })
     }
@@ -144,9 +144,9 @@ impl HitCounter {
     pub(crate) fn count_batched_miss(&self, dir: NodeId, name: &[u8]) {
         let mut index = self.index.lock();
         let Ok(tenant_epoch) = index.tenant_of(dir).map(|tenant| Arc::clone(&tenant.home)) else { return };
-        let hash = index.hash(dir.slot(), name);
+        let hash = index.hash_parent_and_name(dir.slot(), name);
         if index.missed.put(hash, ()).is_none() {
-            if index.missed.len() > MISSES_REMEMBERED {
+            if index.missed.len() > MAX_REMEMBERED_MISSED_NAMES {
                 index.missed.pop_lru();
             }
             self.increment(&tenant_epoch.counters, |c| &c.misses);
@@ -156,26 +156,34 @@ impl HitCounter {
 
     /// Notes that a thread creates a name, so that its preceding look-up of that name is not counted as a
     /// miss.
-    pub(crate) fn note_new_name(&self, tid: u32, dir: NodeId, name: &[u8], how: NewName) {
+    pub(crate) fn cancel_miss_for_created_name(
+        &self,
+        tid: u32,
+        dir: NodeId,
+        name: &[u8],
+        how: NameCreationKind,
+    ) {
         let entry = self.pending_hits.hasher.hash_one((dir, name));
         self.with_thread(tid, |thread| {
-            self.commit_miss(thread.miss.take().filter(|miss| miss.entry != entry || miss.is_repeated));
-            thread.creates_in_place = how == NewName::Created;
+            self.count_pending_miss(
+                thread.miss.take().filter(|miss| miss.entry != entry || miss.is_repeated),
+            );
+            thread.creates_in_place = how == NameCreationKind::Created;
         });
     }
 
     /// Counts all pending misses, before the counters are shown.
-    pub(in crate::store) fn commit_misses(&self) {
-        self.clients.for_each(|thread| self.commit_miss(thread.miss.take()));
+    pub(in crate::store) fn count_all_pending_misses(&self) {
+        self.clients.for_each(|thread| self.count_pending_miss(thread.miss.take()));
     }
 
     /// Notes an open for reading and writing. It is a hit if the value is unchanged at the close.
-    pub(in crate::store) fn note_read_write(&self, id: NodeId, modified: Timespec) {
+    pub(in crate::store) fn note_read_write_open(&self, id: NodeId, modified: Timespec) {
         self.pending_hits.read_write.lock().insert(id, modified);
     }
 
     /// Ends an open for reading and writing, and counts a hit if the value was not modified.
-    pub(in crate::store) fn end_read_write(&self, id: NodeId, file: &File) {
+    pub(in crate::store) fn count_hit_at_close_if_unmodified(&self, id: NodeId, file: &File) {
         let modified = self.pending_hits.read_write.lock().remove(&id);
         if let Some(modified) = modified
             && let Ok(attr) = os::stat(file)
@@ -187,14 +195,14 @@ impl HitCounter {
 
     /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes
     /// read.
-    pub(crate) fn touch(&self, id: NodeId, opener: Option<Opener>) {
-        if self.mark_used(id, opener) {
+    pub(crate) fn record_use_and_count_hit(&self, id: NodeId, opener: Option<Opener>) {
+        if self.record_use_without_hit(id, opener) {
             self.count_hit(id, 0);
         }
     }
 
     /// Counts a use of a linked value, but no hit. Returns whether the node is a linked value.
-    pub(crate) fn mark_used(&self, id: NodeId, opener: Option<Opener>) -> bool {
+    pub(crate) fn record_use_without_hit(&self, id: NodeId, opener: Option<Opener>) -> bool {
         let mut index = self.index.lock();
         let is_value = index.linked(id).is_ok_and(|n| n.dir.is_none());
         if is_value {

@@ -10,21 +10,21 @@ mod sampling;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::counting::shared::SharedCounters;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
-use crate::store::report::sizing::Sizing;
+use crate::store::report::sizing::SharedHitRatioEstimator;
 use client_threads::ClientThreads;
-use counting::PendingHits;
+use counting::UndecidedHitsAndMisses;
 
 /// Counts hits and misses.
 pub(crate) struct HitCounter {
-    pending_hits: PendingHits,
+    pending_hits: UndecidedHitsAndMisses,
     clients: ClientThreads,
     quotas: Arc<Quotas>,
-    index: Arc<Checked>,
-    sizing: Arc<Sizing>,
+    index: Arc<CheckedIndexLock>,
+    sizing: Arc<SharedHitRatioEstimator>,
     counters: Arc<SharedCounters>,
     settings: Arc<StoreSettings>,
 }
@@ -32,9 +32,9 @@ pub(crate) struct HitCounter {
 tables!(HitCounter { pending_hits, clients } except { quotas, index, sizing, settings });
 
 impl HitCounter {
-    pub(super) fn new(base: &BaseParts, quotas: &Arc<Quotas>) -> Self {
+    pub(super) fn new(base: &SharedStoreComponents, quotas: &Arc<Quotas>) -> Self {
         HitCounter {
-            pending_hits: PendingHits::default(),
+            pending_hits: UndecidedHitsAndMisses::default(),
             clients: ClientThreads::default(),
             quotas: Arc::clone(quotas),
             index: Arc::clone(&base.index),

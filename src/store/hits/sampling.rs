@@ -5,30 +5,42 @@ use std::collections::BTreeMap;
 use super::HitCounter;
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::store::index::NodeId;
-use crate::store::index::check::Guard;
+use crate::store::index::check::IndexLockGuard;
 use crate::store::report::sizing::SizingReport;
-use crate::store::report::sizing::estimator::Access;
-use crate::store::report::sizing::miniature::Limits;
+use crate::store::report::sizing::estimator::KeyUse;
+use crate::store::report::sizing::miniature::SimulatedByteLimits;
 
 impl HitCounter {
     /// Records for the estimates that a look-up found no entry `name` in a directory of a tenant.
-    pub(in crate::store) fn sample_miss(&self, index: Guard<'_>, tenant: &Tenant, dir: NodeId, name: &[u8]) {
-        let Ok(key) = index.key_in(dir, name) else { return };
+    pub(in crate::store) fn sample_miss(
+        &self,
+        index: IndexLockGuard<'_>,
+        tenant: &Tenant,
+        dir: NodeId,
+        name: &[u8],
+    ) {
+        let Ok(key) = index.key_of_entry(dir, name) else { return };
         drop(index);
         let digest = Digest::of(tenant, key.as_bytes(), RecordKind::File);
-        self.sizing.0.lock().miss(digest.low());
+        self.sizing.0.lock().record_miss(digest.low());
     }
 
     /// Records for the estimates that a value was opened for reading.
-    pub(in crate::store) fn sample_hit(&self, index: Guard<'_>, id: NodeId, digest: Digest) {
-        if let Some(access) = self.access(index, id, digest) {
-            self.sizing.0.lock().hit(access);
+    pub(in crate::store) fn sample_hit(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) {
+        if let Some(access) = self.access_for_estimator(index, id, digest) {
+            self.sizing.0.lock().record_hit(access);
         }
     }
 
     /// Records for the estimates that a value was published, perhaps in place of another one.
-    pub(in crate::store) fn sample_put(&self, index: Guard<'_>, id: NodeId, digest: Digest, replaces: bool) {
-        if let Some(access) = self.access(index, id, digest) {
+    pub(in crate::store) fn sample_put(
+        &self,
+        index: IndexLockGuard<'_>,
+        id: NodeId,
+        digest: Digest,
+        replaces: bool,
+    ) {
+        if let Some(access) = self.access_for_estimator(index, id, digest) {
             self.sizing.0.lock().put(access, replaces);
         }
     }
@@ -36,18 +48,18 @@ impl HitCounter {
     /// Records for the estimates that a value was renamed from one key to another, perhaps in place of another one.
     pub(in crate::store) fn sample_rename(
         &self,
-        index: Guard<'_>,
+        index: IndexLockGuard<'_>,
         id: NodeId,
         from: Digest,
         to: Digest,
         replaces: bool,
     ) {
-        if let Some(access) = self.access(index, id, to) {
-            self.sizing.0.lock().renamed(from.low(), access, replaces);
+        if let Some(access) = self.access_for_estimator(index, id, to) {
+            self.sizing.0.lock().record_rename(from.low(), access, replaces);
         }
     }
 
-    fn access(&self, index: Guard<'_>, id: NodeId, digest: Digest) -> Option<Access> {
+    fn access_for_estimator(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) -> Option<KeyUse> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
         // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average
@@ -55,18 +67,18 @@ impl HitCounter {
         let quota = &self.settings.quota;
         let store_bytes =
             self.quotas.quota_bytes() / 200 * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
-        Some(Access {
+        Some(KeyUse {
             digest: digest.low(),
             tenant: node.tenant,
             // At least 1, since the estimator takes a tenant with 0 bytes to have no keys.
             bytes: (node.blocks * 512).max(1),
-            limits: Limits { store_bytes, tenant_bytes: tenant.quota_bytes },
+            limits: SimulatedByteLimits { store_bytes, tenant_bytes: tenant.quota_bytes },
             is_evictable: self.settings.evicts && !tenant.never_evicts(),
         })
     }
 
     /// The estimates of the store and its tenants; or of one tenant alone.
-    pub(crate) fn sizing(&self, only: Option<&Tenant>) -> SizingReport {
+    pub(crate) fn hit_ratio_estimates(&self, only: Option<&Tenant>) -> SizingReport {
         let index = self.index.lock();
         let store_quota = self.quotas.quota_bytes();
         let estimator = self.sizing.0.lock();

@@ -24,17 +24,17 @@ use crate::key::{Key, RecordKind, Tenant};
 use crate::os::{self, Attr, SetTime, Timespec};
 use crate::store::disk::owner::Owner;
 use crate::store::index::expiry::time_between;
-use crate::store::index::load_row::implied_dir;
+use crate::store::index::load_row::add_directory_without_record;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::{Index, NodeId};
 use crate::store::mooncake::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use crate::store::mooncake::tree::Tree;
 use crate::store::moving::copy::{copy_span, owner_of_copy};
-use crate::store::threads::walkers::{Walker, Walkers};
+use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
 use crate::sync::Mutex;
 
 /// The block size assumed when estimating the space that an import needs.
-const BLOCK_BYTES: u64 = 4096;
+const ASSUMED_BLOCK_BYTES: u64 = 4096;
 
 /// Options of an import.
 #[derive(Debug, Clone, Copy, Default)]
@@ -162,11 +162,11 @@ impl Importer {
         options: ImportOptions,
         progress: ImportProgress<'_>,
     ) -> Result<ImportSummary> {
-        let import = Import { importer: self, tree, options, summary: Mutex::default() };
-        let rows = import.plan(progress)?;
+        let import = ImportJob { importer: self, tree, options, summary: Mutex::default() };
+        let rows = import.list_records_oldest_first(progress)?;
         import.check_capacity(&rows)?;
         let copied = import.make_tenants(&rows).and_then(|()| import.copy_all(&rows, progress));
-        let done = copied.and_then(|()| import.report_changes(&rows, progress));
+        let done = copied.and_then(|()| import.report_changes_since_listing(&rows, progress));
         if let Err(e) = done {
             // The index may now hold parent directories that were added for keys that were never copied. Those directories
             // do not exist on disk, so make the next start rebuild the index by scanning.
@@ -177,7 +177,7 @@ impl Importer {
             );
         }
         step!("import.sync");
-        self.horizon.sync_names()?;
+        self.horizon.sync_filesystem_and_advance()?;
         Ok(import.into_summary())
     }
 }
@@ -191,42 +191,46 @@ pub(super) struct ImportRow {
 }
 
 impl ImportRow {
-    fn by_age(&self, other: &ImportRow) -> cmp::Ordering {
+    fn compare_by_age(&self, other: &ImportRow) -> cmp::Ordering {
         (self.mtime, &self.storage_key).cmp(&(other.mtime, &other.storage_key))
     }
 }
 
-struct Import<'a> {
+struct ImportJob<'a> {
     importer: &'a Importer,
     tree: &'a Tree,
     options: ImportOptions,
     summary: Mutex<ImportSummary>,
 }
 
-impl Import<'_> {
+impl ImportJob<'_> {
     /// Lists the records to import, oldest first, which is also their eviction order.
-    fn plan(&self, progress: ImportProgress<'_>) -> Result<Vec<ImportRow>> {
+    fn list_records_oldest_first(&self, progress: ImportProgress<'_>) -> Result<Vec<ImportRow>> {
         let rows = Mutex::new(Vec::new());
-        self.walk(progress, &|row| rows.lock().push(row))?;
+        self.for_each_importable_record(progress, &|row| rows.lock().push(row))?;
         let mut rows = rows.into_inner();
-        rows.sort_unstable_by(ImportRow::by_age);
+        rows.sort_unstable_by(ImportRow::compare_by_age);
         Ok(rows)
     }
 
     /// Scans the directory again, and reports each record that is new or changed since `rows` was planned.
-    fn report_changes(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
+    fn report_changes_since_listing(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
         let changed = Mutex::new(Vec::new());
-        self.walk(progress, &|row| {
-            let planned = rows.binary_search_by(|known| known.by_age(&row)).map(|at| &rows[at]);
+        self.for_each_importable_record(progress, &|row| {
+            let planned = rows.binary_search_by(|known| known.compare_by_age(&row)).map(|at| &rows[at]);
             if !planned.is_ok_and(|known| (known.layout, known.bytes) == (row.layout, row.bytes)) {
                 changed.lock().push(row);
             }
         })?;
-        changed.into_inner().iter().try_for_each(|row| self.report(row, ImportIssue::Changed))
+        changed.into_inner().iter().try_for_each(|row| self.report_issue(row, ImportIssue::Changed))
     }
 
     /// Calls `show` for each valid record that the store can hold, and adds a finding for every other entry.
-    fn walk(&self, progress: ImportProgress<'_>, show: &(dyn Fn(ImportRow) + Sync)) -> Result<()> {
+    fn for_each_importable_record(
+        &self,
+        progress: ImportProgress<'_>,
+        show: &(dyn Fn(ImportRow) + Sync),
+    ) -> Result<()> {
         let visit = |entry| {
             step!("import.plan");
             match entry {
@@ -234,23 +238,23 @@ impl Import<'_> {
                     let row = ImportRow { storage_key, layout, bytes: value.bytes, mtime: attr.mtime };
                     let longest = self.importer.disk.longest_key(&tenant);
                     if key.as_bytes().len() > longest {
-                        return self.report(&row, ImportIssue::KeyTooLong { longest });
+                        return self.report_issue(&row, ImportIssue::KeyTooLong { longest });
                     }
                     show(row);
                 }
-                TreeEntry::Rejected(rejected) => self.reject(rejected),
+                TreeEntry::Rejected(rejected) => self.report_rejected_entry(rejected),
             }
             Ok(())
         };
         self.tree.walk(&self.walkers(), &visit, &mut |count| progress("entries", count, None))
     }
 
-    fn reject(&self, Rejected { path, at, why }: Rejected) {
+    fn report_rejected_entry(&self, Rejected { path, at, why }: Rejected) {
         let what = ImportIssue::Rejected(why);
         self.summary.lock().findings.push(ImportFinding { path, at, owner: None, what });
     }
 
-    fn owner(&self, row: &ImportRow) -> Result<(Tenant, Key)> {
+    fn tenant_and_key_of(&self, row: &ImportRow) -> Result<(Tenant, Key)> {
         let owner = self.tree.tenants().owner(&row.storage_key);
         owner.map_err(|why| Error::new(Kind::Invalid, why.to_string()))
     }
@@ -275,18 +279,21 @@ impl Import<'_> {
         let mut all = Usage::default();
         let mut tenants = BTreeMap::<Tenant, Usage>::new();
         for row in rows {
-            let (tenant, key) = self.owner(row)?;
+            let (tenant, key) = self.tenant_and_key_of(row)?;
             if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
                 for usage in [&mut all, tenants.entry(tenant).or_default()] {
-                    usage.bytes += allocated(row.bytes);
+                    usage.bytes += estimate_allocated_bytes(row.bytes);
                     usage.keys += 1;
                 }
             }
         }
-        self.importer.quotas.check_below_watermarks(None, all).map_err(no_room)?;
+        self.importer.quotas.check_below_watermarks(None, all).map_err(add_no_room_advice)?;
         for (tenant, usage) in tenants {
             if let Ok(tenant_epoch) = self.importer.records.tenant_epoch(&tenant) {
-                self.importer.quotas.check_below_watermarks(Some(&tenant_epoch), usage).map_err(no_room)?;
+                self.importer
+                    .quotas
+                    .check_below_watermarks(Some(&tenant_epoch), usage)
+                    .map_err(add_no_room_advice)?;
             }
         }
         Ok(())
@@ -298,7 +305,7 @@ impl Import<'_> {
         let Owner { mode, uid, gid } = owner_of_copy(&self.importer.disk, &attr);
         let mut seen = BTreeSet::new();
         for row in rows {
-            let (tenant, _) = self.owner(row)?;
+            let (tenant, _) = self.tenant_and_key_of(row)?;
             if seen.insert(tenant.clone()) && self.importer.records.tenant_epoch(&tenant).is_err() {
                 step!("import.tenant");
                 let made = self.importer.tenants.make_tenant(tenant.as_str().as_bytes(), mode, uid, gid);
@@ -308,40 +315,43 @@ impl Import<'_> {
         Ok(())
     }
 
-    fn walkers(&self) -> Walkers<'_> {
-        Walkers::alone(limits::IMPORT_THREADS, self.importer.removing.stop_flag())
-            .awaited()
-            .at_most(limits::IMPORT_THREADS)
+    fn walkers(&self) -> ParallelWalkSettings<'_> {
+        ParallelWalkSettings::without_pausing_for_clients(
+            limits::IMPORT_THREADS,
+            self.importer.removing.stop_flag(),
+        )
+        .at_full_speed()
+        .with_max_threads(limits::IMPORT_THREADS)
     }
 
     fn copy_all(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
         // Add all parent directories to the index before copying any value. That way, if a path is both a value's key
         // and a directory, the directory gets the path, as it would after a restart.
         for row in rows {
-            let (tenant, key) = self.owner(row)?;
+            let (tenant, key) = self.tenant_and_key_of(row)?;
             if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
-                self.imply_directories(&tenant, &key)?;
+                self.add_parent_directories(&tenant, &key)?;
             }
         }
         let chunks: Vec<&[ImportRow]> = rows.chunks(limits::IMPORTED_AT_ONCE).collect();
-        let copy = |chunk: &&[ImportRow], walker: &Walker<'_>| {
+        let copy = |chunk: &&[ImportRow], walker: &WalkThread<'_>| {
             for row in *chunk {
-                if walker.is_over() {
+                if walker.should_stop() {
                     return Ok(());
                 }
                 self.import_row(row)
                     .map_err(|e| e.context(format!("cannot import {}", self.display_path(row))))?;
             }
-            walker.found(chunk.len() as u64);
+            walker.add_progress(chunk.len() as u64);
             Ok(())
         };
         let total = rows.len() as u64;
         self.walkers().map(&chunks, copy, &mut |n| progress("keys", n, Some(total))).map(drop)
     }
 
-    fn imply_directories(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+    fn add_parent_directories(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         let tenant_epoch = self.importer.records.tenant_epoch(tenant)?;
-        if !imply(&mut self.importer.index.lock(), tenant_epoch.number, key)? {
+        if !add_parent_directories_to_index(&mut self.importer.index.lock(), tenant_epoch.number, key)? {
             // An imported key needs a directory at a path where the store already has a value. The index keeps the
             // value there, whereas a scan would give the path to the directory. So make the next start scan instead of
             // loading a checkpoint.
@@ -352,9 +362,9 @@ impl Import<'_> {
 
     /// Imports one value, unless the store already has it.
     fn import_row(&self, row: &ImportRow) -> Result<()> {
-        let (tenant, key) = self.owner(row)?;
+        let (tenant, key) = self.tenant_and_key_of(row)?;
         let Some((file, found)) = self.tree.open_record(row.layout, &row.storage_key)? else {
-            return self.report(row, ImportIssue::Changed);
+            return self.report_issue(row, ImportIssue::Changed);
         };
         let mut existing = None;
         if let Some(id) = self.existing_value(&tenant, &key)? {
@@ -367,23 +377,24 @@ impl Import<'_> {
                 return Ok(());
             }
             if !self.options.replace {
-                return self.report(row, ImportIssue::Differs);
+                return self.report_issue(row, ImportIssue::Differs);
             }
         }
         if let Some(seconds) = self.exceeded_ttl(&tenant, row) {
-            return self.report(row, ImportIssue::Expired { seconds });
+            return self.report_issue(row, ImportIssue::Expired { seconds });
         }
         let tenant_epoch = self.importer.records.tenant_epoch(&tenant)?;
-        let more = Usage { bytes: allocated(found.value.bytes), keys: u64::from(existing.is_none()) };
-        self.importer.quotas.check_below_watermarks(Some(&tenant_epoch), more).map_err(no_room)?;
-        let (parent, name) = self.importer.tree.place_of_key(&tenant, &key)?;
+        let more =
+            Usage { bytes: estimate_allocated_bytes(found.value.bytes), keys: u64::from(existing.is_none()) };
+        self.importer.quotas.check_below_watermarks(Some(&tenant_epoch), more).map_err(add_no_room_advice)?;
+        let (parent, name) = self.importer.tree.parent_and_name_of_key(&tenant, &key)?;
         let owner = owner_of_copy(&self.importer.disk, &found.attr);
         let mut staged = self.importer.writer.stage(parent, &name, RecordKind::File, owner)?;
         staged.pinned = existing.as_ref().is_some_and(|there| there.pinned);
         step!("import.copy");
         let whole = copy_span(&file, found.value, staged.file(), staged.passing().map(|p| &**p))?;
         if !whole || !is_unchanged(&os::stat(&file)?, &found.attr) {
-            return self.report(row, ImportIssue::Changed);
+            return self.report_issue(row, ImportIssue::Changed);
         }
         os::set_times(&**staged.file(), SetTime::At(found.attr.atime), SetTime::At(found.attr.mtime))?;
         self.importer.writer.publish(&mut staged, false)?;
@@ -398,25 +409,25 @@ impl Import<'_> {
     /// Opens a value of the store without counting that as a use for eviction. Returns `None` if its record is missing
     /// or invalid.
     fn open_existing(&self, id: NodeId) -> Result<Option<ExistingKey>> {
-        self.importer.reader.verify_first(id)?;
+        self.importer.reader.verify_checksum_before_first_use(id)?;
         let Some(locked) = self.importer.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
-        let opened = self.importer.records.open_or_forget(&locked)?;
+        let opened = self.importer.records.open_record_or_drop_key(&locked)?;
         let pinned = self.importer.records.is_pinned(id);
         Ok(opened.map(|(file, _)| ExistingKey { file, kind: place.kind, pinned }))
     }
 
-    fn path(&self, row: &ImportRow) -> Vec<u8> {
+    fn source_path(&self, row: &ImportRow) -> Vec<u8> {
         self.tree.path_of(row.layout, &row.storage_key)
     }
 
     fn display_path(&self, row: &ImportRow) -> String {
-        self.tree.display_path(&self.path(row))
+        self.tree.display_path(&self.source_path(row))
     }
 
-    fn report(&self, row: &ImportRow, what: ImportIssue) -> Result<()> {
-        let path = self.path(row).into();
-        let owner = Some(self.owner(row)?);
+    fn report_issue(&self, row: &ImportRow, what: ImportIssue) -> Result<()> {
+        let path = self.source_path(row).into();
+        let owner = Some(self.tenant_and_key_of(row)?);
         let at = row.layout.place().map(|place| place.key_at);
         self.summary.lock().findings.push(ImportFinding { path, at, owner, what });
         Ok(())
@@ -442,16 +453,16 @@ struct ExistingKey {
 }
 
 /// Estimates the least disk space that a value of `bytes` takes.
-fn allocated(bytes: u64) -> u64 {
-    bytes.next_multiple_of(BLOCK_BYTES)
+fn estimate_allocated_bytes(bytes: u64) -> u64 {
+    bytes.next_multiple_of(ASSUMED_BLOCK_BYTES)
 }
 
-fn no_room(e: Error) -> Error {
+fn add_no_room_advice(e: Error) -> Error {
     e.context("nothing is evicted for an import; make room, or give the store a larger quota (--size)")
 }
 
 /// Adds the parent directories of `key` to the index. Returns `false` if a value has the path of one of them.
-fn imply(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
+fn add_parent_directories_to_index(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
     let Some(path) = key.path() else { return Ok(true) };
     let mut at = index.tenants[number as usize].node;
     let mut parts = path.peekable();
@@ -459,7 +470,7 @@ fn imply(index: &mut Index, number: u32, key: &Key) -> Result<bool> {
         && parts.peek().is_some()
     {
         at = match index.entry(at.slot(), part) {
-            None => implied_dir(index, at, part)?,
+            None => add_directory_without_record(index, at, part)?,
             Some(id) if index.dir(id).is_ok() => id,
             Some(_) => return Ok(false),
         };

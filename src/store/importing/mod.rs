@@ -1,28 +1,28 @@
 //! `Importer` copies the values of Mooncake's directories into the store. It owns no state.
 //!
-//! It may call `Tenants`, `ValueWriter`, `ValueReader`, and the lower rooms among its fields.
+//! It may call `TenantManager`, `ValueWriter`, `ValueReader`, and the lower rooms among its fields.
 
 pub(crate) mod copying;
 pub(crate) mod ranks;
 
 use std::sync::Arc;
 
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::index::check::Checked;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::root::run_state::RunState;
-use crate::store::tenants::Tenants;
+use crate::store::root::run_state::StartupRecoveryState;
+use crate::store::tenants::TenantManager;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
 /// Imports Mooncake's directories.
 pub(crate) struct Importer {
-    tenants: Arc<Tenants>,
+    tenants: Arc<TenantManager>,
     writer: Arc<ValueWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
@@ -30,22 +30,22 @@ pub(crate) struct Importer {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    run_state: Arc<RunState>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    run_state: Arc<StartupRecoveryState>,
 }
 
 impl Importer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         reader: &Arc<ValueReader>,
         writer: &Arc<ValueWriter>,
-        tenants: &Arc<Tenants>,
+        tenants: &Arc<TenantManager>,
     ) -> Self {
         Importer {
             tenants: Arc::clone(tenants),

@@ -9,16 +9,16 @@ use crate::error::Result;
 use crate::store::mooncake::tree::Tree;
 
 /// The directories of one import.
-pub(crate) struct Sources {
+pub(crate) struct ImportSourceDirs {
     pub(crate) top: Tree,
     /// Each rank's directory, with its path relative to Mooncake's data directory (the fsdir) in `top`.
     ranks: Vec<(PathBuf, Tree)>,
 }
 
-impl Sources {
+impl ImportSourceDirs {
     /// Opens all ranks, so that one which is in use stops the import before it begins.
-    pub(crate) fn below(top: Tree) -> Result<Sources> {
-        Ok(Sources { ranks: top.ranks()?, top })
+    pub(crate) fn open_with_rank_dirs(top: Tree) -> Result<ImportSourceDirs> {
+        Ok(ImportSourceDirs { ranks: top.open_sglang_rank_dirs()?, top })
     }
 
     /// The paths of all fsdirs.
@@ -44,7 +44,8 @@ impl Sources {
             // The import of `top` has reported the rank's directory as unread. It has been read now, so drop that finding.
             all.findings.retain(|finding| *finding.path != *way.as_os_str().as_bytes());
             for mut finding in summary.findings {
-                finding.path = way.join(rank.path_from_top(&finding.path)).as_os_str().as_bytes().into();
+                finding.path =
+                    way.join(rank.path_relative_to_storage_dir(&finding.path)).as_os_str().as_bytes().into();
                 all.findings.push(finding);
             }
         }

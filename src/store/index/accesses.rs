@@ -5,17 +5,17 @@
 
 use std::time::Instant;
 
-use super::audit::Nodes;
+use super::audit::NodeTable;
 use super::{Index, Node, NodeId, NodeState};
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::{Digest, is_temporary_name};
 use crate::os::Timespec;
-use crate::store::evict::{Opener, Order, Slot, Tenant, Use};
+use crate::store::evict::{Opener, Order, Slot, TenantNumberAndSize, Use};
 
 /// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key of the same
 /// run. Node `id` must be linked, unpinned and in that tenant.
-fn may_precede_in_run(nodes: &Nodes, tenant: u32, id: NodeId) -> bool {
+fn may_precede_in_run(nodes: &NodeTable, tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
 }
@@ -24,7 +24,7 @@ impl Index {
     /// Links a pending node under its parent, which must be a linked directory. Returns the node that it replaced, now an
     /// orphan.
     pub fn link(&mut self, id: NodeId, blocks: u64, now: Timespec) -> Result<Option<NodeId>> {
-        let replaced = self.join(id, blocks, now)?;
+        let replaced = self.link_without_eviction_order(id, blocks, now)?;
         self.published(id, None, None);
         Ok(replaced)
     }
@@ -40,18 +40,24 @@ impl Index {
 
     /// Returns the eviction order, together with the closure that its methods take as `is_linked`. The closure calls
     /// [`may_precede_in_run`] for `tenant`.
-    fn order_and_links(&mut self, tenant: u32) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
+    fn order_and_predecessor_check(
+        &mut self,
+        tenant: u32,
+    ) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
         (&mut self.order, move |id| may_precede_in_run(nodes, tenant, id))
     }
 
     /// The number and the key count of a node's tenant, for the eviction order.
-    fn order_tenant(&self, id: NodeId) -> Tenant {
+    fn tenant_number_and_key_count(&self, id: NodeId) -> TenantNumberAndSize {
         let number = self.at(id.slot()).tenant;
-        Tenant { number, keys: self.tenants.get(number as usize).map_or(0, |t| t.usage.keys as usize) }
+        TenantNumberAndSize {
+            number,
+            keys: self.tenants.get(number as usize).map_or(0, |t| t.usage.keys as usize),
+        }
     }
 
-    fn use_by(&self, id: NodeId, opener: Option<Opener>) -> Option<Use> {
+    fn key_use_by_opener(&self, id: NodeId, opener: Option<Opener>) -> Option<Use> {
         let directory = self.at(id.slot()).parent;
         opener.map(|opener| Use { opener, directory, at: Instant::now() })
     }
@@ -71,51 +77,58 @@ impl Index {
 
     /// Tells the eviction order that a value was opened or touched.
     pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
-        let by = self.use_by(id, opener);
-        let tenant = self.order_tenant(id);
-        let (order, is_linked) = self.order_and_links(tenant.number);
-        order.opened_in(tenant, id, by, is_linked);
+        let by = self.key_use_by_opener(id, opener);
+        let tenant = self.tenant_number_and_key_count(id);
+        let (order, is_linked) = self.order_and_predecessor_check(tenant.number);
+        order.record_open(tenant, id, by, is_linked);
     }
 
     /// Tells the eviction order that a value has got its name, by a link or a rename.
     pub fn published(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let by = self.use_by(id, opener);
+            let by = self.key_use_by_opener(id, opener);
             let key = self.key_hash(id.slot());
-            let tenant = self.order_tenant(id);
-            let (order, is_linked) = self.order_and_links(tenant.number);
-            order.published_in(tenant, id, key, by, is_linked);
+            let tenant = self.tenant_number_and_key_count(id);
+            let (order, is_linked) = self.order_and_predecessor_check(tenant.number);
+            order.record_publication_or_rename(tenant, id, key, by, is_linked);
             self.newest = Some(id);
         }
     }
 
     /// Tells the eviction order that a value was just closed, and may be renamed next.
-    pub(in crate::store) fn finished(&mut self, id: NodeId, opener: Option<Opener>, size_bytes: Option<u64>) {
+    pub(in crate::store) fn record_close_in_eviction_order(
+        &mut self,
+        id: NodeId,
+        opener: Option<Opener>,
+        size_bytes: Option<u64>,
+    ) {
         if self.linked(id).is_ok_and(|node| node.dir.is_none()) {
-            let by = self.use_by(id, opener);
+            let by = self.key_use_by_opener(id, opener);
             let key = self.key_hash(id.slot());
-            let tenant = self.order_tenant(id);
-            let (order, is_linked) = self.order_and_links(tenant.number);
-            order.finished_in(tenant, id, key, by, is_linked);
+            let tenant = self.tenant_number_and_key_count(id);
+            let (order, is_linked) = self.order_and_predecessor_check(tenant.number);
+            order.record_close_and_publication(tenant, id, key, by, is_linked);
             if is_temporary_name(&self.at(id.slot()).name) {
-                self.order.await_rename(id.slot(), tenant.number);
+                self.order.evict_last_until_renamed(id.slot(), tenant.number);
             }
             self.newest = Some(id);
-            self.watch_allocation(id, size_bytes.unwrap_or(u64::MAX));
+            self.schedule_recount_if_overallocated(id, size_bytes.unwrap_or(u64::MAX));
             // Let up to two keys stop being young at each close, so that they do not pile up while nothing is evicted.
             let nodes = &self.nodes;
-            self.order.grow_up_some(None, u64::MAX, 2, |tenant, id| may_precede_in_run(nodes, tenant, id));
+            self.order.unprotect_some_young_keys(None, u64::MAX, 2, |tenant, id| {
+                may_precede_in_run(nodes, tenant, id)
+            });
         }
     }
 
     /// Turns young values that are old enough into normal candidates for eviction. Call it before searching `tenant` for
     /// a victim; `None` means all tenants. Returns `false` if it must be called again.
-    pub(super) fn grow_up(&mut self, tenant: Option<u32>) -> bool {
+    pub(super) fn unprotect_due_young_keys(&mut self, tenant: Option<u32>) -> bool {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))
             .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
         let nodes = &self.nodes;
-        self.order.grow_up_some(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| {
+        self.order.unprotect_some_young_keys(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| {
             may_precede_in_run(nodes, tenant, id)
         })
     }

@@ -13,7 +13,7 @@ use hashbrown::{HashMap, HashSet};
 use super::node::{Node, NodeState, ROOT_SLOT, Source};
 use super::tenant_entry::Usage;
 use crate::store::evict::Slot;
-use crate::tables::Chunked;
+use crate::tables::ChunkedVec;
 
 /// A tenant's totals, recomputed from its nodes.
 #[derive(Default, Clone, Copy)]
@@ -25,7 +25,7 @@ pub(super) struct TenantSums {
 
 /// Totals over the linked nodes below the root.
 #[derive(Default)]
-pub(in crate::store) struct Sums {
+pub(in crate::store) struct RecomputedTotals {
     pub(super) tenants: HashMap<u32, TenantSums>,
     /// The values in the attached directory.
     pub(super) served: Usage,
@@ -41,16 +41,16 @@ pub(in crate::store) struct Sums {
     pub(super) directory_bytes: u64,
 }
 
-impl Sums {
+impl RecomputedTotals {
     pub(super) fn add(&mut self, node: &Node) {
-        self.count(node, |sum, n| *sum += n);
+        self.apply_node_amounts(node, |sum, n| *sum += n);
     }
 
     fn subtract(&mut self, node: &Node) {
-        self.count(node, |sum, n| *sum -= n);
+        self.apply_node_amounts(node, |sum, n| *sum -= n);
     }
 
-    fn count(&mut self, node: &Node, count: impl Fn(&mut u64, u64)) {
+    fn apply_node_amounts(&mut self, node: &Node, count: impl Fn(&mut u64, u64)) {
         if node.state != NodeState::Linked {
             return;
         }
@@ -80,8 +80,8 @@ impl Sums {
 }
 
 /// An audit in progress.
-struct Audit {
-    sums: Sums,
+struct TotalsAuditProgress {
+    sums: RecomputedTotals,
     /// The slots that were visited.
     visited: Range<usize>,
     /// The visited slots that are not in `sums`, because they have changed since the last batch.
@@ -90,14 +90,14 @@ struct Audit {
 
 /// The nodes, by slot.
 #[derive(Default)]
-pub(in crate::store) struct Nodes {
-    slots: Chunked<Node>,
-    audit: Option<Box<Audit>>,
+pub(in crate::store) struct NodeTable {
+    slots: ChunkedVec<Node>,
+    audit: Option<Box<TotalsAuditProgress>>,
 }
 
-tables!(Nodes { slots } except { audit });
+tables!(NodeTable { slots } except { audit });
 
-impl Nodes {
+impl NodeTable {
     pub(in crate::store) fn len(&self) -> usize {
         self.slots.len()
     }
@@ -123,7 +123,7 @@ impl Nodes {
 
     /// Prefetches nodes and their names into the processor's cache. The cache misses of these loops overlap, whereas work
     /// on one node after another would wait for each miss in turn.
-    pub(in crate::store) fn fetch(&self, slots: impl Iterator<Item = Slot> + Clone) {
+    pub(in crate::store) fn prefetch_into_cpu_cache(&self, slots: impl Iterator<Item = Slot> + Clone) {
         let nodes = slots.filter_map(|slot| self.get(slot as usize));
         let fields = |node: &Node| node.blocks ^ node.name.len() as u64 ^ u64::from(node.pinned);
         black_box(nodes.clone().fold(0, |sum, node| sum ^ fields(node)));
@@ -133,7 +133,7 @@ impl Nodes {
 
     /// A node's directory and name, by which the table of names finds it.
     #[inline]
-    pub(super) fn name_of(&self, slot: Slot) -> (Slot, &[u8]) {
+    pub(super) fn parent_and_name_of(&self, slot: Slot) -> (Slot, &[u8]) {
         let node = &self[slot as usize];
         (node.parent, &node.name)
     }
@@ -145,7 +145,7 @@ impl Nodes {
     }
 
     /// Replaces the content of `key` by a node's path below its tenant's directory.
-    pub(in crate::store) fn key_into(&self, slot: Slot, key: &mut Vec<u8>) {
+    pub(in crate::store) fn write_key_into(&self, slot: Slot, key: &mut Vec<u8>) {
         let path = self.path_upwards(slot);
         let mut end = path.clone().map(|node| node.name.len() + 1).sum::<usize>().saturating_sub(1);
         key.clear();
@@ -158,10 +158,18 @@ impl Nodes {
     }
 
     /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if the audit is complete.
-    pub(in crate::store) fn audit(&mut self, most: usize) -> (Range<Slot>, Option<Sums>) {
+    pub(in crate::store) fn recompute_totals_step(
+        &mut self,
+        most: usize,
+    ) -> (Range<Slot>, Option<RecomputedTotals>) {
         let first = ROOT_SLOT as usize + 1;
-        let begin =
-            || Box::new(Audit { sums: Sums::default(), visited: first..first, changed: HashSet::new() });
+        let begin = || {
+            Box::new(TotalsAuditProgress {
+                sums: RecomputedTotals::default(),
+                visited: first..first,
+                changed: HashSet::new(),
+            })
+        };
         let mut audit = self.audit.take().unwrap_or_else(begin);
         let batch = audit.visited.end..self.len().min(audit.visited.end + most);
         audit.changed.drain().chain(batch.clone()).for_each(|slot| audit.sums.add(&self.slots[slot]));
@@ -175,7 +183,7 @@ impl Nodes {
     }
 }
 
-impl Index<usize> for Nodes {
+impl Index<usize> for NodeTable {
     type Output = Node;
 
     #[inline]
@@ -184,7 +192,7 @@ impl Index<usize> for Nodes {
     }
 }
 
-impl IndexMut<usize> for Nodes {
+impl IndexMut<usize> for NodeTable {
     #[inline]
     fn index_mut(&mut self, slot: usize) -> &mut Node {
         let node = &mut self.slots[slot];

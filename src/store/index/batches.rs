@@ -2,17 +2,17 @@
 //!
 //! The lock is free while the caller handles an item. A node that exists throughout a walk and does not move is found once.
 
-use super::check::{Checked, Guard};
+use super::check::{CheckedIndexLock, IndexLockGuard};
 use super::{Index, Node, NodeId};
 use crate::config::limits;
-use crate::store::evict::{Heat, OrderWalk, Slot};
-use crate::tables::Sparse;
+use crate::store::evict::{EvictionOrderCursor, Heat, Slot};
+use crate::tables::SparseArray;
 
-impl Checked {
+impl CheckedIndexLock {
     /// Yields the items that `batch` adds. Calls it under the lock whenever more are needed, until it returns true.
-    fn in_batches<T>(
+    fn iterate_locking_per_batch<T>(
         &self,
-        mut batch: impl FnMut(&mut Guard<'_>, &mut Vec<T>) -> bool,
+        mut batch: impl FnMut(&mut IndexLockGuard<'_>, &mut Vec<T>) -> bool,
     ) -> impl Iterator<Item = T> {
         let mut has_ended = false;
         let next_batch = move || {
@@ -22,7 +22,7 @@ impl Checked {
             let mut index = self.lock();
             let mut items = Vec::new();
             has_ended = batch(&mut index, &mut items);
-            Guard::unlock_fair(index);
+            IndexLockGuard::unlock_fair(index);
             Some(items)
         };
         std::iter::from_fn(next_batch).flatten()
@@ -34,7 +34,7 @@ impl Checked {
         select: impl Fn(&Node) -> bool,
     ) -> impl Iterator<Item = NodeId> {
         let mut next = 2;
-        self.in_batches(move |index, found| {
+        self.iterate_locking_per_batch(move |index, found| {
             let slots = next as Slot..index.nodes.len().min(next + limits::VISITED_AT_ONCE) as Slot;
             next = slots.end as usize;
             found.extend(slots.filter(|slot| select(index.at(*slot))).map(|slot| index.id_of(slot)));
@@ -49,7 +49,7 @@ impl Checked {
         select: impl Fn(&Node) -> bool,
     ) -> impl Iterator<Item = NodeId> {
         let mut last_cookie = 0;
-        self.in_batches(move |index, found| {
+        self.iterate_locking_per_batch(move |index, found| {
             let Ok(dir) = index.dir(dir) else { return true };
             let mut entries = dir.children.behind(last_cookie);
             for (cookie, slot) in entries.by_ref().take(limits::VISITED_AT_ONCE) {
@@ -68,15 +68,15 @@ impl Checked {
 
     /// Yields the result of `describe` for each key, in the order of eviction. A key that is used during the walk may be
     /// left out, but no key is repeated.
-    pub(in crate::store) fn coldest_first<T>(
+    pub(in crate::store) fn map_keys_in_eviction_order<T>(
         &self,
         describe: impl Fn(&Index, NodeId, Heat) -> Option<T>,
     ) -> impl Iterator<Item = T> {
-        let mut walk = OrderWalk::default();
-        let mut seen = Sparse::<u64>::default();
-        self.in_batches(move |index, found| {
+        let mut walk = EvictionOrderCursor::default();
+        let mut seen = SparseArray::<u64>::default();
+        self.iterate_locking_per_batch(move |index, found| {
             let mut slots = Vec::new();
-            let has_ended = index.order.walk(&mut walk, limits::ORDERED_AT_ONCE, &mut slots);
+            let has_ended = index.order.list_next_slots(&mut walk, limits::ORDERED_AT_ONCE, &mut slots);
             for (slot, heat) in slots {
                 let bits = seen.at_mut(slot as usize / 64);
                 let bit = 1 << (slot % 64);

@@ -12,18 +12,18 @@ use super::tenant_entry::Usage;
 use super::{Directory, FIRST_COOKIE, Index, Node, NodeId, NodeState};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind, is_temporary_name};
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::os::FileHandle;
 use crate::store::evict::{Heat, Slot};
 use crate::store::threads::pipeline;
-use crate::tables::{Chunked, Share, SplitTable};
+use crate::tables::{ChunkedVec, SplitTable, ThreadTableShare};
 
 /// A thread reports its progress each time it has gone through this many names.
-const REPORTED_AT_ONCE: usize = 1 << 16;
+const NAMES_PER_PROGRESS_REPORT: usize = 1 << 16;
 
 /// A directory to which a bulk load adds nodes, and the directory's tenant.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Parent {
+pub(in crate::store) struct ParentDirAndTenant {
     pub(in crate::store) node: NodeId,
     pub(in crate::store) tenant: u32,
 }
@@ -71,7 +71,7 @@ impl TenantTotals {
 
 /// The facts about the new nodes from which [`BulkLoad::finish`] builds the table of names, the listings and the totals.
 #[derive(Default)]
-struct LoadNotes {
+struct NewNodeLinkingData {
     /// The hash of each node's name, in the order of their slots.
     hashes: Vec<u64>,
     positions: Vec<ListingPosition>,
@@ -81,13 +81,13 @@ struct LoadNotes {
 }
 
 /// Hands out the slots for the nodes of a bulk load, group by group.
-pub(in crate::store) struct Slots {
+pub(in crate::store) struct BulkLoadSlotAllocator {
     next: usize,
     group_from: usize,
     hasher: DefaultHashBuilder,
 }
 
-impl Slots {
+impl BulkLoadSlotAllocator {
     /// Takes the next slot, and returns the ID that its node will have.
     pub(in crate::store) fn take(&mut self) -> Result<NodeId> {
         // The eviction order's lists use the two highest slot numbers as sentinels.
@@ -99,30 +99,36 @@ impl Slots {
 
     /// How many slots the next group should have, so that the table of nodes can take it without a copy.
     pub(in crate::store) fn group_size(&self) -> usize {
-        Chunked::<Node>::room_in_chunk(self.next)
+        ChunkedVec::<Node>::room_in_chunk(self.next)
     }
 
     /// Returns an empty group for the slots that were taken since the previous call.
-    pub(in crate::store) fn end_group(&mut self) -> Group {
+    pub(in crate::store) fn take_group_for_allocated_slots(&mut self) -> ConsecutiveNodeGroup {
         let first = std::mem::replace(&mut self.group_from, self.next);
         let slots = first as Slot..self.next as Slot;
         let hasher = self.hasher.clone();
-        Group { slots, hasher, nodes: Vec::new(), keys: Vec::new(), notes: LoadNotes::default() }
+        ConsecutiveNodeGroup {
+            slots,
+            hasher,
+            nodes: Vec::new(),
+            keys: Vec::new(),
+            notes: NewNodeLinkingData::default(),
+        }
     }
 }
 
 /// Nodes for consecutive slots. Any thread can fill it.
-pub(in crate::store) struct Group {
+pub(in crate::store) struct ConsecutiveNodeGroup {
     slots: std::ops::Range<Slot>,
     hasher: DefaultHashBuilder,
     nodes: Vec<Node>,
     keys: Vec<(Slot, Heat)>,
-    notes: LoadNotes,
+    notes: NewNodeLinkingData,
 }
 
-impl Group {
+impl ConsecutiveNodeGroup {
     /// Adds the node for the group's next slot. Values must come in the order of their eviction.
-    pub(in crate::store) fn add(&mut self, parent: Parent, saved: SavedNode<'_>) {
+    pub(in crate::store) fn add(&mut self, parent: ParentDirAndTenant, saved: SavedNode<'_>) {
         let SavedNode { name, kind, pinned, unverified, blocks, cookie, heat, handle, dir } = saved;
         if self.nodes.is_empty() {
             self.nodes.reserve_exact(self.slots.len());
@@ -154,32 +160,32 @@ pub(in crate::store) struct BulkLoad<'a> {
     index: &'a mut Index,
     /// The first slot that is not part of the index yet.
     first: usize,
-    notes: LoadNotes,
+    notes: NewNodeLinkingData,
 }
 
 /// A directory, its entries and its next cookie.
-type Listing = (Slot, Children, u64);
+type LoadedDirectoryListing = (Slot, Children, u64);
 
 /// A job of a bulk load's last step: building all directory listings, or filling one part of the table of names.
 enum FinishTask<'a> {
     Listings(Vec<ListingPosition>),
-    Names(Share<'a, Slot>),
+    Names(ThreadTableShare<'a, Slot>),
 }
 
-fn contradiction(what: &'static str) -> Error {
+fn inconsistent_nodes_error(what: &'static str) -> Error {
     Error::new(Kind::Corrupt, what)
 }
 
 impl<'a> BulkLoad<'a> {
-    pub(in crate::store) fn begin(index: &'a mut Index) -> (BulkLoad<'a>, Slots) {
+    pub(in crate::store) fn begin(index: &'a mut Index) -> (BulkLoad<'a>, BulkLoadSlotAllocator) {
         let first = index.nodes.len();
-        let slots = Slots { next: first, group_from: first, hasher: index.hasher.clone() };
-        (BulkLoad { index, first, notes: LoadNotes::default() }, slots)
+        let slots = BulkLoadSlotAllocator { next: first, group_from: first, hasher: index.hasher.clone() };
+        (BulkLoad { index, first, notes: NewNodeLinkingData::default() }, slots)
     }
 
     /// Appends the next group, which must be full.
-    pub(in crate::store) fn append(&mut self, group: Group) {
-        let Group { slots, nodes, keys, notes, .. } = group;
+    pub(in crate::store) fn append(&mut self, group: ConsecutiveNodeGroup) {
+        let ConsecutiveNodeGroup { slots, nodes, keys, notes, .. } = group;
         debug_assert_eq!((slots.start as usize, slots.len()), (self.index.nodes.len(), nodes.len()));
         self.index.nodes.append(nodes);
         keys.into_iter().for_each(|(slot, heat)| self.index.order.restored(slot, heat));
@@ -199,13 +205,13 @@ impl<'a> BulkLoad<'a> {
     pub(in crate::store) fn finish(mut self, expected: &[(u32, Usage)]) -> Result<()> {
         let found = |tenant| self.notes.totals.get(tenant).map_or_else(Usage::default, |totals| totals.usage);
         if expected.iter().any(|(tenant, usage)| found(tenant) != *usage) {
-            return Err(contradiction("its totals are wrong"));
+            return Err(inconsistent_nodes_error("its totals are wrong"));
         }
-        let (names, listings) = self.names_and_listings()?;
+        let (names, listings) = self.build_name_table_and_listings()?;
         let old_names = std::mem::replace(&mut self.index.names, names);
         if self.has_key_twice(&listings) {
             self.index.names = old_names;
-            return Err(contradiction("it lists a key twice"));
+            return Err(inconsistent_nodes_error("it lists a key twice"));
         }
         let index = &mut *self.index;
         for (slot, children, next_cookie) in listings {
@@ -216,12 +222,12 @@ impl<'a> BulkLoad<'a> {
         for &slot in &self.notes.directories {
             let parent = index.at(slot).parent;
             index.nodes[parent as usize].dir.iter_mut().for_each(|dir| dir.subdirs += 1);
-            index.tally_linked(slot);
-            index.tally_changed(slot, 0);
+            index.tally_linked_directory(slot);
+            index.tally_changed_directory(slot, 0);
         }
         for &slot in &self.notes.temporary_files {
             let tenant = index.at(slot).tenant;
-            index.order.await_rename(slot, tenant);
+            index.order.evict_last_until_renamed(slot, tenant);
         }
         for (&number, &TenantTotals { nodes, usage, keys_with_bytes, pinned_bytes }) in &self.notes.totals {
             index.tenant_numbers.count_nodes(number, nodes);
@@ -238,29 +244,30 @@ impl<'a> BulkLoad<'a> {
     }
 
     /// Builds a table of all names, old and new, and the listings of the directories that get entries.
-    fn names_and_listings(&mut self) -> Result<(SplitTable<Slot>, Vec<Listing>)> {
+    fn build_name_table_and_listings(&mut self) -> Result<(SplitTable<Slot>, Vec<LoadedDirectoryListing>)> {
         let positions = std::mem::take(&mut self.notes.positions);
         let hashes = std::mem::take(&mut self.notes.hashes);
         let nodes = &self.index.nodes;
         let hasher = &self.index.hasher;
         let first = self.first as Slot;
-        let name_of = |slot: Slot| nodes.name_of(slot);
+        let name_of = |slot: Slot| nodes.parent_and_name_of(slot);
         let hash_of = |slot: &Slot| hasher.hash_one(name_of(*slot));
         let mut names = SplitTable::default();
         names.reserve(self.index.names.len() + hashes.len(), hash_of);
         self.index.names.iter().for_each(|slot| names.insert_unique(hash_of(slot), *slot, hash_of));
-        let step = LongStep::begin(Phase::Indexing);
+        let step = LongStep::begin(LongStepKind::Indexing);
         let mut listings = Vec::new();
         let work = |task: FinishTask<'_>| match task {
             FinishTask::Listings(positions) => listings_of(positions),
             FinishTask::Names(mut share) => {
-                for (hashes, from) in hashes.chunks(REPORTED_AT_ONCE).zip((first..).step_by(REPORTED_AT_ONCE))
+                for (hashes, from) in
+                    hashes.chunks(NAMES_PER_PROGRESS_REPORT).zip((first..).step_by(NAMES_PER_PROGRESS_REPORT))
                 {
                     let mut added = 0;
                     for (&hash, slot) in hashes.iter().zip(from..) {
                         match share.insert(hash, slot, |other| name_of(*other) == name_of(slot), hash_of) {
                             Some(true) => added += 1,
-                            Some(false) => return Err(contradiction("it lists a name twice")),
+                            Some(false) => return Err(inconsistent_nodes_error("it lists a name twice")),
                             None => {}
                         }
                     }
@@ -270,20 +277,25 @@ impl<'a> BulkLoad<'a> {
             }
         };
         let threads = pipeline::threads_for(hashes.len() as u64);
-        names.fill_in_shares(threads.max(1), |shares| {
+        names.fill_in_parallel_shares(threads.max(1), |shares| {
             let mut tasks = std::iter::once(FinishTask::Listings(positions))
                 .chain(shares.into_iter().map(FinishTask::Names));
-            let take = |found: Vec<Listing>| {
+            let take = |found: Vec<LoadedDirectoryListing>| {
                 listings.extend(found);
                 Ok(())
             };
-            pipeline::run(if threads == 0 { 0 } else { threads + 1 }, || Ok(tasks.next()), work, take)
+            pipeline::run_parallel_in_order(
+                if threads == 0 { 0 } else { threads + 1 },
+                || Ok(tasks.next()),
+                work,
+                take,
+            )
         })?;
         Ok((names, listings))
     }
 
     /// Whether a value is both among its tenant's pathless keys and at its path.
-    fn has_key_twice(&self, listings: &[Listing]) -> bool {
+    fn has_key_twice(&self, listings: &[LoadedDirectoryListing]) -> bool {
         let index = &*self.index;
         let pathless = listings.iter().filter(|(dir, ..)| index.is_pathless_dir(*dir));
         pathless.flat_map(|(_, children, _)| children.slots()).any(|slot| {
@@ -304,14 +316,14 @@ impl Drop for BulkLoad<'_> {
     }
 }
 
-fn listings_of(mut positions: Vec<ListingPosition>) -> Result<Vec<Listing>> {
+fn listings_of(mut positions: Vec<ListingPosition>) -> Result<Vec<LoadedDirectoryListing>> {
     positions.sort_unstable();
     let listing = |entries: &[ListingPosition]| {
         let mut children = Children::default();
         let mut next_cookie = FIRST_COOKIE;
         for &ListingPosition { cookie, entry, .. } in entries {
             if !(next_cookie..u64::MAX).contains(&cookie) {
-                return Err(contradiction("two of its entries have the same place in a listing"));
+                return Err(inconsistent_nodes_error("two of its entries have the same place in a listing"));
             }
             children.push(cookie, entry);
             next_cookie = cookie + 1;

@@ -1,52 +1,52 @@
 //! Checks the index's invariants by recomputing them from its nodes.
 //!
 //! In debug builds, the check runs when the index is unlocked after a change. In release builds it runs only on request
-//! (`KeyTree::check`, `fencefs status --check`), in batches between which clients go on.
+//! (`KeyTree::check_index_consistency`, `fencefs status --check`), in batches between which clients go on.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use super::audit::{Sums, TenantSums};
+use super::audit::{RecomputedTotals, TenantSums};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeState};
 use crate::store::evict::Slot;
 use crate::sync::{Condvar, Mutex, MutexGuard};
 
 /// An index with at most this many nodes is checked after every change.
-const SMALL: usize = 64;
-/// Sets how often a larger index is checked: with N nodes, once in every N / `NODES_A_CHANGE` changes. Checking after
+const MAX_NODES_CHECKED_ON_EVERY_CHANGE: usize = 64;
+/// Sets how often a larger index is checked: with N nodes, once in every N / `NODES_CHECKED_PER_CHANGE` changes. Checking after
 /// every change would make tests with many keys slow.
-const NODES_A_CHANGE: usize = 4;
+const NODES_CHECKED_PER_CHANGE: usize = 4;
 
 /// The index behind its lock. Debug builds check the index's invariants on unlock.
-pub(crate) struct Checked {
+pub(crate) struct CheckedIndexLock {
     index: Mutex<Index>,
-    /// Spaces out the checks of a large index. Each change adds `NODES_A_CHANGE`, and the next check is due when the sum
+    /// Spaces out the checks of a large index. Each change adds `NODES_CHECKED_PER_CHANGE`, and the next check is due when the sum
     /// reaches the number of nodes.
     check_credit: AtomicUsize,
-    /// Held for the whole of `KeyTree::check`, because the table of nodes supports only one audit at a time.
+    /// Held for the whole of `KeyTree::check_index_consistency`, because the table of nodes supports only one audit at a time.
     pub(in crate::store) auditing: Mutex<()>,
     /// The most table accesses that any thread has made between locking and unlocking the index.
     #[cfg(test)]
     pub(in crate::store) longest_hold: std::sync::atomic::AtomicU64,
 }
 
-tables!(Checked { index });
+tables!(CheckedIndexLock { index });
 
 /// Exclusive access to the index, until the guard is dropped.
-pub(in crate::store) struct Guard<'a> {
+pub(in crate::store) struct IndexLockGuard<'a> {
     /// `None` only while the guard is being released.
     pub(in crate::store) index: Option<MutexGuard<'a, Index>>,
-    of: &'a Checked,
+    of: &'a CheckedIndexLock,
     pub(in crate::store) changed: bool,
     #[cfg(test)]
     accesses_before: u64,
 }
 
-impl Checked {
-    pub(in crate::store) fn new(index: Index) -> Checked {
-        Checked {
+impl CheckedIndexLock {
+    pub(in crate::store) fn new(index: Index) -> CheckedIndexLock {
+        CheckedIndexLock {
             index: Mutex::new(index),
             check_credit: AtomicUsize::new(0),
             auditing: Mutex::new(()),
@@ -55,21 +55,21 @@ impl Checked {
         }
     }
 
-    pub(in crate::store) fn lock(&self) -> Guard<'_> {
-        Guard {
+    pub(in crate::store) fn lock(&self) -> IndexLockGuard<'_> {
+        IndexLockGuard {
             index: Some(self.index.lock()),
             of: self,
             changed: false,
             #[cfg(test)]
-            accesses_before: crate::tables::work::accesses(),
+            accesses_before: crate::tables::work::thread_access_count(),
         }
     }
 }
 
-impl Guard<'_> {
+impl IndexLockGuard<'_> {
     /// Releases the lock and hands it to a waiting thread, like `MutexGuard::unlock_fair`.
     pub(in crate::store) fn unlock_fair(mut guard: Self) {
-        Guard::verify(&mut guard);
+        IndexLockGuard::check_invariants_if_due(&mut guard);
         if let Some(index) = guard.index.take() {
             MutexGuard::unlock_fair(index);
         }
@@ -82,10 +82,10 @@ impl Guard<'_> {
 
     /// Checks the index if it changed and a check is due. Takes no `self`, so that it cannot shadow a method
     /// of `Index`.
-    fn verify(guard: &mut Self) {
+    fn check_invariants_if_due(guard: &mut Self) {
         #[cfg(test)]
         if guard.index.is_some() {
-            let accesses = crate::tables::work::accesses() - guard.accesses_before;
+            let accesses = crate::tables::work::thread_access_count() - guard.accesses_before;
             guard.of.longest_hold.fetch_max(accesses, Ordering::Relaxed);
         }
         let is_due = cfg!(debug_assertions) && guard.changed && !std::thread::panicking();
@@ -93,21 +93,21 @@ impl Guard<'_> {
             return;
         };
         let nodes = index.nodes.len();
-        let check_credit = guard.of.check_credit.fetch_add(NODES_A_CHANGE, Ordering::Relaxed);
-        if nodes <= SMALL || check_credit >= nodes {
+        let check_credit = guard.of.check_credit.fetch_add(NODES_CHECKED_PER_CHANGE, Ordering::Relaxed);
+        if nodes <= MAX_NODES_CHECKED_ON_EVERY_CHANGE || check_credit >= nodes {
             guard.of.check_credit.store(0, Ordering::Relaxed);
             assert_eq!(index.check(), [""; 0], "the index does not hold together after a change");
         }
     }
 }
 
-impl Drop for Guard<'_> {
+impl Drop for IndexLockGuard<'_> {
     fn drop(&mut self) {
-        Guard::verify(self);
+        IndexLockGuard::check_invariants_if_due(self);
     }
 }
 
-impl Deref for Guard<'_> {
+impl Deref for IndexLockGuard<'_> {
     type Target = Index;
 
     fn deref(&self) -> &Index {
@@ -115,7 +115,7 @@ impl Deref for Guard<'_> {
     }
 }
 
-impl DerefMut for Guard<'_> {
+impl DerefMut for IndexLockGuard<'_> {
     fn deref_mut(&mut self) -> &mut Index {
         self.changed = true;
         self.index.as_deref_mut().expect("it is there until the drop")
@@ -123,7 +123,7 @@ impl DerefMut for Guard<'_> {
 }
 
 /// Formats usage like `3 keys with 4096 bytes`.
-fn amount(usage: Usage) -> String {
+fn format_usage(usage: Usage) -> String {
     format!("{} keys with {} bytes", usage.keys, usage.bytes)
 }
 
@@ -131,7 +131,7 @@ impl Index {
     /// Recomputes every total and follows every link. Returns a sentence for each inconsistency.
     pub fn check(&self) -> Vec<String> {
         let mut found = Vec::new();
-        let mut sums = Sums::default();
+        let mut sums = RecomputedTotals::default();
         for slot in 2..self.nodes.len() as Slot {
             sums.add(self.at(slot));
             self.check_node(slot, &mut found);
@@ -142,12 +142,12 @@ impl Index {
     }
 
     /// Compares the index's counters with the sums over all its nodes.
-    pub(in crate::store) fn check_totals(&self, sums: &Sums, found: &mut Vec<String>) {
+    pub(in crate::store) fn check_totals(&self, sums: &RecomputedTotals, found: &mut Vec<String>) {
         self.check_sums(sums, found);
         let directories = [sums.directories, sums.empty_directories, sums.directory_bytes];
         found.extend(self.check_directories(directories));
         found.extend(self.deadlines.check_length());
-        let Sums { listed, in_directories, named, .. } = *sums;
+        let RecomputedTotals { listed, in_directories, named, .. } = *sums;
         if (listed, sums.subdirectories) != (in_directories, sums.directories) {
             found.push(format!("directories list {listed} nodes, and {in_directories} are in one"));
         }
@@ -163,11 +163,11 @@ impl Index {
         }
     }
 
-    fn check_sums(&self, of_nodes: &Sums, found: &mut Vec<String>) {
+    fn check_sums(&self, of_nodes: &RecomputedTotals, found: &mut Vec<String>) {
         let with_hidden = |tenant: &TenantEntry| {
             let mut sum = of_nodes.tenants.get(&tenant.home.number).copied().unwrap_or_default();
             sum.usage.add(tenant.hidden);
-            sum.usage.bytes += self.attached.shadow_bytes(tenant.home.number);
+            sum.usage.bytes += self.attached.outdated_file_bytes(tenant.home.number);
             sum
         };
         let (sums, served): (Vec<TenantSums>, _) =
@@ -184,21 +184,21 @@ impl Index {
         let pinned = |n: u64| format!("{n} pinned bytes");
         for (sum, tenant) in sums.iter().zip(self.tenants.iter()) {
             let tenant_has = format!("tenant {} has", tenant.home.tenant);
-            differ(&tenant_has, amount(sum.usage), amount(tenant.usage));
-            differ(&tenant_has, keys(sum.keys_with_bytes), keys(self.keys_with_bytes(tenant)));
+            differ(&tenant_has, format_usage(sum.usage), format_usage(tenant.usage));
+            differ(&tenant_has, keys(sum.keys_with_bytes), keys(self.nonempty_key_count(tenant)));
             differ(&tenant_has, pinned(sum.pinned_bytes), pinned(tenant.pinned_bytes));
             total.add(sum.usage);
             pinned_bytes += sum.pinned_bytes;
             reserved_bytes += tenant.reserved_bytes;
         }
-        differ("the store has", amount(total), amount(self.usage));
+        differ("the store has", format_usage(total), format_usage(self.usage));
         differ("the store has", pinned(pinned_bytes), pinned(self.pinned_bytes));
         let held = self.tenants.iter().map(TenantEntry::protected_bytes).sum::<u64>();
         let bytes = |n: u64| format!("{n} bytes in reserve");
         differ("the tenants keep", bytes(held), bytes(self.protected_bytes));
         let bytes = |n: u64| format!("{n} bytes for values being published");
         differ("the tenants keep", bytes(reserved_bytes), bytes(self.reserved_bytes));
-        differ("the attached directory serves", amount(served), amount(self.attached.served));
+        differ("the attached directory serves", format_usage(served), format_usage(self.attached.served));
         let bytes = |n: u64| format!("{n} bytes");
         let unlinked = self.open.keys().map(|id| self.unlinked_bytes_of(*id)).sum();
         differ("deleted files that are still open hold", bytes(unlinked), bytes(self.unlinked_bytes));
@@ -215,7 +215,7 @@ impl Index {
             (false, true) => found.push(format!("node {slot} is a key but is not in the eviction order")),
             _ => {}
         }
-        found.extend(self.deadlines.check(id, is_key && !node.pinned));
+        found.extend(self.deadlines.check_node_invariants(id, is_key && !node.pinned));
         if node.state != NodeState::Linked || self.is_pathless_dir(slot) {
             return;
         }
@@ -226,7 +226,7 @@ impl Index {
         if listed != Some(slot) {
             found.push(format!("node {slot} is not listed by its directory"));
         }
-        if is_key && self.entry_in_other_place(self.parent_of(node), &node.name).is_some() {
+        if is_key && self.find_pathless_or_path_counterpart(self.parent_of(node), &node.name).is_some() {
             found.push(format!("the key of node {slot} has two nodes"));
         }
     }
@@ -250,6 +250,6 @@ impl Index {
         }
         found.extend(self.check_retentions());
         let gone = self.deadlines.expiring_keys().filter(|id| self.get(*id).is_err());
-        found.extend(gone.filter_map(|id| self.deadlines.check(id, false)));
+        found.extend(gone.filter_map(|id| self.deadlines.check_node_invariants(id, false)));
     }
 }

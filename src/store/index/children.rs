@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use crate::store::evict::Slot;
 
 /// The most entries that are appended to one sorted list before a new list is started.
-const RUN: usize = 256;
+const MAX_ENTRIES_PER_CHUNK: usize = 256;
 
 /// An entry's cookie, as an offset from its list's base, and its slot. Packed, because every key has one.
 #[derive(Debug, Clone, Copy)]
@@ -41,21 +41,24 @@ impl Children {
     }
 
     /// The lists with a base cookie in `bases`, in order.
-    fn runs_in(&self, bases: RangeInclusive<u64>) -> impl DoubleEndedIterator<Item = (u64, &[ChildEntry])> {
+    fn chunks_with_base_in(
+        &self,
+        bases: RangeInclusive<u64>,
+    ) -> impl DoubleEndedIterator<Item = (u64, &[ChildEntry])> {
         let last =
             (!self.last.1.is_empty() && bases.contains(&self.last.0)).then(|| (self.last.0, &*self.last.1));
         self.runs.range(bases).map(|(base, run)| (*base, &**run)).chain(last)
     }
 
     /// The list in which a cookie is or would be.
-    fn run_mut(&mut self, cookie: u64) -> Option<(u64, &mut Vec<ChildEntry>)> {
+    fn chunk_for_cookie_mut(&mut self, cookie: u64) -> Option<(u64, &mut Vec<ChildEntry>)> {
         if !self.last.1.is_empty() && cookie >= self.last.0 {
             return Some((self.last.0, &mut self.last.1));
         }
         self.runs.range_mut(..=cookie).next_back().map(|(base, run)| (*base, run))
     }
 
-    fn add_run(&mut self, mut run: (u64, Vec<ChildEntry>)) {
+    fn add_chunk(&mut self, mut run: (u64, Vec<ChildEntry>)) {
         if self.last.1.is_empty() || run.0 > self.last.0 {
             std::mem::swap(&mut self.last, &mut run);
         }
@@ -64,7 +67,7 @@ impl Children {
         }
     }
 
-    fn take_run(&mut self, base: u64) -> Vec<ChildEntry> {
+    fn take_chunk(&mut self, base: u64) -> Vec<ChildEntry> {
         match base == self.last.0 {
             true => std::mem::replace(&mut self.last, self.runs.pop_last().unwrap_or_default()).1,
             false => self.runs.remove(&base).unwrap_or_default(),
@@ -73,58 +76,65 @@ impl Children {
 
     /// Appends an entry, whose cookie must be higher than all others.
     pub(super) fn push(&mut self, cookie: u64, slot: Slot) {
-        if (1..RUN).contains(&self.last.1.len())
+        if (1..MAX_ENTRIES_PER_CHUNK).contains(&self.last.1.len())
             && let Ok(offset) = u16::try_from(cookie - self.last.0)
         {
             self.last.1.push(ChildEntry { offset, slot });
         } else {
             // A directory that has filled one list will probably fill the next.
-            let mut run = Vec::with_capacity(if self.last.1.len() >= RUN { RUN } else { 1 });
+            let mut run = Vec::with_capacity(if self.last.1.len() >= MAX_ENTRIES_PER_CHUNK {
+                MAX_ENTRIES_PER_CHUNK
+            } else {
+                1
+            });
             run.push(ChildEntry { offset: 0, slot });
-            self.add_run((cookie, run));
+            self.add_chunk((cookie, run));
         }
         self.len += 1;
     }
 
     /// Inserts an entry at a free cookie anywhere in the order.
     pub(super) fn insert(&mut self, cookie: u64, slot: Slot) {
-        if let Some((base, run)) = self.run_mut(cookie)
+        if let Some((base, run)) = self.chunk_for_cookie_mut(cookie)
             && let Ok(offset) = u16::try_from(cookie - base)
         {
             run.insert(run.partition_point(|e| e.offset < offset), ChildEntry { offset, slot });
         } else {
-            self.add_run((cookie, vec![ChildEntry { offset: 0, slot }]));
+            self.add_chunk((cookie, vec![ChildEntry { offset: 0, slot }]));
         }
         self.len += 1;
     }
 
     /// Removes the entry of a cookie, if it is there.
     pub(super) fn remove(&mut self, cookie: u64) {
-        let Some((base, run)) = self.run_mut(cookie) else { return };
+        let Some((base, run)) = self.chunk_for_cookie_mut(cookie) else { return };
         let Ok(at) = run.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)) else { return };
         run.remove(at);
         if run.is_empty() {
-            self.take_run(base);
-        } else if run.len() <= RUN / 4 {
+            self.take_chunk(base);
+        } else if run.len() <= MAX_ENTRIES_PER_CHUNK / 4 {
             if run.capacity() > 4 * run.len() {
                 run.shrink_to(2 * run.len());
             }
-            self.absorb_next(base);
-            let before = base.checked_sub(1).and_then(|end| self.runs_in(0..=end).next_back());
-            before.map(|(before, _)| before).into_iter().for_each(|before| self.absorb_next(before));
+            self.merge_with_next_chunk_if_short(base);
+            let before = base.checked_sub(1).and_then(|end| self.chunks_with_base_in(0..=end).next_back());
+            before
+                .map(|(before, _)| before)
+                .into_iter()
+                .for_each(|before| self.merge_with_next_chunk_if_short(before));
         }
         self.len -= 1;
     }
 
     /// Merges the list with this base cookie and the next list, if both are short.
-    fn absorb_next(&mut self, base: u64) {
-        let mut runs = self.runs_in(base..=u64::MAX);
+    fn merge_with_next_chunk_if_short(&mut self, base: u64) {
+        let mut runs = self.chunks_with_base_in(base..=u64::MAX);
         let (Some((_, run)), Some((next, others))) = (runs.next(), runs.next()) else { return };
         drop(runs);
         let fits = |last: &ChildEntry| u16::try_from(next - base + u64::from(last.offset)).is_ok();
-        if run.len() + others.len() <= RUN / 2 && others.last().is_some_and(fits) {
-            let moved = self.take_run(next).into_iter();
-            if let Some((_, run)) = self.run_mut(base) {
+        if run.len() + others.len() <= MAX_ENTRIES_PER_CHUNK / 2 && others.last().is_some_and(fits) {
+            let moved = self.take_chunk(next).into_iter();
+            if let Some((_, run)) = self.chunk_for_cookie_mut(base) {
                 run.extend(moved.map(|e| ChildEntry { offset: (next - base) as u16 + e.offset, ..e }));
             }
         }
@@ -132,19 +142,19 @@ impl Children {
 
     /// The slot of the entry with this cookie.
     pub(super) fn get(&self, cookie: u64) -> Option<Slot> {
-        let (base, run) = self.runs_in(0..=cookie).next_back()?;
+        let (base, run) = self.chunks_with_base_in(0..=cookie).next_back()?;
         run.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)).ok().map(|at| run[at].slot)
     }
 
     /// Returns the slots of all entries, in cookie order.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
-        self.runs_in(0..=u64::MAX).flat_map(|(_, run)| run).map(|e| e.slot)
+        self.chunks_with_base_in(0..=u64::MAX).flat_map(|(_, run)| run).map(|e| e.slot)
     }
 
     /// Returns the cookies and slots of the entries after `cookie`, in order.
     pub fn behind(&self, cookie: u64) -> impl Iterator<Item = (u64, Slot)> {
-        let start = self.runs_in(0..=cookie).next_back().map_or(0, |(base, _)| base);
-        self.runs_in(start..=u64::MAX).flat_map(move |(base, run)| {
+        let start = self.chunks_with_base_in(0..=cookie).next_back().map_or(0, |(base, _)| base);
+        self.chunks_with_base_in(start..=u64::MAX).flat_map(move |(base, run)| {
             let from = run.partition_point(|e| base + u64::from(e.offset) <= cookie);
             run[from..].iter().map(move |e| (base + u64::from(e.offset), e.slot))
         })

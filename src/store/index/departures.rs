@@ -6,33 +6,33 @@
 use hashbrown::HashMap;
 
 use super::tenant_entry::Usage;
-use super::waiting::Place;
+use super::waiting::PutQueuePosition;
 use super::{Index, NodeId};
 
 #[derive(Default)]
-pub(in crate::store) struct Departures {
+pub(in crate::store) struct VictimsBeingDeleted {
     /// Each victim, with the queue place of the put that evicts it.
-    pub(in crate::store) victims: HashMap<NodeId, Place>,
+    pub(in crate::store) victims: HashMap<NodeId, PutQueuePosition>,
 }
 
-tables!(Departures { victims });
+tables!(VictimsBeingDeleted { victims });
 
 impl Index {
-    pub(in crate::store) fn is_leaving(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_being_evicted(&self, id: NodeId) -> bool {
         self.departures.victims.contains_key(&id)
     }
 
     /// The victims that are being deleted but still count as usage: those of one tenant, or for `None` of all tenants.
-    pub(in crate::store) fn leaving_keys(&self, tenant: Option<u32>) -> impl Iterator<Item = NodeId> {
+    pub(in crate::store) fn keys_being_evicted(&self, tenant: Option<u32>) -> impl Iterator<Item = NodeId> {
         let counts =
             move |id: &NodeId| self.linked(*id).is_ok_and(|node| tenant.is_none_or(|it| it == node.tenant));
         self.departures.victims.keys().copied().filter(counts)
     }
 
-    /// The usage of [`Index::leaving_keys`].
-    pub(in crate::store) fn leaving(&self, tenant: Option<u32>) -> Usage {
+    /// The usage of [`ParsedBucketIndex::keys_being_evicted`].
+    pub(in crate::store) fn usage_being_evicted(&self, tenant: Option<u32>) -> Usage {
         let mut sum = Usage::default();
-        for id in self.leaving_keys(tenant) {
+        for id in self.keys_being_evicted(tenant) {
             sum.add(Usage { bytes: self.at(id.slot()).blocks * 512, keys: 1 });
         }
         sum
@@ -40,11 +40,11 @@ impl Index {
 
     /// Credits a victim's room to the waiting put that chose the victim. Call it and unlink the victim without releasing
     /// the index lock in between, so that no other put sees the room as free.
-    pub(in crate::store) fn give_room_to_evictor(&mut self, id: NodeId) {
+    pub(in crate::store) fn credit_victims_room_to_waiting_put(&mut self, id: NodeId) {
         let Some(&place) = self.departures.victims.get(&id) else { return };
         let Ok(node) = self.linked(id) else { return };
         let tenant = node.tenant;
         let freed = Usage { bytes: node.blocks * 512, keys: 1 };
-        self.waiting.note_freed(place, tenant, freed);
+        self.waiting.credit_freed_room(place, tenant, freed);
     }
 }

@@ -11,7 +11,7 @@ use crate::tables::SplitMap;
 
 /// What it costs to keep a directory: only memory, an inode as well, or a disk block too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Cost {
+pub(in crate::store) enum DirectoryStorageCost {
     /// The directory has no record, and exists only in the index.
     Memory,
     /// The directory's record fits into its inode.
@@ -26,12 +26,12 @@ pub(in crate::store) struct DirectoryTally {
     pub(in crate::store) count: u64,
     /// Bytes allocated to the directories' records.
     pub(in crate::store) bytes: u64,
-    /// The empty directories, indexed by [`Cost`].
+    /// The empty directories, indexed by [`DirectoryStorageCost`].
     empty: [SplitMap<Slot, ()>; 3],
 }
 
 impl DirectoryTally {
-    pub(in crate::store) fn empty(&self, cost: Cost) -> usize {
+    pub(in crate::store) fn empty_directory_count(&self, cost: DirectoryStorageCost) -> usize {
         self.empty[cost as usize].len()
     }
 
@@ -42,7 +42,7 @@ impl DirectoryTally {
 
 /// An empty directory that may be deleted to free resources. Candidates sort in the order in which they are deleted.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::store) struct Candidate {
+pub(in crate::store) struct ReclaimableEmptyDirectory {
     /// An estimate of how many directories the tenant has at this directory's depth. Directories with a high estimate are
     /// deleted first: many siblings suggest a program that creates directories on demand, while few suggest a fixed set
     /// that a program relies on.
@@ -53,19 +53,19 @@ pub(in crate::store) struct Candidate {
 
 impl Index {
     /// Whether a node is a directory below a tenant.
-    fn is_tallied(&self, slot: Slot) -> bool {
+    fn is_directory_below_tenant(&self, slot: Slot) -> bool {
         self.at(slot).dir.is_some() && self.at(slot).parent != ROOT_SLOT
     }
 
-    pub(super) fn tally_linked(&mut self, slot: Slot) {
-        if self.is_tallied(slot) {
+    pub(super) fn tally_linked_directory(&mut self, slot: Slot) {
+        if self.is_directory_below_tenant(slot) {
             self.directories.entry(self.at(slot).tenant).or_default().count += 1;
         }
     }
 
-    pub(super) fn tally_unlinked(&mut self, slot: Slot) {
+    pub(super) fn tally_unlinked_directory(&mut self, slot: Slot) {
         let tenant = self.at(slot).tenant;
-        if self.is_tallied(slot)
+        if self.is_directory_below_tenant(slot)
             && let Some(tally) = self.directories.get_mut(&tenant)
         {
             tally.remove_empty(slot);
@@ -78,25 +78,25 @@ impl Index {
 
     /// Updates the tally after a linked directory's size or emptiness changed. `old_bytes` is the size counted for it so
     /// far.
-    pub(super) fn tally_changed(&mut self, slot: Slot, old_bytes: u64) {
+    pub(super) fn tally_changed_directory(&mut self, slot: Slot, old_bytes: u64) {
         let node = &self.nodes[slot as usize];
-        let (Some(dir), true) = (&node.dir, self.is_tallied(slot)) else { return };
+        let (Some(dir), true) = (&node.dir, self.is_directory_below_tenant(slot)) else { return };
         let Some(tally) = self.directories.get_mut(&node.tenant) else { return };
         tally.bytes = tally.bytes - old_bytes + node.blocks * 512;
         tally.remove_empty(slot);
         if dir.children.is_empty() {
             let cost = match (dir.recorded, node.blocks) {
-                (false, _) => Cost::Memory,
-                (true, 0) => Cost::Inode,
-                (true, _) => Cost::Block,
+                (false, _) => DirectoryStorageCost::Memory,
+                (true, 0) => DirectoryStorageCost::Inode,
+                (true, _) => DirectoryStorageCost::Block,
             };
             tally.empty[cost as usize].insert(slot, ());
         }
     }
 
     /// Updates the tally after a directory got its first entry or lost its last. Ends a new directory's longer protection.
-    pub(super) fn tally_emptiness(&mut self, slot: Slot) {
-        self.tally_changed(slot, self.at(slot).blocks * 512);
+    pub(super) fn update_empty_directory_tally(&mut self, slot: Slot) {
+        self.tally_changed_directory(slot, self.at(slot).blocks * 512);
         if let Some(dir) = &mut self.nodes[slot as usize].dir {
             dir.kept_until = dir.kept_until.map(|until| until.min(Instant::now() + limits::DIRECTORY_IDLE));
         }
@@ -104,18 +104,18 @@ impl Index {
 
     /// If the node is a directory, notes that it was just used, which keeps it from being reclaimed for a while.
     pub(in crate::store) fn note_directory_use(&mut self, slot: Slot) {
-        self.keep_directory(slot, limits::DIRECTORY_IDLE);
+        self.protect_directory_from_reclaim(slot, limits::DIRECTORY_IDLE);
     }
 
     /// Protects a new, empty directory from being reclaimed before the put that follows. Its first entry ends
     /// the protection.
-    pub(in crate::store) fn note_new_directory(&mut self, id: NodeId) {
+    pub(in crate::store) fn protect_new_directory_from_reclaim(&mut self, id: NodeId) {
         if self.dir(id).is_ok_and(|dir| dir.children.is_empty()) {
-            self.keep_directory(id.slot(), limits::NEW_DIRECTORY_IDLE);
+            self.protect_directory_from_reclaim(id.slot(), limits::NEW_DIRECTORY_IDLE);
         }
     }
 
-    fn keep_directory(&mut self, slot: Slot, time: Duration) {
+    fn protect_directory_from_reclaim(&mut self, slot: Slot, time: Duration) {
         if let Some(dir) = &mut self.nodes[slot as usize].dir {
             dir.kept_until = dir.kept_until.max(Some(Instant::now() + time));
         }
@@ -123,21 +123,30 @@ impl Index {
 
     /// Returns up to `most` of a tenant's empty directories with this `cost`, unsorted. The selection is arbitrary, but
     /// repeated calls return nearly the same directories unless many have changed in between.
-    pub(in crate::store) fn empty_directories(&self, tenant: u32, cost: Cost, most: usize) -> Vec<Candidate> {
+    pub(in crate::store) fn empty_directories(
+        &self,
+        tenant: u32,
+        cost: DirectoryStorageCost,
+        most: usize,
+    ) -> Vec<ReclaimableEmptyDirectory> {
         let slots =
             self.directories.get(&tenant).into_iter().flat_map(|tally| tally.empty[cost as usize].iter());
         let candidate = |&(slot, ()): &(Slot, ())| {
             let changed_at = self.at(slot).dir.as_ref()?.attr.mtime;
             // A directory without a record was always made on demand, so there is no need to rank it by fan-out.
-            let fan_out = Reverse(if cost == Cost::Memory { 0 } else { self.fan_out(slot) });
-            Some(Candidate { fan_out, changed_at, id: self.id_of(slot) })
+            let fan_out = Reverse(if cost == DirectoryStorageCost::Memory {
+                0
+            } else {
+                self.estimate_directories_at_same_depth(slot)
+            });
+            Some(ReclaimableEmptyDirectory { fan_out, changed_at, id: self.id_of(slot) })
         };
         slots.filter_map(candidate).take(most).collect()
     }
 
     /// Estimates how many directories the tenant has at the depth of `slot`, by multiplying the subdirectory counts of
     /// its ancestors.
-    fn fan_out(&self, slot: Slot) -> u64 {
+    fn estimate_directories_at_same_depth(&self, slot: Slot) -> u64 {
         let above = |slot: &Slot| Some(self.at(*slot).parent).filter(|parent| *parent != ROOT_SLOT);
         let ancestors = std::iter::successors(above(&slot), above);
         ancestors

@@ -23,7 +23,7 @@ pub struct Life {
 }
 
 /// The keys that have a time to live. INVARIANT: `queue` has each of them once, at the time in `lives`
-/// ([`Deadlines::check`]).
+/// ([`Deadlines::check_node_invariants`]).
 #[derive(Debug, Default)]
 pub struct Deadlines {
     lives: SplitMap<NodeId, (Life, Timespec)>,
@@ -48,17 +48,17 @@ impl Deadlines {
     }
 
     /// Returns a key's expiry data, if it has a time to live.
-    pub(super) fn of(&self, id: NodeId) -> Option<Life> {
+    pub(super) fn expiry_data_of(&self, id: NodeId) -> Option<Life> {
         self.lives.get(&id).map(|(life, _)| *life)
     }
 
     /// Returns when the next key is due to be checked.
-    pub(in crate::store) fn next(&self) -> Option<Timespec> {
+    pub(in crate::store) fn next_due_time(&self) -> Option<Timespec> {
         self.queue.first().map(|(due_at, _)| *due_at)
     }
 
     /// Returns up to `most` keys that are due at `now`, earliest first.
-    pub(in crate::store) fn due(&self, now: Timespec, most: usize) -> Vec<NodeId> {
+    pub(in crate::store) fn due_keys(&self, now: Timespec, most: usize) -> Vec<NodeId> {
         self.queue.iter().take_while(|(due_at, _)| *due_at <= now).take(most).map(|(_, id)| *id).collect()
     }
 
@@ -73,7 +73,7 @@ impl Deadlines {
     }
 
     /// Checks the invariants for one node, and returns a sentence if one is violated.
-    pub(super) fn check(&self, id: NodeId, may_expire: bool) -> Option<String> {
+    pub(super) fn check_node_invariants(&self, id: NodeId, may_expire: bool) -> Option<String> {
         let (_, due_at) = self.lives.get(&id)?;
         if !may_expire {
             return Some(format!("node {} has a time to live but is not a key", id.slot()));
@@ -97,32 +97,32 @@ impl Deadlines {
 }
 
 impl Index {
-    fn deadline_with(&self, id: NodeId, life: Life) -> Option<Timespec> {
+    fn compute_expiry_deadline(&self, id: NodeId, life: Life) -> Option<Timespec> {
         let node = self.linked(id).ok().filter(|node| node.dir.is_none() && !node.pinned)?;
         if self.is_attached(id) {
             return None;
         }
         let tenant = self.tenants.get(node.tenant as usize);
         let seconds = life.own_seconds.or_else(|| tenant?.ttl_seconds)?;
-        Some(after(life.changed, seconds))
+        Some(add_seconds(life.changed, seconds))
     }
 
     /// Returns when a linked value expires, as of the last read of its record. `None` if it has no time to
     /// live.
     pub fn deadline(&self, id: NodeId) -> Option<Timespec> {
-        self.deadline_with(id, self.deadlines.of(id)?)
+        self.compute_expiry_deadline(id, self.deadlines.expiry_data_of(id)?)
     }
 
     /// Returns whether a linked value has expired. A value does not expire while it is being edited in place.
     pub fn has_expired(&self, id: NodeId, now: Timespec) -> bool {
         self.deadline(id).is_some_and(|deadline| deadline <= now)
             && self.get(id).is_ok()
-            && !self.is_in_use(id)
+            && !self.is_written_or_protected(id)
     }
 
     /// Updates a linked value's deadline from its record. Returns whether it is now the next to expire.
     pub fn note_life(&mut self, id: NodeId, life: Life) -> bool {
-        let Some(deadline) = self.deadline_with(id, life) else {
+        let Some(deadline) = self.compute_expiry_deadline(id, life) else {
             self.deadlines.forget(id);
             return false;
         };
@@ -151,7 +151,7 @@ impl Index {
             let of_tenant =
                 || self.tenants.get(node.tenant as usize).is_some_and(|t| t.ttl_seconds.is_some());
             let is_value = node.state == NodeState::Linked && node.dir.is_none();
-            if is_value && (all || of_tenant() || self.deadlines.of(id).is_some()) {
+            if is_value && (all || of_tenant() || self.deadlines.expiry_data_of(id).is_some()) {
                 found.push(id);
             }
             slot += 1;
@@ -160,7 +160,7 @@ impl Index {
     }
 }
 
-fn after(time: Timespec, seconds: u64) -> Timespec {
+fn add_seconds(time: Timespec, seconds: u64) -> Timespec {
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     Timespec { sec: time.sec.saturating_add(seconds), ..time }
 }
@@ -195,31 +195,34 @@ mod tests {
             deadlines.set(id, life, due_at);
         }
         assert_eq!(
-            ([a, b, c].map(|id| deadlines.check(id, true)), deadlines.check_length()),
+            ([a, b, c].map(|id| deadlines.check_node_invariants(id, true)), deadlines.check_length()),
             Default::default()
         );
-        assert_eq!(deadlines.next(), Some(at(10, 4)));
-        assert_eq!(deadlines.due(at(10, 3), 9), []);
-        assert_eq!(deadlines.due(at(20, 0), 9), [c, b, a]);
-        assert_eq!(deadlines.due(at(20, 0), 2), [c, b]);
+        assert_eq!(deadlines.next_due_time(), Some(at(10, 4)));
+        assert_eq!(deadlines.due_keys(at(10, 3), 9), []);
+        assert_eq!(deadlines.due_keys(at(20, 0), 9), [c, b, a]);
+        assert_eq!(deadlines.due_keys(at(20, 0), 2), [c, b]);
         deadlines.postpone(c, at(10, 4), at(40, 0));
         deadlines.postpone(a, at(10, 4), at(50, 0));
-        assert_eq!(deadlines.due(at(99, 0), 9), [b, a, c], "only what was due has another turn");
+        assert_eq!(deadlines.due_keys(at(99, 0), 9), [b, a, c], "only what was due has another turn");
         deadlines.forget(b);
         deadlines.forget(b);
-        assert_eq!((deadlines.of(b), deadlines.of(a)), (None, Some(life)));
+        assert_eq!((deadlines.expiry_data_of(b), deadlines.expiry_data_of(a)), (None, Some(life)));
         assert_eq!(
-            ([a, b, c].map(|id| deadlines.check(id, true)), deadlines.check_length()),
+            ([a, b, c].map(|id| deadlines.check_node_invariants(id, true)), deadlines.check_length()),
             Default::default()
         );
-        assert_eq!(deadlines.check(a, false).unwrap(), "node 1 has a time to live but is not a key");
+        assert_eq!(
+            deadlines.check_node_invariants(a, false).unwrap(),
+            "node 1 has a time to live but is not a key"
+        );
     }
 
     #[test]
     fn no_clock_and_no_time_to_live_overflows() {
-        assert_eq!(after(at(5, 7), 3), at(8, 7));
-        assert_eq!(after(at(5, 7), u64::MAX), at(i64::MAX, 7));
-        assert_eq!(after(at(-5, 7), 3), at(-2, 7));
+        assert_eq!(add_seconds(at(5, 7), 3), at(8, 7));
+        assert_eq!(add_seconds(at(5, 7), u64::MAX), at(i64::MAX, 7));
+        assert_eq!(add_seconds(at(-5, 7), 3), at(-2, 7));
         assert_eq!(time_between(at(5, 7), at(8, 5)), Duration::new(2, 999_999_998));
         assert_eq!(time_between(at(8, 5), at(5, 7)), Duration::ZERO);
         assert!(time_between(at(i64::MIN, 0), at(i64::MAX, 0)) > Duration::from_secs(1 << 40));

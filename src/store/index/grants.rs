@@ -10,11 +10,11 @@ use super::{Index, NodeId, NodeState};
 use crate::config::TenantEviction;
 
 /// The unit of grants. A growing file is granted one extra block, for its record's attributes.
-pub(in crate::store) const BLOCK_BYTES: u64 = 4096;
+pub(in crate::store) const GRANT_BLOCK_BYTES: u64 = 4096;
 
 /// Space promised to one file.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Grant {
+pub(in crate::store) struct FileSpaceGrant {
     pub(in crate::store) tenant: u32,
     pub(in crate::store) bytes: u64,
 }
@@ -26,7 +26,7 @@ impl Index {
     }
 
     /// Whether the node has a grant of at least `size_bytes`.
-    pub(in crate::store) fn is_granted(&self, id: NodeId, size_bytes: u64) -> bool {
+    pub(in crate::store) fn has_space_grant_of_at_least(&self, id: NodeId, size_bytes: u64) -> bool {
         self.grants.get(&id).is_some_and(|grant| size_bytes <= grant.bytes)
     }
 
@@ -38,8 +38,8 @@ impl Index {
     }
 
     /// Returns the space that has been granted to open files but is not yet counted in usage.
-    pub(in crate::store) fn granted(&self) -> Usage {
-        let adds_key = |id| self.is_staged(id) && self.replaced_by(id).is_none();
+    pub(in crate::store) fn granted_uncounted_usage(&self) -> Usage {
+        let adds_key = |id| self.is_staged(id) && self.value_replaced_by_staged(id).is_none();
         self.grants.iter().fold(Usage::default(), |sum, (&id, grant)| Usage {
             bytes: sum.bytes.saturating_add(grant.bytes.saturating_sub(self.counted_bytes(id))),
             keys: sum.keys + u64::from(adds_key(id)),
@@ -47,9 +47,9 @@ impl Index {
     }
 
     /// Returns all usage that counts against the store's quota: records, publications in progress and grants.
-    pub(in crate::store) fn promised(&self) -> Usage {
+    pub(in crate::store) fn usage_against_store_quota(&self) -> Usage {
         let charged = self.charged();
-        let granted = self.granted();
+        let granted = self.granted_uncounted_usage();
         Usage {
             bytes: (charged.bytes + self.reserved_bytes).saturating_add(granted.bytes),
             keys: charged.keys + self.reserved_keys + granted.keys,
@@ -59,22 +59,22 @@ impl Index {
     /// Returns the bytes that count against a tenant's quota: records, publications in progress and grants. A staged
     /// value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old value's size.
     /// If several staged values will replace the same value, the old size is subtracted only once.
-    pub(in crate::store) fn promised_to(&self, number: u32) -> u64 {
-        self.promised_under(number, self.tenants[number as usize].evict)
+    pub(in crate::store) fn bytes_against_tenant_quota(&self, number: u32) -> u64 {
+        self.bytes_against_quota_in_mode(number, self.tenants[number as usize].evict)
     }
 
-    /// What [`Index::promised_to`] would return if the tenant had this mode of eviction.
-    pub(in crate::store) fn promised_under(&self, number: u32, evict: TenantEviction) -> u64 {
+    /// What [`ParsedBucketIndex::bytes_against_tenant_quota`] would return if the tenant had this mode of eviction.
+    pub(in crate::store) fn bytes_against_quota_in_mode(&self, number: u32, evict: TenantEviction) -> u64 {
         let by_key = self.grants_by_key(number);
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
         // record that a pending directory rename has yet to give a longer key.
         let lengthened = match evict {
-            TenantEviction::Never => tenant.home.relocation.lengthened_left(),
+            TenantEviction::Never => tenant.home.relocation.records_yet_to_get_longer_key(),
             TenantEviction::Auto => 0,
         };
-        let reserved = tenant.reserved_bytes + lengthened * BLOCK_BYTES;
+        let reserved = tenant.reserved_bytes + lengthened * GRANT_BLOCK_BYTES;
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)
     }
 
@@ -82,7 +82,7 @@ impl Index {
     pub(in crate::store) fn grants_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
-            let bytes = by_key.entry(self.replaced_by(id).unwrap_or(id)).or_default();
+            let bytes = by_key.entry(self.value_replaced_by_staged(id).unwrap_or(id)).or_default();
             *bytes = bytes.saturating_add(grant.bytes);
         }
         by_key
@@ -98,7 +98,7 @@ impl Index {
     }
 
     /// Returns the value that the staged node `id` would replace if it were published now.
-    pub(in crate::store) fn replaced_by(&self, id: NodeId) -> Option<NodeId> {
+    pub(in crate::store) fn value_replaced_by_staged(&self, id: NodeId) -> Option<NodeId> {
         let node = self.get(id).ok().filter(|_| self.is_staged(id))?;
         let parent = self.parent_of(node);
         self.dir(parent).ok().and_then(|_| self.child(parent, &node.name))

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 
 use super::children::Children;
-use super::node::{NodeState, Stamp};
+use super::node::{FileChangeHash, NodeState};
 use super::tenant_entry::{TenantEntry, Usage};
 use super::{Index, NodeId};
 use crate::error::{Error, Kind, Result};
@@ -12,7 +12,7 @@ use crate::os::Timespec;
 impl TenantEntry {
     /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal's
     /// closed fence admits no new keys, so every key of the old epoch is older than the removal.
-    pub(in crate::store) fn is_hidden(&self) -> bool {
+    pub(in crate::store) fn is_hidden_by_removal(&self) -> bool {
         self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
     }
 }
@@ -20,28 +20,28 @@ impl TenantEntry {
 impl Index {
     /// Returns whether a removal has hidden a node. Look-ups miss it, though it stays linked until the
     /// removal reaches it.
-    pub(in crate::store) fn is_hidden(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_hidden_by_removal(&self, id: NodeId) -> bool {
         let Some(tenant) = self.tenants.get(self.at(id.slot()).tenant as usize) else { return false };
-        id != tenant.node && id != tenant.unspelled && tenant.is_hidden()
+        id != tenant.node && id != tenant.unspelled && tenant.is_hidden_by_removal()
     }
 
     /// Returns the visible entries of a linked directory, or `None` if a removal has hidden them. Fails if
     /// the directory itself is hidden.
     pub(in crate::store) fn visible_entries(&self, dir: NodeId) -> Result<Option<&Children>> {
         let children = &self.dir(dir)?.children;
-        if self.is_hidden(dir) {
+        if self.is_hidden_by_removal(dir) {
             return Err(Error::new(Kind::NotFound, "no such directory any more"));
         }
         let tenant = self.tenants.get(self.at(dir.slot()).tenant as usize);
-        Ok(Some(children).filter(|_| !tenant.is_some_and(TenantEntry::is_hidden)))
+        Ok(Some(children).filter(|_| !tenant.is_some_and(TenantEntry::is_hidden_by_removal)))
     }
 
     /// Prefetches what [`Index::hide`] changes for these nodes into the processor's cache, so that cache misses overlap.
-    pub(in crate::store) fn fetch_for_hiding(&self, ids: &[NodeId]) {
+    pub(in crate::store) fn prefetch_nodes_to_hide(&self, ids: &[NodeId]) {
         let slots = ids.iter().map(|id| id.slot());
-        self.nodes.fetch(slots.clone());
+        self.nodes.prefetch_into_cpu_cache(slots.clone());
         black_box(slots.clone().filter(|&slot| self.order.contains(slot)).count());
-        let hash = |slot| (slot, self.hash(self.at(slot).parent, &self.at(slot).name));
+        let hash = |slot| (slot, self.hash_parent_and_name(self.at(slot).parent, &self.at(slot).name));
         let hashes: Vec<_> = slots.map(hash).collect();
         black_box(hashes.iter().filter_map(|(slot, hash)| self.names.find(*hash, |s| s == slot)).count());
     }
@@ -60,7 +60,12 @@ impl Index {
     }
 
     /// Links a directory again that [`Index::hide`] unlinked, empty and without a record. Fails if its node was freed.
-    pub(in crate::store) fn bring_back(&mut self, id: NodeId, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(in crate::store) fn relink_hidden_directory(
+        &mut self,
+        id: NodeId,
+        parent: NodeId,
+        name: &[u8],
+    ) -> Result<()> {
         self.dir(parent)?;
         let node = self.get_mut(id)?;
         let Some(dir) = node.dir.as_mut().filter(|dir| dir.taken) else {
@@ -68,9 +73,10 @@ impl Index {
         };
         (dir.taken, dir.returns, dir.recorded) = (false, false, false);
         node.state = NodeState::Pending;
-        (node.content, node.handle, node.stamp) = (Default::default(), Default::default(), Stamp::NONE);
+        (node.content, node.handle, node.stamp) =
+            (Default::default(), Default::default(), FileChangeHash::NONE);
         self.retarget(id, parent, name);
-        self.join(id, 0, Timespec::now()).map(drop)
+        self.link_without_eviction_order(id, 0, Timespec::now()).map(drop)
     }
 
     /// Adds `hidden` to the usage of tenant `number`, for records that a removal has yet to delete and that have no nodes

@@ -10,17 +10,27 @@ use crate::store::evict::{Heat, Slot};
 
 /// Adds an implied directory to the index: one that has no record and exists only because of the keys below
 /// it.
-pub(in crate::store) fn implied_dir(index: &mut Index, parent: NodeId, name: &[u8]) -> Result<NodeId> {
+pub(in crate::store) fn add_directory_without_record(
+    index: &mut Index,
+    parent: NodeId,
+    name: &[u8],
+) -> Result<NodeId> {
     let now = Timespec::now();
     let above = index.dir(parent)?.attr;
     let attr = DirAttr { mode: above.mode, atime: now, mtime: now, ctime: now, ..above };
-    link(index, parent, name, &LoadRow::default(), Some(Directory::new(attr, false)))
+    link_recovered_node(
+        index,
+        parent,
+        name,
+        &CompactScannedRecord::default(),
+        Some(Directory::new(attr, false)),
+    )
 }
 
 /// A scanned record in compact form. It must be small, because a start keeps one for every key in memory while it also
 /// builds the index.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct LoadRow {
+pub(in crate::store) struct CompactScannedRecord {
     pub(in crate::store) blocks: u64,
     /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order
     /// or, if the record has none, its ctime, which sorts after all positions.
@@ -32,18 +42,18 @@ pub(in crate::store) struct LoadRow {
     pub(in crate::store) length: u16,
     pub(in crate::store) heat: Heat,
     pub(in crate::store) handle: FileHandle,
-    /// Bit flags: [`PINNED`], [`UNVERIFIED`], [`ATTACHED`], [`SYMLINK`], [`ALLOCATED_AHEAD`].
+    /// Bit flags: [`FLAG_PINNED`], [`FLAG_UNVERIFIED`], [`FLAG_ATTACHED`], [`FLAG_SYMLINK`], [`FLAG_ALLOCATED_AHEAD`].
     pub(in crate::store) marks: u8,
 }
 
-pub(in crate::store) const PINNED: u8 = 1;
-pub(in crate::store) const UNVERIFIED: u8 = 2;
-pub(in crate::store) const ATTACHED: u8 = 4;
-pub(in crate::store) const SYMLINK: u8 = 8;
-pub(in crate::store) const ALLOCATED_AHEAD: u8 = 16;
+pub(in crate::store) const FLAG_PINNED: u8 = 1;
+pub(in crate::store) const FLAG_UNVERIFIED: u8 = 2;
+pub(in crate::store) const FLAG_ATTACHED: u8 = 4;
+pub(in crate::store) const FLAG_SYMLINK: u8 = 8;
+pub(in crate::store) const FLAG_ALLOCATED_AHEAD: u8 = 16;
 
-impl LoadRow {
-    pub(in crate::store) fn is_marked(&self, mark: u8) -> bool {
+impl CompactScannedRecord {
+    pub(in crate::store) fn has_flag(&self, mark: u8) -> bool {
         self.marks & mark != 0
     }
 
@@ -55,11 +65,11 @@ impl LoadRow {
 }
 
 /// Links a recovered node into `parent` without updating the parent's times.
-pub(in crate::store) fn link(
+pub(in crate::store) fn link_recovered_node(
     index: &mut Index,
     parent: NodeId,
     name: &[u8],
-    row: &LoadRow,
+    row: &CompactScannedRecord,
     dir: Option<Directory>,
 ) -> Result<NodeId> {
     let tenant = index.tenant_of(parent)?.home.number;
@@ -69,24 +79,24 @@ pub(in crate::store) fn link(
     let is_value = dir.is_none();
     let kind = match dir {
         Some(_) => RecordKind::Directory,
-        None if row.is_marked(SYMLINK) => RecordKind::Symlink,
+        None if row.has_flag(FLAG_SYMLINK) => RecordKind::Symlink,
         None => RecordKind::File,
     };
     let id = index.add_pending(parent, name, tenant, kind, dir);
-    index.join(id, row.blocks, attr.mtime)?;
+    index.link_without_eviction_order(id, row.blocks, attr.mtime)?;
     if is_value {
         index.order.restored(id.slot(), row.heat);
         if is_temporary_name(name) {
-            index.order.await_rename(id.slot(), tenant);
+            index.order.evict_last_until_renamed(id.slot(), tenant);
         }
     }
     let above = index.dir_mut(parent)?;
     (above.attr, above.dirty) = (attr, dirty);
-    if row.is_marked(PINNED) {
+    if row.has_flag(FLAG_PINNED) {
         index.set_pinned(id, true)?;
     }
-    index.get_mut(id)?.content.unverified = row.is_marked(UNVERIFIED);
-    if row.is_marked(ATTACHED) {
+    index.get_mut(id)?.content.unverified = row.has_flag(FLAG_UNVERIFIED);
+    if row.has_flag(FLAG_ATTACHED) {
         index.mark_attached(id)?;
     }
     Ok(id)

@@ -8,11 +8,11 @@ use hashbrown::{HashMap, HashSet};
 
 use super::{Index, NodeId};
 use crate::os::FileHandle;
-use crate::tables::Chunked;
+use crate::tables::ChunkedVec;
 
 /// A deleted record that a client may have open. While it is listed, its tenant's number is not reused.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Loan {
+pub(in crate::store) struct LentDeletedRecord {
     pub(in crate::store) handle: FileHandle,
     pub(in crate::store) tenant: u32,
     /// The node that the record had. If the record is open through the mount too, that open is counted under this node.
@@ -24,11 +24,11 @@ pub(in crate::store) struct Loans {
     /// Whether any daemon has lent a record of this store.
     pub(in crate::store) has_lent: bool,
     /// The deleted records that have yet to be checked for whether a client keeps them open.
-    pub(in crate::store) deleted: Chunked<Loan>,
+    pub(in crate::store) deleted: ChunkedVec<LentDeletedRecord>,
     /// Like `deleted`, for the records that a removal deletes. Those stay in the trash for a while.
-    pub(in crate::store) removed: Chunked<Loan>,
+    pub(in crate::store) removed: ChunkedVec<LentDeletedRecord>,
     /// The deleted records that were found to be still open, by the node that counts their bytes.
-    pub(in crate::store) kept_open: HashMap<NodeId, Loan>,
+    pub(in crate::store) kept_open: HashMap<NodeId, LentDeletedRecord>,
     /// The records in `kept_open` that the mount has closed since the last poll. Most of them are now gone.
     pub(in crate::store) closed: HashSet<NodeId>,
 }
@@ -37,14 +37,14 @@ tables!(Loans { deleted, removed, kept_open, closed });
 
 impl Loans {
     /// Whether no deleted record needs to be polled for its last close.
-    pub(in crate::store) fn is_idle(&self) -> bool {
+    pub(in crate::store) fn has_nothing_to_poll(&self) -> bool {
         self.removed.len() == 0 && self.kept_open.is_empty()
     }
 }
 
 impl Index {
     /// Lists a record that is deleted, or that a removal will delete, for a later check of whether it is still open.
-    pub(in crate::store) fn note_deleted(&mut self, loan: Loan, is_removed: bool) {
+    pub(in crate::store) fn track_deleted_lent_record(&mut self, loan: LentDeletedRecord, is_removed: bool) {
         if self.loans.has_lent && loan.handle.is_known() {
             self.tenant_numbers.count_nodes(loan.tenant, 1);
             if is_removed { &mut self.loans.removed } else { &mut self.loans.deleted }.push(loan);
@@ -52,7 +52,7 @@ impl Index {
     }
 
     /// Releases a loan's reference to its tenant's number. Call it after taking the loan from `deleted` or `removed`.
-    pub(in crate::store) fn forget_loan(&mut self, loan: Loan) {
+    pub(in crate::store) fn release_loans_tenant_number(&mut self, loan: LentDeletedRecord) {
         self.tenant_numbers.uncount_node(loan.tenant);
     }
 }

@@ -8,7 +8,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::Key;
 use crate::store::evict::Slot;
 
-fn gone() -> Error {
+fn key_gone_error() -> Error {
     Error::new(Kind::NotFound, "no such key any more")
 }
 
@@ -16,7 +16,7 @@ impl Index {
     /// Returns the node `id`, whether it is linked, pending or an orphan.
     pub fn get(&self, id: NodeId) -> Result<&Node> {
         let is_it = |node: &&Node| node.state != NodeState::Free && node.generation == id.generation();
-        self.nodes.get(id.slot() as usize).filter(is_it).ok_or_else(gone)
+        self.nodes.get(id.slot() as usize).filter(is_it).ok_or_else(key_gone_error)
     }
 
     /// Returns the node `id` mutably, whether it is linked, pending or an orphan.
@@ -28,7 +28,7 @@ impl Index {
     /// Returns the node `id` if it is linked in a directory.
     pub fn linked(&self, id: NodeId) -> Result<&Node> {
         let node = self.get(id)?;
-        if node.state == NodeState::Linked { Ok(node) } else { Err(gone()) }
+        if node.state == NodeState::Linked { Ok(node) } else { Err(key_gone_error()) }
     }
 
     /// Returns the ID of a node's parent. The parent of an orphan or a pending node may no longer exist.
@@ -58,13 +58,15 @@ impl Index {
         dir.ok_or_else(|| Error::new(Kind::NotDirectory, "not a directory"))
     }
 
-    pub(in crate::store) fn hash(&self, parent: Slot, name: &[u8]) -> u64 {
+    pub(in crate::store) fn hash_parent_and_name(&self, parent: Slot, name: &[u8]) -> u64 {
         self.hasher.hash_one((parent, name))
     }
 
     /// Looks up `name` in the directory at `slot`. Unlike [`Index::child`], it ignores pathless keys.
     pub(in crate::store) fn entry(&self, slot: Slot, name: &[u8]) -> Option<NodeId> {
-        let found = self.names.find(self.hash(slot, name), |&s| self.nodes.name_of(s) == (slot, name));
+        let found = self.names.find(self.hash_parent_and_name(slot, name), |&s| {
+            self.nodes.parent_and_name_of(s) == (slot, name)
+        });
         found.map(|&s| self.id_of(s))
     }
 
@@ -76,12 +78,12 @@ impl Index {
     /// Returns a node's key: its path below the tenant's directory.
     pub fn key_of(&self, slot: Slot) -> Result<Key> {
         let mut key = Vec::new();
-        self.nodes.key_into(slot, &mut key);
+        self.nodes.write_key_into(slot, &mut key);
         Key::new(key)
     }
 
     /// Returns whether [`Index::key_of`] would give `key`. Does not allocate.
-    pub(in crate::store) fn has_key(&self, slot: Slot, key: &Key) -> bool {
+    pub(in crate::store) fn node_key_equals(&self, slot: Slot, key: &Key) -> bool {
         let mut names = self.nodes.path_upwards(slot).map(|node| &*node.name);
         let above = key.as_bytes().strip_suffix(names.next().unwrap_or_default());
         above
@@ -90,7 +92,7 @@ impl Index {
     }
 
     /// The key of the entry `name` of a linked directory.
-    pub(in crate::store) fn key_in(&self, parent: NodeId, name: &[u8]) -> Result<Key> {
+    pub(in crate::store) fn key_of_entry(&self, parent: NodeId, name: &[u8]) -> Result<Key> {
         self.dir(parent)?;
         // The key of a tenant's directory is empty.
         let above = self.key_of(parent.slot())?;

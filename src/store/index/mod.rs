@@ -42,30 +42,30 @@ use super::evict::{Order, Slot};
 use crate::error::Result;
 use crate::key::{MAX_KEY_BYTES, RecordKind};
 use crate::os::Timespec;
-use crate::store::counting::traffic::Traffic;
+use crate::store::counting::traffic::TrafficByTenant;
 pub use crate::store::epoch::home;
 pub use crate::store::epoch::relocation;
 pub use crate::store::evict::node_id::NodeId;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
-use crate::tables::{Chunked, SplitTable};
-pub(super) use audit::Nodes;
+use crate::tables::{ChunkedVec, SplitTable};
+pub(super) use audit::NodeTable;
 use directory_tally::DirectoryTally;
 use expiry::Deadlines;
 pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeState, ROOT, Source};
-use open_nodes::OpenCount;
-use overwritten::Overwritten;
+use open_nodes::OpenNodeAccounting;
+use overwritten::OverwrittenNodeRedirects;
 use shadows::AttachedUsage;
 
 /// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the
 /// trash, and a tenant's usage is the sum of its linked nodes and its hidden usage. [`Index::check`] verifies both.
 pub struct Index {
-    pub(super) nodes: Nodes,
-    free: Chunked<Slot>,
+    pub(super) nodes: NodeTable,
+    free: ChunkedVec<Slot>,
     names: SplitTable<Slot>,
     hasher: DefaultHashBuilder,
     /// Tenants by number. A removed tenant's entry has `live` set to false, and is reused once nothing refers to it.
     pub tenants: Vec<TenantEntry>,
-    tenant_numbers: tenant_numbers::TenantNumbers,
+    tenant_numbers: tenant_numbers::TenantNumberAllocator,
     /// The usage of the whole store.
     pub usage: Usage,
     /// The part of `usage` that removals have hidden and not yet deleted.
@@ -79,7 +79,7 @@ pub struct Index {
     /// Keys promised to publications under way.
     pub reserved_keys: u64,
     /// Space promised to open files of tenants that never evict.
-    pub(super) grants: HashMap<NodeId, grants::Grant>,
+    pub(super) grants: HashMap<NodeId, grants::FileSpaceGrant>,
     /// The bytes of pinned values, which are exempt from eviction.
     pub pinned_bytes: u64,
     /// The bytes that pins and reserves protect from eviction by other tenants: the sum of [`TenantEntry::protected_bytes`].
@@ -87,33 +87,33 @@ pub struct Index {
     /// Eviction order of every linked value and symlink.
     pub order: Order,
     /// The evictions that are under way.
-    pub(super) departures: departures::Departures,
-    pub(super) waiting: waiting::WaitingPuts,
+    pub(super) departures: departures::VictimsBeingDeleted,
+    pub(super) waiting: waiting::WaitingPutQueue,
     /// Directory counts by tenant number, for the tenants that have directories.
     pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
     /// The pinned keys whose pin has a deadline.
-    pub(super) retentions: retentions::Retentions,
+    pub(super) retentions: retentions::RetentionDeadlines,
     /// The values whose size on disk must be measured again, because the filesystem may free blocks that it allocated
     /// ahead.
-    pub(super) recounts: recounts::Recounts,
+    pub(super) recounts: recounts::BlockRecountSchedule,
     /// The attached directory's share of the usage.
     pub(super) attached: AttachedUsage,
     /// The nodes whose files are open, linked or not.
-    pub(super) open: HashMap<NodeId, OpenCount>,
+    pub(super) open: HashMap<NodeId, OpenNodeAccounting>,
     /// Maps overwritten nodes that are still referenced to their replacements.
-    pub(in crate::store) overwritten: Overwritten,
+    pub(in crate::store) overwritten: OverwrittenNodeRedirects,
     /// Bytes allocated to files that are unlinked but still open.
     pub(super) unlinked_bytes: u64,
     /// By tenant, the bytes of files that are unlinked but still open, and of files that are being written.
-    pub(super) open_bytes: open_nodes::OpenBytes,
+    pub(super) open_bytes: open_nodes::OpenFileBytesByTenant,
     /// Deleted records that clients may still have open through lent descriptors.
     pub(super) loans: loans::Loans,
     /// The hashes of the names that the client library's batched look-ups have missed lately. Like the kernel's negative
     /// entries, they keep a repeated miss from being counted again.
     pub(super) missed: LruCache<u64, ()>,
-    vacancies: vacancies::Vacancies,
+    vacancies: vacancies::DeletedEntryCookies,
     /// By tenant number, how many linked keys take space.
     keys_with_bytes: HashMap<u32, u64>,
     /// The empty values that are open, and so must not be evicted or expire. The number is how many of the mount's inodes
@@ -122,7 +122,7 @@ pub struct Index {
     /// The value that was published last.
     pub(super) newest: Option<NodeId>,
     /// Each tenant's bytes read and written, and which values have not been read yet.
-    pub(super) traffic: Traffic,
+    pub(super) traffic: TrafficByTenant,
 }
 
 tables!(Index {
@@ -159,13 +159,13 @@ impl Index {
             state,
             ..Node::new(ROOT, b"", u32::MAX, RecordKind::Directory, dir)
         };
-        let mut nodes = Nodes::default();
+        let mut nodes = NodeTable::default();
         // Slot 0 stays unused, so that no node has number 0.
         nodes.push(node(NodeState::Free, None));
         nodes.push(node(NodeState::Linked, Some(Directory::new(root, true))));
         Index {
             nodes,
-            free: Chunked::default(),
+            free: ChunkedVec::default(),
             names: SplitTable::default(),
             hasher: DefaultHashBuilder::default(),
             tenants: Vec::new(),
@@ -185,10 +185,10 @@ impl Index {
             directories: HashMap::new(),
             deadlines: Deadlines::default(),
             retentions: Default::default(),
-            recounts: recounts::Recounts::default(),
+            recounts: recounts::BlockRecountSchedule::default(),
             attached: AttachedUsage::default(),
             open: HashMap::new(),
-            overwritten: Overwritten::default(),
+            overwritten: OverwrittenNodeRedirects::default(),
             unlinked_bytes: 0,
             open_bytes: Default::default(),
             loans: Default::default(),
@@ -197,19 +197,19 @@ impl Index {
             keys_with_bytes: HashMap::new(),
             protected_empty_values: HashMap::new(),
             newest: None,
-            traffic: Traffic::default(),
+            traffic: TrafficByTenant::default(),
         }
     }
 
     /// Prepares the table of names for `nodes` more nodes, which makes adding them faster.
     pub fn reserve(&mut self, nodes: usize) {
         self.order.reserve(self.nodes.len() + nodes);
-        self.names.reserve(nodes, |&s| self.hasher.hash_one(self.nodes.name_of(s)));
+        self.names.reserve(nodes, |&s| self.hasher.hash_one(self.nodes.parent_and_name_of(s)));
     }
 
     /// Looks up `name` in `parent`. Also finds the key if its node is among the tenant's pathless keys.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        self.entry(parent.slot(), name).or_else(|| self.entry_in_other_place(parent, name))
+        self.entry(parent.slot(), name).or_else(|| self.find_pathless_or_path_counterpart(parent, name))
     }
 
     /// Adds a pending node, which is not linked and has no references.
@@ -242,7 +242,7 @@ impl Index {
             return Ok(node.cookie);
         }
         let parent = self.parent_of(node);
-        let vacancy = self.vacancy_for(id.slot());
+        let vacancy = self.reusable_readdir_cookie(id.slot());
         let dir = self.dir_mut(parent)?;
         let cookie = vacancy.unwrap_or(dir.next_cookie);
         dir.next_cookie += 1;
@@ -252,7 +252,12 @@ impl Index {
 
     /// Links a pending node like [`Index::link`], but does not add it to the eviction order. Returns the node
     /// that it replaced.
-    pub(super) fn join(&mut self, id: NodeId, blocks: u64, now: Timespec) -> Result<Option<NodeId>> {
+    pub(super) fn link_without_eviction_order(
+        &mut self,
+        id: NodeId,
+        blocks: u64,
+        now: Timespec,
+    ) -> Result<Option<NodeId>> {
         let node = self.get(id)?;
         let parent = self.parent_of(node);
         self.dir(parent)?;
@@ -263,9 +268,9 @@ impl Index {
         let replaced = if is_dir { self.entry(parent.slot(), name) } else { self.child(parent, name) };
         let is_here = |old: &&Node| self.parent_of(old) == parent;
         let place = replaced.map(|old| self.at(old.slot())).filter(is_here).map(|old| old.cookie);
-        let place = place.or_else(|| self.vacancy_for(slot));
+        let place = place.or_else(|| self.reusable_readdir_cookie(slot));
         if let Some(old) = replaced {
-            self.leave_shadow(old)?;
+            self.mark_legacy_files_outdated(old)?;
             self.unlink_for_later(old, now)?;
         }
         let dir = self.dir_mut(parent)?;
@@ -278,19 +283,19 @@ impl Index {
             dir.next_cookie += 1;
         }
         dir.subdirs += u32::from(is_dir);
-        dir.changes(now);
+        dir.update_mtime_and_ctime(now);
         let node = &mut self.nodes[slot as usize];
         (node.cookie, node.state) = (cookie, NodeState::Linked);
-        let hash = self.hash(parent.slot(), &self.nodes[slot as usize].name);
+        let hash = self.hash_parent_and_name(parent.slot(), &self.nodes[slot as usize].name);
         self.missed.pop(&hash);
-        self.names.insert_unique(hash, slot, |&s| self.hasher.hash_one(self.nodes.name_of(s)));
-        self.tally_linked(slot);
+        self.names.insert_unique(hash, slot, |&s| self.hasher.hash_one(self.nodes.parent_and_name_of(s)));
+        self.tally_linked_directory(slot);
         if was_empty {
-            self.tally_emptiness(parent.slot());
+            self.update_empty_directory_tally(parent.slot());
         }
         self.set_blocks(id, blocks)?;
         if !is_dir {
-            self.count_keys(slot, 1);
+            self.adjust_key_counts(slot, 1);
         }
         Ok(replaced)
     }
@@ -301,20 +306,23 @@ impl Index {
         let slot = id.slot();
         let Node { blocks, handle, tenant, .. } = self.nodes[slot as usize];
         self.set_unlinked_bytes(id, blocks * 512);
-        self.note_deleted(loans::Loan { handle, tenant, node: id }, self.is_hidden(id));
+        self.track_deleted_lent_record(
+            loans::LentDeletedRecord { handle, tenant, node: id },
+            self.is_hidden_by_removal(id),
+        );
         self.set_blocks(id, 0)?;
-        self.count_pinned(id, false)?;
+        self.set_pin_and_update_totals(id, false)?;
         let is_dir = self.nodes[slot as usize].dir.is_some();
         if !is_dir {
-            self.count_keys(slot, -1);
+            self.adjust_key_counts(slot, -1);
             self.order.removed(slot);
             self.deadlines.forget(id);
         }
         self.recounts.forget(id);
-        self.note_vacancy(slot);
-        self.detach(id, now)?;
+        self.remember_readdir_cookie(slot);
+        self.detach_from_parent(id, now)?;
         self.nodes[slot as usize].state = NodeState::Orphan;
-        self.drop_if_unused(slot);
+        self.free_slot_if_unreferenced(slot);
         Ok(())
     }
 
@@ -325,21 +333,21 @@ impl Index {
     }
 
     /// Removes a linked node from its parent's list and the table of names.
-    fn detach(&mut self, id: NodeId, now: Timespec) -> Result<()> {
+    fn detach_from_parent(&mut self, id: NodeId, now: Timespec) -> Result<()> {
         let slot = id.slot();
         let parent = self.nodes[slot as usize].parent;
         let cookie = self.nodes[slot as usize].cookie;
         let is_dir = self.nodes[slot as usize].dir.is_some();
-        let hash = self.hash(parent, &self.nodes[slot as usize].name);
+        let hash = self.hash_parent_and_name(parent, &self.nodes[slot as usize].name);
         self.names.remove(hash, |&s| s == slot);
         let dir = self.dir_mut(self.id_of(parent))?;
         dir.children.remove(cookie);
         dir.subdirs -= u32::from(is_dir);
-        dir.changes(now);
+        dir.update_mtime_and_ctime(now);
         if dir.children.is_empty() {
-            self.tally_emptiness(parent);
+            self.update_empty_directory_tally(parent);
         }
-        self.tally_unlinked(slot);
+        self.tally_unlinked_directory(slot);
         Ok(())
     }
 
@@ -360,9 +368,9 @@ impl Index {
         let stays = self.parent_of(self.at(slot)) == parent;
         self.set_blocks(id, 0)?;
         if !is_dir {
-            self.count_keys(slot, -1);
+            self.adjust_key_counts(slot, -1);
         }
-        self.detach(id, now)?;
+        self.detach_from_parent(id, now)?;
         let node = &mut self.nodes[slot as usize];
         if !stays {
             node.cookie = 0;
@@ -373,7 +381,7 @@ impl Index {
             // A rename updates the ctime, as the store's filesystem does for a value's file.
             dir.attr.ctime = now;
         }
-        self.join(id, blocks, now)
+        self.link_without_eviction_order(id, blocks, now)
     }
 
     /// Links a copy of a linked node under another parent and name. A node that had that name becomes an
@@ -391,7 +399,7 @@ impl Index {
         let kind = node.kind;
         let pinned = self.is_pinned_for_ever(id);
         let dir = node.dir.as_ref().map(|d| Directory::new(d.attr, d.recorded));
-        let life = self.deadlines.of(id);
+        let life = self.deadlines.expiry_data_of(id);
         let until = self.retained_until(id);
         let copy = self.add_pending(parent, name, tenant, kind, dir);
         self.link(copy, blocks, now)?;
@@ -443,7 +451,7 @@ impl Index {
             && node.state == NodeState::Pending
         {
             node.state = NodeState::Orphan;
-            self.drop_if_unused(id.slot());
+            self.free_slot_if_unreferenced(id.slot());
         }
     }
 
@@ -452,7 +460,7 @@ impl Index {
         let node = self.get_mut(id)?;
         node.refs = node.refs.saturating_add(1);
         if let Some(dir) = &mut node.dir {
-            dir.in_kernel = node::InKernel::Cached;
+            dir.in_kernel = node::KernelForgetStage::Cached;
         }
         Ok(())
     }
@@ -462,18 +470,18 @@ impl Index {
         if let Ok(node) = self.get_mut(id) {
             node.refs = node.refs.saturating_sub(u32::try_from(n).unwrap_or(u32::MAX));
             self.note_directory_use(id.slot());
-            self.drop_if_unused(id.slot());
+            self.free_slot_if_unreferenced(id.slot());
         }
     }
 
-    fn drop_if_unused(&mut self, slot: Slot) {
+    fn free_slot_if_unreferenced(&mut self, slot: Slot) {
         let id = self.id_of(slot);
         let node = &mut self.nodes[slot as usize];
         if node.state == NodeState::Orphan && node.refs == 0 && node.writers == 0 {
             self.overwritten.forget(id);
             self.tenant_numbers.uncount_node(node.tenant);
             node.state = NodeState::Free;
-            node.generation = NodeId::after(node.generation);
+            node.generation = NodeId::next_generation(node.generation);
             node.name = Box::default();
             node.dir = None;
             self.free.push(slot);
@@ -486,7 +494,7 @@ impl Index {
         let node = self.get_mut(id)?;
         node.writers = node.writers.saturating_add_signed(n);
         let left = node.writers;
-        self.drop_if_unused(id.slot());
+        self.free_slot_if_unreferenced(id.slot());
         Ok(left)
     }
 
@@ -505,7 +513,7 @@ impl Index {
             self.attached.served.bytes = self.attached.served.bytes - old + new;
         }
         self.nodes[id.slot() as usize].blocks = blocks;
-        self.tally_changed(id.slot(), old);
+        self.tally_changed_directory(id.slot(), old);
         self.usage.bytes = self.usage.bytes - old + new;
         if pinned {
             self.pinned_bytes = self.pinned_bytes - old + new;
@@ -522,30 +530,30 @@ impl Index {
 
     /// Schedules measuring a linked value's disk usage again if it has more blocks than `size_bytes` needs, because the
     /// filesystem may free the extra blocks later.
-    pub(in crate::store) fn watch_allocation(&mut self, id: NodeId, size_bytes: u64) {
+    pub(in crate::store) fn schedule_recount_if_overallocated(&mut self, id: NodeId, size_bytes: u64) {
         let Ok(node) = self.linked(id) else { return };
-        if node.dir.is_none() && crate::os::is_allocated_ahead(node.blocks, size_bytes) {
-            self.recounts.begin(id, std::time::Instant::now());
+        if node.dir.is_none() && crate::os::has_excess_blocks(node.blocks, size_bytes) {
+            self.recounts.schedule_first(id, std::time::Instant::now());
         }
     }
 
     /// Schedules measuring a linked node again, because after an error it is unknown whether its record has changed.
-    pub(in crate::store) fn doubt_count(&mut self, id: NodeId) {
+    pub(in crate::store) fn schedule_recount_after_error(&mut self, id: NodeId) {
         if self.linked(id).is_ok() {
-            self.recounts.begin(id, std::time::Instant::now());
+            self.recounts.schedule_first(id, std::time::Instant::now());
         }
     }
 
     /// Counts a tenant's linked keys that take no space, which no quota limits.
-    pub(in crate::store) fn empty_keys(&self, tenant: &TenantEntry) -> u64 {
-        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(self.keys_with_bytes(tenant))
+    pub(in crate::store) fn empty_key_count(&self, tenant: &TenantEntry) -> u64 {
+        (tenant.usage.keys - tenant.hidden.keys).saturating_sub(self.nonempty_key_count(tenant))
     }
 
-    fn keys_with_bytes(&self, tenant: &TenantEntry) -> u64 {
+    fn nonempty_key_count(&self, tenant: &TenantEntry) -> u64 {
         self.keys_with_bytes.get(&tenant.home.number).copied().unwrap_or(0)
     }
 
-    fn count_keys(&mut self, slot: Slot, n: i64) {
+    fn adjust_key_counts(&mut self, slot: Slot, n: i64) {
         let tenant = self.nodes[slot as usize].tenant as usize;
         self.usage.keys = self.usage.keys.saturating_add_signed(n);
         if let Some(t) = self.tenants.get_mut(tenant) {

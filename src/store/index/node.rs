@@ -54,16 +54,16 @@ pub struct Content {
 
 /// A hash of a file's inode number, length and change time. Any change of the file or of its attributes gives another stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) struct Stamp(u32);
+pub(in crate::store) struct FileChangeHash(u32);
 
-impl Stamp {
+impl FileChangeHash {
     /// The stamp of a node whose file the daemon has not opened yet.
-    pub(in crate::store) const NONE: Stamp = Stamp(0);
+    pub(in crate::store) const NONE: FileChangeHash = FileChangeHash(0);
 
-    pub(in crate::store) fn of(attr: &Attr) -> Stamp {
+    pub(in crate::store) fn of(attr: &Attr) -> FileChangeHash {
         let hash =
             Xxh3DefaultBuilder::new().hash_one((attr.ino, attr.size_bytes, attr.ctime.sec, attr.ctime.nsec));
-        Stamp((hash as u32).max(1))
+        FileChangeHash((hash as u32).max(1))
     }
 }
 
@@ -127,12 +127,12 @@ pub struct Directory {
     /// The directory is not reclaimed before this time, since a client may be about to create a file in it.
     pub(super) kept_until: Option<Instant>,
     /// Whether the kernel may still have the directory cached. Each look-up resets this to `Cached`.
-    pub(in crate::store) in_kernel: InKernel,
+    pub(in crate::store) in_kernel: KernelForgetStage,
 }
 
 /// The steps by which the kernel forgets a directory that is to be reclaimed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum InKernel {
+pub(in crate::store) enum KernelForgetStage {
     /// The kernel may have the directory's entry in its cache.
     Cached,
     /// The kernel was told to drop the entry. A process that uses the directory keeps its inode.
@@ -159,7 +159,7 @@ impl Directory {
             taken: false,
             returns: false,
             kept_until: None,
-            in_kernel: InKernel::Cached,
+            in_kernel: KernelForgetStage::Cached,
         }
     }
 
@@ -169,7 +169,7 @@ impl Directory {
     }
 
     /// Updates the directory's mtime and ctime after its entries changed.
-    pub(in crate::store) fn changes(&mut self, now: Timespec) {
+    pub(in crate::store) fn update_mtime_and_ctime(&mut self, now: Timespec) {
         (self.attr.mtime, self.attr.ctime, self.dirty) = (now, now, true);
     }
 }
@@ -199,7 +199,7 @@ pub struct Node {
     pub handle: FileHandle,
     /// A hash of the file's inode number, length and change time, taken when the file was last validated as this node's
     /// record.
-    pub(in crate::store) stamp: Stamp,
+    pub(in crate::store) stamp: FileChangeHash,
     /// The 512-byte blocks that usage counts for the node.
     pub blocks: u64,
     pub(in crate::store) cookie: u64,
@@ -211,7 +211,7 @@ pub struct Node {
 
 /// The reference count of a node that the kernel got from an earlier daemon. The true count is unknown, so this one is
 /// large enough never to drop to 0.
-pub(in crate::store) const INHERITED_REFS: u32 = u32::MAX / 2;
+pub(in crate::store) const INHERITED_NODE_REFCOUNT: u32 = u32::MAX / 2;
 
 impl Node {
     /// A pending node without references, in the first generation of its slot.
@@ -234,7 +234,7 @@ impl Node {
             pinned: false,
             content: Content::default(),
             handle: FileHandle::default(),
-            stamp: Stamp::NONE,
+            stamp: FileChangeHash::NONE,
             blocks: 0,
             cookie: 0,
             name: name.into(),
@@ -244,9 +244,9 @@ impl Node {
 
     /// Returns whether the kernel may have this directory in its cache. References inherited from an earlier daemon are
     /// never released, so they are ignored once the kernel has dropped the directory's inode.
-    pub(in crate::store) fn is_cached_directory(&self) -> bool {
-        let is_forgotten = self.refs >= INHERITED_REFS / 2
-            && self.dir.as_ref().is_some_and(|dir| dir.in_kernel == InKernel::Dropped);
+    pub(in crate::store) fn may_be_directory_in_kernel_cache(&self) -> bool {
+        let is_forgotten = self.refs >= INHERITED_NODE_REFCOUNT / 2
+            && self.dir.as_ref().is_some_and(|dir| dir.in_kernel == KernelForgetStage::Dropped);
         self.is_referred_to() && !is_forgotten
     }
 

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::check::Checked;
+use super::check::CheckedIndexLock;
 use super::{Index, NodeId};
 
 /// Bytes by tenant number.
@@ -12,7 +12,7 @@ pub(in crate::store) type BytesByTenant = HashMap<u32, u64>;
 
 /// The index's bookkeeping for one open node.
 #[derive(Debug)]
-pub(in crate::store) struct OpenCount {
+pub(in crate::store) struct OpenNodeAccounting {
     files: u32,
     tenant: u32,
     /// Bytes that the node's file still takes after it was unlinked.
@@ -21,16 +21,16 @@ pub(in crate::store) struct OpenCount {
 
 /// The bytes that each tenant occupies in open files, beyond its usage.
 #[derive(Debug, Default)]
-pub(in crate::store) struct OpenBytes {
+pub(in crate::store) struct OpenFileBytesByTenant {
     /// The bytes of files that are deleted but still open. A tenant without such files has no entry.
     pub(in crate::store) unlinked: BytesByTenant,
     /// The bytes of files that are being written, as of the write watch's last sample.
     pub(in crate::store) written: BytesByTenant,
 }
 
-tables!(OpenBytes { unlinked, written });
+tables!(OpenFileBytesByTenant { unlinked, written });
 
-impl OpenBytes {
+impl OpenFileBytesByTenant {
     pub(in crate::store) fn of(&self, tenant: u32) -> u64 {
         [&self.unlinked, &self.written].into_iter().filter_map(|bytes| bytes.get(&tenant)).sum()
     }
@@ -48,7 +48,7 @@ impl Index {
     }
 
     /// How many times a node's file is open. A lent descriptor that keeps a deleted record open counts as one.
-    pub(in crate::store) fn open_files_of(&self, id: NodeId) -> u32 {
+    pub(in crate::store) fn open_count_of(&self, id: NodeId) -> u32 {
         self.open.get(&id).map_or(0, |opened| opened.files)
     }
 
@@ -74,7 +74,7 @@ impl Index {
     /// Counts a node's file as open once more, until [`Index::count_close`].
     pub(in crate::store) fn count_open(&mut self, id: NodeId) {
         let tenant = self.get(id).map_or(u32::MAX, |node| node.tenant);
-        self.open.entry(id).or_insert(OpenCount { files: 0, tenant, unlinked_bytes: 0 }).files += 1;
+        self.open.entry(id).or_insert(OpenNodeAccounting { files: 0, tenant, unlinked_bytes: 0 }).files += 1;
     }
 
     pub(in crate::store) fn count_close(&mut self, id: NodeId) {
@@ -91,7 +91,7 @@ impl Index {
 
 /// Marks a node's file as open until the guard is dropped.
 pub struct OpenGuard {
-    index: Arc<Checked>,
+    index: Arc<CheckedIndexLock>,
     id: NodeId,
 }
 
@@ -108,7 +108,7 @@ impl std::fmt::Debug for OpenGuard {
 }
 
 impl OpenGuard {
-    pub(in crate::store) fn new(index: &Arc<Checked>, id: NodeId) -> OpenGuard {
+    pub(in crate::store) fn new(index: &Arc<CheckedIndexLock>, id: NodeId) -> OpenGuard {
         index.lock().count_open(id);
         OpenGuard { index: Arc::clone(index), id }
     }

@@ -7,18 +7,18 @@ use super::NodeId;
 
 /// Maps each overwritten node that is still referenced to the node that now has its key.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Overwritten {
+pub(in crate::store) struct OverwrittenNodeRedirects {
     now: HashMap<NodeId, NodeId>,
     /// The reverse of `now`: for each current node, the overwritten nodes that are redirected to it.
     before: HashMap<NodeId, Vec<NodeId>>,
 }
 
-tables!(Overwritten { now, before });
+tables!(OverwrittenNodeRedirects { now, before });
 
-impl Overwritten {
+impl OverwrittenNodeRedirects {
     /// Notes that `new` has replaced `old`. Nodes that were redirected to `old` are now redirected to `new`. If
     /// `is_referred_to` is set, `old` still has references, and is redirected to `new` too.
-    pub(in crate::store) fn note(&mut self, old: NodeId, new: NodeId, is_referred_to: bool) {
+    pub(in crate::store) fn record_replacement(&mut self, old: NodeId, new: NodeId, is_referred_to: bool) {
         let mut before = self.before.remove(&old).unwrap_or_default();
         before.extend(is_referred_to.then_some(old));
         if !before.is_empty() {
@@ -28,7 +28,7 @@ impl Overwritten {
     }
 
     /// Returns the current replacement of an overwritten node.
-    pub(in crate::store) fn by(&self, old: NodeId) -> Option<NodeId> {
+    pub(in crate::store) fn replacement_of(&self, old: NodeId) -> Option<NodeId> {
         self.now.get(&old).copied()
     }
 
@@ -50,13 +50,13 @@ mod tests {
     #[test]
     fn a_node_leads_to_the_last_that_took_its_place() {
         let [a, b, c, d] = [1, 2, 3, 4].map(NodeId);
-        let mut overwritten = Overwritten::default();
-        overwritten.note(a, b, true);
-        overwritten.note(b, c, false);
-        overwritten.note(c, d, true);
-        assert_eq!([a, b, c, d].map(|id| overwritten.by(id)), [Some(d), None, Some(d), None]);
+        let mut overwritten = OverwrittenNodeRedirects::default();
+        overwritten.record_replacement(a, b, true);
+        overwritten.record_replacement(b, c, false);
+        overwritten.record_replacement(c, d, true);
+        assert_eq!([a, b, c, d].map(|id| overwritten.replacement_of(id)), [Some(d), None, Some(d), None]);
         overwritten.forget(a);
-        assert_eq!(overwritten.by(a), None);
+        assert_eq!(overwritten.replacement_of(a), None);
         overwritten.forget(c);
         assert!(overwritten.now.is_empty() && overwritten.before.is_empty());
     }

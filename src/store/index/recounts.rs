@@ -8,33 +8,34 @@ use std::time::{Duration, Instant};
 
 use super::NodeId;
 
-/// The pause before the first recount. It doubles with each one, up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(20);
+/// The pause before the first recount. It doubles with each one, up to [`MAX_RECOUNT_DELAY`].
+const FIRST_RECOUNT_DELAY: Duration = Duration::from_millis(10);
+const MAX_RECOUNT_DELAY: Duration = Duration::from_secs(20);
 /// Recounting a value stops after this many tries, about a quarter of an hour. XFS frees excess blocks after five minutes
 /// by default, so blocks that last longer were allocated on purpose.
-const MOST_RECOUNTS: u32 = 56;
+const MAX_RECOUNTS_PER_VALUE: u32 = 56;
 
 /// The schedule of recounts. INVARIANT: `queue` and `waiting` have the same nodes at the same times.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Recounts {
+pub(in crate::store) struct BlockRecountSchedule {
     /// The time of each node's next recount, and how many it has had.
     waiting: BTreeMap<NodeId, (Instant, u32)>,
     queue: BTreeSet<(Instant, NodeId)>,
 }
 
-tables!(Recounts { waiting, queue });
+tables!(BlockRecountSchedule { waiting, queue });
 
-impl Recounts {
+impl BlockRecountSchedule {
     /// Schedules the first of several re-reads of a value's allocated size, which can still shrink after the file is closed.
-    pub(in crate::store) fn begin(&mut self, id: NodeId, now: Instant) {
+    pub(in crate::store) fn schedule_first(&mut self, id: NodeId, now: Instant) {
         self.schedule(id, 0, now);
     }
 
     fn schedule(&mut self, id: NodeId, done: u32, now: Instant) {
         self.forget(id);
-        if done < MOST_RECOUNTS {
-            let at = now + FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(done)).min(LONGEST_PAUSE);
+        if done < MAX_RECOUNTS_PER_VALUE {
+            let at =
+                now + FIRST_RECOUNT_DELAY.saturating_mul(2_u32.saturating_pow(done)).min(MAX_RECOUNT_DELAY);
             self.waiting.insert(id, (at, done));
             self.queue.insert((at, id));
         }
@@ -64,7 +65,7 @@ impl Recounts {
         due
     }
 
-    pub(in crate::store) fn next(&self) -> Option<Instant> {
+    pub(in crate::store) fn next_due_time(&self) -> Option<Instant> {
         self.queue.first().map(|(at, _)| *at)
     }
 }
@@ -75,12 +76,12 @@ mod tests {
 
     #[test]
     fn recounts_grow_rare_and_end_after_xfs_has_had_its_time() {
-        let mut recounts = Recounts::default();
+        let mut recounts = BlockRecountSchedule::default();
         let begin = Instant::now();
-        recounts.begin(NodeId(7), begin);
+        recounts.schedule_first(NodeId(7), begin);
         assert_eq!(recounts.take_due(begin, 9), []);
         let mut times = Vec::new();
-        while let Some(at) = recounts.next() {
+        while let Some(at) = recounts.next_due_time() {
             assert_eq!(recounts.take_due(at, 9), [NodeId(7)]);
             times.push(at - begin);
         }

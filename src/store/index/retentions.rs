@@ -13,25 +13,25 @@ use crate::store::evict::Slot;
 use crate::tables::SplitMap;
 
 /// The time at which a retention ends, in seconds since 1970.
-pub(crate) type Until = u32;
+pub(crate) type RetentionEndUnixSeconds = u32;
 
 /// The deadlines of the retained keys. INVARIANT: each slot is a linked, pinned key, `queue` has it once, and the usage
 /// sums are those of the slots ([`Index::check_retentions`]).
 #[derive(Debug, Default)]
-pub(in crate::store) struct Retentions {
-    until: SplitMap<Slot, Until>,
+pub(in crate::store) struct RetentionDeadlines {
+    until: SplitMap<Slot, RetentionEndUnixSeconds>,
     /// For some retained keys, a user who is known to have read permission.
     readers: SplitMap<Slot, Arc<Credentials>>,
-    queue: BTreeSet<(Until, Slot)>,
+    queue: BTreeSet<(RetentionEndUnixSeconds, Slot)>,
     by_tenant: HashMap<u32, Usage>,
     total: Usage,
 }
 
-tables!(Retentions { until, readers, queue, by_tenant });
+tables!(RetentionDeadlines { until, readers, queue, by_tenant });
 
-impl Retentions {
+impl RetentionDeadlines {
     /// When a key's retention ends, if it has one.
-    pub(in crate::store) fn of(&self, slot: Slot) -> Option<Until> {
+    pub(in crate::store) fn of(&self, slot: Slot) -> Option<RetentionEndUnixSeconds> {
         if self.queue.is_empty() { None } else { self.until.get(&slot).copied() }
     }
 
@@ -41,7 +41,7 @@ impl Retentions {
     }
 
     /// When the next retention ends.
-    pub(in crate::store) fn next(&self) -> Option<Until> {
+    pub(in crate::store) fn earliest_deadline(&self) -> Option<RetentionEndUnixSeconds> {
         self.queue.first().map(|(until, _)| *until)
     }
 
@@ -50,20 +50,24 @@ impl Retentions {
     }
 
     /// Subtracts `old` from the retained usage of the tenant and of the store, and adds `new`.
-    fn count(&mut self, tenant: u32, old: Usage, new: Usage) {
+    fn adjust_retained_usage(&mut self, tenant: u32, old: Usage, new: Usage) {
         for sum in [self.by_tenant.entry(tenant).or_default(), &mut self.total] {
             *sum = Usage { bytes: sum.bytes - old.bytes + new.bytes, keys: sum.keys - old.keys + new.keys };
         }
     }
 
     /// Up to `most` keys whose retentions are over at `now`, earliest first.
-    pub(in crate::store) fn due(&self, now: Until, most: usize) -> impl Iterator<Item = Slot> {
+    pub(in crate::store) fn expired_slots(
+        &self,
+        now: RetentionEndUnixSeconds,
+        most: usize,
+    ) -> impl Iterator<Item = Slot> {
         self.queue.iter().take_while(move |(until, _)| *until <= now).take(most).map(|(_, slot)| *slot)
     }
 
     /// Gives a deadline to a pinned key that has none.
-    pub(super) fn insert(&mut self, slot: Slot, tenant: u32, bytes: u64, until: Until) {
-        self.count(tenant, Usage::default(), Usage { bytes, keys: 1 });
+    pub(super) fn insert(&mut self, slot: Slot, tenant: u32, bytes: u64, until: RetentionEndUnixSeconds) {
+        self.adjust_retained_usage(tenant, Usage::default(), Usage { bytes, keys: 1 });
         self.until.insert(slot, until);
         self.queue.insert((until, slot));
     }
@@ -71,7 +75,11 @@ impl Retentions {
     /// Counts a change of a pinned key's size.
     pub(super) fn resize(&mut self, slot: Slot, tenant: u32, old_bytes: u64, new_bytes: u64) {
         if self.of(slot).is_some() {
-            self.count(tenant, Usage { bytes: old_bytes, keys: 1 }, Usage { bytes: new_bytes, keys: 1 });
+            self.adjust_retained_usage(
+                tenant,
+                Usage { bytes: old_bytes, keys: 1 },
+                Usage { bytes: new_bytes, keys: 1 },
+            );
         }
     }
 
@@ -81,7 +89,7 @@ impl Retentions {
             self.until.remove(&slot);
             self.readers.remove(&slot);
             self.queue.remove(&(until, slot));
-            self.count(tenant, Usage { bytes, keys: 1 }, Usage::default());
+            self.adjust_retained_usage(tenant, Usage { bytes, keys: 1 }, Usage::default());
         }
     }
 }
@@ -93,12 +101,12 @@ impl Index {
     }
 
     /// When the retention of a linked node ends, if it has one.
-    pub(in crate::store) fn retained_until(&self, id: NodeId) -> Option<Until> {
+    pub(in crate::store) fn retained_until(&self, id: NodeId) -> Option<RetentionEndUnixSeconds> {
         self.linked(id).ok().and_then(|_| self.retentions.of(id.slot()))
     }
 
     /// Moves the deadline of a retained key, which changes no sums. Does nothing for any other node.
-    pub(in crate::store) fn move_retention(&mut self, id: NodeId, until: Until) {
+    pub(in crate::store) fn set_retention_deadline(&mut self, id: NodeId, until: RetentionEndUnixSeconds) {
         if let Some(old) = self.retained_until(id) {
             self.retentions.queue.remove(&(old, id.slot()));
             self.retentions.queue.insert((until, id.slot()));
@@ -127,13 +135,17 @@ impl Index {
     /// Checks the table's invariant, and returns a sentence if it is violated.
     pub(super) fn check_retentions(&self) -> Option<String> {
         let table = &self.retentions;
-        let mut sums = Retentions::default();
+        let mut sums = RetentionDeadlines::default();
         for &(until, slot) in &table.queue {
             let node = self.linked(self.id_of(slot)).ok().filter(|node| node.pinned);
             let Some(node) = node.filter(|_| table.of(slot) == Some(until)) else {
                 return Some(format!("node {slot} has a retention but is not a pinned key"));
             };
-            sums.count(node.tenant, Usage::default(), Usage { bytes: node.blocks * 512, keys: 1 });
+            sums.adjust_retained_usage(
+                node.tenant,
+                Usage::default(),
+                Usage { bytes: node.blocks * 512, keys: 1 },
+            );
         }
         let mut scopes = table.by_tenant.keys().copied().map(Some).chain([None]);
         (table.until.len() != table.queue.len() || scopes.any(|of| table.usage(of) != sums.usage(of)))

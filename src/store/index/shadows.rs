@@ -20,7 +20,7 @@ pub(in crate::store) struct AttachedUsage {
     /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
     /// The outdated legacy files, by tenant number.
-    shadows: BTreeMap<u32, Shadows>,
+    shadows: BTreeMap<u32, OutdatedLegacyFileBytes>,
     /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
     /// Whether the attached directory is on another filesystem, so that deleting from it frees no space on the store's
@@ -32,7 +32,7 @@ tables!(AttachedUsage { shadows, transactions });
 
 /// The bytes allocated to one tenant's outdated legacy files: by key, and in all.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Shadows {
+pub(in crate::store) struct OutdatedLegacyFileBytes {
     by_key: BTreeMap<Key, u64>,
     bytes: u64,
 }
@@ -46,13 +46,13 @@ impl AttachedUsage {
     }
 
     /// The bytes allocated to all outdated legacy files (shadows), and how many keys have such files.
-    pub(in crate::store) fn shadows(&self) -> Usage {
+    pub(in crate::store) fn outdated_file_usage(&self) -> Usage {
         let all = || self.shadows.values();
         Usage { bytes: all().map(|of| of.bytes).sum(), keys: all().map(|of| of.by_key.len() as u64).sum() }
     }
 
     /// Returns the bytes allocated to one tenant's outdated legacy files.
-    pub(in crate::store) fn shadow_bytes(&self, number: u32) -> u64 {
+    pub(in crate::store) fn outdated_file_bytes(&self, number: u32) -> u64 {
         self.shadows.get(&number).map_or(0, |of| of.bytes)
     }
 }
@@ -64,7 +64,7 @@ impl Index {
     }
 
     /// The bytes that evicting a key frees: those of its value, and those of its outdated legacy files.
-    pub(super) fn bytes_with_shadow(&self, slot: Slot) -> u64 {
+    pub(super) fn bytes_with_outdated_legacy_files(&self, slot: Slot) -> u64 {
         let node = self.at(slot);
         let shadows = self.attached.shadows.get(&node.tenant).filter(|shadows| shadows.bytes > 0);
         let shadow_bytes = shadows.and_then(|shadows| shadows.by_key.get(&self.key_of(slot).ok()?));
@@ -94,7 +94,7 @@ impl Index {
 
     /// Call it when a record replaces a value that is served from the attached directory: counts the value's legacy files
     /// as a shadow from now on. Returns whether the value was attached, and so has legacy files to delete.
-    pub(in crate::store) fn leave_shadow(&mut self, id: NodeId) -> Result<bool> {
+    pub(in crate::store) fn mark_legacy_files_outdated(&mut self, id: NodeId) -> Result<bool> {
         if !self.unmark_attached(id)? {
             return Ok(false);
         }
@@ -102,61 +102,61 @@ impl Index {
         let number = node.tenant;
         let bytes = node.blocks * 512;
         let key = self.key_of(id.slot())?;
-        self.add_shadow(number, key, bytes);
+        self.add_outdated_legacy_files(number, key, bytes);
         Ok(true)
     }
 
-    fn count_attached(&mut self, number: u32, add: u64, take: u64) {
+    fn adjust_usage_for_legacy_bytes(&mut self, number: u32, add: u64, take: u64) {
         self.usage.bytes = self.usage.bytes + add - take;
         self.change_tenant(number, |tenant| tenant.usage.bytes = tenant.usage.bytes + add - take);
     }
 
     /// Counts `bytes` of outdated legacy files for `key`.
-    pub(in crate::store) fn add_shadow(&mut self, number: u32, key: Key, bytes: u64) {
+    pub(in crate::store) fn add_outdated_legacy_files(&mut self, number: u32, key: Key, bytes: u64) {
         let shadows = self.attached.shadows.entry(number).or_default();
         *shadows.by_key.entry(key).or_default() += bytes;
         shadows.bytes += bytes;
-        self.count_attached(number, bytes, 0);
+        self.adjust_usage_for_legacy_bytes(number, bytes, 0);
     }
 
     /// Stops counting a key's outdated legacy files, once they are deleted.
-    pub(in crate::store) fn forget_shadow(&mut self, number: u32, key: &Key) {
+    pub(in crate::store) fn forget_outdated_legacy_files(&mut self, number: u32, key: &Key) {
         if let Some(shadows) = self.attached.shadows.get_mut(&number)
             && let Some(bytes) = shadows.by_key.remove(key)
         {
             shadows.bytes -= bytes;
-            self.count_attached(number, 0, bytes);
+            self.adjust_usage_for_legacy_bytes(number, 0, bytes);
         }
     }
 
     /// Returns whether `key` has outdated legacy files.
-    pub(in crate::store) fn has_shadow(&self, number: u32, key: &Key) -> bool {
+    pub(in crate::store) fn has_outdated_legacy_files(&self, number: u32, key: &Key) -> bool {
         self.attached.shadows.get(&number).is_some_and(|of| of.by_key.contains_key(key))
     }
 
     /// Counts a tenant's outdated legacy files as hidden usage, because a removal is about to delete them.
     /// Returns their list, which the caller drops after it has released the lock.
-    pub(in crate::store) fn hide_shadows(&mut self, number: u32) -> Shadows {
+    pub(in crate::store) fn hide_outdated_legacy_files(&mut self, number: u32) -> OutdatedLegacyFileBytes {
         let shadows = self.attached.shadows.remove(&number).unwrap_or_default();
-        self.count_attached(number, 0, shadows.bytes);
+        self.adjust_usage_for_legacy_bytes(number, 0, shadows.bytes);
         self.count_hidden(number, Usage { bytes: shadows.bytes, keys: 0 });
         shadows
     }
 
     /// Protects a node from eviction while its legacy copy is replaced by a record.
-    pub(in crate::store) fn begin_transaction(&mut self, id: NodeId) {
+    pub(in crate::store) fn begin_legacy_replacement(&mut self, id: NodeId) {
         self.attached.transactions.push(id);
     }
 
-    /// Ends one [`Index::begin_transaction`] of a node.
-    pub(in crate::store) fn end_transaction(&mut self, id: NodeId) {
+    /// Ends one [`ParsedBucketIndex::begin_legacy_replacement`] of a node.
+    pub(in crate::store) fn end_legacy_replacement(&mut self, id: NodeId) {
         if let Some(at) = self.attached.transactions.iter().position(|t| *t == id) {
             self.attached.transactions.swap_remove(at);
         }
     }
 
     /// Returns whether a node's legacy copy is being replaced by a record.
-    pub(in crate::store) fn in_transaction(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_in_legacy_replacement(&self, id: NodeId) -> bool {
         self.attached.transactions.contains(&id)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Instant;
 
-use super::check::Checked;
+use super::check::CheckedIndexLock;
 use super::{DirAttr, Directory, Index, Node, NodeId};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -11,11 +11,11 @@ use crate::format::renamed_directory::DirectoryRename;
 use crate::key::{Key, RecordKind};
 use crate::os::Timespec;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::epoch::relocation::Surplus;
+use crate::store::epoch::relocation::ObsoleteRecordAtRenameTarget;
 use crate::store::record_file::RecordPath;
 
 /// A snapshot of an empty directory, from which it can be linked again.
-pub(in crate::store) struct Empty {
+pub(in crate::store) struct EmptyDirectorySnapshot {
     pub(in crate::store) parent: NodeId,
     pub(in crate::store) name: Box<[u8]>,
     pub(in crate::store) attr: DirAttr,
@@ -23,9 +23,13 @@ pub(in crate::store) struct Empty {
     pub(in crate::store) recorded: bool,
 }
 
-impl Checked {
+impl CheckedIndexLock {
     /// Fails if a directory rename would affect a pathless key, which the index keeps outside the tree.
-    pub(in crate::store) fn refuse_pathless(&self, number: u32, rename: &DirectoryRename) -> Result<()> {
+    pub(in crate::store) fn refuse_rename_of_pathless_keys(
+        &self,
+        number: u32,
+        rename: &DirectoryRename,
+    ) -> Result<()> {
         let pathless_dir = self.lock().tenants[number as usize].unspelled;
         let moves = rename.moves()?;
         let is_affected = |node: &Node| {
@@ -49,17 +53,19 @@ impl Index {
     /// The bytes of the directories below `top` that cannot be reclaimed now, whatever is evicted: directories in use, and
     /// the ancestors of a pinned or `spared` value or of a directory whose record takes no block. (Such a directory is not
     /// reclaimed to make room.) Returns 0 for a tree that is too large to walk under the lock.
-    pub(in crate::store) fn kept_directory_bytes(&self, top: NodeId, spared: &HashSet<NodeId>) -> u64 {
+    pub(in crate::store) fn unreclaimable_directory_bytes(
+        &self,
+        top: NodeId,
+        spared: &HashSet<NodeId>,
+    ) -> u64 {
         let now = Instant::now();
         let mut kept = HashSet::new();
         // In reverse, each directory comes after its entries.
         for id in self.subtree(top, limits::VISITED_AT_ONCE).unwrap_or_default().into_iter().rev() {
             let node = self.at(id.slot());
-            if node
-                .dir
-                .as_ref()
-                .is_some_and(|dir| dir.arrivals > 0 || !dir.is_idle(now) || node.is_cached_directory())
-            {
+            if node.dir.as_ref().is_some_and(|dir| {
+                dir.arrivals > 0 || !dir.is_idle(now) || node.may_be_directory_in_kernel_cache()
+            }) {
                 kept.insert(id);
             }
             let frees_nothing = node.blocks == 0 && node.dir.as_ref().is_some_and(|dir| dir.recorded);
@@ -97,10 +103,13 @@ impl Index {
 
     /// Returns a snapshot of a linked directory, or `None` if it has entries or a value is being published
     /// into it.
-    pub(in crate::store) fn empty_dir(&self, id: NodeId) -> Result<Option<Empty>> {
+    pub(in crate::store) fn snapshot_dir_if_empty(
+        &self,
+        id: NodeId,
+    ) -> Result<Option<EmptyDirectorySnapshot>> {
         let node = self.linked(id)?;
         let dir = self.dir(id)?;
-        let found = Empty {
+        let found = EmptyDirectorySnapshot {
             parent: self.parent_of(node),
             name: node.name.clone(),
             attr: dir.attr,
@@ -114,15 +123,19 @@ impl Index {
     pub(in crate::store) fn set_record_blocks(&mut self, id: NodeId, mut blocks: u64) -> Result<()> {
         let node = self.linked(id)?;
         let tenant_epoch = &self.tenants[node.tenant as usize].home;
-        if tenant_epoch.relocation.has_surplus() {
+        if tenant_epoch.relocation.has_obsolete_records() {
             let digest = RecordPath::new(tenant_epoch, self.key_of(id.slot())?, node.kind).digest;
-            blocks += tenant_epoch.relocation.surplus(digest).map_or(0, |surplus| surplus.blocks);
+            blocks += tenant_epoch.relocation.obsolete_record(digest).map_or(0, |surplus| surplus.blocks);
         }
         if node.blocks == blocks { Ok(()) } else { self.set_blocks(id, blocks) }
     }
 
     /// Links an empty directory again after its deletion failed and left its record on disk.
-    pub(in crate::store) fn restore_dir(&mut self, tenant_epoch: &TenantEpoch, was: Empty) {
+    pub(in crate::store) fn relink_empty_dir(
+        &mut self,
+        tenant_epoch: &TenantEpoch,
+        was: EmptyDirectorySnapshot,
+    ) {
         let dir = Directory::new(was.attr, true);
         let again =
             self.add_pending(was.parent, &was.name, tenant_epoch.number, RecordKind::Directory, Some(dir));
@@ -136,7 +149,7 @@ impl Index {
 
     /// Charges a node for its surplus record, which is stored under `key`: adds `blocks` to the node's size, and notes
     /// the record in place of any noted earlier. Returns `false`, and does nothing, if the node is not linked.
-    pub(in crate::store) fn count_surplus(
+    pub(in crate::store) fn charge_for_obsolete_record(
         &mut self,
         id: NodeId,
         place: &RecordPath,
@@ -145,8 +158,12 @@ impl Index {
     ) -> Result<bool> {
         let Ok(node) = self.linked(id) else { return Ok(false) };
         let relocation = &self.tenants[node.tenant as usize].home.relocation;
-        let own = node.blocks.saturating_sub(relocation.surplus(place.digest).map_or(0, |old| old.blocks));
-        relocation.set_surplus(place.digest, Some(Surplus { key: key.clone(), blocks }));
+        let own =
+            node.blocks.saturating_sub(relocation.obsolete_record(place.digest).map_or(0, |old| old.blocks));
+        relocation.set_obsolete_record(
+            place.digest,
+            Some(ObsoleteRecordAtRenameTarget { key: key.clone(), blocks }),
+        );
         self.set_record_blocks(id, own).map(|()| true)
     }
 }

@@ -12,7 +12,7 @@ use super::tenant_entry::{TenantEntry, Usage};
 
 /// Tracks which tenant numbers are in use and which can be reused.
 #[derive(Debug, Default)]
-pub(super) struct TenantNumbers {
+pub(super) struct TenantNumberAllocator {
     /// How many nodes each tenant has, in any state.
     nodes: HashMap<u32, u32>,
     /// Removed tenants that may still be referred to.
@@ -21,9 +21,9 @@ pub(super) struct TenantNumbers {
     free: BTreeSet<u32>,
 }
 
-tables!(TenantNumbers { nodes, removed, free });
+tables!(TenantNumberAllocator { nodes, removed, free });
 
-impl TenantNumbers {
+impl TenantNumberAllocator {
     pub(super) fn count_nodes(&mut self, number: u32, nodes: u32) {
         *self.nodes.entry(number).or_default() += nodes;
     }
@@ -61,7 +61,7 @@ impl Index {
 
     /// Frees the numbers of removed tenants that nothing refers to any more, and drops the free entries at the end of the table.
     pub(in crate::store) fn drop_removed_tenants(&mut self) {
-        let TenantNumbers { nodes, removed, .. } = &mut self.tenant_numbers;
+        let TenantNumberAllocator { nodes, removed, .. } = &mut self.tenant_numbers;
         let is_unused = |number: &mut u32| {
             let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } =
                 &self.tenants[*number as usize];

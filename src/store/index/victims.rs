@@ -14,7 +14,7 @@
 //! ([`crate::store::evict`]).
 
 use super::open_nodes::BytesByTenant;
-use super::retentions::Until;
+use super::retentions::RetentionEndUnixSeconds;
 use super::tenant_entry::TenantEntry;
 use super::{Index, Node, NodeId, Source};
 use crate::config::limits;
@@ -34,7 +34,7 @@ pub enum Search {
 
 /// The keys that a search for a victim leaves out.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct Exclusions<'a> {
+pub(in crate::store) struct VictimSearchExclusions<'a> {
     pub(in crate::store) protect: Option<NodeId>,
     pub(in crate::store) skip: &'a [NodeId],
     /// Victims that are chosen but not evicted yet. The search treats them as gone, even when it checks reserves.
@@ -58,7 +58,7 @@ impl TenantEntry {
 
 impl Index {
     /// Protects an open value from eviction and expiry. Returns `false` if the node is not linked.
-    pub(in crate::store) fn hold(&mut self, id: NodeId) -> bool {
+    pub(in crate::store) fn protect_open_value_from_eviction(&mut self, id: NodeId) -> bool {
         let linked = self.linked(id).is_ok();
         if linked {
             *self.protected_empty_values.entry(id).or_default() += 1;
@@ -66,8 +66,8 @@ impl Index {
         linked
     }
 
-    /// Ends one [`Index::hold`].
-    pub(in crate::store) fn let_go(&mut self, id: NodeId) {
+    /// Ends one [`ParsedBucketIndex::protect_open_value_from_eviction`].
+    pub(in crate::store) fn end_open_value_protection(&mut self, id: NodeId) {
         if let Some(holders) = self.protected_empty_values.get_mut(&id) {
             *holders -= 1;
             if *holders == 0 {
@@ -78,7 +78,7 @@ impl Index {
     }
 
     /// Returns whether a value has a writer, or is protected by `hold`. Such a value is neither evicted nor expired.
-    pub(in crate::store) fn is_in_use(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_written_or_protected(&self, id: NodeId) -> bool {
         self.get(id).is_ok_and(|node| node.writers > 0)
             || (!self.protected_empty_values.is_empty() && self.protected_empty_values.contains_key(&id))
     }
@@ -92,13 +92,17 @@ impl Index {
         if pinned {
             // A pinned key does not expire.
             self.deadlines.forget(id);
-            self.order.pinned(id.slot());
+            self.order.record_pin(id.slot());
         }
-        self.count_pinned(id, pinned)
+        self.set_pin_and_update_totals(id, pinned)
     }
 
     /// Sets or ends the retention of a linked key. A pin without an end stays as it is.
-    pub(in crate::store) fn set_retained(&mut self, id: NodeId, until: Option<Until>) -> Result<()> {
+    pub(in crate::store) fn set_retained(
+        &mut self,
+        id: NodeId,
+        until: Option<RetentionEndUnixSeconds>,
+    ) -> Result<()> {
         let &Node { tenant, blocks, ref dir, .. } = self.linked(id)?;
         if dir.is_some() || self.is_pinned_for_ever(id) {
             return Ok(());
@@ -111,7 +115,7 @@ impl Index {
     }
 
     /// Sets a node's pin, and updates the pinned bytes of its tenant and the store.
-    pub(super) fn count_pinned(&mut self, id: NodeId, pinned: bool) -> Result<()> {
+    pub(super) fn set_pin_and_update_totals(&mut self, id: NodeId, pinned: bool) -> Result<()> {
         let node = self.linked(id)?;
         let count = |on: bool| if on { node.blocks * 512 } else { 0 };
         let old = count(node.pinned);
@@ -126,7 +130,7 @@ impl Index {
 
     /// The bytes that eviction cannot free to make room for tenant `number`: all pinned bytes, and the other tenants'
     /// reserves.
-    pub(in crate::store) fn protected_from(&self, number: u32) -> u64 {
+    pub(in crate::store) fn bytes_unevictable_for_tenant(&self, number: u32) -> u64 {
         let own = self.tenants.get(number as usize);
         self.protected_bytes - own.map_or(0, |t| t.protected_bytes() - t.pinned_bytes)
     }
@@ -134,7 +138,7 @@ impl Index {
     /// Returns whether a tenant stays within its reserve if it gets another `bytes`.
     pub(in crate::store) fn fits_reserve(&self, number: u32, bytes: u64) -> bool {
         let reserve = self.tenants.get(number as usize).map_or(0, TenantEntry::guaranteed_bytes);
-        reserve > 0 && self.promised_to(number).saturating_add(bytes) <= reserve
+        reserve > 0 && self.bytes_against_tenant_quota(number).saturating_add(bytes) <= reserve
     }
 
     /// Changes a tenant's entry, updates the store's `protected_bytes`, and wakes the puts that may now have room.
@@ -150,13 +154,20 @@ impl Index {
     /// Finds the next value to evict in `tenant`, or in all tenants for `None`. Never chooses `protect` or a value in
     /// `skip`. A search of all tenants also leaves out the keys that a reserve protects.
     pub fn victim_of(&mut self, tenant: Option<u32>, protect: Option<NodeId>, skip: &[NodeId]) -> Search {
-        self.victim(tenant, Exclusions { protect, skip, ..Exclusions::default() })
+        self.find_victim_excluding(
+            tenant,
+            VictimSearchExclusions { protect, skip, ..VictimSearchExclusions::default() },
+        )
     }
 
     /// Like [`Index::victim_of`], but takes the full set of exclusions.
-    pub(in crate::store) fn victim(&mut self, tenant: Option<u32>, except: Exclusions<'_>) -> Search {
+    pub(in crate::store) fn find_victim_excluding(
+        &mut self,
+        tenant: Option<u32>,
+        except: VictimSearchExclusions<'_>,
+    ) -> Search {
         if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
-            || tenant.is_some_and(|number| self.is_closed(number))
+            || tenant.is_some_and(|number| self.is_fence_closed(number))
         {
             return Search::Nothing;
         }
@@ -166,37 +177,43 @@ impl Index {
             Some(id) == except.protect
                 || except.skip.contains(&id)
                 || except.chosen.contains(&id)
-                || index.is_leaving(id)
+                || index.is_being_evicted(id)
                 || except.frees_disk && (is_elsewhere || index.is_open(id))
         };
         let judge = |index: &Index, slot| {
             let id = index.id_of(slot);
             let node = index.at(slot);
-            if node.pinned || tenant.is_some_and(|t| node.tenant != t) || index.is_closed(node.tenant) {
+            if node.pinned || tenant.is_some_and(|t| node.tenant != t) || index.is_fence_closed(node.tenant) {
                 return VictimVerdict::Passed;
             }
-            let goes = !index.is_in_use(id) && !is_excluded(index, node, id) && !index.in_transaction(id);
+            let goes = !index.is_written_or_protected(id)
+                && !is_excluded(index, node, id)
+                && !index.is_in_legacy_replacement(id);
             if goes { VictimVerdict::Goes } else { VictimVerdict::Stays }
         };
         let may_go = |index: &Index, slot| judge(index, slot) == VictimVerdict::Goes;
         let mut chosen_bytes = BytesByTenant::new();
-        let chosen =
-            except.chosen.iter().filter(|id| !self.is_leaving(**id)).chain(self.departures.victims.keys());
+        let chosen = except
+            .chosen
+            .iter()
+            .filter(|id| !self.is_being_evicted(**id))
+            .chain(self.departures.victims.keys());
         for slot in chosen.filter(|id| self.linked(**id).is_ok()).map(|id| id.slot()) {
-            *chosen_bytes.entry(self.at(slot).tenant).or_default() += self.bytes_with_shadow(slot);
+            *chosen_bytes.entry(self.at(slot).tenant).or_default() +=
+                self.bytes_with_outdated_legacy_files(slot);
         }
         let is_protected = |index: &Index, slot| {
             let gone_bytes = chosen_bytes.get(&index.at(slot).tenant).copied().unwrap_or(0);
             (tenant.is_none() || except.keeps_reserve && index.at(slot).blocks > 0)
-                && index.is_reserved_without(slot, gone_bytes)
+                && index.is_protected_by_reserve_after_loss(slot, gone_bytes)
         };
-        if !self.grow_up(tenant) {
+        if !self.unprotect_due_young_keys(tenant) {
             return Search::Again;
         }
         let most = if tenant.is_none() || except.keeps_reserve { limits::ASKED_OF_ASIDE } else { usize::MAX };
-        if let Some(slot) =
-            self.victim_among_set_aside(tenant, most, |slot| may_go(self, slot) && !is_protected(self, slot))
-        {
+        if let Some(slot) = self.find_victim_among_reserve_protected(tenant, most, |slot| {
+            may_go(self, slot) && !is_protected(self, slot)
+        }) {
             return Search::Found(self.id_of(slot));
         }
         let mut reserved = Vec::new();
@@ -246,7 +263,7 @@ impl Index {
     /// Finds a victim among the keys that earlier searches took out of the policy because a reserve protected them.
     /// Searches `tenant`, or for `None` every tenant that now exceeds its reserve. Tries only the first `most` keys of
     /// each tenant, to avoid walking a long queue whose keys may all still be protected.
-    fn victim_among_set_aside(
+    fn find_victim_among_reserve_protected(
         &self,
         tenant: Option<u32>,
         most: usize,
@@ -262,24 +279,27 @@ impl Index {
     }
 
     /// Returns whether evicting a key would take its tenant below its reserve.
-    pub(in crate::store) fn is_reserved(&self, slot: Slot) -> bool {
-        let leaving = self.leaving_keys(Some(self.at(slot).tenant));
-        self.is_reserved_without(slot, leaving.map(|id| self.bytes_with_shadow(id.slot())).sum())
+    pub(in crate::store) fn is_protected_by_reserve(&self, slot: Slot) -> bool {
+        let leaving = self.keys_being_evicted(Some(self.at(slot).tenant));
+        self.is_protected_by_reserve_after_loss(
+            slot,
+            leaving.map(|id| self.bytes_with_outdated_legacy_files(id.slot())).sum(),
+        )
     }
 
-    /// Like [`Index::is_reserved`], but assumes that the tenant has already lost `gone_bytes`.
-    fn is_reserved_without(&self, slot: Slot, gone_bytes: u64) -> bool {
+    /// Like [`ParsedBucketIndex::is_protected_by_reserve`], but assumes that the tenant has already lost `gone_bytes`.
+    fn is_protected_by_reserve_after_loss(&self, slot: Slot, gone_bytes: u64) -> bool {
         let node = self.at(slot);
         let tenant = self.tenants.get(node.tenant as usize);
         tenant.is_some_and(|t| {
             t.never_evicts()
-                || t.charged_bytes().saturating_sub(gone_bytes + self.bytes_with_shadow(slot))
+                || t.charged_bytes().saturating_sub(gone_bytes + self.bytes_with_outdated_legacy_files(slot))
                     < t.reserve_bytes
         })
     }
 
     /// Whether a removal has closed the tenant's fence.
-    pub(in crate::store) fn is_closed(&self, number: u32) -> bool {
+    pub(in crate::store) fn is_fence_closed(&self, number: u32) -> bool {
         self.tenants.get(number as usize).is_some_and(|t| t.home.fence.closed_towards().is_some())
     }
 }

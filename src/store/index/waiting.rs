@@ -11,35 +11,35 @@ use crate::sync::Condvar;
 
 /// A limit whose usage the index counts exactly, so that room under the limit can be set aside for a waiting put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Account {
+pub(in crate::store) enum ExactlyCountedLimit {
     /// The bytes of the tenant with this number.
     Tenant(u32),
     StoreBytes,
     StoreKeys,
 }
 
-impl Account {
-    fn all_of(tenant: u32) -> [Account; 3] {
-        [Account::Tenant(tenant), Account::StoreBytes, Account::StoreKeys]
+impl ExactlyCountedLimit {
+    fn all_for_tenant(tenant: u32) -> [ExactlyCountedLimit; 3] {
+        [ExactlyCountedLimit::Tenant(tenant), ExactlyCountedLimit::StoreBytes, ExactlyCountedLimit::StoreKeys]
     }
 
-    fn of(self, usage: Usage) -> u64 {
-        if self == Account::StoreKeys { usage.keys } else { usage.bytes }
+    fn amount_in(self, usage: Usage) -> u64 {
+        if self == ExactlyCountedLimit::StoreKeys { usage.keys } else { usage.bytes }
     }
 }
 
 /// A put's place in the queue. An earlier put has a lower place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::store) struct Place(u64);
+pub(in crate::store) struct PutQueuePosition(u64);
 
-impl Place {
+impl PutQueuePosition {
     /// The place of a caller that is not in the queue. It comes after all waiting puts.
-    pub(in crate::store) const LAST: Place = Place(u64::MAX);
+    pub(in crate::store) const LAST: PutQueuePosition = PutQueuePosition(u64::MAX);
 }
 
 /// How the room under one limit is divided between one put and the other waiting puts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::store) struct Standing {
+pub(in crate::store) struct RoomDivisionAmongPuts {
     /// The free room that is set aside for other puts.
     pub(in crate::store) of_others: u64,
     /// The bytes or keys that will be added by the earlier puts that still lack room under this limit.
@@ -50,8 +50,8 @@ pub(in crate::store) struct Standing {
 
 /// How much room one waiting put needs under one limit, and how much it has freed itself.
 #[derive(Debug, Clone, Copy)]
-struct RoomShare {
-    account: Account,
+struct RoomNeededAndFreed {
+    account: ExactlyCountedLimit,
     /// The most room that is set aside for the put. It is more than the put adds only if usage is already above the limit.
     need: u64,
     freed: u64,
@@ -60,12 +60,12 @@ struct RoomShare {
 }
 
 struct WaitingPut {
-    place: Place,
+    place: PutQueuePosition,
     tenant: u32,
     adds: Usage,
     /// The put overwrites a value, which nobody can evict until the put has ended.
     is_overwrite: bool,
-    shares: [RoomShare; 3],
+    shares: [RoomNeededAndFreed; 3],
     /// When this put or an earlier one last made progress, by freeing room or by being admitted.
     advanced_at: Option<Instant>,
     /// Room may have become free since the put last checked for it.
@@ -74,16 +74,17 @@ struct WaitingPut {
 }
 
 impl WaitingPut {
-    fn share(&self, account: Account) -> Option<&RoomShare> {
+    fn share(&self, account: ExactlyCountedLimit) -> Option<&RoomNeededAndFreed> {
         self.shares.iter().find(|share| share.account == account)
     }
 
-    fn share_mut(&mut self, account: Account) -> Option<&mut RoomShare> {
+    fn share_mut(&mut self, account: ExactlyCountedLimit) -> Option<&mut RoomNeededAndFreed> {
         self.shares.iter_mut().find(|share| share.account == account)
     }
 
     fn lacks_room_in_store(&self) -> bool {
-        let of_store = |share: &&RoomShare| share.account != Account::Tenant(self.tenant);
+        let of_store =
+            |share: &&RoomNeededAndFreed| share.account != ExactlyCountedLimit::Tenant(self.tenant);
         self.shares.iter().filter(of_store).any(|share| share.ceiling.is_some())
     }
 
@@ -96,19 +97,29 @@ impl WaitingPut {
 
 /// The queue of the puts that wait for room.
 #[derive(Default)]
-pub(in crate::store) struct WaitingPuts {
+pub(in crate::store) struct WaitingPutQueue {
     puts: Vec<WaitingPut>,
     arrivals: u64,
 }
 
-tables!(WaitingPuts { puts });
+tables!(WaitingPutQueue { puts });
 
-impl WaitingPuts {
-    pub(in crate::store) fn join(&mut self, tenant: u32, adds: Usage, is_overwrite: bool) -> Place {
-        let place = Place(self.arrivals);
+impl WaitingPutQueue {
+    pub(in crate::store) fn join(
+        &mut self,
+        tenant: u32,
+        adds: Usage,
+        is_overwrite: bool,
+    ) -> PutQueuePosition {
+        let place = PutQueuePosition(self.arrivals);
         self.arrivals += 1;
-        let share = |account: Account| RoomShare { account, need: account.of(adds), freed: 0, ceiling: None };
-        let shares = Account::all_of(tenant).map(share);
+        let share = |account: ExactlyCountedLimit| RoomNeededAndFreed {
+            account,
+            need: account.amount_in(adds),
+            freed: 0,
+            ceiling: None,
+        };
+        let shares = ExactlyCountedLimit::all_for_tenant(tenant).map(share);
         let signal = Arc::default();
         self.puts.push(WaitingPut {
             place,
@@ -124,18 +135,24 @@ impl WaitingPuts {
     }
 
     /// Takes a put out of the queue, which frees its room for the others.
-    pub(in crate::store) fn leave(&mut self, place: Place, is_admitted: bool) {
+    pub(in crate::store) fn leave(&mut self, place: PutQueuePosition, is_admitted: bool) {
         let Some(at) = self.position(place) else { return };
         if is_admitted {
-            self.note_advance(at);
+            self.record_progress_from(at);
         }
         let tenant = self.puts.remove(at).tenant;
         self.wake(Some(tenant));
     }
 
     /// Records that a put lacks room until the usage under `account` has fallen from `used` to `target`.
-    pub(in crate::store) fn note_lack(&mut self, place: Place, account: Account, used: u64, target: u64) {
-        let Some(put) = self.get_mut(place).filter(|put| account.of(put.adds) > 0) else { return };
+    pub(in crate::store) fn record_room_needed(
+        &mut self,
+        place: PutQueuePosition,
+        account: ExactlyCountedLimit,
+        used: u64,
+        target: u64,
+    ) {
+        let Some(put) = self.get_mut(place).filter(|put| account.amount_in(put.adds) > 0) else { return };
         if let Some(share) = put.share_mut(account).filter(|share| share.ceiling.is_none()) {
             share.need = share.need.max(used.saturating_sub(target));
             share.ceiling = Some(target.saturating_add(share.need));
@@ -143,17 +160,17 @@ impl WaitingPuts {
     }
 
     /// Credits a waiting put with the room that it has freed by evicting a key of `tenant`, up to its need.
-    pub(in crate::store) fn note_freed(&mut self, place: Place, tenant: u32, freed: Usage) {
+    pub(in crate::store) fn credit_freed_room(&mut self, place: PutQueuePosition, tenant: u32, freed: Usage) {
         let Some(at) = self.position(place) else { return };
         let mut has_gained = false;
-        for account in Account::all_of(tenant) {
+        for account in ExactlyCountedLimit::all_for_tenant(tenant) {
             let Some(share) = self.puts[at].share_mut(account) else { continue };
-            let gain = account.of(freed).min(share.need - share.freed);
+            let gain = account.amount_in(freed).min(share.need - share.freed);
             share.freed += gain;
             has_gained |= gain > 0;
         }
         if has_gained {
-            self.note_advance(at);
+            self.record_progress_from(at);
         }
     }
 
@@ -161,7 +178,12 @@ impl WaitingPuts {
     ///
     /// A put calls this when it finds nothing to evict. Two puts could otherwise each keep a part of the room that
     /// only one of them can have.
-    pub(in crate::store) fn take_from_later(&mut self, place: Place, account: Account, amount: u64) -> bool {
+    pub(in crate::store) fn take_room_from_later_puts(
+        &mut self,
+        place: PutQueuePosition,
+        account: ExactlyCountedLimit,
+        amount: u64,
+    ) -> bool {
         let Some(at) = self.position(place) else { return false };
         let Some((put, later)) = self.puts[at..].split_first_mut() else { return false };
         let Some(share) = put.share_mut(account) else { return false };
@@ -177,7 +199,12 @@ impl WaitingPuts {
     }
 
     /// Divides the free room under `account`, whose usage is `used`, between the put at `place` and the other puts.
-    pub(in crate::store) fn standing(&self, place: Place, account: Account, used: u64) -> Standing {
+    pub(in crate::store) fn divide_free_room(
+        &self,
+        place: PutQueuePosition,
+        account: ExactlyCountedLimit,
+        used: u64,
+    ) -> RoomDivisionAmongPuts {
         let shares = || self.puts.iter().filter_map(|put| Some((put, put.share(account)?)));
         let freed = shares().find(|(put, _)| put.place == place).map_or(0, |(_, share)| share.freed);
         let mut set_aside: u64 = shares().map(|(_, share)| share.freed).sum();
@@ -186,13 +213,13 @@ impl WaitingPuts {
             let Some(ceiling) = share.ceiling else { continue };
             let free = ceiling.saturating_sub(used.saturating_add(set_aside));
             set_aside += free.min(share.need - share.freed);
-            ahead += account.of(put.adds);
+            ahead += account.amount_in(put.adds);
         }
-        Standing { of_others: set_aside - freed, ahead, freed }
+        RoomDivisionAmongPuts { of_others: set_aside - freed, ahead, freed }
     }
 
     /// The bytes and keys that the waiting puts of a tenant will add. For `None`, those of all waiting puts.
-    pub(in crate::store) fn wanted(&self, tenant: Option<u32>) -> Usage {
+    pub(in crate::store) fn total_usage_to_add(&self, tenant: Option<u32>) -> Usage {
         let mut sum = Usage::default();
         for put in self.puts.iter().filter(|put| tenant.is_none_or(|it| it == put.tenant)) {
             sum.add(put.adds);
@@ -201,7 +228,10 @@ impl WaitingPuts {
     }
 
     /// The queue places of a tenant's waiting puts that overwrite a value. For `None`, those of all tenants.
-    pub(in crate::store) fn overwrites(&self, tenant: Option<u32>) -> impl Iterator<Item = Place> {
+    pub(in crate::store) fn positions_of_overwrites(
+        &self,
+        tenant: Option<u32>,
+    ) -> impl Iterator<Item = PutQueuePosition> {
         let counts = move |put: &&WaitingPut| put.is_overwrite && tenant.is_none_or(|it| it == put.tenant);
         self.puts.iter().filter(counts).map(|put| put.place)
     }
@@ -214,33 +244,36 @@ impl WaitingPuts {
     }
 
     /// Records that a put has just checked for room, so that it may sleep until the next change.
-    pub(in crate::store) fn note_look(&mut self, place: Place) {
+    pub(in crate::store) fn mark_room_checked(&mut self, place: PutQueuePosition) {
         if let Some(put) = self.get_mut(place) {
             put.has_news = false;
         }
     }
 
     /// The condition variable for a waiting put to sleep on. `None` if room may have been freed since its last check.
-    pub(in crate::store) fn signal_unless_news(&self, place: Place) -> Option<Arc<Condvar>> {
+    pub(in crate::store) fn condvar_unless_room_changed(
+        &self,
+        place: PutQueuePosition,
+    ) -> Option<Arc<Condvar>> {
         let put = &self.puts[self.position(place)?];
         (!put.has_news).then(|| Arc::clone(&put.signal))
     }
 
     /// When the put at `place` or an earlier one last made progress, by freeing room or by being admitted.
-    pub(in crate::store) fn advanced_at(&self, place: Place) -> Option<Instant> {
+    pub(in crate::store) fn last_progress_time(&self, place: PutQueuePosition) -> Option<Instant> {
         self.puts[self.position(place)?].advanced_at
     }
 
-    fn note_advance(&mut self, at: usize) {
+    fn record_progress_from(&mut self, at: usize) {
         let now = Instant::now();
         self.puts[at..].iter_mut().for_each(|put| put.advanced_at = Some(now));
     }
 
-    fn position(&self, place: Place) -> Option<usize> {
+    fn position(&self, place: PutQueuePosition) -> Option<usize> {
         self.puts.binary_search_by_key(&place, |put| put.place).ok()
     }
 
-    fn get_mut(&mut self, place: Place) -> Option<&mut WaitingPut> {
+    fn get_mut(&mut self, place: PutQueuePosition) -> Option<&mut WaitingPut> {
         let at = self.position(place)?;
         self.puts.get_mut(at)
     }

@@ -4,16 +4,16 @@
 //! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted
 //! keys.
 
-use super::Keeper;
+use super::BackgroundKeeper;
 use crate::os::memory::{self, MemoryLimit};
 
 /// Below this many keys, the index takes less memory than the rest of the daemon, so nothing is measured.
-const FEWEST_KEYS: u64 = 1 << 16;
+const MIN_KEYS_TO_MEASURE_MEMORY: u64 = 1 << 16;
 /// The memory is measured again once the keys have grown by one part in this many.
-const GROWTH_PARTS: u64 = 16;
+const REMEASURE_KEY_GROWTH_DIVISOR: u64 = 16;
 /// The share of its memory limit that the daemon of a full store should stay below, in percent. The rest is for the
 /// eviction policy's history of evicted keys, and for the peak during a start.
-const SAFE_PERCENT: u64 = 75;
+const SAFE_MEMORY_USE_PERCENT: u64 = 75;
 
 /// When the keeper next measures the daemon's memory.
 #[derive(Default)]
@@ -23,16 +23,16 @@ pub(super) struct MemoryWatch {
 
 impl MemoryWatch {
     /// Measures the daemon's memory and warns if needed. It reads no file unless the number of keys has grown.
-    pub(super) fn check(&mut self, keeper: &Keeper) {
+    pub(super) fn measure_and_warn_if_due(&mut self, keeper: &BackgroundKeeper) {
         let usage = keeper.index.lock().charged();
-        if usage.keys < self.due_at_keys.max(FEWEST_KEYS) {
+        if usage.keys < self.due_at_keys.max(MIN_KEYS_TO_MEASURE_MEMORY) {
             return;
         }
-        self.due_at_keys = usage.keys + usage.keys / GROWTH_PARTS;
+        self.due_at_keys = usage.keys + usage.keys / REMEASURE_KEY_GROWTH_DIVISOR;
         let by_quota = keeper.quotas.quota_bytes() / (usage.bytes / usage.keys).max(1);
         let keys_when_full = by_quota.min(keeper.settings.quota.max_keys.unwrap_or(u64::MAX));
         let (Some(used_bytes), Some(limit)) = (memory::anonymous_bytes(), memory::limit()) else { return };
-        if let Some(message) = warning(usage.keys, keys_when_full, used_bytes, &limit) {
+        if let Some(message) = memory_limit_warning(usage.keys, keys_when_full, used_bytes, &limit) {
             log::warn!("{message}");
             keeper.errors.note_error(message);
         }
@@ -40,8 +40,13 @@ impl MemoryWatch {
 }
 
 /// The warning, if the daemon uses half of its limit and a full store would take it past the safe share.
-fn warning(keys: u64, keys_when_full: u64, used_bytes: u64, limit: &MemoryLimit) -> Option<String> {
-    let keys_that_fit = limit.bytes / 100 * SAFE_PERCENT / used_bytes.div_ceil(keys).max(1);
+fn memory_limit_warning(
+    keys: u64,
+    keys_when_full: u64,
+    used_bytes: u64,
+    limit: &MemoryLimit,
+) -> Option<String> {
+    let keys_that_fit = limit.bytes / 100 * SAFE_MEMORY_USE_PERCENT / used_bytes.div_ceil(keys).max(1);
     (used_bytes >= limit.bytes / 2 && keys_when_full.max(keys) > keys_that_fit).then(|| {
         format!(
             "the store's keys are outgrowing the daemon's memory: {keys} keys take {} MiB of the {} MiB that {} allows. \
@@ -60,7 +65,8 @@ mod tests {
     #[test]
     fn a_store_is_warned_of_once_it_uses_half_its_memory_and_would_not_fit_when_full() {
         let limit = MemoryLimit { bytes: 1_000_000_000, source: "/sys/fs/cgroup/memory.max".into() };
-        let warns = |keys: u64, keys_when_full| warning(keys, keys_when_full, keys * 200, &limit);
+        let warns =
+            |keys: u64, keys_when_full| memory_limit_warning(keys, keys_when_full, keys * 200, &limit);
         assert_eq!(warns(2_400_000, u64::MAX), None, "it may never fill");
         assert_eq!(warns(3_000_000, 3_700_000), None, "it fits when full");
         assert!(warns(4_000_000, 1).is_some(), "it is too large already");

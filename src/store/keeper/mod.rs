@@ -1,6 +1,6 @@
-//! `Keeper` runs the store's periodic work on a thread of its own: eviction, expiry and the other rooms' chores.
+//! `BackgroundKeeper` runs the store's periodic work on a thread of its own: eviction, expiry and the other rooms' chores.
 //!
-//! It may call `Recovery`, `Tenants`, `Survivors`, and the lower rooms among its fields.
+//! It may call `Recovery`, `TenantManager`, `InheritedOpenFileTracker`, and the lower rooms among its fields.
 
 mod memory_watch;
 mod rounds;
@@ -8,61 +8,61 @@ mod rounds;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evicting;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
-use crate::store::report::errors::Errors;
-use crate::store::survivors::Survivors;
-use crate::store::tenants::Tenants;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::survivors::InheritedOpenFileTracker;
+use crate::store::tenants::TenantManager;
 
 /// Runs the store's periodic work.
-pub(crate) struct Keeper {
+pub(crate) struct BackgroundKeeper {
     /// The number of rounds that the keeper has begun. The keeper holds the lock during a round, so a test can take it to
     /// inspect the store between rounds.
     #[cfg(test)]
     pub(super) keeper_rounds: crate::sync::Mutex<u64>,
     recovery: Arc<Recovery>,
-    tenants: Arc<Tenants>,
-    survivors: Arc<Survivors>,
+    tenants: Arc<TenantManager>,
+    survivors: Arc<InheritedOpenFileTracker>,
     mover: Arc<RecordMover>,
     removing: Arc<Removing>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    errors: Arc<Errors>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    errors: Arc<BackgroundErrorLog>,
     settings: Arc<StoreSettings>,
 }
 
-impl Keeper {
+impl BackgroundKeeper {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         evicting: &Arc<Evicting>,
         removing: &Arc<Removing>,
         mover: &Arc<RecordMover>,
-        survivors: &Arc<Survivors>,
-        tenants: &Arc<Tenants>,
+        survivors: &Arc<InheritedOpenFileTracker>,
+        tenants: &Arc<TenantManager>,
         recovery: &Arc<Recovery>,
     ) -> Self {
-        Keeper {
+        BackgroundKeeper {
             #[cfg(test)]
             keeper_rounds: Default::default(),
             recovery: Arc::clone(recovery),

@@ -1,66 +1,66 @@
 //! `Lifecycle` takes the steps of a start and of a stop, in their order. It owns no state.
 //!
-//! It may call `Recovery`, `DiskCheck`, `Tenants`, and the lower rooms among its fields.
+//! It may call `Recovery`, `DiskCheck`, `TenantManager`, and the lower rooms among its fields.
 
 pub(super) mod opening;
 mod running;
 
 use std::sync::Arc;
 
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
-use crate::store::report::errors::Errors;
-use crate::store::root::run_state::RunState;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
-use crate::store::survivors::Survivors;
-use crate::store::tenants::Tenants;
+use crate::store::survivors::InheritedOpenFileTracker;
+use crate::store::tenants::TenantManager;
 use crate::store::write_watch::WriteWatch;
 
 /// Starts and closes a store.
 pub(crate) struct Lifecycle {
     recovery: Arc<Recovery>,
     disk_check: Arc<DiskCheck>,
-    tenants: Arc<Tenants>,
+    tenants: Arc<TenantManager>,
     watch: Arc<WriteWatch>,
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     mover: Arc<RecordMover>,
     removing: Arc<Removing>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    writes: Arc<Writes>,
-    errors: Arc<Errors>,
-    run_state: Arc<RunState>,
+    writes: Arc<OpenWriteTable>,
+    errors: Arc<BackgroundErrorLog>,
+    run_state: Arc<StartupRecoveryState>,
     root: Arc<StoreRoot>,
 }
 
 impl Lifecycle {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         capacity: &Arc<Capacity>,
         removing: &Arc<Removing>,
         mover: &Arc<RecordMover>,
-        survivors: &Arc<Survivors>,
+        survivors: &Arc<InheritedOpenFileTracker>,
         watch: &Arc<WriteWatch>,
-        tenants: &Arc<Tenants>,
+        tenants: &Arc<TenantManager>,
         disk_check: &Arc<DiskCheck>,
         recovery: &Arc<Recovery>,
     ) -> Self {

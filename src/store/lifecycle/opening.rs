@@ -2,52 +2,52 @@
 
 use std::sync::Arc;
 
-use crate::config::{DiskAmount, StoreSettings};
+use crate::config::{BytesOrDiskPercent, StoreSettings};
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::Pending;
 use crate::os::Timespec;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::evict;
 use crate::store::index::Index;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::mooncake::attach::attach;
-use crate::store::mooncake::attached::Attached;
-use crate::store::open_writes::Writes;
-use crate::store::records::top_mode::top_attr;
-use crate::store::recovery::checkpoint::{Mark, take_mark};
-use crate::store::root::run_state::RunState;
+use crate::store::mooncake::attached::AttachedMooncakeDir;
+use crate::store::open_writes::OpenWriteTable;
+use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
+use crate::store::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::sizing::Sizing;
+use crate::store::sizing::SharedHitRatioEstimator;
 
 /// What a start has found on the disk.
-pub(in crate::store) struct Opening {
-    pub(in crate::store) attached: Option<Attached>,
+pub(in crate::store) struct StartupDiskFindings {
+    pub(in crate::store) attached: Option<AttachedMooncakeDir>,
     /// When the checkpoint was written.
     pub(in crate::store) stopped_at: Timespec,
     /// The mark of a clean stop.
-    pub(in crate::store) stop: Option<Mark>,
+    pub(in crate::store) stop: Option<CleanStopMark>,
     /// Whether the filesystem lets the store write before anything is evicted.
     pub(in crate::store) has_room: bool,
-    pub(in crate::store) quota: DiskAmount,
+    pub(in crate::store) quota: BytesOrDiskPercent,
     pub(in crate::store) disk_bytes: u64,
 }
 
 /// Marks the store as open, and builds its lowest parts.
-pub(in crate::store) fn open_base(
+pub(in crate::store) fn mark_open_and_build_components(
     root: StoreRoot,
     settings: &StoreSettings,
     pending: &[Pending],
-) -> Result<(BaseParts, Opening)> {
+) -> Result<(SharedStoreComponents, StartupDiskFindings)> {
     let attached = attach(&root, settings.attach.as_ref(), pending)?;
-    let data = root.data()?;
+    let data = root.open_or_create_data_dir()?;
     let has_room = root.has_room_to_start(&data)?;
-    root.note_closed(false);
+    root.record_whether_closed_cleanly(false);
     let stopped_at = root.dir.stat(layout::CHECKPOINT)?.map(|file| file.mtime).unwrap_or_default();
     let stop = if has_room {
-        root.spare.retry(|| take_mark(&data))?
+        root.spare.release_and_retry_if_disk_full(|| take_clean_stop_mark(&data))?
     } else {
         // There is no room to remove the mark yet, so delete the checkpoint before eviction makes it outdated.
         root.dir.unlink(layout::CHECKPOINT)?;
@@ -55,29 +55,33 @@ pub(in crate::store) fn open_base(
         None
     };
     let disk = Arc::new(Disk::open(data, root.spare.clone(), settings.durability)?);
-    let space = disk.data().space()?;
-    let quota = settings.quota.size_bytes.map_or(DiskAmount::DEFAULT_QUOTA, DiskAmount::Bytes);
-    let root_attr = top_attr(disk.tenants())?;
+    let space = disk.data_dir().space()?;
+    let quota =
+        settings.quota.size_bytes.map_or(BytesOrDiskPercent::DEFAULT_QUOTA, BytesOrDiskPercent::Bytes);
+    let root_attr = shown_attr_of_root_or_tenant_dir(disk.tenants_dir())?;
     let policy = if settings.evicts { evict::new } else { evict::keeping_all };
     let order = evict::Order::new(policy(settings.policy, settings.evict));
-    disk.headroom().note(&space);
-    disk.look_for_hidden_quota();
-    let run_state = RunState::open(disk.data(), stop.is_some())?;
+    disk.free_space_samples().record_sample(&space);
+    disk.detect_quota_hidden_from_statfs();
+    let run_state = StartupRecoveryState::open(disk.data_dir(), stop.is_some())?;
     if has_room {
-        root.spare.retry(|| run_state.mark_open(disk.data()))?;
+        root.spare.release_and_retry_if_disk_full(|| run_state.mark_open(disk.data_dir()))?;
     }
-    let base = BaseParts {
-        horizon: Arc::new(Horizon::of(&disk, run_state.was_unclean())?),
+    let base = SharedStoreComponents {
+        horizon: Arc::new(SyncHorizon::load_from_disk(&disk, run_state.was_unclean())?),
         disk,
-        index: Arc::new(Checked::new(Index::new(order, root_attr))),
-        writes: Arc::new(Writes::new()),
+        index: Arc::new(CheckedIndexLock::new(Index::new(order, root_attr))),
+        writes: Arc::new(OpenWriteTable::new()),
         events: Arc::default(),
         errors: Arc::default(),
-        sizing: Arc::new(Sizing::new(settings)),
+        sizing: Arc::new(SharedHitRatioEstimator::new(settings)),
         run_state: Arc::new(run_state),
         counters: Arc::default(),
         settings: Arc::new(settings.clone()),
         root: Arc::new(root),
     };
-    Ok((base, Opening { attached, stopped_at, stop, has_room, quota, disk_bytes: space.total_bytes }))
+    Ok((
+        base,
+        StartupDiskFindings { attached, stopped_at, stop, has_room, quota, disk_bytes: space.total_bytes },
+    ))
 }

@@ -3,31 +3,31 @@
 use super::Lifecycle;
 use crate::error::Result;
 use crate::os::memory;
-use crate::store::recovery::checkpoint::{Mark, take_mark};
-use crate::store::root::store_root::ABOVE_QUOTA;
-use crate::store::threads::turn::Turn;
+use crate::store::recovery::checkpoint::{CleanStopMark, take_clean_stop_mark};
+use crate::store::root::store_root::NO_ROOM_TO_START_MESSAGE;
+use crate::store::threads::turn::TimeSlice;
 
 impl Lifecycle {
     /// Recovers the store whose parts were just built, and starts its threads, except the keeper.
     pub(in crate::store) fn start(
         &self,
-        stop: Option<Mark>,
+        stop: Option<CleanStopMark>,
         has_room: bool,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<()> {
-        self.records.resume_lending()?;
+        self.records.load_lending_mark()?;
         self.tenants.load_tenants()?;
         self.quotas.follow_disk_size();
         let (undeleted, open) = self.recovery.recover(stop, progress)?;
-        self.survivors.adopt_all(open);
+        self.survivors.adopt_open_files_and_finish_edits(open);
         if !has_room {
-            self.evict_to_start()?;
+            self.evict_until_store_can_be_marked_open()?;
         }
         memory::release_free_pages();
-        self.recovery.resume_horizon()?;
-        self.lifetimes.ttls().start_round();
+        self.recovery.resume_horizon_and_report_losses()?;
+        self.lifetimes.ttls().restart_deadline_scan();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
-        if let Err(e) = self.removing.count_removed(undeleted) {
+        if let Err(e) = self.removing.count_usage_of_undeleted_records(undeleted) {
             self.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
         self.run_state.note_ready();
@@ -38,44 +38,45 @@ impl Lifecycle {
     }
 
     /// Evicts until a store that is above a quota of its filesystem can be marked as open.
-    fn evict_to_start(&self) -> Result<()> {
+    fn evict_until_store_can_be_marked_open(&self) -> Result<()> {
         log::warn!("the store's filesystem has no room for a start, so keys are evicted first");
-        let data = self.disk.data();
+        let data = self.disk.data_dir();
         let mark_open = || {
-            take_mark(data)?;
+            take_clean_stop_mark(data)?;
             self.run_state.mark_open(data)?;
             // The rest of the start creates files too.
             data.create_unnamed_file().map(drop)
         };
         self.capacity
             .evict_until_room_for(mark_open)
-            .map_err(|e| if e.is_full_disk() { e.context(ABOVE_QUOTA) } else { e })?;
-        self.root.note_closed(false);
+            .map_err(|e| if e.is_full_disk() { e.context(NO_ROOM_TO_START_MESSAGE) } else { e })?;
+        self.root.record_whether_closed_cleanly(false);
         Ok(())
     }
 
     /// Ends all mutations and writes the state of a clean stop. Called once, after the last mount is gone.
     pub(crate) fn close(&self) -> Result<()> {
-        self.stop_keeper();
-        self.disk.drop_ready_files(true);
+        self.stop_periodic_threads();
+        self.disk.delete_idle_precreated_files(true);
         self.survivors.end_polls();
-        self.disk_check.drop_damaged_values()?;
-        self.mover.advance_relocations(crate::config::limits::FOLLOWERS_AT_ONCE, Turn::endless());
-        if !self.meter.recount_waiting() {
+        self.disk_check.delete_values_with_write_errors()?;
+        self.mover
+            .advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
+        if !self.meter.recount_all_scheduled() {
             self.run_state.invalidate_checkpoint();
         }
         self.recovery.join_order_writer();
-        self.removing.verifier().join();
-        self.recovery.write_stop()?;
-        self.recovery.note_clean()?;
-        self.root.note_closed(true);
+        self.removing.ownership_proof_task().join();
+        self.recovery.save_clean_stop_state()?;
+        self.recovery.clear_unclean_stop_mark()?;
+        self.root.record_whether_closed_cleanly(true);
         Ok(())
     }
 
     /// Stops the periodic threads: the keeper, the write watch and the check of the disk.
-    pub(crate) fn stop_keeper(&self) {
+    pub(crate) fn stop_periodic_threads(&self) {
         self.quotas.keeper_signal().stop();
-        self.writes.stop();
-        self.disk.health().signal().stop();
+        self.writes.stop_sampling_loop();
+        self.disk.health().checker_wake_signal().stop();
     }
 }

@@ -1,4 +1,4 @@
-//! `Lifetimes` owns the state of expiry and of retentions. It knows when a key expires and until when it is retained,
+//! `TtlAndRetentionManager` owns the state of expiry and of retentions. It knows when a key expires and until when it is retained,
 //! but deletes nothing.
 //!
 //! It may call `SpaceMeter`, `Quotas` and `Records`.
@@ -13,41 +13,41 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::os::{self, XattrMode};
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::events::Events;
+use crate::store::report::events::StoreEventChannels;
 
 /// Keeps each key's time to live and retention.
-pub(crate) struct Lifetimes {
-    ttls: ttl::Ttls,
+pub(crate) struct TtlAndRetentionManager {
+    ttls: ttl::TtlTrackingState,
     /// Whether some record may have a retention.
     has_had_retentions: AtomicBool,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    events: Arc<Events>,
+    index: Arc<CheckedIndexLock>,
+    events: Arc<StoreEventChannels>,
     settings: Arc<StoreSettings>,
 }
 
-tables!(Lifetimes { ttls } except { meter, quotas, records, disk, index, settings });
+tables!(TtlAndRetentionManager { ttls } except { meter, quotas, records, disk, index, settings });
 
-impl Lifetimes {
+impl TtlAndRetentionManager {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
     ) -> Result<Self> {
-        Ok(Lifetimes {
-            ttls: ttl::Ttls::read(base.disk.data())?,
+        Ok(TtlAndRetentionManager {
+            ttls: ttl::TtlTrackingState::read(base.disk.data_dir())?,
             has_had_retentions: AtomicBool::new(
-                os::xattr_get(base.disk.data(), retention::MARK_XATTR, 8)?.is_some(),
+                os::xattr_get(base.disk.data_dir(), retention::STORE_HAS_RETENTIONS_XATTR, 8)?.is_some(),
             ),
             meter: Arc::clone(meter),
             quotas: Arc::clone(quotas),
@@ -60,17 +60,17 @@ impl Lifetimes {
     }
 
     /// Durably sets the attribute `name` on the data directory, unless `is_set` says that it is already there.
-    fn set_mark(&self, name: &str, is_set: &AtomicBool) -> Result<()> {
+    fn set_data_dir_flag_once(&self, name: &str, is_set: &AtomicBool) -> Result<()> {
         if !is_set.load(Ordering::Relaxed) {
-            crate::at_once::may_block("a sync")?;
-            os::xattr_set(self.disk.data(), name, b"1", XattrMode::Set)?;
-            self.disk.data().sync()?;
+            crate::at_once::require_blocking_allowed("a sync")?;
+            os::xattr_set(self.disk.data_dir(), name, b"1", XattrMode::Set)?;
+            self.disk.data_dir().sync()?;
             is_set.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
-    pub(super) fn ttls(&self) -> &ttl::Ttls {
+    pub(super) fn ttls(&self) -> &ttl::TtlTrackingState {
         &self.ttls
     }
 }

@@ -3,28 +3,28 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use super::Lifetimes;
-use super::retention::{seconds_left, until_after};
+use super::TtlAndRetentionManager;
+use super::retention::{retention_end_after, seconds_left};
 use crate::error::{Error, Result};
 use crate::os;
 use crate::os::access::Credentials;
 use crate::store::index::NodeId;
-use crate::store::index::retentions::Until;
+use crate::store::index::retentions::RetentionEndUnixSeconds;
 use crate::store::index::tenant_entry::Usage;
 
-impl Lifetimes {
+impl TtlAndRetentionManager {
     /// Retains a linked value for at least `seconds`, or ends its retention for 0. The caller holds the key's lock.
     pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
         let changed = match seconds {
             0 => self.end_retention(id, file),
-            _ => self.extend_retention(id, file, until_after(seconds)),
+            _ => self.extend_retention(id, file, retention_end_after(seconds)),
         };
-        changed.and(self.note_change(id, file))
+        changed.and(self.update_deadline_after_change(id, file))
     }
 
-    fn extend_retention(&self, id: NodeId, file: &File, until: Until) -> Result<()> {
+    fn extend_retention(&self, id: NodeId, file: &File, until: RetentionEndUnixSeconds) -> Result<()> {
         let attr = os::stat(file)?;
-        if self.is_expired(id, file, &attr)? {
+        if self.refresh_deadline_and_check_expired(id, file, &attr)? {
             return Err(Error::no_key());
         }
         // The index comes first, so that checking the room and taking it are one step.
@@ -35,41 +35,51 @@ impl Lifetimes {
             return Ok(());
         }
         if old.is_none() {
-            self.room_to_retain(&mut index, tenant, Usage { bytes: attr.allocated_bytes(), keys: 1 })?;
+            self.require_room_to_retain(
+                &mut index,
+                tenant,
+                Usage { bytes: attr.allocated_bytes(), keys: 1 },
+            )?;
         }
         index.set_retained(id, Some(until))?;
         drop(index);
         let undo = |e| self.index.lock().set_retained(id, old).and(Err(e));
-        self.write_until(file, Some(until)).or_else(undo)?;
+        self.write_retention_end(file, Some(until)).or_else(undo)?;
         // Only the write shows whether the attribute takes a block, which a tenant that never evicts must have room for.
         let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
         match self.quotas.reserve_for_attributes(tenant, grown) {
             Ok(_reservation) => self.meter.recount(id, file),
-            Err(refusal) => self.write_until(file, old).and_then(|()| undo(refusal)),
+            Err(refusal) => self.write_retention_end(file, old).and_then(|()| undo(refusal)),
         }
     }
 
-    /// Like [`Lifetimes::retain_record`] for a value that is retained already, and returns false for any other. The new
+    /// Like [`TtlAndRetentionManager::retain_record`] for a value that is retained already, and returns false for any other. The new
     /// attribute is as long as the old one, so the record needs no more room.
-    pub(in crate::store) fn move_deadline(&self, id: NodeId, file: &File, seconds: u64) -> Result<bool> {
-        let until = until_after(seconds);
+    pub(in crate::store) fn prolong_existing_retention(
+        &self,
+        id: NodeId,
+        file: &File,
+        seconds: u64,
+    ) -> Result<bool> {
+        let until = retention_end_after(seconds);
         let mut index = self.index.lock();
         let Some(old) = index.retained_until(id) else { return Ok(false) };
         if old < until {
-            index.move_retention(id, until);
+            index.set_retention_deadline(id, until);
             drop(index);
-            self.write_until(file, Some(until)).inspect_err(|_| self.index.lock().move_retention(id, old))?;
+            self.write_retention_end(file, Some(until))
+                .inspect_err(|_| self.index.lock().set_retention_deadline(id, old))?;
         }
         Ok(true)
     }
 
-    /// Like [`Lifetimes::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
-    pub(crate) fn set_retention_of(&self, file: &File, seconds: u64) -> Result<()> {
+    /// Like [`TtlAndRetentionManager::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
+    pub(crate) fn set_retention_of_staged_or_unlinked(&self, file: &File, seconds: u64) -> Result<()> {
         if seconds == 0 {
-            return self.write_until(file, None);
+            return self.write_retention_end(file, None);
         }
-        self.note_retentions()?;
-        self.write_until(file, self.read_until(file)?.max(Some(until_after(seconds))))
+        self.mark_store_as_having_retentions()?;
+        self.write_retention_end(file, self.read_retention_end(file)?.max(Some(retention_end_after(seconds))))
     }
 
     /// Remembers that `who` may read a retained value. `None` forgets the reader, for when the value's permissions change.
@@ -81,20 +91,20 @@ impl Lifetimes {
 
     /// Returns whether the index alone shows that a value is there, and that `who` may read it.
     pub(crate) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
-        if !self.has_had_retentions() || self.disk.health().is_in_doubt(id.0) {
+        if !self.has_had_retentions() || self.disk.health().may_have_lost_value(id.0) {
             return false;
         }
         let index = self.index.lock();
-        index.is_known_reader(id, who) && !index.is_hidden(id)
+        index.is_known_reader(id, who) && !index.is_hidden_by_removal(id)
     }
 
     /// The seconds that the retention of a linked value has left, if it has one.
-    pub(crate) fn retention(&self, id: NodeId) -> Option<u32> {
+    pub(crate) fn retention_seconds_left(&self, id: NodeId) -> Option<u32> {
         self.index.lock().retained_until(id).and_then(seconds_left)
     }
 
-    /// Like [`Lifetimes::retention`], for a staged or unlinked file.
-    pub(crate) fn retention_of(&self, file: &File) -> Result<Option<u32>> {
-        Ok(self.read_until(file)?.and_then(seconds_left))
+    /// Like [`TtlAndRetentionManager::retention_seconds_left`], for a staged or unlinked file.
+    pub(crate) fn retention_left_of_staged_or_unlinked(&self, file: &File) -> Result<Option<u32>> {
+        Ok(self.read_retention_end(file)?.and_then(seconds_left))
     }
 }

@@ -11,28 +11,28 @@ use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Lifetimes;
+use super::TtlAndRetentionManager;
 use super::ttl::parse_own;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::os::{self, Timespec, XattrMode};
-use crate::store::index::check::Guard;
+use crate::store::index::check::IndexLockGuard;
 use crate::store::index::expiry::time_between;
-use crate::store::index::retentions::Until;
+use crate::store::index::retentions::RetentionEndUnixSeconds;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, NodeId};
-use crate::store::quotas::limit::{Level, Limit, percent};
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 use crate::store::quotas::pins::CountedPins;
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 
 /// The attribute of a record that holds the end of its retention, in decimal seconds since 1970.
-pub(crate) const UNTIL_XATTR: &str = "user.fencefs.until";
+pub(crate) const RETENTION_END_XATTR: &str = "user.fencefs.until";
 /// The attribute of the data directory that says that some record may have a retention.
-pub(super) const MARK_XATTR: &str = "user.fencefs.retentions";
+pub(super) const STORE_HAS_RETENTIONS_XATTR: &str = "user.fencefs.retentions";
 /// The share of the store that retentions may fill together with pins and reserves. The rest is for new values.
-const MOST_PERCENT: u8 = 90;
+const MAX_RETAINED_PERCENT_OF_STORE: u8 = 90;
 /// Retentions stay this many percentage points below the low watermark, so that the keeper does not evict every new value.
-const SPARED_PERCENT: u8 = 5;
+const LOW_WATERMARK_MARGIN_PERCENT: u8 = 5;
 
 /// The seconds by which a test has put the retentions' clock forward.
 #[cfg(test)]
@@ -40,62 +40,83 @@ pub(in crate::store) static SKIPPED_SECONDS: std::sync::atomic::AtomicU32 =
     std::sync::atomic::AtomicU32::new(0);
 
 /// The wall clock's current second.
-pub(in crate::store) fn now() -> Until {
+pub(in crate::store) fn now() -> RetentionEndUnixSeconds {
     let seconds = Timespec::now().sec;
     #[cfg(test)]
     let seconds = seconds + i64::from(SKIPPED_SECONDS.load(Ordering::Relaxed));
-    seconds.clamp(0, Until::MAX.into()) as Until
+    seconds.clamp(0, RetentionEndUnixSeconds::MAX.into()) as RetentionEndUnixSeconds
 }
 
 /// The end of a retention that begins now. It is rounded up, so that the retention lasts at least `seconds`.
-pub(in crate::store) fn until_after(seconds: u64) -> Until {
-    Until::try_from(seconds).map_or(Until::MAX, |seconds| now().saturating_add(seconds).saturating_add(1))
+pub(in crate::store) fn retention_end_after(seconds: u64) -> RetentionEndUnixSeconds {
+    RetentionEndUnixSeconds::try_from(seconds)
+        .map_or(RetentionEndUnixSeconds::MAX, |seconds| now().saturating_add(seconds).saturating_add(1))
 }
 
 /// The whole seconds that a retention has left, and at least one. `None` if it is over.
-pub(in crate::store) fn seconds_left(until: Until) -> Option<u32> {
+pub(in crate::store) fn seconds_left(until: RetentionEndUnixSeconds) -> Option<u32> {
     until.checked_sub(now().saturating_add(1)).map(|seconds| seconds.max(1))
 }
 
 /// The end of a file's retention, unless that has passed.
-pub(in crate::store) fn until_of(file: &File) -> Result<Option<Until>> {
-    let text = os::xattr_get(file, UNTIL_XATTR, 64)?;
-    Ok(text.and_then(|text| Until::try_from(parse_own(&text)?).ok()).filter(|until| *until > now()))
+pub(in crate::store) fn unexpired_retention_end(file: &File) -> Result<Option<RetentionEndUnixSeconds>> {
+    let text = os::xattr_get(file, RETENTION_END_XATTR, 64)?;
+    Ok(text
+        .and_then(|text| RetentionEndUnixSeconds::try_from(parse_own(&text)?).ok())
+        .filter(|until| *until > now()))
 }
 
-impl Lifetimes {
+impl TtlAndRetentionManager {
     /// Returns whether the store has ever had a retention.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
         self.has_had_retentions.load(Ordering::Relaxed)
     }
 
     /// Durably marks the store before its first retention. Without the mark, the next start would ignore all retentions.
-    pub(in crate::store) fn note_retentions(&self) -> Result<()> {
-        self.set_mark(MARK_XATTR, &self.has_had_retentions)
+    pub(in crate::store) fn mark_store_as_having_retentions(&self) -> Result<()> {
+        self.set_data_dir_flag_once(STORE_HAS_RETENTIONS_XATTR, &self.has_had_retentions)
     }
 
     /// Reads the end of a file's retention. `None` if the file has no retention, or if it has ended.
-    pub(in crate::store) fn read_until(&self, file: &File) -> Result<Option<Until>> {
-        if self.has_had_retentions() { until_of(file) } else { Ok(None) }
+    pub(in crate::store) fn read_retention_end(
+        &self,
+        file: &File,
+    ) -> Result<Option<RetentionEndUnixSeconds>> {
+        if self.has_had_retentions() { unexpired_retention_end(file) } else { Ok(None) }
     }
 
     /// Writes or removes the end of a file's retention.
-    pub(in crate::store) fn write_until(&self, file: &File, until: Option<Until>) -> Result<()> {
+    pub(in crate::store) fn write_retention_end(
+        &self,
+        file: &File,
+        until: Option<RetentionEndUnixSeconds>,
+    ) -> Result<()> {
         match until.map(|until| until.to_string()) {
-            Some(text) => self.disk.write_attribute(file, UNTIL_XATTR, text.as_bytes(), XattrMode::Set),
+            Some(text) => {
+                self.disk.write_attribute(file, RETENTION_END_XATTR, text.as_bytes(), XattrMode::Set)
+            }
             None if !self.has_had_retentions() => Ok(()),
-            None => self.disk.spare().retry(|| os::xattr_remove(file, UNTIL_XATTR)).map(drop),
+            None => self
+                .disk
+                .spare_blocks()
+                .release_and_retry_if_disk_full(|| os::xattr_remove(file, RETENTION_END_XATTR))
+                .map(drop),
         }
     }
 
     /// Fails, and counts the refusal, if tenant `number` has no room to retain `more`.
-    pub(in crate::store) fn room_to_retain(&self, index: &mut Index, number: u32, more: Usage) -> Result<()> {
+    pub(in crate::store) fn require_room_to_retain(
+        &self,
+        index: &mut Index,
+        number: u32,
+        more: Usage,
+    ) -> Result<()> {
         let own = &index.tenants[number as usize];
         // A tenant that never evicts has its whole quota reserved, so its retentions take nothing more from other tenants.
         if own.never_evicts() {
             return Ok(());
         }
-        let most = self.most_retained(index, own);
+        let most = self.retention_limits(index, own);
         let keys = index.retentions.usage(Some(number)).keys;
         let (has, most, unit) = if more.bytes > 0 && own.pinned_bytes + more.bytes > most.bytes {
             (own.pinned_bytes, most.bytes, "bytes")
@@ -113,11 +134,14 @@ impl Lifetimes {
     }
 
     /// A tenant's limits for a new retention: the most pinned and retained bytes, and the most retained keys.
-    fn most_retained(&self, index: &Index, own: &TenantEntry) -> Usage {
-        let smaller = |a, b| self.quotas.level(index, a).size.min(self.quotas.level(index, b).size);
-        let size = smaller(Limit::Quota, Limit::DiskBytes);
-        let keys = smaller(Limit::MaxKeys, Limit::Inodes);
-        let most_percent = MOST_PERCENT.min(self.settings.quota.low_percent.saturating_sub(SPARED_PERCENT));
+    fn retention_limits(&self, index: &Index, own: &TenantEntry) -> Usage {
+        let smaller = |a, b| {
+            self.quotas.eviction_goal_of(index, a).size.min(self.quotas.eviction_goal_of(index, b).size)
+        };
+        let size = smaller(CapacityLimit::Quota, CapacityLimit::DiskBytes);
+        let keys = smaller(CapacityLimit::MaxKeys, CapacityLimit::Inodes);
+        let most_percent = MAX_RETAINED_PERCENT_OF_STORE
+            .min(self.settings.quota.low_percent.saturating_sub(LOW_WATERMARK_MARGIN_PERCENT));
         let number = own.home.number;
         let mut reserved = 0_u64;
         let mut taken = 0_u64;
@@ -135,7 +159,7 @@ impl Lifetimes {
         Usage {
             bytes: self
                 .quotas
-                .most_pinned(index, number, CountedPins::PinsAndRetentions)
+                .max_pinned_bytes(index, number, CountedPins::PinsAndRetentions)
                 .min(in_store)
                 .min(in_tenant),
             keys: percent(unreserved as u64, most_percent).saturating_sub(others_keys) / 2,
@@ -143,7 +167,7 @@ impl Lifetimes {
     }
 
     /// Ends the retentions that are over, for one turn. Returns the time until there is more to do.
-    pub(in crate::store) fn end_due_retentions(&self, turn: Turn) -> Duration {
+    pub(in crate::store) fn end_due_retentions(&self, turn: TimeSlice) -> Duration {
         if !self.has_had_retentions() {
             return Duration::MAX;
         }
@@ -151,7 +175,7 @@ impl Lifetimes {
         if self.read_unread_deadlines(turn) {
             return Duration::ZERO;
         }
-        let next = self.index.lock().retentions.next();
+        let next = self.index.lock().retentions.earliest_deadline();
         let Some(until) = next else { return Duration::MAX };
         let from = Timespec { sec: now().into(), ..Timespec::now() };
         time_between(from, Timespec { sec: until.into(), nsec: 0 })
@@ -160,22 +184,27 @@ impl Lifetimes {
     /// Ends one batch of the retentions that are over, without a call to the disk. Returns whether more may be due.
     fn end_batch_of_retentions(&self) -> bool {
         let mut index = self.index.lock();
-        let due = index.retentions.due(now(), limits::EXPIRED_AT_ONCE);
+        let due = index.retentions.expired_slots(now(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
         ended.retain(|id| index.set_retained(*id, None).is_ok());
-        Guard::unlock_fair(index);
+        IndexLockGuard::unlock_fair(index);
         // Pinned keys are not in the expiry queue, so the keeper must read these keys' TTL deadlines again.
-        self.ttls().note_unread(&ended);
+        self.ttls().queue_keys_for_deadline_read(&ended);
         ended.len() == limits::EXPIRED_AT_ONCE
     }
 
     /// Ends the retention of a key that has grown in place to `bytes`, if its tenant has no room to retain the growth.
-    pub(in crate::store) fn check_retained_growth(&self, id: NodeId, file: &File, bytes: u64) -> Result<()> {
+    pub(in crate::store) fn end_retention_if_growth_over_limit(
+        &self,
+        id: NodeId,
+        file: &File,
+        bytes: u64,
+    ) -> Result<()> {
         let mut index = self.index.lock();
         let Some(node) = index.retained_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
         let tenant = node.tenant;
         let more = Usage { bytes: bytes.saturating_sub(node.blocks * 512), keys: 0 };
-        let Err(e) = self.room_to_retain(&mut index, tenant, more) else { return Ok(()) };
+        let Err(e) = self.require_room_to_retain(&mut index, tenant, more) else { return Ok(()) };
         drop(index);
         log::info!("a value grew in place and is no longer retained: {e}");
         self.end_retention(id, file)
@@ -183,29 +212,39 @@ impl Lifetimes {
 
     /// Ends the retention of a linked key before its time.
     pub(in crate::store) fn end_retention(&self, id: NodeId, file: &File) -> Result<()> {
-        self.write_until(file, None)?;
+        self.write_retention_end(file, None)?;
         self.index.lock().set_retained(id, None)
     }
 }
 
-impl Level {
+impl EvictionGoal {
     /// Returns whether only retained keys are in the way of a put that `adds` this usage and must still free `lacking`.
-    pub(in crate::store) fn lacks_only_retained(&self, index: &Index, lacking: u64, adds: Usage) -> bool {
-        self.lacking_beyond_retained(index, lacking, adds) == 0
+    pub(in crate::store) fn is_blocked_only_by_retained_keys(
+        &self,
+        index: &Index,
+        lacking: u64,
+        adds: Usage,
+    ) -> bool {
+        self.amount_to_free_beyond_retained(index, lacking, adds) == 0
     }
 
     /// How much a put that `adds` this usage and lacks `lacking` must free until only retained keys are in its way.
-    pub(in crate::store) fn lacking_beyond_retained(&self, index: &Index, lacking: u64, adds: Usage) -> u64 {
+    pub(in crate::store) fn amount_to_free_beyond_retained(
+        &self,
+        index: &Index,
+        lacking: u64,
+        adds: Usage,
+    ) -> u64 {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
         let excess =
             self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
-        lacking.max(excess).saturating_sub(index.retained_of(self.limit))
+        lacking.max(excess).saturating_sub(index.retained_amount_under_limit(self.limit))
     }
 }
 
 impl Index {
     /// How much of a limit the retained keys use. A put may exceed the limit by that much, rather than fail.
-    pub(in crate::store) fn retained_of(&self, limit: Limit) -> u64 {
+    pub(in crate::store) fn retained_amount_under_limit(&self, limit: CapacityLimit) -> u64 {
         let tenant = limit.tenant().and_then(|number| self.tenants.get(number as usize));
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;

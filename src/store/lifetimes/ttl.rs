@@ -26,7 +26,7 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::Lifetimes;
+use super::TtlAndRetentionManager;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
@@ -37,67 +37,72 @@ use crate::store::index::NodeId;
 use crate::store::index::expiry::{Life, time_between};
 use crate::store::index::listing::ListedEntry;
 use crate::store::records::lookup::LockedKey;
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 use crate::sync::Mutex;
 
 /// The attribute of a record that holds the key's own TTL, in decimal seconds.
-const OWN_XATTR: &str = "user.fencefs.ttl";
+const PER_KEY_TTL_XATTR: &str = "user.fencefs.ttl";
 /// The attribute of the data directory that says that some record may have its own TTL.
-const OWN_MARK_XATTR: &str = "user.fencefs.ttls";
+const STORE_HAS_PER_KEY_TTLS_XATTR: &str = "user.fencefs.ttls";
 
 /// The state of expiry that is not in the index.
-pub(in crate::store) struct Ttls {
+pub(in crate::store) struct TtlTrackingState {
     /// Some record may have its own TTL.
     own: AtomicBool,
     /// Whether any key or tenant has had a TTL. While it is false, all checks for expiry are skipped.
     used: AtomicBool,
-    round: Mutex<Round>,
+    round: Mutex<DeadlineScanProgress>,
     /// The keys whose retention has ended, and whose deadline the keeper has yet to read.
     unread: Mutex<Vec<NodeId>>,
 }
 
-tables!(Ttls { unread });
+tables!(TtlTrackingState { unread });
 
 /// The progress of the keeper's scan for deadlines.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Round {
+struct DeadlineScanProgress {
     number: u64,
     /// The next slot to scan; `Slot::MAX` once the round is complete.
     at: Slot,
 }
 
-impl Ttls {
-    pub(in crate::store) fn read(data: &Dir) -> Result<Ttls> {
-        let own = os::xattr_get(data, OWN_MARK_XATTR, 8)?.is_some();
+impl TtlTrackingState {
+    pub(in crate::store) fn read(data: &Dir) -> Result<TtlTrackingState> {
+        let own = os::xattr_get(data, STORE_HAS_PER_KEY_TTLS_XATTR, 8)?.is_some();
         // No scan for deadlines is under way yet. The first one is started after recovery.
-        let round = Mutex::new(Round { number: 0, at: Slot::MAX });
-        Ok(Ttls { own: AtomicBool::new(own), used: AtomicBool::new(own), round, unread: Mutex::default() })
+        let round = Mutex::new(DeadlineScanProgress { number: 0, at: Slot::MAX });
+        Ok(TtlTrackingState {
+            own: AtomicBool::new(own),
+            used: AtomicBool::new(own),
+            round,
+            unread: Mutex::default(),
+        })
     }
 
-    pub(in crate::store) fn is_used(&self) -> bool {
+    pub(in crate::store) fn is_any_ttl_in_use(&self) -> bool {
         self.used.load(Ordering::Relaxed)
     }
 
     /// Notes that a tenant has a TTL.
-    pub(in crate::store) fn note_tenant(&self) {
+    pub(in crate::store) fn note_tenant_has_ttl(&self) {
         self.used.store(true, Ordering::Relaxed);
     }
 
     /// Makes the keeper scan all keys again for their deadlines.
-    pub(in crate::store) fn start_round(&self) {
+    pub(in crate::store) fn restart_deadline_scan(&self) {
         let mut round = self.round.lock();
-        *round = Round { number: round.number + 1, at: 0 };
+        *round = DeadlineScanProgress { number: round.number + 1, at: 0 };
     }
 
-    pub(super) fn note_unread(&self, ids: &[NodeId]) {
-        if self.is_used() {
+    pub(super) fn queue_keys_for_deadline_read(&self, ids: &[NodeId]) {
+        if self.is_any_ttl_in_use() {
             self.unread.lock().extend(ids);
         }
     }
 
     /// Returns whether the keeper has yet to read some keys' deadlines into the index.
-    pub(in crate::store) fn lacks_deadlines(&self) -> bool {
-        if !self.is_used() {
+    pub(in crate::store) fn has_unread_deadlines(&self) -> bool {
+        if !self.is_any_ttl_in_use() {
             return false;
         }
         let is_scanning = self.round.lock().at != Slot::MAX;
@@ -107,7 +112,7 @@ impl Ttls {
 
 /// Reads a record's own time to live, in seconds.
 pub fn own_ttl(file: &File) -> Result<Option<u64>> {
-    let Some(text) = os::xattr_get(file, OWN_XATTR, 64)? else { return Ok(None) };
+    let Some(text) = os::xattr_get(file, PER_KEY_TTL_XATTR, 64)? else { return Ok(None) };
     let seconds = parse_own(&text);
     if seconds.is_none() {
         log::warn!("the time to live of a key cannot be read and is ignored; set it again");
@@ -121,18 +126,18 @@ pub fn parse_own(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok().filter(|_| digits)?.parse().ok()
 }
 
-pub(in crate::store) fn write_own(file: &File, seconds: Option<u64>) -> Result<()> {
+pub(in crate::store) fn write_per_key_ttl(file: &File, seconds: Option<u64>) -> Result<()> {
     match seconds {
-        Some(n) => os::xattr_set(file, OWN_XATTR, n.to_string().as_bytes(), XattrMode::Set),
-        None => os::xattr_remove(file, OWN_XATTR).map(drop),
+        Some(n) => os::xattr_set(file, PER_KEY_TTL_XATTR, n.to_string().as_bytes(), XattrMode::Set),
+        None => os::xattr_remove(file, PER_KEY_TTL_XATTR).map(drop),
     }
 }
 
-impl Lifetimes {
+impl TtlAndRetentionManager {
     /// Reads from a key's record what determines its deadline: its last change and its own TTL. `None` if the store uses
     /// no TTL.
-    pub(in crate::store) fn life_of(&self, file: &File, attr: &Attr) -> Result<Option<Life>> {
-        if !self.ttls.is_used() {
+    pub(in crate::store) fn read_expiry_data(&self, file: &File, attr: &Attr) -> Result<Option<Life>> {
+        if !self.ttls.is_any_ttl_in_use() {
             return Ok(None);
         }
         let own_seconds = if self.ttls.own.load(Ordering::Relaxed) { own_ttl(file)? } else { None };
@@ -140,8 +145,13 @@ impl Lifetimes {
     }
 
     /// Reads a value's deadline from its record and stores it in the index. Returns whether the value has expired.
-    pub(in crate::store) fn is_expired(&self, id: NodeId, file: &File, attr: &Attr) -> Result<bool> {
-        let Some(life) = self.life_of(file, attr)? else { return Ok(false) };
+    pub(in crate::store) fn refresh_deadline_and_check_expired(
+        &self,
+        id: NodeId,
+        file: &File,
+        attr: &Attr,
+    ) -> Result<bool> {
+        let Some(life) = self.read_expiry_data(file, attr)? else { return Ok(false) };
         let mut index = self.index.lock();
         let is_next = index.note_life(id, life);
         let expired = index.has_expired(id, Timespec::now());
@@ -154,12 +164,12 @@ impl Lifetimes {
 
     /// Updates a value's deadline after a change. If the deadline moved earlier, invalidates the kernel's cached entry,
     /// which could otherwise outlive the value.
-    pub(in crate::store) fn note_change(&self, id: NodeId, file: &File) -> Result<()> {
-        if !self.ttls.is_used() {
+    pub(in crate::store) fn update_deadline_after_change(&self, id: NodeId, file: &File) -> Result<()> {
+        if !self.ttls.is_any_ttl_in_use() {
             return Ok(());
         }
-        let before = self.deadline(id);
-        self.is_expired(id, file, &os::stat(file)?)?;
+        let before = self.expiry_deadline(id);
+        self.refresh_deadline_and_check_expired(id, file, &os::stat(file)?)?;
         let index = self.index.lock();
         let nearer = index.deadline(id).is_some_and(|now| before.is_none_or(|before| now < before));
         let known = index.linked(id).ok().filter(|node| nearer && node.is_referred_to());
@@ -172,29 +182,29 @@ impl Lifetimes {
     }
 
     /// When a value expires; `None` if it never does.
-    pub(in crate::store) fn deadline(&self, id: NodeId) -> Option<Timespec> {
-        if !self.ttls.is_used() {
+    pub(in crate::store) fn expiry_deadline(&self, id: NodeId) -> Option<Timespec> {
+        if !self.ttls.is_any_ttl_in_use() {
             return None;
         }
         self.index.lock().deadline(id)
     }
 
     /// The time until a value expires; `None` if it never does.
-    pub(crate) fn time_left(&self, id: NodeId) -> Option<Duration> {
-        self.deadline(id).map(|deadline| time_between(Timespec::now(), deadline))
+    pub(crate) fn time_until_expiry(&self, id: NodeId) -> Option<Duration> {
+        self.expiry_deadline(id).map(|deadline| time_between(Timespec::now(), deadline))
     }
 
     /// Returns whether a value has expired. It stays in the index, as a miss, until the keeper deletes it.
     pub(crate) fn has_expired(&self, id: NodeId) -> bool {
-        self.ttls.is_used() && self.index.lock().has_expired(id, Timespec::now())
+        self.ttls.is_any_ttl_in_use() && self.index.lock().has_expired(id, Timespec::now())
     }
 
     /// Marks the expired entries of a listing.
     pub(in crate::store) fn mark_expired(&self, entries: &mut [ListedEntry]) {
-        if !self.ttls.is_used() {
+        if !self.ttls.is_any_ttl_in_use() {
             return;
         }
-        if self.ttls.lacks_deadlines() {
+        if self.ttls.has_unread_deadlines() {
             // The keeper's scan may not have read these keys' deadlines yet, so read them now. A key whose record cannot
             // be read stays in the listing.
             for entry in entries.iter().filter(|e| e.kind != RecordKind::Directory) {
@@ -209,14 +219,14 @@ impl Lifetimes {
     }
 
     /// Sets the TTL of a staged or unlinked file. Returns whether it had one.
-    pub(crate) fn set_ttl_of(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
+    pub(crate) fn set_ttl_of_staged_or_unlinked(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
         if seconds.is_some() {
             // Without the mark, the next start would ignore the keys' own TTLs.
-            self.set_mark(OWN_MARK_XATTR, &self.ttls.own)?;
+            self.set_data_dir_flag_once(STORE_HAS_PER_KEY_TTLS_XATTR, &self.ttls.own)?;
             self.ttls.used.store(true, Ordering::Relaxed);
         }
         let had = own_ttl(file)?.is_some();
-        write_own(file, seconds)?;
+        write_per_key_ttl(file, seconds)?;
         Ok(had)
     }
 
@@ -227,8 +237,8 @@ impl Lifetimes {
         if self.records.is_attached(id) {
             return Ok(false);
         }
-        match self.records.open_or_forget(locked)? {
-            Some((file, attr)) => self.is_expired(id, &file, &attr),
+        match self.records.open_record_or_drop_key(locked)? {
+            Some((file, attr)) => self.refresh_deadline_and_check_expired(id, &file, &attr),
             None => Ok(false),
         }
     }
@@ -241,7 +251,7 @@ impl Lifetimes {
     }
 
     /// Reads the deadlines of keys whose retention has ended, for one turn. Returns whether some may be left.
-    pub(super) fn read_unread_deadlines(&self, turn: Turn) -> bool {
+    pub(super) fn read_unread_deadlines(&self, turn: TimeSlice) -> bool {
         loop {
             let Some(id) = self.ttls.unread.lock().pop() else { return false };
             self.read_deadline(id);
@@ -254,14 +264,14 @@ impl Lifetimes {
     fn try_read_deadline(&self, id: NodeId) -> Result<()> {
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
-        match tenant_epoch.dir.open_file(place.on_disk(tenant_epoch).path(), false)? {
-            Some(file) if !self.records.is_attached(id) => self.note_change(id, &file),
+        match tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)? {
+            Some(file) if !self.records.is_attached(id) => self.update_deadline_after_change(id, &file),
             _ => Ok(()),
         }
     }
 
     /// Reads the deadlines of the next batch of keys in the keeper's scan. Returns whether batches remain.
-    pub(in crate::store) fn scan_for_deadlines(&self, turn: Turn) -> bool {
+    pub(in crate::store) fn scan_for_deadlines(&self, turn: TimeSlice) -> bool {
         let round = *self.ttls.round.lock();
         if round.at == Slot::MAX {
             return false;

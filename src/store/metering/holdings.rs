@@ -24,18 +24,18 @@
 use std::collections::HashMap;
 
 use super::SpaceMeter;
-use super::samples::by_tenant;
+use super::samples::sum_bytes_by_tenant;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
-use crate::store::disk::free_space::{free_floor, room_to_grow};
+use crate::store::disk::free_space::{free_bytes_to_keep_for_growth, free_floor};
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::quotas::limit::percent;
 use crate::store::report::errors::About;
 
 /// A lack of room for open files. A tenant *pays* for a shortage by having its writes refused or discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Shortage {
+pub(in crate::store) enum OpenFileSpaceShortage {
     /// Open files exceed the store's quota, or will cause evictions for the disk. It is paid by the tenants whose open
     /// files exceed their own quota.
     AboveQuota,
@@ -46,15 +46,18 @@ pub(in crate::store) enum Shortage {
     Reserves,
 }
 
-impl Shortage {
+impl OpenFileSpaceShortage {
     /// All shortages, in the order in which they are handled.
-    pub(in crate::store) const ALL: [Shortage; 3] =
-        [Shortage::AboveQuota, Shortage::StoreQuota, Shortage::Reserves];
+    pub(in crate::store) const ALL: [OpenFileSpaceShortage; 3] = [
+        OpenFileSpaceShortage::AboveQuota,
+        OpenFileSpaceShortage::StoreQuota,
+        OpenFileSpaceShortage::Reserves,
+    ];
 }
 
 /// One tenant's stored bytes, open files and limits.
 #[derive(Debug, Clone, Copy, Default)]
-struct Holding {
+struct TenantSpaceSnapshot {
     stored_bytes: u64,
     written_bytes: u64,
     unlinked_bytes: u64,
@@ -63,7 +66,7 @@ struct Holding {
     reserve_bytes: u64,
 }
 
-impl Holding {
+impl TenantSpaceSnapshot {
     fn open_bytes(&self) -> u64 {
         self.written_bytes.saturating_add(self.unlinked_bytes)
     }
@@ -75,8 +78,8 @@ impl Holding {
 
 /// A snapshot of the tenants' open files, and of the room that the store has for them.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Holdings {
-    tenants: HashMap<u32, Holding>,
+pub(in crate::store) struct OpenFileSpaceSnapshot {
+    tenants: HashMap<u32, TenantSpaceSnapshot>,
     /// The sums over all tenants.
     written_bytes: u64,
     unlinked_bytes: u64,
@@ -91,9 +94,9 @@ pub(in crate::store) struct Holdings {
     unused_reserve_bytes: u64,
 }
 
-impl Holdings {
+impl OpenFileSpaceSnapshot {
     /// Counts the `bytes` of a tenant's discarded file as free.
-    pub(in crate::store) fn discard(&mut self, tenant: u32, bytes: u64) {
+    pub(in crate::store) fn subtract_discarded_file(&mut self, tenant: u32, bytes: u64) {
         self.tenants.entry(tenant).or_default().written_bytes -= bytes;
         self.written_bytes -= bytes;
         self.space.iter_mut().for_each(|space| space.available_bytes += bytes);
@@ -110,7 +113,7 @@ impl Holdings {
     }
 
     /// Returns whether all files being written exceed the store's quota, or the tenant's files exceed its own quota.
-    pub(super) fn is_writing_too_much(&self, tenant: u32) -> bool {
+    pub(super) fn do_writes_in_progress_exceed_quota(&self, tenant: u32) -> bool {
         self.written_bytes > self.quota_bytes
             || self.tenants.get(&tenant).is_some_and(|own| own.written_bytes > own.quota_bytes)
     }
@@ -118,40 +121,45 @@ impl Holdings {
     /// Returns whether the keeper is about to evict for disk space. The floor counts twice, as a margin for fast writers.
     pub(in crate::store) fn is_disk_short(&self) -> bool {
         self.space.is_some_and(|space| {
-            let kept_free = 2 * free_floor(&space) + room_to_grow(&space, self.written_bytes);
+            let kept_free =
+                2 * free_floor(&space) + free_bytes_to_keep_for_growth(&space, self.written_bytes);
             space.available_bytes < kept_free.saturating_add(self.watermark_bytes)
         })
     }
 
     /// Returns whether any tenant pays for a shortage.
-    pub(in crate::store) fn has_payer(&self) -> bool {
-        self.tenants.keys().any(|&tenant| self.shortage_paid_by(tenant).is_some())
+    pub(in crate::store) fn is_any_tenant_refused(&self) -> bool {
+        self.tenants.keys().any(|&tenant| self.first_shortage_refusing_tenant(tenant).is_some())
     }
 
     /// The first shortage that a tenant pays for.
-    pub(in crate::store) fn shortage_paid_by(&self, tenant: u32) -> Option<Shortage> {
-        Shortage::ALL.into_iter().find(|shortage| self.must_pay(tenant, *shortage))
+    pub(in crate::store) fn first_shortage_refusing_tenant(
+        &self,
+        tenant: u32,
+    ) -> Option<OpenFileSpaceShortage> {
+        OpenFileSpaceShortage::ALL.into_iter().find(|shortage| self.is_tenant_refused_for(tenant, *shortage))
     }
 
     /// Returns whether there is this shortage, and the tenant pays for it.
-    pub(super) fn must_pay(&self, tenant: u32, shortage: Shortage) -> bool {
+    pub(super) fn is_tenant_refused_for(&self, tenant: u32, shortage: OpenFileSpaceShortage) -> bool {
         let own = self.tenants.get(&tenant).copied().unwrap_or_default();
         let is_store_short = self.open_bytes() > self.quota_bytes;
         match shortage {
-            Shortage::AboveQuota => {
+            OpenFileSpaceShortage::AboveQuota => {
                 // A store as large as its disk always lacks disk space, so writes up to the floor's size are exempt.
                 let passing = self.space.map_or(0, |space| free_floor(&space)).min(own.written_bytes);
                 own.is_above_quota() && is_store_short
                     || own.open_bytes() - passing > own.quota_bytes && self.is_disk_short()
             }
-            Shortage::StoreQuota => {
+            OpenFileSpaceShortage::StoreQuota => {
                 let within_quota = self.tenants.values().filter(|holding| !holding.is_above_quota());
                 let is_reserved = own.reserve_bytes > 0 && own.open_bytes() <= own.reserve_bytes;
                 is_store_short
                     && !is_reserved
-                    && within_quota.map(Holding::open_bytes).fold(0, u64::saturating_add) > self.quota_bytes
+                    && within_quota.map(TenantSpaceSnapshot::open_bytes).fold(0, u64::saturating_add)
+                        > self.quota_bytes
             }
-            Shortage::Reserves => self.space.is_some_and(|space| {
+            OpenFileSpaceShortage::Reserves => self.space.is_some_and(|space| {
                 let floor = free_floor(&space);
                 let of_others = self.reserve_bytes - own.reserve_bytes;
                 // Files being written can be discarded when a reserve grows. Deleted files cannot, so they must leave
@@ -171,14 +179,18 @@ impl Holdings {
 
 impl SpaceMeter {
     /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
-    pub(in crate::store) fn holdings(&self, written: &BytesByTenant, space: Option<FsSpace>) -> Holdings {
+    pub(in crate::store) fn snapshot_open_file_space(
+        &self,
+        written: &BytesByTenant,
+        space: Option<FsSpace>,
+    ) -> OpenFileSpaceSnapshot {
         self.records.release_closed_loans();
         let index = self.index.lock();
         let quota_bytes = self.quotas.quota_bytes();
         let unlinked = &index.open_bytes.unlinked;
         let holding = |number: &u32| {
             let tenant = index.tenants.get(*number as usize).filter(|tenant| tenant.live);
-            let holding = Holding {
+            let holding = TenantSpaceSnapshot {
                 stored_bytes: tenant.map_or(0, |t| t.charged_bytes()),
                 written_bytes: written.get(number).copied().unwrap_or(0),
                 unlinked_bytes: unlinked.get(number).copied().unwrap_or(0),
@@ -191,7 +203,7 @@ impl SpaceMeter {
         let live = index.tenants.iter().filter(|tenant| tenant.live);
         let spared =
             space.map_or(0, |space| space.total_bytes / limits::DISK_PART).max(index.protected_bytes);
-        Holdings {
+        OpenFileSpaceSnapshot {
             tenants: written.keys().chain(unlinked.keys()).map(holding).collect(),
             written_bytes: written.values().sum(),
             unlinked_bytes: index.unlinked_bytes,
@@ -205,25 +217,35 @@ impl SpaceMeter {
     }
 
     /// The holdings as they would be if a tenant's file allocated another `bytes`.
-    pub(in crate::store) fn holdings_after(&self, tenant: u32, bytes: u64) -> Holdings {
-        let mut written =
-            by_tenant(self.samples().iter().filter(|s| !s.growth.is_granted && !s.state.is_doomed()));
+    pub(in crate::store) fn snapshot_with_extra_bytes(
+        &self,
+        tenant: u32,
+        bytes: u64,
+    ) -> OpenFileSpaceSnapshot {
+        let mut written = sum_bytes_by_tenant(
+            self.sample_all_written_files().iter().filter(|s| !s.growth.is_granted && !s.state.has_failed()),
+        );
         *written.entry(tenant).or_default() += bytes;
         let after = |s: FsSpace| FsSpace { available_bytes: s.available_bytes.saturating_sub(bytes), ..s };
-        self.holdings(&written, self.disk.recent_space().map(after))
+        self.snapshot_open_file_space(&written, self.disk.measure_space_without_blocking().map(after))
     }
 
     /// The error for a tenant that pays for a shortage. The status shows it too, since no listing shows open files.
-    pub(in crate::store) fn refusal(&self, holdings: &Holdings, number: u32, shortage: Shortage) -> Error {
+    pub(in crate::store) fn report_shortage_refusal(
+        &self,
+        holdings: &OpenFileSpaceSnapshot,
+        number: u32,
+        shortage: OpenFileSpaceShortage,
+    ) -> Error {
         let own = holdings.tenants.get(&number).copied().unwrap_or_default();
         let Some(tenant) = self.index.lock().tenants.get(number as usize).map(|t| t.home.tenant.clone())
         else {
             return Error::no_key();
         };
         let why = match shortage {
-            Shortage::AboveQuota => "they exceed the quota, and room is short",
-            Shortage::StoreQuota => "the open files of all tenants exceed the store's quota",
-            Shortage::Reserves => "the disk's room is needed for other tenants' reserves",
+            OpenFileSpaceShortage::AboveQuota => "they exceed the quota, and room is short",
+            OpenFileSpaceShortage::StoreQuota => "the open files of all tenants exceed the store's quota",
+            OpenFileSpaceShortage::Reserves => "the disk's room is needed for other tenants' reserves",
         };
         let sentence = format!(
             "tenant {tenant} holds {} in files being written and {} in deleted files that are still open, and a \
@@ -232,12 +254,13 @@ impl SpaceMeter {
             format_size(own.unlinked_bytes)
         );
         self.errors.note_error_about(About::Keys(tenant), sentence.clone());
-        let is_own_quota = shortage == Shortage::AboveQuota && holdings.open_bytes() <= holdings.quota_bytes;
+        let is_own_quota =
+            shortage == OpenFileSpaceShortage::AboveQuota && holdings.open_bytes() <= holdings.quota_bytes;
         Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
     }
 
     /// Refuses a tenant's new value if deleted files alone cause a shortage that it pays for.
-    pub(in crate::store) fn refuse_for_deleted_files(&self, number: u32) -> Result<()> {
+    pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: u32) -> Result<()> {
         let index = self.index.lock();
         if index.unlinked_bytes <= self.quotas.quota_bytes()
             && !index.open_bytes.unlinked.contains_key(&number)
@@ -245,9 +268,10 @@ impl SpaceMeter {
             return Ok(());
         }
         drop(index);
-        let holdings = self.holdings(&BytesByTenant::from([(number, 0)]), self.disk.usable_space().ok());
+        let holdings =
+            self.snapshot_open_file_space(&BytesByTenant::from([(number, 0)]), self.disk.usable_space().ok());
         holdings
-            .shortage_paid_by(number)
-            .map_or(Ok(()), |shortage| Err(self.refusal(&holdings, number, shortage)))
+            .first_shortage_refusing_tenant(number)
+            .map_or(Ok(()), |shortage| Err(self.report_shortage_refusal(&holdings, number, shortage)))
     }
 }

@@ -12,27 +12,27 @@ pub(super) mod verdict;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::index::check::Checked;
-use crate::store::open_writes::Writes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::errors::Errors;
+use crate::store::report::errors::BackgroundErrorLog;
 
 /// Measures open files and records, and tallies the bytes that eviction cannot free.
 pub(crate) struct SpaceMeter {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    errors: Arc<Errors>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    errors: Arc<BackgroundErrorLog>,
     settings: Arc<StoreSettings>,
 }
 
 impl SpaceMeter {
-    pub(super) fn new(base: &BaseParts, records: &Arc<Records>, quotas: &Arc<Quotas>) -> Self {
+    pub(super) fn new(base: &SharedStoreComponents, records: &Arc<Records>, quotas: &Arc<Quotas>) -> Self {
         SpaceMeter {
             quotas: Arc::clone(quotas),
             records: Arc::clone(records),

@@ -4,20 +4,20 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 use super::SpaceMeter;
-use super::samples::WriteSample;
+use super::samples::WrittenFileSizeSample;
 use crate::error::Result;
-use crate::os::{self, Attr, is_allocated_ahead};
-use crate::store::index::grants::{BLOCK_BYTES, Grant};
+use crate::os::{self, Attr, has_excess_blocks};
+use crate::store::index::grants::{FileSpaceGrant, GRANT_BLOCK_BYTES};
 use crate::store::index::{Index, Node, NodeId, ROOT};
 use crate::store::records::lookup::LockedKey;
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 
 /// How many extents fit into an ext4 inode. A file with more needs extra blocks for an extent tree, and those appear in
 /// its block count only once the file is written back.
-const EXTENTS_IN_INODE: u64 = 4;
+const MAX_EXTENTS_IN_EXT4_INODE: u64 = 4;
 
 /// The result of comparing a node's counted bytes with its file.
-pub(in crate::store) enum Comparison {
+pub(in crate::store) enum SizeRecountResult {
     /// No miscount was found: the sizes agree, the blocks of an ext4 extent tree explain the difference, or the node
     /// cannot be compared because it has no record or is being written.
     Agrees,
@@ -30,31 +30,31 @@ pub(in crate::store) enum Comparison {
 
 impl Index {
     /// Whether a node has a record in the store that nobody is writing.
-    fn has_record_at_rest(&self, id: NodeId) -> bool {
+    fn has_record_without_writers(&self, id: NodeId) -> bool {
         let is_recorded = self.linked(id).is_ok_and(|node| {
             node.writers == 0
                 && node.parent != ROOT.slot()
                 && node.dir.as_ref().is_none_or(|dir| dir.recorded)
         });
-        is_recorded && !self.is_attached(id) && !self.is_hidden(id)
+        is_recorded && !self.is_attached(id) && !self.is_hidden_by_removal(id)
     }
 }
 
 impl SpaceMeter {
     /// Updates the counted size of a published value from its file.
     pub(in crate::store) fn recount(&self, id: NodeId, file: &File) -> Result<()> {
-        let attr = os::stat(file).inspect_err(|_| self.index.lock().doubt_count(id))?;
-        self.recount_as(id, &attr)
+        let attr = os::stat(file).inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?;
+        self.recount_from_attr(id, &attr)
     }
 
     /// [`SpaceMeter::recount`] with attributes that the caller has just read.
-    pub(in crate::store) fn recount_as(&self, id: NodeId, attr: &Attr) -> Result<()> {
+    pub(in crate::store) fn recount_from_attr(&self, id: NodeId, attr: &Attr) -> Result<()> {
         let mut index = self.index.lock();
         let Ok(node) = index.linked(id) else { return Ok(()) };
         let tenant = node.tenant;
         index.set_record_blocks(id, attr.blocks)?;
-        index.watch_allocation(id, attr.size_bytes);
-        if self.quotas.over_high(&index, tenant) {
+        index.schedule_recount_if_overallocated(id, attr.size_bytes);
+        if self.quotas.is_above_high_watermark(&index, tenant) {
             self.quotas.wake_keeper();
         }
         Ok(())
@@ -71,7 +71,7 @@ impl SpaceMeter {
         let Ok(&Node { tenant, blocks, .. }) = index.linked(id) else { return };
         if index.is_never_evicted(id) {
             // The edit allocates these blocks again when it ends, so a grant keeps other writes from taking them.
-            let grant = index.grants.entry(id).or_insert(Grant { tenant, bytes: 0 });
+            let grant = index.grants.entry(id).or_insert(FileSpaceGrant { tenant, bytes: 0 });
             grant.bytes = grant.bytes.max(blocks * 512);
         }
         // This cannot fail, since the node is linked.
@@ -79,7 +79,7 @@ impl SpaceMeter {
     }
 
     /// Recounts a value that is edited in place, if its file has become smaller than its counted size.
-    pub(in crate::store) fn count_shrinkage(&self, edit: &WriteSample) {
+    pub(in crate::store) fn count_shrinkage(&self, edit: &WrittenFileSizeSample) {
         let has_shrunk = edit.has_key && self.index.lock().counted_bytes(edit.node) > edit.growth.bytes;
         if has_shrunk && let Err(e) = self.recount(edit.node, &edit.file) {
             log::debug!("a value that has shrunk in place is counted later: {e}");
@@ -88,7 +88,7 @@ impl SpaceMeter {
 
     /// Measures again the values whose scheduled recount is due, for one turn. Returns the time until the next recount
     /// is due.
-    pub(in crate::store) fn recount_due(&self, turn: Turn) -> Duration {
+    pub(in crate::store) fn recount_due(&self, turn: TimeSlice) -> Duration {
         let now = Instant::now();
         loop {
             let due = self.index.lock().recounts.take_due(now, 1);
@@ -100,12 +100,12 @@ impl SpaceMeter {
                 break;
             }
         }
-        let next = self.index.lock().recounts.next();
+        let next = self.index.lock().recounts.next_due_time();
         next.map_or(Duration::MAX, |at| at.saturating_duration_since(Instant::now()))
     }
 
     /// Recounts every value with a scheduled recount, due or not. Returns whether all could be measured.
-    pub(in crate::store) fn recount_waiting(&self) -> bool {
+    pub(in crate::store) fn recount_all_scheduled(&self) -> bool {
         let waiting = self.index.lock().recounts.all();
         self.recount_each(waiting)
     }
@@ -122,29 +122,34 @@ impl SpaceMeter {
     }
 
     /// Sets a node's counted size to that of its record on the disk, and returns how the two compared.
-    pub(in crate::store) fn recount_record(&self, id: NodeId) -> Result<Comparison> {
-        if !self.index.lock().has_record_at_rest(id) {
-            return Ok(Comparison::Agrees);
+    pub(in crate::store) fn recount_record(&self, id: NodeId) -> Result<SizeRecountResult> {
+        if !self.index.lock().has_record_without_writers(id) {
+            return Ok(SizeRecountResult::Agrees);
         }
-        let Some(locked) = self.records.lock_key(id)? else { return Ok(Comparison::Agrees) };
+        let Some(locked) = self.records.lock_key(id)? else { return Ok(SizeRecountResult::Agrees) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
-        let file = tenant_epoch.dir.open_file(place.on_disk(tenant_epoch).path(), false)?;
+        let file =
+            tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)?;
         let attr = file.map(os::stat).transpose()?;
         let mut index = self.index.lock();
-        if !index.has_record_at_rest(id) {
-            return Ok(Comparison::Agrees);
+        if !index.has_record_without_writers(id) {
+            return Ok(SizeRecountResult::Agrees);
         }
-        let Some(attr) = attr else { return Ok(Comparison::Missing) };
+        let Some(attr) = attr else { return Ok(SizeRecountResult::Missing) };
         let counted_bytes = index.counted_bytes(id);
         let was_waiting = index.recounts.contains(id);
         index.set_record_blocks(id, attr.blocks)?;
         let disk_bytes = index.counted_bytes(id);
-        if !is_allocated_ahead(attr.blocks, attr.size_bytes) {
+        if !has_excess_blocks(attr.blocks, attr.size_bytes) {
             index.recounts.forget(id);
         }
-        let has_extent_tree = counted_bytes > EXTENTS_IN_INODE * BLOCK_BYTES;
-        let tree_bytes = if has_extent_tree { BLOCK_BYTES + counted_bytes / 256 } else { 0 };
+        let has_extent_tree = counted_bytes > MAX_EXTENTS_IN_EXT4_INODE * GRANT_BLOCK_BYTES;
+        let tree_bytes = if has_extent_tree { GRANT_BLOCK_BYTES + counted_bytes / 256 } else { 0 };
         let agrees = was_waiting || counted_bytes.abs_diff(disk_bytes) <= tree_bytes;
-        Ok(if agrees { Comparison::Agrees } else { Comparison::Differs { counted_bytes, disk_bytes } })
+        Ok(if agrees {
+            SizeRecountResult::Agrees
+        } else {
+            SizeRecountResult::Differs { counted_bytes, disk_bytes }
+        })
     }
 }

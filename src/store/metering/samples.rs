@@ -8,11 +8,11 @@ use super::SpaceMeter;
 use crate::os;
 use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::open_writes::{Measurement, StagedState, Write};
+use crate::store::open_writes::{FileSizeSample, StagedState, ValueBeingWritten};
 
 /// The facts from which `verdict` decides whether a value that is staged or edited in place may grow.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct Growth {
+pub(in crate::store) struct FileGrowthFacts {
     pub(in crate::store) tenant: u32,
     /// The bytes that the value allocates, or would allocate after the call that is being checked.
     pub(in crate::store) bytes: u64,
@@ -29,11 +29,11 @@ pub(in crate::store) struct Growth {
 }
 
 /// A measurement of the disk space of one value that is being written.
-pub(in crate::store) struct WriteSample {
+pub(in crate::store) struct WrittenFileSizeSample {
     /// The allocated bytes that usage does not count yet.
     pub(in crate::store) bytes: u64,
     pub(in crate::store) size_bytes: u64,
-    pub(in crate::store) growth: Growth,
+    pub(in crate::store) growth: FileGrowthFacts,
     /// Whether it is an edit in place of a value that still has its key.
     pub(in crate::store) has_key: bool,
     pub(in crate::store) file: Arc<File>,
@@ -41,10 +41,10 @@ pub(in crate::store) struct WriteSample {
     pub(in crate::store) node: NodeId,
 }
 
-impl WriteSample {
+impl WrittenFileSizeSample {
     /// Adds this sample to its value's history. All samples of a round have the same time `at`.
-    pub(in crate::store) fn record(&self, at: Instant) {
-        self.state.note_sample(Measurement {
+    pub(in crate::store) fn add_to_history(&self, at: Instant) {
+        self.state.note_sample(FileSizeSample {
             at,
             size_bytes: self.size_bytes,
             allocated_bytes: self.growth.bytes,
@@ -54,7 +54,9 @@ impl WriteSample {
 }
 
 /// Sums the bytes of samples by tenant.
-pub(in crate::store) fn by_tenant<'a>(samples: impl IntoIterator<Item = &'a WriteSample>) -> BytesByTenant {
+pub(in crate::store) fn sum_bytes_by_tenant<'a>(
+    samples: impl IntoIterator<Item = &'a WrittenFileSizeSample>,
+) -> BytesByTenant {
     let mut sums = BytesByTenant::new();
     for sample in samples {
         *sums.entry(sample.growth.tenant).or_default() += sample.bytes;
@@ -64,60 +66,69 @@ pub(in crate::store) fn by_tenant<'a>(samples: impl IntoIterator<Item = &'a Writ
 
 impl SpaceMeter {
     /// Makes the write watch sample a published value that is being edited through `file`, until `Writes::forget_edited`.
-    pub(in crate::store) fn watch_edited(&self, id: NodeId, file: &Arc<File>) {
+    pub(in crate::store) fn start_sampling_edited_value(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);
-        self.wake_watch();
+        self.wake_write_watch();
     }
 
     /// Wakes the write watch. If it was idle, also wakes the keeper, which polls more often while values are being
     /// written.
-    pub(in crate::store) fn wake_watch(&self) {
-        if self.writes.wake() {
+    pub(in crate::store) fn wake_write_watch(&self) {
+        if self.writes.wake_write_watch() {
             self.quotas.wake_keeper();
         }
     }
 
     /// The facts about a file of `bytes` that may grow to `most_bytes`, with defaults for everything else.
-    pub(in crate::store) fn growth_to(&self, bytes: u64, most_bytes: u64) -> Growth {
+    pub(in crate::store) fn default_growth_facts(&self, bytes: u64, most_bytes: u64) -> FileGrowthFacts {
         let is_in_stand_in = self.disk.health().is_stand_in();
-        Growth { bytes, most_bytes, is_in_stand_in, ..Growth::default() }
+        FileGrowthFacts { bytes, most_bytes, is_in_stand_in, ..FileGrowthFacts::default() }
     }
 
     /// Samples every value that is staged or edited in place.
-    pub(in crate::store) fn samples(&self) -> Vec<WriteSample> {
-        let largest_bytes = self.largest_value_bytes();
-        self.writes.all().into_iter().filter_map(|write| self.sample(write, largest_bytes)).collect()
+    pub(in crate::store) fn sample_all_written_files(&self) -> Vec<WrittenFileSizeSample> {
+        let largest_bytes = self.max_allowed_value_bytes();
+        self.writes
+            .all()
+            .into_iter()
+            .filter_map(|write| self.sample_written_file(write, largest_bytes))
+            .collect()
     }
 
-    fn sample(
+    fn sample_written_file(
         &self,
-        Write { file, state, node, staged_by }: Write,
+        ValueBeingWritten { file, state, node, staged_by }: ValueBeingWritten,
         largest_bytes: u64,
-    ) -> Option<WriteSample> {
+    ) -> Option<WrittenFileSizeSample> {
         let attr = os::stat_unsettled(&*file).ok()?;
         let edited = staged_by.is_none().then_some(node);
         let index = self.index.lock();
         let counted = |id| index.linked(id).map_or_else(|_| index.unlinked_bytes_of(id), |n| n.blocks * 512);
-        let most_in_place = edited.and_then(|id| index.most_in_place(id, self.quotas.quota_bytes()));
-        let growth = Growth {
+        let most_in_place =
+            edited.and_then(|id| index.max_bytes_for_edit_in_place(id, self.quotas.quota_bytes()));
+        let growth = FileGrowthFacts {
             tenant: staged_by.unwrap_or_else(|| index.at(node.slot()).tenant),
             is_edited: edited.is_some(),
-            is_granted: index.is_granted(node, attr.size_bytes),
-            ..self.growth_to(attr.allocated_bytes(), most_in_place.unwrap_or(largest_bytes))
+            is_granted: index.has_space_grant_of_at_least(node, attr.size_bytes),
+            ..self.default_growth_facts(attr.allocated_bytes(), most_in_place.unwrap_or(largest_bytes))
         };
         let bytes = attr.allocated_bytes().saturating_sub(edited.map_or(0, counted));
         let size_bytes = attr.size_bytes;
         let has_key = most_in_place.is_some();
-        Some(WriteSample { bytes, size_bytes, growth, has_key, file, state, node })
+        Some(WrittenFileSizeSample { bytes, size_bytes, growth, has_key, file, state, node })
     }
 
     /// The bytes of all values being written that usage does not count yet.
-    pub(in crate::store) fn written_bytes(&self) -> u64 {
-        self.samples().iter().map(|sample| sample.bytes).sum()
+    pub(in crate::store) fn uncounted_bytes_being_written(&self) -> u64 {
+        self.sample_all_written_files().iter().map(|sample| sample.bytes).sum()
     }
 
-    /// The part of [`SpaceMeter::written_bytes`] that belongs to one tenant.
-    pub(in crate::store) fn written_bytes_of(&self, tenant: u32) -> u64 {
-        self.samples().iter().filter(|sample| sample.growth.tenant == tenant).map(|sample| sample.bytes).sum()
+    /// The part of [`SpaceMeter::uncounted_bytes_being_written`] that belongs to one tenant.
+    pub(in crate::store) fn uncounted_bytes_written_by_tenant(&self, tenant: u32) -> u64 {
+        self.sample_all_written_files()
+            .iter()
+            .filter(|sample| sample.growth.tenant == tenant)
+            .map(|sample| sample.bytes)
+            .sum()
     }
 }

@@ -7,11 +7,11 @@ use super::SpaceMeter;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
-use crate::store::quotas::limit::Limit;
+use crate::store::quotas::limit::CapacityLimit;
 
 /// Why eviction cannot take some bytes, from the firmest reason to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::store) enum Obstacle {
+pub(in crate::store) enum UnevictableReason {
     /// Pins, retentions, other tenants' reserves, and the value that the writer replaces.
     Protected,
     /// Values in use, space that is granted to open files, and the keys of a tenant that never evicts.
@@ -27,20 +27,20 @@ pub(in crate::store) enum Obstacle {
     Surplus,
 }
 
-impl Obstacle {
-    pub(in crate::store) const FIRMEST_FIRST: [Obstacle; 6] = [
-        Obstacle::Protected,
-        Obstacle::InUse,
-        Obstacle::KeptDirectories,
-        Obstacle::Directories,
-        Obstacle::Passing,
-        Obstacle::Surplus,
+impl UnevictableReason {
+    pub(in crate::store) const FIRMEST_FIRST: [UnevictableReason; 6] = [
+        UnevictableReason::Protected,
+        UnevictableReason::InUse,
+        UnevictableReason::KeptDirectories,
+        UnevictableReason::Directories,
+        UnevictableReason::Passing,
+        UnevictableReason::Surplus,
     ];
 }
 
 /// The bytes under a quota that eviction cannot take for one writer.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct Tally {
+pub(in crate::store) struct UnevictableBytesTally {
     /// The bytes of the pins without an end.
     pinned: u64,
     /// The bytes of retained keys. A put may exceed the quota by this much.
@@ -48,12 +48,16 @@ pub(in crate::store) struct Tally {
     /// What the reserves of other tenants protect beside their pins and retentions.
     reserves: u64,
     /// For each obstacle, the further bytes that a put cannot evict because of that obstacle or a firmer one.
-    in_the_way: [u64; Obstacle::FIRMEST_FIRST.len()],
+    in_the_way: [u64; UnevictableReason::FIRMEST_FIRST.len()],
 }
 
-impl Tally {
+impl UnevictableBytesTally {
     /// The tally from the index's totals alone, without a put's obstacles. Without a `writer`, all reserves count.
-    pub(in crate::store) fn from_totals(index: &Index, limit: Limit, writer: Option<u32>) -> Tally {
+    pub(in crate::store) fn from_totals(
+        index: &Index,
+        limit: CapacityLimit,
+        writer: Option<u32>,
+    ) -> UnevictableBytesTally {
         let with_retained = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.pinned_bytes),
             None => index.pinned_bytes,
@@ -61,11 +65,17 @@ impl Tally {
         let reserves = match limit.tenant() {
             Some(_) => 0,
             None => {
-                writer.map_or(index.protected_bytes, |number| index.protected_from(number)) - with_retained
+                writer.map_or(index.protected_bytes, |number| index.bytes_unevictable_for_tenant(number))
+                    - with_retained
             }
         };
-        let retained = index.retained_of(limit);
-        Tally { pinned: with_retained - retained, retained, reserves, ..Tally::default() }
+        let retained = index.retained_amount_under_limit(limit);
+        UnevictableBytesTally {
+            pinned: with_retained - retained,
+            retained,
+            reserves,
+            ..UnevictableBytesTally::default()
+        }
     }
 
     /// Adds a put's obstacles; `unevictable` gives all bytes that stay because of an obstacle or a firmer one. Once that
@@ -73,10 +83,10 @@ impl Tally {
     pub(in crate::store) fn with_obstacles(
         mut self,
         harmless_bytes: u64,
-        unevictable: impl Fn(Obstacle) -> u64,
-    ) -> Tally {
+        unevictable: impl Fn(UnevictableReason) -> u64,
+    ) -> UnevictableBytesTally {
         let mut harmless = None;
-        for obstacle in Obstacle::FIRMEST_FIRST.into_iter().rev() {
+        for obstacle in UnevictableReason::FIRMEST_FIRST.into_iter().rev() {
             let bytes = harmless.unwrap_or_else(|| unevictable(obstacle));
             harmless = (bytes <= harmless_bytes).then_some(bytes);
             self.in_the_way[obstacle as usize] =
@@ -91,69 +101,81 @@ impl Tally {
     }
 
     /// The bytes that stay because of `obstacle` or a firmer one.
-    pub(in crate::store) fn unevictable(&self, obstacle: Obstacle) -> u64 {
+    pub(in crate::store) fn unevictable(&self, obstacle: UnevictableReason) -> u64 {
         (self.pins_and_reserves() + self.retained).saturating_add(self.in_the_way[obstacle as usize])
     }
 }
 
 /// The operation that needs room.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Put {
+pub(in crate::store) struct RoomRequest {
     pub(in crate::store) tenant: u32,
     pub(in crate::store) replaces: Option<NodeId>,
 }
 
 impl SpaceMeter {
     /// The tally of a quota for `put`. The put fits beside `harmless_bytes`, so sums up to that may be inexact.
-    pub(in crate::store) fn tally(
+    pub(in crate::store) fn tally_unevictable_bytes(
         &self,
         index: &Index,
-        limit: Limit,
-        put: Put,
+        limit: CapacityLimit,
+        put: RoomRequest,
         harmless_bytes: u64,
-    ) -> Tally {
-        Tally::from_totals(index, limit, Some(put.tenant))
+    ) -> UnevictableBytesTally {
+        UnevictableBytesTally::from_totals(index, limit, Some(put.tenant))
             .with_obstacles(harmless_bytes, |obstacle| self.unevictable_bytes(index, limit, put, obstacle))
     }
 
     /// The most bytes that one value can allocate: the quota less the permanent pins, or a reserve's room if larger.
-    pub(in crate::store) fn largest_value_bytes(&self) -> u64 {
+    pub(in crate::store) fn max_allowed_value_bytes(&self) -> u64 {
         let index = self.index.lock();
-        let pinned = |limit| Tally::from_totals(&index, limit, None).pinned;
-        if pinned(Limit::Quota) == 0 {
+        let pinned = |limit| UnevictableBytesTally::from_totals(&index, limit, None).pinned;
+        if pinned(CapacityLimit::Quota) == 0 {
             return self.quotas.quota_bytes();
         }
         let live = index.tenants.iter().filter(|tenant| tenant.live);
         let in_reserves =
-            live.map(|t| t.reserve_bytes.saturating_sub(pinned(Limit::TenantQuota(t.home.number))));
-        in_reserves.fold(self.quotas.quota_bytes().saturating_sub(pinned(Limit::Quota)), u64::max)
+            live.map(|t| t.reserve_bytes.saturating_sub(pinned(CapacityLimit::TenantQuota(t.home.number))));
+        in_reserves.fold(self.quotas.quota_bytes().saturating_sub(pinned(CapacityLimit::Quota)), u64::max)
     }
 
     /// The bytes under a quota that eviction cannot take for `put`, because of `obstacle` or a firmer one.
-    fn unevictable_bytes(&self, index: &Index, limit: Limit, put: Put, obstacle: Obstacle) -> u64 {
+    fn unevictable_bytes(
+        &self,
+        index: &Index,
+        limit: CapacityLimit,
+        put: RoomRequest,
+        obstacle: UnevictableReason,
+    ) -> u64 {
         let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
         let tenants = match limit.tenant() {
             Some(number) => index.tenants.get(number as usize..=number as usize).unwrap_or_default(),
             None => &index.tenants,
         };
         let mut bytes: u64 = tenants.iter().filter(|tenant| tenant.charged_bytes() > 0).map(of_tenant).sum();
-        if obstacle >= Obstacle::InUse {
+        if obstacle >= UnevictableReason::InUse {
             if let Some(number) = limit.tenant() {
-                bytes += self.bytes_under_grants(index, number, put, obstacle);
-                bytes = bytes.min(limit.stored(index));
+                bytes += self.bytes_granted_to_overwrites(index, number, put, obstacle);
+                bytes = bytes.min(limit.used_by_published_records(index));
             }
-            bytes = bytes.saturating_add(limit.granted(index));
+            bytes = bytes.saturating_add(limit.granted_to_open_files(index));
         }
-        if obstacle >= Obstacle::Passing {
-            bytes = bytes.saturating_add(limit.reserved(index));
+        if obstacle >= UnevictableReason::Passing {
+            bytes = bytes.saturating_add(limit.reserved_by_publications(index));
         }
         bytes
     }
 
     /// The bytes of evictable values that are granted to the files which overwrite them. Evicting them frees
     /// nothing of the tenant's quota.
-    fn bytes_under_grants(&self, index: &Index, tenant: u32, put: Put, obstacle: Obstacle) -> u64 {
-        let spared = LazyCell::new(|| self.spared_values(index, put, obstacle));
+    fn bytes_granted_to_overwrites(
+        &self,
+        index: &Index,
+        tenant: u32,
+        put: RoomRequest,
+        obstacle: UnevictableReason,
+    ) -> u64 {
+        let spared = LazyCell::new(|| self.values_skipped_by_eviction(index, put, obstacle));
         let is_evictable = |id| index.linked(id).is_ok_and(|node| !node.pinned) && !spared.contains(&id);
         let grants = index.grants_by_key(tenant).into_iter().filter(|(id, _)| is_evictable(*id));
         grants.map(|(id, bytes)| bytes.min(index.counted_bytes(id))).sum()
@@ -161,8 +183,8 @@ impl SpaceMeter {
 
     /// Returns whether eviction can take `bytes` of the store for `put` without meeting any obstacle.
     /// The writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
-    pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: Put, bytes: u64) -> bool {
-        let unevictable = self.unevictable_by_tenant(index, put, Obstacle::Surplus);
+    pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: RoomRequest, bytes: u64) -> bool {
+        let unevictable = self.unevictable_by_tenant(index, put, UnevictableReason::Surplus);
         let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);
         let mut found_bytes = 0;
         for tenant in from_writer.iter().chain(earlier) {
@@ -180,24 +202,24 @@ impl SpaceMeter {
     fn unevictable_by_tenant(
         &self,
         index: &Index,
-        put: Put,
-        obstacle: Obstacle,
+        put: RoomRequest,
+        obstacle: UnevictableReason,
     ) -> impl Fn(&TenantEntry) -> u64 {
-        let spared = self.spared_values(index, put, obstacle);
+        let spared = self.values_skipped_by_eviction(index, put, obstacle);
         let spared_bytes = index.unpinned_bytes_of(spared.iter().copied());
         move |tenant| {
             let number = tenant.home.number;
             let is_other = number != put.tenant;
-            let keeps_all = obstacle >= Obstacle::InUse && tenant.never_evicts()
-                || obstacle >= Obstacle::Surplus && is_other && tenant.reserve_bytes > 0
-                || obstacle >= Obstacle::Passing && index.is_closed(number);
+            let keeps_all = obstacle >= UnevictableReason::InUse && tenant.never_evicts()
+                || obstacle >= UnevictableReason::Surplus && is_other && tenant.reserve_bytes > 0
+                || obstacle >= UnevictableReason::Passing && index.is_fence_closed(number);
             if keeps_all {
                 return tenant.charged_bytes();
             }
             let directories = match index.directories.get(&number) {
-                Some(tally) if obstacle >= Obstacle::Directories => tally.bytes,
-                Some(tally) if obstacle == Obstacle::KeptDirectories && tally.bytes > 0 => {
-                    index.kept_directory_bytes(tenant.node, &spared)
+                Some(tally) if obstacle >= UnevictableReason::Directories => tally.bytes,
+                Some(tally) if obstacle == UnevictableReason::KeptDirectories && tally.bytes > 0 => {
+                    index.unreclaimable_directory_bytes(tenant.node, &spared)
                 }
                 _ => 0,
             };
@@ -207,27 +229,37 @@ impl SpaceMeter {
     }
 
     /// The values that eviction skips whether they are pinned or not.
-    fn spared_values(&self, index: &Index, put: Put, obstacle: Obstacle) -> HashSet<NodeId> {
+    fn values_skipped_by_eviction(
+        &self,
+        index: &Index,
+        put: RoomRequest,
+        obstacle: UnevictableReason,
+    ) -> HashSet<NodeId> {
         let mut spared: HashSet<NodeId> = put.replaces.into_iter().collect();
-        if obstacle >= Obstacle::InUse {
+        if obstacle >= UnevictableReason::InUse {
             spared.extend(index.protected_empty_values.keys());
-            let edits = self.writes.edited().into_iter();
-            spared
-                .extend(edits.filter(|it| obstacle >= Obstacle::Passing || !it.is_closing).map(|it| it.node));
+            let edits = self.writes.in_place_edits().into_iter();
+            spared.extend(
+                edits.filter(|it| obstacle >= UnevictableReason::Passing || !it.is_closing).map(|it| it.node),
+            );
         }
         spared
     }
 
     /// Returns whether a value under the limit is being published or evicted, or is closed and not yet released.
-    pub(in crate::store) fn is_room_coming(&self, index: &Index, limit: Limit) -> bool {
+    pub(in crate::store) fn may_room_become_available_soon(
+        &self,
+        index: &Index,
+        limit: CapacityLimit,
+    ) -> bool {
         let is_under_limit = |id| {
             index
                 .linked(id)
                 .is_ok_and(|node| !node.pinned && limit.tenant().is_none_or(|it| it == node.tenant))
         };
-        limit.reserved(index) > 0
-            || index.leaving(limit.tenant()).keys > 0
-            || self.writes.edited().iter().any(|it| it.is_closing && is_under_limit(it.node))
+        limit.reserved_by_publications(index) > 0
+            || index.usage_being_evicted(limit.tenant()).keys > 0
+            || self.writes.in_place_edits().iter().any(|it| it.is_closing && is_under_limit(it.node))
     }
 }
 
@@ -243,8 +275,9 @@ impl Index {
 
     /// The most that eviction can free on the disk: the bytes outside all pins, reserves and open files.
     pub(in crate::store) fn evictable_disk_bytes(&self) -> u64 {
-        let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden(*id));
-        let mut kept_bytes = Tally::from_totals(self, Limit::Quota, None).unevictable(Obstacle::Protected);
+        let open = self.open_nodes().filter(|id| self.linked(*id).is_ok() && !self.is_hidden_by_removal(*id));
+        let mut kept_bytes = UnevictableBytesTally::from_totals(self, CapacityLimit::Quota, None)
+            .unevictable(UnevictableReason::Protected);
         for (number, open_bytes) in self.unpinned_bytes_of(open) {
             let Some(tenant) = self.tenants.get(number as usize) else { continue };
             kept_bytes += (tenant.pinned_bytes + open_bytes).saturating_sub(tenant.protected_bytes());
@@ -254,18 +287,26 @@ impl Index {
 
     /// The largest size to which this value could grow with the help of eviction: the store's quota, minus the bytes of
     /// other values that cannot be evicted and are not retained. `None` if the node is not linked.
-    pub(in crate::store) fn room_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
+    pub(in crate::store) fn max_size_reachable_by_eviction(
+        &self,
+        id: NodeId,
+        quota_bytes: u64,
+    ) -> Option<u64> {
         let node = self.linked(id).ok()?;
         let own = if self.is_pinned_for_ever(id) { node.blocks * 512 } else { 0 };
-        Some(quota_bytes.saturating_sub(
-            Tally::from_totals(self, Limit::Quota, Some(node.tenant)).pins_and_reserves() - own,
-        ))
+        Some(
+            quota_bytes.saturating_sub(
+                UnevictableBytesTally::from_totals(self, CapacityLimit::Quota, Some(node.tenant))
+                    .pins_and_reserves()
+                    - own,
+            ),
+        )
     }
 
     /// The most bytes that a value may allocate when it is edited in place. The result is never less than its current
     /// size, so that lowering the quota does not get a pinned key evicted.
-    pub(in crate::store) fn most_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
+    pub(in crate::store) fn max_bytes_for_edit_in_place(&self, id: NodeId, quota_bytes: u64) -> Option<u64> {
         let has = self.linked(id).ok()?.blocks * 512;
-        self.room_in_place(id, quota_bytes).map(|room| room.max(has))
+        self.max_size_reachable_by_eviction(id, quota_bytes).map(|room| room.max(has))
     }
 }

@@ -24,31 +24,31 @@
 //! - Truncating a file works even on a full disk, with two exceptions. It can fail if the value must first be
 //!   copied from an attached Mooncake directory, or if the file needs a new block for its attributes.
 
-use super::holdings::{Holdings, Shortage};
-use super::samples::Growth;
+use super::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
+use super::samples::FileGrowthFacts;
 use crate::config::limits;
 
 /// The largest file that a stand-in store accepts: enough for an inference engine's settings file, but not for its values.
-pub(in crate::store) const STAND_IN_FILE_BYTES: u64 = 16 << 10;
+pub(in crate::store) const MAX_STAND_IN_FILE_BYTES: u64 = 16 << 10;
 
 /// The occasion on which a growing file is checked.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) enum Moment<'a> {
+pub(in crate::store) enum GrowthCheckOccasion<'a> {
     /// Before a write that reaches the daemon.
     Write,
     /// Before fallocate(2). The holdings include what it would take.
-    Allocation(&'a Holdings),
+    Allocation(&'a OpenFileSpaceSnapshot),
     /// At a sample of the write watch, which sees what passthrough has written.
-    Sample(DiskRisk),
+    Sample(UnseenWriteFailureRisk),
     /// When the write watch picks files to discard for a shortage. Usage does not count the file's `uncounted_bytes`.
-    Shortage { holdings: &'a Holdings, shortage: Shortage, uncounted_bytes: u64 },
+    Shortage { holdings: &'a OpenFileSpaceSnapshot, shortage: OpenFileSpaceShortage, uncounted_bytes: u64 },
     /// At a close of an edit in place.
     Close,
 }
 
 /// What a full disk may have done to a file's writes that the daemon has not seen.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct DiskRisk {
+pub(in crate::store) struct UnseenWriteFailureRisk {
     pub(in crate::store) is_full: bool,
     /// The disk was nearly full at some time while the kernel wrote the file.
     pub(in crate::store) was_short: bool,
@@ -59,47 +59,58 @@ pub(in crate::store) struct DiskRisk {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Verdict {
+pub(in crate::store) enum FileGrowthVerdict {
     Proceed,
     /// The call fails, and the value stays as it is.
-    Refuse(Cause),
+    Refuse(GrowthRefusalCause),
     /// The value is never published, but its content stays for the descriptor that reads it.
-    Withhold(Cause),
+    Withhold(GrowthRefusalCause),
     /// The value is lost: a staged one is never published, and an edited one is evicted.
-    Discard(Cause),
+    Discard(GrowthRefusalCause),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum Cause {
+pub(in crate::store) enum GrowthRefusalCause {
     NoDrive,
     /// No eviction could make room for the value.
     StoreQuota,
     TenantQuota,
     PinLimit,
     FullDisk,
-    Shortage(Shortage),
+    Shortage(OpenFileSpaceShortage),
 }
 
 /// The rules of "Writes in progress" and "When the disk is full" in docs/capacity.md.
-pub(in crate::store) fn verdict(file: &Growth, moment: Moment<'_>) -> Verdict {
-    use Verdict::{Discard, Proceed, Refuse, Withhold};
+pub(in crate::store) fn decide_whether_file_may_grow(
+    file: &FileGrowthFacts,
+    moment: GrowthCheckOccasion<'_>,
+) -> FileGrowthVerdict {
+    use FileGrowthVerdict::{Discard, Proceed, Refuse, Withhold};
     let too_large = match () {
-        () if file.is_in_stand_in && file.bytes > STAND_IN_FILE_BYTES => Some(Cause::NoDrive),
+        () if file.is_in_stand_in && file.bytes > MAX_STAND_IN_FILE_BYTES => {
+            Some(GrowthRefusalCause::NoDrive)
+        }
         () if file.is_granted => return Proceed,
-        () => (file.bytes > file.most_bytes).then_some(Cause::StoreQuota),
+        () => (file.bytes > file.most_bytes).then_some(GrowthRefusalCause::StoreQuota),
     };
     match (moment, too_large) {
-        (Moment::Close, _) if file.tenant_quota_bytes.is_some_and(|quota| file.bytes > quota) => {
-            Discard(Cause::TenantQuota)
+        (GrowthCheckOccasion::Close, _)
+            if file.tenant_quota_bytes.is_some_and(|quota| file.bytes > quota) =>
+        {
+            Discard(GrowthRefusalCause::TenantQuota)
         }
-        (Moment::Allocation(_), Some(cause)) => Refuse(cause),
+        (GrowthCheckOccasion::Allocation(_), Some(cause)) => Refuse(cause),
         (_, Some(cause)) => Discard(cause),
-        (Moment::Write | Moment::Allocation(_), None) if file.is_above_pin_limit => Refuse(Cause::PinLimit),
-        (Moment::Write | Moment::Close, None) => Proceed,
-        (Moment::Allocation(holdings), None) => {
-            holdings.shortage_paid_by(file.tenant).map_or(Proceed, |it| Refuse(Cause::Shortage(it)))
+        (GrowthCheckOccasion::Write | GrowthCheckOccasion::Allocation(_), None)
+            if file.is_above_pin_limit =>
+        {
+            Refuse(GrowthRefusalCause::PinLimit)
         }
-        (Moment::Sample(disk), None) => {
+        (GrowthCheckOccasion::Write | GrowthCheckOccasion::Close, None) => Proceed,
+        (GrowthCheckOccasion::Allocation(holdings), None) => holdings
+            .first_shortage_refusing_tenant(file.tenant)
+            .map_or(Proceed, |it| Refuse(GrowthRefusalCause::Shortage(it))),
+        (GrowthCheckOccasion::Sample(disk), None) => {
             // An edit that has grown only a little is kept, since its program gets ENOSPC from its own write.
             let needs_disk = match file.is_edited {
                 true => disk.uncounted_bytes >= limits::EDIT_ON_FULL_DISK_BYTES,
@@ -107,73 +118,91 @@ pub(in crate::store) fn verdict(file: &Growth, moment: Moment<'_>) -> Verdict {
             };
             match () {
                 () if disk.is_full && needs_disk || disk.was_short && !disk.is_readable => {
-                    Discard(Cause::FullDisk)
+                    Discard(GrowthRefusalCause::FullDisk)
                 }
-                () if disk.was_short => Withhold(Cause::FullDisk),
+                () if disk.was_short => Withhold(GrowthRefusalCause::FullDisk),
                 () => Proceed,
             }
         }
-        (Moment::Shortage { holdings, shortage, uncounted_bytes }, None) => {
+        (GrowthCheckOccasion::Shortage { holdings, shortage, uncounted_bytes }, None) => {
             // Spare an edit that has grown only a little, or a shortage that others caused would cost its whole key.
             let is_small_edit = file.is_edited
                 && uncounted_bytes <= limits::EDIT_ON_FULL_DISK_BYTES
-                && !holdings.is_writing_too_much(file.tenant);
-            let pays = uncounted_bytes > 0 && !is_small_edit && holdings.must_pay(file.tenant, shortage);
-            if pays { Discard(Cause::Shortage(shortage)) } else { Proceed }
+                && !holdings.do_writes_in_progress_exceed_quota(file.tenant);
+            let pays = uncounted_bytes > 0
+                && !is_small_edit
+                && holdings.is_tenant_refused_for(file.tenant, shortage);
+            if pays { Discard(GrowthRefusalCause::Shortage(shortage)) } else { Proceed }
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Discard, Proceed, Refuse, Withhold};
+    use super::FileGrowthVerdict::{Discard, Proceed, Refuse, Withhold};
     use super::*;
 
     const MIB: u64 = 1 << 20;
 
     #[test]
     fn a_file_is_judged_by_its_size_at_each_moment() {
-        let fitting = Growth { bytes: 2 * MIB, most_bytes: 2 * MIB, ..Growth::default() };
-        let large = Growth { bytes: 3 * MIB, ..fitting };
-        let idle = Holdings::default();
-        let [store, tenant, drive] = [Cause::StoreQuota, Cause::TenantQuota, Cause::NoDrive];
-        let moments =
-            [Moment::Write, Moment::Allocation(&idle), Moment::Sample(DiskRisk::default()), Moment::Close];
-        let pin = Refuse(Cause::PinLimit);
+        let fitting = FileGrowthFacts { bytes: 2 * MIB, most_bytes: 2 * MIB, ..FileGrowthFacts::default() };
+        let large = FileGrowthFacts { bytes: 3 * MIB, ..fitting };
+        let idle = OpenFileSpaceSnapshot::default();
+        let [store, tenant, drive] =
+            [GrowthRefusalCause::StoreQuota, GrowthRefusalCause::TenantQuota, GrowthRefusalCause::NoDrive];
+        let moments = [
+            GrowthCheckOccasion::Write,
+            GrowthCheckOccasion::Allocation(&idle),
+            GrowthCheckOccasion::Sample(UnseenWriteFailureRisk::default()),
+            GrowthCheckOccasion::Close,
+        ];
+        let pin = Refuse(GrowthRefusalCause::PinLimit);
         for (file, expected) in [
             (fitting, [Proceed; 4]),
             (large, [Discard(store), Refuse(store), Discard(store), Discard(store)]),
-            (Growth { is_granted: true, ..large }, [Proceed; 4]),
+            (FileGrowthFacts { is_granted: true, ..large }, [Proceed; 4]),
             (
-                Growth { tenant_quota_bytes: Some(MIB), ..fitting },
+                FileGrowthFacts { tenant_quota_bytes: Some(MIB), ..fitting },
                 [Proceed, Proceed, Proceed, Discard(tenant)],
             ),
-            (Growth { is_above_pin_limit: true, ..fitting }, [pin, pin, Proceed, Proceed]),
-            (Growth { is_in_stand_in: true, bytes: 4096, ..fitting }, [Proceed; 4]),
+            (FileGrowthFacts { is_above_pin_limit: true, ..fitting }, [pin, pin, Proceed, Proceed]),
+            (FileGrowthFacts { is_in_stand_in: true, bytes: 4096, ..fitting }, [Proceed; 4]),
             (
-                Growth { is_in_stand_in: true, is_granted: true, ..fitting },
+                FileGrowthFacts { is_in_stand_in: true, is_granted: true, ..fitting },
                 [Discard(drive), Refuse(drive), Discard(drive), Discard(drive)],
             ),
         ] {
-            assert_eq!(moments.map(|moment| verdict(&file, moment)), expected, "{file:?}");
+            assert_eq!(
+                moments.map(|moment| decide_whether_file_may_grow(&file, moment)),
+                expected,
+                "{file:?}"
+            );
         }
     }
 
     #[test]
     fn a_full_disk_costs_only_what_may_have_missed_a_write() {
-        let full = DiskRisk { is_full: true, ..DiskRisk::default() };
-        let short = DiskRisk { was_short: true, ..DiskRisk::default() };
-        let lost = Discard(Cause::FullDisk);
+        let full = UnseenWriteFailureRisk { is_full: true, ..UnseenWriteFailureRisk::default() };
+        let short = UnseenWriteFailureRisk { was_short: true, ..UnseenWriteFailureRisk::default() };
+        let lost = Discard(GrowthRefusalCause::FullDisk);
         for (is_edited, disk, expected) in [
             (false, full, lost),
-            (false, DiskRisk { is_preallocated: true, ..full }, Proceed),
-            (true, DiskRisk { uncounted_bytes: MIB, ..full }, Proceed),
-            (true, DiskRisk { uncounted_bytes: 16 * MIB, ..full }, lost),
+            (false, UnseenWriteFailureRisk { is_preallocated: true, ..full }, Proceed),
+            (true, UnseenWriteFailureRisk { uncounted_bytes: MIB, ..full }, Proceed),
+            (true, UnseenWriteFailureRisk { uncounted_bytes: 16 * MIB, ..full }, lost),
             (false, short, lost),
-            (false, DiskRisk { is_readable: true, ..short }, Withhold(Cause::FullDisk)),
+            (
+                false,
+                UnseenWriteFailureRisk { is_readable: true, ..short },
+                Withhold(GrowthRefusalCause::FullDisk),
+            ),
         ] {
             assert_eq!(
-                verdict(&Growth { is_edited, ..Growth::default() }, Moment::Sample(disk)),
+                decide_whether_file_may_grow(
+                    &FileGrowthFacts { is_edited, ..FileGrowthFacts::default() },
+                    GrowthCheckOccasion::Sample(disk)
+                ),
                 expected,
                 "{disk:?}"
             );

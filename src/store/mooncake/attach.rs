@@ -65,8 +65,8 @@ use std::sync::atomic::AtomicU64;
 
 use serde::Serialize;
 
-use super::attached::Attached;
-use super::deferred::Deferred;
+use super::attached::AttachedMooncakeDir;
+use super::deferred::DeferredBucketDeletions;
 use super::entry::{Rejected, Why};
 use super::tenant_map::{TenantMap, TenantRule};
 use super::tree::Tree;
@@ -100,14 +100,14 @@ pub struct AttachedStatus {
     pub failed_retirements: u64,
 }
 
-impl Attached {
-    fn open(settings: &AttachLegacy, root: &StoreRoot) -> Result<Attached> {
+impl AttachedMooncakeDir {
+    fn open(settings: &AttachLegacy, root: &StoreRoot) -> Result<AttachedMooncakeDir> {
         let rules =
             settings.tenants.iter().map(|word| TenantRule::parse(word)).collect::<Result<Vec<_>>>()?;
         let cannot = |e: Error| e.context(format!("cannot attach {}", settings.dir.display()));
         let mut tree =
             Tree::open_to_serve(&settings.dir, &settings.fsdir, TenantMap::new(rules)?).map_err(cannot)?;
-        tree.use_spare(&root.spare);
+        tree.share_spare_blocks_with_packs(&root.spare);
         let path = tree.path();
         let store = &root.path;
         let nested = if path.starts_with(store) {
@@ -126,9 +126,9 @@ impl Attached {
                 format!("cannot attach {}: another daemon has it (unmount that first)", path.display()),
             ));
         }
-        Ok(Attached {
+        Ok(AttachedMooncakeDir {
             tree,
-            deferred: Deferred::default(),
+            deferred: DeferredBucketDeletions::default(),
             rejected: AtomicU64::new(0),
             failed_retirements: AtomicU64::new(0),
             migrated: AtomicU64::new(0),
@@ -137,14 +137,17 @@ impl Attached {
 
     /// Deletes the values in `gone` (key offsets, by bucket) from their buckets, and frees the space of values that
     /// earlier daemons deleted. Also deletes buckets that lack one of their two files, as Mooncake would.
-    pub(in crate::store) fn tidy_packs(&self, gone: &BTreeMap<Pack, BTreeSet<u64>>) -> Result<()> {
+    pub(in crate::store) fn delete_values_and_clean_buckets(
+        &self,
+        gone: &BTreeMap<Pack, BTreeSet<u64>>,
+    ) -> Result<()> {
         let packs = self.tree.packs();
         let tidy = || {
-            let (whole, others) = packs.list()?;
+            let (whole, others) = packs.list_complete_and_rejected()?;
             for pack in whole {
                 step!("attach.retire");
                 let gone = gone.get(&pack);
-                packs.take_out(pack, true, &|value| {
+                packs.delete_selected_values(pack, true, &|value| {
                     gone.is_some_and(|gone| gone.contains(&value.place.key_at))
                 })?;
             }
@@ -168,10 +171,11 @@ pub(in crate::store) fn attach(
     root: &StoreRoot,
     settings: Option<&AttachLegacy>,
     pending: &[Pending],
-) -> Result<Option<Attached>> {
-    let attached = settings.map(|s| Attached::open(s, root)).transpose()?;
-    let noted = read_note(root)?;
-    let note = attached.as_ref().zip(settings).map(|(a, s)| note_of(a.tree.path(), &s.tenants));
+) -> Result<Option<AttachedMooncakeDir>> {
+    let attached = settings.map(|s| AttachedMooncakeDir::open(s, root)).transpose()?;
+    let noted = read_saved_attachment_settings(root)?;
+    let note =
+        attached.as_ref().zip(settings).map(|(a, s)| encode_attachment_settings(a.tree.path(), &s.tenants));
     if noted == note {
         return Ok(attached);
     }
@@ -202,7 +206,7 @@ pub(in crate::store) fn attach(
 }
 
 /// Encodes the store's note of an attached directory: its path and the sorted tenant rules, separated by NUL.
-fn note_of(path: &Path, tenants: &[OsString]) -> Vec<u8> {
+fn encode_attachment_settings(path: &Path, tenants: &[OsString]) -> Vec<u8> {
     let mut words: Vec<&[u8]> = tenants.iter().map(|word| word.as_bytes()).collect();
     words.sort_unstable();
     words.dedup();
@@ -217,6 +221,6 @@ fn as_mount_options(note: &[u8]) -> String {
     words.fold(path, |all, word| format!("{all} --map-tenant {word}"))
 }
 
-fn read_note(root: &StoreRoot) -> Result<Option<Vec<u8>>> {
+fn read_saved_attachment_settings(root: &StoreRoot) -> Result<Option<Vec<u8>>> {
     read_root_file(&root.dir, layout::ATTACHED, layout::ATTACHED)
 }

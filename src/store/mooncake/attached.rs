@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
-use super::deferred::Deferred;
+use super::deferred::DeferredBucketDeletions;
 use super::entry::Layout;
 use super::tree::Tree;
 use crate::error::Result;
@@ -10,10 +10,10 @@ use crate::key::{Key, Tenant};
 
 /// A Mooncake directory that is served in place.
 #[derive(Debug)]
-pub(in crate::store) struct Attached {
+pub(in crate::store) struct AttachedMooncakeDir {
     /// The legacy directory. Its open descriptor holds the flock that keeps other daemons from attaching it.
     pub(in crate::store) tree: Tree,
-    pub(in crate::store) deferred: Deferred,
+    pub(in crate::store) deferred: DeferredBucketDeletions,
     /// The number of rejected entries, not counting files that are merely superseded by another file of the same key.
     pub(in crate::store) rejected: AtomicU64,
     /// Failed attempts to unlink an outdated legacy file.
@@ -22,27 +22,27 @@ pub(in crate::store) struct Attached {
     pub(in crate::store) migrated: AtomicU64,
 }
 
-tables!(Attached { tree, deferred });
+tables!(AttachedMooncakeDir { tree, deferred });
 
-impl Attached {
+impl AttachedMooncakeDir {
     /// Postpones deleting the legacy value of the evicted `key` until this thread's batch of evictions ends. The legacy
     /// value must be the key's only copy. Returns `false` if the value is not in a bucket or the deletion cannot be
     /// deferred; the caller must then delete the value now.
-    pub(in crate::store) fn defer(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
+    pub(in crate::store) fn defer_deletion_of_evicted(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
         Ok(match self.tree.find(tenant, key)?.map(|(_, found)| found.layout) {
-            Some(Layout::Packed(pack, place)) => self.deferred.defer(self.tree.packs(), pack, place),
+            Some(Layout::Packed(pack, place)) => self.deferred.try_defer(self.tree.packs(), pack, place),
             _ => false,
         })
     }
 
     /// Carries out the deferred deletion of `key` from its bucket, if one is pending.
-    pub(in crate::store) fn flush_key(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+    pub(in crate::store) fn carry_out_deferred_deletion(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         if self.deferred.is_empty() {
             return Ok(());
         }
         let packs = self.tree.packs();
         let spellings = self.tree.tenants().spellings(tenant, key);
         let mut places = spellings.iter().filter_map(|storage_key| packs.find(storage_key.as_bytes()));
-        places.try_for_each(|(pack, place)| self.deferred.flush_value(packs, pack, place))
+        places.try_for_each(|(pack, place)| self.deferred.delete_value_now_if_deferred(packs, pack, place))
     }
 }

@@ -1,14 +1,14 @@
 //! Decides which entries of the attached directory a removal deletes, and clears the buckets.
 
-use super::attached::Attached;
+use super::attached::AttachedMooncakeDir;
 use super::entry::{LegacyFile, Rejected, TreeEntry, Why};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Packed, Part, StorageKey};
 use crate::scope::Scope;
 
-impl Attached {
+impl AttachedMooncakeDir {
     /// Returns the valid legacy file that `entry` refers to, even if another file with the same key supersedes it.
-    pub(in crate::store) fn record_of(&self, entry: TreeEntry) -> Result<Option<LegacyFile>> {
+    pub(in crate::store) fn valid_legacy_file_of(&self, entry: TreeEntry) -> Result<Option<LegacyFile>> {
         match entry {
             TreeEntry::Record(found) => Ok(Some(found)),
             TreeEntry::Rejected(Rejected { path, why: Why::Shadow { .. }, .. }) => self.tree.record_at(&path),
@@ -18,7 +18,7 @@ impl Attached {
 
     /// Returns whether fencefs leaves `entry` on disk and counts it as rejected. That holds for every rejected entry
     /// except a superseded legacy file and an empty staging directory.
-    pub(in crate::store) fn leaves_alone(&self, entry: &TreeEntry) -> Result<bool> {
+    pub(in crate::store) fn is_rejected_and_kept_on_disk(&self, entry: &TreeEntry) -> Result<bool> {
         Ok(match entry {
             TreeEntry::Record(_) | TreeEntry::Rejected(Rejected { why: Why::Shadow { .. }, .. }) => false,
             TreeEntry::Rejected(Rejected { why: Why::Staging, .. }) => !self.is_staging_empty()?,
@@ -28,9 +28,9 @@ impl Attached {
 
     /// Deletes the values of the tenants in `scope` from the buckets. A global scope unlinks whole buckets,
     /// damaged ones too.
-    pub(in crate::store) fn clear_packs(&self, scope: &Scope) -> Result<()> {
+    pub(in crate::store) fn delete_scope_from_buckets(&self, scope: &Scope) -> Result<()> {
         let packs = self.tree.packs();
-        let (whole, others) = packs.list()?;
+        let (whole, others) = packs.list_complete_and_rejected()?;
         if scope.tenant().is_none() {
             let damaged = others.iter().filter_map(|rejected| match rejected.why {
                 Why::NoIndex(pack) | Why::NoValues(pack) => Some(pack),
@@ -50,7 +50,7 @@ impl Attached {
         let mut open = None;
         for pack in whole {
             step!("removal.legacy");
-            if packs.take_out(pack, false, &is_selected)?.is_open {
+            if packs.delete_selected_values(pack, false, &is_selected)?.is_open {
                 open.get_or_insert(pack);
             }
         }
@@ -61,7 +61,7 @@ impl Attached {
         Err(Error::new(Kind::Busy, why))
     }
 
-    pub(in crate::store) fn refuse_unread_values(&self, others: Vec<Rejected>) -> Result<()> {
+    pub(in crate::store) fn fail_if_unclearable_values_remain(&self, others: Vec<Rejected>) -> Result<()> {
         let Some(Rejected { path, why, .. }) = others.into_iter().find(|r| r.why.leaves_a_value()) else {
             return Ok(());
         };

@@ -16,8 +16,8 @@ use super::entry::{Rejected, Why};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Malformed, Pack, Packed, Part, Place, StorageKey, bucket, pool};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType};
-use crate::store::disk::spare::Spare;
-use crate::store::threads::walkers::{Walker, Walkers};
+use crate::store::disk::spare::SpareDiskBlocks;
+use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
 use crate::sync::Mutex;
 
 /// The lock file beside the buckets. A running Mooncake (0.3.14 or later) holds an exclusive flock on it.
@@ -43,7 +43,7 @@ pub(super) enum PackEntry {
 
 /// The directory in which an entry of a Mooncake directory lies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Location {
+pub(super) enum FsdirOrParent {
     Fsdir,
     /// The storage directory, if that is not the fsdir itself.
     Parent,
@@ -51,57 +51,57 @@ pub(super) enum Location {
 
 const PARENT_PREFIX: &[u8] = b"../";
 
-impl Location {
+impl FsdirOrParent {
     /// Returns the path of the entry `name` of this directory, relative to the fsdir.
     pub(super) fn path_of(self, name: &[u8]) -> Vec<u8> {
         match self {
-            Location::Fsdir => name.to_vec(),
-            Location::Parent => [PARENT_PREFIX, name].concat(),
+            FsdirOrParent::Fsdir => name.to_vec(),
+            FsdirOrParent::Parent => [PARENT_PREFIX, name].concat(),
         }
     }
 
     /// Splits a path that is relative to the fsdir into its directory and the path below that directory.
-    pub(super) fn split(path: &[u8]) -> (Location, &[u8]) {
+    pub(super) fn split(path: &[u8]) -> (FsdirOrParent, &[u8]) {
         match path.strip_prefix(PARENT_PREFIX) {
-            Some(rest) => (Location::Parent, rest),
-            None => (Location::Fsdir, path),
+            Some(rest) => (FsdirOrParent::Parent, rest),
+            None => (FsdirOrParent::Fsdir, path),
         }
     }
 }
 
 /// The packs of one of Mooncake's storage directories.
 #[derive(Debug)]
-pub(in crate::store) struct Packs {
+pub(in crate::store) struct MooncakePackFiles {
     pub(super) dir: Dir,
-    location: Location,
+    location: FsdirOrParent,
     /// Whether the directory is attached, so that fencefs may change its packs. An import only reads them.
     in_place: bool,
     /// Disk blocks that the store keeps allocated for emergencies. They are freed if a full disk prevents a change to a
     /// bucket. Set when the directory is attached.
-    pub(super) spare: Spare,
+    pub(super) spare: SpareDiskBlocks,
     known: OnceLock<Box<[IndexedValue]>>,
     /// Deleted values whose bytes are still in their bucket, because they are open or freeing them failed.
     pub(super) unfreed: Mutex<BTreeMap<Pack, Vec<Packed>>>,
 }
 
-tables!(Packs { unfreed });
+tables!(MooncakePackFiles { unfreed });
 
 /// Lists a directory without updating its access time.
 pub(super) fn entries_of(dir: &Dir) -> Result<Vec<DirEntry>> {
     dir.read_dir(".")?.map_or(Ok(Vec::new()), |dir| dir.entries_once())
 }
 
-pub(super) fn reading(e: io::Error) -> Error {
+pub(super) fn read_error(e: io::Error) -> Error {
     Error::os("cannot read", e)
 }
 
-impl Packs {
-    pub(super) fn new(dir: Dir, location: Location, in_place: bool) -> Packs {
-        Packs {
+impl MooncakePackFiles {
+    pub(super) fn new(dir: Dir, location: FsdirOrParent, in_place: bool) -> MooncakePackFiles {
+        MooncakePackFiles {
             dir,
             location,
             in_place,
-            spare: Spare::default(),
+            spare: SpareDiskBlocks::default(),
             known: OnceLock::new(),
             unfreed: Mutex::default(),
         }
@@ -122,7 +122,7 @@ impl Packs {
 
     /// Returns whether the packs are in the fsdir itself, not in its parent.
     pub(super) fn are_in_fsdir(&self) -> bool {
-        self.location == Location::Fsdir
+        self.location == FsdirOrParent::Fsdir
     }
 
     /// The path of a pack's file below the fsdir.
@@ -131,7 +131,7 @@ impl Packs {
     }
 
     /// Returns the packs that have both their files, in order, and a rejection for every other pack file.
-    pub(super) fn list(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
+    pub(super) fn list_complete_and_rejected(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let mut parts = BTreeMap::<Pack, (bool, bool)>::new();
         for entry in entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File) {
             match Pack::of(&entry.name) {
@@ -164,7 +164,7 @@ impl Packs {
     }
 
     /// Lists every pack file as rejected with [`Why::Unread`].
-    pub(super) fn list_unread(&self) -> Result<Vec<Rejected>> {
+    pub(super) fn list_all_as_rejected(&self) -> Result<Vec<Rejected>> {
         let files = entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File);
         let packs = files.filter_map(|entry| Pack::of(&entry.name));
         Ok(packs.map(|(pack, part)| self.reject(pack, part, Why::Unread(pack, part))).collect())
@@ -172,7 +172,7 @@ impl Packs {
 
     /// Returns whether the directory has no pack files.
     pub(super) fn is_empty(&self) -> Result<bool> {
-        Ok(self.list_unread()?.is_empty())
+        Ok(self.list_all_as_rejected()?.is_empty())
     }
 
     /// Opens the values file or the index file of a pack. Returns `None` if the file is gone.
@@ -184,7 +184,7 @@ impl Packs {
 
     /// Calls `show` for each entry of a pack, and verifies the checksums of the values that `is_summed`
     /// selects. Returns a rejection if the pack's index is unusable.
-    pub(super) fn read(
+    pub(super) fn for_each_entry(
         &self,
         pack: Pack,
         is_summed: &dyn Fn(&Packed) -> bool,
@@ -197,7 +197,7 @@ impl Packs {
         };
         let bad = |why| Some(self.reject(pack, Part::Values, Why::BadIndex(pack, why)));
         if pack != Pack::Pool {
-            return match bucket::read_index(&index, attr.size_bytes).map_err(reading)? {
+            return match bucket::read_index(&index, attr.size_bytes).map_err(read_error)? {
                 Ok(found) => {
                     found.into_iter().try_for_each(|value| show(PackEntry::Value(0, value)))?;
                     Ok(None)
@@ -205,13 +205,13 @@ impl Packs {
                 Err(why) => Ok(bad(why)),
             };
         }
-        let known = match pool::read_index(&index, attr.size_bytes).map_err(reading)? {
+        let known = match pool::read_index(&index, attr.size_bytes).map_err(read_error)? {
             Ok(known) => known,
             Err(why) => return Ok(bad(why)),
         };
         for extents in known.extents(&index) {
-            for extent in extents.map_err(reading)? {
-                match known.read_value(&values, extent, is_summed).map_err(reading)? {
+            for extent in extents.map_err(read_error)? {
+                match known.read_value(&values, extent, is_summed).map_err(read_error)? {
                     Ok(Some((sequence, value))) => show(PackEntry::Value(sequence, value))?,
                     Ok(None) => {}
                     Err(why) => show(PackEntry::Malformed(extent.at(), why))?,
@@ -222,11 +222,11 @@ impl Packs {
     }
 
     /// Reads the indexes of `packs` to find each key's current value. Only the first call does anything.
-    pub(super) fn load_indexes(&self, walkers: &Walkers<'_>, packs: &[Pack]) -> Result<()> {
+    pub(super) fn load_indexes(&self, walkers: &ParallelWalkSettings<'_>, packs: &[Pack]) -> Result<()> {
         if self.known.get().is_some() {
             return Ok(());
         }
-        let read = |pack: &Pack, walker: &Walker<'_>| {
+        let read = |pack: &Pack, walker: &WalkThread<'_>| {
             let mut found = Vec::new();
             let mut show = |value| {
                 if let PackEntry::Value(sequence, Packed { key, place }) = value {
@@ -234,8 +234,8 @@ impl Packs {
                 }
                 Ok(())
             };
-            if !walker.is_over() {
-                self.read(*pack, &|_| true, &mut show)?;
+            if !walker.should_stop() {
+                self.for_each_entry(*pack, &|_| true, &mut show)?;
             }
             Ok(found)
         };
@@ -264,13 +264,13 @@ impl Packs {
         key: &StorageKey,
     ) -> Result<Option<(File, Attr)>> {
         let Some((file, attr)) = self.open(pack, Part::Values)? else { return Ok(None) };
-        let is_there = place.is_of(key.as_bytes(), &file).map_err(reading)?;
-        Ok(is_there.then(|| (file, attr_of(attr, place))))
+        let is_there = place.is_of(key.as_bytes(), &file).map_err(read_error)?;
+        Ok(is_there.then(|| (file, attr_of_packed_value(attr, place))))
     }
 }
 
 /// Returns the attributes of the value at `place`: those of its pack's `file`, except that `blocks` counts only this
 /// value and its key.
-pub(super) fn attr_of(file: Attr, place: Place) -> Attr {
+pub(super) fn attr_of_packed_value(file: Attr, place: Place) -> Attr {
     Attr { blocks: (place.value.end() - place.key_at).div_ceil(512), ..file }
 }

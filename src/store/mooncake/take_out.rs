@@ -16,15 +16,15 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 
-use super::packs::{Packs, reading};
+use super::packs::{MooncakePackFiles, read_error};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{Pack, Packed, Part, Span, bucket};
 use crate::os::{self, Attr, RangeLock, RenameHow, SetTime};
-use crate::store::disk::Applied;
+use crate::store::disk::AppliedDiskChange;
 
 /// The suffix of a bucket's new index while it is being written.
-const UNFINISHED: &str = ".new";
-const PUNCH: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+const UNFINISHED_INDEX_SUFFIX: &str = ".new";
+const PUNCH_HOLE_FLAGS: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
 
 /// The result of deleting values from a bucket.
 #[derive(Debug, Clone, Copy, Default)]
@@ -35,37 +35,39 @@ pub(in crate::store) struct DeletedValues {
     pub(in crate::store) is_open: bool,
 }
 
-impl Packs {
+impl MooncakePackFiles {
     /// Deletes the values that `is_selected` selects from a bucket. With `tidy`, also frees the space of values that
     /// earlier daemons deleted from the index but did not punch out.
-    pub(in crate::store) fn take_out(
+    pub(in crate::store) fn delete_selected_values(
         &self,
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
     ) -> Result<DeletedValues> {
-        self.take_out_in_steps(pack, tidy, is_selected)?.outcome
+        self.delete_values_with_partial_outcome(pack, tidy, is_selected)?.outcome
     }
 
-    /// Like [`Packs::take_out`], but tells the caller how far a failed call got. An error inside the returned `Applied`
+    /// Like [`MooncakePackFiles::delete_selected_values`], but tells the caller how far a failed call got. An error inside the returned `AppliedDiskChange`
     /// means that the values are deleted, and only syncing or freeing their space failed. Any earlier failure is
     /// returned as the outer error.
-    pub(in crate::store) fn take_out_in_steps(
+    pub(in crate::store) fn delete_values_with_partial_outcome(
         &self,
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
-    ) -> Result<Applied<DeletedValues>> {
+    ) -> Result<AppliedDiskChange<DeletedValues>> {
         // Holding this lock throughout ensures that only one bucket is changed at a time.
         let mut unfreed = self.unfreed.lock();
         let (Some((index, of_index)), Some((_, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
         else {
-            return Ok(Applied { outcome: Ok(DeletedValues::default()) });
+            return Ok(AppliedDiskChange { outcome: Ok(DeletedValues::default()) });
         };
         // Leave a bucket with a damaged index unchanged.
-        let Ok(parsed) = bucket::read_entries(&index, attr.size_bytes).map_err(reading)? else {
-            return Ok(Applied { outcome: Ok(DeletedValues::default()) });
+        let Ok(parsed) =
+            bucket::read_index_with_key_positions(&index, attr.size_bytes).map_err(read_error)?
+        else {
+            return Ok(AppliedDiskChange { outcome: Ok(DeletedValues::default()) });
         };
         let (gone, kept): (Vec<_>, Vec<_>) =
             parsed.entries.into_iter().partition(|(value, _)| is_selected(value));
@@ -75,12 +77,12 @@ impl Packs {
         if kept.is_empty() {
             let finished = self.unlink_files(pack)?;
             unfreed.remove(&pack);
-            return Ok(Applied {
+            return Ok(AppliedDiskChange {
                 outcome: finished.outcome.map(|()| DeletedValues { values, is_open: false }),
             });
         }
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
-            return Ok(Applied { outcome: Ok(DeletedValues::default()) });
+            return Ok(AppliedDiskChange { outcome: Ok(DeletedValues::default()) });
         }
         // From here on, an error may leave the values deleted from the index with their bytes still in the bucket. List
         // them as unfreed first, so that a later call frees their space.
@@ -91,36 +93,39 @@ impl Packs {
         // Never free a value that stays in the index. Such a value can be in `unfreed` if an earlier call added it
         // there and then failed to change the index.
         left.retain(|value| kept.binary_search_by_key(&value.place, |kept| kept.place).is_err());
-        let unfinished = pack.name(Part::Index) + UNFINISHED;
+        let unfinished = pack.name(Part::Index) + UNFINISHED_INDEX_SUFFIX;
         self.dir.unlink(&unfinished)?;
         if values > 0 || parsed.has_erased {
             match self.replace_index(pack, &of_index, &kept) {
                 Err(e) if e.is_full_disk() => {
                     self.dir.unlink(&unfinished)?;
-                    self.spare.retry(|| self.erase_keys(pack, &gone_keys))?;
+                    self.spare
+                        .release_and_retry_if_disk_full(|| self.zero_out_keys_in_index(pack, &gone_keys))?;
                 }
                 done => done?,
             }
         }
-        if !left.is_empty() || !gaps(&kept, &[], attr.size_bytes).is_empty() {
+        if !left.is_empty() || !unused_byte_ranges(&kept, &[], attr.size_bytes).is_empty() {
             // Sync the index before freeing any bytes. Otherwise a power loss could bring back the old index, and the
             // freed values would be served as zeros.
             let synced = os::sync_data(&index).and_then(|()| self.dir.sync());
-            if let Err(e) = synced.and_then(|()| self.punch_out(pack, &attr, tidy, &kept, left)) {
-                return Ok(Applied { outcome: Err(e) });
+            if let Err(e) =
+                synced.and_then(|()| self.punch_holes_for_deleted_values(pack, &attr, tidy, &kept, left))
+            {
+                return Ok(AppliedDiskChange { outcome: Err(e) });
             }
         }
         let is_open = left.iter().any(is_selected);
         if left.is_empty() {
             unfreed.remove(&pack);
         }
-        Ok(Applied { outcome: Ok(DeletedValues { values, is_open }) })
+        Ok(AppliedDiskChange { outcome: Ok(DeletedValues { values, is_open }) })
     }
 
     /// Replaces a bucket's index with a new index that lists only the values in `kept`.
     fn replace_index(&self, pack: Pack, old: &Attr, kept: &[Packed]) -> Result<()> {
         let name = pack.name(Part::Index);
-        let new = pack.name(Part::Index) + UNFINISHED;
+        let new = pack.name(Part::Index) + UNFINISHED_INDEX_SUFFIX;
         step!("bucket.index");
         let mut written = self.dir.create_file(&new, old.mode)?;
         let owner = os::stat_unsettled(&written)?;
@@ -136,7 +141,7 @@ impl Packs {
 
     /// Deletes entries from a bucket's index by overwriting their keys with zeros. Unlike replacing the index, this
     /// needs no free block or inode.
-    fn erase_keys(&self, pack: Pack, keys: &[Span]) -> Result<()> {
+    fn zero_out_keys_in_index(&self, pack: Pack, keys: &[Span]) -> Result<()> {
         let name = pack.name(Part::Index);
         let Some(index) = self.dir.open_file(&name, true)? else { return Ok(()) };
         for key in keys {
@@ -149,7 +154,7 @@ impl Packs {
 
     /// Punches holes for the values in `unfreed` that no reader has open, and drops those values from the list. With
     /// `tidy`, also punches out every other range that belongs to no kept or open value.
-    fn punch_out(
+    fn punch_holes_for_deleted_values(
         &self,
         pack: Pack,
         attr: &Attr,
@@ -167,14 +172,16 @@ impl Packs {
                 open.push(value.clone());
             }
         }
-        for gap in gaps(kept, &open, attr.size_bytes) {
+        for gap in unused_byte_ranges(kept, &open, attr.size_bytes) {
             let mut inside = closed.range(gap.offset..gap.end()).map(|(_, value)| *value).peekable();
             if !tidy && inside.peek().is_none() {
                 continue;
             }
             step!("bucket.punch");
             if lock_against_readers(&file, gap)? {
-                self.spare.retry(|| os::fallocate(&file, PUNCH, gap.offset, gap.bytes))?;
+                self.spare.release_and_retry_if_disk_full(|| {
+                    os::fallocate(&file, PUNCH_HOLE_FLAGS, gap.offset, gap.bytes)
+                })?;
             } else {
                 open.extend(inside.cloned());
             }
@@ -195,18 +202,18 @@ impl Packs {
 
     /// Unlinks a bucket's files. The values file goes first, so that a crash leaves no values without an
     /// index.
-    fn unlink_files(&self, pack: Pack) -> Result<Applied> {
+    fn unlink_files(&self, pack: Pack) -> Result<AppliedDiskChange> {
         self.dir.unlink(pack.name(Part::Values))?;
         let unlinked = self.dir.unlink(pack.name(Part::Index));
         let outcome = unlinked
-            .and_then(|_| self.dir.unlink(pack.name(Part::Index) + UNFINISHED))
+            .and_then(|_| self.dir.unlink(pack.name(Part::Index) + UNFINISHED_INDEX_SUFFIX))
             .and_then(|_| self.dir.sync());
-        Ok(Applied { outcome })
+        Ok(AppliedDiskChange { outcome })
     }
 
     /// Fails if the filesystem cannot punch holes, which deleting a value from a bucket needs.
-    pub(in crate::store) fn refuse_unfreeable(&self) -> Result<()> {
-        let (packs, _) = self.list()?;
+    pub(in crate::store) fn require_hole_punching_support(&self) -> Result<()> {
+        let (packs, _) = self.list_complete_and_rejected()?;
         let Some(pack) = packs.first() else { return Ok(()) };
         let file = match self.dir.open_file(pack.name(Part::Values), true) {
             Ok(Some(file)) => file,
@@ -216,7 +223,7 @@ impl Packs {
             opened => return opened.map(drop),
         };
         let behind = os::stat_unsettled(&file)?.size_bytes.next_multiple_of(4096);
-        match os::fallocate(&file, PUNCH, behind, 4096) {
+        match os::fallocate(&file, PUNCH_HOLE_FLAGS, behind, 4096) {
             Err(e) if e.errno() == libc::EOPNOTSUPP => Err(Error::new(
                 Kind::Unsupported,
                 "its filesystem cannot punch holes in files, so nothing could be evicted from its buckets \
@@ -230,7 +237,7 @@ impl Packs {
 }
 
 /// Returns the byte ranges of a bucket's values file that belong to no value in `kept` or `open`.
-fn gaps(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
+fn unused_byte_ranges(kept: &[Packed], open: &[Packed], file_bytes: u64) -> Vec<Span> {
     let mut used: Vec<_> = kept.iter().chain(open).map(|v| (v.place.key_at, v.place.value.end())).collect();
     used.sort_unstable();
     let mut free = 0;

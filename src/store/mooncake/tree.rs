@@ -14,7 +14,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
-use super::packs::{LOCK_FILE, Location, PackEntry, Packs, attr_of, entries_of, reading};
+use super::packs::{
+    FsdirOrParent, LOCK_FILE, MooncakePackFiles, PackEntry, attr_of_packed_value, entries_of, read_error,
+};
 use super::recognise;
 use super::tenant_map::TenantMap;
 use crate::error::{Error, Kind, Result};
@@ -22,9 +24,9 @@ use crate::format::layout::Shards;
 use crate::format::legacy::{self, LegacyPath, Malformed, Pack, Packed, Part, STAGING, StorageKey};
 use crate::key::{Key, Tenant};
 use crate::os::{self, Dir, DirEntry, EntryType};
-use crate::store::disk::spare::Spare;
-use crate::store::record_file::is_obstacle;
-use crate::store::threads::walkers::{Walker, Walkers};
+use crate::store::disk::spare::SpareDiskBlocks;
+use crate::store::record_file::is_obstructed_path_error;
+use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
 
 /// A Mooncake directory, opened to be read.
 #[derive(Debug)]
@@ -37,19 +39,19 @@ pub struct Tree {
     parent: Option<Dir>,
     tenants: TenantMap,
     /// The files that hold many values each, such as buckets.
-    packs: Packs,
+    packs: MooncakePackFiles,
     /// The packs in the fsdir's parent directory. Set only if the fsdir has packs of its own, in which case the
     /// parent's packs are reported but not read.
-    unread_parent_packs: Option<Packs>,
+    unread_parent_packs: Option<MooncakePackFiles>,
     _mooncake_lock: Option<File>,
 }
 
 tables!(Tree { packs, unread_parent_packs } except { tenants });
 
 /// Progress is reported after this many values of a pack.
-const PROGRESS_INTERVAL: u64 = 1000;
+const VALUES_PER_PROGRESS_REPORT: u64 = 1000;
 
-type Visit<'a> = &'a (dyn Fn(TreeEntry) -> Result<()> + Sync);
+type TreeEntryVisitor<'a> = &'a (dyn Fn(TreeEntry) -> Result<()> + Sync);
 
 impl Tree {
     /// Opens Mooncake's storage directory `dir` for reading, whichever backend wrote it. Files that hold one key each
@@ -62,7 +64,7 @@ impl Tree {
     /// the directory is still recognised after its last bucket is deleted.
     pub fn open_to_serve(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
         let tree = Tree::open_storage(dir, fsdir, tenants.clone(), true)?;
-        tree.packs.refuse_unfreeable()?;
+        tree.packs.require_hole_punching_support()?;
         if find_fsdir(&tree.path, fsdir)?.is_some() || tree.path.ends_with(fsdir) {
             return Ok(tree);
         }
@@ -71,7 +73,7 @@ impl Tree {
     }
 
     /// Gives the packs the store's spare disk blocks, which they can free if a full disk prevents a change to a bucket.
-    pub(super) fn use_spare(&mut self, spare: &Spare) {
+    pub(super) fn share_spare_blocks_with_packs(&mut self, spare: &SpareDiskBlocks) {
         self.packs.spare = spare.clone();
     }
 
@@ -88,7 +90,7 @@ impl Tree {
             choose_packs(&fsdir_path, &storage_path, in_place)?
         } else {
             // The fsdir is the storage directory itself, whose packs must not be listed twice.
-            (open_packs(&storage_path, Location::Fsdir, in_place)?, None)
+            (open_packs(&storage_path, FsdirOrParent::Fsdir, in_place)?, None)
         };
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(storage_path.display()))?;
         Ok(Tree {
@@ -111,19 +113,20 @@ impl Tree {
         tenants: TenantMap,
         in_place: bool,
     ) -> Result<Tree> {
-        let packs = open_packs(&path, Location::Fsdir, in_place)?;
+        let packs = open_packs(&path, FsdirOrParent::Fsdir, in_place)?;
         let storage = Dir::open_unmarked(&path)?;
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(path.display()))?;
-        let (readable, rejected) = packs.list()?;
+        let (readable, rejected) = packs.list_complete_and_rejected()?;
         if readable.is_empty()
             && let Some(Rejected { path: name, why, .. }) = rejected.first()
         {
             let file_path = path.join(OsStr::from_bytes(name));
             return Err(Error::new(Kind::Unsupported, format!("{}: {why}", file_path.display())));
         }
-        let has_ranks = entries_of(&storage)?.iter().any(|entry| recognise::is_rank(&entry.name));
+        let has_ranks =
+            entries_of(&storage)?.iter().any(|entry| recognise::is_sglang_rank_dir_name(&entry.name));
         if readable.is_empty() && (in_place || !has_ranks) {
-            return Err(no_directory(&path, &storage, fsdir_name)?);
+            return Err(not_a_storage_dir_error(&path, &storage, fsdir_name)?);
         }
         Ok(Tree {
             fsdir: storage,
@@ -153,16 +156,16 @@ impl Tree {
     }
 
     /// Returns the files that hold many values each, such as buckets.
-    pub(in crate::store) fn packs(&self) -> &Packs {
+    pub(in crate::store) fn packs(&self) -> &MooncakePackFiles {
         &self.packs
     }
 
     /// Returns the readable packs, and a rejection for every other pack file.
     fn list_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let list = || {
-            let (packs, mut others) = self.packs.list()?;
+            let (packs, mut others) = self.packs.list_complete_and_rejected()?;
             if let Some(parent_packs) = &self.unread_parent_packs {
-                others.extend(parent_packs.list_unread()?);
+                others.extend(parent_packs.list_all_as_rejected()?);
             }
             Ok((packs, others))
         };
@@ -170,15 +173,15 @@ impl Tree {
     }
 
     /// Lists the directories, in the fsdir or beside it, that hold the values of another storage directory.
-    fn nested(&self) -> Result<Vec<Rejected>> {
-        let mut nested = self.nested_in(&self.fsdir, Location::Fsdir)?;
+    fn list_nested_storage_dirs(&self) -> Result<Vec<Rejected>> {
+        let mut nested = self.list_nested_storage_dirs_in(&self.fsdir, FsdirOrParent::Fsdir)?;
         if let Some(parent) = &self.parent {
-            nested.extend(self.nested_in(parent, Location::Parent)?);
+            nested.extend(self.list_nested_storage_dirs_in(parent, FsdirOrParent::Parent)?);
         }
         Ok(nested)
     }
 
-    fn nested_in(&self, dir: &Dir, location: Location) -> Result<Vec<Rejected>> {
+    fn list_nested_storage_dirs_in(&self, dir: &Dir, location: FsdirOrParent) -> Result<Vec<Rejected>> {
         let mut nested = Vec::new();
         for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
             let path = location.path_of(&entry.name);
@@ -191,28 +194,32 @@ impl Tree {
     }
 
     /// Returns whether an entry of `dir`, which is at `location`, holds the values of another storage directory.
-    fn has_foreign_values(&self, dir: &Dir, location: Location, entry: &DirEntry) -> Result<bool> {
-        let has_shard_name = recognise::is_level(&entry.name);
+    fn has_foreign_values(&self, dir: &Dir, location: FsdirOrParent, entry: &DirEntry) -> Result<bool> {
+        let has_shard_name = recognise::is_shard_dir_name(&entry.name);
         let leads_to_fsdir = || self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name);
         match location {
-            Location::Fsdir if entry.name == STAGING.as_bytes() => Ok(false),
+            FsdirOrParent::Fsdir if entry.name == STAGING.as_bytes() => Ok(false),
             // If the fsdir is the storage directory itself, a name such as `01` may be another storage directory.
-            Location::Fsdir if has_shard_name && self.parent.is_none() => {
-                recognise::is_storage(dir, entry, &self.fsdir_name)
+            FsdirOrParent::Fsdir if has_shard_name && self.parent.is_none() => {
+                recognise::is_nested_storage_dir(dir, entry, &self.fsdir_name)
             }
-            Location::Fsdir if has_shard_name => Ok(false),
-            Location::Parent if leads_to_fsdir() => Ok(false),
-            Location::Fsdir | Location::Parent => recognise::holds_values(dir, entry, &self.fsdir_name),
+            FsdirOrParent::Fsdir if has_shard_name => Ok(false),
+            FsdirOrParent::Parent if leads_to_fsdir() => Ok(false),
+            FsdirOrParent::Fsdir | FsdirOrParent::Parent => {
+                recognise::holds_other_storage_values(dir, entry, &self.fsdir_name)
+            }
         }
     }
 
     /// Opens the directories of SGLang's ranks that have values. Returns each with its path from the fsdir.
-    pub(in crate::store) fn ranks(&self) -> Result<Vec<(PathBuf, Tree)>> {
+    pub(in crate::store) fn open_sglang_rank_dirs(&self) -> Result<Vec<(PathBuf, Tree)>> {
         let mut ranks = Vec::new();
-        for Rejected { path, .. } in self.nested()? {
+        for Rejected { path, .. } in self.list_nested_storage_dirs()? {
             let from_fsdir = PathBuf::from(OsStr::from_bytes(&path));
             let dir = self.path.join(&from_fsdir);
-            let is_rank = from_fsdir.file_name().is_some_and(|name| recognise::is_rank(name.as_bytes()));
+            let is_rank = from_fsdir
+                .file_name()
+                .is_some_and(|name| recognise::is_sglang_rank_dir_name(name.as_bytes()));
             if is_rank && !dir.is_symlink() {
                 ranks.push((from_fsdir, Tree::open(&dir, &self.fsdir_name, self.tenants.clone())?));
             }
@@ -222,18 +229,20 @@ impl Tree {
     }
 
     /// Converts a path that is relative to the fsdir into a path that is relative to the storage directory.
-    pub(in crate::store) fn path_from_top(&self, at: &[u8]) -> PathBuf {
-        match Location::split(at) {
-            (Location::Fsdir, rest) if self.parent.is_some() => self.fsdir_name.join(OsStr::from_bytes(rest)),
+    pub(in crate::store) fn path_relative_to_storage_dir(&self, at: &[u8]) -> PathBuf {
+        match FsdirOrParent::split(at) {
+            (FsdirOrParent::Fsdir, rest) if self.parent.is_some() => {
+                self.fsdir_name.join(OsStr::from_bytes(rest))
+            }
             (_, rest) => OsStr::from_bytes(rest).into(),
         }
     }
 
     /// Lists the pack files and directories, in the fsdir or its parent, whose values are not served.
-    pub(in crate::store) fn unread(&self) -> Result<Vec<Rejected>> {
+    pub(in crate::store) fn list_unserved_packs_and_dirs(&self) -> Result<Vec<Rejected>> {
         let mut others = self.list_packs()?.1;
         others.retain(|rejected| matches!(rejected.why, Why::Unread(_, Part::Values)));
-        others.extend(self.nested()?);
+        others.extend(self.list_nested_storage_dirs()?);
         Ok(others)
     }
 
@@ -241,9 +250,9 @@ impl Tree {
     pub fn display_path(&self, at: &[u8]) -> String {
         // If the fsdir is the storage directory itself, its path ends in ".". Collecting the components drops that dot.
         let path: PathBuf = self.path.components().collect();
-        let (location, rest) = Location::split(at);
+        let (location, rest) = FsdirOrParent::split(at);
         match (location, path.parent()) {
-            (Location::Parent, Some(parent)) => format!("{}/{}", parent.display(), rest.escape_ascii()),
+            (FsdirOrParent::Parent, Some(parent)) => format!("{}/{}", parent.display(), rest.escape_ascii()),
             _ => format!("{}/{}", path.display(), at.escape_ascii()),
         }
     }
@@ -252,8 +261,8 @@ impl Tree {
     /// ends the walk. `progress` gets the number of entries so far.
     pub(in crate::store) fn walk(
         &self,
-        walkers: &Walkers<'_>,
-        visit: Visit<'_>,
+        walkers: &ParallelWalkSettings<'_>,
+        visit: TreeEntryVisitor<'_>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<()> {
         let mut entries = entries_of(&self.fsdir).map_err(|e| e.context(self.path.display()))?;
@@ -262,26 +271,28 @@ impl Tree {
             entries.retain(|entry| entry.kind != EntryType::File || !is_of_packs(&entry.name));
         }
         let (packs, others_of_packs) = self.list_packs()?;
-        let nested = self.nested()?;
-        let has_ranks = entries.iter().any(|entry| recognise::is_rank(&entry.name)) && !nested.is_empty();
+        let nested = self.list_nested_storage_dirs()?;
+        let has_ranks =
+            entries.iter().any(|entry| recognise::is_sglang_rank_dir_name(&entry.name)) && !nested.is_empty();
         entries.retain(|entry| !nested.iter().any(|rejected| *rejected.path == *entry.name));
-        let canonical = entries.iter().any(|e| is_level(e, true));
-        let (levels, others): (Vec<_>, Vec<_>) =
-            entries.into_iter().partition(|e| is_level(e, true) || is_level(e, false));
+        let canonical = entries.iter().any(|e| is_shard_dir_of_layout(e, true));
+        let (levels, others): (Vec<_>, Vec<_>) = entries
+            .into_iter()
+            .partition(|e| is_shard_dir_of_layout(e, true) || is_shard_dir_of_layout(e, false));
         let has_layout = !levels.is_empty() || !packs.is_empty() || has_ranks;
         let walk = TreeWalk { tree: self, visit, canonical, has_levels: !levels.is_empty(), has_layout };
         for entry in others {
-            walk.reject(&self.fsdir, &[], &entry)?;
+            walk.report_unexpected_entry(&self.fsdir, &[], &entry)?;
         }
         others_of_packs.into_iter().chain(nested).map(TreeEntry::Rejected).try_for_each(visit)?;
         self.packs.load_indexes(walkers, &packs).map_err(|e| e.context(self.path.display()))?;
         let mut count = 0;
-        let upper = |level: &DirEntry, walker: &Walker<'_>| walk.walk_upper_shard(level, walker);
+        let upper = |level: &DirEntry, walker: &WalkThread<'_>| walk.walk_upper_shard(level, walker);
         walkers.map(&levels, upper, &mut |n| {
             count = n;
             progress(n);
         })?;
-        let pack = |pack: &Pack, walker: &Walker<'_>| walk.visit_pack(*pack, walker);
+        let pack = |pack: &Pack, walker: &WalkThread<'_>| walk.visit_pack(*pack, walker);
         walkers.map(&packs, pack, &mut |n| progress(count + n)).map(drop)
     }
 
@@ -294,7 +305,7 @@ impl Tree {
     }
 
     /// Returns the layouts in which a storage key may be stored, in order of precedence.
-    pub(in crate::store) fn layouts(
+    pub(in crate::store) fn layouts_by_precedence(
         &self,
         storage_key: &StorageKey,
     ) -> impl DoubleEndedIterator<Item = Layout> + use<> {
@@ -311,7 +322,7 @@ impl Tree {
     ) -> Result<Option<(File, LegacyFile)>> {
         let Layout::Packed(pack, place) = layout else {
             let Some(path) = layout.path(storage_key) else { return Ok(None) };
-            let opened = self.open_valid(&path, self.path.display())?;
+            let opened = self.open_if_valid_record(&path, self.path.display())?;
             return Ok(opened.filter(|(_, found)| found.storage_key == *storage_key));
         };
         let opened =
@@ -325,13 +336,13 @@ impl Tree {
 
     /// Returns the valid record at `path` below the fsdir, if there is one.
     pub fn record_at(&self, path: &[u8]) -> Result<Option<LegacyFile>> {
-        Ok(self.open_valid(path, self.display_path(path))?.map(|(_, found)| found))
+        Ok(self.open_if_valid_record(path, self.display_path(path))?.map(|(_, found)| found))
     }
 
     /// Opens the file at `path` below the fsdir, if it is a valid record. The error of a failed open names `shown`.
-    fn open_valid(&self, path: &[u8], shown: impl Display) -> Result<Option<(File, LegacyFile)>> {
+    fn open_if_valid_record(&self, path: &[u8], shown: impl Display) -> Result<Option<(File, LegacyFile)>> {
         let opened = match self.fsdir.read_file(path) {
-            Err(e) if is_obstacle(&e) => None,
+            Err(e) if is_obstructed_path_error(&e) => None,
             opened => opened.map_err(|e| e.context(shown))?,
         };
         let Some(file) = opened else { return Ok(None) };
@@ -342,7 +353,7 @@ impl Tree {
     /// Opens the record of `key` that takes precedence, if the key has any.
     pub fn find(&self, tenant: &Tenant, key: &Key) -> Result<Option<(File, LegacyFile)>> {
         for storage_key in self.tenants.spellings(tenant, key) {
-            for layout in self.layouts(&storage_key) {
+            for layout in self.layouts_by_precedence(&storage_key) {
                 if let Some(found) = self.open_record(layout, &storage_key)? {
                     return Ok(Some(found));
                 }
@@ -359,7 +370,7 @@ impl Tree {
         }
         let Some(place) = LegacyPath::parse(path) else { return Ok(Err(Why::Stranger)) };
         step!("legacy.locate");
-        let record = match legacy::locate(file).map_err(reading)? {
+        let record = match legacy::locate(file).map_err(read_error)? {
             Ok(record) => record,
             Err(why) => return Ok(Err(Why::Malformed(why))),
         };
@@ -403,20 +414,24 @@ fn is_same_directory(a: &Dir, b: &Dir) -> Result<bool> {
     Ok(identity(a)? == identity(b)?)
 }
 
-fn open_packs(dir: &Path, location: Location, in_place: bool) -> Result<Packs> {
-    Ok(Packs::new(Dir::open_unmarked(dir)?, location, in_place))
+fn open_packs(dir: &Path, location: FsdirOrParent, in_place: bool) -> Result<MooncakePackFiles> {
+    Ok(MooncakePackFiles::new(Dir::open_unmarked(dir)?, location, in_place))
 }
 
 /// Returns the packs to read, and the packs that are only reported. The parent's are read only if the fsdir has none.
-fn choose_packs(fsdir: &Path, parent: &Path, in_place: bool) -> Result<(Packs, Option<Packs>)> {
-    let in_fsdir = open_packs(fsdir, Location::Fsdir, in_place)?;
-    let in_parent = open_packs(parent, Location::Parent, in_place)?;
+fn choose_packs(
+    fsdir: &Path,
+    parent: &Path,
+    in_place: bool,
+) -> Result<(MooncakePackFiles, Option<MooncakePackFiles>)> {
+    let in_fsdir = open_packs(fsdir, FsdirOrParent::Fsdir, in_place)?;
+    let in_parent = open_packs(parent, FsdirOrParent::Parent, in_place)?;
     Ok(if in_fsdir.is_empty()? { (in_parent, None) } else { (in_fsdir, Some(in_parent)) })
 }
 
 /// Builds the error for a path that is not a Mooncake storage directory.
-fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
-    let hint = recognise::advice_on_path(dir, fsdir)?.unwrap_or_else(|| {
+fn not_a_storage_dir_error(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
+    let hint = recognise::advice_for_wrong_path_level(dir, fsdir)?.unwrap_or_else(|| {
         format!(
             "it has no directory {}, no ID.bucket and no kv_cache.data; give Mooncake's storage directory, \
              and its fsdir if that has another name",
@@ -428,7 +443,7 @@ fn no_directory(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error> {
 
 /// Returns whether `entry` is a shard directory of the canonical layout (if `canonical` is true) or of the legacy
 /// layout (if it is false).
-fn is_level(entry: &DirEntry, canonical: bool) -> bool {
+fn is_shard_dir_of_layout(entry: &DirEntry, canonical: bool) -> bool {
     entry.kind == EntryType::Dir
         && if canonical {
             Shards::MANY.is_level(&entry.name)
@@ -439,7 +454,7 @@ fn is_level(entry: &DirEntry, canonical: bool) -> bool {
 
 struct TreeWalk<'a> {
     tree: &'a Tree,
-    visit: Visit<'a>,
+    visit: TreeEntryVisitor<'a>,
     /// The fsdir has shard directories of the canonical layout. If it has none, look-ups in that layout are skipped.
     canonical: bool,
     /// The fsdir has shard directories of either layout.
@@ -450,28 +465,30 @@ struct TreeWalk<'a> {
 
 impl TreeWalk<'_> {
     /// Walks one top-level shard directory and everything below it.
-    fn walk_upper_shard(&self, level: &DirEntry, walker: &Walker<'_>) -> Result<()> {
+    fn walk_upper_shard(&self, level: &DirEntry, walker: &WalkThread<'_>) -> Result<()> {
         let canonical = Shards::MANY.is_level(&level.name);
-        let Some((dir, entries)) = self.list(&self.tree.fsdir, &[], &level.name)? else { return Ok(()) };
+        let Some((dir, entries)) = self.open_and_list_dir(&self.tree.fsdir, &[], &level.name)? else {
+            return Ok(());
+        };
         for entry in entries {
-            if walker.is_over() {
+            if walker.should_stop() {
                 return Ok(());
             }
-            if is_level(&entry, canonical) {
+            if is_shard_dir_of_layout(&entry, canonical) {
                 self.walk_lower_shard(&dir, &level.name, &entry.name, walker)?;
             } else {
-                self.reject(&dir, &level.name, &entry)?;
-                walker.found(1);
+                self.report_unexpected_entry(&dir, &level.name, &entry)?;
+                walker.add_progress(1);
             }
         }
         Ok(())
     }
 
-    fn walk_lower_shard(&self, upper: &Dir, at: &[u8], name: &[u8], walker: &Walker<'_>) -> Result<()> {
-        let Some((dir, entries)) = self.list(upper, at, name)? else { return Ok(()) };
+    fn walk_lower_shard(&self, upper: &Dir, at: &[u8], name: &[u8], walker: &WalkThread<'_>) -> Result<()> {
+        let Some((dir, entries)) = self.open_and_list_dir(upper, at, name)? else { return Ok(()) };
         let at = child_path(at, name);
         for entry in &entries {
-            if walker.is_over() {
+            if walker.should_stop() {
                 return Ok(());
             }
             if entry.kind == EntryType::File {
@@ -479,16 +496,21 @@ impl TreeWalk<'_> {
                 self.visit_file(&dir, &entry.name, &path)
                     .map_err(|e| e.context(self.tree.display_path(&path)))?;
             } else {
-                self.reject(&dir, &at, entry)?;
+                self.report_unexpected_entry(&dir, &at, entry)?;
             }
         }
-        walker.found(entries.len() as u64);
+        walker.add_progress(entries.len() as u64);
         Ok(())
     }
 
     /// Opens and lists the directory `name`. Returns `None` if it has vanished, or if it cannot be entered, which is
     /// reported as a rejected entry.
-    fn list(&self, parent: &Dir, at: &[u8], name: &[u8]) -> Result<Option<(Dir, Vec<DirEntry>)>> {
+    fn open_and_list_dir(
+        &self,
+        parent: &Dir,
+        at: &[u8],
+        name: &[u8],
+    ) -> Result<Option<(Dir, Vec<DirEntry>)>> {
         let path = child_path(at, name);
         let list = || -> Result<Option<(Dir, Vec<DirEntry>)>> {
             step!("legacy.list");
@@ -497,7 +519,9 @@ impl TreeWalk<'_> {
             Ok(Some((dir, entries)))
         };
         match list() {
-            Err(e) if is_obstacle(&e) => self.report(&path, rejection_reason(&e)).map(|()| None),
+            Err(e) if is_obstructed_path_error(&e) => {
+                self.report_rejection(&path, rejection_reason(&e)).map(|()| None)
+            }
             done => done.map_err(|e| e.context(self.tree.display_path(&path))),
         }
     }
@@ -508,20 +532,22 @@ impl TreeWalk<'_> {
         let file = match dir.read_file(name) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(()),
-            Err(e) if is_obstacle(&e) => return self.report(path, rejection_reason(&e)),
+            Err(e) if is_obstructed_path_error(&e) => {
+                return self.report_rejection(path, rejection_reason(&e));
+            }
             Err(e) => return Err(e),
         };
         match self.tree.validate(&file, path)? {
-            Ok(found) => match self.shadowed_by(&found)? {
+            Ok(found) => match self.path_of_superseding_record(&found)? {
                 None => (self.visit)(TreeEntry::Record(found)),
-                Some(by) => self.report(path, Why::Shadow { by: by.into() }),
+                Some(by) => self.report_rejection(path, Why::Shadow { by: by.into() }),
             },
-            Err(why) => self.report(path, why),
+            Err(why) => self.report_rejection(path, why),
         }
     }
 
     /// Validates every value of a pack, and passes each result to the visitor.
-    fn visit_pack(&self, pack: Pack, walker: &Walker<'_>) -> Result<()> {
+    fn visit_pack(&self, pack: Pack, walker: &WalkThread<'_>) -> Result<()> {
         let packs = &self.tree.packs;
         let path = packs.path(pack, Part::Values);
         let shown = |e: Error| e.context(self.tree.display_path(&path));
@@ -530,8 +556,8 @@ impl TreeWalk<'_> {
         let mut count = 0;
         let mut show = |found| {
             count += 1;
-            if count % PROGRESS_INTERVAL == 0 {
-                walker.found(PROGRESS_INTERVAL);
+            if count % VALUES_PER_PROGRESS_REPORT == 0 {
+                walker.add_progress(VALUES_PER_PROGRESS_REPORT);
             }
             let reject = |at, why| {
                 (self.visit)(TreeEntry::Rejected(Rejected { path: (*path).into(), at: Some(at), why }))
@@ -541,7 +567,7 @@ impl TreeWalk<'_> {
                 PackEntry::Malformed(at, why) => return reject(at, Why::Malformed(why)),
             };
             step!("legacy.locate");
-            if !place.is_of(&key, &file).map_err(reading)? {
+            if !place.is_of(&key, &file).map_err(read_error)? {
                 return reject(at, Why::Malformed(Malformed::OtherKey));
             }
             let key_bytes = key.len() as u64;
@@ -558,22 +584,22 @@ impl TreeWalk<'_> {
                 Err(why) => return reject(at, Why::Unowned(why)),
             };
             let layout = Layout::Packed(pack, place);
-            let attr = attr_of(attr, place);
+            let attr = attr_of_packed_value(attr, place);
             let found = LegacyFile { layout, storage_key, tenant, key, value: place.value, attr };
-            match self.shadowed_by(&found)? {
+            match self.path_of_superseding_record(&found)? {
                 None => (self.visit)(TreeEntry::Record(found)),
                 Some(by) => reject(at, Why::Shadow { by: by.into() }),
             }
         };
-        let whole = packs.read(pack, &is_new, &mut show).map_err(shown)?;
-        walker.found(count % PROGRESS_INTERVAL);
+        let whole = packs.for_each_entry(pack, &is_new, &mut show).map_err(shown)?;
+        walker.add_progress(count % VALUES_PER_PROGRESS_REPORT);
         whole.map_or(Ok(()), |rejected| (self.visit)(TreeEntry::Rejected(rejected)))
     }
 
     /// Returns the path of a record of the same key that takes precedence over `found`, if there is one.
-    fn shadowed_by(&self, found: &LegacyFile) -> Result<Option<Vec<u8>>> {
+    fn path_of_superseding_record(&self, found: &LegacyFile) -> Result<Option<Vec<u8>>> {
         for storage_key in self.tree.tenants.spellings(&found.tenant, &found.key) {
-            for layout in self.tree.layouts(&storage_key) {
+            for layout in self.tree.layouts_by_precedence(&storage_key) {
                 if storage_key == found.storage_key && layout == found.layout {
                     return Ok(None);
                 }
@@ -591,7 +617,7 @@ impl TreeWalk<'_> {
     }
 
     /// Reports an entry that is neither a shard directory nor a file in one.
-    fn reject(&self, dir: &Dir, at: &[u8], entry: &DirEntry) -> Result<()> {
+    fn report_unexpected_entry(&self, dir: &Dir, at: &[u8], entry: &DirEntry) -> Result<()> {
         let path = child_path(at, &entry.name);
         let why = match entry.kind {
             EntryType::File => Why::Stranger,
@@ -601,29 +627,31 @@ impl TreeWalk<'_> {
             EntryType::Dir => Why::Unlike,
             EntryType::Other => {
                 match dir.stat(&entry.name).map_err(|e| e.context(self.tree.display_path(&path)))? {
-                    Some(attr) if attr.mode & libc::S_IFMT == libc::S_IFLNK => self.link_rejection(&path),
+                    Some(attr) if attr.mode & libc::S_IFMT == libc::S_IFLNK => {
+                        self.symlink_rejection_reason(&path)
+                    }
                     Some(_) => Why::Special,
                     None => return Ok(()),
                 }
             }
         };
-        self.report(&path, why)
+        self.report_rejection(&path, why)
     }
 
     /// Returns why the symbolic link at `path` is rejected. Mooncake follows links, so the reason is `Linked` if the
     /// link stands in for a shard directory or a record and may lead to values. Any other link gets `Symlink`.
-    fn link_rejection(&self, path: &[u8]) -> Why {
+    fn symlink_rejection_reason(&self, path: &[u8]) -> Why {
         let Ok(behind) = std::fs::metadata(self.tree.path.join(OsStr::from_bytes(path))) else {
             return Why::Symlink;
         };
         let is_in_place = match path.split(|b| *b == b'/').count() {
-            1 | 2 => behind.is_dir() && path.split(|b| *b == b'/').all(recognise::is_level),
+            1 | 2 => behind.is_dir() && path.split(|b| *b == b'/').all(recognise::is_shard_dir_name),
             _ => behind.is_file() && LegacyPath::parse(path).is_some(),
         };
         if is_in_place { Why::Linked } else { Why::Symlink }
     }
 
-    fn report(&self, path: &[u8], why: Why) -> Result<()> {
+    fn report_rejection(&self, path: &[u8], why: Why) -> Result<()> {
         (self.visit)(TreeEntry::Rejected(Rejected { path: path.into(), at: None, why }))
     }
 }

@@ -14,7 +14,7 @@ use crate::store::index::NodeId;
 use crate::store::tree::entry_name::EntryName;
 
 /// The slow work that a mkdir or a rename needs done first.
-pub(crate) struct Backlog {
+pub(crate) struct NameChangePrework {
     /// Values to copy out of the attached directory, and directories that may hold some.
     attached: Vec<NodeId>,
     /// The tenant whose pending directory rename must be completed, if any.
@@ -23,20 +23,20 @@ pub(crate) struct Backlog {
 
 impl RecordMover {
     /// The work that must be done before a mkdir of `name` in `dir`; `None` if there is none.
-    pub(crate) fn backlog_of_mkdir(&self, dir: NodeId, name: &[u8]) -> Option<Backlog> {
+    pub(crate) fn prework_of_mkdir(&self, dir: NodeId, name: &[u8]) -> Option<NameChangePrework> {
         let tenant_epoch = self.records.tenant_epoch_of(dir).ok().filter(|tenant_epoch| {
-            self.is_blocked(tenant_epoch, EntryName { dir, name }, RecordKind::Directory)
+            self.is_blocked_by_directory_rename(tenant_epoch, EntryName { dir, name }, RecordKind::Directory)
         })?;
-        Some(Backlog { attached: Vec::new(), relocating: Some(tenant_epoch) })
+        Some(NameChangePrework { attached: Vec::new(), relocating: Some(tenant_epoch) })
     }
 
     /// The work that must be done before a rename or an exchange; `None` if there is none.
-    pub(crate) fn backlog_of_rename(
+    pub(crate) fn prework_of_rename(
         &self,
         from: EntryName<'_>,
         to: EntryName<'_>,
         exchanges: bool,
-    ) -> Option<Backlog> {
+    ) -> Option<NameChangePrework> {
         let tenant_epoch = self.records.tenant_epoch_of(from.dir).ok()?;
         let is_relocating = tenant_epoch.relocation.is_under_way();
         if !is_relocating && self.records.attached().is_none()
@@ -49,41 +49,48 @@ impl RecordMover {
             self.records.child(to.dir, to.name).filter(|_| exchanges),
         ];
         let must_follow = is_relocating && moved.iter().flatten().any(|id| self.records.is_directory(*id))
-            || [from, to].into_iter().any(|name| self.is_blocked(&tenant_epoch, name, RecordKind::File));
+            || [from, to]
+                .into_iter()
+                .any(|name| self.is_blocked_by_directory_rename(&tenant_epoch, name, RecordKind::File));
         let serves_attached = self.index.lock().attached.served.keys > 0;
         let may_be_attached = |id: &NodeId| {
             serves_attached && (self.records.is_directory(*id) || self.records.is_attached(*id))
         };
         let attached: Vec<_> = moved.into_iter().flatten().filter(may_be_attached).collect();
         (must_follow || !attached.is_empty())
-            .then(|| Backlog { attached, relocating: must_follow.then_some(tenant_epoch) })
+            .then(|| NameChangePrework { attached, relocating: must_follow.then_some(tenant_epoch) })
     }
 
-    fn is_blocked(&self, tenant_epoch: &TenantEpoch, entry: EntryName<'_>, kind: RecordKind) -> bool {
-        let key = || self.index.lock().key_in(entry.dir, entry.name);
+    fn is_blocked_by_directory_rename(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        entry: EntryName<'_>,
+        kind: RecordKind,
+    ) -> bool {
+        let key = || self.index.lock().key_of_entry(entry.dir, entry.name);
         tenant_epoch.relocation.is_under_way()
-            && key().is_ok_and(|key| tenant_epoch.relocation.blocks(&key, kind))
+            && key().is_ok_and(|key| tenant_epoch.relocation.blocks_publication_of(&key, kind))
     }
 
     /// Does one step of the work that a mkdir or a rename needs first: lists a directory's legacy values, copies one
     /// legacy value into the store, or moves one batch of a renamed directory's records. Returns whether all the work
     /// is done.
-    pub(crate) fn advance_backlog(&self, backlog: &mut Backlog) -> Result<bool> {
+    pub(crate) fn do_prework_step(&self, backlog: &mut NameChangePrework) -> Result<bool> {
         if let Some(id) = backlog.attached.pop() {
             match self.records.is_directory(id) {
-                true => backlog.attached.extend(self.attached_below(id)?),
-                false => self.migrate(id)?,
+                true => backlog.attached.extend(self.attached_values_below(id)?),
+                false => self.copy_attached_value_into_store(id)?,
             }
             return Ok(false);
         }
         let Some(tenant_epoch) = &backlog.relocating else { return Ok(true) };
-        self.relocate_records(tenant_epoch, limits::FOLLOWERS_AT_ONCE)?;
+        self.move_renamed_records(tenant_epoch, limits::FOLLOWERS_AT_ONCE)?;
         Ok(!tenant_epoch.relocation.is_under_way())
     }
 
     /// Lists the values in a subtree that are served from the attached legacy directory. A rename must first copy
     /// them into the store, because a legacy file's key cannot be changed.
-    pub(in crate::store) fn attached_below(&self, id: NodeId) -> Result<Vec<NodeId>> {
+    pub(in crate::store) fn attached_values_below(&self, id: NodeId) -> Result<Vec<NodeId>> {
         let mut nodes = {
             let index = self.index.lock();
             if index.attached.served.keys == 0 || index.linked(id).is_err() {

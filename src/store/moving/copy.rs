@@ -16,7 +16,7 @@ const MODE_BITS: u32 = 0o777;
 /// Returns the owner and mode for a copy of a legacy file. If the daemon runs as root, the copy keeps the file's owner;
 /// otherwise the daemon's user owns the copy.
 pub(in crate::store) fn owner_of_copy(disk: &Disk, attr: &Attr) -> Owner {
-    let (uid, gid) = if disk.daemon_uid() == 0 { (attr.uid, attr.gid) } else { disk.daemon() };
+    let (uid, gid) = if disk.daemon_uid() == 0 { (attr.uid, attr.gid) } else { disk.daemon_uid_and_gid() };
     Owner { mode: attr.mode & MODE_BITS, uid, gid }
 }
 
@@ -35,7 +35,7 @@ pub(in crate::store) fn copy_span(
         match os::copy_range(from, span.offset + done, to, done, rest) {
             Ok(0) => return Ok(false),
             Ok(n) => done += n as u64,
-            Err(e) if cannot_copy(&e) => break,
+            Err(e) if is_copy_file_range_unsupported(&e) => break,
             Err(e) => return Err(e),
         }
     }
@@ -59,6 +59,6 @@ pub(in crate::store) fn copy_span(
 }
 
 /// Returns whether `e` means that copy_file_range does not work between the two files.
-fn cannot_copy(e: &Error) -> bool {
+fn is_copy_file_range_unsupported(e: &Error) -> bool {
     matches!(e.errno(), libc::EXDEV | libc::EINVAL | libc::ENOSYS | libc::EOPNOTSUPP | libc::EPERM)
 }

@@ -17,25 +17,25 @@ use std::sync::atomic::Ordering;
 
 use super::RecordMover;
 use super::copy::copy_span;
-use crate::at_once::may_block;
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
 use crate::os::{self, SetTime, XattrMode};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::mooncake::attached::Attached;
+use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::mooncake::entry::LegacyFile;
 use crate::store::quotas::reservation::SpaceRequest;
 use crate::store::record_file::RecordPath;
 use crate::store::records::place::SourceFile;
 
 /// How often a migration is attempted before it fails, if concurrent changes to its key keep interrupting it.
-const TRIES: u32 = 16;
+const MAX_MIGRATION_ATTEMPTS: u32 = 16;
 
 /// One attempt to copy an attached value into a record.
 #[derive(Clone, Copy)]
-struct Migration<'a> {
+struct AttachedValueCopyAttempt<'a> {
     id: NodeId,
     tenant_epoch: &'a Arc<TenantEpoch>,
     place: &'a RecordPath,
@@ -50,13 +50,13 @@ struct Migration<'a> {
 impl RecordMover {
     /// Copies a value from the attached legacy directory into a record of the store. Does nothing if the node is gone
     /// or its value is not in that directory.
-    pub(crate) fn migrate(&self, id: NodeId) -> Result<()> {
-        for _ in 0..TRIES {
+    pub(crate) fn copy_attached_value_into_store(&self, id: NodeId) -> Result<()> {
+        for _ in 0..MAX_MIGRATION_ATTEMPTS {
             let Some(attached) = self.records.attached().filter(|_| self.records.is_attached(id)) else {
                 return Ok(());
             };
-            may_block("copying an attached value")?;
-            if self.migrate_once(attached, id)? {
+            require_blocking_allowed("copying an attached value")?;
+            if self.try_copy_attached_value(attached, id)? {
                 return Ok(());
             }
         }
@@ -65,20 +65,23 @@ impl RecordMover {
 
     /// Makes one attempt to migrate `id`. Returns `false` if the key changed meanwhile and the caller should
     /// retry.
-    fn migrate_once(&self, attached: &Attached, id: NodeId) -> Result<bool> {
-        let Ok((tenant_epoch, place)) = self.records.locate(id) else { return Ok(true) };
+    fn try_copy_attached_value(&self, attached: &AttachedMooncakeDir, id: NodeId) -> Result<bool> {
+        let Ok((tenant_epoch, place)) = self.records.tenant_epoch_and_record_path(id) else {
+            return Ok(true);
+        };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        let _transaction = self.records.transaction(Some(id));
+        let _transaction = self.records.protect_from_eviction(Some(id));
         let Some((source, found)) = attached.tree.find(&tenant_epoch.tenant, &place.key)? else {
             // The legacy file is gone, so there is nothing to copy. The next open of the key removes its node from the
             // index.
             return Ok(true);
         };
-        let name = format!("{}.{}", place.digest, self.disk.next_serial());
+        let name = format!("{}.{}", place.digest, self.disk.next_file_name_serial());
         step!("migrate.stage");
-        let staged =
-            self.capacity.with_room(tenant_epoch.number, || self.disk.staging().create_file(&name, 0o600))?;
-        let migration = Migration {
+        let staged = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+            self.disk.staging().create_file(&name, 0o600)
+        })?;
+        let migration = AttachedValueCopyAttempt {
             id,
             tenant_epoch: &tenant_epoch,
             place: &place,
@@ -87,7 +90,7 @@ impl RecordMover {
             staged: &staged,
             name: &name,
         };
-        let done = self.migrate_staged(attached, migration);
+        let done = self.fill_and_place_staged_copy(attached, migration);
         if !matches!(done, Ok(true)) {
             // Delete the staged copy. If the attempt failed after its rename, the name is already gone and this does
             // nothing.
@@ -96,8 +99,12 @@ impl RecordMover {
         done
     }
 
-    fn migrate_staged(&self, attached: &Attached, migration: Migration<'_>) -> Result<bool> {
-        let Migration { id, tenant_epoch, place, source, found, staged, name } = migration;
+    fn fill_and_place_staged_copy(
+        &self,
+        attached: &AttachedMooncakeDir,
+        migration: AttachedValueCopyAttempt<'_>,
+    ) -> Result<bool> {
+        let AttachedValueCopyAttempt { id, tenant_epoch, place, source, found, staged, name } = migration;
         let passing = self.reader.new_checksum();
         let copy = || {
             // `with_room` may run this closure again, so discard any bytes that an earlier run has copied.
@@ -107,7 +114,7 @@ impl RecordMover {
             }
             copy_span(source, found.value, staged, passing.as_deref())
         };
-        if !self.capacity.with_room(tenant_epoch.number, copy)? {
+        if !self.capacity.run_with_evict_and_retry(tenant_epoch.number, copy)? {
             return Err(Error::new(
                 Kind::Corrupt,
                 "the legacy record was truncated while it was being copied",
@@ -116,23 +123,25 @@ impl RecordMover {
         let record = Record {
             payload_bytes: found.value.bytes,
             checksum: passing.and_then(|p| p.sum(found.value.bytes)),
-            ..tenant_epoch.record(RecordKind::File, place.key.clone())
+            ..tenant_epoch.new_record_metadata(RecordKind::File, place.key.clone())
         };
-        self.capacity.with_room(tenant_epoch.number, || self.disk.write_record(staged, &record))?;
+        self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+            self.disk.write_record_xattr(staged, &record)
+        })?;
         copy_attributes(source, found, staged)?;
-        let shard = self
-            .capacity
-            .with_room(tenant_epoch.number, || self.records.ensure_shard(tenant_epoch, place.digest))?;
+        let shard = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
+            self.records.ensure_shard(tenant_epoch, place.digest)
+        })?;
         step!("migrate.reserve");
         let needs = SpaceRequest { bytes: os::stat(staged)?.allocated_bytes(), key: false, is_content: true };
         let _reservation = self.capacity.reserve(tenant_epoch, needs, Some(id))?;
-        if self.horizon.syncs(staged)? {
+        if self.horizon.must_sync_before_publishing(staged)? {
             os::sync_file(staged)?;
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(false) };
         let unchanged = self.records.is_attached(id) && locked.place.digest == place.digest && {
             let again = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
-            again.is_some_and(|(_, again)| is_same(&again, found))
+            again.is_some_and(|(_, again)| is_same_unchanged_file(&again, found))
         };
         if !unchanged {
             return Ok(false);
@@ -142,10 +151,10 @@ impl RecordMover {
         let os::Attr { blocks, ino, .. } = os::stat(staged)?;
         step!("migrate.rename");
         let source = SourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
-        self.records.put_in_place(source, tenant_epoch, place, &shard, false)?;
+        self.records.rename_into_shard(source, tenant_epoch, place, &shard, false)?;
         {
             let mut index = self.index.lock();
-            index.leave_shadow(id)?;
+            index.mark_legacy_files_outdated(id)?;
             index.set_blocks(id, blocks)?;
         }
         attached.migrated.fetch_add(1, Ordering::Relaxed);
@@ -154,12 +163,12 @@ impl RecordMover {
             // The new record must be durable before the legacy copy is deleted.
             shard.sync()?;
         }
-        self.records.retire(tenant_epoch, &place.key);
+        self.records.delete_legacy_copy_or_retry_later(tenant_epoch, &place.key);
         Ok(true)
     }
 }
 
-fn is_same(a: &LegacyFile, b: &LegacyFile) -> bool {
+fn is_same_unchanged_file(a: &LegacyFile, b: &LegacyFile) -> bool {
     let of = |f: &LegacyFile| (f.attr.dev, f.attr.ino, f.attr.size_bytes, f.attr.mtime, f.value);
     of(a) == of(b)
 }

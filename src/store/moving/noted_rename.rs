@@ -13,10 +13,10 @@ use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Dir, DirEntry};
 use crate::store::disk::record_attribute::record_of;
 use crate::store::removal::ownership::{EpochDir, Visitor};
-use crate::store::threads::walkers::Walkers;
+use crate::store::threads::walkers::ParallelWalkSettings;
 
 /// The directory rename that an epoch directory's attribute records.
-pub(in crate::store) enum NotedRename {
+pub(in crate::store) enum EpochDirRenameXattr {
     /// An unfinished rename, whose records have yet to be moved.
     Pending(DirectoryRename),
     /// A rename from an earlier epoch, whose keys a removal has deleted. It must not be applied.
@@ -24,45 +24,59 @@ pub(in crate::store) enum NotedRename {
     Unreadable(Error),
 }
 
-impl NotedRename {
+impl EpochDirRenameXattr {
     /// Reads the rename attribute of the directory of `epoch`. `at.dir` must be freshly opened, because it
     /// may be listed here.
     pub(in crate::store) fn read(
         at: &EpochDir<'_>,
         epoch: Epoch,
-        walkers: &Walkers<'_>,
+        walkers: &ParallelWalkSettings<'_>,
     ) -> Result<Option<Self>> {
         let Some(bytes) = os::xattr_get(at.dir, XATTR, MAX_BYTES)? else { return Ok(None) };
         let (rename, noted_in) = match DirectoryRename::decode_with_epoch(&bytes) {
             Ok(decoded) => decoded,
-            Err(e) => return Ok(Some(NotedRename::Unreadable(e))),
+            Err(e) => return Ok(Some(EpochDirRenameXattr::Unreadable(e))),
         };
         let is_pending = match noted_in {
             Some(noted_in) => noted_in == epoch,
             // The attribute does not say which epoch it belongs to. In epoch 0 it cannot be left from an earlier epoch,
             // since there has been no removal yet. In a later epoch, look for signs that the rename was made in this
             // one.
-            None => epoch == Epoch(0) || is_newer_than_shards(at.dir)? || has_begun(at, &rename, walkers)?,
+            None => {
+                epoch == Epoch(0)
+                    || is_rename_xattr_newer_than_shards(at.dir)?
+                    || has_rename_moved_any_record(at, &rename, walkers)?
+            }
         };
-        Ok(Some(if is_pending { NotedRename::Pending(rename) } else { NotedRename::Leftover }))
+        Ok(Some(if is_pending {
+            EpochDirRenameXattr::Pending(rename)
+        } else {
+            EpochDirRenameXattr::Leftover
+        }))
     }
 }
 
 /// Returns whether an epoch directory's rename attribute was set after its last shard was created, which shows that
 /// the rename belongs to this epoch. An attribute left from an earlier epoch is older than every shard, since the
 /// removal deleted all shards. Returns false for a copied directory, whose times prove nothing.
-fn is_newer_than_shards(dir: &Dir) -> Result<bool> {
+fn is_rename_xattr_newer_than_shards(dir: &Dir) -> Result<bool> {
     let attr = dir.attr()?;
     Ok(attr.ctime > attr.mtime && os::born(dir)? <= attr.mtime && !dir.entries()?.is_empty())
 }
 
 /// Returns whether the rename has already moved a record of this epoch.
-fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>) -> Result<bool> {
+fn has_rename_moved_any_record(
+    at: &EpochDir<'_>,
+    rename: &DirectoryRename,
+    walkers: &ParallelWalkSettings<'_>,
+) -> Result<bool> {
     let Some(current) = rename.moves()?.into_iter().next() else { return Ok(false) };
     let digest = Digest::of(at.tenant, current.to.as_bytes(), RecordKind::Directory);
     let has_target = at.dir.stat(format!("{}/{digest}", at.shards.path(digest)))?.is_some();
-    let search =
-        MovedRecords { unmade_target: (!has_target).then_some(current.to), found: AtomicBool::new(false) };
+    let search = RenameProgressVisitor {
+        unmade_target: (!has_target).then_some(current.to),
+        found: AtomicBool::new(false),
+    };
     at.walk(walkers, &search)?;
     Ok(search.found.into_inner())
 }
@@ -70,12 +84,12 @@ fn has_begun(at: &EpochDir<'_>, rename: &DirectoryRename, walkers: &Walkers<'_>)
 /// Finds out whether a directory rename has already moved any record. Either of these proves it: a directory's record
 /// that still stores its key from before the rename (`origin`), or a record below a target directory that has no record
 /// of its own.
-struct MovedRecords {
+struct RenameProgressVisitor {
     unmade_target: Option<Key>,
     found: AtomicBool,
 }
 
-impl Visitor for MovedRecords {
+impl Visitor for RenameProgressVisitor {
     fn record(&self, _: &Dir, _: &DirEntry, file: &File, kind: RecordKind) -> Result<()> {
         let Some(record) = record_of(file) else { return Ok(()) };
         let is_below = |target| record.key.behind(target).is_some_and(|rest| !rest.is_empty());

@@ -7,35 +7,44 @@
 use std::sync::Arc;
 
 use super::RecordMover;
-use super::noted_rename::NotedRename;
-use crate::at_once::may_block;
+use super::noted_rename::EpochDirRenameXattr;
+use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
 use crate::key::RecordKind;
 use crate::os;
 use crate::store::disk::directory_rename::has_epoch_dir;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::epoch::relocation::Plan;
+use crate::store::epoch::relocation::DirectoryRenamePlan;
 use crate::store::index::NOWHERE;
 use crate::store::record_file::RecordPath;
 use crate::store::removal::ownership::EpochDir;
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 
 impl RecordMover {
     /// Moves up to `most` records of a tenant's pending directory rename, and ends the rename once all have
     /// moved.
-    pub(in crate::store) fn relocate_records(&self, tenant_epoch: &TenantEpoch, most: usize) -> Result<()> {
-        self.relocate_in_turn(tenant_epoch, most, Turn::endless())
+    pub(in crate::store) fn move_renamed_records(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        most: usize,
+    ) -> Result<()> {
+        self.move_renamed_records_in_time_slice(tenant_epoch, most, TimeSlice::endless())
     }
 
-    fn relocate_in_turn(&self, tenant_epoch: &TenantEpoch, mut most: usize, turn: Turn) -> Result<()> {
-        may_block("moving the records of a renamed directory")?;
+    fn move_renamed_records_in_time_slice(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        mut most: usize,
+        turn: TimeSlice,
+    ) -> Result<()> {
+        require_blocking_allowed("moving the records of a renamed directory")?;
         loop {
-            let followed = self.relocate_some(tenant_epoch, most, turn)?;
+            let followed = self.move_records_of_current_rename_step(tenant_epoch, most, turn)?;
             most = if turn.is_over() { 0 } else { most - followed };
             // Stop only after a pass that moved no record. A pass that did move some may have missed others, if another
             // thread began the rename's next step meanwhile.
-            if !self.records.end_move(tenant_epoch)? && followed == 0 {
+            if !self.records.end_rename_step_if_complete(tenant_epoch)? && followed == 0 {
                 return Ok(());
             }
         }
@@ -43,17 +52,24 @@ impl RecordMover {
 
     /// Moves up to `most` records in the current step (move) of a directory rename, and returns how many. If one
     /// record fails, the others are still moved and the first error is returned.
-    fn relocate_some(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) -> Result<usize> {
+    fn move_records_of_current_rename_step(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        most: usize,
+        turn: TimeSlice,
+    ) -> Result<usize> {
         let mut behind = None;
         let mut failed = None;
         let mut count = 0;
         while count < most && (count == 0 || !turn.is_over()) {
-            let Some((digest, key, kind)) = tenant_epoch.relocation.next(behind) else { break };
+            let Some((digest, key, kind)) = tenant_epoch.relocation.next_record_to_move(behind) else {
+                break;
+            };
             let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
             let place = RecordPath::new(tenant_epoch, key, kind);
-            let followed = self.capacity.with_room(tenant_epoch.number, || {
+            let followed = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
                 let _key = self.records.key_locks().lock(tenant_epoch, &place);
-                self.records.relocate(tenant_epoch, &place)
+                self.records.move_record_of_renamed_directory(tenant_epoch, &place)
             });
             failed = failed.or(followed.err());
             (behind, count) = (Some(digest), count + 1);
@@ -63,8 +79,13 @@ impl RecordMover {
 
     /// Moves up to `most` records of a pending directory rename, and wakes the keeper for the rest. Errors
     /// are only logged.
-    pub(in crate::store) fn advance_relocation(&self, tenant_epoch: &TenantEpoch, most: usize, turn: Turn) {
-        match self.relocate_in_turn(tenant_epoch, most, turn) {
+    pub(in crate::store) fn advance_directory_rename(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        most: usize,
+        turn: TimeSlice,
+    ) {
+        match self.move_renamed_records_in_time_slice(tenant_epoch, most, turn) {
             Ok(()) if tenant_epoch.relocation.is_under_way() => self.quotas.wake_keeper(),
             Ok(()) => {}
             Err(e) => log::info!(
@@ -74,39 +95,42 @@ impl RecordMover {
         }
     }
 
-    /// Runs [`RecordMover::advance_relocation`] for every tenant that has a pending directory rename.
-    pub(in crate::store) fn advance_relocations(&self, most: usize, turn: Turn) {
+    /// Runs [`RecordMover::advance_directory_rename`] for every tenant that has a pending directory rename.
+    pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: TimeSlice) {
         let tenant_epochs: Vec<_> = {
             let index = self.index.lock();
             let moving = index.tenants.iter().filter(|t| t.home.relocation.is_under_way());
             moving.map(|t| Arc::clone(&t.home)).collect()
         };
-        tenant_epochs.iter().for_each(|tenant_epoch| self.advance_relocation(tenant_epoch, most, turn));
+        tenant_epochs.iter().for_each(|tenant_epoch| self.advance_directory_rename(tenant_epoch, most, turn));
     }
 
     /// Resumes the directory renames that the last daemon left unfinished. Called before a start scans the
     /// records.
-    pub(in crate::store) fn recover_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+    pub(in crate::store) fn resume_directory_renames_before_scan(
+        &self,
+        tenant_epochs: &[Arc<TenantEpoch>],
+    ) -> Result<()> {
         for tenant_epoch in tenant_epochs {
             if !has_epoch_dir(tenant_epoch)? {
                 continue;
             }
             let noted = tenant_epoch.dir.with(|dir| {
                 let at = EpochDir::of(tenant_epoch, dir);
-                NotedRename::read(&at, tenant_epoch.epoch, &self.removing.walkers_at_start())
+                EpochDirRenameXattr::read(&at, tenant_epoch.epoch, &self.removing.walkers_at_start())
             })?;
             let rename = match noted {
                 None => continue,
-                Some(NotedRename::Pending(rename)) => rename,
-                Some(NotedRename::Leftover) => {
+                Some(EpochDirRenameXattr::Pending(rename)) => rename,
+                Some(EpochDirRenameXattr::Leftover) => {
                     log::warn!(
                         "discarding a directory rename that predates a removal of tenant {}",
                         tenant_epoch.tenant
                     );
-                    self.disk.forget_renames(std::slice::from_ref(tenant_epoch))?;
+                    self.disk.remove_pending_rename_xattrs(std::slice::from_ref(tenant_epoch))?;
                     continue;
                 }
-                Some(NotedRename::Unreadable(e)) => {
+                Some(EpochDirRenameXattr::Unreadable(e)) => {
                     log::warn!(
                         "cannot read an unfinished directory rename of tenant {}, so the directory may \
                          have its old name: {e}",
@@ -120,21 +144,22 @@ impl RecordMover {
             // Older releases did not store the epoch in the rename attribute, so rewrite the attribute with it. Without
             // the epoch, the next start would have to infer it from the directory's contents, which may have changed by
             // then.
-            if let Err(e) = self.disk.note_rename(tenant_epoch, &rename) {
+            if let Err(e) = self.disk.store_pending_rename(tenant_epoch, &rename) {
                 log::warn!(
                     "cannot record the epoch of a directory rename of tenant {}: {e}",
                     tenant_epoch.tenant
                 );
             }
-            tenant_epoch.relocation.begin(Plan::new(rename)?);
+            tenant_epoch.relocation.begin(DirectoryRenamePlan::new(rename)?);
             if target != Target::Replaced {
                 continue;
             }
             // Move the directory's own record first: the record of a replaced empty directory may be at its
             // new path.
-            let key = tenant_epoch.relocation.add(&tenant_epoch.tenant, from, RecordKind::Directory);
+            let key =
+                tenant_epoch.relocation.add_scanned_record(&tenant_epoch.tenant, from, RecordKind::Directory);
             let own = RecordPath::new(tenant_epoch, key, RecordKind::Directory);
-            if let Err(e) = self.records.relocate(tenant_epoch, &own) {
+            if let Err(e) = self.records.move_record_of_renamed_directory(tenant_epoch, &own) {
                 log::warn!(
                     "the renamed directory {to} of tenant {} has the attributes of the directory that it \
                      replaced: {e}",
@@ -147,7 +172,10 @@ impl RecordMover {
 
     /// Resumes the directory renames that a clean stop left pending. The index has the new names from the
     /// checkpoint, and the disk shows which records have moved.
-    pub(in crate::store) fn resume_renames(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Result<()> {
+    pub(in crate::store) fn resume_renames_after_clean_stop(
+        &self,
+        tenant_epochs: &[Arc<TenantEpoch>],
+    ) -> Result<()> {
         for tenant_epoch in tenant_epochs {
             if !has_epoch_dir(tenant_epoch)? {
                 continue;
@@ -157,7 +185,7 @@ impl RecordMover {
             };
             let (rename, _) = DirectoryRename::decode_with_epoch(&bytes)?;
             let moves = rename.moves()?;
-            let mut plan = Plan::new(rename.clone())?;
+            let mut plan = DirectoryRenamePlan::new(rename.clone())?;
             let Some((current, later)) = moves.split_first() else { continue };
             let mut tops = vec![rename.to];
             tops.extend((rename.target != Target::Replaced).then_some(rename.from));
@@ -175,7 +203,7 @@ impl RecordMover {
                         Some(old) if tenant_epoch.dir.with(|dir| dir.stat(old.path()))?.is_some() => old.key,
                         _ => moved,
                     };
-                    plan.add(&tenant_epoch.tenant, on_disk, kind);
+                    plan.add_record_and_get_final_key(&tenant_epoch.tenant, on_disk, kind);
                     Ok(())
                 })?;
             }

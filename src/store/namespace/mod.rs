@@ -1,6 +1,6 @@
-//! `Namespace` makes, renames and deletes directories and the names of keys. It owns no state.
+//! `NamespaceEditor` makes, renames and deletes directories and the names of keys. It owns no state.
 //!
-//! It may call `Tenants`, `ValueWriter`, `RecordMover`, and the lower rooms among its fields.
+//! It may call `TenantManager`, `ValueWriter`, `RecordMover`, and the lower rooms among its fields.
 
 mod directories;
 pub mod names;
@@ -9,25 +9,25 @@ pub(super) mod rename;
 
 use std::sync::Arc;
 
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evicting;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
-use crate::store::report::sizing::Sizing;
-use crate::store::root::run_state::RunState;
-use crate::store::tenants::Tenants;
+use crate::store::report::sizing::SharedHitRatioEstimator;
+use crate::store::root::run_state::StartupRecoveryState;
+use crate::store::tenants::TenantManager;
 use crate::store::writing::ValueWriter;
 
 /// Makes, renames and deletes names.
-pub(crate) struct Namespace {
-    tenants: Arc<Tenants>,
+pub(crate) struct NamespaceEditor {
+    tenants: Arc<TenantManager>,
     writer: Arc<ValueWriter>,
     mover: Arc<RecordMover>,
     hits: Arc<HitCounter>,
@@ -36,17 +36,17 @@ pub(crate) struct Namespace {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    sizing: Arc<Sizing>,
-    run_state: Arc<RunState>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    sizing: Arc<SharedHitRatioEstimator>,
+    run_state: Arc<StartupRecoveryState>,
     counters: Arc<SharedCounters>,
 }
 
-impl Namespace {
+impl NamespaceEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -54,9 +54,9 @@ impl Namespace {
         hits: &Arc<HitCounter>,
         mover: &Arc<RecordMover>,
         writer: &Arc<ValueWriter>,
-        tenants: &Arc<Tenants>,
+        tenants: &Arc<TenantManager>,
     ) -> Self {
-        Namespace {
+        NamespaceEditor {
             tenants: Arc::clone(tenants),
             writer: Arc::clone(writer),
             mover: Arc::clone(mover),

@@ -13,7 +13,7 @@ pub(in crate::store) struct LastGrowth {
 
 /// What one sample has measured of a value's file.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Measurement {
+pub(in crate::store) struct FileSizeSample {
     pub(in crate::store) at: Instant,
     pub(in crate::store) size_bytes: u64,
     pub(in crate::store) allocated_bytes: u64,
@@ -30,7 +30,7 @@ pub(super) struct GrowthHistory {
 
 impl GrowthHistory {
     /// Adds a sample. A failed value's earlier size is forgotten, since its writer may refill it after each truncation.
-    pub(super) fn note(&mut self, found: Measurement, has_failed: bool) {
+    pub(super) fn add_sample(&mut self, found: FileSizeSample, has_failed: bool) {
         let data_bytes = found.allocated_bytes.min(found.size_bytes);
         let added_bytes = data_bytes.saturating_sub(self.data_bytes).min(found.uncounted_bytes);
         if added_bytes > 0 {

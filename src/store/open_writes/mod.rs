@@ -4,7 +4,7 @@ mod growth_history;
 mod staged_state;
 mod table;
 
-pub(super) use growth_history::Measurement;
-pub(super) use staged_state::Claim;
+pub(super) use growth_history::FileSizeSample;
+pub(super) use staged_state::PublicationClaim;
 pub(crate) use staged_state::StagedState;
-pub(super) use table::{CutOff, Write, Writes};
+pub(super) use table::{DisableDescriptorsCallback, OpenWriteTable, ValueBeingWritten};

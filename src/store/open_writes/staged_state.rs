@@ -8,19 +8,19 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::growth_history::{GrowthHistory, LastGrowth, Measurement};
+use super::growth_history::{FileSizeSample, GrowthHistory, LastGrowth};
 use crate::error::{Error, Kind, Result};
 use crate::os;
 use crate::store::disk::allocation::Allocation;
-use crate::store::disk::headroom::{AmpleAt, Headroom};
+use crate::store::disk::headroom::{AmpleFreeSpaceToken, FreeSpaceSampleState};
 use crate::sync::{self, AtomicU8, Mutex};
 
-const FAILED: u8 = 1;
-const CLAIMED: u8 = 2;
-const EMPTYING: u8 = 4;
-const PUBLISHED: u8 = 8;
+const FLAG_DATA_LOST: u8 = 1;
+const FLAG_CLAIMED_FOR_PUBLICATION: u8 = 2;
+const FLAG_BEING_TRUNCATED: u8 = 4;
+const FLAG_PUBLISHED: u8 = 8;
 /// The write watch did not truncate the failed value, for example because a descriptor could still read it.
-const KEPT: u8 = 16;
+const FLAG_TRUNCATION_SKIPPED: u8 = 16;
 
 /// Tracks whether a value that is being written has lost data. No lock in it is held for long, so other threads can
 /// use it during a sync or a publication.
@@ -29,7 +29,7 @@ pub(crate) struct StagedState {
     marks: AtomicU8,
     history: Mutex<GrowthHistory>,
     /// The moment from which passthrough writes to the value were allowed.
-    unseen_since: OnceLock<AmpleAt>,
+    unseen_since: OnceLock<AmpleFreeSpaceToken>,
     /// The kind of the first error that lost data.
     loss: OnceLock<Kind>,
     /// The error kind of the first request for more space that was refused. Unlike `loss`, such a refusal lost no data.
@@ -44,8 +44,8 @@ pub(crate) struct StagedState {
 
 impl StagedState {
     /// Marks the value as incomplete. Later reads, writes, syncs and closes fail with the errno of the first cause.
-    pub(crate) fn fail(&self, cause: &Error) {
-        if !self.is_doomed() {
+    pub(crate) fn mark_failed_with_cause(&self, cause: &Error) {
+        if !self.has_failed() {
             self.loss.get_or_init(|| match cause.kind() {
                 kind @ (Kind::NoSpace | Kind::TenantQuota) => kind,
                 // Only the errno is kept: a kind such as Busy or NotFound would make callers retry.
@@ -56,38 +56,38 @@ impl StagedState {
     }
 
     /// Marks the value as incomplete for lack of room, unless a publication has claimed it.
-    pub(in crate::store) fn refuse(&self, cause: &Error) {
-        if self.marks.load(Ordering::Acquire) & CLAIMED == 0 {
+    pub(in crate::store) fn fail_for_no_space_unless_claimed(&self, cause: &Error) {
+        if self.marks.load(Ordering::Acquire) & FLAG_CLAIMED_FOR_PUBLICATION == 0 {
             self.loss.get_or_init(|| cause.kind());
-            self.fail_unclaimed();
+            self.mark_failed_unless_claimed();
         }
     }
 
     /// Records that a request to extend the value was refused for lack of space. The value can still be published,
     /// unless its writer leaves it empty.
-    pub(crate) fn note_refusal(&self, cause: &Error) {
-        if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.is_doomed() {
+    pub(crate) fn note_growth_refused(&self, cause: &Error) {
+        if matches!(cause.kind(), Kind::NoSpace | Kind::TenantQuota) && !self.has_failed() {
             self.refusal.get_or_init(|| cause.kind());
         }
     }
 
     /// Returns whether the value has lost data or was refused space.
-    pub(crate) fn has_failed_call(&self) -> bool {
-        self.refusal.get().is_some() || self.is_doomed()
+    pub(crate) fn has_failed_or_was_refused_space(&self) -> bool {
+        self.refusal.get().is_some() || self.has_failed()
     }
 
     pub(crate) fn is_published(&self) -> bool {
-        self.marks.load(Ordering::Acquire) & PUBLISHED != 0
+        self.marks.load(Ordering::Acquire) & FLAG_PUBLISHED != 0
     }
 
     /// Fails if the value is unpublished and may have lost data.
-    pub(crate) fn check_whole(&self) -> Result<()> {
-        if self.is_published() || !self.is_doomed() { Ok(()) } else { Err(self.error()) }
+    pub(crate) fn require_no_data_lost(&self) -> Result<()> {
+        if self.is_published() || !self.has_failed() { Ok(()) } else { Err(self.failure_error()) }
     }
 
     /// Returns the error that says why the value cannot be published.
-    pub(crate) fn error(&self) -> Error {
-        let kind = if self.is_doomed() { self.loss.get() } else { self.refusal.get() };
+    pub(crate) fn failure_error(&self) -> Error {
+        let kind = if self.has_failed() { self.loss.get() } else { self.refusal.get() };
         let kind = kind.copied().unwrap_or(Kind::NoSpace);
         let lost = Error::new(
             kind,
@@ -106,7 +106,12 @@ impl StagedState {
     /// Records a successful fallocate. The daemon may not see a write fail on a full disk, so it discards values that were
     /// written during a shortage, except within a preallocated range. If a write may be lost already, the range is not marked
     /// as preallocated.
-    pub(in crate::store) fn note_allocation(&self, range: Allocation, size_before: u64, headroom: &Headroom) {
+    pub(in crate::store) fn note_allocation(
+        &self,
+        range: Allocation,
+        size_before: u64,
+        headroom: &FreeSpaceSampleState,
+    ) {
         if range.mode & !(libc::FALLOC_FL_KEEP_SIZE | libc::FALLOC_FL_ZERO_RANGE) != 0 {
             return self.note_deallocation(range.offset);
         }
@@ -134,7 +139,7 @@ impl StagedState {
 
     /// Records whether this value's writer made the last change to the extended attribute `name`. If so, the
     /// publication keeps that change instead of inheriting the attribute from the replaced value.
-    pub(crate) fn set_own_attribute(&self, name: &str, is_own: bool) {
+    pub(crate) fn note_xattr_changed_by_writer(&self, name: &str, is_own: bool) {
         let mut own = self.own_attributes.lock();
         if is_own {
             own.insert(name.to_owned())
@@ -143,7 +148,7 @@ impl StagedState {
         };
     }
 
-    pub(in crate::store) fn is_own_attribute(&self, name: &str) -> bool {
+    pub(in crate::store) fn is_xattr_changed_by_writer(&self, name: &str) -> bool {
         self.own_attributes.lock().contains(name)
     }
 
@@ -153,22 +158,22 @@ impl StagedState {
 
     /// Marks the value as incomplete, so that it is never published.
     pub(in crate::store) fn mark_failed(&self) {
-        self.marks.fetch_or(FAILED, Ordering::AcqRel);
+        self.marks.fetch_or(FLAG_DATA_LOST, Ordering::AcqRel);
     }
 
     /// Marks the value as incomplete, unless a publication has claimed it. Returns true if the value was marked; only
     /// then may the caller truncate the file.
-    pub(in crate::store) fn fail_unclaimed(&self) -> bool {
-        let unclaimed = |marks| (marks & CLAIMED == 0).then_some(marks | FAILED);
+    pub(in crate::store) fn mark_failed_unless_claimed(&self) -> bool {
+        let unclaimed = |marks| (marks & FLAG_CLAIMED_FOR_PUBLICATION == 0).then_some(marks | FLAG_DATA_LOST);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
     }
 
-    pub(crate) fn is_doomed(&self) -> bool {
-        self.marks.load(Ordering::Acquire) & FAILED != 0
+    pub(crate) fn has_failed(&self) -> bool {
+        self.marks.load(Ordering::Acquire) & FLAG_DATA_LOST != 0
     }
 
-    pub(in crate::store) fn allow_passthrough(&self, headroom: &Headroom) {
-        if let Some(now) = headroom.ample_now() {
+    pub(in crate::store) fn allow_passthrough(&self, headroom: &FreeSpaceSampleState) {
+        if let Some(now) = headroom.token_if_space_is_ample() {
             self.unseen_since.get_or_init(|| now);
         }
     }
@@ -178,15 +183,19 @@ impl StagedState {
     }
 
     /// Returns whether a passthrough write to a value of this length may have failed on a full disk, unnoticed.
-    pub(in crate::store) fn may_have_met_full_disk(&self, size_bytes: u64, headroom: &Headroom) -> bool {
+    pub(in crate::store) fn may_have_met_full_disk(
+        &self,
+        size_bytes: u64,
+        headroom: &FreeSpaceSampleState,
+    ) -> bool {
         !self.is_preallocated(size_bytes)
-            && self.unseen_since.get().is_some_and(|&since| headroom.was_short_since(since))
+            && self.unseen_since.get().is_some_and(|&since| headroom.was_nearly_full_since(since))
     }
 
     /// Records a sample of the write watch.
-    pub(in crate::store) fn note_sample(&self, found: Measurement) {
-        let has_failed = self.is_doomed();
-        self.history.lock().note(found, has_failed);
+    pub(in crate::store) fn note_sample(&self, found: FileSizeSample) {
+        let has_failed = self.has_failed();
+        self.history.lock().add_sample(found, has_failed);
     }
 
     pub(in crate::store) fn last_growth(&self) -> LastGrowth {
@@ -194,13 +203,13 @@ impl StagedState {
     }
 
     /// Returns whether the value's file is being truncated at this moment.
-    pub(in crate::store) fn is_being_emptied(&self) -> bool {
-        self.marks.load(Ordering::Acquire) & EMPTYING != 0
+    pub(in crate::store) fn is_being_truncated(&self) -> bool {
+        self.marks.load(Ordering::Acquire) & FLAG_BEING_TRUNCATED != 0
     }
 
-    /// Returns whether a call of [`StagedState::empty`] has skipped the truncation, because `may_truncate` returned false.
-    pub(in crate::store) fn is_kept(&self) -> bool {
-        self.marks.load(Ordering::Acquire) & KEPT != 0
+    /// Returns whether a call of [`StagedState::fail_and_truncate_unless_claimed`] has skipped the truncation, because `may_truncate` returned false.
+    pub(in crate::store) fn was_truncation_skipped(&self) -> bool {
+        self.marks.load(Ordering::Acquire) & FLAG_TRUNCATION_SKIPPED != 0
     }
 
     /// Marks a value as failed and truncates its file, unless a publication has claimed it. The writer gets the
@@ -209,13 +218,15 @@ impl StagedState {
     ///
     /// On a busy disk the truncation takes long, and blocks the value's writer but no other. With
     /// `in_background` it runs on a new thread, and this call returns at once.
-    pub(in crate::store) fn empty(
+    pub(in crate::store) fn fail_and_truncate_unless_claimed(
         self: &Arc<Self>,
         file: &Arc<File>,
         in_background: bool,
         may_truncate: impl Fn() -> bool + Clone + Send + 'static,
     ) {
-        if !self.fail_unclaimed() || self.marks.fetch_or(EMPTYING, Ordering::AcqRel) & EMPTYING != 0 {
+        if !self.mark_failed_unless_claimed()
+            || self.marks.fetch_or(FLAG_BEING_TRUNCATED, Ordering::AcqRel) & FLAG_BEING_TRUNCATED != 0
+        {
             return;
         }
         let run = {
@@ -224,11 +235,11 @@ impl StagedState {
             move || {
                 stall!("staged.empty");
                 if !may_truncate() {
-                    state.marks.fetch_or(KEPT, Ordering::AcqRel);
+                    state.marks.fetch_or(FLAG_TRUNCATION_SKIPPED, Ordering::AcqRel);
                 } else if let Err(e) = os::truncate(&*file, 0) {
                     log::warn!("cannot truncate a discarded value: {e}");
                 }
-                state.marks.fetch_and(!EMPTYING, Ordering::AcqRel);
+                state.marks.fetch_and(!FLAG_BEING_TRUNCATED, Ordering::AcqRel);
             }
         };
         if !in_background || sync::spawn("fencefs-empty", run.clone()).is_err() {
@@ -237,30 +248,30 @@ impl StagedState {
     }
 
     /// Claims the value for a publication, so that it cannot be truncated. `None` if the value has failed.
-    pub(in crate::store) fn claim(self: &Arc<Self>) -> Option<Claim> {
-        let whole = |marks| (marks & FAILED == 0).then_some(marks | CLAIMED);
+    pub(in crate::store) fn claim_for_publication(self: &Arc<Self>) -> Option<PublicationClaim> {
+        let whole = |marks| (marks & FLAG_DATA_LOST == 0).then_some(marks | FLAG_CLAIMED_FOR_PUBLICATION);
         self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, whole).ok()?;
-        Some(Claim { state: Arc::clone(self) })
+        Some(PublicationClaim { state: Arc::clone(self) })
     }
 }
 
 /// A publication's claim on a staged value, which keeps the write watch from truncating it. Dropping the claim
-/// without calling [`Claim::published`] returns the value to the ordinary staged state.
-pub(in crate::store) struct Claim {
+/// without calling [`PublicationClaim::mark_published`] returns the value to the ordinary staged state.
+pub(in crate::store) struct PublicationClaim {
     state: Arc<StagedState>,
 }
 
-impl Claim {
+impl PublicationClaim {
     /// Marks the value as published, which makes the claim permanent.
-    pub(in crate::store) fn published(self) {
-        self.state.marks.fetch_or(PUBLISHED, Ordering::AcqRel);
+    pub(in crate::store) fn mark_published(self) {
+        self.state.marks.fetch_or(FLAG_PUBLISHED, Ordering::AcqRel);
     }
 }
 
-impl Drop for Claim {
+impl Drop for PublicationClaim {
     fn drop(&mut self) {
         if !self.state.is_published() {
-            self.state.marks.fetch_and(!CLAIMED, Ordering::AcqRel);
+            self.state.marks.fetch_and(!FLAG_CLAIMED_FOR_PUBLICATION, Ordering::AcqRel);
         }
     }
 }
@@ -268,35 +279,39 @@ impl Drop for Claim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sync::scheduled::{self, point};
+    use crate::sync::scheduled::{self, allow_thread_switch};
 
     #[test]
     fn what_is_claimed_is_not_emptied_and_what_is_emptied_is_not_claimed() {
         let state = Arc::new(StagedState::default());
-        let claim = state.claim().expect("it is whole");
-        assert!(!state.fail_unclaimed() && !state.is_doomed());
+        let claim = state.claim_for_publication().expect("it is whole");
+        assert!(!state.mark_failed_unless_claimed() && !state.has_failed());
         drop(claim);
-        assert!(state.fail_unclaimed() && state.is_doomed() && state.claim().is_none());
-        assert!(state.fail_unclaimed(), "what is lost may be emptied again");
+        assert!(
+            state.mark_failed_unless_claimed()
+                && state.has_failed()
+                && state.claim_for_publication().is_none()
+        );
+        assert!(state.mark_failed_unless_claimed(), "what is lost may be emptied again");
         let state = Arc::new(StagedState::default());
-        state.claim().expect("it is whole").published();
-        assert!(!state.fail_unclaimed());
+        state.claim_for_publication().expect("it is whole").mark_published();
+        assert!(!state.mark_failed_unless_claimed());
     }
 
     /// Races a publication against the write watch truncating the value, which must be published whole or not
     /// at all.
-    fn publication_beside_the_watch(claim: fn(&Arc<StagedState>) -> Option<Claim>) {
+    fn publication_beside_the_watch(claim: fn(&Arc<StagedState>) -> Option<PublicationClaim>) {
         let state = Arc::new(StagedState::default());
         let file = Arc::new(tempfile::tempfile().unwrap());
         os::truncate(&*file, 5).unwrap();
         let watch = shuttle::thread::spawn({
             let state = Arc::clone(&state);
             let file = Arc::clone(&file);
-            move || state.empty(&file, true, || true)
+            move || state.fail_and_truncate_unless_claimed(&file, true, || true)
         });
         let published = claim(&state).map(|claim| {
-            point();
-            claim.published();
+            allow_thread_switch();
+            claim.mark_published();
         });
         watch.join().unwrap();
         let left = os::stat(&*file).unwrap().size_bytes;
@@ -305,19 +320,22 @@ mod tests {
 
     #[test]
     fn in_every_order_a_value_is_published_whole_or_not_at_all() {
-        scheduled::explore(1000, || publication_beside_the_watch(StagedState::claim));
+        scheduled::explore_interleavings(1000, || {
+            publication_beside_the_watch(StagedState::claim_for_publication)
+        });
     }
 
     #[test]
     fn a_claim_that_looks_before_it_takes_is_found() {
         let look_and_take = |state: &Arc<StagedState>| {
-            let whole = !state.is_doomed();
+            let whole = !state.has_failed();
             whole.then(|| {
-                state.marks.fetch_or(CLAIMED, Ordering::AcqRel);
-                Claim { state: Arc::clone(state) }
+                state.marks.fetch_or(FLAG_CLAIMED_FOR_PUBLICATION, Ordering::AcqRel);
+                PublicationClaim { state: Arc::clone(state) }
             })
         };
-        let found = scheduled::find(1000, move || publication_beside_the_watch(look_and_take));
+        let found =
+            scheduled::find_failing_interleaving(1000, move || publication_beside_the_watch(look_and_take));
         assert!(found.contains("published and emptied"), "{found}");
     }
 }

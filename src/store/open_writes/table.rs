@@ -20,7 +20,8 @@ const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 /// A callback by which the mount disables the open descriptors of a discarded value. It gets the value's node and state,
 /// and whether the value's room is needed. It returns whether the file may be truncated now, which is so if no working
 /// descriptor can read it. It must not wait.
-pub(crate) type CutOff = Arc<dyn Fn(NodeId, &Arc<StagedState>, bool) -> bool + Send + Sync>;
+pub(crate) type DisableDescriptorsCallback =
+    Arc<dyn Fn(NodeId, &Arc<StagedState>, bool) -> bool + Send + Sync>;
 
 /// The table's entry for a staged value.
 struct StagedEntry {
@@ -45,22 +46,22 @@ struct EditedEntry {
 }
 
 #[derive(Default)]
-struct WriteEntries {
+struct StagedAndEditedEntries {
     /// The staged values, by file name in staging.
     staged: HashMap<String, StagedEntry>,
     edited: HashMap<NodeId, EditedEntry>,
 }
 
-tables!(WriteEntries { staged, edited });
+tables!(StagedAndEditedEntries { staged, edited });
 
-impl WriteEntries {
+impl StagedAndEditedEntries {
     fn is_empty(&self) -> bool {
         self.staged.is_empty() && self.edited.is_empty()
     }
 }
 
 /// A value that is being written.
-pub(in crate::store) struct Write {
+pub(in crate::store) struct ValueBeingWritten {
     pub(in crate::store) file: Arc<File>,
     pub(in crate::store) state: Arc<StagedState>,
     pub(in crate::store) node: NodeId,
@@ -69,15 +70,15 @@ pub(in crate::store) struct Write {
 }
 
 /// A published value that is open for writing.
-pub(in crate::store) struct Edit {
+pub(in crate::store) struct InPlaceEdit {
     pub(in crate::store) node: NodeId,
     /// The value was closed a moment ago. Unless its writer has another descriptor, it is about to be released.
     pub(in crate::store) is_closing: bool,
 }
 
 /// The table of the values that are being written, and the timing of the write watch that samples them.
-pub(crate) struct Writes {
-    written: Mutex<WriteEntries>,
+pub(crate) struct OpenWriteTable {
+    written: Mutex<StagedAndEditedEntries>,
     /// Held by each round of the write watch, from its samples to its decision. If rounds overlapped, the slower round
     /// would record outdated sizes, and the oldest value would then seem to have grown most.
     pub(in crate::store) round: Mutex<()>,
@@ -90,14 +91,14 @@ pub(crate) struct Writes {
     /// The values being written are near the quota, so the next sample comes sooner.
     is_near_quota: AtomicBool,
     signal: WakeSignal,
-    cut_off: Mutex<Option<CutOff>>,
+    cut_off: Mutex<Option<DisableDescriptorsCallback>>,
 }
 
-tables!(Writes { written });
+tables!(OpenWriteTable { written });
 
-impl Writes {
+impl OpenWriteTable {
     pub(in crate::store) fn new() -> Self {
-        Writes {
+        OpenWriteTable {
             written: Mutex::default(),
             round: Mutex::default(),
             edits: std::array::from_fn(|_| AtomicU64::new(0)),
@@ -109,12 +110,12 @@ impl Writes {
         }
     }
 
-    pub(in crate::store) fn set_cut_off(&self, cut_off: CutOff) {
+    pub(in crate::store) fn set_disable_descriptors_callback(&self, cut_off: DisableDescriptorsCallback) {
         *self.cut_off.lock() = Some(cut_off);
     }
 
-    /// Calls the mount's [`CutOff`].
-    pub(in crate::store) fn cut_off(
+    /// Calls the mount's [`DisableDescriptorsCallback`].
+    pub(in crate::store) fn disable_descriptors(
         &self,
         id: NodeId,
         state: &Arc<StagedState>,
@@ -143,7 +144,7 @@ impl Writes {
     }
 
     /// Registers the writer of a value that a close has just published. It counts as an editor until its RELEASE.
-    pub(in crate::store) fn add_closed_editor(&self, id: NodeId, file: &Arc<File>) {
+    pub(in crate::store) fn add_editor_awaiting_release(&self, id: NodeId, file: &Arc<File>) {
         self.insert_editor(id, file, Some(Instant::now()));
     }
 
@@ -163,7 +164,7 @@ impl Writes {
     }
 
     /// Records that an edited value got a FLUSH (a close), so that its RELEASE will probably follow soon.
-    pub(in crate::store) fn note_closed(&self, id: NodeId) {
+    pub(in crate::store) fn note_editor_flushed(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get_mut(&id) {
             edited.closed_at = Some(Instant::now());
         }
@@ -185,9 +186,9 @@ impl Writes {
     }
 
     /// If a value that is edited in place has failed, as by outgrowing its room, returns the kind of the error.
-    pub(in crate::store) fn edit_loss(&self, id: NodeId) -> Option<Kind> {
+    pub(in crate::store) fn edit_failure_kind(&self, id: NodeId) -> Option<Kind> {
         let written = self.written.lock();
-        written.edited.get(&id).filter(|e| e.state.is_doomed()).map(|e| e.state.error().kind())
+        written.edited.get(&id).filter(|e| e.state.has_failed()).map(|e| e.state.failure_error().kind())
     }
 
     /// Marks a value that is edited in place as failed, so that the write watch evicts and truncates it.
@@ -198,14 +199,17 @@ impl Writes {
     }
 
     /// Records that a value that is edited in place was unpinned because it grew too large.
-    pub(in crate::store) fn lose_pin(&self, id: NodeId) {
+    pub(in crate::store) fn note_unpinned_for_growth(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get_mut(&id) {
             edited.lost_pin = true;
         }
     }
 
     /// The file names and nodes of the staged values whose writes began in one of these tenant epochs.
-    pub(in crate::store) fn staged_under(&self, tenant_epochs: &[Arc<TenantEpoch>]) -> Vec<(String, NodeId)> {
+    pub(in crate::store) fn staged_in_tenant_epochs(
+        &self,
+        tenant_epochs: &[Arc<TenantEpoch>],
+    ) -> Vec<(String, NodeId)> {
         let epochs: HashSet<_> =
             tenant_epochs.iter().map(|tenant_epoch| (tenant_epoch.number, tenant_epoch.epoch)).collect();
         let written = self.written.lock();
@@ -214,7 +218,7 @@ impl Writes {
     }
 
     /// The nodes of a tenant's staged values.
-    pub(in crate::store) fn staged_in(&self, tenant: u32) -> Vec<NodeId> {
+    pub(in crate::store) fn staged_nodes_of_tenant(&self, tenant: u32) -> Vec<NodeId> {
         self.written
             .lock()
             .staged
@@ -225,18 +229,18 @@ impl Writes {
     }
 
     /// The values that are being edited in place.
-    pub(in crate::store) fn edited(&self) -> Vec<Edit> {
+    pub(in crate::store) fn in_place_edits(&self) -> Vec<InPlaceEdit> {
         let now = Instant::now();
         let is_recent = |at| now < at + limits::ROOM_WAIT;
         let written = self.written.lock();
         written
             .edited
             .iter()
-            .map(|(id, it)| Edit { node: *id, is_closing: it.closed_at.is_some_and(is_recent) })
+            .map(|(id, it)| InPlaceEdit { node: *id, is_closing: it.closed_at.is_some_and(is_recent) })
             .collect()
     }
 
-    pub(in crate::store) fn has_lost_pin(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn was_unpinned_for_growth(&self, id: NodeId) -> bool {
         self.written.lock().edited.get(&id).is_some_and(|edited| edited.lost_pin)
     }
 
@@ -258,7 +262,7 @@ impl Writes {
 
     /// A count that grows with each edit of a node. A reader without the key's lock compares it before and
     /// after, to detect an edit.
-    pub(in crate::store) fn edits_of(&self, id: NodeId) -> u64 {
+    pub(in crate::store) fn edit_count_of(&self, id: NodeId) -> u64 {
         self.edits[id.slot() as usize % self.edits.len()].load(Ordering::Acquire)
     }
 
@@ -267,14 +271,14 @@ impl Writes {
     }
 
     /// Lists the staged values and the edits in place.
-    pub(in crate::store) fn all(&self) -> Vec<Write> {
+    pub(in crate::store) fn all(&self) -> Vec<ValueBeingWritten> {
         let written = self.written.lock();
         let staged = written.staged.values().filter_map(|w| {
             let file = w.file.upgrade()?;
             let state = w.state.upgrade()?;
-            Some(Write { file, state, node: w.node, staged_by: Some(w.tenant_epoch.number) })
+            Some(ValueBeingWritten { file, state, node: w.node, staged_by: Some(w.tenant_epoch.number) })
         });
-        let edited = written.edited.iter().map(|(id, e)| Write {
+        let edited = written.edited.iter().map(|(id, e)| ValueBeingWritten {
             file: Arc::clone(&e.file),
             state: Arc::clone(&e.state),
             node: *id,
@@ -284,7 +288,7 @@ impl Writes {
     }
 
     /// Stores the result of a sample: the bytes being written, and whether they are near the quota.
-    pub(in crate::store) fn note_sample(&self, staged_bytes: u64, is_near: bool) {
+    pub(in crate::store) fn store_sampled_bytes(&self, staged_bytes: u64, is_near: bool) {
         self.is_near_quota.store(is_near, Ordering::Relaxed);
         self.staged_bytes.store(staged_bytes, Ordering::Relaxed);
     }
@@ -295,12 +299,12 @@ impl Writes {
     }
 
     /// Returns whether values are being written, or recently were.
-    pub(in crate::store) fn are_active(&self) -> bool {
+    pub(in crate::store) fn has_recent_writes(&self) -> bool {
         self.sampling.load(Ordering::Acquire)
     }
 
     /// Wakes the write watch. Returns whether it was idle.
-    pub(in crate::store) fn wake(&self) -> bool {
+    pub(in crate::store) fn wake_write_watch(&self) -> bool {
         let was_at_rest = !self.sampling.swap(true, Ordering::SeqCst);
         if was_at_rest {
             self.signal.wake();
@@ -310,7 +314,7 @@ impl Writes {
 
     /// Marks the write watch as idle if nothing is being written, so that the next writer wakes it. Returns
     /// whether it is idle.
-    pub(in crate::store) fn may_rest(&self) -> bool {
+    pub(in crate::store) fn mark_watch_idle_if_no_writes(&self) -> bool {
         stall!("watch.rest");
         self.sampling.store(false, Ordering::SeqCst);
         // Check the table only after clearing `sampling`. A writer that arrived while the flag was set sent no
@@ -323,16 +327,16 @@ impl Writes {
     }
 
     /// Runs the write watch's loop: calls `sample` whenever one is due, until it returns false or
-    /// [`Writes::stop`] is called.
-    pub(in crate::store) fn watch(&self, mut sample: impl FnMut() -> bool) {
+    /// [`OpenWriteTable::stop_sampling_loop`] is called.
+    pub(in crate::store) fn run_sampling_loop(&self, mut sample: impl FnMut() -> bool) {
         let mut idle_samples = 0;
         let mut sampling = false;
         let mut took = Duration::ZERO;
         loop {
-            let asked = !sampling && self.are_active();
+            let asked = !sampling && self.has_recent_writes();
             let writing = !self.written.lock().is_empty();
             idle_samples = if writing || asked { 0 } else { idle_samples + 1 };
-            sampling = idle_samples < limits::IDLE_LOOKS || !self.may_rest();
+            sampling = idle_samples < limits::IDLE_LOOKS || !self.mark_watch_idle_if_no_writes();
             let wait = match self.is_near_quota.load(Ordering::Relaxed) {
                 true => limits::STAGED_POLL_NEAR,
                 false if sampling => limits::STAGED_POLL,
@@ -351,7 +355,7 @@ impl Writes {
         }
     }
 
-    pub(in crate::store) fn stop(&self) {
+    pub(in crate::store) fn stop_sampling_loop(&self) {
         self.signal.stop();
     }
 }
@@ -362,8 +366,8 @@ mod tests {
 
     const KEY: NodeId = NodeId(7);
 
-    fn with_editors(editors: u32) -> Writes {
-        let writes = Writes::new();
+    fn with_editors(editors: u32) -> OpenWriteTable {
+        let writes = OpenWriteTable::new();
         let file = Arc::new(tempfile::tempfile().unwrap());
         (0..editors).for_each(|_| writes.add_editor(KEY, &file));
         writes
@@ -372,10 +376,12 @@ mod tests {
     #[test]
     fn what_became_of_an_edit_is_known_until_its_last_editor_is_gone() {
         let writes = with_editors(2);
-        let state = || (writes.all().len(), writes.edit_loss(KEY).is_some(), writes.has_lost_pin(KEY));
+        let state = || {
+            (writes.all().len(), writes.edit_failure_kind(KEY).is_some(), writes.was_unpinned_for_growth(KEY))
+        };
         assert_eq!(state(), (1, false, false));
         writes.fail_edit(KEY);
-        writes.lose_pin(KEY);
+        writes.note_unpinned_for_growth(KEY);
         writes.forget_edited(KEY);
         assert_eq!(state(), (1, true, true));
         writes.forget_edited(KEY);
@@ -396,10 +402,10 @@ mod tests {
     #[test]
     fn the_watch_is_woken_once_and_rests_only_when_nothing_is_written() {
         let writes = with_editors(1);
-        assert_eq!([writes.wake(), writes.wake()], [true, false]);
-        assert!(!writes.may_rest() && writes.are_active());
+        assert_eq!([writes.wake_write_watch(), writes.wake_write_watch()], [true, false]);
+        assert!(!writes.mark_watch_idle_if_no_writes() && writes.has_recent_writes());
         writes.forget_edited(KEY);
-        assert!(writes.may_rest() && !writes.are_active());
-        assert!(writes.wake());
+        assert!(writes.mark_watch_idle_if_no_writes() && !writes.has_recent_writes());
+        assert!(writes.wake_write_watch());
     }
 }

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use crate::sync::Mutex;
 
 /// How long a learned size applies. The filesystem's quota may be raised or freed up, so the store then grows again.
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const LEARNED_SIZE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Each learned size in bytes and the time when it expires, by tenant number. `None` stands for the whole store.
 #[derive(Default)]
-pub(in crate::store) struct LearnedSizes(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
+pub(in crate::store) struct LearnedFilesystemQuotas(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
 
-tables!(LearnedSizes { 0 });
+tables!(LearnedFilesystemQuotas { 0 });
 
-impl LearnedSizes {
+impl LearnedFilesystemQuotas {
     pub(in crate::store) fn learn(&self, tenant: Option<u32>, bytes: u64) {
-        self.0.lock().insert(tenant, (bytes, Instant::now() + KEPT_FOR));
+        self.0.lock().insert(tenant, (bytes, Instant::now() + LEARNED_SIZE_LIFETIME));
     }
 
     pub(in crate::store) fn bytes_of(&self, tenant: Option<u32>) -> Option<u64> {
@@ -24,7 +24,11 @@ impl LearnedSizes {
     }
 
     /// Forgets the expired sizes, and those of deleted tenants. Returns the tenants that still have a size.
-    pub(in crate::store) fn keep_current(&self, now: Instant, exists: impl Fn(u32) -> bool) -> Vec<u32> {
+    pub(in crate::store) fn prune_and_list_tenants(
+        &self,
+        now: Instant,
+        exists: impl Fn(u32) -> bool,
+    ) -> Vec<u32> {
         let mut sizes = self.0.lock();
         sizes.retain(|tenant, (_, end)| now < *end && tenant.is_none_or(&exists));
         sizes.keys().flatten().copied().collect()
@@ -37,13 +41,13 @@ mod tests {
 
     #[test]
     fn a_size_ends_with_its_time_or_its_tenant() {
-        let sizes = LearnedSizes::default();
+        let sizes = LearnedFilesystemQuotas::default();
         for tenant in [None, Some(1), Some(2)] {
             sizes.learn(tenant, 9);
         }
-        assert_eq!(sizes.keep_current(Instant::now(), |tenant| tenant == 1), [1]);
+        assert_eq!(sizes.prune_and_list_tenants(Instant::now(), |tenant| tenant == 1), [1]);
         assert_eq!(sizes.bytes_of(None), Some(9));
-        assert!(sizes.keep_current(Instant::now() + KEPT_FOR, |_| true).is_empty());
+        assert!(sizes.prune_and_list_tenants(Instant::now() + LEARNED_SIZE_LIFETIME, |_| true).is_empty());
         assert_eq!(sizes.bytes_of(None), None);
     }
 }

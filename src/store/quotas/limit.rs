@@ -24,14 +24,14 @@ use crate::store::counters::Reason;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
-use crate::store::index::waiting::{Account, Place, Standing};
+use crate::store::index::waiting::{ExactlyCountedLimit, PutQueuePosition, RoomDivisionAmongPuts};
 
 /// Room reserved for closed but unpublished values cannot be evicted, so it may take at most 1/16 of any limit.
-pub(super) const RESERVED_SHARE: u64 = 16;
+pub(super) const RESERVATION_LIMIT_DIVISOR: u64 = 16;
 
 /// Something that the store can run out of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(in crate::store) enum Limit {
+pub(in crate::store) enum CapacityLimit {
     /// The quota of the tenant with this number.
     TenantQuota(u32),
     Quota,
@@ -43,42 +43,55 @@ pub(in crate::store) enum Limit {
     OwnerQuota(u32),
 }
 
-impl Limit {
+impl CapacityLimit {
     pub(in crate::store) fn counts_keys(self) -> bool {
-        matches!(self, Limit::MaxKeys | Limit::Inodes)
+        matches!(self, CapacityLimit::MaxKeys | CapacityLimit::Inodes)
     }
 
     /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the limit is
     /// set below the disk's real capacity, by the size of the floor.
     pub(in crate::store) fn is_of_disk(self) -> bool {
-        matches!(self, Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_))
+        matches!(self, CapacityLimit::DiskBytes | CapacityLimit::Inodes | CapacityLimit::OwnerQuota(_))
     }
 
     pub(in crate::store) fn tenant(self) -> Option<u32> {
-        if let Limit::TenantQuota(number) | Limit::OwnerQuota(number) = self { Some(number) } else { None }
+        if let CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) = self {
+            Some(number)
+        } else {
+            None
+        }
     }
 
     /// The account in which room under this limit is set aside for waiting puts. The disk's room cannot be set aside,
     /// since any write takes it.
-    pub(in crate::store) fn account(self) -> Option<Account> {
+    pub(in crate::store) fn waiting_puts_account(self) -> Option<ExactlyCountedLimit> {
         match self {
-            Limit::TenantQuota(number) => Some(Account::Tenant(number)),
-            Limit::Quota => Some(Account::StoreBytes),
-            Limit::MaxKeys => Some(Account::StoreKeys),
-            Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_) => None,
+            CapacityLimit::TenantQuota(number) => Some(ExactlyCountedLimit::Tenant(number)),
+            CapacityLimit::Quota => Some(ExactlyCountedLimit::StoreBytes),
+            CapacityLimit::MaxKeys => Some(ExactlyCountedLimit::StoreKeys),
+            CapacityLimit::DiskBytes | CapacityLimit::Inodes | CapacityLimit::OwnerQuota(_) => None,
         }
     }
 
     /// How the other waiting puts affect the put at `place` in the queue, while `used` of this limit is in use.
-    pub(in crate::store) fn standing(self, index: &Index, place: Place, used: u64) -> Standing {
-        self.account().map(|account| index.waiting.standing(place, account, used)).unwrap_or_default()
+    pub(in crate::store) fn standing_among_waiting_puts(
+        self,
+        index: &Index,
+        place: PutQueuePosition,
+        used: u64,
+    ) -> RoomDivisionAmongPuts {
+        self.waiting_puts_account()
+            .map(|account| index.waiting.divide_free_room(place, account, used))
+            .unwrap_or_default()
     }
 
-    pub(in crate::store) fn reason(self) -> Reason {
+    pub(in crate::store) fn eviction_reason(self) -> Reason {
         match self {
-            Limit::TenantQuota(_) => Reason::TenantQuota,
-            Limit::Quota | Limit::MaxKeys => Reason::Quota,
-            Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_) => Reason::FreeSpace,
+            CapacityLimit::TenantQuota(_) => Reason::TenantQuota,
+            CapacityLimit::Quota | CapacityLimit::MaxKeys => Reason::Quota,
+            CapacityLimit::DiskBytes | CapacityLimit::Inodes | CapacityLimit::OwnerQuota(_) => {
+                Reason::FreeSpace
+            }
         }
     }
 
@@ -88,9 +101,9 @@ impl Limit {
     }
 
     /// How much of the limit the published records use.
-    pub(in crate::store) fn stored(self, index: &Index) -> u64 {
+    pub(in crate::store) fn used_by_published_records(self, index: &Index) -> u64 {
         match self {
-            Limit::TenantQuota(number) | Limit::OwnerQuota(number) => {
+            CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) => {
                 index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
             }
             _ if self.is_of_disk() && index.attached.is_on_other_filesystem => {
@@ -100,20 +113,22 @@ impl Limit {
         }
     }
 
-    /// [`Limit::stored`] plus reservations and grants. The disk's limits leave those out, because the disk's free space
+    /// [`CapacityLimit::used_by_published_records`] plus reservations and grants. The disk's limits leave those out, because the disk's free space
     /// already accounts for the values being written.
     pub(in crate::store) fn used(self, index: &Index) -> u64 {
         match self {
-            Limit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
-                index.promised_to(number)
+            CapacityLimit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
+                index.bytes_against_tenant_quota(number)
             }
-            Limit::Quota | Limit::MaxKeys => self.amount_in(index.promised()),
-            _ => self.stored(index),
+            CapacityLimit::Quota | CapacityLimit::MaxKeys => {
+                self.amount_in(index.usage_against_store_quota())
+            }
+            _ => self.used_by_published_records(index),
         }
     }
 
     /// How much of a quota or of `--max-keys` is reserved by publications that are under way.
-    pub(in crate::store) fn reserved(self, index: &Index) -> u64 {
+    pub(in crate::store) fn reserved_by_publications(self, index: &Index) -> u64 {
         match self.tenant() {
             Some(number) => index.tenants.get(number as usize).map_or(0, |tenant| tenant.reserved_bytes),
             None => self.amount_in(Usage { bytes: index.reserved_bytes, keys: index.reserved_keys }),
@@ -121,34 +136,42 @@ impl Limit {
     }
 
     /// How much of a quota is granted to open files, beyond what they have stored.
-    pub(in crate::store) fn granted(self, index: &Index) -> u64 {
-        self.used(index).saturating_sub(self.stored(index) + self.reserved(index))
+    pub(in crate::store) fn granted_to_open_files(self, index: &Index) -> u64 {
+        self.used(index)
+            .saturating_sub(self.used_by_published_records(index) + self.reserved_by_publications(index))
     }
 }
 
 /// A goal for eviction: a limit, its current size, and the usage (`target`) down to which to evict.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct Level {
-    pub(in crate::store) limit: Limit,
+pub(in crate::store) struct EvictionGoal {
+    pub(in crate::store) limit: CapacityLimit,
     pub(in crate::store) size: u64,
     pub(in crate::store) target: u64,
 }
 
-impl Level {
-    pub(in crate::store) fn lacking(&self, index: &Index) -> u64 {
+impl EvictionGoal {
+    pub(in crate::store) fn usage_above_target(&self, index: &Index) -> u64 {
         self.limit.used(index).saturating_sub(self.target)
     }
 
     /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
     /// be evicted now. The keeper evicts any remainder later.
-    pub(in crate::store) fn with_room(self, index: &Index, room: u64, step: u64) -> Level {
+    pub(in crate::store) fn with_target_leaving_room(
+        self,
+        index: &Index,
+        room: u64,
+        step: u64,
+    ) -> EvictionGoal {
         let used = self.limit.used(index);
         let target = self.size.saturating_sub(room);
         // A new value counts twice until its reservation ends, so reservations do not show that a quota is exceeded.
-        if !self.limit.is_of_disk() && used.saturating_sub(self.limit.reserved(index)) <= self.size {
-            return Level { target, ..self };
+        if !self.limit.is_of_disk()
+            && used.saturating_sub(self.limit.reserved_by_publications(index)) <= self.size
+        {
+            return EvictionGoal { target, ..self };
         }
-        Level { target: target.max(used.saturating_sub(step)), ..self }
+        EvictionGoal { target: target.max(used.saturating_sub(step)), ..self }
     }
 }
 
@@ -157,15 +180,15 @@ pub(in crate::store) fn percent(size: u64, percent: u8) -> u64 {
 }
 
 impl Quotas {
-    /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::space_with_margin`.
+    /// Measures the disk's limits again, and returns its free space. `margin` is passed to `Disk::measure_space_syncing_if_low`.
     pub(in crate::store) fn sample_disk(&self, margin: u64) -> Result<FsSpace> {
         // Read usage before the free space. An eviction in between then makes the disk seem larger rather than smaller,
         // and so causes no needless evictions.
         let index = self.index.lock();
-        let bytes = Limit::DiskBytes.stored(&index);
-        let keys = Limit::Inodes.stored(&index);
+        let bytes = CapacityLimit::DiskBytes.used_by_published_records(&index);
+        let keys = CapacityLimit::Inodes.used_by_published_records(&index);
         drop(index);
-        let space = self.disk.space_with_margin(margin)?;
+        let space = self.disk.measure_space_syncing_if_low(margin)?;
         let kept_free = free_floor(&space).saturating_add(self.disk.min_free_deficit(&space));
         let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
         let bytes = bytes.min(self.learned_sizes.bytes_of(None).unwrap_or(u64::MAX));
@@ -180,28 +203,40 @@ impl Quotas {
 
     /// Returns a limit's current size, with the eviction target set to that size. A limit that is not set has the size
     /// `u64::MAX`.
-    pub(in crate::store) fn level(&self, index: &Index, limit: Limit) -> Level {
+    pub(in crate::store) fn eviction_goal_of(&self, index: &Index, limit: CapacityLimit) -> EvictionGoal {
         let size = match limit {
-            Limit::TenantQuota(number) => index.tenants.get(number as usize).and_then(|t| t.quota_bytes),
-            Limit::Quota => Some(self.quota_bytes()),
-            Limit::OwnerQuota(number) => self.learned_sizes.bytes_of(Some(number)),
-            Limit::MaxKeys => self.settings.quota.max_keys,
-            Limit::DiskBytes => Some(self.most_disk_bytes.load(Ordering::Relaxed)),
-            Limit::Inodes => Some(self.most_disk_keys.load(Ordering::Relaxed)),
+            CapacityLimit::TenantQuota(number) => {
+                index.tenants.get(number as usize).and_then(|t| t.quota_bytes)
+            }
+            CapacityLimit::Quota => Some(self.quota_bytes()),
+            CapacityLimit::OwnerQuota(number) => self.learned_sizes.bytes_of(Some(number)),
+            CapacityLimit::MaxKeys => self.settings.quota.max_keys,
+            CapacityLimit::DiskBytes => Some(self.most_disk_bytes.load(Ordering::Relaxed)),
+            CapacityLimit::Inodes => Some(self.most_disk_keys.load(Ordering::Relaxed)),
         };
         let size = size.unwrap_or(u64::MAX);
-        Level { limit, size, target: size }
+        EvictionGoal { limit, size, target: size }
     }
 
     /// Every limit that applies to a tenant's keys, starting with the tenant's own quota.
-    pub(in crate::store) fn levels(&self, index: &Index, tenant: u32) -> [Level; 5] {
-        [Limit::TenantQuota(tenant), Limit::Quota, Limit::MaxKeys, Limit::DiskBytes, Limit::Inodes]
-            .map(|limit| self.level(index, limit))
+    pub(in crate::store) fn eviction_goals_for_tenant(
+        &self,
+        index: &Index,
+        tenant: u32,
+    ) -> [EvictionGoal; 5] {
+        [
+            CapacityLimit::TenantQuota(tenant),
+            CapacityLimit::Quota,
+            CapacityLimit::MaxKeys,
+            CapacityLimit::DiskBytes,
+            CapacityLimit::Inodes,
+        ]
+        .map(|limit| self.eviction_goal_of(index, limit))
     }
 
     /// The usage above which the keeper starts to evict for a limit. For a tenant that never evicts, this is its whole
     /// quota.
-    pub(in crate::store) fn high_watermark(&self, index: &Index, level: Level) -> u64 {
+    pub(in crate::store) fn high_watermark(&self, index: &Index, level: EvictionGoal) -> u64 {
         let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
         let kept =
             tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });
@@ -209,9 +244,9 @@ impl Quotas {
     }
 
     /// Returns whether any limit that applies to a tenant is above its high watermark, so that the keeper should evict.
-    pub(in crate::store) fn over_high(&self, index: &Index, tenant: u32) -> bool {
-        self.levels(index, tenant)
+    pub(in crate::store) fn is_above_high_watermark(&self, index: &Index, tenant: u32) -> bool {
+        self.eviction_goals_for_tenant(index, tenant)
             .into_iter()
-            .any(|level| level.limit.stored(index) > self.high_watermark(index, level))
+            .any(|level| level.limit.used_by_published_records(index) > self.high_watermark(index, level))
     }
 }

@@ -12,15 +12,15 @@ pub(super) mod usage;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::config::{DiskAmount, StoreSettings};
+use crate::config::{BytesOrDiskPercent, StoreSettings};
 use crate::error::{Error, Kind};
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::index::check::Checked;
-use crate::store::open_writes::Writes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::Records;
-use crate::store::report::errors::Errors;
-use crate::store::report::sizing::Sizing;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
@@ -28,31 +28,36 @@ use crate::sync::Mutex;
 pub(crate) struct Quotas {
     /// The quota in bytes: the one that `sizes` gives, or the sum of the tenants' reserves if that is more.
     quota: AtomicU64,
-    sizes: Mutex<size::Sizes>,
+    sizes: Mutex<size::QuotaAndMinFreeSettings>,
     /// How many bytes and keys the store can hold on its disk in total, as of the last free-space check.
     most_disk_bytes: AtomicU64,
     most_disk_keys: AtomicU64,
-    learned_sizes: learned_sizes::LearnedSizes,
+    learned_sizes: learned_sizes::LearnedFilesystemQuotas,
     keeper: Arc<WakeSignal>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    errors: Arc<Errors>,
-    sizing: Arc<Sizing>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    errors: Arc<BackgroundErrorLog>,
+    sizing: Arc<SharedHitRatioEstimator>,
     settings: Arc<StoreSettings>,
 }
 
 tables!(Quotas { learned_sizes } except { sizes, records, disk, index, writes, errors, sizing, settings });
 
 impl Quotas {
-    pub(super) fn new(base: &BaseParts, records: &Arc<Records>, quota: DiskAmount, disk_bytes: u64) -> Self {
+    pub(super) fn new(
+        base: &SharedStoreComponents,
+        records: &Arc<Records>,
+        quota: BytesOrDiskPercent,
+        disk_bytes: u64,
+    ) -> Self {
         Quotas {
             quota: AtomicU64::new(quota.bytes_of(disk_bytes)),
-            sizes: Mutex::new(size::Sizes::new(quota, disk_bytes)),
+            sizes: Mutex::new(size::QuotaAndMinFreeSettings::new(quota, disk_bytes)),
             most_disk_bytes: AtomicU64::new(u64::MAX),
             most_disk_keys: AtomicU64::new(u64::MAX),
-            learned_sizes: learned_sizes::LearnedSizes::default(),
+            learned_sizes: learned_sizes::LearnedFilesystemQuotas::default(),
             keeper: Arc::default(),
             records: Arc::clone(records),
             disk: Arc::clone(&base.disk),
@@ -69,7 +74,7 @@ impl Quotas {
     }
 
     /// Builds an ENOSPC error whose message has the reason `why` and the store's usage.
-    pub(super) fn no_space(&self, why: &str) -> Error {
+    pub(super) fn no_space_error(&self, why: &str) -> Error {
         Error::new(
             Kind::NoSpace,
             format!("{why} ({} of {} bytes used)", self.index.lock().usage.bytes, self.quota_bytes()),
@@ -87,7 +92,7 @@ impl Quotas {
     }
 
     /// The sizes that the store keeps to since a quota of its filesystem has refused a write.
-    pub(in crate::store) fn learned_sizes(&self) -> &learned_sizes::LearnedSizes {
+    pub(in crate::store) fn learned_sizes(&self) -> &learned_sizes::LearnedFilesystemQuotas {
         &self.learned_sizes
     }
 }

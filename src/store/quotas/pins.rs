@@ -99,19 +99,19 @@ impl CountedPins {
 
 impl Quotas {
     /// Fails if pinning another `more_bytes` of `file` would exceed the bytes that its tenant may pin.
-    pub(in crate::store) fn room_to_pin(
+    pub(in crate::store) fn check_pin_limit(
         &self,
         tenant_epoch: &TenantEpoch,
         file: &File,
         more_bytes: u64,
         counted: CountedPins,
     ) -> Result<()> {
-        self.room_to_pin_for(tenant_epoch, os::stat(file)?.uid, more_bytes, counted)
+        self.check_pin_limit_for_owner(tenant_epoch, os::stat(file)?.uid, more_bytes, counted)
     }
 
     /// Fails if pinning `more_bytes` of a file owned by `owner` would exceed the bytes that the tenant may pin.
     /// Files owned by root or by the daemon's user are exempt.
-    fn room_to_pin_for(
+    fn check_pin_limit_for_owner(
         &self,
         tenant_epoch: &TenantEpoch,
         owner: u32,
@@ -127,7 +127,7 @@ impl Quotas {
             return Ok(());
         }
         let pinned = counted.bytes(&index, Some(tenant_epoch.number));
-        let most = self.most_pinned(&index, tenant_epoch.number, counted);
+        let most = self.max_pinned_bytes(&index, tenant_epoch.number, counted);
         if pinned.saturating_add(more_bytes) <= most {
             return Ok(());
         }
@@ -141,7 +141,7 @@ impl Quotas {
 
     /// The limit on a tenant's pins: half of what other tenants' pins leave of the store's quota, or nine tenths if it is the
     /// only tenant.
-    pub(in crate::store) fn most_pinned(&self, index: &Index, number: u32, counted: CountedPins) -> u64 {
+    pub(in crate::store) fn max_pinned_bytes(&self, index: &Index, number: u32, counted: CountedPins) -> u64 {
         let is_other = |t: &TenantEntry| {
             t.live
                 && t.home.number != number
@@ -154,8 +154,8 @@ impl Quotas {
 
     /// Fails with [`Kind::TenantQuota`] if a value was unpinned because an edit grew it past the bytes that its tenant
     /// may pin.
-    pub(in crate::store) fn check_pin_kept(&self, id: NodeId) -> Result<()> {
-        if self.writes.has_lost_pin(id) && !self.records.is_pinned(id) {
+    pub(in crate::store) fn require_not_unpinned_for_growth(&self, id: NodeId) -> Result<()> {
+        if self.writes.was_unpinned_for_growth(id) && !self.records.is_pinned(id) {
             let sentence =
                 "the value has grown past its tenant's limit for pins: it is kept, but no longer pinned";
             return Err(Error::new(Kind::TenantQuota, sentence));
@@ -165,7 +165,12 @@ impl Quotas {
 
     /// Fails if growing a pinned value to `bytes` would exceed its tenant's limit for pins. Does no I/O, so an error
     /// always means that the limit would be exceeded. A retained value may grow, and loses its retention instead.
-    pub(in crate::store) fn room_to_stay_pinned(&self, id: NodeId, owner: u32, bytes: u64) -> Result<()> {
+    pub(in crate::store) fn check_pin_limit_for_growth(
+        &self,
+        id: NodeId,
+        owner: u32,
+        bytes: u64,
+    ) -> Result<()> {
         let (tenant_epoch, pinned_bytes) = {
             let index = self.index.lock();
             let Some(node) = index.linked(id).ok().filter(|_| index.is_pinned_for_ever(id)) else {
@@ -173,6 +178,11 @@ impl Quotas {
             };
             (Arc::clone(&index.tenants[node.tenant as usize].home), node.blocks * 512)
         };
-        self.room_to_pin_for(&tenant_epoch, owner, bytes.saturating_sub(pinned_bytes), CountedPins::Pins)
+        self.check_pin_limit_for_owner(
+            &tenant_epoch,
+            owner,
+            bytes.saturating_sub(pinned_bytes),
+            CountedPins::Pins,
+        )
     }
 }

@@ -3,7 +3,7 @@
 use super::Quotas;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::Index;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::tenant_entry::Usage;
 
 /// What a publication adds.
@@ -20,7 +20,7 @@ pub(in crate::store) struct SpaceRequest {
 
 /// Space promised to one publication. Dropping it releases the space, so keep it until the index counts the value.
 pub(in crate::store) struct Reservation<'a> {
-    lock: &'a Checked,
+    lock: &'a CheckedIndexLock,
     tenant: u32,
     bytes: u64,
     keys: u64,
@@ -30,7 +30,7 @@ impl<'a> Reservation<'a> {
     /// Adds a reservation to the index's totals. The caller must have checked the quotas, and kept `index` locked since
     /// that check.
     pub(in crate::store) fn new(
-        lock: &'a Checked,
+        lock: &'a CheckedIndexLock,
         index: &mut Index,
         tenant: u32,
         Usage { bytes, keys }: Usage,
@@ -41,23 +41,27 @@ impl<'a> Reservation<'a> {
         Reservation { lock, tenant, bytes, keys }
     }
 
-    /// Keeps the room reserved until [`ReservedRoom::end`].
-    pub(in crate::store) fn into_reserved_room(self) -> ReservedRoom {
+    /// Keeps the room reserved until [`StagedValueReservation::end`].
+    pub(in crate::store) fn into_reserved_room(self) -> StagedValueReservation {
         let reservation = std::mem::ManuallyDrop::new(self);
-        ReservedRoom { tenant: reservation.tenant, bytes: reservation.bytes, keys: reservation.keys }
+        StagedValueReservation {
+            tenant: reservation.tenant,
+            bytes: reservation.bytes,
+            keys: reservation.keys,
+        }
     }
 }
 
 /// A reservation that a staged value keeps until the index counts the value.
 #[derive(Debug)]
 #[must_use]
-pub(in crate::store) struct ReservedRoom {
+pub(in crate::store) struct StagedValueReservation {
     tenant: u32,
     bytes: u64,
     keys: u64,
 }
 
-impl ReservedRoom {
+impl StagedValueReservation {
     pub(in crate::store) fn covers(&self, needs: SpaceRequest) -> bool {
         needs.bytes <= self.bytes
     }
@@ -72,7 +76,8 @@ impl ReservedRoom {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        ReservedRoom { tenant: self.tenant, bytes: self.bytes, keys: self.keys }.end(&mut self.lock.lock());
+        StagedValueReservation { tenant: self.tenant, bytes: self.bytes, keys: self.keys }
+            .end(&mut self.lock.lock());
     }
 }
 
@@ -89,7 +94,7 @@ impl Quotas {
         if bytes == 0 || !tenant.never_evicts() {
             return Ok(None);
         }
-        if tenant.quota_bytes.is_some_and(|quota| index.promised_to(number) + bytes > quota) {
+        if tenant.quota_bytes.is_some_and(|quota| index.bytes_against_tenant_quota(number) + bytes > quota) {
             let name = &tenant.home.tenant;
             let sentence = format!(
                 "tenant {name} never evicts, and has no {bytes} bytes left for longer keys or attributes; raise its quota"
@@ -100,7 +105,7 @@ impl Quotas {
     }
 
     /// Ends a staged value's reservation.
-    pub(in crate::store) fn release(&self, room: ReservedRoom) {
+    pub(in crate::store) fn release_staged_reservation(&self, room: StagedValueReservation) {
         room.end(&mut self.index.lock());
     }
 }

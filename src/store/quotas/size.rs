@@ -7,68 +7,72 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use super::Quotas;
-use crate::config::{DiskAmount, format_size, parse_disk_amount};
+use crate::config::{BytesOrDiskPercent, format_size, parse_disk_amount};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::{self, Dir, XattrMode};
 
 /// Holds `QUOTA SIZE`: the quota that was set at run time, and the mount's `--size`.
-const XATTR: &str = "user.fencefs.mount-quota";
+const RUNTIME_QUOTA_XATTR: &str = "user.fencefs.mount-quota";
 
 /// The settings of a mount that may be shares of the disk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MountSizes {
+pub(crate) struct MountSizeSettings {
     /// `--size`.
-    pub(crate) size: DiskAmount,
+    pub(crate) size: BytesOrDiskPercent,
     /// The quota that was set at run time, under an earlier daemon of this mount.
-    pub(crate) kept_quota: Option<DiskAmount>,
-    pub(crate) min_free: DiskAmount,
+    pub(crate) kept_quota: Option<BytesOrDiskPercent>,
+    pub(crate) min_free: BytesOrDiskPercent,
     pub(crate) min_free_inodes_percent: u8,
 }
 
-impl MountSizes {
+impl MountSizeSettings {
     /// Adds the quota that an earlier daemon of the mount was given at run time, unless `--size` has changed since.
-    pub(crate) fn continued(self, store: &Path) -> MountSizes {
+    pub(crate) fn with_saved_runtime_quota(self, store: &Path) -> MountSizeSettings {
         let read = || {
             let data = Dir::open_root(store).ok()?.open_dir(layout::DATA).ok()?;
-            self.quota_in(&String::from_utf8(os::xattr_get(&data, XATTR, 64).ok()??).ok()?)
+            self.parse_quota_if_same_size_option(
+                &String::from_utf8(os::xattr_get(&data, RUNTIME_QUOTA_XATTR, 64).ok()??).ok()?,
+            )
         };
-        MountSizes { kept_quota: read(), ..self }
+        MountSizeSettings { kept_quota: read(), ..self }
     }
 
-    /// Adds the run-time quota from `text`, a result of [`Quotas::mount_quota`], unless `kept_quota` is already set.
-    pub(crate) fn or_quota_from(self, text: &str) -> MountSizes {
-        let quota = self.quota_in(text).filter(|quota| *quota != self.size);
-        MountSizes { kept_quota: self.kept_quota.or(quota), ..self }
+    /// Adds the run-time quota from `text`, a result of [`Quotas::runtime_quota_xattr_text`], unless `kept_quota` is already set.
+    pub(crate) fn or_runtime_quota_from_text(self, text: &str) -> MountSizeSettings {
+        let quota = self.parse_quota_if_same_size_option(text).filter(|quota| *quota != self.size);
+        MountSizeSettings { kept_quota: self.kept_quota.or(quota), ..self }
     }
 
-    fn quota_in(&self, text: &str) -> Option<DiskAmount> {
+    fn parse_quota_if_same_size_option(&self, text: &str) -> Option<BytesOrDiskPercent> {
         let (quota, size) = text.split_once(' ')?;
-        let quota = parse_disk_amount(quota).ok().filter(|quota| *quota != DiskAmount::Bytes(0))?;
+        let quota = parse_disk_amount(quota).ok().filter(|quota| *quota != BytesOrDiskPercent::Bytes(0))?;
         (parse_disk_amount(size).ok()? == self.size).then_some(quota)
     }
 }
 
-pub(super) struct Sizes {
-    quota: DiskAmount,
-    min_free: DiskAmount,
+pub(super) struct QuotaAndMinFreeSettings {
+    quota: BytesOrDiskPercent,
+    min_free: BytesOrDiskPercent,
     /// The mount's `--size`; `None` if the store is not mounted.
-    option: Option<DiskAmount>,
+    option: Option<BytesOrDiskPercent>,
     /// The size of the filesystem that shares refer to.
     disk_bytes: u64,
 }
 
-impl Sizes {
-    pub(super) fn new(quota: DiskAmount, disk_bytes: u64) -> Sizes {
-        Sizes { quota, min_free: DiskAmount::Bytes(0), option: None, disk_bytes }
+impl QuotaAndMinFreeSettings {
+    pub(super) fn new(quota: BytesOrDiskPercent, disk_bytes: u64) -> QuotaAndMinFreeSettings {
+        QuotaAndMinFreeSettings { quota, min_free: BytesOrDiskPercent::Bytes(0), option: None, disk_bytes }
     }
 }
 
 impl Quotas {
     /// Applies a mount's settings. Without a `kept_quota`, it also deletes the run-time quota that an earlier mount saved.
-    pub(crate) fn set_mount_sizes(&self, mount: MountSizes) {
+    pub(crate) fn set_mount_sizes(&self, mount: MountSizeSettings) {
         if mount.kept_quota.is_none()
-            && let Err(e) = self.disk.spare().retry(|| os::xattr_remove(self.disk.data(), XATTR))
+            && let Err(e) = self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
+                os::xattr_remove(self.disk.data_dir(), RUNTIME_QUOTA_XATTR)
+            })
         {
             log::warn!("cannot forget the quota of an earlier mount, which may return after a crash: {e}");
         }
@@ -76,18 +80,18 @@ impl Quotas {
         (sizes.quota, sizes.option) = (mount.kept_quota.unwrap_or(mount.size), Some(mount.size));
         sizes.min_free = mount.min_free;
         self.disk.set_min_free_inodes_percent(mount.min_free_inodes_percent);
-        self.apply(&sizes);
+        self.apply_quota_and_min_free(&sizes);
         self.wake_keeper();
     }
 
     /// Sets the quota for the rest of the mount. Refuses one below the reserved or the pinned bytes.
-    pub(in crate::store) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
+    pub(in crate::store) fn set_quota(&self, quota: BytesOrDiskPercent) -> Result<()> {
         self.follow_disk_size();
         let (bytes, option) = {
             let sizes = self.sizes.lock();
             (quota.bytes_of(sizes.disk_bytes), sizes.option)
         };
-        self.check_reserves(bytes)?;
+        self.require_quota_covers_reserves(bytes)?;
         let pinned = self.index.lock().pinned_bytes;
         if pinned > bytes {
             let sentence =
@@ -96,13 +100,14 @@ impl Quotas {
         }
         if let Some(size) = option {
             let text = format!("{quota} {size}");
-            let keep = || os::xattr_set(self.disk.data(), XATTR, text.as_bytes(), XattrMode::Set);
-            self.disk.spare().retry(keep)?;
+            let keep =
+                || os::xattr_set(self.disk.data_dir(), RUNTIME_QUOTA_XATTR, text.as_bytes(), XattrMode::Set);
+            self.disk.spare_blocks().release_and_retry_if_disk_full(keep)?;
         }
         {
             let mut sizes = self.sizes.lock();
             sizes.quota = quota;
-            self.apply(&sizes);
+            self.apply_quota_and_min_free(&sizes);
         }
         self.warn_of_small_disk();
         self.wake_keeper();
@@ -110,30 +115,30 @@ impl Quotas {
     }
 
     /// The quota as it was given, and the size of the filesystem that a share refers to.
-    pub(crate) fn quota_setting(&self) -> (DiskAmount, u64) {
+    pub(crate) fn quota_setting(&self) -> (BytesOrDiskPercent, u64) {
         let sizes = self.sizes.lock();
         (sizes.quota, sizes.disk_bytes)
     }
 
-    /// The quota and `--size` as the text that [`XATTR`] holds. `None` if the store is not mounted.
-    pub(in crate::store) fn mount_quota(&self) -> Option<String> {
+    /// The quota and `--size` as the text that [`RUNTIME_QUOTA_XATTR`] holds. `None` if the store is not mounted.
+    pub(in crate::store) fn runtime_quota_xattr_text(&self) -> Option<String> {
         let sizes = self.sizes.lock();
         sizes.option.map(|size| format!("{} {size}", sizes.quota))
     }
 
     /// Brings the quota and `--min-free` up to date with the size of the filesystem and with the reserves.
     pub(in crate::store) fn follow_disk_size(&self) {
-        let total = self.disk.data().space().map_or(0, |space| space.total_bytes);
+        let total = self.disk.data_dir().space().map_or(0, |space| space.total_bytes);
         let mut sizes = self.sizes.lock();
         // The size of a ZFS dataset varies with its pool's use, and each change of the quota restarts the estimates.
         if total > 0 && total.abs_diff(sizes.disk_bytes) > sizes.disk_bytes / 100 {
             sizes.disk_bytes = total;
         }
-        self.apply(&sizes);
+        self.apply_quota_and_min_free(&sizes);
     }
 
     /// Sets the quota and `--min-free` in bytes. The quota is never less than the sum of the tenants' reserves.
-    fn apply(&self, sizes: &Sizes) {
+    fn apply_quota_and_min_free(&self, sizes: &QuotaAndMinFreeSettings) {
         let wanted = sizes.quota.bytes_of(sizes.disk_bytes);
         let reserved = self.index.lock().guaranteed_bytes_except(None);
         let quota = wanted.max(reserved);
@@ -141,7 +146,7 @@ impl Quotas {
         if self.quota.swap(quota, Ordering::Relaxed) == quota {
             return;
         }
-        self.sizing.quota_changed(None);
+        self.sizing.reset_counts_after_quota_change(None);
         if quota > wanted {
             let message = format!(
                 "the store's quota is {} instead of {}, because its tenants reserve that much; lower their reserves \
@@ -158,7 +163,12 @@ impl Quotas {
     #[cfg(all(test, feature = "failpoints"))]
     pub(crate) fn set_min_free_bytes(&self, bytes: u64) {
         let size = self.quota_setting().0;
-        let min_free = DiskAmount::Bytes(bytes);
-        self.set_mount_sizes(MountSizes { size, kept_quota: None, min_free, min_free_inodes_percent: 0 })
+        let min_free = BytesOrDiskPercent::Bytes(bytes);
+        self.set_mount_sizes(MountSizeSettings {
+            size,
+            kept_quota: None,
+            min_free,
+            min_free_inodes_percent: 0,
+        })
     }
 }

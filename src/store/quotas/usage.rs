@@ -1,7 +1,7 @@
 //! Compares the usage with the limits, without reserving or evicting anything.
 
 use super::Quotas;
-use super::limit::{Limit, RESERVED_SHARE};
+use super::limit::{CapacityLimit, RESERVATION_LIMIT_DIVISOR};
 use super::reservation::SpaceRequest;
 use crate::config::format_size;
 use crate::error::{Error, Kind, Result};
@@ -19,8 +19,8 @@ impl Quotas {
     ) -> bool {
         let index = self.index.lock();
         let reserved = Usage { bytes: index.reserved_bytes + needs.bytes, keys: index.reserved_keys + 1 };
-        let levels = self.levels(&index, tenant_epoch.number);
-        levels.iter().all(|level| level.limit.amount_in(reserved) <= level.size / RESERVED_SHARE)
+        let levels = self.eviction_goals_for_tenant(&index, tenant_epoch.number);
+        levels.iter().all(|level| level.limit.amount_in(reserved) <= level.size / RESERVATION_LIMIT_DIVISOR)
     }
 
     /// Returns whether keys would have to be evicted, for the store's quota or `--max-keys`, before another `bytes` can
@@ -28,8 +28,9 @@ impl Quotas {
     pub(crate) fn must_evict_for(&self, bytes: u64) -> bool {
         let index = self.index.lock();
         let adds = Usage { bytes, keys: 1 };
-        [Limit::Quota, Limit::MaxKeys].into_iter().any(|limit| {
-            limit.used(&index).saturating_add(limit.amount_in(adds)) > self.level(&index, limit).size
+        [CapacityLimit::Quota, CapacityLimit::MaxKeys].into_iter().any(|limit| {
+            limit.used(&index).saturating_add(limit.amount_in(adds))
+                > self.eviction_goal_of(&index, limit).size
         })
     }
 
@@ -42,7 +43,7 @@ impl Quotas {
     ) -> Result<()> {
         self.sample_disk(0)?;
         let index = self.index.lock();
-        for level in self.levels(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
+        for level in self.eviction_goals_for_tenant(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
             let more = level.limit.amount_in(more);
             let used = level.limit.used(&index);
             let high = self.high_watermark(&index, level);
@@ -50,11 +51,11 @@ impl Quotas {
                 continue;
             }
             let (kind, of) = match (level.limit, tenant_epoch) {
-                (Limit::TenantQuota(_), Some(of)) => {
+                (CapacityLimit::TenantQuota(_), Some(of)) => {
                     (Kind::TenantQuota, format!("the quota of tenant {}", of.tenant))
                 }
-                (Limit::MaxKeys, _) => (Kind::NoSpace, "--max-keys".to_owned()),
-                (Limit::DiskBytes | Limit::Inodes, _) => {
+                (CapacityLimit::MaxKeys, _) => (Kind::NoSpace, "--max-keys".to_owned()),
+                (CapacityLimit::DiskBytes | CapacityLimit::Inodes, _) => {
                     (Kind::NoSpace, "what the store's filesystem has room for".to_owned())
                 }
                 _ => (Kind::NoSpace, "the quota".to_owned()),
@@ -70,8 +71,8 @@ impl Quotas {
     }
 
     /// Refuses a quota for the store that is less than the sum of its tenants' reserves.
-    pub(in crate::store) fn check_reserves(&self, quota_bytes: u64) -> Result<()> {
-        fits_reserves(quota_bytes, self.index.lock().guaranteed_bytes_except(None))
+    pub(in crate::store) fn require_quota_covers_reserves(&self, quota_bytes: u64) -> Result<()> {
+        require_reserves_within_quota(quota_bytes, self.index.lock().guaranteed_bytes_except(None))
     }
 
     /// The used bytes, the keys and the quota of one tenant, or of the whole store.
@@ -88,7 +89,7 @@ impl Quotas {
     /// Logs a warning if the quota is larger than the disk.
     pub(in crate::store) fn warn_of_small_disk(&self) {
         let quota = self.quota_bytes();
-        if let Ok(space) = self.disk.data().space()
+        if let Ok(space) = self.disk.data_dir().space()
             && space.total_bytes < quota
             && !self.disk.health().is_stand_in()
         {
@@ -114,7 +115,7 @@ impl Quotas {
 }
 
 /// Fails if the tenants' reserves, `reserved` bytes in all, exceed the store's quota.
-pub(in crate::store) fn fits_reserves(quota_bytes: u64, reserved: u64) -> Result<()> {
+pub(in crate::store) fn require_reserves_within_quota(quota_bytes: u64, reserved: u64) -> Result<()> {
     if reserved <= quota_bytes {
         return Ok(());
     }

@@ -9,21 +9,23 @@ use crate::os::lending::MAPPED_ID;
 use crate::os::{Attr, Handles};
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
-use crate::store::refused_loans::LoanRefusal;
+use crate::store::refused_loans::DescriptorLoanRefusal;
 
 impl ValueReader {
     /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a directory, a
     /// symbolic link or a pathless key.
     pub(crate) fn value_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
         let index = self.index.lock();
-        let Some(id) = index.child(dir, name).filter(|id| !index.is_hidden(*id)) else { return Ok(None) };
+        let Some(id) = index.child(dir, name).filter(|id| !index.is_hidden_by_removal(*id)) else {
+            return Ok(None);
+        };
         let node = index.at(id.slot());
         if node.kind != RecordKind::File || index.parent_of(node) != dir {
             return Err(Error::new(Kind::Unsupported, "the name must be looked up by its path"));
         }
         drop(index);
-        let is_in_doubt = self.disk.health().is_in_doubt(id.0);
-        let is_there = match is_in_doubt || self.lifetimes.ttls().lacks_deadlines() {
+        let is_in_doubt = self.disk.health().may_have_lost_value(id.0);
+        let is_there = match is_in_doubt || self.lifetimes.ttls().has_unread_deadlines() {
             true => self.tree.attr(id)?.is_some(),
             false => !self.lifetimes.has_expired(id),
         };
@@ -40,13 +42,13 @@ impl ValueReader {
     ) -> Result<Option<File>> {
         let refused = || Error::new(Kind::Unsupported, "the value must be opened by its path");
         // Do not verify checksums here: a batch would take so long that its client would consider the drive stalled.
-        if self.prepares_first(id, false) {
-            self.count_refused_loan(id, LoanRefusal::Unverified);
+        if self.must_read_whole_value_before_open(id, false) {
+            self.count_refused_loan(id, DescriptorLoanRefusal::Unverified);
             return Err(refused());
         }
-        let Some((locked, value)) = self.open_checked(id)? else { return Ok(None) };
+        let Some((locked, value)) = self.open_validated_and_locked(id)? else { return Ok(None) };
         if self.records.is_attached(id) {
-            self.count_refused_loan(id, LoanRefusal::Attached);
+            self.count_refused_loan(id, DescriptorLoanRefusal::Attached);
             return Err(refused());
         }
         if value.attr.uid == *MAPPED_ID || self.index.lock().linked(id)?.writers > 0 {
@@ -58,7 +60,7 @@ impl ValueReader {
         let opened = through.open(handle);
         // Through the lending mount, the daemon has only the permissions that the record's mode gives to "others".
         if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
-            self.count_refused_loan(id, LoanRefusal::Private);
+            self.count_refused_loan(id, DescriptorLoanRefusal::Private);
         }
         let lent = opened?.ok_or_else(refused)?;
         self.count_open(&locked, &value, opener, true);
@@ -66,14 +68,14 @@ impl ValueReader {
     }
 
     /// Counts a refusal to lend a descriptor, for the tenant of a value or directory.
-    pub(crate) fn count_refused_loan(&self, id: NodeId, why: LoanRefusal) {
+    pub(crate) fn count_refused_loan(&self, id: NodeId, why: DescriptorLoanRefusal) {
         if let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) {
             self.index.lock().traffic.count_refused_loan(tenant_epoch.number, why);
         }
     }
 
     /// Reads from the disk what [`ValueReader::lend_value`] needs: the record's inode, and the block in which the kernel looks for an ACL.
-    pub(crate) fn prepare_to_lend(&self, id: NodeId, through: &Handles) {
+    pub(crate) fn prefetch_record_for_lending(&self, id: NodeId, through: &Handles) {
         let handle = || self.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
         // Reading the attributes stores the file handle as a side effect, if the record's path is not cached.
         if !handle().is_known() {

@@ -25,29 +25,35 @@ impl ValueReader {
     }
 
     fn open_and_count(&self, id: NodeId, opener: Option<Opener>, is_hit: bool) -> Result<Option<OpenValue>> {
-        let Some((locked, value)) = self.open_checked(id)? else { return Ok(None) };
+        let Some((locked, value)) = self.open_validated_and_locked(id)? else { return Ok(None) };
         self.count_open(&locked, &value, opener, is_hit);
         Ok(Some(value))
     }
 
     /// Runs all steps of a get except counting the use. Returns the value with its key still locked.
-    pub(in crate::store) fn open_checked(&self, id: NodeId) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
-        if self.tree.is_hidden(id) || self.disk.health().is_failed() {
+    pub(in crate::store) fn open_validated_and_locked(
+        &self,
+        id: NodeId,
+    ) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
+        if self.tree.is_hidden_by_removal(id) || self.disk.health().is_failed() {
             return Ok(None);
         }
-        self.verify_first(id)?;
+        self.verify_checksum_before_first_use(id)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records.open_linked(&locked)? else { return Ok(None) };
-        if !self.records.is_attached(id) && self.horizon.is_lost(id.0, &value.file, &value.attr)? {
+        if !self.records.is_attached(id)
+            && self.horizon.may_be_damaged_asking_kernel(id.0, &value.file, &value.attr)?
+        {
             drop(locked);
-            return self.records.drop_if_lost(id).map(|()| None);
+            return self.records.drop_if_damaged_by_write_error(id).map(|()| None);
         }
         Ok((!self.is_value_expired(id, &value)?).then_some((locked, value)))
     }
 
     /// Returns whether an open value's time to live has passed. An attached value is not checked.
     fn is_value_expired(&self, id: NodeId, value: &OpenValue) -> Result<bool> {
-        Ok(value.span.is_none() && self.lifetimes.is_expired(id, &value.file, &value.attr)?)
+        Ok(value.span.is_none()
+            && self.lifetimes.refresh_deadline_and_check_expired(id, &value.file, &value.attr)?)
     }
 
     /// Counts an open as a use in the eviction order, and as a hit if `is_hit`.
@@ -74,13 +80,13 @@ impl ValueReader {
 
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
     /// another thread holds its key's lock.
-    pub(crate) fn is_cold(&self, id: NodeId) -> bool {
+    pub(crate) fn is_change_likely_to_block(&self, id: NodeId) -> bool {
         {
             let index = self.index.lock();
             let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
             // A value that is in use or was just written is cached. Skip the probe below for it, so that puts stay
             // cheap.
-            if !is_value || index.is_in_use(id) || index.order.is_fresh(id.slot()) {
+            if !is_value || index.is_written_or_protected(id) || index.order.is_fresh(id.slot()) {
                 return false;
             }
         }
@@ -93,8 +99,8 @@ impl ValueReader {
 
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
     /// writer, to copy it out of the attached directory.
-    pub(crate) fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
-        self.verifies_first(id) || (writes && self.records.is_attached(id))
+    pub(crate) fn must_read_whole_value_before_open(&self, id: NodeId, writes: bool) -> bool {
+        self.needs_verification_before_use(id) || (writes && self.records.is_attached(id))
     }
 
     /// The target of a symbolic link.

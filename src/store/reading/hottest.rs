@@ -23,19 +23,19 @@ impl Index {
 impl ValueReader {
     /// Lists all values below the directory `at`, starting with the one that would be evicted last. If `at` is a
     /// value, lists only that value.
-    pub(crate) fn hottest(&self, at: NodeId) -> Vec<NodeId> {
+    pub(crate) fn values_hottest_first(&self, at: NodeId) -> Vec<NodeId> {
         if !self.records.is_directory(at) {
             return vec![at];
         }
         let below = |index: &Index, id, _| index.is_value_below(id, at).then_some(id);
-        let mut values: Vec<NodeId> = self.index.coldest_first(below).collect();
+        let mut values: Vec<NodeId> = self.index.map_keys_in_eviction_order(below).collect();
         values.reverse();
         values
     }
 
     /// Opens a value without counting a hit or a use. `None` if it is gone.
     pub(crate) fn open_uncounted(&self, id: NodeId) -> Result<Option<OpenValue>> {
-        if self.tree.is_hidden(id) {
+        if self.tree.is_hidden_by_removal(id) {
             return Ok(None);
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };

@@ -1,6 +1,6 @@
 //! `ValueReader` opens values, lends their descriptors to clients, and computes and verifies checksums. It owns no state.
 //!
-//! It may call `HitCounter`, `KeyTree`, `Lifetimes` and `Records`.
+//! It may call `HitCounter`, `KeyTree`, `TtlAndRetentionManager` and `Records`.
 
 mod batches;
 mod get;
@@ -10,36 +10,36 @@ mod verify;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
-use crate::store::open_writes::Writes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::Records;
-use crate::store::root::run_state::RunState;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::tree::KeyTree;
 
 /// Opens and lends values.
 pub(crate) struct ValueReader {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    run_state: Arc<RunState>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    run_state: Arc<StartupRecoveryState>,
     settings: Arc<StoreSettings>,
 }
 
 impl ValueReader {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         tree: &Arc<KeyTree>,
         hits: &Arc<HitCounter>,
     ) -> Self {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
-use crate::store::disk::checksum::{StreamingChecksum, UnlockedChecksum, read_sum};
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum, read_sum};
 use crate::store::index::NodeId;
 use crate::store::record_file::RecordLookup;
 
@@ -18,7 +18,7 @@ impl ValueReader {
 
     /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
     /// record never gets a checksum.
-    pub(crate) fn note_unseen(&self, id: NodeId) {
+    pub(crate) fn note_untracked_writes_possible(&self, id: NodeId) {
         if let Ok(node) = self.index.lock().get_mut(id) {
             node.content.unseen = true;
         }
@@ -26,19 +26,23 @@ impl ValueReader {
 
     /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
     /// take long.
-    pub(crate) fn verifies_first(&self, id: NodeId) -> bool {
+    pub(crate) fn needs_verification_before_use(&self, id: NodeId) -> bool {
         self.run_state.was_unclean() && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
     /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be
     /// read.
-    pub(in crate::store) fn sum_unlocked(&self, id: NodeId, file: &File) -> Option<UnlockedChecksum> {
+    pub(in crate::store) fn checksum_without_key_lock(
+        &self,
+        id: NodeId,
+        file: &File,
+    ) -> Option<ChecksumComputedWithoutLock> {
         if !self.keeps_checksums() || self.index.lock().get(id).map_or(true, |n| n.content.unseen) {
             return None;
         }
-        let edits = self.writes.edits_of(id);
+        let edits = self.writes.edit_count_of(id);
         match read_sum(file) {
-            Ok((value, size_bytes)) => Some(UnlockedChecksum { value, size_bytes, edits }),
+            Ok((value, size_bytes)) => Some(ChecksumComputedWithoutLock { value, size_bytes, edits }),
             Err(e) => {
                 log::warn!("cannot compute a value's checksum, so it has none: {e}");
                 None
@@ -48,23 +52,23 @@ impl ValueReader {
 
     /// Returns whether a checksum that was computed without the key's lock is still current. Call it under
     /// the lock.
-    pub(in crate::store) fn is_sum_current(
+    pub(in crate::store) fn is_checksum_current(
         &self,
         id: NodeId,
-        sum: UnlockedChecksum,
+        sum: ChecksumComputedWithoutLock,
         size_bytes: u64,
     ) -> bool {
-        sum.edits == self.writes.edits_of(id) && sum.size_bytes == size_bytes
+        sum.edits == self.writes.edit_count_of(id) && sum.size_bytes == size_bytes
     }
 
     /// Verifies the content of a record before its first use after an unclean stop. One that fails is quarantined, and
     /// its key is a miss.
-    pub(in crate::store) fn verify_first(&self, id: NodeId) -> Result<()> {
-        for attempt in 0..=TRIES {
-            if !self.verifies_first(id) {
+    pub(in crate::store) fn verify_checksum_before_first_use(&self, id: NodeId) -> Result<()> {
+        for attempt in 0..=MAX_UNLOCKED_VERIFY_ATTEMPTS {
+            if !self.needs_verification_before_use(id) {
                 return Ok(());
             }
-            let edits = self.writes.edits_of(id);
+            let edits = self.writes.edit_count_of(id);
             let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
             let tenant_epoch = Arc::clone(&lock.tenant_epoch);
             let place = lock.place.clone();
@@ -75,7 +79,7 @@ impl ValueReader {
             };
             // Release the key's lock during the read. The last attempt keeps the lock, so that no edit can disturb
             // it.
-            let lock = (attempt == TRIES).then_some(lock);
+            let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
             let is_sound = match record.checksum {
                 Some(expected) => read_sum(&file)?.0 == expected,
                 None => true,
@@ -91,15 +95,15 @@ impl ValueReader {
                 Some(lock) => lock,
                 None => {
                     let Some(lock) = self.records.lock_key(id)? else { return Ok(()) };
-                    if lock.place.digest != place.digest || self.writes.edits_of(id) != edits {
+                    if lock.place.digest != place.digest || self.writes.edit_count_of(id) != edits {
                         continue;
                     }
                     lock
                 }
             };
-            let digest = place.on_disk(&tenant_epoch).digest;
+            let digest = place.current_location_during_rename(&tenant_epoch).digest;
             self.records.quarantine(&tenant_epoch, digest, "its content does not match its checksum")?;
-            self.records.forget_linked(id);
+            self.records.unlink_node_of_missing_record(id);
             return Ok(());
         }
         Ok(())
@@ -113,4 +117,4 @@ impl ValueReader {
 
 /// How many times verification tries to read a value without the key's lock. If an edit disturbs every try, it
 /// reads once more while holding the lock.
-pub(super) const TRIES: u32 = 3;
+pub(super) const MAX_UNLOCKED_VERIFY_ATTEMPTS: u32 = 3;

@@ -8,16 +8,16 @@ use crate::key::{Key, RecordKind};
 use crate::os::{self, Attr, RenameHow, Timespec};
 use crate::store::disk::record_file::RecordPath;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::{Index, NodeId};
 
 /// A guard that keeps a directory from being removed while a value is published into it.
-pub(in crate::store) struct DirectoryHold<'a> {
-    index: &'a Checked,
+pub(in crate::store) struct DirectoryRemovalGuard<'a> {
+    index: &'a CheckedIndexLock,
     directory: NodeId,
 }
 
-impl Drop for DirectoryHold<'_> {
+impl Drop for DirectoryRemovalGuard<'_> {
     fn drop(&mut self) {
         // The directory is missing only if a removal (`remove-all`) has deleted it.
         if let Ok(dir) = self.index.lock().dir_mut(self.directory) {
@@ -28,11 +28,14 @@ impl Drop for DirectoryHold<'_> {
 
 impl Records {
     /// Keeps the parent directory of a pending node from being removed until the guard is dropped.
-    pub(in crate::store) fn hold_directory(&self, pending: NodeId) -> Result<DirectoryHold<'_>> {
+    pub(in crate::store) fn protect_parent_from_rmdir(
+        &self,
+        pending: NodeId,
+    ) -> Result<DirectoryRemovalGuard<'_>> {
         let mut index = self.index.lock();
         let directory = index.parent_of(index.get(pending)?);
         index.dir_mut(directory)?.arrivals += 1;
-        Ok(DirectoryHold { index: &self.index, directory })
+        Ok(DirectoryRemovalGuard { index: &self.index, directory })
     }
 
     /// Removes an empty directory if `condition` holds under the index lock. Returns whether it was removed.
@@ -41,18 +44,18 @@ impl Records {
         id: NodeId,
         condition: impl Fn(&Index) -> bool,
     ) -> Result<bool> {
-        let (tenant_epoch, _) = self.locate(id)?;
+        let (tenant_epoch, _) = self.tenant_epoch_and_record_path(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.lock_key(id)? else { return Ok(false) };
         let place = &locked.place;
-        self.delete_surplus(&tenant_epoch, place)?;
+        self.delete_rename_leftover_record(&tenant_epoch, place)?;
         let was = {
             let mut index = self.index.lock();
             if !condition(&index) {
                 return Ok(false);
             }
             let not_empty = || Error::new(Kind::NotEmpty, format!("{} is not empty", place.key));
-            let was = index.empty_dir(id)?.ok_or_else(not_empty)?;
+            let was = index.snapshot_dir_if_empty(id)?.ok_or_else(not_empty)?;
             index.unlink(id, Timespec::now())?;
             was
         };
@@ -60,7 +63,10 @@ impl Records {
             return Ok(true);
         }
         let deleted = self.delete_record(&tenant_epoch, place);
-        deleted.inspect_err(|_| self.index.lock().restore_dir(&tenant_epoch, was))?.outcome.map(|()| true)
+        deleted
+            .inspect_err(|_| self.index.lock().relink_empty_dir(&tenant_epoch, was))?
+            .outcome
+            .map(|()| true)
     }
 
     /// Calls `visit` with the key and kind of each node's record. The caller must keep the keys from changing
@@ -80,7 +86,7 @@ impl Records {
 
     /// Creates the record of a directory that so far exists only in the index (an implied directory). The caller
     /// must keep the directory's key from changing during the call. `reserve` gets the bytes that the record takes.
-    pub(in crate::store) fn record_directory_at<R>(
+    pub(in crate::store) fn create_directory_record_at<R>(
         &self,
         id: NodeId,
         tenant_epoch: &TenantEpoch,
@@ -90,12 +96,12 @@ impl Records {
         self.disk.with_staging_name(place.digest, |name| {
             let attr = self.index.lock().dir(id)?.attr;
             let file = self.disk.staging().create_file(name, attr.mode)?;
-            self.disk.own(&file, attr.uid, attr.gid)?;
+            self.disk.chown_unless_daemon_owned(&file, attr.uid, attr.gid)?;
             if attr.mode & 0o7000 != 0 {
                 os::chmod(&file, attr.mode & 0o7777)?;
             }
-            let record = tenant_epoch.record(RecordKind::Directory, place.key.clone());
-            self.disk.write_record(&file, &record)?;
+            let record = tenant_epoch.new_record_metadata(RecordKind::Directory, place.key.clone());
+            self.disk.write_record_xattr(&file, &record)?;
             let shard = self.ensure_shard(tenant_epoch, place.digest)?;
             if self.disk.is_durable() {
                 os::sync_file(&file)?;
@@ -103,7 +109,7 @@ impl Records {
             let Attr { blocks, ino, .. } = os::stat(&file)?;
             let _reservation = reserve(blocks * 512)?;
             self.disk.staging().rename(name, &shard, place.digest.to_string(), RenameHow::Replace)?;
-            tenant_epoch.known.add(place.digest, ino);
+            tenant_epoch.known.add_record(place.digest, ino);
             {
                 let mut index = self.index.lock();
                 index.set_blocks(id, blocks)?;

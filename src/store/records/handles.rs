@@ -3,7 +3,7 @@
 //! A record's path goes through two shard directories, and each is as unlikely to be cached as the record itself.
 //! So the file is opened by path only if the dentries are cached, and otherwise by file handle. Reading the
 //! record's metadata can cost another disk read, since a long key puts it into a block of its own. So the metadata
-//! is read only if the file has changed since the daemon last wrote or validated it ([`Stamp`]).
+//! is read only if the file has changed since the daemon last wrote or validated it ([`FileChangeHash`]).
 //!
 //! The kernel may read the metadata's block anyway, to look for an ACL. The kernel does so if the value's
 //! mode has group permissions, and the value is either being lent or not owned by root. Formatting with
@@ -17,10 +17,10 @@ use super::lookup::LockedKey;
 use crate::at_once::may_wait;
 use crate::error::Result;
 use crate::os::{self, Attr, FileHandle, Handles};
-use crate::store::disk::record_file::{RecordPath, Validation, judge_file};
+use crate::store::disk::record_file::{RecordPath, RecordValidationResult, validate_record_file};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::node::Stamp;
+use crate::store::index::node::FileChangeHash;
 
 impl Records {
     #[cfg(test)]
@@ -35,12 +35,12 @@ impl Records {
 
     /// Like [`Records::handle_of`], also on a filesystem whose handles are too long for the index.
     pub(in crate::store) fn long_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
-        self.handles.long_of(file)
+        self.handles.long_handle_of(file)
     }
 
     /// Returns an opener for file handles on the mount of the descriptor `on`. `None` if the daemon cannot use handles.
-    pub(in crate::store) fn handles_through(&self, on: OwnedFd) -> Option<Handles> {
-        self.handles.through(on).filter(|handles| handles.of(self.disk.data()).is_known())
+    pub(in crate::store) fn handle_opener_for_mount(&self, on: OwnedFd) -> Option<Handles> {
+        self.handles.through_mount_of(on).filter(|handles| handles.of(self.disk.data_dir()).is_known())
     }
 
     /// The attributes of a file, whether or not it has a name. `None` if it is gone.
@@ -56,11 +56,14 @@ impl Records {
 
     /// Opens the record of a locked key, by path if the kernel has the path cached and otherwise by file handle.
     /// `None` if a full lookup by path is needed.
-    pub(super) fn open_fast(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
+    pub(super) fn open_by_cached_path_or_handle(
+        &self,
+        locked: &LockedKey<'_>,
+    ) -> Result<Option<(File, Attr)>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        let place = &place.on_disk(tenant_epoch);
+        let place = &place.current_location_during_rename(tenant_epoch);
         match tenant_epoch.dir.open_known(place.path()) {
-            Ok(Some(file)) => self.validated(file, tenant_epoch, place, id),
+            Ok(Some(file)) => self.file_if_valid_record(file, tenant_epoch, place, id),
             Ok(None) => self.open_by_handle(tenant_epoch, place, id),
             // The caller's full lookup by path deals with whatever caused the error.
             Err(_) => Ok(None),
@@ -80,7 +83,7 @@ impl Records {
             may_wait()?;
         }
         let found = self.pace.of(|| match self.handles.open(handle)? {
-            Some(file) => self.validated(file, tenant_epoch, place, id),
+            Some(file) => self.file_if_valid_record(file, tenant_epoch, place, id),
             None => Ok(None),
         });
         if matches!(found, Ok(None)) {
@@ -110,14 +113,14 @@ impl Records {
 
     /// Notes that a file with these attributes is the valid record of a node, so that later opens can skip
     /// validation.
-    pub(in crate::store) fn note_valid(&self, id: NodeId, attr: &Attr) {
+    pub(in crate::store) fn note_record_validated(&self, id: NodeId, attr: &Attr) {
         if let Ok(node) = self.index.lock().get_mut(id) {
-            node.stamp = Stamp::of(attr);
+            node.stamp = FileChangeHash::of(attr);
         }
     }
 
     /// Returns the file with its attributes if it is the valid record of this node.
-    fn validated(
+    fn file_if_valid_record(
         &self,
         file: File,
         tenant_epoch: &TenantEpoch,
@@ -132,9 +135,11 @@ impl Records {
         if self.is_known_valid(id, &file, &attr)? {
             return Ok(Some((file, attr)));
         }
-        Ok(match judge_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, place.digest)? {
-            Validation::Valid { record, key } if key == place.key && record.kind == place.kind => {
-                self.note_valid(id, &attr);
+        Ok(match validate_record_file(&file, attr, &tenant_epoch.tenant, tenant_epoch.epoch, place.digest)? {
+            RecordValidationResult::Valid { record, key }
+                if key == place.key && record.kind == place.kind =>
+            {
+                self.note_record_validated(id, &attr);
                 Some((file, attr))
             }
             _ => None,
@@ -143,8 +148,8 @@ impl Records {
 
     fn is_known_valid(&self, id: NodeId, file: &File, attr: &Attr) -> Result<bool> {
         let (stamp, handle) = self.index.lock().linked(id).map(|node| (node.stamp, node.handle))?;
-        if stamp != Stamp::NONE {
-            return Ok(stamp == Stamp::of(attr));
+        if stamp != FileChangeHash::NONE {
+            return Ok(stamp == FileChangeHash::of(attr));
         }
         Ok(attr.ctime < self.stopped_at && handle.is_known() && handle == self.handle_of(file))
     }

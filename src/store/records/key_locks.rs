@@ -24,17 +24,17 @@ enum LockTarget {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Lock {
+struct KeyLockRequest {
     tenant: u32,
     cover: LockTarget,
 }
 
-impl Lock {
-    fn of_key(tenant_epoch: &TenantEpoch, place: &RecordPath) -> Lock {
-        Lock { tenant: tenant_epoch.number, cover: LockTarget::Keys([place.name; 2]) }
+impl KeyLockRequest {
+    fn of_key(tenant_epoch: &TenantEpoch, place: &RecordPath) -> KeyLockRequest {
+        KeyLockRequest { tenant: tenant_epoch.number, cover: LockTarget::Keys([place.name; 2]) }
     }
 
-    fn overlaps(&self, other: &Lock) -> bool {
+    fn overlaps(&self, other: &KeyLockRequest) -> bool {
         self.tenant == other.tenant
             && match (self.cover, other.cover) {
                 (LockTarget::Keys(ours), LockTarget::Keys(theirs)) => {
@@ -61,14 +61,14 @@ tables!(KeyLocks { queue });
 
 #[derive(Default)]
 struct LockQueue {
-    locks: Vec<(u64, Lock)>,
+    locks: Vec<(u64, KeyLockRequest)>,
     arrivals: u64,
 }
 
 tables!(LockQueue { locks });
 
 impl LockQueue {
-    fn is_blocked(&self, number: u64, lock: &Lock) -> bool {
+    fn has_earlier_overlapping_request(&self, number: u64, lock: &KeyLockRequest) -> bool {
         self.locks.iter().any(|(other, earlier)| *other < number && earlier.overlaps(lock))
     }
 }
@@ -89,23 +89,23 @@ impl Drop for KeyGuard<'_> {
 
 impl KeyLocks {
     /// Queues a request for a lock. Returns its guard, and whether the lock is granted already.
-    fn request(&self, lock: Lock) -> (KeyGuard<'_>, bool) {
+    fn enqueue_request(&self, lock: KeyLockRequest) -> (KeyGuard<'_>, bool) {
         let mut queue = self.queue.lock();
         queue.arrivals += 1;
         let number = queue.arrivals;
         queue.locks.push((number, lock));
-        (KeyGuard { locks: self, number }, !queue.is_blocked(number, &lock))
+        (KeyGuard { locks: self, number }, !queue.has_earlier_overlapping_request(number, &lock))
     }
 
-    fn wait_for(&self, guard: &KeyGuard<'_>, lock: Lock) {
+    fn wait_for(&self, guard: &KeyGuard<'_>, lock: KeyLockRequest) {
         let mut queue = self.queue.lock();
-        while queue.is_blocked(guard.number, &lock) {
+        while queue.has_earlier_overlapping_request(guard.number, &lock) {
             self.freed.wait(&mut queue);
         }
     }
 
-    fn take(&self, lock: Lock) -> KeyGuard<'_> {
-        let (guard, is_granted) = self.request(lock);
+    fn acquire_blocking(&self, lock: KeyLockRequest) -> KeyGuard<'_> {
+        let (guard, is_granted) = self.enqueue_request(lock);
         if !is_granted {
             self.wait_for(&guard, lock);
         }
@@ -113,7 +113,7 @@ impl KeyLocks {
     }
 
     pub(in crate::store) fn lock(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> KeyGuard<'_> {
-        self.take(Lock::of_key(tenant_epoch, place))
+        self.acquire_blocking(KeyLockRequest::of_key(tenant_epoch, place))
     }
 
     /// Locks a key, or fails with `WouldWait` if it is taken and this thread may not wait.
@@ -122,8 +122,8 @@ impl KeyLocks {
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<KeyGuard<'_>> {
-        let lock = Lock::of_key(tenant_epoch, place);
-        let (guard, is_granted) = self.request(lock);
+        let lock = KeyLockRequest::of_key(tenant_epoch, place);
+        let (guard, is_granted) = self.enqueue_request(lock);
         if !is_granted {
             may_wait()?;
             self.wait_for(&guard, lock);
@@ -132,12 +132,12 @@ impl KeyLocks {
     }
 
     pub(super) fn exclude_directory_renames(&self, tenant_epoch: &TenantEpoch) -> KeyGuard<'_> {
-        self.take(Lock { tenant: tenant_epoch.number, cover: LockTarget::Relocation })
+        self.acquire_blocking(KeyLockRequest { tenant: tenant_epoch.number, cover: LockTarget::Relocation })
     }
 
     /// Locks the keys that a rename changes: the old and the new key, or all keys of the tenant if a directory is
     /// renamed.
-    pub(in crate::store) fn lock_renamed(
+    pub(in crate::store) fn lock_keys_for_rename(
         &self,
         tenant_epoch: &TenantEpoch,
         from: &RecordPath,
@@ -145,7 +145,7 @@ impl KeyLocks {
     ) -> KeyGuard<'_> {
         let is_directory = from.kind == RecordKind::Directory;
         let cover = if is_directory { LockTarget::All } else { LockTarget::Keys([from.name, to.name]) };
-        self.take(Lock { tenant: tenant_epoch.number, cover })
+        self.acquire_blocking(KeyLockRequest { tenant: tenant_epoch.number, cover })
     }
 }
 
@@ -161,7 +161,7 @@ tables!(ShardLocks { 0 });
 impl ShardLocks {
     pub(super) fn lock(&self, tenant_epoch: &TenantEpoch, digests: [Digest; 2]) -> KeyGuard<'_> {
         let cover = LockTarget::Shards(digests.map(|digest| tenant_epoch.shards.of(digest)));
-        self.0.take(Lock { tenant: tenant_epoch.number, cover })
+        self.0.acquire_blocking(KeyLockRequest { tenant: tenant_epoch.number, cover })
     }
 }
 
@@ -170,9 +170,9 @@ mod tests {
     use super::*;
     use crate::key::Tenant;
 
-    fn keys(tenant: u32, names: [&str; 2]) -> Lock {
+    fn keys(tenant: u32, names: [&str; 2]) -> KeyLockRequest {
         let name = Tenant::new(b"t").unwrap();
-        Lock {
+        KeyLockRequest {
             tenant,
             cover: LockTarget::Keys(names.map(|key| Digest::of(&name, key.as_bytes(), RecordKind::File))),
         }
@@ -181,13 +181,16 @@ mod tests {
     #[test]
     fn a_lock_waits_only_for_earlier_ones_on_its_own_keys() {
         let locks = KeyLocks::default();
-        let is_free = |lock| locks.request(lock).1;
-        let _held = locks.take(keys(1, ["a", "b"]));
+        let is_free = |lock| locks.enqueue_request(lock).1;
+        let _held = locks.acquire_blocking(keys(1, ["a", "b"]));
         assert!(!is_free(keys(1, ["c", "b"])) && is_free(keys(1, ["c", "d"])));
-        let (rename, is_granted) = locks.request(Lock { tenant: 1, cover: LockTarget::All });
+        let (rename, is_granted) =
+            locks.enqueue_request(KeyLockRequest { tenant: 1, cover: LockTarget::All });
         assert!(!is_granted);
         assert!(!is_free(keys(1, ["c", "d"])), "later locks do not starve a directory rename");
-        assert!(is_free(keys(2, ["a", "b"])) && is_free(Lock { tenant: 2, cover: LockTarget::All }));
+        assert!(
+            is_free(keys(2, ["a", "b"])) && is_free(KeyLockRequest { tenant: 2, cover: LockTarget::All })
+        );
         drop(rename);
         assert!(is_free(keys(1, ["c", "d"])));
     }

@@ -3,19 +3,19 @@
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};
-use crate::store::index::loans::Loan;
+use crate::store::index::loans::LentDeletedRecord;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 
 impl Records {
     /// Checks up to `most` of the most recently deleted records, and counts the bytes of those that are still open.
-    pub(in crate::store) fn probe_deleted(&self, most: usize) {
-        self.probe(most, false);
+    pub(in crate::store) fn count_deleted_records_still_open(&self, most: usize) {
+        self.probe_deleted_records_batch(most, false);
     }
 
-    /// Like [`Records::probe_deleted`], until the turn is over. Returns `true` if the turn ended before the list did.
-    pub(in crate::store) fn probe_deleted_in_turn(&self, turn: Turn) -> bool {
-        while self.probe(1, false) {
+    /// Like [`Records::count_deleted_records_still_open`], until the turn is over. Returns `true` if the turn ended before the list did.
+    pub(in crate::store) fn count_deleted_open_in_time_slice(&self, turn: TimeSlice) -> bool {
+        while self.probe_deleted_records_batch(1, false) {
             if turn.is_over() {
                 return true;
             }
@@ -24,16 +24,16 @@ impl Records {
     }
 
     /// Checks which records that removals deleted are still open. Stops at the first that is still in the trash.
-    pub(in crate::store) fn probe_removed(&self) {
-        self.probe(usize::MAX, true);
+    pub(in crate::store) fn count_removed_records_still_open(&self) {
+        self.probe_deleted_records_batch(usize::MAX, true);
     }
 
     /// Checks all newly deleted records, and stops counting those that were open earlier and have since been closed.
-    pub(in crate::store) fn poll_loans(&self) {
-        self.probe(usize::MAX, false);
-        self.probe_removed();
+    pub(in crate::store) fn poll_deleted_lent_records(&self) {
+        self.probe_deleted_records_batch(usize::MAX, false);
+        self.count_removed_records_still_open();
         self.index.lock().loans.closed.clear();
-        self.release_gone(self.kept_open_loans());
+        self.release_loans_of_vanished_files(self.loans_of_deleted_open_records());
     }
 
     /// Stops counting the deleted records that the mount has closed and no client keeps open, ahead of the next poll.
@@ -42,10 +42,10 @@ impl Records {
         let closed =
             index.loans.closed.iter().filter_map(|id| index.loans.kept_open.get(id).copied()).collect();
         drop(index);
-        self.release_gone(closed);
+        self.release_loans_of_vanished_files(closed);
     }
 
-    fn release_gone(&self, loans: Vec<Loan>) {
+    fn release_loans_of_vanished_files(&self, loans: Vec<LentDeletedRecord>) {
         for loan in loans {
             if matches!(self.stat_by_handle(loan.handle), Ok(None)) {
                 let mut index = self.index.lock();
@@ -59,7 +59,7 @@ impl Records {
     }
 
     /// Checks up to `most` deleted records. Returns `false` if none is left, or if one must be checked again later.
-    fn probe(&self, most: usize, of_removals: bool) -> bool {
+    fn probe_deleted_records_batch(&self, most: usize, of_removals: bool) -> bool {
         for _ in 0..most {
             let mut index = self.index.lock();
             let may_be_in_trash = of_removals && index.has_undeleted();
@@ -70,14 +70,16 @@ impl Records {
             drop(index);
             let found = self.stat_by_handle(loan.handle);
             let mut index = self.index.lock();
-            index.forget_loan(loan);
+            index.release_loans_tenant_number(loan);
             match found {
-                Ok(Some(attr)) if !attr.named => count_kept_open(&mut index, loan, attr.blocks * 512),
+                Ok(Some(attr)) if !attr.named => {
+                    count_deleted_record_as_open(&mut index, loan, attr.blocks * 512)
+                }
                 // The record is gone, or it still has a name because it is in the quarantine or belongs to another node.
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
                 // The stat failed, or the record may still be in the trash. Check it again in the next round.
                 _ => {
-                    index.note_deleted(loan, of_removals);
+                    index.track_deleted_lent_record(loan, of_removals);
                     return false;
                 }
             }
@@ -85,38 +87,46 @@ impl Records {
         true
     }
 
-    fn kept_open_loans(&self) -> Vec<Loan> {
+    fn loans_of_deleted_open_records(&self) -> Vec<LentDeletedRecord> {
         self.index.lock().loans.kept_open.values().copied().collect()
     }
 
     /// The deleted records that are still open, with their tenants and bytes. The bytes are 0 while the mount has the
     /// record open too, since they are counted there.
-    pub(in crate::store) fn kept_open_records(&self) -> Vec<(Loan, Option<Tenant>, u64)> {
-        let describe = |loan: Loan| {
+    pub(in crate::store) fn deleted_records_still_open(
+        &self,
+    ) -> Vec<(LentDeletedRecord, Option<Tenant>, u64)> {
+        let describe = |loan: LentDeletedRecord| {
             let index = self.index.lock();
             let tenant = index.tenant_of(loan.node).ok().map(|entry| entry.home.tenant.clone());
-            let is_only_lent = index.open_files_of(loan.node) == 1;
+            let is_only_lent = index.open_count_of(loan.node) == 1;
             (loan, tenant, if is_only_lent { index.unlinked_bytes_of(loan.node) } else { 0 })
         };
-        self.kept_open_loans().into_iter().map(describe).collect()
+        self.loans_of_deleted_open_records().into_iter().map(describe).collect()
     }
 
     /// Lists a node's old record as deleted, after a copy has replaced it. A client may still have the old file open.
-    pub(super) fn note_copied(&self, id: NodeId) {
+    pub(super) fn note_record_replaced_by_copy(&self, id: NodeId) {
         let mut index = self.index.lock();
         let Ok(node) = index.get_mut(id) else { return };
-        let loan = Loan { handle: std::mem::take(&mut node.handle), tenant: node.tenant, node: NOWHERE };
-        index.note_deleted(loan, false);
+        let loan = LentDeletedRecord {
+            handle: std::mem::take(&mut node.handle),
+            tenant: node.tenant,
+            node: NOWHERE,
+        };
+        index.track_deleted_lent_record(loan, false);
     }
 }
 
 /// Counts a deleted record as open: under its old node if that still exists, so that an open through the mount does not count twice.
-fn count_kept_open(index: &mut Index, loan: Loan, bytes: u64) {
+fn count_deleted_record_as_open(index: &mut Index, loan: LentDeletedRecord, bytes: u64) {
     let node = match index.get(loan.node) {
         Ok(_) => loan.node,
         Err(_) => index.add_pending(ROOT, b"", loan.tenant, RecordKind::File, None),
     };
-    if index.loans.kept_open.insert(node, Loan { node, ..loan }).is_none() && index.retain(node).is_ok() {
+    if index.loans.kept_open.insert(node, LentDeletedRecord { node, ..loan }).is_none()
+        && index.retain(node).is_ok()
+    {
         index.abandon(node);
         index.count_open(node);
         index.set_unlinked_bytes(node, bytes);

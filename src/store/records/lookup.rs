@@ -25,21 +25,24 @@ impl Records {
     /// gone.
     pub(in crate::store) fn lock_key(&self, id: NodeId) -> Result<Option<LockedKey<'_>>> {
         loop {
-            let Ok((tenant_epoch, place)) = self.locate(id) else { return Ok(None) };
+            let Ok((tenant_epoch, place)) = self.tenant_epoch_and_record_path(id) else { return Ok(None) };
             let lock = self.keys.lock_unless_would_wait(&tenant_epoch, &place)?;
             let index = self.index.lock();
             if index.linked(id).is_err() {
                 return Ok(None);
             }
             // Retry if a rename changed the key before the lock was granted.
-            if index.has_key(id.slot(), &place.key) {
+            if index.node_key_equals(id.slot(), &place.key) {
                 return Ok(Some(LockedKey { id, tenant_epoch, place, _guard: lock }));
             }
         }
     }
 
     /// Returns the tenant epoch and the record path of a linked node below a tenant's directory.
-    pub(in crate::store) fn locate(&self, id: NodeId) -> Result<(Arc<TenantEpoch>, RecordPath)> {
+    pub(in crate::store) fn tenant_epoch_and_record_path(
+        &self,
+        id: NodeId,
+    ) -> Result<(Arc<TenantEpoch>, RecordPath)> {
         let index = self.index.lock();
         let kind = index.linked(id)?.kind;
         let tenant_epoch = Arc::clone(&index.tenant_of(id)?.home);
@@ -53,11 +56,11 @@ impl Records {
     /// count.
     pub(crate) fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         let index = self.index.lock();
-        index.child(parent, name).filter(|id| !index.is_hidden(*id))
+        index.child(parent, name).filter(|id| !index.is_hidden_by_removal(*id))
     }
 
     /// A node's parent directory and name; for an unlinked node, the last ones that it had.
-    pub(crate) fn last_place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
+    pub(crate) fn last_parent_and_name(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
         let index = self.index.lock();
         let node = index.get(id)?;
         Ok((index.parent_of(node), node.name.clone()))
@@ -75,7 +78,7 @@ impl Records {
     }
 
     /// Returns whether a node is a directory without a record.
-    pub(crate) fn is_implied(&self, id: NodeId) -> bool {
+    pub(crate) fn is_directory_without_record(&self, id: NodeId) -> bool {
         self.index.lock().dir(id).is_ok_and(|dir| !dir.recorded)
     }
 
@@ -149,14 +152,14 @@ impl Records {
 
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
     /// invalidate the kernel's cached entry.
-    pub(in crate::store) fn forget_linked(&self, id: NodeId) {
+    pub(in crate::store) fn unlink_node_of_missing_record(&self, id: NodeId) {
         let mut index = self.index.lock();
         let Ok(node) = index.linked(id) else { return };
         let parent = index.id_of(node.parent);
         let name = node.name.clone();
         _ = index.unlink(id, os::Timespec::now());
         drop(index);
-        self.events.gone(parent, &name, id);
+        self.events.send_entry_gone(parent, &name, id);
     }
 
     /// The tenants that exist.

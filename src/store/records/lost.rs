@@ -1,21 +1,22 @@
 //! Deletes a record that a write error of the disk may have damaged.
 
 use super::Records;
-use crate::at_once::may_block;
+use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
 use crate::store::disk::record_file::RecordLookup;
 use crate::store::index::{Index, NodeId};
 
 /// Why a value is quarantined after a write error. Pinned values and those of tenants that never evict may be the only
 /// copy of their data, so they are not deleted.
-pub(in crate::store) const MAY_BE_DAMAGED: &str = "a write error of the disk may have damaged it";
+pub(in crate::store) const WRITE_ERROR_QUARANTINE_REASON: &str =
+    "a write error of the disk may have damaged it";
 
 impl Records {
     /// Deletes a value if a write error may have damaged it. The caller must not hold the key's lock.
-    pub(in crate::store) fn drop_if_lost(&self, id: NodeId) -> Result<()> {
-        may_block("deleting a damaged value")?;
+    pub(in crate::store) fn drop_if_damaged_by_write_error(&self, id: NodeId) -> Result<()> {
+        require_blocking_allowed("deleting a damaged value")?;
         let Ok(tenant_epoch) = self.tenant_epoch_of(id) else { return Ok(()) };
-        let is_gone = |index: &Index| index.linked(id).is_err() || index.is_hidden(id);
+        let is_gone = |index: &Index| index.linked(id).is_err() || index.is_hidden_by_removal(id);
         let _lease = match tenant_epoch.fence.enter(tenant_epoch.epoch) {
             // A removal deletes the value anyway.
             Err(_) if is_gone(&self.index.lock()) => return Ok(()),
@@ -27,20 +28,20 @@ impl Records {
         else {
             return Ok(());
         };
-        if !self.horizon.is_lost(id.0, &file, &attr)? {
+        if !self.horizon.may_be_damaged_asking_kernel(id.0, &file, &attr)? {
             return Ok(());
         }
         let outcome = if record.pinned || self.index.lock().is_never_evicted(id) {
-            self.retire_first(&tenant_epoch, &locked.place.key)?;
-            self.delete_surplus(&tenant_epoch, &locked.place)?;
-            self.quarantine_key(&tenant_epoch, &locked.place, MAY_BE_DAMAGED)?;
+            self.delete_legacy_copy_before_change(&tenant_epoch, &locked.place.key)?;
+            self.delete_rename_leftover_record(&tenant_epoch, &locked.place)?;
+            self.quarantine_key(&tenant_epoch, &locked.place, WRITE_ERROR_QUARANTINE_REASON)?;
             Ok(())
         } else {
-            self.delete_copies(&locked)?.outcome.map(drop)
+            self.delete_legacy_copy_and_record(&locked)?.outcome.map(drop)
         };
-        self.forget_linked(id);
+        self.unlink_node_of_missing_record(id);
         self.disk.health().forget_damaged(id.0);
-        self.disk.health().count_lost();
+        self.disk.health().count_lost_value();
         outcome
     }
 }

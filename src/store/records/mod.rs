@@ -25,19 +25,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::os::{Handles, Pace, Timespec};
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::index::check::Checked;
-use crate::store::mooncake::attached::Attached;
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::mooncake::attached::AttachedMooncakeDir;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
 use crate::store::root::store_root::StoreRoot;
 use key_locks::{KeyLocks, ShardLocks};
 
 /// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
-const BRIEF_OPEN: Duration = Duration::from_micros(40);
+const MAX_CACHED_OPEN_TIME: Duration = Duration::from_micros(40);
 
 /// Opens, places, moves and deletes records.
 pub(crate) struct Records {
@@ -48,12 +48,12 @@ pub(crate) struct Records {
     pace: Pace,
     /// The time of the checkpoint. Records that have not changed since then need no validation.
     stopped_at: Timespec,
-    attached: Option<Attached>,
+    attached: Option<AttachedMooncakeDir>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    events: Arc<Events>,
-    errors: Arc<Errors>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    events: Arc<StoreEventChannels>,
+    errors: Arc<BackgroundErrorLog>,
     counters: Arc<SharedCounters>,
     /// Keeps the store locked for as long as a thread can change a record. It is dropped last.
     _root: Arc<StoreRoot>,
@@ -63,12 +63,16 @@ tables!(Records { keys, shards, attached } except { disk, horizon, index, errors
 
 impl Records {
     /// Creates the room. `stopped_at` is the time at which the checkpoint was written.
-    pub(super) fn new(base: &BaseParts, stopped_at: Timespec, attached: Option<Attached>) -> Self {
+    pub(super) fn new(
+        base: &SharedStoreComponents,
+        stopped_at: Timespec,
+        attached: Option<AttachedMooncakeDir>,
+    ) -> Self {
         Records {
             keys: KeyLocks::default(),
             shards: ShardLocks::default(),
-            handles: Handles::on(base.disk.data()),
-            pace: Pace::new(BRIEF_OPEN),
+            handles: Handles::on(base.disk.data_dir()),
+            pace: Pace::new(MAX_CACHED_OPEN_TIME),
             stopped_at,
             attached,
             disk: Arc::clone(&base.disk),
@@ -86,7 +90,7 @@ impl Records {
     }
 
     /// The legacy directory that is served in place, if there is one.
-    pub(super) fn attached(&self) -> Option<&Attached> {
+    pub(super) fn attached(&self) -> Option<&AttachedMooncakeDir> {
         self.attached.as_ref()
     }
 }

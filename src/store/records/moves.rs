@@ -8,7 +8,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::{MAX_XATTR_BYTES, Record};
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
-use crate::store::disk::record_file::{RecordLookup, RecordPath, absent};
+use crate::store::disk::record_file::{RecordLookup, RecordPath, key_not_found_error};
 use crate::store::disk::user_attributes::copy_attributes;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
@@ -24,7 +24,7 @@ pub(in crate::store) struct KeyChange<'a> {
 }
 
 /// The result of moving a record to its new key.
-pub(in crate::store) struct Moved {
+pub(in crate::store) struct RecordMoveOutcome {
     /// The blocks that the record occupies now; `None` for a directory without a record.
     pub(in crate::store) blocks: Option<u64>,
     /// The length of the value; `None` for a directory without a record.
@@ -44,21 +44,29 @@ impl Records {
         tenant_epoch: &TenantEpoch,
         change: KeyChange<'_>,
         follows: bool,
-    ) -> Result<Moved> {
+    ) -> Result<RecordMoveOutcome> {
         let KeyChange { id, old, new, target } = change;
         let (file, before, mut record) = match self.open_record(tenant_epoch, old, false)? {
             RecordLookup::Record(file, attr, record) => (file, attr, record),
             RecordLookup::Absent if old.kind == RecordKind::Directory => {
-                return Ok(Moved { blocks: None, payload_bytes: None, delete_error: None, synced: Ok(()) });
+                return Ok(RecordMoveOutcome {
+                    blocks: None,
+                    payload_bytes: None,
+                    delete_error: None,
+                    synced: Ok(()),
+                });
             }
-            _ => return Err(absent(&old.key)),
+            _ => return Err(key_not_found_error(&old.key)),
         };
-        let from = self.disk.shard(tenant_epoch, old.digest)?.ok_or_else(|| absent(&old.key))?;
-        let to = self.target_shard(tenant_epoch, new.digest, target)?;
+        let from = self
+            .disk
+            .open_shard_dir(tenant_epoch, old.digest)?
+            .ok_or_else(|| key_not_found_error(&old.key))?;
+        let to = self.shard_for_new_record(tenant_epoch, new.digest, target)?;
         (record.key, record.origin, record.epoch) =
             (new.key.clone(), Some(old.key.clone()), tenant_epoch.epoch);
         step!("rename.metadata");
-        let written = self.disk.write_record(&file, &record);
+        let written = self.disk.write_record_xattr(&file, &record);
         if written.as_ref().is_err_and(|e| matches!(e.kind(), Kind::NameTooLong | Kind::AttributesFull)) {
             if self.index.lock().get(id).is_ok_and(|node| node.writers > 0) {
                 // This record can be renamed only by copying it. But a writer has it open, and the copy would miss that
@@ -72,8 +80,8 @@ impl Records {
                     ),
                 ));
             }
-            crate::at_once::may_block("a rename that copies its record")?;
-            return self.copy_record(tenant_epoch, change, &file, record);
+            crate::at_once::require_blocking_allowed("a rename that copies its record")?;
+            return self.move_record_by_copying(tenant_epoch, change, &file, record);
         }
         let moved = written.and_then(|()| {
             // Storing both keys may have allocated a block. Stat before the rename, because once the file is
@@ -88,15 +96,17 @@ impl Records {
                     inode: ino,
                     digest: Some(old.digest),
                 };
-                self.put_in_place(source, tenant_epoch, new, &to, known)?;
-                tenant_epoch.known.take(old.digest, ino);
+                self.rename_into_shard(source, tenant_epoch, new, &to, known)?;
+                tenant_epoch.known.subtract_record(old.digest, ino);
             }
             Ok(blocks)
         });
         let mut blocks = match moved {
             Ok(blocks) => blocks,
             Err(e) => {
-                let blocks = os::stat(&file).inspect_err(|_| self.index.lock().doubt_count(id))?.blocks;
+                let blocks = os::stat(&file)
+                    .inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?
+                    .blocks;
                 let mut index = self.index.lock();
                 if index.linked(id).is_ok() {
                     index.set_record_blocks(id, blocks)?;
@@ -108,15 +118,15 @@ impl Records {
         // directory, or if storing the old key took an extra block. In other cases leave it: that saves a write, and
         // keeps st_blocks from changing in a rename to a shorter name.
         let is_inside =
-            follows && tenant_epoch.relocation.current().is_some_and(|current| current.from != old.key);
+            follows && tenant_epoch.relocation.current_move().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
-            match self.disk.drop_origin(&file, &record) {
+            match self.disk.remove_old_key_from_record(&file, &record) {
                 Some(left) => blocks = left,
-                None => self.index.lock().doubt_count(id),
+                None => self.index.lock().schedule_recount_after_error(id),
             }
         }
         if let Ok(attr) = os::stat(&file) {
-            self.note_valid(id, &attr);
+            self.note_record_validated(id, &attr);
         }
         let synced = (|| {
             step!("rename.moved");
@@ -128,42 +138,42 @@ impl Records {
             Ok(())
         })();
         let payload_bytes = Some(record.payload_bytes);
-        Ok(Moved { blocks: Some(blocks), payload_bytes, delete_error: None, synced })
+        Ok(RecordMoveOutcome { blocks: Some(blocks), payload_bytes, delete_error: None, synced })
     }
 
     /// Renames a record by copying it, because its metadata has no room for both the old and the new key. The
     /// original is deleted last, so a crash cannot lose the value.
-    fn copy_record(
+    fn move_record_by_copying(
         &self,
         tenant_epoch: &TenantEpoch,
         change: KeyChange<'_>,
         file: &File,
         mut record: Record,
-    ) -> Result<Moved> {
+    ) -> Result<RecordMoveOutcome> {
         let KeyChange { id, old, new, target, .. } = change;
         record.origin = None;
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
         // Do not copy a value that a write error may have damaged. The copy would postdate the error, and seem intact.
-        if self.horizon.is_lost(id.0, file, &attr)? {
+        if self.horizon.may_be_damaged_asking_kernel(id.0, file, &attr)? {
             return Err(Error::no_key());
         }
         let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {
             let copy = self.disk.staging().create_file(name, attr.mode)?;
             os::copy_with_holes(file, &copy, attr.size_bytes)?;
             copy_attributes(file, &copy)?;
-            self.disk.write_record(&copy, &record)?;
+            self.disk.write_record_xattr(&copy, &record)?;
             os::chown(&copy, Some(attr.uid), Some(attr.gid))?;
             os::chmod(&copy, attr.mode)?;
             os::set_times(&copy, os::SetTime::At(attr.atime), os::SetTime::At(attr.mtime))?;
-            if self.horizon.syncs(&copy)? {
+            if self.horizon.must_sync_before_publishing(&copy)? {
                 os::sync_file(&copy)?;
             }
             let to = self.ensure_shard(tenant_epoch, new.digest)?;
             let Attr { blocks, ino, .. } = os::stat(&copy)?;
             let known = self.has_record(target) || new.digest == old.digest;
             let source = SourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
-            self.put_in_place(source, tenant_epoch, new, &to, known)?;
+            self.rename_into_shard(source, tenant_epoch, new, &to, known)?;
             Ok((to, blocks))
         })?;
         let synced = if self.disk.is_durable() { to.sync() } else { Ok(()) };
@@ -171,7 +181,12 @@ impl Records {
             Ok(deleted) => (None, synced.and(deleted.outcome)),
             Err(e) => (Some(e), synced),
         };
-        self.note_copied(id);
-        Ok(Moved { blocks: Some(blocks), payload_bytes: Some(attr.size_bytes), delete_error, synced })
+        self.note_record_replaced_by_copy(id);
+        Ok(RecordMoveOutcome {
+            blocks: Some(blocks),
+            payload_bytes: Some(attr.size_bytes),
+            delete_error,
+            synced,
+        })
     }
 }

@@ -7,7 +7,7 @@ use super::lookup::LockedKey;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::os::Attr;
-use crate::store::disk::record_file::{RecordLookup, RecordPath, is_obstacle, judge};
+use crate::store::disk::record_file::{RecordLookup, RecordPath, is_obstructed_path_error, judge};
 use crate::store::epoch::home::TenantEpoch;
 
 /// A value that was opened to be read.
@@ -33,20 +33,23 @@ impl Records {
         if self.is_attached(locked.id) {
             return self.open_attached(locked);
         }
-        Ok(self.open_or_forget(locked)?.map(OpenValue::from))
+        Ok(self.open_record_or_drop_key(locked)?.map(OpenValue::from))
     }
 
     /// Opens the record of a locked key. If the record is gone or invalid, removes the key from the index and
     /// returns `None`.
-    pub(in crate::store) fn open_or_forget(&self, locked: &LockedKey<'_>) -> Result<Option<(File, Attr)>> {
+    pub(in crate::store) fn open_record_or_drop_key(
+        &self,
+        locked: &LockedKey<'_>,
+    ) -> Result<Option<(File, Attr)>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        if let Some(found) = self.open_fast(locked)? {
+        if let Some(found) = self.open_by_cached_path_or_handle(locked)? {
             return Ok(Some(found));
         }
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(file, attr, _) => {
                 self.note_handle(id, &file);
-                self.note_valid(id, &attr);
+                self.note_record_validated(id, &attr);
                 return Ok(Some((file, attr)));
             }
             RecordLookup::Invalid(why) => self.quarantine_key(tenant_epoch, place, why)?,
@@ -55,7 +58,7 @@ impl Records {
             }
             RecordLookup::OtherKey => {}
         }
-        self.forget_linked(id);
+        self.unlink_node_of_missing_record(id);
         Ok(None)
     }
 
@@ -68,13 +71,13 @@ impl Records {
         write: bool,
     ) -> Result<RecordLookup> {
         if write && !place.is_resolved {
-            self.delete_surplus(tenant_epoch, place)?;
+            self.delete_rename_leftover_record(tenant_epoch, place)?;
         }
-        let on_disk = place.on_disk(tenant_epoch);
+        let on_disk = place.current_location_during_rename(tenant_epoch);
         match self.open_record_at(tenant_epoch, &on_disk, write)? {
             RecordLookup::Absent if on_disk.digest != place.digest => {
-                tenant_epoch.relocation.followed(place.digest);
-                self.open_record_at(tenant_epoch, &place.on_disk(tenant_epoch), write)
+                tenant_epoch.relocation.mark_record_moved(place.digest);
+                self.open_record_at(tenant_epoch, &place.current_location_during_rename(tenant_epoch), write)
             }
             found => Ok(found),
         }
@@ -90,7 +93,9 @@ impl Records {
         let file = match tenant_epoch.dir.open_file(place.path(), write) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(RecordLookup::Absent),
-            Err(e) if is_obstacle(&e) => return Ok(RecordLookup::Invalid("it is not a regular file")),
+            Err(e) if is_obstructed_path_error(&e) => {
+                return Ok(RecordLookup::Invalid("it is not a regular file"));
+            }
             Err(e) => return Err(e),
         };
         let (found, key) = judge(file, tenant_epoch, place.digest)?;

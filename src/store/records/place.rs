@@ -7,12 +7,12 @@ use super::lookup::LockedKey;
 use crate::error::{Kind, Result};
 use crate::key::Digest;
 use crate::os::{Attr, Dir, RenameHow, Timespec};
-use crate::store::disk::Applied;
+use crate::store::disk::AppliedDiskChange;
 use crate::store::disk::open_shards::ShardId;
 use crate::store::disk::record_file::{RecordLookup, RecordPath, judge};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::node::Stamp;
+use crate::store::index::node::FileChangeHash;
 
 /// A file that is about to be renamed into a shard.
 pub(in crate::store) struct SourceFile<'a> {
@@ -31,7 +31,7 @@ impl Records {
         digest: Digest,
     ) -> Result<Arc<Dir>> {
         let number = tenant_epoch.shards.of(digest);
-        if let Some(dir) = self.disk.shard(tenant_epoch, digest)?
+        if let Some(dir) = self.disk.open_shard_dir(tenant_epoch, digest)?
             && (!self.disk.is_durable() || tenant_epoch.durable_shards.lock().contains(&number))
         {
             return Ok(dir);
@@ -54,9 +54,9 @@ impl Records {
     }
 
     /// Like [`Records::ensure_shard`], for a record that replaces the node `old`. If `old` is `None` and the store does not
-    /// sync each change, this may return a cached shard that has since been deleted. [`Records::put_in_place`] handles
+    /// sync each change, this may return a cached shard that has since been deleted. [`Records::rename_into_shard`] handles
     /// that.
-    pub(in crate::store) fn target_shard(
+    pub(in crate::store) fn shard_for_new_record(
         &self,
         tenant_epoch: &TenantEpoch,
         digest: Digest,
@@ -70,7 +70,7 @@ impl Records {
     /// Renames a file to the record path of a key. `known` means that the key is known to have a record at that
     /// path, which is replaced. An unexpected file at the path is replaced too. If that file is the record of
     /// another key with the same digest, the other key is removed from the index.
-    pub(in crate::store) fn put_in_place(
+    pub(in crate::store) fn rename_into_shard(
         &self,
         source: SourceFile<'_>,
         tenant_epoch: &TenantEpoch,
@@ -84,7 +84,7 @@ impl Records {
         let _shards = self.shards.lock(tenant_epoch, [digest.unwrap_or(place.digest), place.digest]);
         let mut old = shard.stat(&canonical)?;
         if old.is_some() && !known {
-            self.displace(tenant_epoch, place, shard)?;
+            self.clear_unexpected_entry_at_record_path(tenant_epoch, place, shard)?;
             old = shard.stat(&canonical)?;
         }
         // Keep the replaced file open, so that its blocks are freed at the close, and not under the kernel's rename mutex.
@@ -96,24 +96,33 @@ impl Records {
             }
             done => done?,
         }
-        old.into_iter().for_each(|old| tenant_epoch.known.take(place.digest, old.ino));
-        tenant_epoch.known.add(place.digest, inode);
+        old.into_iter().for_each(|old| tenant_epoch.known.subtract_record(place.digest, old.ino));
+        tenant_epoch.known.add_record(place.digest, inode);
         Ok(())
     }
 
     /// Looks a key's record up in its shard, so that the directory block is cached before a rename puts the record there.
-    pub(in crate::store) fn read_target(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
-        let Some(shard) = self.disk.shard(tenant_epoch, place.digest)? else { return Ok(()) };
+    pub(in crate::store) fn prefetch_shard_entry(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<()> {
+        let Some(shard) = self.disk.open_shard_dir(tenant_epoch, place.digest)? else { return Ok(()) };
         let _shard = self.shards.lock(tenant_epoch, [place.digest; 2]);
         shard.stat(place.digest.to_string()).map(drop)
     }
 
-    fn displace(&self, tenant_epoch: &TenantEpoch, place: &RecordPath, shard: &Dir) -> Result<()> {
+    fn clear_unexpected_entry_at_record_path(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+        shard: &Dir,
+    ) -> Result<()> {
         let canonical = place.digest.to_string();
         if shard.stat(&canonical)?.is_some_and(|a| a.is_dir()) {
             // rename(2) cannot replace a directory by a file. Quarantine it, like any foreign entry at a
             // record's path.
-            let name = format!("{}.{canonical}.{}", tenant_epoch.tenant, self.disk.next_serial());
+            let name = format!("{}.{canonical}.{}", tenant_epoch.tenant, self.disk.next_file_name_serial());
             log::warn!(
                 "a directory was where the record of {} belongs; moved to .quarantine/{name}",
                 place.key
@@ -131,19 +140,19 @@ impl Records {
                 place.key,
                 tenant_epoch.tenant
             );
-            self.forget_linked(id);
+            self.unlink_node_of_missing_record(id);
         }
         Ok(())
     }
 
     /// Deletes the record of a key. If the file at its path is another key's record, leaves it; if the file is
     /// invalid, quarantines it. After `Ok` the record is gone and the caller must update the index, even if the
-    /// sync in [`Applied::outcome`] failed.
+    /// sync in [`AppliedDiskChange::outcome`] failed.
     pub(in crate::store) fn delete_record(
         &self,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
-    ) -> Result<Applied> {
+    ) -> Result<AppliedDiskChange> {
         self.delete_record_with_mtime(tenant_epoch, place).map(|deleted| deleted.map(drop))
     }
 
@@ -152,28 +161,31 @@ impl Records {
         &self,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
-    ) -> Result<Applied<Option<Timespec>>> {
+    ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(_, attr, _) => {
-                let digest = place.on_disk(tenant_epoch).digest;
-                if let Some(shard) = self.disk.shard(tenant_epoch, digest)? {
+                let digest = place.current_location_during_rename(tenant_epoch).digest;
+                if let Some(shard) = self.disk.open_shard_dir(tenant_epoch, digest)? {
                     return self.unlink_record(tenant_epoch, &shard, digest, &attr);
                 }
             }
             RecordLookup::Invalid(why) => self.quarantine_key(tenant_epoch, place, why)?,
             RecordLookup::Absent | RecordLookup::OtherKey => {}
         }
-        Ok(Applied { outcome: Ok(None) })
+        Ok(AppliedDiskChange { outcome: Ok(None) })
     }
 
     /// [`Records::delete_record_with_mtime`] for a locked key. A record that is unchanged since it was validated is not opened.
-    pub(super) fn delete_locked(&self, locked: &LockedKey<'_>) -> Result<Applied<Option<Timespec>>> {
+    pub(super) fn delete_locked(
+        &self,
+        locked: &LockedKey<'_>,
+    ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        let digest = place.on_disk(tenant_epoch).digest;
+        let digest = place.current_location_during_rename(tenant_epoch).digest;
         let _shard = self.shards.lock(tenant_epoch, [digest; 2]);
         if let Some(shard) = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest))
-            && let Some((attr, _kept_open)) = shard.stat_and_keep_open(digest.to_string())?
-            && self.index.lock().linked(id).is_ok_and(|node| node.stamp == Stamp::of(&attr))
+            && let Some((attr, _kept_open)) = shard.stat_and_open_o_path(digest.to_string())?
+            && self.index.lock().linked(id).is_ok_and(|node| node.stamp == FileChangeHash::of(&attr))
         {
             return self.unlink_record(tenant_epoch, &shard, digest, &attr);
         }
@@ -186,22 +198,26 @@ impl Records {
         shard: &Dir,
         digest: Digest,
         attr: &Attr,
-    ) -> Result<Applied<Option<Timespec>>> {
+    ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         if shard.unlink(digest.to_string())? {
-            tenant_epoch.known.take(digest, attr.ino);
+            tenant_epoch.known.subtract_record(digest, attr.ino);
         }
         let synced = if self.disk.is_durable() { shard.sync() } else { Ok(()) };
-        Ok(Applied { outcome: synced.map(|()| Some(attr.mtime)) })
+        Ok(AppliedDiskChange { outcome: synced.map(|()| Some(attr.mtime)) })
     }
 
     /// If the replaced value was in a directory other than `parent`, tells the mount to invalidate the kernel's cached
     /// entry for that value.
-    pub(in crate::store) fn notify_replaced(&self, replaced: Option<NodeId>, parent: NodeId) {
+    pub(in crate::store) fn invalidate_replaced_in_other_dir(
+        &self,
+        replaced: Option<NodeId>,
+        parent: NodeId,
+    ) {
         if let Some(old) = replaced
-            && let Ok((at, name)) = self.last_place(old)
+            && let Ok((at, name)) = self.last_parent_and_name(old)
             && at != parent
         {
-            self.events.gone(at, &name, old);
+            self.events.send_entry_gone(at, &name, old);
         }
     }
 }

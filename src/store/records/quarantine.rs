@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::key::Digest;
 use crate::os::{self, Dir, RenameHow, XattrMode};
-use crate::store::disk::record_file::{MISPLACED, RecordPath};
+use crate::store::disk::record_file::{RecordPath, WRONG_DIGEST_REASON};
 use crate::store::epoch::home::TenantEpoch;
 
 /// The attribute that is set on a quarantined record to name the tenant that it belonged to.
@@ -15,7 +15,7 @@ pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";
 
 /// What becomes of a record for which the quarantine has no room.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) enum WithoutRoom {
+pub(in crate::store) enum FullQuarantineAction {
     Delete,
     Leave,
 }
@@ -28,7 +28,7 @@ impl Records {
         place: &RecordPath,
         why: &str,
     ) -> Result<()> {
-        let place = place.on_disk(tenant_epoch);
+        let place = place.current_location_during_rename(tenant_epoch);
         if let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), true)
             && let Err(e) =
                 os::xattr_set(&file, OWNER_XATTR, tenant_epoch.tenant.as_str().as_bytes(), XattrMode::Set)
@@ -46,41 +46,41 @@ impl Records {
         digest: Digest,
         why: &str,
     ) -> Result<()> {
-        self.quarantine_or(tenant_epoch, digest, why, WithoutRoom::Delete).map(drop)
+        self.quarantine_with_fallback(tenant_epoch, digest, why, FullQuarantineAction::Delete).map(drop)
     }
 
     /// Moves an invalid record to the quarantine. Returns false if it stays in its shard for lack of room.
-    pub(in crate::store) fn quarantine_or(
+    pub(in crate::store) fn quarantine_with_fallback(
         &self,
         tenant_epoch: &TenantEpoch,
         digest: Digest,
         why: &str,
-        without_room: WithoutRoom,
+        without_room: FullQuarantineAction,
     ) -> Result<bool> {
         let path = tenant_epoch.shards.canonical_path(&tenant_epoch.tenant, tenant_epoch.epoch, digest);
-        let Some(shard) = self.disk.shard(tenant_epoch, digest)? else { return Ok(true) };
+        let Some(shard) = self.disk.open_shard_dir(tenant_epoch, digest)? else { return Ok(true) };
         let Some(attr) = shard.stat(digest.to_string())? else { return Ok(true) };
         if !attr.is_file() {
             log::warn!("{path} is not a regular file; it is left where it is and not served");
             return Ok(true);
         }
-        self.disk.restore()?;
-        let name = format!("{}.{digest}.{}", tenant_epoch.tenant, self.disk.next_serial());
-        if self.move_if_room(&shard, digest, &name)? {
-            if why == MISPLACED {
+        self.disk.recreate_deleted_directories()?;
+        let name = format!("{}.{digest}.{}", tenant_epoch.tenant, self.disk.next_file_name_serial());
+        if self.move_to_quarantine_if_room(&shard, digest, &name)? {
+            if why == WRONG_DIGEST_REASON {
                 // The file was stored under the wrong name. The key that it really belongs to could still open it
                 // by file handle, so forget that handle.
                 let aside = self.disk.quarantine().open_file(&name, false)?;
                 aside.iter().for_each(|file| self.forget_handle(file));
             }
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);
-        } else if without_room == WithoutRoom::Delete {
+        } else if without_room == FullQuarantineAction::Delete {
             shard.unlink(digest.to_string())?;
             log::warn!("{path}: {why}; removed, since data/{} has no room", layout::QUARANTINE);
         } else {
             return Ok(false);
         }
-        tenant_epoch.known.take(digest, attr.ino);
+        tenant_epoch.known.subtract_record(digest, attr.ino);
         for counters in [self.counters.get().counters(), &*tenant_epoch.counters] {
             counters.quarantined.fetch_add(1, Ordering::Relaxed);
         }
@@ -88,7 +88,7 @@ impl Records {
     }
 
     /// Returns false if the quarantine has reached its limit, or cannot grow on a full disk.
-    fn move_if_room(&self, shard: &Dir, digest: Digest, name: &str) -> Result<bool> {
+    fn move_to_quarantine_if_room(&self, shard: &Dir, digest: Digest, name: &str) -> Result<bool> {
         if self.disk.is_quarantine_full()? {
             return Ok(false);
         }

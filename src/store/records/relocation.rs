@@ -2,45 +2,50 @@
 
 use super::Records;
 use super::lookup::LockedKey;
-use super::moves::{KeyChange, Moved};
+use super::moves::{KeyChange, RecordMoveOutcome};
 use crate::error::Result;
 use crate::key::{Key, RecordKind};
 use crate::store::disk::record_file::{RecordLookup, RecordPath};
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::epoch::relocation::{Route, Surplus};
+use crate::store::epoch::relocation::{ObsoleteRecordAtRenameTarget, UnmovedRecordLocation};
 use crate::store::index::NodeId;
 
 impl Records {
     /// Moves one record of a renamed directory to its next path. The caller holds the key's lock. A directory rename
     /// runs in one or more steps, called moves. After this call the record is at the path of its new key, unless a
     /// later step has yet to move it.
-    pub(in crate::store) fn relocate(&self, tenant_epoch: &TenantEpoch, place: &RecordPath) -> Result<()> {
-        let route = tenant_epoch.relocation.route(place.digest, &place.key, place.kind);
-        let Some(Route { now, next: Some(next), kind }) = route else { return Ok(()) };
-        let old = place.resolved(tenant_epoch, now, kind);
-        let new = place.resolved(tenant_epoch, next, kind);
+    pub(in crate::store) fn move_record_of_renamed_directory(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        place: &RecordPath,
+    ) -> Result<()> {
+        let route = tenant_epoch.relocation.unmoved_record_location(place.digest, &place.key, place.kind);
+        let Some(UnmovedRecordLocation { now, next: Some(next), kind }) = route else { return Ok(()) };
+        let old = place.under_stored_key(tenant_epoch, now, kind);
+        let new = place.under_stored_key(tenant_epoch, next, kind);
         step!("rename.follow");
         if !matches!(self.open_record_at(tenant_epoch, &old, false)?, RecordLookup::Record(..)) {
             // No valid record is at the old path, so there is nothing to move. If an invalid file is there, the next
             // start will quarantine it.
-            tenant_epoch.relocation.followed(place.digest);
+            tenant_epoch.relocation.mark_record_moved(place.digest);
             return Ok(());
         }
         let id = self.node_at(tenant_epoch, &RecordPath { kind, ..place.clone() });
         let change = KeyChange { id, old: &old, new: &new, target: None };
-        let Moved { blocks, delete_error, .. } = self.move_record(tenant_epoch, change, true)?;
+        let RecordMoveOutcome { blocks, delete_error, .. } = self.move_record(tenant_epoch, change, true)?;
         if let Some(e) = delete_error {
             // The record was copied but the original cannot be deleted, so delete the copy instead. The copy counts
             // as usage until it is deleted.
-            let is_linked = self.index.lock().count_surplus(id, place, &new.key, blocks.unwrap_or(0))?;
+            let is_linked =
+                self.index.lock().charge_for_obsolete_record(id, place, &new.key, blocks.unwrap_or(0))?;
             let deleted = match is_linked {
-                true => self.delete_surplus(tenant_epoch, place),
+                true => self.delete_rename_leftover_record(tenant_epoch, place),
                 false => self.delete_record(tenant_epoch, &new).and_then(|applied| applied.outcome),
             };
             return deleted.and(Err(e));
         }
         let mut index = self.index.lock();
-        tenant_epoch.relocation.followed(place.digest);
+        tenant_epoch.relocation.mark_record_moved(place.digest);
         match blocks.filter(|_| index.linked(id).is_ok()) {
             Some(blocks) => index.set_blocks(id, blocks),
             None => Ok(()),
@@ -49,18 +54,21 @@ impl Records {
 
     /// Deletes the surplus record that a directory rename has left for a locked key, if there is one. Call it
     /// before changing or deleting the key, or the next start would serve the outdated surplus record.
-    pub(in crate::store) fn delete_surplus(
+    pub(in crate::store) fn delete_rename_leftover_record(
         &self,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
     ) -> Result<()> {
-        let Some(Surplus { key, blocks }) = tenant_epoch.relocation.surplus(place.digest) else {
+        let Some(ObsoleteRecordAtRenameTarget { key, blocks }) =
+            tenant_epoch.relocation.obsolete_record(place.digest)
+        else {
             return Ok(());
         };
-        let deleted = self.delete_record(tenant_epoch, &place.resolved(tenant_epoch, key, place.kind))?;
+        let deleted =
+            self.delete_record(tenant_epoch, &place.under_stored_key(tenant_epoch, key, place.kind))?;
         let id = self.node_at(tenant_epoch, place);
         let mut index = self.index.lock();
-        tenant_epoch.relocation.set_surplus(place.digest, None);
+        tenant_epoch.relocation.set_obsolete_record(place.digest, None);
         let own = index.linked(id)?.blocks.saturating_sub(blocks);
         index.set_blocks(id, own).and(deleted.outcome)
     }
@@ -68,47 +76,48 @@ impl Records {
     /// Locks a key whose record's attributes are about to change, and deletes its surplus record.
     pub(in crate::store) fn lock_key_to_change(&self, id: NodeId) -> Result<Option<LockedKey<'_>>> {
         let Some(locked) = self.lock_key(id)? else { return Ok(None) };
-        self.delete_surplus(&locked.tenant_epoch, &locked.place)?;
+        self.delete_rename_leftover_record(&locked.tenant_epoch, &locked.place)?;
         Ok(Some(locked))
     }
 
     /// Ends the current step (move) of a pending directory rename, if all records of that step have moved. Returns
     /// whether they have.
-    pub(in crate::store) fn end_move(&self, tenant_epoch: &TenantEpoch) -> Result<bool> {
-        let Some(rename) = tenant_epoch.relocation.advanced() else { return Ok(false) };
+    pub(in crate::store) fn end_rename_step_if_complete(&self, tenant_epoch: &TenantEpoch) -> Result<bool> {
+        let Some(rename) = tenant_epoch.relocation.rename_with_current_step_done() else { return Ok(false) };
         // Take a lease, so that the rename attribute cannot be written after a removal has cleared the epoch
         // directory.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         if self.disk.is_durable() {
-            self.disk.data().sync_filesystem()?;
+            self.disk.data_dir().sync_filesystem()?;
         }
         let _key = self.keys.exclude_directory_renames(tenant_epoch);
-        if tenant_epoch.relocation.advanced().as_ref() == Some(&rename) {
+        if tenant_epoch.relocation.rename_with_current_step_done().as_ref() == Some(&rename) {
             step!("rename.followed");
-            self.disk.note_rename(tenant_epoch, &rename)?;
+            self.disk.store_pending_rename(tenant_epoch, &rename)?;
             if self.disk.is_durable() {
                 // The attribute must be durable before other records get the keys that this move has vacated.
                 tenant_epoch.dir.sync()?;
             }
-            tenant_epoch.relocation.advance();
+            tenant_epoch.relocation.advance_to_next_move();
         }
         Ok(true)
     }
 
     /// Returns the key that clients see for a record that the start's scan found under `key`, taking a pending
     /// directory rename into account. `None` if a copy of the record is already at its new path.
-    pub(in crate::store) fn current_key(
+    pub(in crate::store) fn key_after_pending_rename(
         &self,
         tenant_epoch: &TenantEpoch,
         key: Key,
         kind: RecordKind,
     ) -> Result<Option<Key>> {
-        if let Some(next) = tenant_epoch.relocation.current().and_then(|current| current.apply(&key, kind))
+        if let Some(next) =
+            tenant_epoch.relocation.current_move().and_then(|current| current.apply(&key, kind))
             && let RecordLookup::Record(..) =
                 self.open_record_at(tenant_epoch, &RecordPath::new(tenant_epoch, next, kind), false)?
         {
             return Ok(None);
         }
-        Ok(Some(tenant_epoch.relocation.add(&tenant_epoch.tenant, key, kind)))
+        Ok(Some(tenant_epoch.relocation.add_scanned_record(&tenant_epoch.tenant, key, kind)))
     }
 }

@@ -13,24 +13,24 @@ use super::lookup::LockedKey;
 use crate::error::{Error, Result};
 use crate::key::{Key, Tenant};
 use crate::os::Timespec;
-use crate::store::disk::Applied;
+use crate::store::disk::AppliedDiskChange;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
-use crate::store::index::check::Checked;
-use crate::store::mooncake::attached::Attached;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::mooncake::entry::{Layout, LegacyFile};
-use crate::store::report::errors::Errors;
+use crate::store::report::errors::BackgroundErrorLog;
 
 /// A guard that keeps eviction away from a node while its record or legacy copy is being replaced.
-pub(in crate::store) struct Transaction<'a> {
-    index: &'a Checked,
+pub(in crate::store) struct EvictionExclusionGuard<'a> {
+    index: &'a CheckedIndexLock,
     node: Option<NodeId>,
 }
 
-impl Drop for Transaction<'_> {
+impl Drop for EvictionExclusionGuard<'_> {
     fn drop(&mut self) {
         if let Some(node) = self.node {
-            self.index.lock().end_transaction(node);
+            self.index.lock().end_legacy_replacement(node);
         }
     }
 }
@@ -38,44 +38,54 @@ impl Drop for Transaction<'_> {
 impl Records {
     /// Keeps eviction away from a node that is about to be replaced, until the guard is dropped. Does nothing
     /// without an attached legacy directory, since a key can have two copies only if there is one.
-    pub(in crate::store) fn transaction(&self, node: Option<NodeId>) -> Transaction<'_> {
+    pub(in crate::store) fn protect_from_eviction(&self, node: Option<NodeId>) -> EvictionExclusionGuard<'_> {
         let node = node.filter(|_| self.attached().is_some());
         if let Some(node) = node {
-            self.index.lock().begin_transaction(node);
+            self.index.lock().begin_legacy_replacement(node);
         }
-        Transaction { index: &self.index, node }
+        EvictionExclusionGuard { index: &self.index, node }
     }
 
     /// Deletes a legacy file, unless another file has replaced it since it was found. In the result, `outcome` is `Ok`
     /// with whether the file was deleted, or an error if the file is gone but a later step failed. Errors include the
     /// file's path.
-    pub(in crate::store) fn unlink_found(
+    pub(in crate::store) fn unlink_legacy_file_unless_replaced(
         &self,
-        attached: &Attached,
+        attached: &AttachedMooncakeDir,
         found: &LegacyFile,
-    ) -> Result<Applied<bool>> {
+    ) -> Result<AppliedDiskChange<bool>> {
         let path = || attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
         let named = |e: Error| e.context(path());
-        self.unlink_in_steps(attached, found)
-            .map(|applied| Applied { outcome: applied.outcome.map_err(named) })
+        self.unlink_legacy_file_or_packed_value(attached, found)
+            .map(|applied| AppliedDiskChange { outcome: applied.outcome.map_err(named) })
             .map_err(named)
     }
 
     /// Deletes a legacy file that a directory walk has found, and returns whether it was deleted. Errors lack the
     /// file's path, because the walk adds it.
-    pub(in crate::store) fn unlink_walked(&self, attached: &Attached, found: &LegacyFile) -> Result<bool> {
-        self.unlink_in_steps(attached, found).and_then(|applied| applied.outcome)
+    pub(in crate::store) fn unlink_legacy_file_in_walk(
+        &self,
+        attached: &AttachedMooncakeDir,
+        found: &LegacyFile,
+    ) -> Result<bool> {
+        self.unlink_legacy_file_or_packed_value(attached, found).and_then(|applied| applied.outcome)
     }
 
-    fn unlink_in_steps(&self, attached: &Attached, found: &LegacyFile) -> Result<Applied<bool>> {
+    fn unlink_legacy_file_or_packed_value(
+        &self,
+        attached: &AttachedMooncakeDir,
+        found: &LegacyFile,
+    ) -> Result<AppliedDiskChange<bool>> {
         if let Layout::Packed(pack, place) = found.layout {
             step!("retire.unlink");
-            let taken =
-                attached.tree.packs().take_out_in_steps(pack, false, &|value| value.place == place)?;
+            let taken = attached
+                .tree
+                .packs()
+                .delete_values_with_partial_outcome(pack, false, &|value| value.place == place)?;
             step!("retire.unlinked");
-            return Ok(Applied { outcome: taken.outcome.map(|taken| taken.values > 0) });
+            return Ok(AppliedDiskChange { outcome: taken.outcome.map(|taken| taken.values > 0) });
         }
-        let left_alone = Applied { outcome: Ok(false) };
+        let left_alone = AppliedDiskChange { outcome: Ok(false) };
         let Some(path) = found.layout.path(&found.storage_key) else { return Ok(left_alone) };
         let at = path.iter().rposition(|b| *b == b'/').unwrap_or(0);
         step!("retire.unlink");
@@ -88,7 +98,9 @@ impl Records {
         }
         let gone = dir.unlink(name)?;
         step!("retire.unlinked");
-        Ok(Applied { outcome: if self.disk.is_durable() { dir.sync().map(|()| gone) } else { Ok(gone) } })
+        Ok(AppliedDiskChange {
+            outcome: if self.disk.is_durable() { dir.sync().map(|()| gone) } else { Ok(gone) },
+        })
     }
 
     /// Unlinks every file of a key in the attached legacy directory, under both directory layouts and under every
@@ -97,30 +109,30 @@ impl Records {
         self.delete_attached(tenant, key).and_then(|applied| applied.outcome)
     }
 
-    /// Unlinks every file of a key in the attached directory. An error in [`Applied::outcome`] means that the files
+    /// Unlinks every file of a key in the attached directory. An error in [`AppliedDiskChange::outcome`] means that the files
     /// are gone but a later step, such as the sync, failed.
-    fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<Applied> {
-        let Some(attached) = self.attached() else { return Ok(Applied::DONE) };
+    fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<AppliedDiskChange> {
+        let Some(attached) = self.attached() else { return Ok(AppliedDiskChange::DONE) };
         let mut files = Vec::new();
         // A key can have several legacy files. Delete them in reverse order of a lookup's preference, so that an
         // interruption never uncovers an older value.
         for storage_key in attached.tree.tenants().spellings(tenant, key).iter().rev() {
-            for layout in attached.tree.layouts(storage_key).rev() {
+            for layout in attached.tree.layouts_by_precedence(storage_key).rev() {
                 files.extend(attached.tree.open_record(layout, storage_key)?.map(|(_, found)| found));
             }
         }
         let mut finished = Ok(());
         for found in &files {
             finished?;
-            finished = self.unlink_found(attached, found)?.outcome.map(drop);
+            finished = self.unlink_legacy_file_unless_replaced(attached, found)?.outcome.map(drop);
         }
-        Ok(Applied { outcome: finished })
+        Ok(AppliedDiskChange { outcome: finished })
     }
 
     /// Deletes the older legacy copy of a key that has a record, if there is one. A failure does not affect
     /// the record: it is logged, shown in the status and retried later.
-    pub(in crate::store) fn retire(&self, tenant_epoch: &TenantEpoch, key: &Key) {
-        if let Err(e) = self.retire_first(tenant_epoch, key) {
+    pub(in crate::store) fn delete_legacy_copy_or_retry_later(&self, tenant_epoch: &TenantEpoch, key: &Key) {
+        if let Err(e) = self.delete_legacy_copy_before_change(tenant_epoch, key) {
             if let Some(attached) = self.attached() {
                 attached.failed_retirements.fetch_add(1, Ordering::Relaxed);
             }
@@ -134,15 +146,19 @@ impl Records {
 
     /// Deletes the older legacy copy of a key before its record is deleted or renamed. If this fails, the
     /// record must stay.
-    pub(in crate::store) fn retire_first(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<()> {
+    pub(in crate::store) fn delete_legacy_copy_before_change(
+        &self,
+        tenant_epoch: &TenantEpoch,
+        key: &Key,
+    ) -> Result<()> {
         let Some(attached) = self.attached() else { return Ok(()) };
-        attached.flush_key(&tenant_epoch.tenant, key)?;
-        if !self.index.lock().has_shadow(tenant_epoch.number, key) {
+        attached.carry_out_deferred_deletion(&tenant_epoch.tenant, key)?;
+        if !self.index.lock().has_outdated_legacy_files(tenant_epoch.number, key) {
             return Ok(());
         }
         step!("retire.begin");
         self.unlink_attached(&tenant_epoch.tenant, key)?;
-        self.index.lock().forget_shadow(tenant_epoch.number, key);
+        self.index.lock().forget_outdated_legacy_files(tenant_epoch.number, key);
         Ok(())
     }
 
@@ -151,16 +167,16 @@ impl Records {
     ///
     /// `outcome` holds the deleted record's modification time, or `None` if the value was served from the attached
     /// directory.
-    pub(in crate::store) fn delete_copies(
+    pub(in crate::store) fn delete_legacy_copy_and_record(
         &self,
         locked: &LockedKey<'_>,
-    ) -> Result<Applied<Option<Timespec>>> {
+    ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        self.retire_first(tenant_epoch, &place.key)?;
-        self.delete_surplus(tenant_epoch, place)?;
+        self.delete_legacy_copy_before_change(tenant_epoch, &place.key)?;
+        self.delete_rename_leftover_record(tenant_epoch, place)?;
         match self.attached().filter(|_| self.is_attached(id)) {
-            Some(attached) if attached.defer(&tenant_epoch.tenant, &place.key)? => {
-                Ok(Applied { outcome: Ok(None) })
+            Some(attached) if attached.defer_deletion_of_evicted(&tenant_epoch.tenant, &place.key)? => {
+                Ok(AppliedDiskChange { outcome: Ok(None) })
             }
             Some(_) => Ok(self.delete_attached(&tenant_epoch.tenant, &place.key)?.map(|()| None)),
             None => self.delete_locked(locked),
@@ -168,28 +184,30 @@ impl Records {
     }
 
     /// Begins a batch of evictions on this thread, unless one is already open.
-    pub(in crate::store) fn batch_evictions(&self) -> EvictionBatch<'_> {
-        let attached = self.attached().filter(|attached| attached.deferred.begin());
-        EvictionBatch(attached.map(|attached| (&*self.errors, attached)))
+    pub(in crate::store) fn begin_legacy_eviction_batch(&self) -> LegacyBucketEvictionBatch<'_> {
+        let attached = self.attached().filter(|attached| attached.deferred.begin_eviction_batch());
+        LegacyBucketEvictionBatch(attached.map(|attached| (&*self.errors, attached)))
     }
 
     /// Carries out the deferred deletions of evicted values from legacy buckets (files of many values). Call it
     /// before renaming or removing a directory, or a crash would bring the evicted keys back under the directory's
     /// old name.
-    pub(in crate::store) fn flush_evictions(&self) -> Result<()> {
+    pub(in crate::store) fn flush_legacy_bucket_deletions(&self) -> Result<()> {
         let attached = self.attached().filter(|attached| !attached.deferred.is_empty());
-        attached.map_or(Ok(()), |attached| attached.deferred.flush(attached.tree.packs()))
+        attached.map_or(Ok(()), |attached| attached.deferred.delete_all_now(attached.tree.packs()))
     }
 }
 
 /// While this guard lives, values that this thread evicts are not yet deleted from their legacy buckets (files of
 /// many values). Dropping the guard deletes them on the disk, so do not drop it while holding the index lock.
-pub(in crate::store) struct EvictionBatch<'a>(Option<(&'a Errors, &'a Attached)>);
+pub(in crate::store) struct LegacyBucketEvictionBatch<'a>(
+    Option<(&'a BackgroundErrorLog, &'a AttachedMooncakeDir)>,
+);
 
-impl Drop for EvictionBatch<'_> {
+impl Drop for LegacyBucketEvictionBatch<'_> {
     fn drop(&mut self) {
         if let Some((errors, attached)) = self.0
-            && let Err(e) = attached.deferred.end(attached.tree.packs())
+            && let Err(e) = attached.deferred.end_batch_and_delete(attached.tree.packs())
         {
             let sentence = format!("cannot yet delete evicted values from their legacy buckets: {e}");
             log::warn!("{sentence}");

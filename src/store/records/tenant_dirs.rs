@@ -2,7 +2,7 @@
 
 use super::Records;
 use super::tenant_limits::TenantLimits;
-use super::top_mode::set_top_mode;
+use super::top_mode::set_root_or_tenant_dir_mode;
 use crate::error::Result;
 use crate::os::Dir;
 use crate::store::epoch::home::TenantEpoch;
@@ -11,10 +11,10 @@ impl Records {
     /// Opens the directory of a tenant. If another program has deleted the directory, recreates it durably with its
     /// attributes, so that a removal does not keep failing for lack of it.
     pub(in crate::store) fn ensure_tenant_dir(&self, tenant_epoch: &TenantEpoch) -> Result<Dir> {
-        if let Some(top) = self.disk.tenants().open_dir_if_any(tenant_epoch.tenant.as_str())? {
+        if let Some(top) = self.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? {
             return Ok(top);
         }
-        crate::at_once::may_block("a sync")?;
+        crate::at_once::require_blocking_allowed("a sync")?;
         let (attr, limits) = {
             let index = self.index.lock();
             let tenant = &index.tenants[tenant_epoch.number as usize];
@@ -24,13 +24,13 @@ impl Records {
             "the directory of tenant {} was missing from the store; it has been recreated empty",
             tenant_epoch.tenant
         );
-        let top = self
-            .disk
-            .restoring(|| self.disk.tenants().ensure_dir(tenant_epoch.tenant.as_str(), attr.mode | 0o700))?;
-        self.disk.own(&top, attr.uid, attr.gid)?;
-        set_top_mode(&top, attr.mode)?;
+        let top = self.disk.retry_after_recreating_directories(|| {
+            self.disk.tenants_dir().ensure_dir(tenant_epoch.tenant.as_str(), attr.mode | 0o700)
+        })?;
+        self.disk.chown_unless_daemon_owned(&top, attr.uid, attr.gid)?;
+        set_root_or_tenant_dir_mode(&top, attr.mode)?;
         limits.write(&top, &TenantLimits::default())?;
-        self.disk.tenants().sync()?;
+        self.disk.tenants_dir().sync()?;
         Ok(top)
     }
 

@@ -38,7 +38,7 @@ impl TenantLimits {
     }
 
     /// These limits, overridden by the declared ones.
-    pub(in crate::store) fn with(self, declared: &DeclaredSettings) -> TenantLimits {
+    pub(in crate::store) fn overridden_by(self, declared: &DeclaredSettings) -> TenantLimits {
         TenantLimits {
             quota_bytes: declared.quota_bytes.unwrap_or(self.quota_bytes),
             reserve_bytes: declared.reserve_bytes.unwrap_or(self.reserve_bytes),
@@ -94,10 +94,10 @@ impl TenantLimits {
     /// Reads a tenant's limits from the attributes of its directory.
     pub(in crate::store) fn read(top: &Dir, tenant: &Tenant) -> Result<TenantLimits> {
         Ok(TenantLimits {
-            quota_bytes: read(top, tenant, QUOTA_XATTR, "quota")?,
-            reserve_bytes: read(top, tenant, RESERVE_XATTR, "reserve")?,
-            ttl_seconds: read(top, tenant, TTL_XATTR, "time to live")?,
-            evict: read(top, tenant, EVICT_XATTR, "eviction mode")?.unwrap_or_default(),
+            quota_bytes: read_limit_xattr(top, tenant, QUOTA_XATTR, "quota")?,
+            reserve_bytes: read_limit_xattr(top, tenant, RESERVE_XATTR, "reserve")?,
+            ttl_seconds: read_limit_xattr(top, tenant, TTL_XATTR, "time to live")?,
+            evict: read_limit_xattr(top, tenant, EVICT_XATTR, "eviction mode")?.unwrap_or_default(),
         })
     }
 
@@ -105,17 +105,18 @@ impl TenantLimits {
     /// the reserve is never above the quota, and eviction is turned off only after the new quota is stored.
     pub(in crate::store) fn write(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
         let stored = |limits: &Self| (limits.evict == TenantEviction::Never).then_some(limits.evict.as_str());
-        let mode = || write(top, EVICT_XATTR, stored(self), stored(old));
+        let mode = || write_limit_xattr_if_changed(top, EVICT_XATTR, stored(self), stored(old));
         match self.evict {
-            TenantEviction::Auto => mode().and_then(|()| self.write_numbers(top, old)),
-            TenantEviction::Never => self.write_numbers(top, old).and_then(|()| mode()),
+            TenantEviction::Auto => mode().and_then(|()| self.write_ttl_quota_and_reserve(top, old)),
+            TenantEviction::Never => self.write_ttl_quota_and_reserve(top, old).and_then(|()| mode()),
         }
     }
 
-    fn write_numbers(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
-        write(top, TTL_XATTR, self.ttl_seconds, old.ttl_seconds)?;
-        let quota = || write(top, QUOTA_XATTR, self.quota_bytes, old.quota_bytes);
-        let reserve = || write(top, RESERVE_XATTR, self.reserve_bytes, old.reserve_bytes);
+    fn write_ttl_quota_and_reserve(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
+        write_limit_xattr_if_changed(top, TTL_XATTR, self.ttl_seconds, old.ttl_seconds)?;
+        let quota = || write_limit_xattr_if_changed(top, QUOTA_XATTR, self.quota_bytes, old.quota_bytes);
+        let reserve =
+            || write_limit_xattr_if_changed(top, RESERVE_XATTR, self.reserve_bytes, old.reserve_bytes);
         if self.reserve_bytes > old.reserve_bytes {
             quota().and_then(|()| reserve())
         } else {
@@ -124,7 +125,12 @@ impl TenantLimits {
     }
 }
 
-fn write<T: PartialEq + ToString>(top: &Dir, name: &str, new: Option<T>, old: Option<T>) -> Result<()> {
+fn write_limit_xattr_if_changed<T: PartialEq + ToString>(
+    top: &Dir,
+    name: &str,
+    new: Option<T>,
+    old: Option<T>,
+) -> Result<()> {
     match new {
         _ if new == old => Ok(()),
         Some(value) => os::xattr_set(top, name, value.to_string().as_bytes(), XattrMode::Set),
@@ -132,7 +138,7 @@ fn write<T: PartialEq + ToString>(top: &Dir, name: &str, new: Option<T>, old: Op
     }
 }
 
-fn read<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &str) -> Result<Option<T>> {
+fn read_limit_xattr<T: FromStr>(top: &Dir, tenant: &Tenant, name: &str, what: &str) -> Result<Option<T>> {
     let Some(text) = os::xattr_get(top, name, 64)? else { return Ok(None) };
     let parsed = std::str::from_utf8(&text).ok().and_then(|t| t.parse().ok());
     if parsed.is_none() {

@@ -9,11 +9,11 @@ use crate::store::index::DirAttr;
 
 /// The attribute that lists, as one octal digit, the owner's permission bits that are set on the disk but shown as
 /// cleared in the mount.
-const HIDDEN_XATTR: &str = "user.fencefs.hidden-mode";
+const HIDDEN_OWNER_BITS_XATTR: &str = "user.fencefs.hidden-mode";
 
 /// The attributes that the mount shows for its root or for a tenant's directory.
-pub(in crate::store) fn top_attr(top: &Dir) -> Result<DirAttr> {
-    let hidden = match os::xattr_get(top, HIDDEN_XATTR, 8)?.as_deref() {
+pub(in crate::store) fn shown_attr_of_root_or_tenant_dir(top: &Dir) -> Result<DirAttr> {
+    let hidden = match os::xattr_get(top, HIDDEN_OWNER_BITS_XATTR, 8)?.as_deref() {
         Some(&[digit @ b'0'..=b'7']) => u32::from(digit - b'0') << 6,
         _ => 0,
     };
@@ -21,11 +21,13 @@ pub(in crate::store) fn top_attr(top: &Dir) -> Result<DirAttr> {
     Ok(DirAttr { mode: attr.mode & !hidden, ..attr })
 }
 
-pub(in crate::store) fn set_top_mode(top: &Dir, mode: u32) -> Result<()> {
+pub(in crate::store) fn set_root_or_tenant_dir_mode(top: &Dir, mode: u32) -> Result<()> {
     let hidden = if rustix::process::geteuid().is_root() { 0 } else { !mode & 0o700 };
     os::chmod(top, mode | hidden)?;
     match hidden {
-        0 => os::xattr_remove(top, HIDDEN_XATTR).map(drop),
-        _ => os::xattr_set(top, HIDDEN_XATTR, (hidden >> 6).to_string().as_bytes(), XattrMode::Set),
+        0 => os::xattr_remove(top, HIDDEN_OWNER_BITS_XATTR).map(drop),
+        _ => {
+            os::xattr_set(top, HIDDEN_OWNER_BITS_XATTR, (hidden >> 6).to_string().as_bytes(), XattrMode::Set)
+        }
     }
 }

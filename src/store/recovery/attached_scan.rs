@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Recovery;
-use super::bulk_load::{Batch, ScannedRecord};
-use super::order_file::SavedRank;
+use super::bulk_load::{ScannedRecord, ScannedRecordBatch};
+use super::order_file::SavedEvictionRank;
 use crate::error::{Kind, Result};
 use crate::format::legacy::Pack;
 use crate::key::{Digest, Key, RecordKind, Tenant};
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::store::disk::owner::Owner;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::mooncake::attach::AttachedStatus;
-use crate::store::mooncake::attached::Attached;
+use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::mooncake::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use crate::store::moving::copy::owner_of_copy;
 use crate::store::record_file::{RecordLookup as InStore, RecordPath};
@@ -26,8 +26,8 @@ const MOST_LOGGED_REJECTIONS: u64 = 100;
 
 /// The result of scanning the attached directory, not yet in the index.
 #[derive(Default)]
-pub(in crate::store) struct AttachedScan {
-    batches: BTreeMap<Tenant, Batch>,
+pub(in crate::store) struct AttachedScanResult {
+    batches: BTreeMap<Tenant, ScannedRecordBatch>,
     /// The usage of tenants that are being removed, by tenant number. Their keys are counted but get no nodes.
     hidden: BTreeMap<u32, Usage>,
     /// Keys whose legacy file is outdated and must be deleted, because the store has its own record of the key.
@@ -38,20 +38,20 @@ pub(in crate::store) struct AttachedScan {
     packed: BTreeMap<Pack, BTreeSet<u64>>,
 }
 
-impl AttachedScan {
+impl AttachedScanResult {
     /// Takes the scanned records as sorted batches, ready to load into the index.
-    pub(in crate::store) fn take_batches(&mut self) -> Vec<Batch> {
-        let mut batches: Vec<Batch> = std::mem::take(&mut self.batches).into_values().collect();
-        batches.iter_mut().for_each(Batch::finish);
+    pub(in crate::store) fn take_batches(&mut self) -> Vec<ScannedRecordBatch> {
+        let mut batches: Vec<ScannedRecordBatch> = std::mem::take(&mut self.batches).into_values().collect();
+        batches.iter_mut().for_each(ScannedRecordBatch::sort_for_eviction_order);
         batches
     }
 }
 
-struct Scan<'a> {
+struct AttachedDirScanner<'a> {
     recovery: &'a Recovery,
-    attached: &'a Attached,
-    saved_rank: &'a (dyn Fn(Digest) -> SavedRank + Sync),
-    found: Mutex<AttachedScan>,
+    attached: &'a AttachedMooncakeDir,
+    saved_rank: &'a (dyn Fn(Digest) -> SavedEvictionRank + Sync),
+    found: Mutex<AttachedScanResult>,
 }
 
 impl Recovery {
@@ -59,16 +59,16 @@ impl Recovery {
     /// store's own scan.
     pub(in crate::store) fn scan_attached(
         &self,
-        saved_rank: &(dyn Fn(Digest) -> SavedRank + Sync),
+        saved_rank: &(dyn Fn(Digest) -> SavedEvictionRank + Sync),
         progress: &mut dyn FnMut(&str, u64),
-    ) -> Result<AttachedScan> {
-        let Some(attached) = self.records.attached() else { return Ok(AttachedScan::default()) };
+    ) -> Result<AttachedScanResult> {
+        let Some(attached) = self.records.attached() else { return Ok(AttachedScanResult::default()) };
         attached.empty_staging()?;
-        let scan = Scan { recovery: self, attached, saved_rank, found: Mutex::default() };
-        let step = LongStep::begin(Phase::ReadingLegacy);
+        let scan = AttachedDirScanner { recovery: self, attached, saved_rank, found: Mutex::default() };
+        let step = LongStep::begin(LongStepKind::ReadingLegacy);
         let count = &mut |count| {
-            step.reach(count);
-            progress(Phase::ReadingLegacy.name(), count);
+            step.raise_count_to(count);
+            progress(LongStepKind::ReadingLegacy.name(), count);
         };
         attached.tree.walk(&self.removing.walkers_at_start(), &|entry| scan.visit(entry), count)?;
         let mut found = scan.found.into_inner();
@@ -76,8 +76,8 @@ impl Recovery {
             step!("attach.retire");
             self.records.unlink_attached(&tenant, &key)?;
         }
-        self.retire_duplicates(attached, &mut found)?;
-        attached.tidy_packs(&std::mem::take(&mut found.packed))?;
+        self.delete_duplicate_legacy_files(attached, &mut found)?;
+        attached.delete_values_and_clean_buckets(&std::mem::take(&mut found.packed))?;
         let rejected = attached.rejected.load(Ordering::Relaxed);
         if rejected > 0 {
             let at = attached.tree.path().display();
@@ -93,13 +93,17 @@ impl Recovery {
     /// the canonical layout, deletes the file in the legacy layout. Other duplicates have a different storage key that
     /// maps to the same fencefs key, so Mooncake sees them as separate records. They stay on disk, and count as usage,
     /// as long as the fencefs key exists.
-    fn retire_duplicates(&self, attached: &Attached, found: &mut AttachedScan) -> Result<()> {
+    fn delete_duplicate_legacy_files(
+        &self,
+        attached: &AttachedMooncakeDir,
+        found: &mut AttachedScanResult,
+    ) -> Result<()> {
         for duplicate in std::mem::take(&mut found.duplicates) {
             let canonical = duplicate.layout == Layout::Legacy
                 && attached.tree.open_record(Layout::Canonical, &duplicate.storage_key)?.is_some();
             if canonical {
                 step!("attach.retire");
-                self.records.unlink_found(attached, &duplicate)?.outcome?;
+                self.records.unlink_legacy_file_unless_replaced(attached, &duplicate)?.outcome?;
             } else if attached.tree.open_record(duplicate.layout, &duplicate.storage_key)?.is_some() {
                 found.duplicates.push(duplicate);
             }
@@ -109,7 +113,7 @@ impl Recovery {
 
     /// Counts as usage the scanned files that take disk space but have no node in the index: duplicates, and files of
     /// tenants that are being removed.
-    pub(in crate::store) fn count_scanned(&self, found: AttachedScan) -> Result<()> {
+    pub(in crate::store) fn count_usage_of_unindexed_files(&self, found: AttachedScanResult) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         for (number, usage) in found.hidden {
             self.index.lock().count_hidden(number, usage);
@@ -121,10 +125,10 @@ impl Recovery {
             if tenant_epoch.fence.closed_towards().is_some() {
                 index.count_hidden(tenant_epoch.number, Usage { bytes, keys: 0 });
             } else {
-                index.add_shadow(tenant_epoch.number, duplicate.key, bytes);
+                index.add_outdated_legacy_files(tenant_epoch.number, duplicate.key, bytes);
             }
         }
-        let inside = self.disk.data().attr()?.dev;
+        let inside = self.disk.data_dir().attr()?.dev;
         let outside = attached.tree.fsdir().attr()?.dev;
         self.index.lock().attached.is_on_other_filesystem = inside != outside;
         Ok(())
@@ -132,7 +136,7 @@ impl Recovery {
 
     /// Returns the tenant's `TenantEpoch`. If the tenant does not exist, creates it with the owner and mode of the
     /// attached directory.
-    fn ensure_tenant(&self, attached: &Attached, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
+    fn ensure_tenant(&self, attached: &AttachedMooncakeDir, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
         match self.records.tenant_epoch(tenant) {
             Err(e) if e.kind() == Kind::UnknownTenant => {}
             known => return known,
@@ -160,7 +164,7 @@ impl Recovery {
 
     /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
     /// and at each removal. `None` if no directory is attached.
-    pub(crate) fn left_alone(&self) -> Option<u64> {
+    pub(crate) fn attached_entries_kept_by_removals(&self) -> Option<u64> {
         self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
     }
 
@@ -169,7 +173,7 @@ impl Recovery {
         let attached = self.records.attached()?;
         let index = self.index.lock();
         let served = index.attached.served;
-        let shadows = index.attached.shadows();
+        let shadows = index.attached.outdated_file_usage();
         Some(AttachedStatus {
             path: attached.tree.path().display().to_string(),
             records: served.keys,
@@ -183,10 +187,10 @@ impl Recovery {
     }
 }
 
-impl Scan<'_> {
+impl AttachedDirScanner<'_> {
     fn visit(&self, entry: TreeEntry) -> Result<()> {
         match entry {
-            TreeEntry::Record(found) => self.record(&found),
+            TreeEntry::Record(found) => self.add_legacy_file(&found),
             TreeEntry::Rejected(Rejected { path, at: Some(at), why: Why::Shadow { .. } }) => {
                 let name = path.rsplit(|b| *b == b'/').next().unwrap_or_default();
                 if let Some((pack, _)) = Pack::of(name) {
@@ -199,7 +203,7 @@ impl Scan<'_> {
                 self.found.lock().duplicates.extend(duplicate);
                 Ok(())
             }
-            entry if !self.attached.leaves_alone(&entry)? => Ok(()),
+            entry if !self.attached.is_rejected_and_kept_on_disk(&entry)? => Ok(()),
             TreeEntry::Rejected(Rejected { path, why, .. }) => {
                 if self.attached.rejected.fetch_add(1, Ordering::Relaxed) < MOST_LOGGED_REJECTIONS {
                     let path = self.attached.tree.display_path(&path);
@@ -215,7 +219,7 @@ impl Scan<'_> {
         }
     }
 
-    fn record(&self, found: &LegacyFile) -> Result<()> {
+    fn add_legacy_file(&self, found: &LegacyFile) -> Result<()> {
         step!("attach.record");
         let tenant_epoch = self.recovery.ensure_tenant(self.attached, &found.tenant)?;
         if tenant_epoch.fence.closed_towards().is_some() {
@@ -244,7 +248,10 @@ impl Scan<'_> {
             saved_rank: (self.saved_rank)(digest),
         };
         let mut scanned = self.found.lock();
-        let batch = scanned.batches.entry(found.tenant.clone()).or_insert_with(|| Batch::new(&tenant_epoch));
+        let batch = scanned
+            .batches
+            .entry(found.tenant.clone())
+            .or_insert_with(|| ScannedRecordBatch::new(&tenant_epoch));
         batch.push(&seen)
     }
 }

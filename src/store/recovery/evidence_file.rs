@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::key::{Epoch, Tenant};
 use crate::scope::Scope;
-use crate::store::epoch::evidence::{self, cut};
+use crate::store::epoch::evidence::{self, take_first_bytes};
 use crate::store::root::root_file::write_root_file;
 
 /// The first bytes of the file.
@@ -19,11 +19,11 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
     let mut rest = bytes.strip_prefix(MAGIC)?;
     let mut found = HashMap::new();
     while !rest.is_empty() {
-        let [length] = cut(&mut rest)?;
+        let [length] = take_first_bytes(&mut rest)?;
         let (tenant, left) = rest.split_at_checked(usize::from(length))?;
         rest = left;
-        let epoch = Epoch(u64::from_le_bytes(cut(&mut rest)?));
-        found.insert((Tenant::new(tenant).ok()?, epoch), evidence::decode(&mut rest)?);
+        let epoch = Epoch(u64::from_le_bytes(take_first_bytes(&mut rest)?));
+        found.insert((Tenant::new(tenant).ok()?, epoch), evidence::decode_group_sums(&mut rest)?);
     }
     Some(found)
 }
@@ -31,7 +31,7 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
 impl Recovery {
     /// Saves every tenant's ownership evidence. A start that loads the checkpoint reads no records, so it could not
     /// rebuild the evidence itself.
-    pub(in crate::store) fn write_evidence(&self) -> Result<()> {
+    pub(in crate::store) fn save_ownership_evidence(&self) -> Result<()> {
         let mut bytes = MAGIC.to_vec();
         for tenant_epoch in self.records.tenant_epochs_in(&Scope::Global) {
             let name = tenant_epoch.tenant.as_str().as_bytes();
@@ -45,7 +45,7 @@ impl Recovery {
 
     /// Loads the ownership evidence of the last stop. Without it, a tenant's next removal must read all its
     /// records.
-    pub(in crate::store) fn read_evidence(&self) {
+    pub(in crate::store) fn load_ownership_evidence(&self) {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
         let Ok(Some(file)) = self.root.dir.open_file(layout::PROVEN, false) else { return };
@@ -61,7 +61,7 @@ impl Recovery {
         };
         for tenant_epoch in tenant_epochs {
             if let Some(known) = found.remove(&(tenant_epoch.tenant.clone(), tenant_epoch.epoch)) {
-                tenant_epoch.known.replace(known);
+                tenant_epoch.known.replace_group_sums(known);
             }
         }
     }
@@ -78,14 +78,14 @@ mod tests {
     fn what_a_stop_leaves_is_read_whole_or_not_at_all() {
         let mut bytes = MAGIC.to_vec();
         let evidence = Evidence::new(Shards::FEW);
-        evidence.add(Digest::from_u128(7 << 112), 1);
+        evidence.add_record(Digest::from_u128(7 << 112), 1);
         bytes.push(1);
         bytes.push(b'a');
         bytes.extend_from_slice(&3_u64.to_le_bytes());
         evidence.encode(&mut bytes);
         let found = decode(&bytes).unwrap();
         let sums = &found[&(Tenant::new(b"a").unwrap(), Epoch(3))];
-        assert_eq!(sums.iter().collect::<Vec<_>>(), [(&7, &evidence.of(0))]);
+        assert_eq!(sums.iter().collect::<Vec<_>>(), [(&7, &evidence.shard_sum(0))]);
         for cut in MAGIC.len() + 1..bytes.len() {
             assert!(decode(&bytes[..cut]).is_none(), "{cut}");
         }

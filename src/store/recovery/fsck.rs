@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use super::checkpoint::{count_at_stop, take_mark};
+use super::checkpoint::{record_count_at_last_stop, take_clean_stop_mark};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
@@ -22,12 +22,12 @@ use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, Xattr
 use crate::scope::Generation;
 use crate::store::disk::checksum::read_sum;
 use crate::store::disk::record_attribute::record_of;
-use crate::store::disk::trash::{self, Trashed};
-use crate::store::moving::noted_rename::NotedRename;
-use crate::store::record_file::{self, Validation, is_obstacle};
+use crate::store::disk::trash::{self, TrashedEpochDir};
+use crate::store::moving::noted_rename::EpochDirRenameXattr;
+use crate::store::record_file::{self, RecordValidationResult, is_obstructed_path_error};
 use crate::store::removal::ownership::{EpochDir, Visitor};
-use crate::store::root::store_root::{LedgerState, LockedRoot};
-use crate::store::threads::walkers::Walkers;
+use crate::store::root::store_root::{FsckLockedStore, LedgerState};
+use crate::store::threads::walkers::ParallelWalkSettings;
 use crate::sync::Mutex;
 
 /// Options of [`check`].
@@ -152,7 +152,7 @@ impl FsckFinding {
     }
 
     /// The finding for a `path` that must be a directory for the store to be mounted, but is some other kind of file.
-    fn in_the_way(path: String) -> FsckFinding {
+    fn not_a_directory(path: String) -> FsckFinding {
         let why = "it is not a directory, but a mount needs one here: restore the original directory, or move \
              this away";
         FsckFinding::new(FsckIssue::Unreadable, path, why)
@@ -201,7 +201,7 @@ impl FsckSummary {
 /// [`Kind::Locked`] if a daemon holds the store; [`Kind::Corrupt`] if `root` is not a store; disk errors
 /// before the check begins. Later errors become findings.
 pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<FsckSummary> {
-    let locked = LockedRoot::take(root)?;
+    let locked = FsckLockedStore::lock_existing_store(root)?;
     let superblock = match locked.superblock() {
         Ok(superblock) => superblock,
         Err(e) => {
@@ -211,7 +211,7 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
     };
     let ledger = locked.read_ledger(superblock.storage_id);
     let data = locked.dir.open_dir_if_any(layout::DATA)?;
-    let check = Check {
+    let check = FsckRun {
         report,
         shards: superblock.shards(),
         // Without the ledger the removals are unknown, so no repair is safe.
@@ -236,18 +236,19 @@ pub fn check(root: &Path, options: FsckOptions, report: &dyn Report) -> Result<F
     }
     if let Some(data) = data {
         let before = ledger.as_ref().filter(|ledger| ledger.pending.is_empty());
-        let before = before.and_then(|_| count_at_stop(&locked.dir, &data, superblock.storage_id));
+        let before =
+            before.and_then(|_| record_count_at_last_stop(&locked.dir, &data, superblock.storage_id));
         if check.repair {
             // Remove the mark that makes the checkpoint valid, because repairs would leave the checkpoint out of date.
-            take_mark(&data)?;
+            take_clean_stop_mark(&data)?;
         }
-        check.data(&data, ledger.as_ref())?;
-        check.report_missing(before.unwrap_or(0));
+        check.check_data_dir(&data, ledger.as_ref())?;
+        check.report_missing_records(before.unwrap_or(0));
     }
     Ok(check.sums.into_inner())
 }
 
-struct Check<'a> {
+struct FsckRun<'a> {
     report: &'a dyn Report,
     shards: Shards,
     repair: bool,
@@ -266,7 +267,7 @@ struct Check<'a> {
     trash_dir: OnceLock<Dir>,
 }
 
-impl Check<'_> {
+impl FsckRun<'_> {
     fn report(&self, finding: FsckFinding) {
         self.is_incomplete.fetch_or(finding.what == FsckIssue::Unreadable, Ordering::Relaxed);
         let mut sums = self.sums.lock();
@@ -307,7 +308,7 @@ impl Check<'_> {
         self.report(FsckFinding { tenant: tenant.cloned(), ..FsckFinding::new(what, path, why) });
     }
 
-    fn data(&self, data: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
+    fn check_data_dir(&self, data: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
         let display_path = |name: &[u8]| format!("{}/{}", layout::DATA, name.escape_ascii());
         for entry in data.entries()? {
             let known = [layout::STAGING, layout::TRASH, layout::QUARANTINE, layout::TENANTS];
@@ -325,10 +326,12 @@ impl Check<'_> {
             let checked = data.open_dir_if_any(name).and_then(|dir| dir.map_or(Ok(()), check));
             self.report_if_unreadable(&display_path(name.as_bytes()), checked);
         };
-        check_area(layout::QUARANTINE, &|dir| self.quarantine(self.quarantine_dir.get_or_init(|| dir)));
-        check_area(layout::STAGING, &|dir| self.staging(&dir));
-        check_area(layout::TRASH, &|dir| self.trash(self.trash_dir.get_or_init(|| dir)));
-        check_area(layout::TENANTS, &|dir| self.tenants(&dir, ledger));
+        check_area(layout::QUARANTINE, &|dir| {
+            self.report_quarantined_files(self.quarantine_dir.get_or_init(|| dir))
+        });
+        check_area(layout::STAGING, &|dir| self.check_staging_dir(&dir));
+        check_area(layout::TRASH, &|dir| self.check_trash_dir(self.trash_dir.get_or_init(|| dir)));
+        check_area(layout::TENANTS, &|dir| self.check_all_tenants(&dir, ledger));
         if self.sums.lock().repaired > 0 {
             data.sync_filesystem()?;
         }
@@ -336,7 +339,7 @@ impl Check<'_> {
     }
 
     /// Reports missing records if the check found fewer than `before`, the number of records at the last clean stop.
-    fn report_missing(&self, before: u64) {
+    fn report_missing_records(&self, before: u64) {
         let FsckSummary { records, errors, .. } = *self.sums.lock();
         if let Some(gone @ 1..) = before.checked_sub(records + errors)
             && !self.is_incomplete.load(Ordering::Relaxed)
@@ -349,7 +352,7 @@ impl Check<'_> {
         }
     }
 
-    fn quarantine(&self, dir: &Dir) -> Result<()> {
+    fn report_quarantined_files(&self, dir: &Dir) -> Result<()> {
         for entry in dir.entries()? {
             self.quarantined.fetch_add(1, Ordering::Relaxed);
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
@@ -363,7 +366,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn staging(&self, dir: &Dir) -> Result<()> {
+    fn check_staging_dir(&self, dir: &Dir) -> Result<()> {
         for entry in dir.entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::STAGING, entry.name.escape_ascii());
             if entry.kind != EntryType::File {
@@ -371,38 +374,40 @@ impl Check<'_> {
                 continue;
             }
             let finding = FsckFinding::new(FsckIssue::Staging, path, "it was never published");
-            self.repair_and_report(finding, || self.step().and_then(|()| dir.unlink(&entry.name).map(drop)));
+            self.repair_and_report(finding, || {
+                self.fail_point_before_repair().and_then(|()| dir.unlink(&entry.name).map(drop))
+            });
         }
         Ok(())
     }
 
-    fn trash(&self, dir: &Dir) -> Result<()> {
-        let trashed = trash::list(dir, &mut |path| {
+    fn check_trash_dir(&self, dir: &Dir) -> Result<()> {
+        let trashed = trash::list_trashed_epoch_dirs(dir, &mut |path| {
             self.report_foreign_file(path, None, None, "no removal put it in the trash")
         })?;
         for trashed in &trashed {
             let why = "a removal moved it to the trash and has not deleted it yet";
             let finding =
                 FsckFinding::new(FsckIssue::Trash, trashed.path_in_store(), why).with_tenant(&trashed.tenant);
-            self.repair_and_report(finding, || self.finish(dir, trashed));
+            self.repair_and_report(finding, || self.delete_trashed_epoch_dir(dir, trashed));
         }
         if self.repair {
             for entry in dir.entries()?.iter().filter(|e| layout::parse_epoch(&e.name).is_some()) {
-                self.prune(dir, &entry.name);
+                self.remove_dir_if_empty(dir, &entry.name);
             }
         }
         Ok(())
     }
 
-    fn walkers(&self) -> Walkers<'_> {
-        Walkers::alone(limits::START_THREADS, &self.stop)
+    fn walkers(&self) -> ParallelWalkSettings<'_> {
+        ParallelWalkSettings::without_pausing_for_clients(limits::START_THREADS, &self.stop)
     }
 
     /// Deletes a trashed epoch directory. Files not proven to be the tenant's records are quarantined.
-    fn finish(&self, dir: &Dir, trashed: &Trashed) -> Result<()> {
+    fn delete_trashed_epoch_dir(&self, dir: &Dir, trashed: &TrashedEpochDir) -> Result<()> {
         let Some(above) = dir.open_dir_if_any(trashed.generation.to_string())? else { return Ok(()) };
         let Some(epoch) = above.open_dir_if_any(&trashed.name)? else { return Ok(()) };
-        let finish = DeleteTrashed { check: self, tenant: &trashed.tenant };
+        let finish = FsckTrashDeleteVisitor { check: self, tenant: &trashed.tenant };
         let display_path = trashed.path_in_store();
         let walk = EpochDir {
             dir: &epoch,
@@ -414,15 +419,15 @@ impl Check<'_> {
         above.rmdir(&trashed.name).map(drop)
     }
 
-    fn tenants(&self, dir: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
+    fn check_all_tenants(&self, dir: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
         for entry in dir.entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::TENANTS, entry.name.escape_ascii());
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
-                    self.report_if_unreadable(&path, self.tenant(dir, &tenant, &path, ledger));
+                    self.report_if_unreadable(&path, self.check_tenant_dir(dir, &tenant, &path, ledger));
                 }
                 Ok(tenant) if tenant == Tenant::default_tenant() => {
-                    self.report(FsckFinding::in_the_way(path))
+                    self.report(FsckFinding::not_a_directory(path))
                 }
                 _ => {
                     let attr = dir.stat(&entry.name)?;
@@ -433,7 +438,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    fn tenant(
+    fn check_tenant_dir(
         &self,
         tenants: &Dir,
         tenant: &Tenant,
@@ -449,13 +454,13 @@ impl Check<'_> {
                 epoch => others.push((entry.name, epoch)),
             }
         }
-        let pending = ledger.and_then(|l| l.pending_of(tenant));
+        let pending = ledger.and_then(|l| l.epoch_after_pending_removals(tenant));
         let newest = epochs.iter().max().copied().unwrap_or_default();
         let current = ledger.map_or(newest, |l| l.applied.epoch_of(tenant).max(pending.unwrap_or_default()));
         for (name, epoch) in others {
             let path = format!("{display_path}/{}", name.escape_ascii());
             if epoch == Some(current) {
-                self.report(FsckFinding::in_the_way(path).with_tenant(tenant));
+                self.report(FsckFinding::not_a_directory(path).with_tenant(tenant));
             } else {
                 let attr = top.stat(&name)?;
                 self.report_foreign_file(path, Some(tenant), attr, "it is not an epoch directory");
@@ -465,8 +470,11 @@ impl Check<'_> {
             let path = format!("{display_path}/{epoch}");
             let of = |what, why| FsckFinding::new(what, &path, why).with_tenant(tenant);
             if epoch == current {
-                self.report_if_unreadable(&path, self.noted_rename(&top, tenant, epoch, &path));
-                self.report_if_unreadable(&path, self.epoch(&top, tenant, epoch, &path));
+                self.report_if_unreadable(
+                    &path,
+                    self.check_leftover_rename_xattr(&top, tenant, epoch, &path),
+                );
+                self.report_if_unreadable(&path, self.check_epoch_dir(&top, tenant, epoch, &path));
             } else if epoch > current {
                 let why = format!(
                     "it comes from a removal that {} does not know: restore the newest one",
@@ -478,7 +486,7 @@ impl Check<'_> {
             } else if ledger.is_some() {
                 let why = format!("it predates the applied removal {current}");
                 self.repair_and_report(of(FsckIssue::Epoch, why), || {
-                    self.discard(&top, tenant, epoch, current)
+                    self.delete_stale_epoch_dir(&top, tenant, epoch, current)
                 });
             }
         }
@@ -486,11 +494,11 @@ impl Check<'_> {
     }
 
     /// Moves a stale epoch directory to the trash, and deletes it.
-    fn discard(&self, top: &Dir, tenant: &Tenant, stale: Epoch, applied: Epoch) -> Result<()> {
+    fn delete_stale_epoch_dir(&self, top: &Dir, tenant: &Tenant, stale: Epoch, applied: Epoch) -> Result<()> {
         let trash =
             self.trash_dir.get().ok_or_else(|| Error::new(Kind::NotFound, "there is no data/.trash"))?;
-        self.step()?;
-        let trashed = Trashed {
+        self.fail_point_before_repair()?;
+        let trashed = TrashedEpochDir {
             generation: Generation(applied.0),
             tenant: tenant.clone(),
             epoch: stale,
@@ -498,34 +506,40 @@ impl Check<'_> {
         };
         let into = trash.ensure_dir(trashed.generation.to_string(), 0o700)?;
         top.rename(stale.to_string(), &into, &trashed.name, RenameHow::NoReplace)?;
-        self.finish(trash, &trashed)?;
-        self.prune(trash, trashed.generation.to_string().as_bytes());
+        self.delete_trashed_epoch_dir(trash, &trashed)?;
+        self.remove_dir_if_empty(trash, trashed.generation.to_string().as_bytes());
         Ok(())
     }
 
-    fn noted_rename(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, display_path: &str) -> Result<()> {
+    fn check_leftover_rename_xattr(
+        &self,
+        top: &Dir,
+        tenant: &Tenant,
+        epoch: Epoch,
+        display_path: &str,
+    ) -> Result<()> {
         // If the epoch directory cannot be opened, report nothing here: the walk over its records reports that error.
         let Ok(Some(dir)) = top.open_dir_if_any(epoch.to_string()) else { return Ok(()) };
         let at = EpochDir { dir: &dir, tenant, shards: self.shards, display_path };
-        if let Some(NotedRename::Leftover) = NotedRename::read(&at, epoch, &self.walkers())? {
+        if let Some(EpochDirRenameXattr::Leftover) = EpochDirRenameXattr::read(&at, epoch, &self.walkers())? {
             let why = "it records a directory rename that predates the tenant's last removal";
             let finding = FsckFinding::new(FsckIssue::Rename, display_path, why).with_tenant(tenant);
             self.repair_and_report(finding, || {
-                self.step()?;
+                self.fail_point_before_repair()?;
                 os::xattr_remove(&dir, renamed_directory::XATTR).map(drop)
             });
         }
         Ok(())
     }
 
-    fn epoch(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, display_path: &str) -> Result<()> {
+    fn check_epoch_dir(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, display_path: &str) -> Result<()> {
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
-        let visitor = EpochCheck { check: self, dir: &dir, tenant, epoch };
+        let visitor = RecordCheckVisitor { check: self, dir: &dir, tenant, epoch };
         EpochDir { dir: &dir, tenant, shards: self.shards, display_path }.walk(&self.walkers(), &visitor)
     }
 
     /// Moves a file to the quarantine. Fails if the quarantine is full, and never deletes to make room.
-    fn set_aside(&self, dir: &Dir, name: &[u8], called: &str) -> Result<()> {
+    fn move_to_quarantine(&self, dir: &Dir, name: &[u8], called: &str) -> Result<()> {
         let to = self
             .quarantine_dir
             .get()
@@ -533,7 +547,7 @@ impl Check<'_> {
         if self.quarantined.fetch_add(1, Ordering::Relaxed) >= limits::QUARANTINED_RECORDS {
             return Err(Error::new(Kind::NotEmpty, "data/.quarantine is full: empty it"));
         }
-        self.step()?;
+        self.fail_point_before_repair()?;
         dir.rename(name, to, format!("{called}.{}", self.next_serial()), RenameHow::NoReplace)
     }
 
@@ -542,13 +556,13 @@ impl Check<'_> {
     }
 
     /// Marks the point before each repair at which tests can inject a failure.
-    fn step(&self) -> Result<()> {
+    fn fail_point_before_repair(&self) -> Result<()> {
         step!("fsck.repair");
         Ok(())
     }
 
     /// Removes a directory if it is empty.
-    fn prune(&self, above: &Dir, name: &[u8]) {
+    fn remove_dir_if_empty(&self, above: &Dir, name: &[u8]) {
         if let Err(e) = above.rmdir(name) {
             log::debug!("cannot remove a directory: {e}");
         }
@@ -556,19 +570,19 @@ impl Check<'_> {
 }
 
 /// A visitor that deletes a tenant's proven records and quarantines all other files.
-struct DeleteTrashed<'a> {
-    check: &'a Check<'a>,
+struct FsckTrashDeleteVisitor<'a> {
+    check: &'a FsckRun<'a>,
     tenant: &'a Tenant,
 }
 
-impl Visitor for DeleteTrashed<'_> {
+impl Visitor for FsckTrashDeleteVisitor<'_> {
     fn record(&self, shard: &Dir, entry: &DirEntry, _: &File, _: RecordKind) -> Result<()> {
-        self.check.step()?;
+        self.check.fail_point_before_repair()?;
         shard.unlink(&entry.name).map(drop)
     }
 
     fn stranger(&self, dir: &Dir, name: &[u8], _: &str, _: &str) -> Result<()> {
-        self.check.set_aside(dir, name, &format!("{}.stranger", self.tenant))
+        self.check.move_to_quarantine(dir, name, &format!("{}.stranger", self.tenant))
     }
 
     fn walked(&self, above: &Dir, name: &[u8]) -> Result<()> {
@@ -577,14 +591,14 @@ impl Visitor for DeleteTrashed<'_> {
 }
 
 /// A visitor that checks the records of a tenant's current epoch.
-struct EpochCheck<'a> {
-    check: &'a Check<'a>,
+struct RecordCheckVisitor<'a> {
+    check: &'a FsckRun<'a>,
     dir: &'a Dir,
     tenant: &'a Tenant,
     epoch: Epoch,
 }
 
-impl EpochCheck<'_> {
+impl RecordCheckVisitor<'_> {
     fn finding(&self, what: FsckIssue, digest: Digest, key: Option<Key>, why: &str) -> FsckFinding {
         let path = self.check.shards.canonical_path(self.tenant, self.epoch, digest);
         FsckFinding { key, ..FsckFinding::new(what, path, why).with_tenant(self.tenant) }
@@ -595,7 +609,7 @@ impl EpochCheck<'_> {
         self.check.repair_and_report(self.finding(what, digest, key, why), || {
             let name = digest.to_string();
             let called = format!("{}.{digest}", self.tenant);
-            self.check.set_aside(shard, name.as_bytes(), &called)
+            self.check.move_to_quarantine(shard, name.as_bytes(), &called)
         });
     }
 
@@ -622,7 +636,7 @@ impl EpochCheck<'_> {
             record.payload_bytes = attr.size_bytes;
             record.checksum = None;
             self.check.repair_and_report(finding, || {
-                self.check.step()?;
+                self.check.fail_point_before_repair()?;
                 os::xattr_set(file, record::XATTR, &record.encode()?, XattrMode::Set)
             });
         }
@@ -644,7 +658,7 @@ impl EpochCheck<'_> {
     }
 }
 
-impl Visitor for EpochCheck<'_> {
+impl Visitor for RecordCheckVisitor<'_> {
     fn record(&self, shard: &Dir, entry: &DirEntry, file: &File, _: RecordKind) -> Result<()> {
         let mut sums = self.check.sums.lock();
         sums.records += 1;
@@ -653,11 +667,11 @@ impl Visitor for EpochCheck<'_> {
         self.check.report.progress("records", count);
         let Some(digest) = Digest::parse(&entry.name) else { return Ok(()) };
         let attr = os::stat(file)?;
-        match record_file::judge_file(file, attr, self.tenant, self.epoch, digest)? {
-            Validation::Valid { record, key } => {
+        match record_file::validate_record_file(file, attr, self.tenant, self.epoch, digest)? {
+            RecordValidationResult::Valid { record, key } => {
                 self.check_valid_record(shard, digest, file, attr, record, key)
             }
-            Validation::Invalid(why) => {
+            RecordValidationResult::Invalid(why) => {
                 self.report_bad_record(FsckIssue::Record, shard, digest, record_of(file).map(|r| r.key), why);
                 Ok(())
             }
@@ -674,7 +688,7 @@ impl Visitor for EpochCheck<'_> {
         {
             let record = match dir.open_file(name, false) {
                 Ok(file) => file.as_ref().and_then(record_of),
-                Err(e) if is_obstacle(&e) => None,
+                Err(e) if is_obstructed_path_error(&e) => None,
                 Err(e) => return Err(e),
             };
             self.report_bad_record(FsckIssue::Record, dir, digest, record.map(|r| r.key), why);
@@ -687,7 +701,7 @@ impl Visitor for EpochCheck<'_> {
 
     fn walked(&self, above: &Dir, name: &[u8]) -> Result<()> {
         if self.check.repair {
-            self.check.prune(above, name);
+            self.check.remove_dir_if_empty(above, name);
         }
         Ok(())
     }

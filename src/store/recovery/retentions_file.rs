@@ -6,14 +6,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::os::Dir;
-use crate::store::epoch::evidence::cut;
-use crate::store::index::retentions::Until;
+use crate::store::epoch::evidence::take_first_bytes;
+use crate::store::index::retentions::RetentionEndUnixSeconds;
 use crate::store::root::root_file::{read_root_file, write_root_file};
 
 const MAGIC: &[u8; 16] = b"FENCEFS-RETAIN1\n";
 
 /// The number of an entry in the checkpoint, and the end of its retention.
-pub(super) type RetainedEntry = (u32, Until);
+pub(super) type RetainedEntry = (u32, RetentionEndUnixSeconds);
 
 fn encode(stop: u128, entries: &[RetainedEntry]) -> Vec<u8> {
     let mut bytes = [*MAGIC, stop.to_le_bytes()].concat();
@@ -29,20 +29,23 @@ fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
     let mut rest = body.strip_prefix(MAGIC)?.strip_prefix(&stop.to_le_bytes())?;
     let mut entries = Vec::new();
     while !rest.is_empty() {
-        entries.push((u32::from_le_bytes(cut(&mut rest)?), u32::from_le_bytes(cut(&mut rest)?)));
+        entries.push((
+            u32::from_le_bytes(take_first_bytes(&mut rest)?),
+            u32::from_le_bytes(take_first_bytes(&mut rest)?),
+        ));
     }
     Some(entries)
 }
 
 /// Saves the retentions of the checkpoint that the stop `stop` writes.
 pub(super) fn write(root: &Dir, stop: u128, entries: &[RetainedEntry], is_durable: bool) -> Result<()> {
-    write_root_file(root, layout::RETENTIONS, &encode(stop, entries), is_durable)
+    write_root_file(root, layout::RETAINED_KEYS_FILE, &encode(stop, entries), is_durable)
 }
 
 /// Reads the retentions of the checkpoint of `stop`. Fails if they are unknown, so that the start scans the
 /// records for them.
 pub(super) fn read(root: &Dir, stop: u128) -> Result<Vec<RetainedEntry>> {
-    let bytes = read_root_file(root, layout::RETENTIONS, "its retentions")?.unwrap_or_default();
+    let bytes = read_root_file(root, layout::RETAINED_KEYS_FILE, "its retentions")?.unwrap_or_default();
     let why = "its retentions are missing or damaged, as after a stop of an earlier release";
     decode(&bytes, stop).ok_or_else(|| Error::new(Kind::Corrupt, why))
 }

@@ -10,35 +10,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use hashbrown::HashMap;
 use uuid::Uuid;
 
-use super::checkpoint::{Mark, save_trash_bytes};
+use super::checkpoint::{CleanStopMark, save_trash_bytes};
 use super::retentions_file::RetainedEntry;
 use super::{Recovery, order_file};
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
-    BEING_REMOVED, CheckpointEntry, DirectoryPart, Moment, Sum, TenantPart, encode_entry, encode_head,
+    CheckpointEntry, DirectoryPart, Moment, REMOVED_TENANT_SHARD_COUNT, RunningChecksum, TenantPart,
+    encode_entry, encode_head,
 };
 use crate::format::layout;
 use crate::key::{Digest, RecordKind, Tenant};
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Timespec};
 use crate::scope::Scope;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::evict::{Heat, OrderWalk, Slot};
-use crate::store::index::retentions::Retentions;
+use crate::store::evict::{EvictionOrderCursor, Heat, Slot};
+use crate::store::index::retentions::RetentionDeadlines;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
-use crate::store::index::{Index, Node, NodeId, NodeState, Nodes, ROOT};
-use crate::store::root::root_file::NewRootFile;
+use crate::store::index::{Index, Node, NodeId, NodeState, NodeTable, ROOT};
+use crate::store::root::root_file::RootFileReplacement;
 use crate::store::threads::pipeline;
-use crate::store::threads::walkers::Walkers;
+use crate::store::threads::walkers::ParallelWalkSettings;
 
 /// The keys that one thread encodes at a time.
-const ENCODED_AT_ONCE: usize = 4096;
+const KEYS_PER_ENCODING_JOB: usize = 4096;
 /// The keys whose nodes are fetched into the processor's cache together.
-const FETCHED_AT_ONCE: usize = 32;
+const KEYS_PER_CPU_PREFETCH: usize = 32;
 
 /// What a checkpoint will hold, apart from the values.
 #[derive(Default)]
-struct Plan {
+struct CheckpointPlan {
     parts: Vec<TenantPart>,
     /// By tenant number: its name, or `None` if its keys are left out.
     tenants: Vec<Option<Tenant>>,
@@ -53,7 +54,7 @@ struct Plan {
 
 /// The entries of some keys, for the checkpoint and for the file `order`.
 #[derive(Default)]
-struct Encoded {
+struct EncodedCheckpointChunk {
     checkpoint: Vec<u8>,
     order: Vec<u8>,
     /// The retained keys, numbered from the first of these keys.
@@ -64,9 +65,9 @@ struct Encoded {
 impl Recovery {
     /// Does the part of a stop that can be done while clients are served. A failure is only logged: the stop tries again.
     pub(crate) fn prepare_hand_over(&self) {
-        let prepared = self.write_times().and_then(|()| self.write_order());
+        let prepared = self.write_unsaved_directory_times().and_then(|()| self.write_order());
         self.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
-        if let Err(e) = prepared.and_then(|()| self.horizon.sync_names()) {
+        if let Err(e) = prepared.and_then(|()| self.horizon.sync_filesystem_and_advance()) {
             log::info!("cannot prepare the hand-over: {e}");
         }
     }
@@ -77,8 +78,8 @@ impl Recovery {
     }
 
     /// Writes the state of a clean stop: unsaved directory times, the eviction order and the checkpoint.
-    pub(in crate::store) fn write_stop(&self) -> Result<()> {
-        self.write_times()?;
+    pub(in crate::store) fn save_clean_stop_state(&self) -> Result<()> {
+        self.write_unsaved_directory_times()?;
         step!("checkpoint.begin");
         let live = self.records.tenant_epochs_in(&Scope::Global);
         // Block new mutations, and wait for those in progress. A fence that a removal has closed blocks them already.
@@ -90,14 +91,14 @@ impl Recovery {
             fenced => fenced,
         });
         // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
-        self.horizon.sync_names()?;
+        self.horizon.sync_filesystem_and_advance()?;
         let hands_over = self.hands_over.load(Ordering::Relaxed);
         let with_order = !(hands_over && self.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
-        let edits = self.survivors.list_open_files_at(stop);
+        let edits = self.survivors.save_open_files_at_stop(stop);
         let written = match fenced {
-            Ok(()) => self.write_index(stop, &live, &edits, with_order, hands_over),
-            Err(_) => Err(no_checkpoint("a tenant is being changed")),
+            Ok(()) => self.write_checkpoint_and_order_file(stop, &live, &edits, with_order, hands_over),
+            Err(_) => Err(no_checkpoint_error("a tenant is being changed")),
         };
         match written {
             Err(e) if e.kind() == Kind::Busy => {
@@ -115,25 +116,29 @@ impl Recovery {
         }
         step!("checkpoint.mark");
         let has_pending_renames = live.iter().any(|tenant| tenant.relocation.is_under_way());
-        Mark { stop, has_pending_renames, has_edits: !edits.is_empty() }.set(self.disk.data())?;
+        CleanStopMark { stop, has_pending_renames, has_edits: !edits.is_empty() }
+            .set(self.disk.data_dir())?;
         step!("checkpoint.marked");
-        self.disk.data().sync()
+        self.disk.data_dir().sync()
     }
 
     /// Writes directory times that changed only in memory to disk, where a scan finds them.
-    fn write_times(&self) -> Result<()> {
-        let step = LongStep::begin(Phase::SavingDirectories);
+    fn write_unsaved_directory_times(&self) -> Result<()> {
+        let step = LongStep::begin(LongStepKind::SavingDirectories);
         let is_dirty = |node: &Node| node.dir.as_ref().is_some_and(|dir| dir.dirty && dir.recorded);
         let dirs: Vec<NodeId> = self.index.nodes_where(is_dirty).collect();
         // Use many threads: each uncached record costs a read of a busy disk, and clients may be waiting for all of them.
-        Walkers::waiting_for_disk(dirs.len(), &AtomicBool::new(false)).for_each(&dirs, |id, _| {
-            self.write_times_of(*id)?;
-            step.advance(1);
-            Ok(())
-        })
+        ParallelWalkSettings::for_disk_bound_jobs(dirs.len(), &AtomicBool::new(false)).for_each(
+            &dirs,
+            |id, _| {
+                self.write_times_of_directory(*id)?;
+                step.advance(1);
+                Ok(())
+            },
+        )
     }
 
-    fn write_times_of(&self, id: NodeId) -> Result<()> {
+    fn write_times_of_directory(&self, id: NodeId) -> Result<()> {
         stall!("checkpoint.times");
         let times = self.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
         let Ok((atime, mtime)) = times else { return Ok(()) };
@@ -152,7 +157,7 @@ impl Recovery {
 
     fn set_times_on_disk(&self, dir: NodeId, atime: os::SetTime, mtime: os::SetTime) -> Result<()> {
         if !self.index.lock().is_tenant_dir(dir.slot()) {
-            return os::set_times(&self.mover.directory_record(dir)?, atime, mtime);
+            return os::set_times(&self.mover.open_or_create_directory_record(dir)?, atime, mtime);
         }
         self.records.tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
     }
@@ -162,7 +167,7 @@ impl Recovery {
     ///
     /// # Errors
     /// [`Kind::Busy`], with the reason, if the index may differ from the disk.
-    fn write_index(
+    fn write_checkpoint_and_order_file(
         &self,
         stop: u128,
         live: &[Arc<TenantEpoch>],
@@ -170,18 +175,18 @@ impl Recovery {
         with_order: bool,
         hands_over: bool,
     ) -> Result<()> {
-        let head = self.head(stop);
-        let data = self.records.handle_of(self.disk.data()).to_bytes();
+        let head = self.checkpoint_header(stop);
+        let data = self.records.handle_of(self.disk.data_dir()).to_bytes();
         let mut index = self.index.lock();
-        let plan = self.plan(&index, live, edits)?;
-        let mut order = with_order.then(|| order_file::create(&self.root.dir)).transpose()?;
+        let plan = self.plan_checkpoint(&index, live, edits)?;
+        let mut order = with_order.then(|| order_file::create_order_file(&self.root.dir)).transpose()?;
         // Do not sync at a hand-over: a torn checkpoint fails its checksum, and the next daemon deletes it within seconds.
-        let mut file = NewRootFile::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
-        let step = LongStep::begin(Phase::SavingCheckpoint);
-        let mut sum = Sum::default();
-        let mut write = |bytes: &[u8]| file.write(sum.of(bytes));
+        let mut file = RootFileReplacement::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
+        let step = LongStep::begin(LongStepKind::SavingCheckpoint);
+        let mut sum = RunningChecksum::default();
+        let mut write = |bytes: &[u8]| file.write(sum.update_and_pass_through(bytes));
         write(&encode_head(&head, &data, &plan.parts, plan.directories.len() as u64 + plan.keys))?;
-        for slots in plan.directories.chunks(ENCODED_AT_ONCE) {
+        for slots in plan.directories.chunks(KEYS_PER_ENCODING_JOB) {
             let mut bytes = Vec::new();
             for node in slots.iter().map(|slot| index.at(*slot)) {
                 encode_entry(&mut bytes, &entry_of(node, plan.number_of(node.parent)?), false);
@@ -189,33 +194,33 @@ impl Recovery {
             write(&bytes)?;
         }
         let Index { nodes, order: keys, retentions, .. } = &mut *index;
-        let mut walk = OrderWalk::default();
+        let mut walk = EvictionOrderCursor::default();
         let mut has_ended = false;
         let mut count = 0;
         let next_keys = || {
             let mut slots = Vec::new();
             let had_ended = has_ended;
-            has_ended = had_ended || keys.walk(&mut walk, ENCODED_AT_ONCE, &mut slots);
+            has_ended = had_ended || keys.list_next_slots(&mut walk, KEYS_PER_ENCODING_JOB, &mut slots);
             Ok((!had_ended).then_some(slots))
         };
         let nodes = &*nodes;
         let threads = pipeline::threads_for(plan.keys);
         let encode = |slots: Vec<_>| plan.encode(nodes, retentions, &slots, with_order);
         let mut retained = Vec::new();
-        pipeline::run(threads, next_keys, encode, |encoded| {
+        pipeline::run_parallel_in_order(threads, next_keys, encode, |encoded| {
             let first = plan.directories.len() as u32 + count as u32;
             retained.extend(encoded.retained.iter().map(|(entry, until)| (first + entry, *until)));
             count += encoded.keys as u64;
             step.advance(encoded.keys);
             order.iter_mut().try_for_each(|order| order.write(&encoded.order))?;
-            if count > plan.keys { Err(order_mismatch()) } else { write(&encoded.checkpoint) }
+            if count > plan.keys { Err(order_mismatch_error()) } else { write(&encoded.checkpoint) }
         })?;
         drop(index);
         if count < plan.keys {
-            return Err(order_mismatch());
+            return Err(order_mismatch_error());
         }
-        order.map_or(Ok(()), NewRootFile::replace)?;
-        if let Err(e) = self.write_evidence() {
+        order.map_or(Ok(()), RootFileReplacement::commit_by_rename)?;
+        if let Err(e) = self.save_ownership_evidence() {
             log::warn!(
                 "cannot save which records are verified, so each tenant's next removal checks them again: \
                  {e}"
@@ -225,24 +230,31 @@ impl Recovery {
             super::retentions_file::write(&self.root.dir, stop, &retained, !hands_over)?;
         }
         step!("checkpoint.write");
-        file.write(&sum.end())?;
-        let is_removing = plan.parts.iter().any(|part| part.shards == BEING_REMOVED);
+        file.write(&sum.digest_bytes())?;
+        let is_removing = plan.parts.iter().any(|part| part.shards == REMOVED_TENANT_SHARD_COUNT);
         if let Some(bytes) = plan.trash_bytes.filter(|bytes| *bytes > 0 || is_removing) {
             save_trash_bytes(file.file(), bytes);
         }
-        file.replace()
+        file.commit_by_rename()
     }
 
     /// Describes the tenants and numbers the directories. Only the values in `edits` may be open for writing.
-    fn plan(&self, index: &Index, live: &[Arc<TenantEpoch>], edits: &HashSet<NodeId>) -> Result<Plan> {
+    fn plan_checkpoint(
+        &self,
+        index: &Index,
+        live: &[Arc<TenantEpoch>],
+        edits: &HashSet<NodeId>,
+    ) -> Result<CheckpointPlan> {
         if self.records.attached().is_some() {
-            return Err(no_checkpoint("a legacy directory is attached, which other programs may change"));
+            return Err(no_checkpoint_error(
+                "a legacy directory is attached, which other programs may change",
+            ));
         }
         if self.run_state.checkpoint_invalid.load(Ordering::Relaxed) {
-            return Err(no_checkpoint("an operation failed halfway"));
+            return Err(no_checkpoint_error("an operation failed halfway"));
         }
         let trash_bytes = (!index.has_uncounted_trash).then_some(index.trash_bytes);
-        let mut plan = Plan { trash_bytes, ..Plan::default() };
+        let mut plan = CheckpointPlan { trash_bytes, ..CheckpointPlan::default() };
         plan.tenants.resize(index.tenants.len(), None);
         let tenants = || live.iter().map(|tenant| &index.tenants[tenant.number as usize]);
         tenants().try_for_each(|tenant| plan.add_tenant(index, tenant))?;
@@ -253,7 +265,7 @@ impl Recovery {
                 continue;
             }
             if node.writers > 0 && !edits.contains(&index.id_of(slot)) {
-                return Err(no_checkpoint("values are being written"));
+                return Err(no_checkpoint_error("values are being written"));
             }
             if node.dir.is_some() {
                 plan.add_directory(index, slot)?;
@@ -263,19 +275,21 @@ impl Recovery {
     }
 }
 
-impl Plan {
+impl CheckpointPlan {
     fn add_tenant(&mut self, index: &Index, entry: &TenantEntry) -> Result<()> {
         let TenantEntry { home, usage, hidden, .. } = entry;
         let tenant = home.tenant.clone();
         let epoch = home.epoch;
         let has_hidden = *hidden != Usage::default();
-        if entry.is_hidden() || has_hidden && index.is_empty(home.number) {
+        if entry.is_hidden_by_removal() || has_hidden && index.is_tenant_empty(home.number) {
             let Usage { keys, bytes } = *usage;
-            self.parts.push(TenantPart { tenant, epoch, shards: BEING_REMOVED, keys, bytes });
+            self.parts.push(TenantPart { tenant, epoch, shards: REMOVED_TENANT_SHARD_COUNT, keys, bytes });
             return Ok(());
         }
-        if home.relocation.has_surplus() {
-            return Err(no_checkpoint("a renamed directory has yet to replace the record of its target"));
+        if home.relocation.has_obsolete_records() {
+            return Err(no_checkpoint_error(
+                "a renamed directory has yet to replace the record of its target",
+            ));
         }
         // The number of shards shows the next start if the epoch directory was emptied or swapped.
         let shards = home.dir.entries()?.len() as u32;
@@ -294,7 +308,7 @@ impl Plan {
         let mut at = slot;
         while !self.numbers.contains_key(&at) {
             if at == ROOT.slot() {
-                return Err(no_checkpoint("a directory is in no tenant"));
+                return Err(no_checkpoint_error("a directory is in no tenant"));
             }
             self.directories.push(at);
             at = index.at(at).parent;
@@ -310,24 +324,24 @@ impl Plan {
     }
 
     fn number_of(&self, dir: Slot) -> Result<u32> {
-        self.numbers.get(&dir).copied().ok_or_else(|| no_checkpoint("a value has no directory"))
+        self.numbers.get(&dir).copied().ok_or_else(|| no_checkpoint_error("a value has no directory"))
     }
 
     fn encode(
         &self,
-        nodes: &Nodes,
-        retentions: &Retentions,
+        nodes: &NodeTable,
+        retentions: &RetentionDeadlines,
         slots: &[(Slot, Heat)],
         with_order: bool,
-    ) -> Result<Encoded> {
-        let mut encoded = Encoded::default();
+    ) -> Result<EncodedCheckpointChunk> {
+        let mut encoded = EncodedCheckpointChunk::default();
         let mut key = Vec::new();
-        for slots in slots.chunks(FETCHED_AT_ONCE) {
-            nodes.fetch(slots.iter().map(|(slot, _)| *slot));
+        for slots in slots.chunks(KEYS_PER_CPU_PREFETCH) {
+            nodes.prefetch_into_cpu_cache(slots.iter().map(|(slot, _)| *slot));
             for &(slot, heat) in slots {
                 let node =
                     nodes.get(slot as usize).filter(|n| n.state == NodeState::Linked && n.dir.is_none());
-                let node = node.ok_or_else(order_mismatch)?;
+                let node = node.ok_or_else(order_mismatch_error)?;
                 let Some(tenant) = self.tenant_of(node) else { continue };
                 let mut handle = [0; _];
                 let entry = entry_of(node, self.number_of(node.parent)?);
@@ -339,8 +353,10 @@ impl Plan {
                 encode_entry(&mut encoded.checkpoint, &entry, node.content.unverified);
                 encoded.keys += 1;
                 if with_order {
-                    nodes.key_into(slot, &mut key);
-                    encoded.order.extend(order_file::line(Digest::of(tenant, &key, node.kind), heat));
+                    nodes.write_key_into(slot, &mut key);
+                    encoded
+                        .order
+                        .extend(order_file::encode_order_entry(Digest::of(tenant, &key, node.kind), heat));
                 }
             }
         }
@@ -348,12 +364,12 @@ impl Plan {
     }
 }
 
-fn no_checkpoint(reason: &'static str) -> Error {
+fn no_checkpoint_error(reason: &'static str) -> Error {
     Error::new(Kind::Busy, reason)
 }
 
-fn order_mismatch() -> Error {
-    no_checkpoint("the eviction order does not hold exactly the keys")
+fn order_mismatch_error() -> Error {
+    no_checkpoint_error("the eviction order does not hold exactly the keys")
 }
 
 fn entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {

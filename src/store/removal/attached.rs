@@ -16,10 +16,10 @@ use crate::store::mooncake::entry::{Rejected, TreeEntry};
 
 impl Removing {
     /// Fails if the attached directory has an entry of unknown ownership, which might belong to `tenant`.
-    pub(super) fn prove_attached(&self, tenant: &Tenant) -> Result<()> {
+    pub(super) fn require_known_attached_ownership(&self, tenant: &Tenant) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         let visit = |entry| match entry {
-            entry if !attached.leaves_alone(&entry)? => Ok(()),
+            entry if !attached.is_rejected_and_kept_on_disk(&entry)? => Ok(()),
             TreeEntry::Record(_) => Ok(()),
             TreeEntry::Rejected(Rejected { path, why, .. }) => Err(Error::new(
                 Kind::UnprovenOwnership,
@@ -37,51 +37,52 @@ impl Removing {
     /// Mooncake's data subdirectory (the fsdir) are checked too.
     pub(super) fn refuse_other_backends(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
-        attached.refuse_unread_values(attached.tree.unread()?)
+        attached.fail_if_unclearable_values_remain(attached.tree.list_unserved_packs_and_dirs()?)
     }
 
     /// Deletes the scope's values from the attached directory. Safe to repeat.
-    pub(super) fn clear_attached(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
+    pub(super) fn delete_attached_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
-            let _shadows = self.index.lock().hide_shadows(tenant_epoch.number);
+            let _shadows = self.index.lock().hide_outdated_legacy_files(tenant_epoch.number);
         }
         let visit = |entry| {
-            let found = attached.record_of(entry)?.filter(|f| scope.includes_tenant(&f.tenant));
+            let found = attached.valid_legacy_file_of(entry)?.filter(|f| scope.includes_tenant(&f.tenant));
             let Some(found) = found else { return Ok(()) };
             if found.layout.place().is_none() {
                 step!("removal.legacy");
             }
-            // A value in a bucket (a file of many values) is only counted here. `clear_packs` below deletes all
+            // A value in a bucket (a file of many values) is only counted here. `delete_scope_from_buckets` below deletes all
             // such values together.
-            if found.layout.place().is_some() || self.records.unlink_walked(attached, &found)? {
+            if found.layout.place().is_some() || self.records.unlink_legacy_file_in_walk(attached, &found)? {
                 deleted.fetch_add(1, Ordering::Relaxed);
                 self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
             }
             Ok(())
         };
         attached.tree.walk(&self.walkers(), &visit, &mut |_| {})?;
-        attached.clear_packs(scope).map_err(|e| e.context(attached.tree.path().display()))
+        attached.delete_scope_from_buckets(scope).map_err(|e| e.context(attached.tree.path().display()))
     }
 
     /// Walks the attached directory again to check that none of the scope's values remain, and recounts the
     /// rejected entries.
-    pub(super) fn verify_attached(&self, removal: &Pending) -> Result<()> {
+    pub(super) fn verify_attached_values_removed(&self, removal: &Pending) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         if removal.mode == Mode::Physical {
             // Ignore files that lie outside Mooncake's data subdirectory (the fsdir), next to it. Any such file was
             // written by another program after the removal was accepted, so the removal does not cover it.
-            let mut unread = attached.tree.unread()?;
+            let mut unread = attached.tree.list_unserved_packs_and_dirs()?;
             unread.retain(|rejected| !rejected.path.starts_with(b"../"));
-            attached.refuse_unread_values(unread)?;
+            attached.fail_if_unclearable_values_remain(unread)?;
         }
         let rejected = AtomicU64::new(0);
         let visit = |entry| {
-            if attached.leaves_alone(&entry)? {
+            if attached.is_rejected_and_kept_on_disk(&entry)? {
                 rejected.fetch_add(1, Ordering::Relaxed);
                 return Ok(());
             }
-            let found = attached.record_of(entry)?.filter(|f| removal.scope.includes_tenant(&f.tenant));
+            let found =
+                attached.valid_legacy_file_of(entry)?.filter(|f| removal.scope.includes_tenant(&f.tenant));
             let Some(found) = found else { return Ok(()) };
             let path = attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
             Err(Error::new(Kind::NotEmpty, format!("{path} still exists after the removal")))

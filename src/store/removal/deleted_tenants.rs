@@ -16,7 +16,7 @@ use crate::store::StoreRoot;
 
 /// Who raises a store's baseline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BaselineOwner {
+pub(crate) enum EpochBaselineAuthority {
     ThisStore,
     /// The store's fleet, or the store that it stands in for.
     Another,
@@ -24,23 +24,25 @@ pub(crate) enum BaselineOwner {
 
 impl Removing {
     /// Drops the ledger's rows of deleted tenants, except the most recent ones and those that the baseline does not cover.
-    pub(crate) fn drop_deleted_tenants(&self, owner: BaselineOwner) -> Result<()> {
+    pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: EpochBaselineAuthority) -> Result<()> {
         let storage = &self.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;
         let trash: BTreeSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();
         deleted.retain(|(tenant, _)| !trash.contains(tenant));
         let baseline = storage.baseline();
         match owner {
-            BaselineOwner::ThisStore => {
+            EpochBaselineAuthority::ThisStore => {
                 deleted.truncate(deleted.len().saturating_sub(limits::KEPT_DELETED_TENANTS))
             }
-            BaselineOwner::Another => deleted.retain(|(tenant, latest)| *latest <= baseline.of(tenant)),
+            EpochBaselineAuthority::Another => {
+                deleted.retain(|(tenant, latest)| *latest <= baseline.of(tenant))
+            }
         }
         if deleted.is_empty() {
             return Ok(());
         }
-        self.disk.data().sync_filesystem()?;
-        if owner == BaselineOwner::ThisStore {
+        self.disk.data_dir().sync_filesystem()?;
+        if owner == EpochBaselineAuthority::ThisStore {
             let _names = self.lock_tenants();
             storage.raise_baseline_to(&deleted, &self.tenants_in_use()?)?;
         }
@@ -48,7 +50,7 @@ impl Removing {
             let _names = self.lock_tenants();
             let in_use = self.tenants_in_use()?;
             // A tenant may have been created and deleted again since the sync above.
-            self.disk.tenants().sync()?;
+            self.disk.tenants_dir().sync()?;
             let gone = part.iter().map(|(tenant, _)| tenant).filter(|tenant| !in_use.contains(tenant));
             storage.drop_tenants(&Vec::from_iter(gone))?;
         }
@@ -57,7 +59,7 @@ impl Removing {
 
     /// The tenants that are in the index or on the disk, or that a removal has closed.
     fn tenants_in_use(&self) -> Result<BTreeSet<Tenant>> {
-        let mut tenants = tenants_in(self.disk.tenants())?;
+        let mut tenants = tenants_in(self.disk.tenants_dir())?;
         tenants.extend(
             self.records
                 .tenant_epochs_in(&Scope::Global)
@@ -72,7 +74,9 @@ impl Removing {
 impl StoreRoot {
     /// The tenants that have a directory.
     pub(crate) fn tenants_on_disk(&self) -> Result<BTreeSet<Tenant>> {
-        self.data()?.open_dir_if_any(layout::TENANTS)?.map_or(Ok(BTreeSet::new()), |dir| tenants_in(&dir))
+        self.open_or_create_data_dir()?
+            .open_dir_if_any(layout::TENANTS)?
+            .map_or(Ok(BTreeSet::new()), |dir| tenants_in(&dir))
     }
 }
 

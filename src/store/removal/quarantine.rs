@@ -14,7 +14,7 @@ use crate::store::disk::record_attribute::record_of;
 use crate::store::records::quarantine::OWNER_XATTR;
 
 /// An entry of the quarantine directory.
-struct Quarantined {
+struct QuarantineEntry {
     name: Vec<u8>,
     /// Its path below the store.
     path: String,
@@ -44,7 +44,7 @@ fn owner_of_quarantined(file: &File) -> Option<Tenant> {
 }
 
 impl Removing {
-    fn quarantined(&self) -> Result<Vec<Quarantined>> {
+    fn list_quarantine(&self) -> Result<Vec<QuarantineEntry>> {
         let mut found = Vec::new();
         for entry in self.disk.quarantine().entries()? {
             let Some((visible_entries, is_stranger)) = parse_quarantined_name(&entry.name) else { continue };
@@ -57,7 +57,7 @@ impl Removing {
                 let Some(file) = opened else { continue };
                 owner_of_quarantined(&file)
             };
-            found.push(Quarantined { name: entry.name, path, visible_entries, owner });
+            found.push(QuarantineEntry { name: entry.name, path, visible_entries, owner });
         }
         Ok(found)
     }
@@ -65,7 +65,7 @@ impl Removing {
     /// Deletes the scope's quarantined records. Foreign files, and records of unknown ownership, are kept and
     /// reported.
     pub(super) fn delete_quarantined(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
-        for Quarantined { name, path, visible_entries, owner } in self.quarantined()? {
+        for QuarantineEntry { name, path, visible_entries, owner } in self.list_quarantine()? {
             match owner {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
@@ -75,7 +75,7 @@ impl Removing {
                     }
                 }
                 None if scope.includes_tenant(&visible_entries) => {
-                    self.report_unproven(&path, &visible_entries)
+                    self.report_kept_file_of_unknown_owner(&path, &visible_entries)
                 }
                 _ => {}
             }
@@ -84,9 +84,9 @@ impl Removing {
     }
 
     /// Counts the files that no removal deletes: quarantined files of unknown ownership, and rejected attached entries.
-    pub(crate) fn leftovers(&self) -> Result<Leftovers> {
+    pub(crate) fn count_files_no_removal_deletes(&self) -> Result<Leftovers> {
         let mut left = Leftovers::default();
-        for file in self.quarantined()?.into_iter().filter(|file| file.owner.is_none()) {
+        for file in self.list_quarantine()?.into_iter().filter(|file| file.owner.is_none()) {
             *left.quarantined.entry(file.visible_entries.to_string()).or_default() += 1;
         }
         left.attached = self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed));
@@ -95,14 +95,14 @@ impl Removing {
 
     /// Reports in the log and the status that a removal did not delete a file, since the file may still hold a
     /// value.
-    fn report_unproven(&self, path: &str, tenant: &Tenant) {
+    fn report_kept_file_of_unknown_owner(&self, path: &str, tenant: &Tenant) {
         let left = format!("{path} is left in place: it is not proven to be a record of tenant {tenant}");
         log::warn!("{left}");
         self.errors.note_error(left);
     }
 
     /// Moves a foreign file that is in a removal's way to the quarantine, and reports it.
-    pub(super) fn keep_stranger(
+    pub(super) fn quarantine_foreign_file(
         &self,
         tenant: &Tenant,
         dir: &Dir,
@@ -121,7 +121,7 @@ impl Removing {
             ));
         }
         step!("removal.stranger");
-        let kept = format!("{tenant}.stranger.{}", self.disk.next_serial());
+        let kept = format!("{tenant}.stranger.{}", self.disk.next_file_name_serial());
         match self.disk.move_to_quarantine(dir, name, &kept, RenameHow::NoReplace) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(()),
             done => done.map_err(|e| e.context(&path))?,
@@ -130,7 +130,10 @@ impl Removing {
             "{path} is not a record of tenant {tenant} ({why}); moved to data/{}/{kept}",
             layout::QUARANTINE
         );
-        self.report_unproven(&format!("{}/{}/{kept}", layout::DATA, layout::QUARANTINE), tenant);
+        self.report_kept_file_of_unknown_owner(
+            &format!("{}/{}/{kept}", layout::DATA, layout::QUARANTINE),
+            tenant,
+        );
         Ok(())
     }
 }

@@ -8,9 +8,9 @@ use crate::store::epoch::evidence::Evidence;
 use crate::store::epoch::home::TenantEpoch;
 
 /// A visitor that only updates the evidence, and changes nothing on disk.
-struct UpdateEvidence<'a>(&'a Evidence);
+struct EvidenceUpdateVisitor<'a>(&'a Evidence);
 
-impl Visitor for UpdateEvidence<'_> {
+impl Visitor for EvidenceUpdateVisitor<'_> {
     fn known(&self) -> Option<&Evidence> {
         Some(self.0)
     }
@@ -18,10 +18,11 @@ impl Visitor for UpdateEvidence<'_> {
 
 impl Removing {
     /// Updates a tenant's evidence from the shards that have changed since they were last listed.
-    pub(in crate::store) fn verify_ahead(&self, tenant_epoch: &TenantEpoch) {
-        let walkers = self.walkers().at_most(1);
-        let verify =
-            |dir: &Dir| EpochDir::of(tenant_epoch, dir).walk(&walkers, &UpdateEvidence(&tenant_epoch.known));
+    pub(in crate::store) fn refresh_ownership_evidence(&self, tenant_epoch: &TenantEpoch) {
+        let walkers = self.walkers().with_max_threads(1);
+        let verify = |dir: &Dir| {
+            EpochDir::of(tenant_epoch, dir).walk(&walkers, &EvidenceUpdateVisitor(&tenant_epoch.known))
+        };
         if let Err(e) = tenant_epoch.dir.with(verify) {
             log::debug!(
                 "cannot check the records of tenant {} in advance; its next removal will: {e}",

@@ -56,11 +56,11 @@ struct LastError {
 
 /// The errors of background work, for the status.
 #[derive(Default)]
-pub(crate) struct Errors(Mutex<LastErrors>);
+pub(crate) struct BackgroundErrorLog(Mutex<LastErrors>);
 
-tables!(Errors { 0 });
+tables!(BackgroundErrorLog { 0 });
 
-impl Errors {
+impl BackgroundErrorLog {
     /// The latest unresolved error of the store, or of one tenant, and its time in milliseconds since 1970.
     pub(in crate::store) fn last(&self, tenant: Option<&Tenant>) -> Option<(String, u64)> {
         let errors = self.0.lock();
@@ -84,7 +84,7 @@ impl Errors {
     }
 
     /// Records the error of a recurring task, or clears it if the task succeeded. `what` begins the message: "cannot ...".
-    pub(crate) fn note_work<T>(&self, what: &'static str, done: &Result<T>) {
+    pub(crate) fn note_task_outcome<T>(&self, what: &'static str, done: &Result<T>) {
         match done {
             Ok(_) => _ = self.0.lock().by_subject.remove(&About::Work(what)),
             Err(e) => self.note_error_about(About::Work(what), format!("{what}: {e}")),
@@ -92,12 +92,12 @@ impl Errors {
     }
 
     /// Why the limits that the tenants file declares for a tenant could not be applied, if they could not.
-    pub(in crate::store) fn misfit(&self, tenant: &Tenant) -> Option<String> {
+    pub(in crate::store) fn unapplied_limits_reason(&self, tenant: &Tenant) -> Option<String> {
         Some(self.0.lock().by_subject.get(&About::Misfit(tenant.clone()))?.message.clone())
     }
 
     /// Clears the error about declared limits that could not be applied: for one tenant, or for `None` for all tenants.
-    pub(in crate::store) fn end_misfits(&self, tenant: Option<&Tenant>) {
+    pub(in crate::store) fn clear_unapplied_limits_errors(&self, tenant: Option<&Tenant>) {
         let subjects = &mut self.0.lock().by_subject;
         match tenant {
             Some(tenant) => _ = subjects.remove(&About::Misfit(tenant.clone())),
@@ -119,7 +119,7 @@ impl Errors {
     }
 
     /// Clears the errors about a scope's keys and removals, after the scope was emptied or removed.
-    pub(in crate::store) fn end_errors(&self, done: &Scope) {
+    pub(in crate::store) fn clear_errors_of_scope(&self, done: &Scope) {
         let is_resolved = |about: &About| match about {
             About::Removal(scope) => done.includes(scope),
             About::Keys(tenant) => done.includes_tenant(tenant),
@@ -135,8 +135,9 @@ mod tests {
 
     #[test]
     fn an_error_is_shown_until_it_is_resolved() {
-        let errors = Errors::default();
-        let last = |errors: &Errors, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
+        let errors = BackgroundErrorLog::default();
+        let last =
+            |errors: &BackgroundErrorLog, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
         let shown = |message: &str| Some((message.to_owned(), true));
         let [a, b] = ["a", "b"].map(|name| Tenant::new(name.as_bytes()).unwrap());
         errors.note_error_about(About::Store, "one".into());
@@ -144,7 +145,7 @@ mod tests {
         errors.note_error_about(About::Keys(b.clone()), "three".into());
         assert_eq!(last(&errors, None), shown("three"));
         assert_eq!((last(&errors, Some(&a)), last(&errors, Some(&b))), (shown("two"), shown("three")));
-        errors.end_errors(&Scope::Tenant(b.clone()));
+        errors.clear_errors_of_scope(&Scope::Tenant(b.clone()));
         assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown("one")));
     }
 }

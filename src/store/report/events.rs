@@ -73,7 +73,7 @@ pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
 
 /// The channels through which the store sends events to the mount.
 #[derive(Default)]
-pub(crate) struct Events {
+pub(crate) struct StoreEventChannels {
     subscriber: Mutex<Option<mpsc::Sender<Event>>>,
     feed: Mutex<Option<FeedSink>>,
     /// Whether `feed` is set. While nobody reads the feed, an eviction only loads this flag and takes no lock for
@@ -81,7 +81,7 @@ pub(crate) struct Events {
     has_feed: AtomicBool,
 }
 
-impl Events {
+impl StoreEventChannels {
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<Event> {
         let (sender, receiver) = mpsc::channel();
         *self.subscriber.lock() = Some(sender);
@@ -96,13 +96,13 @@ impl Events {
         }
     }
 
-    pub(in crate::store) fn gone(&self, parent: NodeId, name: &[u8], node: NodeId) {
+    pub(in crate::store) fn send_entry_gone(&self, parent: NodeId, name: &[u8], node: NodeId) {
         self.send(Event::Gone { parent, name: name.into(), node });
     }
 
-    /// Builds the feed event for the eviction of a node, to pass to [`Events::publish`]. Call it while the node is
+    /// Builds the feed event for the eviction of a node, to pass to [`StoreEventChannels::publish`]. Call it while the node is
     /// still linked. `None` if nobody reads the feed.
-    pub(in crate::store) fn eviction(
+    pub(in crate::store) fn build_eviction_event(
         &self,
         index: &Index,
         node: NodeId,

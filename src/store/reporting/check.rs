@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::Reporter;
+use super::StatusReporter;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::store::index::NodeState;
-use crate::store::metering::recount::Comparison;
+use crate::store::metering::recount::SizeRecountResult;
 
 /// The mismatches between the index and one tenant's records.
 #[derive(Default)]
-pub(in crate::store) struct Faults {
+pub(in crate::store) struct IndexDiskMismatches {
     differing: u64,
     counted_bytes: u64,
     disk_bytes: u64,
@@ -19,9 +19,9 @@ pub(in crate::store) struct Faults {
     unreadable: Option<String>,
 }
 
-impl Faults {
+impl IndexDiskMismatches {
     fn messages(self, tenant: &Tenant) -> Vec<String> {
-        let Faults { differing, counted_bytes, disk_bytes, missing, unreadable } = self;
+        let IndexDiskMismatches { differing, counted_bytes, disk_bytes, missing, unreadable } = self;
         let mut found = Vec::new();
         if differing > 0 {
             found.push(format!(
@@ -37,7 +37,7 @@ impl Faults {
     }
 }
 
-impl Reporter {
+impl StatusReporter {
     /// Compares every record's counted size with its file, corrects it, and returns a message for each kind of mismatch. Other
     /// operations go on meanwhile. Values that are being written, or that are in an attached directory, are left out.
     ///
@@ -46,24 +46,24 @@ impl Reporter {
     pub(crate) fn check_against_disk(&self) -> Result<Vec<String>> {
         self.disk.health().require_working()?;
         let ids = self.index.nodes_where(|node| node.state == NodeState::Linked);
-        let mut by_tenant: BTreeMap<Tenant, Faults> = BTreeMap::new();
-        let step = LongStep::begin(Phase::Checking);
+        let mut by_tenant: BTreeMap<Tenant, IndexDiskMismatches> = BTreeMap::new();
+        let step = LongStep::begin(LongStepKind::Checking);
         for id in ids.take_while(|_| !self.removing.is_stopping()) {
             let compared = self.meter.recount_record(id);
             step.advance(1);
-            if matches!(compared, Ok(Comparison::Agrees)) {
+            if matches!(compared, Ok(SizeRecountResult::Agrees)) {
                 continue;
             }
             let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) else { continue };
             let faults = by_tenant.entry(tenant_epoch.tenant.clone()).or_default();
             match compared {
-                Ok(Comparison::Agrees) => {}
-                Ok(Comparison::Differs { counted_bytes, disk_bytes }) => {
+                Ok(SizeRecountResult::Agrees) => {}
+                Ok(SizeRecountResult::Differs { counted_bytes, disk_bytes }) => {
                     faults.differing += 1;
                     faults.counted_bytes += counted_bytes;
                     faults.disk_bytes += disk_bytes;
                 }
-                Ok(Comparison::Missing) => faults.missing += 1,
+                Ok(SizeRecountResult::Missing) => faults.missing += 1,
                 Err(e) if e.is_of_disk() && e.kind() != Kind::Corrupt => {
                     self.disk_check.note_disk_error(&e);
                     return Err(e.context("the store's disk fails, and the kernel's log says more"));

@@ -1,4 +1,4 @@
-//! `Reporter` gathers the store's status from the other rooms, and compares the index with the disk. It owns no
+//! `StatusReporter` gathers the store's status from the other rooms, and compares the index with the disk. It owns no
 //! state.
 //!
 //! It may call `Recovery`, `DiskCheck`, `WriteWatch`, and the lower rooms among its fields.
@@ -10,24 +10,24 @@ pub mod status;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
-use crate::store::report::errors::Errors;
+use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::write_watch::WriteWatch;
 
 /// Gathers the store's status.
-pub(crate) struct Reporter {
+pub(crate) struct StatusReporter {
     recovery: Arc<Recovery>,
     disk_check: Arc<DiskCheck>,
     watch: Arc<WriteWatch>,
@@ -37,18 +37,18 @@ pub(crate) struct Reporter {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    errors: Arc<Errors>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    errors: Arc<BackgroundErrorLog>,
     counters: Arc<SharedCounters>,
     settings: Arc<StoreSettings>,
     root: Arc<StoreRoot>,
 }
 
-impl Reporter {
+impl StatusReporter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
@@ -58,7 +58,7 @@ impl Reporter {
         disk_check: &Arc<DiskCheck>,
         recovery: &Arc<Recovery>,
     ) -> Self {
-        Reporter {
+        StatusReporter {
             recovery: Arc::clone(recovery),
             disk_check: Arc::clone(disk_check),
             watch: Arc::clone(watch),

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::Reporter;
+use super::StatusReporter;
 use super::status::{StoreStatus, TenantCounts};
 
 /// The member `served` of the status.
@@ -40,9 +40,9 @@ impl Served {
     }
 }
 
-impl Reporter {
+impl StatusReporter {
     /// The `served` report for a status and its tenants' `counts`. `is_of_tenant` says that the status is one tenant's.
-    pub(crate) fn served(
+    pub(crate) fn hit_ratio_report(
         &self,
         status: &StoreStatus,
         counts: &[TenantCounts],

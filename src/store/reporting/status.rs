@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Serialize;
 
-use super::Reporter;
+use super::StatusReporter;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::store::counting::counters::Counters;
 use crate::store::counting::traffic::TenantTraffic;
-use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{NodeId, ROOT};
 use crate::store::mooncake::attach::AttachedStatus;
@@ -128,9 +128,9 @@ pub struct StoreStatus {
 }
 
 /// The state of a stand-in whose store is being opened.
-pub(crate) const OPENING: &str = "opening";
+pub(crate) const STATE_OPENING: &str = "opening";
 /// The state of a store whose disk has failed.
-pub(crate) const DISK_FAILED: &str = "disk_failed";
+pub(crate) const STATE_DISK_FAILED: &str = "disk_failed";
 
 /// `failed` if the removal of any closed scope has failed, `removing` if any scope is closed, else `ready`.
 fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str {
@@ -140,7 +140,7 @@ fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str 
     )
 }
 
-impl Reporter {
+impl StatusReporter {
     /// The status as one tenant sees it: with its own usage, counters and errors.
     ///
     /// # Errors
@@ -149,11 +149,11 @@ impl Reporter {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
         let mut status = self.status_with(&tenant_epoch.counters);
         status.tenants.retain(|t| t.name == tenant.as_str());
-        if ![DISK_FAILED, OPENING].contains(&status.state) {
+        if ![STATE_DISK_FAILED, STATE_OPENING].contains(&status.state) {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
         }
         (status.used_bytes, status.keys, status.quota_bytes) = self.quotas.usage(Some(tenant));
-        status.staged_bytes = self.meter.written_bytes_of(tenant_epoch.number);
+        status.staged_bytes = self.meter.uncounted_bytes_written_by_tenant(tenant_epoch.number);
         status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
         (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
         // Leave out the attached directory's figures, since they include other tenants' data.
@@ -169,14 +169,14 @@ impl Reporter {
     /// The status of the whole store, with the `counters` of the store or of one tenant.
     fn status_with(&self, counters: &Counters) -> StoreStatus {
         self.watch.sample_writes();
-        self.hits.commit_misses();
+        self.hits.count_all_pending_misses();
         let attached = self.recovery.attached_status();
         let (last_error, last_error_ms) = self.errors.last(None).unzip();
-        let scopes = self.removing.scopes();
+        let scopes = self.removing.lock_closed_scopes();
         let index = self.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
-            epoch: self.root.storage().shown_epoch(&t.home.tenant, t.home.fence.epoch()).0,
+            epoch: self.root.storage().epoch_shown_to_programs(&t.home.tenant, t.home.fence.epoch()).0,
             state: state_name(scopes.covering(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
@@ -191,9 +191,9 @@ impl Reporter {
         let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
         StoreStatus {
             storage_id: self.root.storage.identity().to_string(),
-            state: match self.disk.opening_store() {
-                Some(_) => OPENING,
-                None if has_no_disk => DISK_FAILED,
+            state: match self.disk.path_of_store_being_opened() {
+                Some(_) => STATE_OPENING,
+                None if has_no_disk => STATE_DISK_FAILED,
                 None => state_name(scopes.all()),
             },
             quota_bytes: self.quotas.quota_bytes(),
@@ -243,17 +243,17 @@ impl Reporter {
 
     /// The bytes promised to open files beyond their usage. They count against the store's quota.
     pub(crate) fn granted_bytes(&self) -> u64 {
-        self.index.lock().granted().bytes
+        self.index.lock().granted_uncounted_usage().bytes
     }
 
     /// Why the limits that the tenants file declares for a tenant are not in force.
-    pub(crate) fn misfit_of(&self, line: &TenantStatus) -> Option<String> {
-        self.errors.misfit(&Tenant::new(line.name.as_bytes()).ok()?)
+    pub(crate) fn unapplied_limits_reason(&self, line: &TenantStatus) -> Option<String> {
+        self.errors.unapplied_limits_reason(&Tenant::new(line.name.as_bytes()).ok()?)
     }
 
     /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
     /// mount is a view, and the whole store otherwise.
-    pub(crate) fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
+    pub(crate) fn statfs_figures(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
         let index = self.index.lock();
         let store_quota = self.quotas.quota_bytes();
@@ -265,10 +265,15 @@ impl Reporter {
             let available_bytes = quota_bytes.saturating_sub(bytes).min(on_disk);
             return SpaceReport { quota_bytes, used_bytes: bytes, available_bytes, keys };
         };
-        let used_bytes = index.promised_to(tenant.home.number);
+        let used_bytes = index.bytes_against_tenant_quota(tenant.home.number);
         let free_bytes =
             quota_bytes.saturating_sub(used_bytes).min(on_disk.saturating_sub(limits::FULL_DISK_BYTES));
         // Subtract a block for the record's metadata, so that a file of exactly `available_bytes` still fits.
-        SpaceReport { quota_bytes, used_bytes, available_bytes: free_bytes.saturating_sub(BLOCK_BYTES), keys }
+        SpaceReport {
+            quota_bytes,
+            used_bytes,
+            available_bytes: free_bytes.saturating_sub(GRANT_BLOCK_BYTES),
+            keys,
+        }
     }
 }

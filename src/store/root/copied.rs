@@ -22,29 +22,29 @@ use crate::os::{self, Dir, EntryType};
 use crate::store::disk::record_attribute::read_record_attribute;
 
 /// The prefix of all extended attributes of a store.
-const PREFIX: &str = "user.fencefs";
+const STORE_XATTR_PREFIX: &str = "user.fencefs";
 /// How many records to sample. If this many lack their extended attribute and none has it, all records are assumed to
 /// lack it.
 const MOST_SAMPLED_RECORDS: usize = 1000;
 
 /// Fails if the store was copied without its extended attributes.
-pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> {
+pub(super) fn refuse_store_copied_without_xattrs(store: &Dir, path: &Path) -> Result<()> {
     let Some(data) = store.read_dir(layout::DATA)? else { return Ok(()) };
     match os::xattr_list(&data) {
-        Ok(names) if names.iter().any(|name| name.starts_with(PREFIX)) => return Ok(()),
+        Ok(names) if names.iter().any(|name| name.starts_with(STORE_XATTR_PREFIX)) => return Ok(()),
         // The filesystem has no extended attributes at all. A later check reports that with a more fitting error.
         Err(e) if e.kind() == Kind::Unsupported => return Ok(()),
         names => names?,
     };
     let mut bare = 0;
-    if has_a_record(&data, &mut bare)? || bare == 0 {
+    if has_any_record_with_xattr(&data, &mut bare)? || bare == 0 {
         return Ok(());
     }
     Err(Error::new(
         Kind::Corrupt,
         format!(
             "{} was copied without extended attributes: its records lack {}, which holds their keys. \
-             Nothing was changed; copy the store again with {HOW}",
+             Nothing was changed; copy the store again with {COPY_WITH_XATTRS_ADVICE}",
             path.display(),
             record::XATTR
         ),
@@ -52,12 +52,12 @@ pub(super) fn refuse_without_attributes(store: &Dir, path: &Path) -> Result<()> 
 }
 
 /// Commands that copy a store with its attributes, for error messages.
-pub(in crate::store) const HOW: &str =
+pub(in crate::store) const COPY_WITH_XATTRS_ADVICE: &str =
     "cp -a, rsync -aX, or tar --xattrs --xattrs-include='user.*' (to pack and to unpack)";
 
 /// Searches the store for a record that has its extended attribute, and returns whether it found one. Counts the
 /// records without the attribute in `bare`, and gives up when that count reaches [`MOST_SAMPLED_RECORDS`].
-fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
+fn has_any_record_with_xattr(data: &Dir, bare: &mut usize) -> Result<bool> {
     let Some(tenants) = data.read_dir(layout::TENANTS)? else { return Ok(false) };
     // Walk the tree depth first. Records are four directories down: tenant, epoch, and two levels of shards.
     let mut todo = vec![(tenants, 0)];
@@ -68,7 +68,7 @@ fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
                     continue;
                 }
                 let Some(file) = dir.read_file(&entry.name)? else { continue };
-                if !is_bare(&file)? {
+                if !lacks_record_xattr(&file)? {
                     return Ok(true);
                 }
                 *bare += 1;
@@ -86,7 +86,7 @@ fn has_a_record(data: &Dir, bare: &mut usize) -> Result<bool> {
 }
 
 /// Returns whether `file` lacks the record attribute.
-pub(in crate::store) fn is_bare(file: &std::fs::File) -> Result<bool> {
+pub(in crate::store) fn lacks_record_xattr(file: &std::fs::File) -> Result<bool> {
     match read_record_attribute(file) {
         Err(e) if e.kind() == Kind::Range => Ok(false),
         found => Ok(found?.is_none()),

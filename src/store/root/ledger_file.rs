@@ -15,7 +15,7 @@ use crate::format::layout;
 use crate::ledger::Database;
 use crate::os::{self, Dir, RenameHow};
 
-pub(super) fn without_ledger(path: &Path) -> Error {
+pub(super) fn missing_ledger_error(path: &Path) -> Error {
     Error::new(
         Kind::Corrupt,
         format!(
@@ -27,11 +27,11 @@ pub(super) fn without_ledger(path: &Path) -> Error {
     )
 }
 
-/// Opens a store's ledger, or creates the ledger of a new store. An existing file must have passed `ledger::look_in_place`.
+/// Opens a store's ledger, or creates the ledger of a new store. An existing file must have passed `ledger::summarise_without_copy`.
 pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<Arc<Database>> {
     match root.open_file(layout::LEDGER, false)? {
         Some(found) => disable_copy_on_write(root, &found),
-        None if root.stat(layout::DATA)?.is_some() => return Err(without_ledger(path)),
+        None if root.stat(layout::DATA)?.is_some() => return Err(missing_ledger_error(path)),
         None => {
             write_ledger_file(root, |file| Database::initialise(file, storage_id))?;
             root.ensure_dir(layout::DATA, 0o700)?;
@@ -40,7 +40,7 @@ pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<A
     }
     let beside = Dir::open_root(path)?;
     let shown = path.join(layout::LEDGER);
-    let opened = Database::open_after_look(&path.join(layout::LEDGER), storage_id, move || {
+    let opened = Database::open_already_checked(&path.join(layout::LEDGER), storage_id, move || {
         let gone = || Error::new(Kind::Corrupt, format!("{} is gone", shown.display()));
         beside.open_file(layout::LEDGER, true)?.ok_or_else(gone)
     });

@@ -9,27 +9,27 @@ use crate::os::{self, Attr, Dir};
 use crate::printable::shell_word;
 
 /// The files in the store's root that a start trusts.
-const FILES: [&str; 11] = [
+const TRUSTED_ROOT_FILES: [&str; 11] = [
     layout::SUPERBLOCK,
     layout::LEDGER,
     layout::LOCK,
     layout::ORDER,
     layout::PROVEN,
     layout::CHECKPOINT,
-    layout::RETENTIONS,
+    layout::RETAINED_KEYS_FILE,
     layout::ATTACHED,
-    layout::OPEN,
-    layout::OUTLINE,
-    layout::SUPERSEDED,
+    layout::OPEN_FILES_HINT_FILE,
+    layout::STAND_IN_DIRECTORY_HINT_FILE,
+    layout::SUPERSEDED_KEYS_FILE,
 ];
 
 /// Fails if another user owns the store or one of its root files, or may write to such a file.
 pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
-    belongs_to_us(&store.attr()?, path)?;
-    for name in FILES.into_iter().chain([layout::DATA]) {
+    require_owned_by_daemon_or_root(&store.attr()?, path)?;
+    for name in TRUSTED_ROOT_FILES.into_iter().chain([layout::DATA]) {
         let Some(attr) = store.stat(name)? else { continue };
         let path = path.join(name);
-        belongs_to_us(&attr, &path)?;
+        require_owned_by_daemon_or_root(&attr, &path)?;
         // Refuse the store instead of fixing the mode: the file may be a hard link to a file outside the store.
         if attr.is_file() && attr.mode & 0o022 != 0 {
             let sentence = format!(
@@ -47,13 +47,13 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
 /// Restricts the group and other users: they lose write access to the store's directory and all access to `data`, so
 /// they can reach values only through the mount. A `chmod -R` or a volume's defaults may have granted such access.
 pub(super) fn restrict_modes(store: &Dir, path: &Path) -> Result<()> {
-    restrict(store, 0o022, path)?;
+    clear_mode_bits(store, 0o022, path)?;
     let data = store.open_dir_if_any(layout::DATA)?;
-    data.map_or(Ok(()), |data| restrict(&data, 0o077, &path.join(layout::DATA)))
+    data.map_or(Ok(()), |data| clear_mode_bits(&data, 0o077, &path.join(layout::DATA)))
 }
 
 /// Fails unless the daemon's user or root owns the file. Root could change the store anyway.
-fn belongs_to_us(attr: &Attr, path: &Path) -> Result<()> {
+fn require_owned_by_daemon_or_root(attr: &Attr, path: &Path) -> Result<()> {
     let own = rustix::process::geteuid().as_raw();
     if attr.uid == own || attr.uid == 0 {
         return Ok(());
@@ -68,7 +68,7 @@ fn belongs_to_us(attr: &Attr, path: &Path) -> Result<()> {
 }
 
 /// Clears the permission bits `denied` on a directory.
-fn restrict(dir: &Dir, denied: u32, path: &Path) -> Result<()> {
+fn clear_mode_bits(dir: &Dir, denied: u32, path: &Path) -> Result<()> {
     let was = dir.attr()?.mode & 0o7777;
     let mode = was & !denied;
     if mode == was {

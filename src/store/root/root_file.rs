@@ -9,7 +9,7 @@ use crate::os::{self, Dir, RenameHow};
 /// Pieces are collected up to this size before they are written.
 const BUFFER_BYTES: usize = 64 << 10;
 /// A durable file is synced each time it has grown by this much, so that no one sync takes long.
-const SYNCED_BYTES: usize = 256 << 20;
+const BYTES_BETWEEN_SYNCS: usize = 256 << 20;
 
 /// Reads a small file; `None` if it is missing. `shown` is the file's name in the message of a read error.
 pub(in crate::store) fn read_root_file(root: &Dir, name: &str, shown: &str) -> Result<Option<Vec<u8>>> {
@@ -26,19 +26,19 @@ pub(in crate::store) fn write_root_file(
     bytes: &[u8],
     is_durable: bool,
 ) -> Result<()> {
-    let mut file = NewRootFile::create(root, name, is_durable)?;
+    let mut file = RootFileReplacement::create(root, name, is_durable)?;
     file.write(bytes)?;
-    file.replace()
+    file.commit_by_rename()
 }
 
 /// The temporary name under which the new content of the file `name` is written.
-pub(in crate::store) fn unfinished_name(name: &str) -> String {
+pub(in crate::store) fn temporary_name_of(name: &str) -> String {
     format!("{name}.new")
 }
 
 /// The next content of a file at the store's root, under a temporary name. Dropping it deletes it, so that no partial
 /// file stays on a full disk.
-pub(in crate::store) struct NewRootFile<'a> {
+pub(in crate::store) struct RootFileReplacement<'a> {
     root: &'a Dir,
     name: &'a str,
     /// The file's temporary name. `None` once the file has been renamed to `name`.
@@ -49,13 +49,13 @@ pub(in crate::store) struct NewRootFile<'a> {
     unsynced_bytes: usize,
 }
 
-impl<'a> NewRootFile<'a> {
+impl<'a> RootFileReplacement<'a> {
     /// Starts a new version of the file `name`. With `is_durable`, its content and its name will survive a power loss.
     pub(in crate::store) fn create(root: &'a Dir, name: &'a str, is_durable: bool) -> Result<Self> {
-        let temporary = unfinished_name(name);
+        let temporary = temporary_name_of(name);
         root.unlink(&temporary)?;
         let file = root.create_file(&temporary, 0o600)?;
-        Ok(NewRootFile {
+        Ok(RootFileReplacement {
             root,
             name,
             temporary: Some(temporary),
@@ -75,15 +75,15 @@ impl<'a> NewRootFile<'a> {
             self.buffer.extend_from_slice(bytes);
             return Ok(());
         }
-        self.write_buffer_and(bytes)
+        self.flush_buffer_then_write(bytes)
     }
 
-    fn write_buffer_and(&mut self, bytes: &[u8]) -> Result<()> {
+    fn flush_buffer_then_write(&mut self, bytes: &[u8]) -> Result<()> {
         let written = self.file.write_all(&self.buffer).and_then(|()| self.file.write_all(bytes));
         self.unsynced_bytes += self.buffer.len() + bytes.len();
         self.buffer.clear();
         written.map_err(|e| Error::os(format!("cannot write {}", self.name), e))?;
-        if self.is_durable && self.unsynced_bytes >= SYNCED_BYTES {
+        if self.is_durable && self.unsynced_bytes >= BYTES_BETWEEN_SYNCS {
             self.unsynced_bytes = 0;
             os::sync_data(&self.file)?;
         }
@@ -91,8 +91,8 @@ impl<'a> NewRootFile<'a> {
     }
 
     /// Writes the buffered bytes, and renames the temporary file over the old file.
-    pub(in crate::store) fn replace(mut self) -> Result<()> {
-        self.write_buffer_and(&[])?;
+    pub(in crate::store) fn commit_by_rename(mut self) -> Result<()> {
+        self.flush_buffer_then_write(&[])?;
         if self.is_durable {
             os::sync_file(&self.file)?;
         }
@@ -104,7 +104,7 @@ impl<'a> NewRootFile<'a> {
     }
 }
 
-impl Drop for NewRootFile<'_> {
+impl Drop for RootFileReplacement<'_> {
     fn drop(&mut self) {
         if let Some(Err(e)) = self.temporary.take().map(|temporary| self.root.unlink(temporary)) {
             log::warn!("cannot delete the unfinished file {}.new: {e}", self.name);

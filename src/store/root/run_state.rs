@@ -12,7 +12,7 @@ use crate::os::{self, Dir, XattrMode};
 pub(in crate::store) const UNCLEAN_XATTR: &str = "user.fencefs.unclean";
 
 /// How this start recovered the store, and the state of the files that the next start reads.
-pub(crate) struct RunState {
+pub(crate) struct StartupRecoveryState {
     pub(in crate::store) unclean: bool,
     pub(in crate::store) follows_crash: bool,
     pub(in crate::store) ready_at: OnceLock<Instant>,
@@ -20,11 +20,11 @@ pub(crate) struct RunState {
     pub(in crate::store) checkpoint_invalid: AtomicBool,
 }
 
-impl RunState {
+impl StartupRecoveryState {
     /// Finds out whether the last daemon stopped cleanly. `has_mark` means that the last daemon left a checkpoint.
     pub(in crate::store) fn open(data: &Dir, has_mark: bool) -> Result<Self> {
         let unclean = os::xattr_get(data, UNCLEAN_XATTR, 8)?.is_some();
-        Ok(RunState {
+        Ok(StartupRecoveryState {
             unclean,
             // A store stays unclean through clean stops until all its checksums are verified.
             follows_crash: unclean && !has_mark,
@@ -81,9 +81,9 @@ mod tests {
     fn a_start_that_follows_no_stop_is_unclean() {
         let dir = tempfile::tempdir().unwrap();
         let data = Dir::open_root(dir.path()).unwrap();
-        let first = RunState::open(&data, false).unwrap();
+        let first = StartupRecoveryState::open(&data, false).unwrap();
         assert!(!first.was_unclean());
         first.mark_open(&data).unwrap();
-        assert!(RunState::open(&data, false).unwrap().was_unclean());
+        assert!(StartupRecoveryState::open(&data, false).unwrap().was_unclean());
     }
 }

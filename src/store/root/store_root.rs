@@ -13,7 +13,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ledger_file::{open_ledger, without_ledger};
+use super::ledger_file::{missing_ledger_error, open_ledger};
 use super::root_file::write_root_file;
 use super::{copied, permissions};
 use crate::error::{Error, Kind, Result};
@@ -24,7 +24,7 @@ use crate::ledger::{self, Applied, Database, Ledger, LocalLedger, StorageFile};
 use crate::os::{self, Dir, EntryType, RenameHow, XattrMode};
 use crate::printable::shell_word;
 use crate::scope::{Generation, Scope};
-use crate::store::disk::spare::Spare;
+use crate::store::disk::spare::SpareDiskBlocks;
 use crate::store::disk::trash;
 
 /// A store that this process has locked but not yet recovered.
@@ -38,7 +38,7 @@ pub struct StoreRoot {
     pub(in crate::store) shards: Shards,
     /// Whether the store's format version allows a record to carry a flag saying that the record was synced to disk.
     pub(in crate::store) notes_syncs: bool,
-    pub(in crate::store) spare: Spare,
+    pub(in crate::store) spare: SpareDiskBlocks,
     /// XXH3-64 of the format file.
     pub(in crate::store) superblock_sum: u64,
     /// Holds the flock while the store is open. It is the last field, so the ledger is closed before the lock
@@ -53,33 +53,39 @@ impl StoreRoot {
     /// [`Kind::AccessDenied`] if another user could change the store; [`Kind::Locked`] if another process
     /// holds it; [`Kind::Corrupt`] if a part of it is missing, damaged, or older than another part.
     pub fn lock(root: &Path) -> Result<StoreRoot> {
-        StoreRoot::lock_if(root, refuse_unknown_removals)
+        StoreRoot::lock_and_clean_up_on_failure(root, refuse_unknown_removals)
     }
 
     /// Like [`StoreRoot::lock`], but does not refuse a store whose data shows removals that are missing from its
     /// ledger.
     #[cfg(test)]
     pub(in crate::store) fn lock_unjudged(root: &Path) -> Result<StoreRoot> {
-        StoreRoot::lock_if(root, |_, _| Ok(()))
+        StoreRoot::lock_and_clean_up_on_failure(root, |_, _| Ok(()))
     }
 
-    fn lock_if(root: &Path, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
+    fn lock_and_clean_up_on_failure(
+        root: &Path,
+        check_removals: fn(&Dir, &Applied) -> Result<()>,
+    ) -> Result<StoreRoot> {
         let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
         let missing: Vec<&Path> = root.ancestors().take_while(is_missing).collect();
-        let opened = StoreRoot::lock_or_begin(root, check_removals);
+        let opened = StoreRoot::create_dir_and_lock(root, check_removals);
         if opened.is_err() {
             // The store could not be opened, so remove the directories that this call created, provided that they are
             // empty.
             missing.iter().take_while(|dir| std::fs::remove_dir(dir).is_ok()).for_each(drop);
         }
         opened.map_err(|e| match e.errno() {
-            libc::EROFS => on_read_only_disk(root),
-            libc::EDQUOT => e.context(ABOVE_QUOTA),
+            libc::EROFS => read_only_filesystem_error(root),
+            libc::EDQUOT => e.context(NO_ROOM_TO_START_MESSAGE),
             _ => e,
         })
     }
 
-    fn lock_or_begin(root: &Path, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
+    fn create_dir_and_lock(
+        root: &Path,
+        check_removals: fn(&Dir, &Applied) -> Result<()>,
+    ) -> Result<StoreRoot> {
         make_root(root).map_err(|e| cannot_create_error(root, e))?;
         let path = root
             .canonicalize()
@@ -88,28 +94,29 @@ impl StoreRoot {
     }
 
     /// Like [`StoreRoot::lock`], for a stand-in's directory, which exists already and has no canonical path.
-    pub(crate) fn lock_unmounted(path: PathBuf) -> Result<StoreRoot> {
+    pub(crate) fn lock_stand_in_directory(path: PathBuf) -> Result<StoreRoot> {
         StoreRoot::lock_directory(path, refuse_unknown_removals)
     }
 
     fn lock_directory(path: PathBuf, check_removals: fn(&Dir, &Applied) -> Result<()>) -> Result<StoreRoot> {
         let dir = Dir::open_root(&path)?;
-        refuse_what_is_no_store(&dir, &path)?;
+        require_store_or_empty_directory(&dir, &path)?;
         permissions::check_owner(&dir, &path)?;
-        copied::refuse_without_attributes(&dir, &path)?;
+        copied::refuse_store_copied_without_xattrs(&dir, &path)?;
         let lock = take_lock(&dir, &path)?;
         if dir.stat(layout::SUPERBLOCK)?.is_none()
-            && let Err(e) = require_renames(&dir, &path).and_then(|()| require_xattrs(&dir, &path))
+            && let Err(e) =
+                require_rename_noreplace_support(&dir, &path).and_then(|()| require_xattrs(&dir, &path))
         {
             dir.unlink(layout::LOCK)?;
             return Err(e);
         }
-        let text = open_superblock(&dir, &path)?;
-        let superblock = decode(&text, &path)?;
+        let text = read_or_create_superblock(&dir, &path)?;
+        let superblock = parse_superblock(&text, &path)?;
         permissions::restrict_modes(&dir, &path)?;
-        require_renames(&dir, &path)?;
+        require_rename_noreplace_support(&dir, &path)?;
         check_ledger_against_data(&dir, &path, superblock.storage_id, check_removals)?;
-        let spare = Spare::open(&dir)?;
+        let spare = SpareDiskBlocks::open(&dir)?;
         let ledger = open_ledger(&dir, &path, superblock.storage_id)?;
         let storage = Arc::new(StorageFile::open(Arc::clone(&ledger))?);
         let superblock_sum = xxh3_64(text.as_bytes());
@@ -125,30 +132,33 @@ impl StoreRoot {
     pub fn look(root: &Path) -> Result<Uuid> {
         let dir = Dir::open_root(root)?;
         permissions::check_owner(&dir, root)?;
-        let text = read_superblock(&dir, root)?.ok_or_else(|| without_superblock(root))?;
-        Ok(decode(&text, root)?.storage_id)
+        let text = read_superblock(&dir, root)?.ok_or_else(|| missing_superblock_error(root))?;
+        Ok(parse_superblock(&text, root)?.storage_id)
     }
 
     /// Reads a store's layout of shard directories without locking the store. `None` if the store has not been created yet.
-    pub(in crate::store) fn shards_of(root: &Path) -> Result<Option<Shards>> {
+    pub(in crate::store) fn read_shard_layout(root: &Path) -> Result<Option<Shards>> {
         let text = match Dir::open_root(root) {
             Err(e) if e.kind() == Kind::NotFound => None,
             dir => read_superblock(&dir?, root)?,
         };
-        text.map(|text| Ok(decode(&text, root)?.shards())).transpose()
+        text.map(|text| Ok(parse_superblock(&text, root)?.shards())).transpose()
     }
 
     /// Writes a test block to the disk of a store, which may be in use. Fails if the disk reports an error.
     pub(crate) fn probe_disk(root: &Path) -> Result<()> {
-        let probed = crate::store::disk::health::probe(&Dir::open_root(root)?);
+        let probed = crate::store::disk::health::write_and_sync_probe_block(&Dir::open_root(root)?);
         probed.map_err(|e| e.context(format!("the disk of {} has failed (repair it first)", root.display())))
     }
 
     /// Records in an attribute of the lock file whether the store was closed cleanly. The process that asked for the
     /// unmount has no other way to learn that.
-    pub(in crate::store) fn note_closed(&self, closed: bool) {
+    pub(in crate::store) fn record_whether_closed_cleanly(&self, closed: bool) {
         let (word, mode) = if closed { (b"1", XattrMode::Replace) } else { (b"0", XattrMode::Set) };
-        if let Err(e) = self.spare.retry(|| os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode)) {
+        if let Err(e) = self
+            .spare
+            .release_and_retry_if_disk_full(|| os::xattr_set(&self._lock, layout::CLOSED_XATTR, word, mode))
+        {
             log::debug!("cannot record whether the store is closed: {e}");
             // Remove the attribute, so that nobody reads the outdated value as the current state.
             drop(os::xattr_remove(&self._lock, layout::CLOSED_XATTR));
@@ -172,7 +182,7 @@ impl StoreRoot {
 
     /// Opens the directory `data`, and creates it if it is missing. That can happen if the store's first start was
     /// interrupted right after it created the ledger.
-    pub(in crate::store) fn data(&self) -> Result<Dir> {
+    pub(in crate::store) fn open_or_create_data_dir(&self) -> Result<Dir> {
         self.dir.ensure_dir(layout::DATA, 0o700)
     }
 
@@ -180,14 +190,14 @@ impl StoreRoot {
     /// btrfs refuse every change but a deletion.
     pub(in crate::store) fn has_room_to_start(&self, data: &Dir) -> Result<bool> {
         let refuses_files = || data.create_unnamed_file().is_err_and(|e| e.is_full_disk());
-        match self.spare.retry(|| require_xattrs(data, &self.path)) {
+        match self.spare.release_and_retry_if_disk_full(|| require_xattrs(data, &self.path)) {
             Err(e) if e.is_full_disk() && os::needs_spare_blocks(data) && refuses_files() => Ok(false),
             probed => probed.map(|()| true),
         }
     }
 }
 
-pub(in crate::store) const ABOVE_QUOTA: &str =
+pub(in crate::store) const NO_ROOM_TO_START_MESSAGE: &str =
     "the store has no room to start (raise its filesystem's quota, or free some space)";
 
 /// Checks that the ledger and the data are consistent, before either is opened for writing.
@@ -198,7 +208,7 @@ fn check_ledger_against_data(
     check_removals: fn(&Dir, &Applied) -> Result<()>,
 ) -> Result<()> {
     let Some(file) = root.open_file(layout::LEDGER, false)? else { return Ok(()) };
-    let known = ledger::look_in_place(&path.join(layout::LEDGER), storage_id, file)?;
+    let known = ledger::summarise_without_copy(&path.join(layout::LEDGER), storage_id, file)?;
     match root.open_dir_if_any(layout::DATA)? {
         Some(data) => check_removals(&data, &known.removed),
         None if known.registered => Err(Error::new(
@@ -219,10 +229,10 @@ fn check_ledger_against_data(
 /// ledger is older than the data, so pending removals may be missing from it too.
 fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
     if let Some(trash) = data.open_dir_if_any(layout::TRASH)? {
-        for trashed in trash::list(&trash, &mut |_| {})? {
+        for trashed in trash::list_trashed_epoch_dirs(&trash, &mut |_| {})? {
             let known = removed.epoch_of(&trashed.tenant);
             if known < trashed.generation.into() {
-                return Err(older_than_the_data(&trashed.path_in_store(), known));
+                return Err(ledger_older_than_data_error(&trashed.path_in_store(), known));
             }
         }
     }
@@ -234,7 +244,7 @@ fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
         let epochs = top.entries_once()?.into_iter().filter(|e| e.kind == EntryType::Dir);
         if let Some(found) = epochs.filter_map(|e| layout::parse_epoch(&e.name)).find(|e| *e > known) {
             let path = format!("{}/{}/{tenant}/{found}", layout::DATA, layout::TENANTS);
-            return Err(older_than_the_data(&path, known));
+            return Err(ledger_older_than_data_error(&path, known));
         }
     }
     Ok(())
@@ -242,7 +252,7 @@ fn refuse_unknown_removals(data: &Dir, removed: &Applied) -> Result<()> {
 
 /// A store that is locked for fsck. Unlike [`StoreRoot`], it does not create missing parts.
 #[derive(Debug)]
-pub(in crate::store) struct LockedRoot {
+pub(in crate::store) struct FsckLockedStore {
     pub(in crate::store) dir: Dir,
     /// The store is on a snapshot or a read-only mount.
     pub(in crate::store) is_read_only: bool,
@@ -260,34 +270,34 @@ pub(in crate::store) struct LedgerState {
 
 impl LedgerState {
     /// Returns the epoch that a tenant will have after its pending removals, if it has any.
-    pub(in crate::store) fn pending_of(&self, tenant: &Tenant) -> Option<Epoch> {
+    pub(in crate::store) fn epoch_after_pending_removals(&self, tenant: &Tenant) -> Option<Epoch> {
         let its = self.pending.iter().filter(|(scope, _)| scope.includes_tenant(tenant));
         its.map(|(_, generation)| (*generation).into()).max()
     }
 }
 
-impl LockedRoot {
+impl FsckLockedStore {
     /// Locks the store at `root`. A directory that is not a store is refused and left unchanged.
-    pub(in crate::store) fn take(root: &Path) -> Result<LockedRoot> {
+    pub(in crate::store) fn lock_existing_store(root: &Path) -> Result<FsckLockedStore> {
         let dir = Dir::open_root(root)?;
         let path = root
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot resolve the store {}", root.display()), e))?;
         if dir.stat(layout::SUPERBLOCK)?.is_none() {
-            return Err(without_superblock(&path));
+            return Err(missing_superblock_error(&path));
         }
-        copied::refuse_without_attributes(&dir, &path)?;
+        copied::refuse_store_copied_without_xattrs(&dir, &path)?;
         let (lock, is_read_only) = match take_lock(&dir, &path) {
             Err(e) if e.errno() == libc::EROFS => {
                 // The filesystem is read-only here, but a daemon may be using the store through another, writable
                 // mount. So still take the lock, on a read-only descriptor.
                 let file = dir.open_file(layout::LOCK, false)?;
-                file.iter().try_for_each(|file| lock_or_name_holder(file, &path))?;
+                file.iter().try_for_each(|file| lock_or_report_holder_pid(file, &path))?;
                 (file, true)
             }
             lock => (Some(lock?), false),
         };
-        Ok(LockedRoot { dir, is_read_only, path, _lock: lock })
+        Ok(FsckLockedStore { dir, is_read_only, path, _lock: lock })
     }
 
     /// Checks that the ledger and the data are consistent, as a start does.
@@ -296,14 +306,14 @@ impl LockedRoot {
     }
 
     pub(in crate::store) fn superblock(&self) -> Result<Superblock> {
-        decode(&open_superblock(&self.dir, &self.path)?, &self.path)
+        parse_superblock(&read_or_create_superblock(&self.dir, &self.path)?, &self.path)
     }
 
     /// Reads the ledger from a copy of its file, since opening it may write.
     pub(in crate::store) fn read_ledger(&self, storage_id: Uuid) -> Result<LedgerState> {
         if self.dir.stat(layout::LEDGER)?.is_none() {
             return if self.dir.stat(layout::DATA)?.is_some() {
-                Err(without_ledger(&self.path))
+                Err(missing_ledger_error(&self.path))
             } else {
                 Ok(LedgerState::default())
             };
@@ -338,7 +348,7 @@ fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
             Err(e) => return Err(e),
         },
     };
-    lock_or_name_holder(&file, path)?;
+    lock_or_report_holder_pid(&file, path)?;
     // Overwrite the old pid first and truncate afterwards. Truncating first would free the file's block, and on a full
     // disk another program could take that block before the write.
     let text = format!("{}\n", std::process::id());
@@ -355,7 +365,7 @@ fn take_lock(root: &Dir, path: &Path) -> Result<std::fs::File> {
     Ok(file)
 }
 
-fn lock_or_name_holder(file: &std::fs::File, path: &Path) -> Result<()> {
+fn lock_or_report_holder_pid(file: &std::fs::File, path: &Path) -> Result<()> {
     if os::lock_exclusive(file)? {
         return Ok(());
     }
@@ -394,7 +404,7 @@ fn cannot_create_error(root: &Path, e: std::io::Error) -> Error {
 }
 
 /// Builds the error for a store on a read-only filesystem, with advice.
-fn on_read_only_disk(root: &Path) -> Error {
+fn read_only_filesystem_error(root: &Path) -> Error {
     let shown = root.display();
     let mut sentence = format!(
         "the disk of the store {shown} is mounted read-only: remount it with rw (if it turned read-only by \
@@ -408,12 +418,12 @@ fn on_read_only_disk(root: &Path) -> Error {
 
 /// Fails unless the directory is a store or is empty. Runs before anything is created in it, even the lock
 /// file.
-fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
+fn require_store_or_empty_directory(root: &Dir, path: &Path) -> Result<()> {
     if root.stat(layout::SUPERBLOCK)?.is_some() {
         return Ok(());
     }
     for name in [layout::DATA, layout::LEDGER, layout::ORDER, layout::CHECKPOINT, layout::LOCK] {
-        if root.stat(name)?.is_none() || (name == layout::LOCK && is_our_lock(root)?) {
+        if root.stat(name)?.is_none() || (name == layout::LOCK && looks_like_daemon_lock_file(root)?) {
             continue;
         }
         return Err(Error::new(
@@ -428,8 +438,9 @@ fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
     }
     // Allow the leftovers of an interrupted first start, and a new filesystem's lost+found.
     let begun = format!("{}.new", layout::SUPERBLOCK);
-    let harmless =
-        |name: &[u8]| [layout::LOCK, &begun, PROBE, "lost+found"].iter().any(|n| n.as_bytes() == name);
+    let harmless = |name: &[u8]| {
+        [layout::LOCK, &begun, RENAME_PROBE_FILE_NAME, "lost+found"].iter().any(|n| n.as_bytes() == name)
+    };
     if let Some(other) = root.entries()?.iter().find(|entry| !harmless(&entry.name)) {
         return Err(Error::new(
             Kind::NotEmpty,
@@ -445,7 +456,7 @@ fn refuse_what_is_no_store(root: &Dir, path: &Path) -> Result<()> {
 }
 
 /// Returns whether the lock file looks like a daemon's: it holds a pid or nothing.
-fn is_our_lock(root: &Dir) -> Result<bool> {
+fn looks_like_daemon_lock_file(root: &Dir) -> Result<bool> {
     let Some(file) = root.open_file(layout::LOCK, false)? else { return Ok(false) };
     let mut text = Vec::new();
     std::io::Read::read_to_end(&mut std::io::Read::take(&file, 64), &mut text)
@@ -454,7 +465,7 @@ fn is_our_lock(root: &Dir) -> Result<bool> {
 }
 
 /// Builds the error for a directory that has no format file.
-fn without_superblock(path: &Path) -> Error {
+fn missing_superblock_error(path: &Path) -> Error {
     let path = path.display();
     let name = layout::SUPERBLOCK;
     Error::new(
@@ -466,7 +477,7 @@ fn without_superblock(path: &Path) -> Error {
 }
 
 /// Parses the format file of the store at `path`.
-fn decode(text: &str, path: &Path) -> Result<Superblock> {
+fn parse_superblock(text: &str, path: &Path) -> Result<Superblock> {
     Superblock::decode(text).map_err(|e| e.context(path.display()))
 }
 
@@ -477,31 +488,31 @@ fn read_superblock(root: &Dir, path: &Path) -> Result<Option<String>> {
     Ok(Some(text))
 }
 
-fn open_superblock(root: &Dir, path: &Path) -> Result<String> {
+fn read_or_create_superblock(root: &Dir, path: &Path) -> Result<String> {
     if let Some(text) = read_superblock(root, path)? {
         return Ok(text);
     }
-    refuse_what_is_no_store(root, path)?;
+    require_store_or_empty_directory(root, path)?;
     let text = Superblock::new().encode();
     write_root_file(root, layout::SUPERBLOCK, text.as_bytes(), true)?;
     Ok(text)
 }
 
 /// The name of the temporary file that tests the filesystem's renames.
-const PROBE: &str = "probe.new";
+const RENAME_PROBE_FILE_NAME: &str = "probe.new";
 
 /// Fails if the filesystem lacks RENAME_NOREPLACE, which puts and removals need. If the trial rename fails for another
 /// reason, such as a full disk, the error is ignored here; later operations report it if it affects them.
-fn require_renames(root: &Dir, path: &Path) -> Result<()> {
+fn require_rename_noreplace_support(root: &Dir, path: &Path) -> Result<()> {
     let begun = format!("{}.new", layout::SUPERBLOCK);
     root.unlink(&begun)?;
-    root.unlink(PROBE)?;
+    root.unlink(RENAME_PROBE_FILE_NAME)?;
     let tried = root
         .create_file(&begun, 0o600)
-        .and_then(|_| root.rename(&begun, root, PROBE, RenameHow::NoReplace))
+        .and_then(|_| root.rename(&begun, root, RENAME_PROBE_FILE_NAME, RenameHow::NoReplace))
         .map_err(|e| e.errno());
     root.unlink(&begun)?;
-    root.unlink(PROBE)?;
+    root.unlink(RENAME_PROBE_FILE_NAME)?;
     if !matches!(tried, Err(libc::EINVAL | libc::ENOSYS | libc::EOPNOTSUPP)) {
         return Ok(());
     }
@@ -531,7 +542,7 @@ fn require_xattrs(data: &Dir, path: &Path) -> Result<()> {
     os::xattr_remove(data, "user.fencefs.probe").map(drop)
 }
 
-pub(in crate::store) fn older_than_the_data(path: &str, known: Epoch) -> Error {
+pub(in crate::store) fn ledger_older_than_data_error(path: &str, known: Epoch) -> Error {
     Error::new(
         Kind::Corrupt,
         format!(

@@ -4,22 +4,22 @@
 use std::time::{Duration, Instant};
 
 use super::Capacity;
-use crate::at_once::may_block;
+use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::scope::Scope;
-use crate::store::disk::free_space::{free_floor, nearly_full_bytes};
-use crate::store::eviction::admission::{DiskRoom, DiskStep};
-use crate::store::eviction::relief::RoomFor;
-use crate::store::eviction::victims::Evictor;
-use crate::store::quotas::limit::Limit;
+use crate::store::disk::free_space::{free_floor, nearly_full_threshold_bytes};
+use crate::store::eviction::admission::{DiskAllocationStep, DiskSpaceSnapshot};
+use crate::store::eviction::relief::DiskEvictionPurpose;
+use crate::store::eviction::victims::EvictionRequester;
+use crate::store::quotas::limit::CapacityLimit;
 
 /// The least time between two log messages about writes that `--min-free` refused.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const MIN_FREE_REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The free space below which a write of `bytes` evicts. It leaves room for a few concurrent writes.
-fn room_for_write(bytes: u64) -> u64 {
+fn free_bytes_needed_for_write(bytes: u64) -> u64 {
     2 * limits::FULL_DISK_BYTES + 4 * bytes
 }
 
@@ -27,12 +27,12 @@ impl Capacity {
     /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
     /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
     /// room for two of the average size, and leaves the rest of the shortage to the keeper.
-    pub(in crate::store) fn make_room_to_stage(&self, by: Evictor) -> Result<()> {
+    pub(in crate::store) fn evict_before_create_if_disk_low(&self, by: EvictionRequester) -> Result<()> {
         self.keep_min_free_inodes(by)?;
-        if !self.disk.headroom().is_nearly_full() {
+        if !self.disk.free_space_samples().is_nearly_full() {
             return Ok(());
         }
-        may_block("eviction")?;
+        require_blocking_allowed("eviction")?;
         self.quotas.wake_keeper();
         let Ok(space) = self.quotas.sample_disk(0) else { return Ok(()) };
         let usage = self.index.lock().charged();
@@ -41,7 +41,7 @@ impl Capacity {
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
             let lacking = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + expected);
-            self.evict_from_disk(0, lacking, RoomFor::Writing, by);
+            self.evict_from_disk(0, lacking, DiskEvictionPurpose::Writing, by);
         }
         Ok(())
     }
@@ -49,16 +49,19 @@ impl Capacity {
     /// Returns whether a write of `bytes` could fill the disk.
     fn could_fill_disk(&self, bytes: u64) -> bool {
         !self.disk.has_ample_room()
-            && self.disk.usable_space().is_ok_and(|space| space.available_bytes < room_for_write(bytes))
+            && self
+                .disk
+                .usable_space()
+                .is_ok_and(|space| space.available_bytes < free_bytes_needed_for_write(bytes))
     }
 
     /// Returns whether the filesystem may refuse a write of `bytes` until something is evicted.
     pub(crate) fn may_refuse_write(&self, bytes: u64) -> bool {
-        self.has_filesystem_quota() || self.disk.may_hide_shortage() || self.could_fill_disk(bytes)
+        self.has_filesystem_quota() || self.disk.may_overreport_free_space() || self.could_fill_disk(bytes)
     }
 
     /// Runs a write of `bytes`. If the filesystem refuses it although it showed room, evicts and tries again.
-    pub(crate) fn write_as_room_comes(
+    pub(crate) fn write_with_evict_and_retry(
         &self,
         tenant: u32,
         bytes: u64,
@@ -68,14 +71,21 @@ impl Capacity {
             self.make_room_to_write(tenant, bytes);
             Ok(())
         };
-        self.allocate_as_room_comes(|| self.within_filesystem_quota(tenant, &write), make_room)
+        self.allocate_with_evict_and_retry(
+            || self.run_with_eviction_on_filesystem_quota(tenant, &write),
+            make_room,
+        )
     }
 
     /// Evicts before a write that could fill the disk, so that a writer who is faster than the keeper does
     /// not lose a value that fits. A tenant whose open files cause the shortage gets no room.
     pub(crate) fn make_room_to_write(&self, tenant: u32, bytes: u64) {
         if !self.could_fill_disk(bytes)
-            || self.meter.holdings_after(tenant, bytes).shortage_paid_by(tenant).is_some()
+            || self
+                .meter
+                .snapshot_with_extra_bytes(tenant, bytes)
+                .first_shortage_refusing_tenant(tenant)
+                .is_some()
         {
             return;
         }
@@ -83,18 +93,23 @@ impl Capacity {
         let Ok(space) = self.quotas.sample_disk(0) else { return };
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + bytes);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
-            let lacking = self.lacking_bytes(&space, room_for_write(bytes));
-            self.evict_from_disk(bytes, lacking, RoomFor::Writing, Evictor::writer(tenant, None));
+            let lacking = self.lacking_bytes(&space, free_bytes_needed_for_write(bytes));
+            self.evict_from_disk(
+                bytes,
+                lacking,
+                DiskEvictionPurpose::Writing,
+                EvictionRequester::writer(tenant, None),
+            );
         }
     }
 
     /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot.
     /// The keeper alone cannot keep them free, because it evicts neither pinned keys nor open files.
-    fn keep_min_free_inodes(&self, by: Evictor) -> Result<()> {
+    fn keep_min_free_inodes(&self, by: EvictionRequester) -> Result<()> {
         if !self.disk.is_at_min_free_inodes() {
             return Ok(());
         }
-        may_block("eviction")?;
+        require_blocking_allowed("eviction")?;
         self.quotas.wake_keeper();
         self.quotas.sample_disk(0)?;
         for attempt in 0..limits::ROOM_TRIES {
@@ -109,24 +124,29 @@ impl Capacity {
         let why = "a new file was refused because --min-free-inodes keeps the last inodes of the store's \
                    filesystem free; delete other files there, unpin keys, or lower --min-free-inodes";
         self.errors.note_error(why.to_owned());
-        Err(self.quotas.no_space(why))
+        Err(self.quotas.no_space_error(why))
     }
 
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
     /// eligible key would not free enough.
-    pub(in crate::store) fn free_for(&self, tenant: u32, bytes: u64) -> Result<()> {
+    pub(in crate::store) fn evict_for_allocation(&self, tenant: u32, bytes: u64) -> Result<()> {
         let deadline = Instant::now() + limits::ROOM_WAIT;
         loop {
-            let space = self.sample_to_allocate(bytes, deadline)?;
+            let space = self.sample_free_space_for_allocation(bytes, deadline)?;
             let least = self.needed_to_allocate(&space, bytes);
-            let room = self.disk_room(&space, bytes, least);
+            let room = self.disk_state_for_allocation(&space, bytes, least);
             let evicted = match room.next_step() {
-                DiskStep::Refuse => break,
-                DiskStep::Await => 0,
-                DiskStep::Evict => {
-                    may_block("eviction")?;
+                DiskAllocationStep::Refuse => break,
+                DiskAllocationStep::Await => 0,
+                DiskAllocationStep::Evict => {
+                    require_blocking_allowed("eviction")?;
                     let most = room.lacking.saturating_add(bytes);
-                    self.evict_from_disk(bytes, most, RoomFor::Allocation, Evictor::writer(tenant, None))
+                    self.evict_from_disk(
+                        bytes,
+                        most,
+                        DiskEvictionPurpose::Allocation,
+                        EvictionRequester::writer(tenant, None),
+                    )
                 }
             };
             if self.await_free_bytes(least, deadline)? {
@@ -138,26 +158,26 @@ impl Capacity {
                 break;
             }
         }
-        Err(self.no_disk_space("the store's filesystem has no room for the allocation"))
+        Err(self.no_disk_space_error("the store's filesystem has no room for the allocation"))
     }
 
     /// Samples the disk for an allocation. If room is lacking, it first waits for earlier evictions, which may be enough.
-    fn sample_to_allocate(&self, bytes: u64, deadline: Instant) -> Result<FsSpace> {
+    fn sample_free_space_for_allocation(&self, bytes: u64, deadline: Instant) -> Result<FsSpace> {
         let space = self.quotas.sample_disk(bytes)?;
         let is_lacking = space.available_bytes < self.needed_to_allocate(&space, bytes);
-        if is_lacking && self.disk.pause_for_coming_bytes(deadline)? {
+        if is_lacking && self.disk.sleep_if_evicted_bytes_not_freed(deadline)? {
             return self.quotas.sample_disk(bytes);
         }
         Ok(space)
     }
 
     /// Gathers the facts for an allocation of `bytes` that needs `least` free bytes.
-    fn disk_room(&self, space: &FsSpace, bytes: u64, least: u64) -> DiskRoom {
+    fn disk_state_for_allocation(&self, space: &FsSpace, bytes: u64, least: u64) -> DiskSpaceSnapshot {
         let lacking = self.lacking_bytes(space, least);
-        DiskRoom {
+        DiskSpaceSnapshot {
             lacking,
             evictable: if lacking > 0 { self.evictable_bytes() } else { 0 },
-            coming: self.disk.coming_bytes(),
+            coming: self.disk.evicted_bytes_not_yet_freed(),
             passes_floor: self.lacking_bytes(space, bytes.saturating_add(free_floor(space))) > 0,
         }
     }
@@ -166,17 +186,20 @@ impl Capacity {
     fn needed_to_allocate(&self, space: &FsSpace, bytes: u64) -> u64 {
         // If the disk has ample room now, the allocation must not leave it nearly full. Files opened while there is ample
         // room are written through passthrough, and their values would be discarded once the disk is nearly full.
-        let spare =
-            self.disk.headroom().ample_now().map_or(limits::FULL_DISK_BYTES, |_| nearly_full_bytes(space));
+        let spare = self
+            .disk
+            .free_space_samples()
+            .token_if_space_is_ample()
+            .map_or(limits::FULL_DISK_BYTES, |_| nearly_full_threshold_bytes(space));
         bytes.saturating_add(spare)
     }
 
     /// Returns whether `bytes` are free, or become free before `deadline` as the filesystem frees evicted blocks.
     fn await_free_bytes(&self, bytes: u64, deadline: Instant) -> Result<bool> {
         let begun = Instant::now();
-        while self.disk.space_with_margin(bytes)?.available_bytes < bytes {
+        while self.disk.measure_space_syncing_if_low(bytes)?.available_bytes < bytes {
             // Other evictors can prolong this wait without end, so it is cut short to leave the caller time to evict again.
-            if !self.disk.pause_for_coming_bytes(deadline.min(begun + limits::ROOM_WAIT / 4))? {
+            if !self.disk.sleep_if_evicted_bytes_not_freed(deadline.min(begun + limits::ROOM_WAIT / 4))? {
                 return Ok(false);
             }
         }
@@ -184,14 +207,16 @@ impl Capacity {
     }
 
     /// Runs a call that allocates blocks. If XFS or btrfs refuses it despite free space, calls `make_room` and retries.
-    pub(in crate::store) fn allocate_as_room_comes(
+    pub(in crate::store) fn allocate_with_evict_and_retry(
         &self,
         mut allocate: impl FnMut() -> Result<()>,
         make_room: impl Fn() -> Result<()>,
     ) -> Result<()> {
         for _ in 0..limits::ROOM_TRIES {
             match allocate() {
-                Err(e) if e.kind() == Kind::NoSpace && self.disk.settle_free_space()? => make_room()?,
+                Err(e) if e.kind() == Kind::NoSpace && self.disk.sync_to_refresh_free_space()? => {
+                    make_room()?
+                }
                 done => return done,
             }
         }
@@ -208,28 +233,38 @@ impl Capacity {
     }
 
     /// Evicts until `room` bytes are free above the floor, but at most `most` bytes. Returns the number of keys.
-    fn evict_from_disk(&self, room: u64, most: u64, purpose: RoomFor, by: Evictor) -> u64 {
+    fn evict_from_disk(
+        &self,
+        room: u64,
+        most: u64,
+        purpose: DiskEvictionPurpose,
+        by: EvictionRequester,
+    ) -> u64 {
         let index = self.index.lock();
-        let level = self.quotas.level(&index, Limit::DiskBytes).with_room(&index, room, most);
+        let level = self
+            .quotas
+            .eviction_goal_of(&index, CapacityLimit::DiskBytes)
+            .with_target_leaving_room(&index, room, most);
         drop(index);
-        self.evicting.evict_to(self.evicting.unless_futile(level, purpose), by).keys
+        self.evicting.evict_to_level(self.evicting.cap_level_to_useful_eviction(level, purpose), by).keys
     }
 
     /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries:
     /// one key at first, and twice as many each time.
-    pub(in crate::store) fn with_room<T>(
+    pub(in crate::store) fn run_with_evict_and_retry<T>(
         &self,
         tenant: u32,
         mut run: impl FnMut() -> Result<T>,
     ) -> Result<T> {
         for attempt in 0..limits::ROOM_TRIES {
-            match self.within_filesystem_quota(tenant, &mut run) {
+            match self.run_with_eviction_on_filesystem_quota(tenant, &mut run) {
                 Err(e) if e.kind() == Kind::NoSpace => {
-                    may_block("eviction")?;
+                    require_blocking_allowed("eviction")?;
                     if let Err(e) = self.quotas.sample_disk(0) {
                         log::debug!("evicting by an earlier sample of the disk: {e}");
                     }
-                    let evicted = self.evicting.evict_keys(1 << attempt, Evictor::writer(tenant, None));
+                    let evicted =
+                        self.evicting.evict_keys(1 << attempt, EvictionRequester::writer(tenant, None));
                     if self.prune_shards() == 0 && evicted == 0 {
                         return Err(e);
                     }
@@ -240,22 +275,24 @@ impl Capacity {
         run()
     }
 
-    /// Like [`Capacity::with_room`], runs a step and evicts if the disk has no room for it. Set `may_free` if the step
+    /// Like [`Capacity::run_with_evict_and_retry`], runs a step and evicts if the disk has no room for it. Set `may_free` if the step
     /// may free space, as O_TRUNC does: it may then also use the spare blocks that the store keeps for a full disk.
-    pub(in crate::store) fn with_room_to_replace<T>(
+    pub(in crate::store) fn run_replacement_with_evict_and_retry<T>(
         &self,
         tenant: u32,
         may_free: bool,
         run: impl Fn() -> Result<T>,
     ) -> Result<T> {
-        self.with_room(tenant, || if may_free { self.disk.spare().retry(&run) } else { run() })
+        self.run_with_evict_and_retry(tenant, || {
+            if may_free { self.disk.spare_blocks().release_and_retry_if_disk_full(&run) } else { run() }
+        })
     }
 
     /// Removes the empty shard directories of all tenants, and returns their number.
     fn prune_shards(&self) -> usize {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
-        self.disk.shards().close();
+        self.disk.shards().close_all();
         let mut pruned = 0;
         for tenant_epoch in tenant_epochs {
             for upper in tenant_epoch.dir.entries().unwrap_or_default() {
@@ -271,18 +308,18 @@ impl Capacity {
     }
 
     /// The error for a write that the backing filesystem has no room for.
-    pub(in crate::store) fn no_disk_space(&self, why: &str) -> Error {
-        self.explain_min_free();
-        self.quotas.no_space(why)
+    pub(in crate::store) fn no_disk_space_error(&self, why: &str) -> Error {
+        self.report_min_free_refusal();
+        self.quotas.no_space_error(why)
     }
 
     /// If `--min-free` is set, reports in the status and the log that it made a write fail. ENOSPC alone would mislead,
     /// because `df` still shows free space.
-    pub(in crate::store) fn explain_min_free(&self) {
+    pub(in crate::store) fn report_min_free_refusal(&self) {
         if self.disk.min_free_bytes() == 0 {
             return;
         }
-        let Ok(space) = self.disk.data().space() else { return };
+        let Ok(space) = self.disk.data_dir().space() else { return };
         let sentence = format!(
             "a write failed with ENOSPC because --min-free keeps {} of the store's filesystem free ({} is free now); \
              delete other files there, unpin keys, or lower --min-free",
@@ -290,7 +327,7 @@ impl Capacity {
             format_size(space.available_bytes)
         );
         let mut logged_at = self.min_free_logged_at.lock();
-        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        if logged_at.is_none_or(|at| at.elapsed() >= MIN_FREE_REFUSAL_LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             log::warn!("{sentence}");
         }

@@ -17,21 +17,21 @@
 //! - A store that is above an XFS quota evicts at its start, until it can write.
 
 use super::Capacity;
-use crate::at_once::may_block;
+use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::{Error, Result};
-use crate::store::eviction::admission::EvictionEnd;
-use crate::store::eviction::victims::Evictor;
+use crate::store::eviction::admission::EvictionOutcome;
+use crate::store::eviction::victims::EvictionRequester;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
-use crate::store::quotas::limit::{Level, Limit};
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 /// Each refusal evicts 1/20 of the stored bytes, the same share as the floor of a full disk.
-const FREED_SHARE: u64 = 20;
+const EVICTED_BYTES_DIVISOR: u64 = 20;
 
 impl Capacity {
     /// Runs a step of a tenant's operation. If a quota of the filesystem refuses it, evicts and retries.
-    pub(crate) fn within_filesystem_quota<T>(
+    pub(crate) fn run_with_eviction_on_filesystem_quota<T>(
         &self,
         tenant: u32,
         mut run: impl FnMut() -> Result<T>,
@@ -41,8 +41,8 @@ impl Capacity {
         if !is_refused(&done) {
             return done;
         }
-        self.note_filesystem_quota();
-        may_block("eviction")?;
+        self.note_filesystem_quota_refusal();
+        require_blocking_allowed("eviction")?;
         // Writers meet the quota together, and the first one's eviction may be enough for all.
         let _alone = self.filesystem_quota.lock();
         done = run();
@@ -50,57 +50,59 @@ impl Capacity {
             if !is_refused(&done) {
                 break;
             }
-            let limit = self.refusing_limit(&self.index.lock(), tenant);
+            let limit = self.limit_to_evict_after_quota_refusal(&self.index.lock(), tenant);
             // As on a full disk, a value that can never fit leaves a part of the room to the stored keys.
-            let spared_bytes = self.meter.written_bytes_of(tenant) / (limits::DISK_PART - 1);
-            if !self.evict_a_share(limit, spared_bytes, Evictor::writer(tenant, None)) {
+            let spared_bytes = self.meter.uncounted_bytes_written_by_tenant(tenant) / (limits::DISK_PART - 1);
+            if !self.evict_a_share(limit, spared_bytes, EvictionRequester::writer(tenant, None)) {
                 break;
             }
             done = run();
             if done.is_ok() {
-                self.learn_size(limit);
+                self.learn_filesystem_quota_from_usage(limit);
             }
         }
         done
     }
 
     /// Takes the limit's current use as its learned size, so that the keeper evicts before the filesystem refuses again.
-    fn learn_size(&self, limit: Limit) {
+    fn learn_filesystem_quota_from_usage(&self, limit: CapacityLimit) {
         let stored = limit.used(&self.index.lock());
         // Allow for the files being written. The size is never below the stored bytes, so no writer shrinks the cache.
-        let size = stored.max((stored + self.meter.written_bytes()) / 4 * 3);
+        let size = stored.max((stored + self.meter.uncounted_bytes_being_written()) / 4 * 3);
         self.quotas.learned_sizes().learn(limit.tenant(), size);
     }
 
     /// Returns whether any write may have to evict for a quota of the filesystem.
     pub(crate) fn has_filesystem_quota(&self) -> bool {
-        self.disk.headroom().has_hidden_quota()
+        self.disk.free_space_samples().has_hidden_quota()
     }
 
     /// Evicts until `run` no longer fails for lack of room. A start calls it for a store that is above its quota.
     pub(in crate::store) fn evict_until_room_for(&self, run: impl Fn() -> Result<()>) -> Result<()> {
         loop {
             match run() {
-                Err(e) if e.is_full_disk() && self.evict_a_share(Limit::DiskBytes, 0, Evictor::Keeper) => {}
+                Err(e)
+                    if e.is_full_disk()
+                        && self.evict_a_share(CapacityLimit::DiskBytes, 0, EvictionRequester::Keeper) => {}
                 done => return done,
             }
         }
     }
 
     /// Records that the filesystem has refused a call for a quota, and tells the operator.
-    pub(in crate::store) fn note_filesystem_quota(&self) {
+    pub(in crate::store) fn note_filesystem_quota_refusal(&self) {
         const REACHED: &str = "a quota of the store's filesystem is reached, so keys are evicted as on a full \
                                disk; set --size or the tenant's quota below that quota to evict ahead of time";
-        self.disk.headroom().note_hidden_quota();
+        self.disk.free_space_samples().note_hidden_quota();
         self.filesystem_quota_warning.call_once(|| log::warn!("{REACHED}"));
         self.errors.note_error(REACHED.to_owned());
     }
 
     /// The limit to evict for after a quota of the filesystem has refused a write of tenant `writer`. For a user's quota,
     /// that is the limit of the user's tenant with the most evictable bytes.
-    fn refusing_limit(&self, index: &Index, writer: u32) -> Limit {
-        if self.disk.has_one_quota() {
-            return Limit::DiskBytes;
+    fn limit_to_evict_after_quota_refusal(&self, index: &Index, writer: u32) -> CapacityLimit {
+        if self.disk.records_share_one_filesystem_quota() {
+            return CapacityLimit::DiskBytes;
         }
         let owner = |tenant: &TenantEntry| index.dir(tenant.node).ok().map(|dir| dir.attr.uid);
         // A tenant directory that root owns says nothing about which user writes in it.
@@ -108,17 +110,17 @@ impl Capacity {
         let of_user = index.tenants.iter().filter(|tenant| user.is_some() && owner(tenant) == user);
         let largest =
             of_user.max_by_key(|tenant| tenant.charged_bytes().saturating_sub(tenant.protected_bytes()));
-        Limit::OwnerQuota(largest.map_or(writer, |tenant| tenant.home.number))
+        CapacityLimit::OwnerQuota(largest.map_or(writer, |tenant| tenant.home.number))
     }
 
     /// Evicts a part of a limit's bytes, and waits until the filesystem has freed them. Returns whether it did.
-    fn evict_a_share(&self, limit: Limit, spared_bytes: u64, by: Evictor) -> bool {
+    fn evict_a_share(&self, limit: CapacityLimit, spared_bytes: u64, by: EvictionRequester) -> bool {
         let used = limit.used(&self.index.lock());
-        let part = (used / FREED_SHARE).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
+        let part = (used / EVICTED_BYTES_DIVISOR).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
-        let evicted = self.evicting.evict_to(Level { limit, size: target, target }, by);
+        let evicted = self.evicting.evict_to_level(EvictionGoal { limit, size: target, target }, by);
         // The victims of other evictors may have been enough.
-        let has_evicted = evicted.keys > 0 || evicted.end == EvictionEnd::Enough && used > target;
+        let has_evicted = evicted.keys > 0 || evicted.end == EvictionOutcome::Enough && used > target;
         if has_evicted {
             self.disk.await_freed_blocks();
         }

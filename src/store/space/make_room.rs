@@ -1,105 +1,141 @@
 //! Makes room for a put, by the steps that `eviction/admission.rs` decides on.
 
 use super::Capacity;
-use super::queued::Queued;
-use crate::at_once::may_block;
+use super::queued::PutQueueEntry;
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::store::eviction::admission::{
-    AfterEviction, EvictionEnd, LimitState, Remedy, Reserve, after_eviction, level_to_evict_for, next_step,
+    EvictionOutcome, FullLimitRemedy, LimitState, PutStepAfterEviction, WriterReserveState, after_eviction,
+    level_to_evict_for, next_limit_and_remedy,
 };
-use crate::store::eviction::relief::RoomFor;
-use crate::store::eviction::victims::Evictor;
+use crate::store::eviction::relief::DiskEvictionPurpose;
+use crate::store::eviction::victims::EvictionRequester;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
-use crate::store::index::waiting::Place;
-use crate::store::metering::tally::Put;
-use crate::store::quotas::limit::{Level, Limit};
+use crate::store::index::waiting::PutQueuePosition;
+use crate::store::metering::tally::RoomRequest;
+use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 impl Capacity {
     /// Evicts until every limit in `levels` has room for the put, then calls `admit` while the index is still
     /// locked, so that no other writer takes the room.
-    pub(super) fn with_levels<T, const N: usize>(
+    pub(super) fn evict_until_room_then_admit<T, const N: usize>(
         &self,
-        mut levels: [Option<Level>; N],
-        put: Put,
+        mut levels: [Option<EvictionGoal>; N],
+        put: RoomRequest,
         adds: Usage,
         admit: impl FnOnce(&mut Index) -> T,
     ) -> Result<T> {
-        let mut queued = Queued::outside(&self.index, put, adds);
+        let mut queued = PutQueueEntry::not_yet_queued(&self.index, put, adds);
         loop {
             let mut index = self.index.lock();
-            let room_under = |level: &Level| self.room(&index, *level, put, adds, queued.place());
+            let room_under = |level: &EvictionGoal| {
+                self.limit_state_for_put(&index, *level, put, adds, queued.queue_position())
+            };
             let rooms = Vec::from_iter(levels.iter().flatten().map(room_under));
             let has_reserve = index.tenants[put.tenant as usize].reserve_bytes > 0;
-            let Some((room, remedy)) = next_step(&rooms, adds.bytes, has_reserve) else {
-                queued.admit(&mut index);
+            let Some((room, remedy)) = next_limit_and_remedy(&rooms, adds.bytes, has_reserve) else {
+                queued.leave_queue_as_admitted(&mut index);
                 return Ok(admit(&mut index));
             };
-            queued.note_look(&mut index, &rooms);
+            queued.record_shortfall_in_queue(&mut index, &rooms);
             drop(index);
             if self.is_sure_to_fail(room, remedy, put, adds) {
-                return Err(self.no_room_under(room.level));
+                return Err(self.no_room_error(room.level));
             }
-            may_block("eviction")?;
+            require_blocking_allowed("eviction")?;
             let place = queued.join(&rooms);
             let (level, end) = match self.prepare_eviction(room, remedy, put, place) {
                 Some(end) => (room.level, end),
                 None => {
                     let level = level_to_evict_for(&rooms, room);
-                    let by = Evictor::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
+                    let by =
+                        EvictionRequester::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
                     (
                         level,
-                        self.evicting.evict_to(self.evicting.unless_futile(level, RoomFor::Writing), by).end,
+                        self.evicting
+                            .evict_to_level(
+                                self.evicting
+                                    .cap_level_to_useful_eviction(level, DiskEvictionPurpose::Writing),
+                                by,
+                            )
+                            .end,
                     )
                 }
             };
             match after_eviction(level.limit, end) {
-                AfterEviction::LookAgain => {}
-                AfterEviction::Pass => {
+                PutStepAfterEviction::LookAgain => {}
+                PutStepAfterEviction::Pass => {
                     levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
                     self.quotas.wake_keeper();
                 }
-                AfterEviction::Sleep if queued.sleep(level.limit, &rooms) => {}
-                AfterEviction::Refuse if queued.steps_back(level.limit) => {}
-                AfterEviction::Sleep | AfterEviction::Refuse => return Err(self.no_room_under(level)),
+                PutStepAfterEviction::Sleep if queued.wait_for_room(level.limit, &rooms) => {}
+                PutStepAfterEviction::Refuse if queued.leave_queue_if_stepping_back(level.limit) => {}
+                PutStepAfterEviction::Sleep | PutStepAfterEviction::Refuse => {
+                    return Err(self.no_room_error(level));
+                }
             }
         }
     }
 
     /// Gathers the facts about one limit for the put at `place`.
-    fn room(&self, index: &Index, level: Level, put: Put, adds: Usage, place: Place) -> LimitState {
+    fn limit_state_for_put(
+        &self,
+        index: &Index,
+        level: EvictionGoal,
+        put: RoomRequest,
+        adds: Usage,
+        place: PutQueuePosition,
+    ) -> LimitState {
         let limit = level.limit;
         let used = limit.used(index);
-        let standing = limit.standing(index, place, used);
+        let standing = limit.standing_among_waiting_puts(index, place, used);
         let bytes = adds.bytes.saturating_add(standing.ahead);
         let excess_bytes = used.saturating_add(bytes).saturating_sub(level.size);
         let may_be_blocked = match limit {
-            Limit::Quota => excess_bytes > 0 && !self.meter.can_evict_freely(index, put, excess_bytes),
-            Limit::TenantQuota(_) => excess_bytes > 0,
-            Limit::MaxKeys | Limit::DiskBytes | Limit::Inodes | Limit::OwnerQuota(_) => false,
+            CapacityLimit::Quota => {
+                excess_bytes > 0 && !self.meter.can_evict_freely(index, put, excess_bytes)
+            }
+            CapacityLimit::TenantQuota(_) => excess_bytes > 0,
+            CapacityLimit::MaxKeys
+            | CapacityLimit::DiskBytes
+            | CapacityLimit::Inodes
+            | CapacityLimit::OwnerQuota(_) => false,
         };
-        let tally = |limit, size: u64| self.meter.tally(index, limit, put, size.saturating_sub(bytes));
+        let tally = |limit, size: u64| {
+            self.meter.tally_unevictable_bytes(index, limit, put, size.saturating_sub(bytes))
+        };
         let reserve_bytes = index.tenants[put.tenant as usize].guaranteed_bytes();
-        let reserve = (may_be_blocked && limit == Limit::Quota && reserve_bytes > 0).then(|| Reserve {
-            bytes: reserve_bytes,
-            tally: tally(Limit::TenantQuota(put.tenant), reserve_bytes),
+        let reserve = (may_be_blocked && limit == CapacityLimit::Quota && reserve_bytes > 0).then(|| {
+            WriterReserveState {
+                bytes: reserve_bytes,
+                tally: tally(CapacityLimit::TenantQuota(put.tenant), reserve_bytes),
+            }
         });
         let tally = may_be_blocked.then(|| tally(limit, level.size));
         LimitState { level, used, adds: limit.amount_in(adds), standing, tally, reserve }
     }
 
     /// Returns whether a remedy cannot help. The check never blocks, so a close may run it on any thread.
-    fn is_sure_to_fail(&self, room: &LimitState, remedy: Remedy, put: Put, adds: Usage) -> bool {
+    fn is_sure_to_fail(
+        &self,
+        room: &LimitState,
+        remedy: FullLimitRemedy,
+        put: RoomRequest,
+        adds: Usage,
+    ) -> bool {
         match remedy {
-            Remedy::Evict => {
-                room.level.limit == Limit::MaxKeys && self.evicting.is_out_of_keys(room.level, put, adds)
+            FullLimitRemedy::Evict => {
+                room.level.limit == CapacityLimit::MaxKeys
+                    && self.evicting.must_fail_for_max_keys(room.level, put, adds)
             }
-            Remedy::TakeSurplus { bytes } => {
-                self.evicting.choose_surplus(put, bytes, room.used) == Err(EvictionEnd::Lacking)
+            FullLimitRemedy::TakeSurplus { bytes } => {
+                self.evicting.choose_victims_above_reserves(put, bytes, room.used)
+                    == Err(EvictionOutcome::Lacking)
                     && self.evicting.tenant_with_most_empty_directories(room.level.limit).is_none()
             }
-            Remedy::Wait | Remedy::ReclaimDirectories { .. } => false,
-            Remedy::Refuse => true,
+            FullLimitRemedy::Wait | FullLimitRemedy::ReclaimDirectories { .. } => false,
+            FullLimitRemedy::Refuse => true,
         }
     }
 
@@ -107,27 +143,33 @@ impl Capacity {
     fn prepare_eviction(
         &self,
         room: &LimitState,
-        remedy: Remedy,
-        put: Put,
-        place: Place,
-    ) -> Option<EvictionEnd> {
+        remedy: FullLimitRemedy,
+        put: RoomRequest,
+        place: PutQueuePosition,
+    ) -> Option<EvictionOutcome> {
         let reclaim = || self.evicting.reclaim_directories_for_room(room.level.limit);
         match remedy {
-            Remedy::TakeSurplus { bytes } => match self.evicting.choose_surplus(put, bytes, room.used) {
-                Err(EvictionEnd::Lacking) if reclaim() => Some(EvictionEnd::Enough),
-                victims => victims.map(|victims| self.evicting.evict_surplus(victims, place)).err(),
-            },
-            Remedy::Wait => Some(EvictionEnd::RoomComes),
-            Remedy::ReclaimDirectories { .. } if reclaim() => Some(EvictionEnd::Enough),
-            Remedy::ReclaimDirectories { may_evict: true } | Remedy::Evict => None,
-            Remedy::ReclaimDirectories { may_evict: false } | Remedy::Refuse => Some(EvictionEnd::Lacking),
+            FullLimitRemedy::TakeSurplus { bytes } => {
+                match self.evicting.choose_victims_above_reserves(put, bytes, room.used) {
+                    Err(EvictionOutcome::Lacking) if reclaim() => Some(EvictionOutcome::Enough),
+                    victims => victims
+                        .map(|victims| self.evicting.evict_chosen_keys_above_reserves(victims, place))
+                        .err(),
+                }
+            }
+            FullLimitRemedy::Wait => Some(EvictionOutcome::RoomComes),
+            FullLimitRemedy::ReclaimDirectories { .. } if reclaim() => Some(EvictionOutcome::Enough),
+            FullLimitRemedy::ReclaimDirectories { may_evict: true } | FullLimitRemedy::Evict => None,
+            FullLimitRemedy::ReclaimDirectories { may_evict: false } | FullLimitRemedy::Refuse => {
+                Some(EvictionOutcome::Lacking)
+            }
         }
     }
 
-    fn no_room_under(&self, level: Level) -> Error {
+    fn no_room_error(&self, level: EvictionGoal) -> Error {
         const BESIDE: &str = "beside the pinned, reserved and open data that cannot be evicted";
         let Some(number) = level.limit.tenant() else {
-            return self.quotas.no_space(&format!("the value does not fit {BESIDE}"));
+            return self.quotas.no_space_error(&format!("the value does not fit {BESIDE}"));
         };
         let tenant = self.index.lock().tenants[number as usize].home.tenant.clone();
         let why =

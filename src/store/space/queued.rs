@@ -2,63 +2,69 @@
 
 use std::time::Instant;
 
-use crate::store::eviction::admission::{LimitState, awaits_another, deadline, steps_back};
+use crate::store::eviction::admission::{
+    LimitState, should_requeue_behind_overwrites, waiting_put_deadline, waits_for_deletion_or_earlier_put,
+};
 use crate::store::index::Index;
-use crate::store::index::check::{Checked, Guard};
+use crate::store::index::check::{CheckedIndexLock, IndexLockGuard};
 use crate::store::index::tenant_entry::Usage;
-use crate::store::index::waiting::Place;
-use crate::store::metering::tally::Put;
-use crate::store::quotas::limit::Limit;
+use crate::store::index::waiting::PutQueuePosition;
+use crate::store::metering::tally::RoomRequest;
+use crate::store::quotas::limit::CapacityLimit;
 
 /// A put that may have to wait for room. Dropping it locks the index, if it is in the queue.
-pub(super) struct Queued<'a> {
-    index: &'a Checked,
-    put: Put,
+pub(super) struct PutQueueEntry<'a> {
+    index: &'a CheckedIndexLock,
+    put: RoomRequest,
     adds: Usage,
-    place: Option<Place>,
+    place: Option<PutQueuePosition>,
     first_slept_at: Option<Instant>,
     has_stepped_back: bool,
 }
 
-impl<'a> Queued<'a> {
+impl<'a> PutQueueEntry<'a> {
     /// A put that has not joined the queue. Most puts find room, and never join.
-    pub(super) fn outside(index: &'a Checked, put: Put, adds: Usage) -> Self {
-        Queued { index, put, adds, place: None, first_slept_at: None, has_stepped_back: false }
+    pub(super) fn not_yet_queued(index: &'a CheckedIndexLock, put: RoomRequest, adds: Usage) -> Self {
+        PutQueueEntry { index, put, adds, place: None, first_slept_at: None, has_stepped_back: false }
     }
 
-    pub(super) fn place(&self) -> Place {
-        self.place.unwrap_or(Place::LAST)
+    pub(super) fn queue_position(&self) -> PutQueuePosition {
+        self.place.unwrap_or(PutQueuePosition::LAST)
     }
 
     /// Joins the queue, unless the put is in it already. `rooms` are the limits as the put last saw them.
-    pub(super) fn join(&mut self, rooms: &[LimitState]) -> Place {
+    pub(super) fn join(&mut self, rooms: &[LimitState]) -> PutQueuePosition {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
             let place = index.waiting.join(self.put.tenant, self.adds, self.put.replaces.is_some());
-            note_lacks(&mut index, place, rooms);
+            record_shortfalls(&mut index, place, rooms);
             place
         })
     }
 
     /// Records in the queue what the put lacks. `index` must have stayed locked since `rooms` were read.
-    pub(super) fn note_look(&self, index: &mut Guard<'_>, rooms: &[LimitState]) {
+    pub(super) fn record_shortfall_in_queue(&self, index: &mut IndexLockGuard<'_>, rooms: &[LimitState]) {
         if let Some(place) = self.place {
-            index.waiting.note_look(place);
-            note_lacks(index, place, rooms);
+            index.waiting.mark_room_checked(place);
+            record_shortfalls(index, place, rooms);
         }
     }
 
-    pub(super) fn admit(&mut self, index: &mut Index) {
+    pub(super) fn leave_queue_as_admitted(&mut self, index: &mut Index) {
         if let Some(place) = self.place.take() {
             index.waiting.leave(place, true);
         }
     }
 
-    /// Leaves the queue if the put [`steps_back`] under `limit`. Returns whether it has.
-    pub(super) fn steps_back(&mut self, limit: Limit) -> bool {
-        let place = self.place();
+    /// Leaves the queue if the put [`leave_queue_if_stepping_back`] under `limit`. Returns whether it has.
+    pub(super) fn leave_queue_if_stepping_back(&mut self, limit: CapacityLimit) -> bool {
+        let place = self.queue_position();
         let mut index = self.index.lock();
-        if !steps_back(place, index.waiting.overwrites(limit.tenant()), self.has_stepped_back) {
+        if !should_requeue_behind_overwrites(
+            place,
+            index.waiting.positions_of_overwrites(limit.tenant()),
+            self.has_stepped_back,
+        ) {
             return false;
         }
         index.waiting.leave(place, false);
@@ -69,25 +75,26 @@ impl<'a> Queued<'a> {
 
     /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping if that
     /// deadline has passed. `rooms` are the limits as the put last saw them.
-    pub(super) fn sleep(&mut self, limit: Limit, rooms: &[LimitState]) -> bool {
+    pub(super) fn wait_for_room(&mut self, limit: CapacityLimit, rooms: &[LimitState]) -> bool {
         stall!("reserve.pause");
-        let place = self.place();
+        let place = self.queue_position();
         let first_slept_at = *self.first_slept_at.get_or_insert_with(Instant::now);
         let mut index = self.index.lock();
-        let is_deleting = index.leaving_keys(limit.tenant()).next().is_some();
-        let awaits_another = awaits_another(limit, rooms, is_deleting);
-        let deadline = deadline(first_slept_at, index.waiting.advanced_at(place), awaits_another);
+        let is_deleting = index.keys_being_evicted(limit.tenant()).next().is_some();
+        let awaits_another = waits_for_deletion_or_earlier_put(limit, rooms, is_deleting);
+        let deadline =
+            waiting_put_deadline(first_slept_at, index.waiting.last_progress_time(place), awaits_another);
         if Instant::now() >= deadline {
             return false;
         }
-        if let Some(signal) = index.waiting.signal_unless_news(place) {
-            Guard::wait_until(&mut index, &signal, deadline);
+        if let Some(signal) = index.waiting.condvar_unless_room_changed(place) {
+            IndexLockGuard::wait_until(&mut index, &signal, deadline);
         }
         true
     }
 }
 
-impl Drop for Queued<'_> {
+impl Drop for PutQueueEntry<'_> {
     fn drop(&mut self) {
         if let Some(place) = self.place {
             self.index.lock().waiting.leave(place, false);
@@ -95,10 +102,10 @@ impl Drop for Queued<'_> {
     }
 }
 
-fn note_lacks(index: &mut Index, place: Place, rooms: &[LimitState]) {
-    for room in rooms.iter().filter(|room| room.is_lacking()) {
-        if let Some(account) = room.level.limit.account() {
-            index.waiting.note_lack(place, account, room.used, room.level.target);
+fn record_shortfalls(index: &mut Index, place: PutQueuePosition, rooms: &[LimitState]) {
+    for room in rooms.iter().filter(|room| room.lacks_room()) {
+        if let Some(account) = room.level.limit.waiting_puts_account() {
+            index.waiting.record_room_needed(place, account, room.used, room.level.target);
         }
     }
 }

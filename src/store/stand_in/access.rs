@@ -1,6 +1,6 @@
 //! Checks the real store's permissions for a user who has worked in the stand-in.
 
-use super::StandInState;
+use super::StandInTransfer;
 use crate::error::Result;
 use crate::os;
 use crate::os::access::{Credentials, Guard, SEARCH, WRITE};
@@ -10,45 +10,46 @@ use crate::store::removal::kept_directories::ACCESS_ACL;
 
 /// A user and its groups, with the IDs that the store's files use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct User {
+pub(crate) struct UserAndGroups {
     pub(crate) uid: u32,
     pub(crate) groups: Vec<u32>,
 }
 
-impl User {
+impl UserAndGroups {
     /// A user who owns nothing and is in no group, so that only the permissions for "others" apply.
-    pub(crate) const ANYBODY: User = User { uid: u32::MAX, groups: Vec::new() };
+    pub(crate) const UNRELATED_USER: UserAndGroups = UserAndGroups { uid: u32::MAX, groups: Vec::new() };
 
-    pub(crate) fn of(who: &Credentials) -> User {
-        User { uid: who.uid_on_files(), groups: who.groups_on_files() }
+    pub(crate) fn of(who: &Credentials) -> UserAndGroups {
+        UserAndGroups { uid: who.uid_on_files(), groups: who.groups_on_files() }
     }
 }
 
-impl StandInState {
+impl StandInTransfer {
     /// Like `Records::child`, but also finds what a pending removal hides. The removal may bring a directory back.
     pub(crate) fn child_even_if_hidden(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         self.index.lock().child(parent, name)
     }
 
     /// Whether a user may look names up in a directory. Its owner always may, since the owner could chmod it.
-    pub(crate) fn may_search(&self, user: &User, dir: NodeId) -> bool {
-        self.is_owner(user, dir) || self.grants(user, dir, SEARCH)
+    pub(crate) fn may_search(&self, user: &UserAndGroups, dir: NodeId) -> bool {
+        self.is_owner(user, dir) || self.has_permission_bits(user, dir, SEARCH)
     }
 
     /// Whether a user may make a name in a directory.
-    pub(in crate::store) fn may_create(&self, user: &User, dir: NodeId) -> bool {
+    pub(in crate::store) fn may_create(&self, user: &UserAndGroups, dir: NodeId) -> bool {
         let mut path =
             std::iter::successors(Some(dir), |id| self.tree.parent(*id).ok()).take_while(|id| *id != ROOT);
         // A user's volume may be a bind mount of a directory whose parents are closed to that user.
-        let is_in_reach = self.is_owner(user, dir) || path.all(|id| self.grants(user, id, SEARCH));
-        user.uid == 0 || is_in_reach && self.grants(user, dir, WRITE)
+        let is_in_reach =
+            self.is_owner(user, dir) || path.all(|id| self.has_permission_bits(user, id, SEARCH));
+        user.uid == 0 || is_in_reach && self.has_permission_bits(user, dir, WRITE)
     }
 
-    fn is_owner(&self, user: &User, dir: NodeId) -> bool {
+    fn is_owner(&self, user: &UserAndGroups, dir: NodeId) -> bool {
         self.index.lock().dir(dir).is_ok_and(|dir| dir.attr.uid == user.uid)
     }
 
-    fn grants(&self, user: &User, id: NodeId, wants: u32) -> bool {
+    fn has_permission_bits(&self, user: &UserAndGroups, id: NodeId, wants: u32) -> bool {
         let Ok(DirAttr { mode, uid, gid, .. }) = self.index.lock().dir(id).map(|dir| dir.attr) else {
             return false;
         };
@@ -58,8 +59,8 @@ impl StandInState {
     }
 
     fn access_acl(&self, id: NodeId) -> Result<Option<Acl>> {
-        let file = if self.disk.has_acls() && !self.records.is_implied(id) {
-            self.attributes.attribute_file(id)?
+        let file = if self.disk.has_acls() && !self.records.is_directory_without_record(id) {
+            self.attributes.open_attribute_file(id)?
         } else {
             None
         };

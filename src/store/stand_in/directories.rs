@@ -2,43 +2,43 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::StandInState;
-use super::access::User;
+use super::StandInTransfer;
+use super::access::UserAndGroups;
 use super::directory_settings::Directory;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::{NodeId, ROOT};
 
 /// The most records that are written for one tenant's directories: those of an outline, and as many new ones.
-const MOST_RECORDS: usize = 2 * limits::KEPT_DIRECTORIES;
+const MAX_DIRECTORY_RECORDS_PER_TENANT: usize = 2 * limits::KEPT_DIRECTORIES;
 
 /// Maps a stand-in's directory to the real store's node, if its whole path has the same permissions in both. Whatever the
 /// kernel has allowed in such a directory, it would also have allowed in the real store.
-pub(in crate::store) type MatchingDirectories = HashMap<NodeId, NodeId>;
+pub(in crate::store) type SamePermissionDirectoryMap = HashMap<NodeId, NodeId>;
 
 struct DirectoryCopier<'a> {
-    stand_in: &'a StandInState,
-    store: &'a StandInState,
+    stand_in: &'a StandInTransfer,
+    store: &'a StandInTransfer,
     /// The store is on a new drive, and has no settings of its own.
     is_blank: bool,
-    alike: MatchingDirectories,
+    alike: SamePermissionDirectoryMap,
     /// How many more records the current tenant may get.
     records_left: usize,
 }
 
 /// Gives the store the stand-in's tenants and directories, and the changes to their settings.
-pub(super) fn carry_directories(
-    stand_in: &StandInState,
-    store: &StandInState,
+pub(super) fn copy_directories_from_stand_in(
+    stand_in: &StandInTransfer,
+    store: &StandInTransfer,
     is_blank: bool,
-) -> MatchingDirectories {
-    let alike = MatchingDirectories::from([(ROOT, ROOT)]);
+) -> SamePermissionDirectoryMap {
+    let alike = SamePermissionDirectoryMap::from([(ROOT, ROOT)]);
     let mut carrier = DirectoryCopier { stand_in, store, is_blank, alike, records_left: 0 };
-    if let Err(e) = carrier.carry_settings(ROOT, ROOT) {
+    if let Err(e) = carrier.apply_changed_settings_to_store(ROOT, ROOT) {
         log::warn!("the root of the mount does not keep the mode that it had in the stand-in: {e}");
     }
     for top in stand_in.index.subdirectories(ROOT) {
-        if let Err(e) = carrier.carry_tenant(top) {
+        if let Err(e) = carrier.copy_tenant_directories(top) {
             let tenant = stand_in
                 .records
                 .tenant_epoch_of(top)
@@ -52,29 +52,32 @@ pub(super) fn carry_directories(
 
 impl DirectoryCopier<'_> {
     /// Copies one tenant's directories to the store, breadth first. Goes on after an error, and returns the first one.
-    fn carry_tenant(&mut self, top: NodeId) -> Result<()> {
-        self.records_left = MOST_RECORDS;
+    fn copy_tenant_directories(&mut self, top: NodeId) -> Result<()> {
+        self.records_left = MAX_DIRECTORY_RECORDS_PER_TENANT;
         let mut outcome = Ok(());
         // Each entry is a stand-in's directory and the store's node for its parent. Implied directories come last.
         let mut recorded = VecDeque::from([(top, ROOT)]);
         let mut implied = VecDeque::new();
         for _ in 0..limits::STAND_IN_DIRECTORIES {
             let Some((id, parent)) = recorded.pop_front().or_else(|| implied.pop_front()) else { break };
-            let stored = match self.find_or_make(id, parent) {
+            let stored = match self.find_or_make_store_directory(id, parent) {
                 Ok(stored) => stored,
                 Err(e) => {
                     outcome = outcome.and(Err(e));
                     continue;
                 }
             };
-            outcome = outcome.and(self.carry_settings(id, stored));
-            outcome = outcome.and(self.note_if_alike(id, stored));
+            outcome = outcome.and(self.apply_changed_settings_to_store(id, stored));
+            outcome = outcome.and(self.note_if_same_permissions(id, stored));
             if self.store.tree.is_fenced(stored) {
-                return outcome.and(self.keep_through_removal(top, stored));
+                return outcome.and(self.keep_directories_through_removal(top, stored));
             }
             for child in self.stand_in.index.subdirectories(id) {
-                let queue =
-                    if self.stand_in.records.is_implied(child) { &mut implied } else { &mut recorded };
+                let queue = if self.stand_in.records.is_directory_without_record(child) {
+                    &mut implied
+                } else {
+                    &mut recorded
+                };
                 queue.push_back((child, stored));
             }
         }
@@ -86,37 +89,41 @@ impl DirectoryCopier<'_> {
     }
 
     /// Finds or creates, in the store's directory `parent`, the counterpart of the stand-in's directory `id`.
-    fn find_or_make(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
-        let name = self.stand_in.tree.place(id)?.1;
+    fn find_or_make_store_directory(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
+        let name = self.stand_in.tree.parent_and_name(id)?.1;
         if let Some(stored) =
             self.store.records.child(parent, &name).filter(|it| self.store.records.is_directory(*it))
         {
             return Ok(stored);
         }
-        let directory = self.stand_in.describe(id, None, true)?;
-        self.require_permission(id, &directory, parent)?;
-        if self.stand_in.records.is_implied(id)
-            && directory.owner() == self.store.describe(parent, None, true)?.owner()
+        let directory = self.stand_in.read_directory_settings(id, None, true)?;
+        self.require_creator_may_mkdir(id, &directory, parent)?;
+        if self.stand_in.records.is_directory_without_record(id)
+            && directory.owner() == self.store.read_directory_settings(parent, None, true)?.owner()
         {
-            return self.store.namespace.make_implied(parent, &name);
+            return self.store.namespace.make_dir_without_record(parent, &name);
         }
-        self.count_record()?;
-        self.store.make_described(parent, &name, &directory)
+        self.spend_directory_record_budget()?;
+        self.store.make_directory_with_settings(parent, &name, &directory)
     }
 
-    fn count_record(&mut self) -> Result<()> {
-        let too_many =
-            || Error::new(Kind::NoSpace, format!("it has made more than {MOST_RECORDS} directories"));
+    fn spend_directory_record_budget(&mut self) -> Result<()> {
+        let too_many = || {
+            Error::new(
+                Kind::NoSpace,
+                format!("it has made more than {MAX_DIRECTORY_RECORDS_PER_TENANT} directories"),
+            )
+        };
         self.records_left = self.records_left.checked_sub(1).ok_or_else(too_many)?;
         Ok(())
     }
 
     /// Fails unless the user who made the directory `id` in the stand-in may also make it in the store's `parent`.
-    fn require_permission(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
+    fn require_creator_may_mkdir(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
         let above = self.stand_in.tree.parent(id)?;
         let attr = self.stand_in.index.lock().dir(above)?.attr;
         let was_made_by_root = attr.uid == 0 && attr.mode & 0o022 == 0;
-        let owner = User { uid: directory.owner().uid, groups: vec![directory.owner().gid] };
+        let owner = UserAndGroups { uid: directory.owner().uid, groups: vec![directory.owner().gid] };
         if self.alike.contains_key(&above) || was_made_by_root || self.store.may_create(&owner, parent) {
             return Ok(());
         }
@@ -124,17 +131,17 @@ impl DirectoryCopier<'_> {
     }
 
     /// Applies a directory's changed permissions and limits to the store, if the store's still equal the stand-in's origin.
-    fn carry_settings(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
-        let now = self.stand_in.describe(id, None, true)?;
+    fn apply_changed_settings_to_store(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
+        let now = self.stand_in.read_directory_settings(id, None, true)?;
         if self.is_blank {
-            return self.store.configure(stored_id, &now);
+            return self.store.apply_directory_settings(stored_id, &now);
         }
-        let stored = self.store.describe(stored_id, None, true)?;
-        let Some(origin) = self.stand_in.origin(id) else {
+        let stored = self.store.read_directory_settings(stored_id, None, true)?;
+        let Some(origin) = self.stand_in.initial_settings(id) else {
             // A stand-in cannot see the store's implied directories, so the owner may have created this one again there.
             let is_made_anew = id != ROOT
-                && self.store.records.is_implied(stored_id)
-                && !self.stand_in.records.is_implied(id);
+                && self.store.records.is_directory_without_record(stored_id)
+                && !self.stand_in.records.is_directory_without_record(id);
             let is_owners = now.owner().uid == stored.owner().uid;
             return if is_made_anew && is_owners {
                 self.store.configure_permissions(stored_id, &now)
@@ -142,8 +149,8 @@ impl DirectoryCopier<'_> {
                 Ok(())
             };
         };
-        if !now.has_permissions_of(&origin) && stored.has_permissions_of(&origin) {
-            self.store.configure_permissions(stored_id, &now.clone().with_unchecked_directories())?;
+        if !now.has_same_permissions_as(&origin) && stored.has_same_permissions_as(&origin) {
+            self.store.configure_permissions(stored_id, &now.clone().with_group_access_note_reset())?;
         }
         match now.limits() {
             Some(limits) if Some(limits) != origin.limits() && stored.limits() == origin.limits() => self
@@ -156,10 +163,10 @@ impl DirectoryCopier<'_> {
         }
     }
 
-    fn note_if_alike(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
-        let own = self.stand_in.describe(id, None, true)?;
+    fn note_if_same_permissions(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
+        let own = self.stand_in.read_directory_settings(id, None, true)?;
         if self.alike.contains_key(&self.stand_in.tree.parent(id)?)
-            && own.has_permissions_of(&self.store.describe(stored, None, true)?)
+            && own.has_same_permissions_as(&self.store.read_directory_settings(stored, None, true)?)
         {
             self.alike.insert(id, stored);
         }
@@ -167,26 +174,28 @@ impl DirectoryCopier<'_> {
     }
 
     /// Makes a tenant's pending removal recreate the stand-in's directories, since they may be newer than the request.
-    fn keep_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
+    fn keep_directories_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
         while let Some(id) = pending.pop_front() {
-            let directory = self.stand_in.describe(id, None, true)?;
+            let directory = self.stand_in.read_directory_settings(id, None, true)?;
             let is_topmost = self.stand_in.tree.parent(id)? == top;
-            if is_topmost && self.require_permission(id, &directory, stored).is_err() {
+            if is_topmost && self.require_creator_may_mkdir(id, &directory, stored).is_err() {
                 continue;
             }
             pending.extend(self.stand_in.index.subdirectories(id));
             // An implied directory may be a program's working directory, so keep it while plenty of records are left.
-            if self.stand_in.records.is_implied(id) && self.records_left <= limits::KEPT_DIRECTORIES {
+            if self.stand_in.records.is_directory_without_record(id)
+                && self.records_left <= limits::KEPT_DIRECTORIES
+            {
                 continue;
             }
-            self.count_record()?;
+            self.spend_directory_record_budget()?;
             if self.stand_in.disk.has_acls() {
-                self.store.disk.note_acls();
+                self.store.disk.mark_store_as_having_acls();
             }
-            let kept = self.stand_in.removing.copy_of_directory(id)?;
-            self.store.removing.keep_directory(&tenant, kept);
+            let kept = self.stand_in.removing.snapshot_stand_in_directory(id)?;
+            self.store.removing.add_directory_to_restore(&tenant, kept);
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::fs::File;
 
 use serde::{Deserialize, Serialize};
 
-use super::StandInState;
+use super::StandInTransfer;
 use crate::config::TenantEviction;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
@@ -14,13 +14,13 @@ use crate::os::{self, Dir, SetTime, XattrMode};
 use crate::store::attributes::change::SetAttr;
 use crate::store::disk::owner::Owner;
 use crate::store::index::{DirAttr, NodeId, ROOT};
-use crate::store::records::top_mode::top_attr;
+use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
 use crate::store::removal::kept_directories::{ACLS, KEEP_DIRECTORIES, acls_in};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-const TENANT_ATTRIBUTES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIES];
+const TENANT_XATTR_NAMES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIES_XATTR];
 
-type Attributes = BTreeMap<String, Vec<u8>>;
+type XattrMap = BTreeMap<String, Vec<u8>>;
 
 /// The settings of one directory. Daemons of different releases exchange them as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub(in crate::store) struct Directory {
     uid: u32,
     gid: u32,
     mode: u32,
-    /// The ACLs of a directory, or the [`TENANT_ATTRIBUTES`] of a tenant.
-    attributes: Attributes,
+    /// The ACLs of a directory, or the [`TENANT_XATTR_NAMES`] of a tenant.
+    attributes: XattrMap,
     pub(super) tenant: Option<TenantPart>,
 }
 
@@ -64,8 +64,11 @@ impl Directory {
     }
 
     /// The permissions of the root or of a tenant, from its directory in a store.
-    pub(in crate::store) fn of_top(top: &Dir) -> Result<Directory> {
-        Ok(Directory { attributes: tenant_attributes(top)?, ..Directory::new(top_attr(top)?) })
+    pub(in crate::store) fn of_root_or_tenant_dir(top: &Dir) -> Result<Directory> {
+        Ok(Directory {
+            attributes: tenant_attributes(top)?,
+            ..Directory::new(shown_attr_of_root_or_tenant_dir(top)?)
+        })
     }
 
     /// The permissions of any other directory, from its record.
@@ -84,13 +87,13 @@ impl Directory {
     }
 
     /// Whether both have the same owner, mode and attributes.
-    pub(in crate::store) fn has_permissions_of(&self, other: &Directory) -> bool {
+    pub(in crate::store) fn has_same_permissions_as(&self, other: &Directory) -> bool {
         self.owner() == other.owner() && self.attributes == other.attributes
     }
 
     /// Resets a tenant's note that all its directories are open to its group, since the stand-in saw only some of them.
-    pub(in crate::store) fn with_unchecked_directories(mut self) -> Directory {
-        if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES) {
+    pub(in crate::store) fn with_group_access_note_reset(mut self) -> Directory {
+        if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES_XATTR) {
             *state = b"new".into();
         }
         self
@@ -101,9 +104,9 @@ impl Directory {
     }
 }
 
-fn tenant_attributes(top: &Dir) -> Result<Attributes> {
-    let mut attributes = Attributes::new();
-    for name in TENANT_ATTRIBUTES {
+fn tenant_attributes(top: &Dir) -> Result<XattrMap> {
+    let mut attributes = XattrMap::new();
+    for name in TENANT_XATTR_NAMES {
         if let Some(value) = os::xattr_get(top, name, 8)? {
             attributes.insert(name.to_owned(), value);
         }
@@ -111,9 +114,9 @@ fn tenant_attributes(top: &Dir) -> Result<Attributes> {
     Ok(attributes)
 }
 
-impl StandInState {
+impl StandInTransfer {
     /// The settings of a directory. Without `reads_disk`, or if a read fails, its attributes come from `last`.
-    pub(in crate::store) fn describe(
+    pub(in crate::store) fn read_directory_settings(
         &self,
         id: NodeId,
         last: Option<&Directory>,
@@ -144,7 +147,7 @@ impl StandInState {
         Ok(directory)
     }
 
-    fn read_attributes(&self, id: NodeId) -> Result<Attributes> {
+    fn read_attributes(&self, id: NodeId) -> Result<XattrMap> {
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
         if self.records.is_tenant_dir(id) {
             return tenant_epoch.top.with(tenant_attributes);
@@ -155,7 +158,7 @@ impl StandInState {
     }
 
     /// Makes a tenant or a directory with these settings. A directory never appears without its ACLs.
-    pub(in crate::store) fn make_described(
+    pub(in crate::store) fn make_directory_with_settings(
         &self,
         parent: NodeId,
         name: &[u8],
@@ -163,7 +166,7 @@ impl StandInState {
     ) -> Result<NodeId> {
         if parent == ROOT {
             let id = self.namespace.make_dir(parent, name, directory.owner())?;
-            return self.configure(id, directory).map(|()| id);
+            return self.apply_directory_settings(id, directory).map(|()| id);
         }
         if self.records.child(parent, name).is_some() {
             return Err(Error::new(Kind::Exists, "the name is taken"));
@@ -174,14 +177,14 @@ impl StandInState {
         Ok(staged.node())
     }
 
-    pub(in crate::store) fn configure(&self, id: NodeId, directory: &Directory) -> Result<()> {
+    pub(in crate::store) fn apply_directory_settings(&self, id: NodeId, directory: &Directory) -> Result<()> {
         self.configure_permissions(id, directory)?;
         directory.limits().map_or(Ok(()), |limits| self.configure_limits(id, limits))
     }
 
     pub(in crate::store) fn configure_permissions(&self, id: NodeId, directory: &Directory) -> Result<()> {
         let Directory { uid, gid, mode, .. } = *directory;
-        let now = self.describe(id, None, true)?;
+        let now = self.read_directory_settings(id, None, true)?;
         if now.owner() != directory.owner() {
             let keep = SetTime::Keep;
             self.attributes.set_attr(
@@ -193,7 +196,7 @@ impl StandInState {
             return Ok(());
         }
         if now.is_tenant() {
-            for name in TENANT_ATTRIBUTES {
+            for name in TENANT_XATTR_NAMES {
                 self.attributes.set_tenant_attribute(
                     id,
                     name,
@@ -205,7 +208,7 @@ impl StandInState {
         if id == ROOT {
             return Err(Error::new(Kind::Invalid, "it can have no ACL"));
         }
-        self.attributes.change_attributes(id, |file| {
+        self.attributes.change_record_and_recount(id, |file| {
             for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
                 os::xattr_remove(file, name)?;
             }
@@ -215,7 +218,7 @@ impl StandInState {
 
     pub(in crate::store) fn configure_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
         let tenant = &self.records.tenant_epoch_of(id)?.tenant;
-        self.tenants.set_first_limits(tenant, limits)?;
+        self.tenants.set_limits_of_new_tenant(tenant, limits)?;
         if self.tree.tenant_limits(tenant)? != limits {
             log::warn!(
                 "tenant {tenant} gets no reserve and can be evicted, since the drive has no room for its reserve"
@@ -224,9 +227,9 @@ impl StandInState {
         Ok(())
     }
 
-    fn write_acls(&self, record: &File, acls: &Attributes) -> Result<()> {
+    fn write_acls(&self, record: &File, acls: &XattrMap) -> Result<()> {
         for (name, acl) in acls {
-            self.disk.note_acls();
+            self.disk.mark_store_as_having_acls();
             os::xattr_set(record, name, acl, XattrMode::Set)?;
         }
         Ok(())

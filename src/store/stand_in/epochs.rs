@@ -3,22 +3,22 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::StandInState;
+use super::StandInTransfer;
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::{self, Applied, Baseline, Ledger, LedgerSummary, LocalLedger};
 use crate::os::Dir;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::removal::deleted_tenants::BaselineOwner;
+use crate::store::removal::deleted_tenants::EpochBaselineAuthority;
 use crate::store::{Removal, StoreRoot};
 
 /// How many times to try reading a ledger that another process may be writing.
 const LEDGER_READ_TRIES: usize = 3;
 
-impl StandInState {
+impl StandInTransfer {
     /// Carries out in this stand-in the removals that it has not seen. They delete its values, and keep its directories.
     /// The stand-in has already been told of every removal up to the generation `heard`.
-    pub(crate) fn raise_epochs(
+    pub(crate) fn apply_unseen_removals(
         &self,
         removed: &Applied,
         baseline: &Baseline,
@@ -34,7 +34,7 @@ impl StandInState {
             }
         }
         for (scope, generation) in removals {
-            if self.root.storage().is_over(&scope, generation)
+            if self.root.storage().has_finished_removal(&scope, generation)
                 || self.records.tenant_epochs_in(&scope).is_empty()
             {
                 continue;
@@ -44,22 +44,26 @@ impl StandInState {
             self.removing.remove(&removal)?;
             self.removing.open_scope(&removal.scope, generation)?;
         }
-        self.root.storage().mark_all(removed)?;
+        self.root.storage().write_applied_markers(removed)?;
         self.root.storage().raise_baseline(baseline)?;
-        self.removing.drop_deleted_tenants(BaselineOwner::Another)
+        self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::Another)
     }
 }
 
 impl StoreRoot {
     /// Lets a store that has never been opened begin with the epochs of the store that it replaces.
-    pub(crate) fn continue_epochs(&self, removed: &Applied, baseline: &Baseline) -> Result<()> {
+    pub(crate) fn inherit_epochs_of_replaced_store(
+        &self,
+        removed: &Applied,
+        baseline: &Baseline,
+    ) -> Result<()> {
         let latest = removed.scopes().pop().map(|(_, generation)| generation);
         let highest = latest.unwrap_or_default().max(baseline.generation);
-        if highest == Generation(0) || self.data()?.stat(layout::TENANTS)?.is_some() {
+        if highest == Generation(0) || self.open_or_create_data_dir()?.stat(layout::TENANTS)?.is_some() {
             return Ok(());
         }
         LocalLedger::new(Arc::clone(self.ledger())).raise(highest)?;
-        self.storage.mark_all(removed)?;
+        self.storage.write_applied_markers(removed)?;
         self.storage.raise_baseline(baseline)
     }
 

@@ -3,29 +3,32 @@
 use std::fs::File;
 use std::io::Write;
 
-use super::StandInState;
-use super::directories::MatchingDirectories;
+use super::StandInTransfer;
+use super::directories::SamePermissionDirectoryMap;
 use crate::error::{Error, Kind, Result};
 use crate::format::record;
 use crate::key::{Key, Tenant};
 use crate::os::{self, SetTime, XattrMode};
 use crate::store::disk::owner::Owner;
-use crate::store::disk::superseded::{KeysByTenant, OpeningStore};
-use crate::store::disk::user_attributes::READABLE_XATTR;
+use crate::store::disk::superseded::{KeysByTenant, StoreBeingOpened};
+use crate::store::disk::user_attributes::STAGED_OPEN_FOR_READING_XATTR;
 use crate::store::index::{NodeId, NodeState};
 use crate::store::lifetimes::ttl::own_ttl;
-use crate::store::metering::verdict::STAND_IN_FILE_BYTES;
+use crate::store::metering::verdict::MAX_STAND_IN_FILE_BYTES;
 
 /// The most files that are copied from a stand-in. Each tenant that has written gets an equal share.
-const MOST_FILES: usize = 1024;
+const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
 
-impl StandInState {
+impl StandInTransfer {
     /// Evicts the files written to this stand-in without the drive, whose names were not checked against the store.
-    pub(in crate::store) fn evict_unlisted(&self, opening: &OpeningStore) -> Result<()> {
+    pub(in crate::store) fn evict_files_written_without_drive(
+        &self,
+        opening: &StoreBeingOpened,
+    ) -> Result<()> {
         for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
-            let identity = self.tree.identity(id)?;
-            if !opening.is_listed(&identity.tenant, &identity.key) {
-                let (dir, name) = self.tree.place(id)?;
+            let identity = self.tree.tenant_key_and_record_location(id)?;
+            if !opening.is_listed_as_superseded(&identity.tenant, &identity.key) {
+                let (dir, name) = self.tree.parent_and_name(id)?;
                 self.namespace.unlink(dir, &name)?;
             }
         }
@@ -33,7 +36,7 @@ impl StandInState {
     }
 
     /// Evicts the stored values of the keys that a stand-in has written or unlinked.
-    pub(in crate::store) fn drop_superseded(&self, written: &KeysByTenant) -> Result<()> {
+    pub(in crate::store) fn evict_keys_changed_in_stand_in(&self, written: &KeysByTenant) -> Result<()> {
         let mut has_dropped = false;
         for (tenant, keys) in written {
             for id in keys.iter().filter_map(|key| self.value_of(tenant, key)) {
@@ -43,25 +46,25 @@ impl StandInState {
                     );
                     continue;
                 }
-                let (dir, name) = self.tree.place(id)?;
+                let (dir, name) = self.tree.parent_and_name(id)?;
                 self.namespace.unlink(dir, &name)?;
                 has_dropped = true;
             }
         }
-        if has_dropped { self.horizon.sync_names() } else { Ok(()) }
+        if has_dropped { self.horizon.sync_filesystem_and_advance() } else { Ok(()) }
     }
 
     /// Copies the stand-in's files with the `written` keys into this store. A file that cannot be copied counts as evicted.
-    pub(in crate::store) fn carry_files(
+    pub(in crate::store) fn copy_files_from_stand_in(
         &self,
-        stand_in: &StandInState,
+        stand_in: &StandInTransfer,
         written: &KeysByTenant,
-        alike: &MatchingDirectories,
+        alike: &SamePermissionDirectoryMap,
     ) {
-        let share = MOST_FILES.div_ceil(written.len().max(1));
+        let share = MAX_FILES_COPIED_FROM_STAND_IN.div_ceil(written.len().max(1));
         for (tenant, keys) in written {
             for id in keys.iter().filter_map(|key| stand_in.value_of(tenant, key)).take(share) {
-                if let Err(e) = self.carry_file(stand_in, id, alike) {
+                if let Err(e) = self.copy_file_from_stand_in(stand_in, id, alike) {
                     log::info!("a file that tenant {tenant} wrote to the stand-in is evicted: {e}");
                 }
             }
@@ -74,12 +77,17 @@ impl StandInState {
     }
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {
-        let (dir, name) = self.tree.place_of_key(tenant, key).ok()?;
+        let (dir, name) = self.tree.parent_and_name_of_key(tenant, key).ok()?;
         self.records.child(dir, &name).filter(|id| !self.records.is_directory(*id))
     }
 
-    fn carry_file(&self, stand_in: &StandInState, id: NodeId, alike: &MatchingDirectories) -> Result<()> {
-        let (parent, name) = stand_in.tree.place(id)?;
+    fn copy_file_from_stand_in(
+        &self,
+        stand_in: &StandInTransfer,
+        id: NodeId,
+        alike: &SamePermissionDirectoryMap,
+    ) -> Result<()> {
+        let (parent, name) = stand_in.tree.parent_and_name(id)?;
         let Some(&dir) = alike.get(&parent) else {
             return Err(Error::new(Kind::AccessDenied, "its directory is not the same in the store"));
         };
@@ -89,8 +97,8 @@ impl StandInState {
         let value = stand_in.reader.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
         let attr = value.attr;
         // A file with holes can be longer than the stand-in's limit.
-        if attr.size_bytes > STAND_IN_FILE_BYTES {
-            return Err(too_large());
+        if attr.size_bytes > MAX_STAND_IN_FILE_BYTES {
+            return Err(file_too_large_error());
         }
         let kind = stand_in.index.lock().get(id)?.kind;
         let mut staged = self.writer.stage(
@@ -103,11 +111,11 @@ impl StandInState {
         let mut file = &**staged.file();
         file.write_all(&os::read_all(&value.file)?).map_err(|e| Error::os("cannot copy it", e))?;
         if stand_in.disk.has_acls() {
-            self.disk.note_acls();
+            self.disk.mark_store_as_having_acls();
         }
         copy_small_attributes(&value.file, file)?;
         if let Some(seconds) = own_ttl(&value.file)? {
-            self.lifetimes.set_ttl_of(file, Some(seconds))?;
+            self.lifetimes.set_ttl_of_staged_or_unlinked(file, Some(seconds))?;
         }
         os::set_times(file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;
         self.writer.publish(&mut staged, false).map(drop)
@@ -118,19 +126,21 @@ impl StandInState {
 fn copy_small_attributes(from: &File, to: &File) -> Result<()> {
     let mut bytes = 0;
     for name in os::xattr_list(from)? {
-        if !name.starts_with("user.") || [record::XATTR, READABLE_XATTR].contains(&name.as_str()) {
+        if !name.starts_with("user.")
+            || [record::XATTR, STAGED_OPEN_FOR_READING_XATTR].contains(&name.as_str())
+        {
             continue;
         }
         let value = os::xattr_get(from, &name, 1 << 16)?.unwrap_or_default();
         bytes += (name.len() + value.len()) as u64;
-        if bytes > STAND_IN_FILE_BYTES {
-            return Err(too_large());
+        if bytes > MAX_STAND_IN_FILE_BYTES {
+            return Err(file_too_large_error());
         }
         os::xattr_set(to, &name, &value, XattrMode::Set)?;
     }
     Ok(())
 }
 
-fn too_large() -> Error {
+fn file_too_large_error() -> Error {
     Error::new(Kind::NoSpace, "it is larger than a file of settings")
 }

@@ -3,8 +3,8 @@
 //! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
 //! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
 //!
-//! `StandInState` owns no state. It may call `DiskCheck`, `Namespace`, `Tenants`, and the lower rooms among its
-//! fields. It also reads the other store through that store's `StandInState`.
+//! `StandInTransfer` owns no state. It may call `DiskCheck`, `NamespaceEditor`, `TenantManager`, and the lower rooms among its
+//! fields. It also reads the other store through that store's `StandInTransfer`.
 
 pub(in crate::store) mod access;
 mod change_back;
@@ -24,58 +24,58 @@ use crate::ledger::LedgerSummary;
 use crate::scope::Generation;
 use crate::store::StoreRoot;
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::disk::superseded::OpeningStore;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::disk_check::DiskCheck;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
-use crate::store::namespace::Namespace;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::namespace::NamespaceEditor;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::tenants::Tenants;
+use crate::store::tenants::TenantManager;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
 /// Carries directories, files and epochs between a store and its stand-in.
-pub(crate) struct StandInState {
+pub(crate) struct StandInTransfer {
     disk_check: Arc<DiskCheck>,
-    namespace: Arc<Namespace>,
-    tenants: Arc<Tenants>,
+    namespace: Arc<NamespaceEditor>,
+    tenants: Arc<TenantManager>,
     writer: Arc<ValueWriter>,
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
     root: Arc<StoreRoot>,
 }
 
-impl StandInState {
+impl StandInTransfer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         reader: &Arc<ValueReader>,
         attributes: &Arc<AttributeWriter>,
         writer: &Arc<ValueWriter>,
-        tenants: &Arc<Tenants>,
-        namespace: &Arc<Namespace>,
+        tenants: &Arc<TenantManager>,
+        namespace: &Arc<NamespaceEditor>,
         disk_check: &Arc<DiskCheck>,
     ) -> Self {
-        StandInState {
+        StandInTransfer {
             disk_check: Arc::clone(disk_check),
             namespace: Arc::clone(namespace),
             tenants: Arc::clone(tenants),
@@ -96,16 +96,16 @@ impl StandInState {
 
     /// Makes this store the stand-in for the one at `path`, which another process is opening. That store has
     /// applied or accepted the removals in its `ledger`.
-    pub(crate) fn stand_in_while_opening(
+    pub(crate) fn become_stand_in_for_opening_store(
         &self,
         path: &Path,
         ledger: &LedgerSummary,
         has_attached: bool,
     ) -> Result<()> {
-        let layout = StoreRoot::shards_of(path)?.map(|shards| (shards, ledger.removed.clone()));
-        let opening = OpeningStore::new(path, layout, has_attached);
-        self.evict_unlisted(&opening)?;
+        let layout = StoreRoot::read_shard_layout(path)?.map(|shards| (shards, ledger.removed.clone()));
+        let opening = StoreBeingOpened::new(path, layout, has_attached);
+        self.evict_files_written_without_drive(&opening)?;
         self.disk.health().opening.get_or_init(|| opening);
-        self.raise_epochs(&ledger.removed, &ledger.baseline, Generation(0))
+        self.apply_unseen_removals(&ledger.removed, &ledger.baseline, Generation(0))
     }
 }

@@ -5,7 +5,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd};
 
-use super::StandInState;
+use super::StandInTransfer;
 use super::directory_settings::Directory;
 use super::outline::Outline;
 use crate::config::TenantEviction;
@@ -17,18 +17,18 @@ use crate::scope::Generation;
 use crate::store::index::{NodeId, ROOT};
 
 /// The attribute of a stand-in's directory that has its first key and settings, as JSON.
-const ORIGIN: &str = "user.fencefs.origin";
+const INITIAL_SETTINGS_XATTR: &str = "user.fencefs.origin";
 
-impl StandInState {
+impl StandInTransfer {
     /// Gives this stand-in the outline's tenants that it lacks. If the stand-in `is_new`, the root and the default tenant
     /// also get the outline's settings.
-    pub(crate) fn adopt_tenants(&self, outline: &Outline, is_new: bool) -> Result<()> {
-        self.raise_epochs(&outline.epochs(), outline.baseline(), Generation(0))?;
+    pub(crate) fn create_tenants_from_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
+        self.apply_unseen_removals(&outline.known_removals(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
         {
             match (self.node_of_path(path), directory.limits()) {
-                (None, _) => self.adopt_directory(path, directory)?,
-                (Some(id), _) if is_new => self.configure(id, directory)?,
+                (None, _) => self.create_directory_from_outline(path, directory)?,
+                (Some(id), _) if is_new => self.apply_directory_settings(id, directory)?,
                 // Without the drive, the stand-in may not have known that this tenant never evicts.
                 (Some(id), Some(limits))
                     if limits.evict == TenantEviction::Never && !self.index.lock().is_never_evicted(id) =>
@@ -39,43 +39,47 @@ impl StandInState {
             }
         }
         if is_new {
-            self.note_origin(ROOT)?;
-            self.note_origin(self.tree.tenant_node(&Tenant::default_tenant())?)?;
+            self.save_initial_settings(ROOT)?;
+            self.save_initial_settings(self.tree.tenant_node(&Tenant::default_tenant())?)?;
         }
         Ok(())
     }
 
     /// Gives this stand-in the whole outline. This happens only once, so that a deleted directory does not come back.
-    pub(crate) fn adopt_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
-        if self.root.dir.stat(layout::OUTLINE)?.is_some() {
+    pub(crate) fn create_all_from_outline_once(&self, outline: &Outline, is_new: bool) -> Result<()> {
+        if self.root.dir.stat(layout::STAND_IN_DIRECTORY_HINT_FILE)?.is_some() {
             return Ok(());
         }
-        self.adopt_tenants(outline, is_new)?;
+        self.create_tenants_from_outline(outline, is_new)?;
         for (path, directory) in outline.directories() {
             if self.node_of_path(path).is_none() {
-                self.adopt_directory(path, directory)?;
+                self.create_directory_from_outline(path, directory)?;
             }
         }
         self.save_outline(Some(&Outline::default()))
     }
 
-    fn adopt_directory(&self, path: &str, directory: &Directory) -> Result<()> {
-        let Some((parent, name)) = self.place_of_path(path) else { return Ok(()) };
-        self.note_origin(self.make_described(parent, &name, directory)?)
+    fn create_directory_from_outline(&self, path: &str, directory: &Directory) -> Result<()> {
+        let Some((parent, name)) = self.parent_and_name_of_path(path) else { return Ok(()) };
+        self.save_initial_settings(self.make_directory_with_settings(parent, &name, directory)?)
     }
 
     /// Makes a directory's present settings its origin.
-    pub(in crate::store) fn note_origin(&self, id: NodeId) -> Result<()> {
-        let origin = (self.key_below_tenant(id)?, self.describe(id, None, true)?);
+    pub(in crate::store) fn save_initial_settings(&self, id: NodeId) -> Result<()> {
+        let origin = (self.key_below_tenant(id)?, self.read_directory_settings(id, None, true)?);
         let text = serde_json::to_vec(&origin).unwrap_or_default();
-        self.with_descriptor(id, |fd| os::xattr_set(fd, ORIGIN, &text, XattrMode::Set))
+        self.with_directory_attribute_fd(id, |fd| {
+            os::xattr_set(fd, INITIAL_SETTINGS_XATTR, &text, XattrMode::Set)
+        })
     }
 
-    pub(in crate::store) fn origin(&self, id: NodeId) -> Option<Directory> {
-        if id != ROOT && self.records.is_implied(id) {
+    pub(in crate::store) fn initial_settings(&self, id: NodeId) -> Option<Directory> {
+        if id != ROOT && self.records.is_directory_without_record(id) {
             return None;
         }
-        let text = self.with_descriptor(id, |fd| os::xattr_get(fd, ORIGIN, 1 << 16)).ok()??;
+        let text = self
+            .with_directory_attribute_fd(id, |fd| os::xattr_get(fd, INITIAL_SETTINGS_XATTR, 1 << 16))
+            .ok()??;
         let (key, directory): (String, _) = serde_json::from_slice(&text).ok()?;
         (key == self.key_below_tenant(id).ok()?).then_some(directory)
     }
@@ -88,13 +92,17 @@ impl StandInState {
     }
 
     /// Calls `work` with the file that has a directory's attributes.
-    fn with_descriptor<T>(&self, id: NodeId, work: impl Fn(BorrowedFd<'_>) -> Result<T>) -> Result<T> {
+    fn with_directory_attribute_fd<T>(
+        &self,
+        id: NodeId,
+        work: impl Fn(BorrowedFd<'_>) -> Result<T>,
+    ) -> Result<T> {
         if id == ROOT {
-            work(self.disk.tenants().as_fd())
+            work(self.disk.tenants_dir().as_fd())
         } else if self.records.is_tenant_dir(id) {
             self.records.tenant_epoch_of(id)?.top.with(|top| work(top.as_fd()))
         } else {
-            work(self.attributes.attribute_file(id)?.ok_or_else(Error::no_key)?.as_fd())
+            work(self.attributes.open_attribute_file(id)?.ok_or_else(Error::no_key)?.as_fd())
         }
     }
 }

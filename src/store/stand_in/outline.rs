@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::StandInState;
+use super::StandInTransfer;
 use super::directory_settings::{Directory, TenantPart};
 use crate::config::limits;
 use crate::error::{Kind, Result};
@@ -23,7 +23,7 @@ use crate::store::root::root_file::{read_root_file, write_root_file};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
 /// The most directories below the tenants that an outline holds. Clients wait while a stand-in makes them.
-const MOST_DIRECTORIES: usize = 4096;
+const MAX_OUTLINE_DIRECTORIES: usize = 4096;
 
 /// A store's outline. Daemons of different releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ impl Outline {
     }
 
     /// The removals that the store had applied or accepted.
-    pub(crate) fn epochs(&self) -> Applied {
+    pub(crate) fn known_removals(&self) -> Applied {
         // An outline of version 0.6 has only the epochs of its tenants.
         let of_tenants = self.directories.iter().filter_map(|(path, directory)| {
             Some((
@@ -93,7 +93,7 @@ impl Outline {
     }
 
     /// Whether the outline is of another store than this one, as after a drive's replacement.
-    pub(crate) fn is_of_another(&self, root: &StoreRoot) -> bool {
+    pub(crate) fn is_of_another_store(&self, root: &StoreRoot) -> bool {
         !self.is_empty() && self.storage_id != root.storage_id().to_string()
     }
 
@@ -108,15 +108,15 @@ impl Outline {
     }
 
     /// The outline that a store's last daemon has left on the disk, for a stand-in at the next boot.
-    pub(crate) fn saved_in(store: &Path) -> Outline {
-        let text =
-            Dir::open_root(store).and_then(|root| read_root_file(&root, layout::OUTLINE, "the outline"));
+    pub(crate) fn read_saved_in_store(store: &Path) -> Outline {
+        let text = Dir::open_root(store)
+            .and_then(|root| read_root_file(&root, layout::STAND_IN_DIRECTORY_HINT_FILE, "the outline"));
         Outline { mount_quota: String::new(), ..Outline::parse(&text.ok().flatten().unwrap_or_default()) }
     }
 
     /// Updates this outline from the tenants of a store that another process has locked. A tenant keeps its directories
     /// unless a removal has cleared it since. Returns `None` if the store is new or is not the outline's own.
-    pub(crate) fn with_tenants_of(&self, store: &Path) -> Result<Option<Outline>> {
+    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<Outline>> {
         let tenants = match Dir::open_root(&store.join(layout::DATA).join(layout::TENANTS)) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
             opened => opened?,
@@ -125,7 +125,7 @@ impl Outline {
         if !self.is_empty() && self.storage_id != storage_id {
             return Ok(None);
         }
-        let mut directories = BTreeMap::from([(String::new(), Directory::of_top(&tenants)?)]);
+        let mut directories = BTreeMap::from([(String::new(), Directory::of_root_or_tenant_dir(&tenants)?)]);
         for entry in tenants.entries()? {
             let (Ok(tenant), EntryType::Dir) = (Tenant::new(&entry.name), entry.kind) else { continue };
             let top = tenants.open_dir(&entry.name)?;
@@ -137,7 +137,7 @@ impl Outline {
                 let below = self.directories.range(format!("{path}/")..format!("{path}0"));
                 directories.extend(below.map(|(path, directory)| (path.clone(), directory.clone())));
             }
-            let mut directory = Directory::of_top(&top)?;
+            let mut directory = Directory::of_root_or_tenant_dir(&top)?;
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
@@ -151,10 +151,10 @@ impl Outline {
     }
 }
 
-impl StandInState {
+impl StandInTransfer {
     /// The store's outline, with the directories nearest to the top. Implied directories are left out, as after a crash.
     /// Without `reads_disk`, or if a read fails, attributes come from the `last` outline.
-    pub(crate) fn outline(&self, last: &Outline, reads_disk: bool) -> Outline {
+    pub(crate) fn build_directory_outline(&self, last: &Outline, reads_disk: bool) -> Outline {
         let mut outline = Outline { storage_id: self.root.storage_id().to_string(), ..Outline::default() };
         outline.note_removals(
             self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
@@ -163,14 +163,18 @@ impl StandInState {
         outline.note_removals(self.root.storage().removals_before_joining().scopes());
         // Read the baseline last: it is raised before removals are dropped from the ledger, so none can be missed.
         outline.note_baseline(&self.root.storage().baseline());
-        outline.mount_quota = self.quotas.mount_quota().unwrap_or_else(|| last.mount_quota.clone());
-        let mut room = MOST_DIRECTORIES;
+        outline.mount_quota =
+            self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
+        let mut room = MAX_OUTLINE_DIRECTORIES;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);
         while let Some((id, path)) = pending.pop_front() {
-            let Ok(directory) = self.describe(id, last.directories.get(&path), reads_disk) else { continue };
+            let Ok(directory) = self.read_directory_settings(id, last.directories.get(&path), reads_disk)
+            else {
+                continue;
+            };
             let mut children = if room > 0 { self.index.subdirectories(id) } else { Vec::new() };
-            children.retain(|child| !self.records.is_implied(*child));
+            children.retain(|child| !self.records.is_directory_without_record(*child));
             if id != ROOT
                 && let Ok(tenant_epoch) = self.records.tenant_epoch_of(id)
             {
@@ -180,7 +184,7 @@ impl StandInState {
                 *tenants_room -= children.len();
                 room -= children.len();
             }
-            pending.extend(self.with_paths(&path, children));
+            pending.extend(self.children_with_paths(&path, children));
             outline.directories.insert(path, directory);
         }
         outline
@@ -189,21 +193,26 @@ impl StandInState {
     /// Saves the outline in the store. `None` deletes it, for a daemon that will not keep it up to date.
     pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
-        self.disk_check.require_parts()?;
-        // A removal may have run since the outline was made. The lock orders this write with `clear_saved_outline`.
+        self.disk_check.require_store_files_exist()?;
+        // A removal may have run since the outline was made. The lock orders this write with `prune_removed_from_saved_outline`.
         let _order = self.removing.lock_tenants();
-        match outline.map(|outline| self.without_removed(outline)) {
-            Some(outline) => write_root_file(&self.root.dir, layout::OUTLINE, &outline.to_json(), false),
-            None => self.root.dir.unlink(layout::OUTLINE).map(drop),
+        match outline.map(|outline| self.outline_without_removed_directories(outline)) {
+            Some(outline) => write_root_file(
+                &self.root.dir,
+                layout::STAND_IN_DIRECTORY_HINT_FILE,
+                &outline.to_json(),
+                false,
+            ),
+            None => self.root.dir.unlink(layout::STAND_IN_DIRECTORY_HINT_FILE).map(drop),
         }
     }
 
     /// Takes the directories that removals have deleted out of the saved outline.
-    pub(crate) fn clear_saved_outline(&self) -> Result<()> {
+    pub(crate) fn prune_removed_from_saved_outline(&self) -> Result<()> {
         // Wait for a write that began before the removal.
         drop(self.removing.lock_tenants());
-        let saved = Outline::saved_in(self.root.path.as_path());
-        if self.without_removed(&saved) == saved {
+        let saved = Outline::read_saved_in_store(self.root.path.as_path());
+        if self.outline_without_removed_directories(&saved) == saved {
             return Ok(());
         }
         // A full disk must not stop a removal.
@@ -211,7 +220,7 @@ impl StandInState {
     }
 
     /// An outline without the directories of the tenants that were cleared since it was made.
-    fn without_removed(&self, outline: &Outline) -> Outline {
+    fn outline_without_removed_directories(&self, outline: &Outline) -> Outline {
         let is_removed = |path: &str| {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
             let epoch: u64 =
@@ -223,18 +232,21 @@ impl StandInState {
         kept
     }
 
-    fn with_paths(&self, parent: &str, children: Vec<NodeId>) -> Vec<(NodeId, String)> {
-        let with_path = |id| Some((id, format!("{parent}/{}", encode(&self.tree.place(id).ok()?.1))));
+    fn children_with_paths(&self, parent: &str, children: Vec<NodeId>) -> Vec<(NodeId, String)> {
+        let with_path =
+            |id| Some((id, format!("{parent}/{}", encode(&self.tree.parent_and_name(id).ok()?.1))));
         children.into_iter().filter_map(with_path).collect()
     }
 
     /// Makes the tenants and directories of the `last` store, which this one replaces. If this store `is_blank`, the
     /// directories that it already has get the outline's settings too.
-    pub(in crate::store) fn continue_outline(&self, last: &Outline, is_blank: bool) {
+    pub(in crate::store) fn recreate_replaced_stores_directories(&self, last: &Outline, is_blank: bool) {
         for (path, directory) in last.directories() {
-            let made = match (self.node_of_path(path), self.place_of_path(path)) {
-                (Some(id), _) if is_blank => self.configure(id, directory),
-                (None, Some((parent, name))) => self.make_described(parent, &name, directory).map(drop),
+            let made = match (self.node_of_path(path), self.parent_and_name_of_path(path)) {
+                (Some(id), _) if is_blank => self.apply_directory_settings(id, directory),
+                (None, Some((parent, name))) => {
+                    self.make_directory_with_settings(parent, &name, directory).map(drop)
+                }
                 _ => Ok(()),
             };
             if let Err(e) = made {
@@ -249,7 +261,7 @@ impl StandInState {
     }
 
     /// The parent and the name of an outline's path, if the parent exists.
-    pub(in crate::store) fn place_of_path(&self, path: &str) -> Option<(NodeId, Vec<u8>)> {
+    pub(in crate::store) fn parent_and_name_of_path(&self, path: &str) -> Option<(NodeId, Vec<u8>)> {
         let (above, name) = path.rsplit_once('/')?;
         let parent = self.node_of_path(above)?;
         self.records.is_directory(parent).then_some((parent, decode(name.as_bytes())?))

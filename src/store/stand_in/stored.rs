@@ -5,7 +5,7 @@
 
 use std::fs::File;
 
-use super::StandInState;
+use super::StandInTransfer;
 use super::directory_settings::Directory;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
@@ -16,21 +16,24 @@ use crate::os::access::{Credentials, Guard};
 use crate::os::{self, Dir};
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::index::{NodeId, ROOT};
-use crate::store::lifetimes::retention::until_of;
+use crate::store::lifetimes::retention::unexpired_retention_end;
 
-impl StandInState {
+impl StandInTransfer {
     /// Makes a directory that this stand-in lacks, if the store has its record.
-    pub(crate) fn learn_directory(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn make_directory_if_in_real_store(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         let is_missing = || self.records.child(parent, name).is_none();
         let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
-        let Some(record) = self.stored_record(parent, name, RecordKind::Directory)? else { return Ok(()) };
+        let Some(record) = self.open_real_store_record(parent, name, RecordKind::Directory)? else {
+            return Ok(());
+        };
         let directory = Directory::of_record(&record)?;
         let _alone = opening.learning.lock();
         if !is_missing() {
             return Ok(());
         }
         // Use another thread: the caller may be an event loop, which must not sync. These syncs reach only a tmpfs.
-        let make = || self.note_origin(self.make_described(parent, name, &directory)?);
+        let make =
+            || self.save_initial_settings(self.make_directory_with_settings(parent, name, &directory)?);
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new().spawn_scoped(scope, make);
             let thread = thread.map_err(|e| Error::os("cannot start a thread", e))?;
@@ -39,16 +42,16 @@ impl StandInState {
     }
 
     /// Makes a missing directory that a program still uses. Without a record, it gets its parent's owner and mode.
-    pub(crate) fn recall_directory(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        self.learn_directory(parent, name)?;
+    pub(crate) fn recreate_directory_still_in_use(&self, parent: NodeId, name: &[u8]) -> Result<()> {
+        self.make_directory_if_in_real_store(parent, name)?;
         match self.records.child(parent, name) {
             Some(_) => Ok(()),
-            None => self.namespace.make_implied(parent, name).map(drop),
+            None => self.namespace.make_dir_without_record(parent, name).map(drop),
         }
     }
 
     /// Whether the real store may have an entry with this name that the user `who` must not replace by one of `kind`.
-    pub(crate) fn protects(
+    pub(crate) fn real_store_may_forbid_replacing(
         &self,
         dir: NodeId,
         name: &[u8],
@@ -56,53 +59,57 @@ impl StandInState {
         who: impl FnOnce() -> Credentials,
     ) -> bool {
         let judge = || -> Result<bool> {
-            if self.is_renaming_stored(dir)?
-                || self.stored_record(dir, name, RecordKind::Directory)?.is_some()
+            if self.has_pending_rename_in_real_store(dir)?
+                || self.open_real_store_record(dir, name, RecordKind::Directory)?.is_some()
             {
                 return Ok(true);
             }
-            let Some(file) = self.stored_record(dir, name, RecordKind::File)? else { return Ok(false) };
+            let Some(file) = self.open_real_store_record(dir, name, RecordKind::File)? else {
+                return Ok(false);
+            };
             let record = read_record_attribute(&file)?.and_then(|packed| Record::decode(&packed).ok());
             // The change back evicts a value only for another value.
             if kind == RecordKind::Directory
                 || record.is_some_and(|record| record.pinned)
-                || until_of(&file)?.is_some()
+                || unexpired_retention_end(&file)?.is_some()
             {
                 return Ok(true);
             }
-            let dir = self.tree.governing(dir);
+            let dir = self.tree.access_controlling_directory(dir);
             let attr = self.index.lock().dir(dir)?.attr;
             let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
-            Ok(!who().may_take(guard, os::stat(&file)?.uid) || !self.has_stored_permissions(dir)?)
+            Ok(!who().may_take(guard, os::stat(&file)?.uid) || !self.has_real_stores_permissions(dir)?)
         };
         // Only a disk error counts as protected. An invalid name is left for the request itself to report.
         judge().unwrap_or_else(|e| e.is_of_disk())
     }
 
     /// Notes the unlink of a name that this stand-in lacks, if the store may have it.
-    pub(crate) fn supersede_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn note_unlink_of_real_store_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
         let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
         // The temporary names of refused puts would fill the list, and Mooncake's keys have no such names.
         let may_be_attached = opening.has_attached && !is_temporary_name(name);
-        if !may_be_attached && self.stored_record(dir, name, RecordKind::File)?.is_none() {
+        if !may_be_attached && self.open_real_store_record(dir, name, RecordKind::File)?.is_none() {
             return Ok(());
         }
-        let key = self.index.lock().key_in(dir, name)?;
-        opening.supersede(&self.records.tenant_epoch_of(dir)?.tenant, &key)
+        let key = self.index.lock().key_of_entry(dir, name)?;
+        opening.list_key_as_superseded(&self.records.tenant_epoch_of(dir)?.tenant, &key)
     }
 
     /// Whether a directory and its ancestors have the real store's permissions. Those made without the drive may not.
-    fn has_stored_permissions(&self, mut dir: NodeId) -> Result<bool> {
+    fn has_real_stores_permissions(&self, mut dir: NodeId) -> Result<bool> {
         while dir != ROOT {
-            let (parent, name) = self.tree.place(dir)?;
+            let (parent, name) = self.tree.parent_and_name(dir)?;
             let stored = match parent {
-                ROOT => self.stored_tenant(dir)?.map(|top| Directory::of_top(&top)),
+                ROOT => {
+                    self.open_real_store_tenant_dir(dir)?.map(|top| Directory::of_root_or_tenant_dir(&top))
+                }
                 _ => self
-                    .stored_record(parent, &name, RecordKind::Directory)?
+                    .open_real_store_record(parent, &name, RecordKind::Directory)?
                     .map(|it| Directory::of_record(&it)),
             };
-            let own = self.describe(dir, None, true)?;
-            if stored.transpose()?.is_some_and(|stored| !stored.has_permissions_of(&own)) {
+            let own = self.read_directory_settings(dir, None, true)?;
+            if stored.transpose()?.is_some_and(|stored| !stored.has_same_permissions_as(&own)) {
                 return Ok(false);
             }
             dir = parent;
@@ -111,28 +118,30 @@ impl StandInState {
     }
 
     /// Whether the rename of a directory has left some records of a node's tenant under their old keys.
-    fn is_renaming_stored(&self, id: NodeId) -> Result<bool> {
-        let Some((epoch, _)) = self.stored_epoch(id)? else { return Ok(false) };
+    fn has_pending_rename_in_real_store(&self, id: NodeId) -> Result<bool> {
+        let Some((epoch, _)) = self.open_real_store_epoch_dir(id)? else { return Ok(false) };
         Ok(os::xattr_list(&epoch)?.iter().any(|name| name == renamed_directory::XATTR))
     }
 
-    fn stored_record(&self, dir: NodeId, name: &[u8], kind: RecordKind) -> Result<Option<File>> {
-        let Some((epoch, shards)) = self.stored_epoch(dir)? else { return Ok(None) };
-        let key = self.index.lock().key_in(dir, name)?;
+    fn open_real_store_record(&self, dir: NodeId, name: &[u8], kind: RecordKind) -> Result<Option<File>> {
+        let Some((epoch, shards)) = self.open_real_store_epoch_dir(dir)? else { return Ok(None) };
+        let key = self.index.lock().key_of_entry(dir, name)?;
         let digest = Digest::of(&self.records.tenant_epoch_of(dir)?.tenant, key.as_bytes(), kind);
         epoch.open_file(format!("{}/{digest}", shards.path(digest)), false)
     }
 
     /// Opens the real store's epoch directory for a node's tenant, and returns it with its shard layout.
-    fn stored_epoch(&self, id: NodeId) -> Result<Option<(Dir, Shards)>> {
+    fn open_real_store_epoch_dir(&self, id: NodeId) -> Result<Option<(Dir, Shards)>> {
         let layout = self.disk.health().opening.get().and_then(|opening| opening.layout.as_ref());
-        let Some(((shards, removed), top)) = layout.zip(self.stored_tenant(id)?) else { return Ok(None) };
+        let Some(((shards, removed), top)) = layout.zip(self.open_real_store_tenant_dir(id)?) else {
+            return Ok(None);
+        };
         let epoch = removed.epoch_of(&self.records.tenant_epoch_of(id)?.tenant);
         Ok(top.open_dir_if_any(epoch.to_string())?.map(|dir| (dir, *shards)))
     }
 
     /// Opens the real store's directory of a node's tenant.
-    fn stored_tenant(&self, id: NodeId) -> Result<Option<Dir>> {
+    fn open_real_store_tenant_dir(&self, id: NodeId) -> Result<Option<Dir>> {
         let Some(opening) = self.disk.health().opening.get().filter(|_| id != ROOT) else { return Ok(None) };
         let tenants = opening.path.join(layout::DATA).join(layout::TENANTS);
         match Dir::open_root(&tenants.join(self.records.tenant_epoch_of(id)?.tenant.as_str())) {

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::Survivors;
+use super::InheritedOpenFileTracker;
 use super::descriptors::{Descriptors, Holder};
 use crate::error::Result;
 use crate::key::{RecordKind, Tenant};
@@ -37,7 +37,7 @@ impl Holders {
 
 /// A file that is open from before this daemon's start.
 #[derive(Debug)]
-pub(in crate::store) struct Survivor {
+pub(in crate::store) struct InheritedOpenFile {
     pub(super) file: Arc<File>,
     pub(super) holders: Holders,
     is_written: bool,
@@ -50,14 +50,14 @@ pub(in crate::store) struct Survivor {
 
 /// How programs have a survivor open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Access {
+pub(super) enum SurvivorOpenMode {
     Read,
     Write,
     ReadWrite,
 }
 
-impl Survivors {
-    pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<Survivor>)> {
+impl InheritedOpenFileTracker {
+    pub(in crate::store) fn all(&self) -> Vec<(NodeId, Arc<InheritedOpenFile>)> {
         self.by_node.lock().iter().map(|(id, survivor)| (*id, Arc::clone(survivor))).collect()
     }
 
@@ -65,7 +65,7 @@ impl Survivors {
         self.by_node.lock().is_empty()
     }
 
-    pub(super) fn mount(&self) -> Option<Arc<dyn Descriptors>> {
+    pub(super) fn mount_descriptors(&self) -> Option<Arc<dyn Descriptors>> {
         self.mount.lock().clone()
     }
 
@@ -89,18 +89,18 @@ impl Survivors {
     }
 
     /// Adopts a survivor that is the record of the linked node `id`, and is only read.
-    pub(super) fn adopt_reader(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
-        self.add_survivor(id, Arc::new(file), holders, Access::Read)
+    pub(super) fn adopt_read_only_record(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
+        self.add_survivor(id, Arc::new(file), holders, SurvivorOpenMode::Read)
     }
 
     /// Resumes the edit of the linked node `id`. Returns `false` if its record can no longer be edited.
     pub(super) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
         self.index.lock().add_writers(id, 1)?;
-        let edited = self.editor.edit(id, None);
+        let edited = self.editor.flag_record_and_open_for_writing(id, None);
         self.index.lock().add_writers(id, -1)?;
         let Some((file, _)) = edited? else { return Ok(false) };
-        self.add_survivor(id, file, holders.clone(), Access::ReadWrite).map(|()| true)
+        self.add_survivor(id, file, holders.clone(), SurvivorOpenMode::ReadWrite).map(|()| true)
     }
 
     /// Adopts a survivor that is not the record of any key. `tenant` is its tenant's number, if that is known.
@@ -109,11 +109,11 @@ impl Survivors {
         tenant: Option<u32>,
         file: File,
         holders: Holders,
-        access: Access,
+        access: SurvivorOpenMode,
     ) -> Result<()> {
-        let is_written = access != Access::Read;
+        let is_written = access != SurvivorOpenMode::Read;
         if is_written {
-            thaw(&file);
+            clear_immutable_flag(&file);
         }
         let file = Arc::new(if is_written { os::reopen_to_write(&file)? } else { file });
         let id = {
@@ -123,24 +123,30 @@ impl Survivors {
             id
         };
         if is_written {
-            self.meter.watch_edited(id, &file);
+            self.meter.start_sampling_edited_value(id, &file);
         }
         self.add_survivor(id, file, holders, access)?;
         self.index.lock().abandon(id);
         Ok(())
     }
 
-    fn add_survivor(&self, id: NodeId, file: Arc<File>, holders: Holders, access: Access) -> Result<()> {
+    fn add_survivor(
+        &self,
+        id: NodeId,
+        file: Arc<File>,
+        holders: Holders,
+        access: SurvivorOpenMode,
+    ) -> Result<()> {
         {
             let mut index = self.index.lock();
             index.retain(id)?;
             index.count_open(id);
         }
-        let survivor = Survivor {
+        let survivor = InheritedOpenFile {
             file,
             holders,
-            is_written: access != Access::Read,
-            is_unreadable: (access == Access::Write).into(),
+            is_written: access != SurvivorOpenMode::Read,
+            is_unreadable: (access == SurvivorOpenMode::Write).into(),
             is_being_revoked: false.into(),
             has_failed_revoke: false.into(),
             is_frozen: false.into(),
@@ -151,7 +157,7 @@ impl Survivors {
 
     /// Releases the survivors that programs have closed, and counts the space of read-only survivors that were unlinked.
     /// Does the same for lent records.
-    pub(in crate::store) fn poll(&self) {
+    pub(in crate::store) fn release_closed_and_count_unlinked(&self) {
         for (id, survivor) in self.all() {
             // Lock the key, so that no other thread of the daemon opens the file during the check.
             let key = self.records.lock_key(id).ok().flatten();
@@ -165,10 +171,10 @@ impl Survivors {
             }
         }
         // This comes last, because the daemon's own descriptor of a survivor would make a lent record seem still open.
-        self.records.poll_loans();
+        self.records.poll_deleted_lent_records();
     }
 
-    fn release_survivor(&self, id: NodeId, survivor: &Survivor) {
+    fn release_survivor(&self, id: NodeId, survivor: &InheritedOpenFile) {
         if self.by_node.lock().remove(&id).is_none() {
             return;
         }
@@ -181,7 +187,11 @@ impl Survivors {
     }
 
     /// Begins to stop the descriptors of a discarded survivor. Returns whether its file may be truncated now.
-    pub(in crate::store) fn cut_off(&self, id: NodeId, is_room_needed: bool) -> bool {
+    pub(in crate::store) fn disable_descriptors_of_discarded(
+        &self,
+        id: NodeId,
+        is_room_needed: bool,
+    ) -> bool {
         let Some(survivor) = self.by_node.lock().get(&id).cloned() else { return true };
         // An immutable file cannot be deleted, so one that is still in the trash must wait.
         if !os::stat(&*survivor.file).is_ok_and(|attr| !attr.named) {
@@ -189,24 +199,24 @@ impl Survivors {
         }
         if survivor.is_unreadable.load(Ordering::SeqCst) {
             if survivor.is_frozen.swap(false, Ordering::SeqCst) {
-                thaw(&survivor.file);
+                clear_immutable_flag(&survivor.file);
             }
             return true;
         }
-        let mount = self.mount().filter(|_| is_room_needed && !survivor.holders.has_unknown);
+        let mount = self.mount_descriptors().filter(|_| is_room_needed && !survivor.holders.has_unknown);
         if mount.is_none() || survivor.has_failed_revoke.load(Ordering::SeqCst) {
-            self.freeze(&survivor);
+            self.make_written_file_immutable(&survivor);
         }
         if let Some(mount) = mount.filter(|_| !survivor.is_being_revoked.swap(true, Ordering::SeqCst)) {
             mount.revoke(
                 survivor.holders.known.iter().copied().collect(),
-                Box::new(move |done| survivor.note_revoked(done)),
+                Box::new(move |done| survivor.note_revocation_outcome(done)),
             );
         }
         false
     }
 
-    fn freeze(&self, survivor: &Survivor) {
+    fn make_written_file_immutable(&self, survivor: &InheritedOpenFile) {
         if !survivor.is_written || survivor.is_frozen.swap(true, Ordering::SeqCst) {
             return;
         }
@@ -220,8 +230,8 @@ impl Survivors {
     }
 }
 
-impl Survivor {
-    fn note_revoked(&self, done: Result<()>) {
+impl InheritedOpenFile {
+    fn note_revocation_outcome(&self, done: Result<()>) {
         match done {
             Ok(()) => {
                 log::warn!(
@@ -240,7 +250,7 @@ impl Survivor {
 }
 
 /// Clears the immutable flag that this daemon or an earlier one has set. A filesystem without the flag refuses, which does no harm.
-fn thaw(file: &File) {
+fn clear_immutable_flag(file: &File) {
     if let Err(e) = os::set_immutable(file, false) {
         log::debug!("cannot clear the immutable flag of a file: {e}");
     }

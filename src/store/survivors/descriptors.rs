@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Survivors;
+use super::InheritedOpenFileTracker;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os::{self, RangeLock};
-use crate::store::disk::user_attributes::READABLE_XATTR;
+use crate::store::disk::user_attributes::STAGED_OPEN_FOR_READING_XATTR;
 use crate::store::index::NodeId;
 use crate::store::open_writes::StagedState;
 
@@ -42,24 +42,27 @@ pub(crate) trait Descriptors: Send + Sync {
 
 /// The tenant and holder of a readable staged file, as stored in its attribute. Daemons up to 0.4 store neither.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct Label {
+pub(in crate::store) struct ReadableStagedFileXattr {
     /// A hash of the tenant's name, since a long name would cost the attribute a block of its own.
     pub(in crate::store) tenant: Option<u64>,
     pub(in crate::store) holder: Option<Holder>,
 }
 
-impl Label {
-    pub(in crate::store) fn hash(tenant: &Tenant) -> u64 {
+impl ReadableStagedFileXattr {
+    pub(in crate::store) fn hash_tenant_name(tenant: &Tenant) -> u64 {
         xxh3_64(tenant.as_str().as_bytes())
     }
 
     /// Returns `None` only if the file is known not to be marked as readable.
-    pub(in crate::store) fn read(file: &File) -> Option<Label> {
-        let bytes = os::xattr_get(file, READABLE_XATTR, 64).unwrap_or(Some(Vec::new()))?;
+    pub(in crate::store) fn read(file: &File) -> Option<ReadableStagedFileXattr> {
+        let bytes = os::xattr_get(file, STAGED_OPEN_FOR_READING_XATTR, 64).unwrap_or(Some(Vec::new()))?;
         let mut numbers = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
         let tenant = numbers.next();
         let holder = numbers.next().zip(numbers.next());
-        Some(Label { tenant, holder: holder.map(|(connection, inode)| Holder { connection, inode }) })
+        Some(ReadableStagedFileXattr {
+            tenant,
+            holder: holder.map(|(connection, inode)| Holder { connection, inode }),
+        })
     }
 
     fn encode(self) -> Vec<u8> {
@@ -69,25 +72,34 @@ impl Label {
 }
 
 /// Marks a file as readable by a lock, if its label could not be written. The kernel keeps the lock after the daemon ends.
-fn lock_as_readable(file: &File) -> Result<()> {
+fn mark_readable_with_file_lock(file: &File) -> Result<()> {
     os::lock_range(file, RangeLock::Alone, 0, 1).map(drop)
 }
 
-/// Whether an earlier daemon has marked the file with [`lock_as_readable`].
-pub(super) fn is_locked_as_readable(file: &File) -> bool {
+/// Whether an earlier daemon has marked the file with [`mark_readable_with_file_lock`].
+pub(super) fn has_readable_marker_lock(file: &File) -> bool {
     os::lock_range(file, RangeLock::Shared, 0, 1).is_ok_and(|was_free| !was_free)
 }
 
-impl Survivors {
+impl InheritedOpenFileTracker {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
     pub(crate) fn note_readable(&self, id: NodeId, state: &StagedState, file: &File) {
         if !state.mark_readable() || state.is_published() {
             return;
         }
-        let tenant = self.index.lock().tenant_of(id).ok().map(|entry| Label::hash(&entry.home.tenant));
-        let label = Label { tenant, holder: self.mount().and_then(|mount| mount.holder(id)) };
-        let labelled = os::xattr_set(file, READABLE_XATTR, &label.encode(), os::XattrMode::Set);
-        if let Err(e) = labelled.or_else(|_| lock_as_readable(file)) {
+        let tenant = self
+            .index
+            .lock()
+            .tenant_of(id)
+            .ok()
+            .map(|entry| ReadableStagedFileXattr::hash_tenant_name(&entry.home.tenant));
+        let label = ReadableStagedFileXattr {
+            tenant,
+            holder: self.mount_descriptors().and_then(|mount| mount.holder(id)),
+        };
+        let labelled =
+            os::xattr_set(file, STAGED_OPEN_FOR_READING_XATTR, &label.encode(), os::XattrMode::Set);
+        if let Err(e) = labelled.or_else(|_| mark_readable_with_file_lock(file)) {
             log::debug!("cannot mark a staged file as readable: {e}");
         }
     }

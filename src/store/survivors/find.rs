@@ -7,9 +7,9 @@ use std::fs::File;
 
 use rustix::process::Resource;
 
-use super::Survivors;
-use super::adopted::{Access, Holders};
-use super::descriptors::{Label, is_locked_as_readable};
+use super::InheritedOpenFileTracker;
+use super::adopted::{Holders, SurvivorOpenMode};
+use super::descriptors::{ReadableStagedFileXattr, has_readable_marker_lock};
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Key, Tenant};
@@ -17,7 +17,7 @@ use crate::os::{self, FileHandle};
 use crate::scope::Scope;
 use crate::store::counters::Reason;
 use crate::store::disk::record_attribute::record_of;
-use crate::store::index::loans::Loan;
+use crate::store::index::loans::LentDeletedRecord;
 use crate::store::index::{NOWHERE, NodeId};
 
 /// A record that was being edited when its daemon died.
@@ -31,15 +31,15 @@ pub(in crate::store) struct InterruptedEdit {
 
 /// The files that may still be open, by inode number. Each is open for reading only.
 #[derive(Default)]
-pub(in crate::store) struct Candidates {
+pub(in crate::store) struct PossiblyOpenFiles {
     files: HashMap<u64, (File, Holders)>,
     /// The deleted records that clients still had open through lent descriptors.
-    lent: Vec<Loan>,
+    lent: Vec<LentDeletedRecord>,
     /// The ID of the clean stop that wrote the list of open files, if all of that list could be used.
     pub(in crate::store) stop: Option<u128>,
 }
 
-impl Candidates {
+impl PossiblyOpenFiles {
     /// Adds a file, unless it is a candidate already.
     fn add(&mut self, file: File, holders: Holders) -> Result<()> {
         self.files.entry(os::stat(&file)?.ino).or_insert((file, holders));
@@ -47,13 +47,13 @@ impl Candidates {
     }
 }
 
-impl Survivors {
+impl InheritedOpenFileTracker {
     /// Opens the listed files that are still open, or whose edit is unfinished. `stop` is the ID in the mark of the last stop.
-    pub(in crate::store) fn listed_candidates(&self, stop: Option<u128>) -> Candidates {
+    pub(in crate::store) fn reopen_files_from_saved_list(&self, stop: Option<u128>) -> PossiblyOpenFiles {
         let list = self.read_open_list();
         // A release that keeps no list may have run since the list was written, and opened its files through other inodes.
         let is_current = if list.stop.is_some() { list.stop == stop } else { self.run_state.follows_crash() };
-        let mut found = Candidates { stop: list.stop, ..Candidates::default() };
+        let mut found = PossiblyOpenFiles { stop: list.stop, ..PossiblyOpenFiles::default() };
         // Clients keep at least half of the daemon's descriptors.
         let most = rustix::process::getrlimit(Resource::Nofile)
             .current
@@ -63,7 +63,7 @@ impl Survivors {
                 Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
             let handle = FileHandle::from_bytes(&handle);
             let tenant = tenant_epoch.map_or(u32::MAX, |tenant_epoch| tenant_epoch.number);
-            found.lent.push(Loan { handle, tenant, node: NOWHERE });
+            found.lent.push(LentDeletedRecord { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;
         for (handle, mut holders) in list.files {
@@ -101,26 +101,30 @@ impl Survivors {
     }
 
     /// Deletes a staged file that the last daemon left behind.
-    pub(in crate::store) fn discard_leftover(&self, name: &[u8], found: &mut Candidates) -> Result<()> {
+    pub(in crate::store) fn discard_leftover_staged_file(
+        &self,
+        name: &[u8],
+        found: &mut PossiblyOpenFiles,
+    ) -> Result<()> {
         let file = self.disk.staging().open_file(name, false)?.filter(os::is_open_elsewhere);
         step!("recover.staging");
         self.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };
-        let holders = Holders::single(Label::read(&file).and_then(|label| label.holder));
+        let holders = Holders::single(ReadableStagedFileXattr::read(&file).and_then(|label| label.holder));
         found.add(file, holders)
     }
 
     /// Adds the interrupted edits that a scan has found to the candidates, if they are still being written. A value that
     /// has outgrown the quota meanwhile is evicted at once, so that it displaces no other key.
-    pub(in crate::store) fn note_interrupted(
+    pub(in crate::store) fn collect_interrupted_edits(
         &self,
         edits: Vec<InterruptedEdit>,
-        found: &mut Candidates,
+        found: &mut PossiblyOpenFiles,
     ) -> Result<()> {
         for InterruptedEdit { tenant, key, is_written, has_grown } in edits {
             let Some(id) = self.records.find_key(&tenant, &key)? else { continue };
             if let Some(file) =
-                is_written.then(|| self.attributes.attribute_file(id).ok()).flatten().flatten()
+                is_written.then(|| self.attributes.open_attribute_file(id).ok()).flatten().flatten()
             {
                 found.add(file, Holders::single(None))?;
             }
@@ -131,7 +135,7 @@ impl Survivors {
 
     fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
         if has_grown && self.settings.evicts && self.capacity.is_beyond_quota(id) {
-            let (tenant_epoch, place) = self.records.locate(id)?;
+            let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
                 place.key,
@@ -143,38 +147,40 @@ impl Survivors {
     }
 
     /// Adopts the files that are still open, and finishes the edits of the others.
-    pub(in crate::store) fn adopt_all(&self, found: Candidates) {
+    pub(in crate::store) fn adopt_open_files_and_finish_edits(&self, found: PossiblyOpenFiles) {
         if found.files.is_empty() && found.lent.is_empty() {
             return;
         }
         let live = self.records.tenant_epochs_in(&Scope::Global);
         let tenants: HashMap<_, _> = live
             .iter()
-            .map(|tenant_epoch| (Label::hash(&tenant_epoch.tenant), tenant_epoch.number))
+            .map(|tenant_epoch| {
+                (ReadableStagedFileXattr::hash_tenant_name(&tenant_epoch.tenant), tenant_epoch.number)
+            })
             .collect();
         for (file, holders) in found.files.into_values() {
-            if let Err(e) = self.adopt(file, holders, &tenants) {
+            if let Err(e) = self.adopt_candidate_file(file, holders, &tenants) {
                 log::warn!("cannot count a file that was open under the last daemon: {e}");
                 self.run_state.invalidate_checkpoint();
             }
         }
         self.adopt_loans(found.lent);
-        self.poll();
+        self.release_closed_and_count_unlinked();
     }
 
     /// Adds the last daemon's loans to the index. A lent record that is also a survivor shares its node, so it counts once.
-    fn adopt_loans(&self, loans: Vec<Loan>) {
+    fn adopt_loans(&self, loans: Vec<LentDeletedRecord>) {
         let mut nodes = HashMap::new();
         for (id, survivor) in self.all() {
             nodes.insert(self.records.handle_of(&*survivor.file).to_bytes(), id);
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.index.lock().note_deleted(Loan { node, ..loan }, false);
+            self.index.lock().track_deleted_lent_record(LentDeletedRecord { node, ..loan }, false);
         }
     }
 
-    fn adopt(&self, file: File, holders: Holders, tenants: &HashMap<u64, u32>) -> Result<()> {
+    fn adopt_candidate_file(&self, file: File, holders: Holders, tenants: &HashMap<u64, u32>) -> Result<()> {
         let record = record_of(&file);
         if let Some((id, record)) = self.node_of(&file).zip(record.as_ref()) {
             if record.editing && os::is_written(&file) {
@@ -185,7 +191,7 @@ impl Survivors {
                 );
             }
             if !record.editing {
-                return self.adopt_reader(id, file, holders);
+                return self.adopt_read_only_record(id, file, holders);
             }
             match self.adopt_edit(id, &holders) {
                 Ok(true) => return Ok(()),
@@ -193,16 +199,17 @@ impl Survivors {
                 Ok(false) | Err(_) => self.run_state.invalidate_checkpoint(),
             }
         }
-        let label = Label::read(&file);
-        let is_readable = || label.is_some() || holders.can_read || is_locked_as_readable(&file);
+        let label = ReadableStagedFileXattr::read(&file);
+        let is_readable = || label.is_some() || holders.can_read || has_readable_marker_lock(&file);
         let access = match os::is_written(&file) {
-            false => Access::Read,
+            false => SurvivorOpenMode::Read,
             // Only a staged file tells whether its writer can read it.
-            true if record.is_none() && !is_readable() => Access::Write,
-            true => Access::ReadWrite,
+            true if record.is_none() && !is_readable() => SurvivorOpenMode::Write,
+            true => SurvivorOpenMode::ReadWrite,
         };
-        let tenant =
-            record.map(|record| Label::hash(&record.tenant)).or(label.and_then(|label| label.tenant));
+        let tenant = record
+            .map(|record| ReadableStagedFileXattr::hash_tenant_name(&record.tenant))
+            .or(label.and_then(|label| label.tenant));
         self.adopt_unlinked(tenant.and_then(|hash| tenants.get(&hash)).copied(), file, holders, access)
     }
 
@@ -211,12 +218,12 @@ impl Survivors {
         let attr = os::stat(file).ok().filter(|attr| attr.named)?;
         let Record { tenant, key, origin, kind, .. } = record_of(file)?;
         // A failed rename leaves its target in the metadata, and a directory's rename reaches the metadata late.
-        let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current();
+        let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current_move();
         let keys = [key].into_iter().chain(origin);
         let keys =
             keys.flat_map(|key| [renaming.as_ref().and_then(|it| it.apply(&key, kind)), Some(key)]).flatten();
         let is_it = |id: &NodeId| {
-            let record = self.attributes.attribute_file(*id).ok().flatten();
+            let record = self.attributes.open_attribute_file(*id).ok().flatten();
             record.and_then(|record| os::stat(&record).ok()).is_some_and(|it| it.ino == attr.ino)
         };
         keys.filter_map(|key| self.records.find_key(&tenant, &key).ok()?).find(is_it)

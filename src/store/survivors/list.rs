@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::Survivors;
+use super::InheritedOpenFileTracker;
 use super::adopted::Holders;
 use super::descriptors::OpenFile;
 use crate::error::Result;
@@ -19,7 +19,7 @@ use crate::format::layout;
 use crate::os;
 use crate::store::index::NodeId;
 use crate::store::root::root_file::write_root_file;
-use crate::store::threads::chore::Chore;
+use crate::store::threads::chore::OccasionalBackgroundTask;
 use crate::sync::Mutex;
 
 /// The time between two polls of the mount's open files. A file is listed once two polls in a row have seen it.
@@ -54,14 +54,14 @@ struct OpenInMount {
 }
 
 /// The state of the background polls that keep `open-files` up to date.
-pub(super) struct Listing {
-    chore: Chore,
+pub(super) struct OpenFilePollState {
+    chore: OccasionalBackgroundTask,
     last: Mutex<LastPoll>,
     /// What the mount had open when it ended.
     at_end: Mutex<Option<Arc<[OpenInMount]>>>,
 }
 
-tables!(Listing { last } except { at_end });
+tables!(OpenFilePollState { last } except { at_end });
 
 #[derive(Default)]
 struct LastPoll {
@@ -75,29 +75,33 @@ struct LastPoll {
 
 tables!(LastPoll { seen } except { written });
 
-impl Listing {
-    pub(super) fn new() -> Listing {
-        Listing { chore: Chore::new("fencefs-open"), last: Mutex::default(), at_end: Mutex::default() }
+impl OpenFilePollState {
+    pub(super) fn new() -> OpenFilePollState {
+        OpenFilePollState {
+            chore: OccasionalBackgroundTask::new("fencefs-open"),
+            last: Mutex::default(),
+            at_end: Mutex::default(),
+        }
     }
 }
 
-impl Survivors {
+impl InheritedOpenFileTracker {
     /// Reads the list that the last daemon left. An unusable one counts as empty.
     pub(super) fn read_open_list(&self) -> OpenList {
-        let file = self.root.dir.open_file(layout::OPEN, false).ok().flatten();
+        let file = self.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();
         let list = file.and_then(|file| serde_json::from_slice::<OpenList>(&os::read_all(&file).ok()?).ok());
-        let data = self.records.long_handle_of(self.disk.data());
+        let data = self.records.long_handle_of(self.disk.data_dir());
         list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
     }
 
     /// Remembers what the mount has open, before it drops its tables.
-    pub(crate) fn note_mount_ended(&self) {
+    pub(crate) fn snapshot_open_files_at_mount_end(&self) {
         *self.listing.at_end.lock() = Some(self.open_in_mount());
     }
 
     fn open_in_mount(&self) -> Arc<[OpenInMount]> {
         let at_end = self.listing.at_end.lock().clone();
-        let Some(mount) = self.mount().filter(|_| at_end.is_none()) else {
+        let Some(mount) = self.mount_descriptors().filter(|_| at_end.is_none()) else {
             return at_end.unwrap_or_default();
         };
         let open = |OpenFile { id, file, can_read }| OpenInMount {
@@ -115,7 +119,7 @@ impl Survivors {
             let is_resting = last.is_final || last.rests_until.is_some_and(|until| Instant::now() < until);
             let is_idle = || {
                 last.written.as_ref().is_some_and(OpenList::is_empty)
-                    && self.index.lock().loans.is_idle()
+                    && self.index.lock().loans.has_nothing_to_poll()
                     && self.is_empty()
                     && self.open_in_mount().is_empty()
             };
@@ -127,13 +131,13 @@ impl Survivors {
     /// Releases the survivors that were closed, and lists the files that stay open.
     pub(in crate::store) fn poll_open_files(&self) {
         // This is slow only once, after a large removal, so it is not timed: it must not lengthen the pause between polls.
-        self.records.probe_removed();
+        self.records.count_removed_records_still_open();
         let begin = Instant::now();
-        self.poll();
+        self.release_closed_and_count_unlinked();
         let open = self.open_in_mount();
         let mut last = self.listing.last.lock();
         let seen = std::mem::replace(&mut last.seen, open.iter().map(|it| it.id).collect());
-        let (list, _) = self.list_of(open.iter().filter(|it| seen.contains(&it.id)), None);
+        let (list, _) = self.build_open_file_list(open.iter().filter(|it| seen.contains(&it.id)), None);
         last.rests_until = Some(Instant::now() + begin.elapsed() * POLL_REST_FACTOR);
         if last.written.as_ref() == Some(&list) {
             return;
@@ -141,7 +145,9 @@ impl Survivors {
         match self.write_open_list(&list) {
             Ok(()) => last.written = Some(list),
             // The list of the last daemon lacks this daemon's holders, so the next one must not trust it.
-            Err(_) if last.written.is_none() && self.root.dir.unlink(layout::OPEN).is_ok() => {
+            Err(_)
+                if last.written.is_none() && self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).is_ok() =>
+            {
                 last.written = Some(OpenList::default())
             }
             Err(e) => log::debug!("cannot list the open files: {e}"),
@@ -152,15 +158,15 @@ impl Survivors {
     pub(in crate::store) fn end_polls(&self) {
         self.listing.last.lock().is_final = true;
         self.listing.chore.join();
-        self.poll();
+        self.release_closed_and_count_unlinked();
     }
 
     /// Writes the list for the clean stop with this ID. Returns the edited values that the next start will find in it.
-    pub(in crate::store) fn list_open_files_at(&self, stop: u128) -> HashSet<NodeId> {
+    pub(in crate::store) fn save_open_files_at_stop(&self, stop: u128) -> HashSet<NodeId> {
         let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> =
             edits.map(|it| OpenInMount { id: it.node, file: it.file, holders: Holders::default() }).collect();
-        let (list, listed) = self.list_of(self.open_in_mount().iter().chain(&edits), Some(stop));
+        let (list, listed) = self.build_open_file_list(self.open_in_mount().iter().chain(&edits), Some(stop));
         if let Err(e) = self.write_open_list(&list) {
             log::warn!(
                 "cannot list the open files, so the next daemon does not count those that are deleted: {e}"
@@ -173,7 +179,7 @@ impl Survivors {
     }
 
     /// Lists these files and the survivors. Also returns the nodes of those among `open` that are listed.
-    fn list_of<'a>(
+    fn build_open_file_list<'a>(
         &self,
         open: impl Iterator<Item = &'a OpenInMount>,
         stop: Option<u128>,
@@ -189,7 +195,7 @@ impl Survivors {
             files.entry(handle).or_default().add(holders);
             listed.insert(*id);
         }
-        let mount = self.mount();
+        let mount = self.mount_descriptors();
         for (id, survivor) in self.all() {
             let Some(handle) = self.records.long_handle_of(&*survivor.file) else { continue };
             let holders = files.entry(handle).or_default();
@@ -199,21 +205,21 @@ impl Survivors {
                 holders.add(&Holders::single(mount.as_ref().and_then(|mount| mount.holder(id))));
             }
         }
-        let data = self.records.long_handle_of(self.disk.data()).unwrap_or_default();
-        let held = self.records.kept_open_records().into_iter();
+        let data = self.records.long_handle_of(self.disk.data_dir()).unwrap_or_default();
+        let held = self.records.deleted_records_still_open().into_iter();
         let lent = held.filter_map(|(loan, tenant, _)| Some((loan.handle.to_bytes(), tenant?.to_string())));
         (OpenList { data, stop, files: files.into_iter().collect(), lent: lent.collect() }, listed)
     }
 
     fn write_open_list(&self, list: &OpenList) -> Result<()> {
         if list.is_empty() {
-            return self.root.dir.unlink(layout::OPEN).map(drop);
+            return self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).map(drop);
         }
         // No file stays open through a power loss, and a start that misses the list of a stop scans the store.
         let is_durable = false;
         write_root_file(
             &self.root.dir,
-            layout::OPEN,
+            layout::OPEN_FILES_HINT_FILE,
             &serde_json::to_vec(list).unwrap_or_default(),
             is_durable,
         )

@@ -6,7 +6,7 @@
 //! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
 //! ext4 applies to descriptors that are open already.
 //!
-//! `Survivors` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `Capacity`, and the lower
+//! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `Capacity`, and the lower
 //! rooms among its fields.
 //!
 //! # Files that stay open (docs/reference/operations.md)
@@ -56,26 +56,26 @@ use hashbrown::HashMap;
 use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::editing::ValueEditor;
 use crate::store::evict::node_id::NodeId;
 use crate::store::eviction::Evicting;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::Records;
-use crate::store::report::errors::Errors;
-use crate::store::root::run_state::RunState;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::sync::Mutex;
 
 /// Finds, counts and lists the open files that outlive a daemon. It ends their edits and closes, as the mount would.
-pub(crate) struct Survivors {
-    by_node: Mutex<HashMap<NodeId, Arc<adopted::Survivor>>>,
+pub(crate) struct InheritedOpenFileTracker {
+    by_node: Mutex<HashMap<NodeId, Arc<adopted::InheritedOpenFile>>>,
     mount: Mutex<Option<Arc<dyn descriptors::Descriptors>>>,
-    listing: list::Listing,
+    listing: list::OpenFilePollState,
     /// The device of the data directory.
     device: u64,
     editor: Arc<ValueEditor>,
@@ -85,19 +85,19 @@ pub(crate) struct Survivors {
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    errors: Arc<Errors>,
-    run_state: Arc<RunState>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    errors: Arc<BackgroundErrorLog>,
+    run_state: Arc<StartupRecoveryState>,
     settings: Arc<StoreSettings>,
     root: Arc<StoreRoot>,
 }
 
-tables!(Survivors { by_node, listing } except { editor, attributes, capacity, evicting, meter, records, disk, index, writes, errors, settings, root });
+tables!(InheritedOpenFileTracker { by_node, listing } except { editor, attributes, capacity, evicting, meter, records, disk, index, writes, errors, settings, root });
 
-impl Survivors {
+impl InheritedOpenFileTracker {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
         evicting: &Arc<Evicting>,
@@ -105,11 +105,11 @@ impl Survivors {
         attributes: &Arc<AttributeWriter>,
         editor: &Arc<ValueEditor>,
     ) -> Result<Self> {
-        Ok(Survivors {
+        Ok(InheritedOpenFileTracker {
             by_node: Mutex::default(),
             mount: Mutex::default(),
-            listing: list::Listing::new(),
-            device: base.disk.data().attr()?.dev,
+            listing: list::OpenFilePollState::new(),
+            device: base.disk.data_dir().attr()?.dev,
             editor: Arc::clone(editor),
             attributes: Arc::clone(attributes),
             capacity: Arc::clone(capacity),

@@ -28,25 +28,25 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use super::Tenants;
-use super::misfits::Misfits;
+use super::TenantManager;
+use super::misfits::UnappliedTenantLimits;
 use super::tenant_limits::TenantLimits;
 use crate::config::{Declaration, DeclaredSettings, TenantEviction, TenantsFile, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::Tenant;
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{Dir, SetTime};
 use crate::store::attributes::change::SetAttr;
-use crate::store::quotas::usage::fits_reserves;
-use crate::store::records::top_mode::top_attr;
+use crate::store::quotas::usage::require_reserves_within_quota;
+use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::About;
 use crate::store::{NodeId, Owner};
 use crate::sync::Mutex;
 
 /// The settings that the tenants file last declared for each tenant.
-pub(in crate::store) type Declared = Mutex<HashMap<Tenant, DeclaredSettings>>;
+pub(in crate::store) type DeclaredSettingsByTenant = Mutex<HashMap<Tenant, DeclaredSettings>>;
 
 /// All the settings that the tenants file can declare for a tenant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,25 +73,25 @@ impl Default for TenantSettings {
 
 impl TenantSettings {
     /// Reads a tenant's settings from a store, which may be in use.
-    pub(crate) fn stored(store: &Path, tenant: &Tenant) -> Result<TenantSettings> {
+    pub(crate) fn read_from_store(store: &Path, tenant: &Tenant) -> Result<TenantSettings> {
         let tenants = Dir::open_root(store)?.open_dir(layout::DATA)?.open_dir(layout::TENANTS)?;
         TenantSettings::read(&tenants.open_dir(tenant.as_str())?, tenant)
     }
 
     fn read(top: &Dir, tenant: &Tenant) -> Result<TenantSettings> {
-        let attr = top_attr(top)?;
+        let attr = shown_attr_of_root_or_tenant_dir(top)?;
         Ok(TenantSettings {
             uid: attr.uid,
             gid: attr.gid,
             mode: attr.mode & 0o7777,
             limits: TenantLimits::read(top, tenant)?,
-            keeps_directories: kept_directories::is_set_on(top)?,
+            keeps_directories: kept_directories::has_keep_directories_xattr(top)?,
         })
     }
 
     /// The part of a declaration that still matches these settings. The limits are kept only if all of them match.
-    pub(crate) fn followed(self, declared: &DeclaredSettings) -> DeclaredSettings {
-        let has_limits = self.limits.with(declared) == self.limits;
+    pub(crate) fn still_matching_declarations(self, declared: &DeclaredSettings) -> DeclaredSettings {
+        let has_limits = self.limits.overridden_by(declared) == self.limits;
         DeclaredSettings {
             uid: declared.uid.filter(|uid| *uid == self.uid),
             gid: declared.gid.filter(|gid| *gid == self.gid),
@@ -102,49 +102,51 @@ impl TenantSettings {
     }
 
     /// These settings, overridden by the declared ones.
-    pub(crate) fn with(self, declared: &DeclaredSettings) -> TenantSettings {
+    pub(crate) fn overridden_by(self, declared: &DeclaredSettings) -> TenantSettings {
         TenantSettings {
             uid: declared.uid.unwrap_or(self.uid),
             gid: declared.gid.unwrap_or(self.gid),
             mode: declared.mode.unwrap_or(self.mode),
-            limits: self.limits.with(declared),
+            limits: self.limits.overridden_by(declared),
             keeps_directories: declared.keeps_directories.unwrap_or(self.keeps_directories),
         }
     }
 }
 
 /// Refuses a file that an empty store with this quota would refuse.
-pub(crate) fn check_for_empty_store(file: &TenantsFile, quota_bytes: u64) -> Result<()> {
-    let changes: Vec<_> = file.tenants.iter().map(|declared| Change { declared, stored: None }).collect();
+pub(crate) fn check_tenants_file_for_empty_store(file: &TenantsFile, quota_bytes: u64) -> Result<()> {
+    let changes: Vec<_> =
+        file.tenants.iter().map(|declared| TenantSettingsChange { declared, stored: None }).collect();
     for change in &changes {
-        let checked = change.wanted().limits.check_change(change.tenant(), &TenantLimits::default(), 0, 0);
-        checked.map_err(|e| file.at_line(change.declared.limits_line, e))?;
+        let checked =
+            change.wanted_settings().limits.check_change(change.tenant(), &TenantLimits::default(), 0, 0);
+        checked.map_err(|e| file.prefix_error_with_line(change.declared.limits_line, e))?;
     }
     check_reserves(file, &changes, 0, quota_bytes)
 }
 
 /// One declaration of the tenants file, with the settings that it would change.
-struct Change<'a> {
+struct TenantSettingsChange<'a> {
     declared: &'a Declaration,
     /// The tenant's settings, if it exists.
     stored: Option<TenantSettings>,
 }
 
-impl Change<'_> {
+impl TenantSettingsChange<'_> {
     fn tenant(&self) -> &Tenant {
         &self.declared.tenant
     }
 
-    fn old(&self) -> TenantSettings {
+    fn old_settings(&self) -> TenantSettings {
         self.stored.unwrap_or_default()
     }
 
-    fn wanted(&self) -> TenantSettings {
-        self.old().with(&self.declared.settings)
+    fn wanted_settings(&self) -> TenantSettings {
+        self.old_settings().overridden_by(&self.declared.settings)
     }
 
     fn reserves_more(&self) -> bool {
-        self.wanted().limits.guaranteed_bytes() > self.old().limits.guaranteed_bytes()
+        self.wanted_settings().limits.guaranteed_bytes() > self.old_settings().limits.guaranteed_bytes()
     }
 }
 
@@ -152,17 +154,17 @@ impl Change<'_> {
 /// since any other can keep its stored limits.
 fn check_reserves(
     file: &TenantsFile,
-    changes: &[Change<'_>],
+    changes: &[TenantSettingsChange<'_>],
     mut reserved: u64,
     quota_bytes: u64,
 ) -> Result<()> {
     for change in changes {
-        let old = change.old().limits;
-        let new = change.wanted().limits;
+        let old = change.old_settings().limits;
+        let new = change.wanted_settings().limits;
         let sum = reserved.saturating_sub(old.guaranteed_bytes()).saturating_add(new.guaranteed_bytes());
-        match change.reserves_more().then(|| fits_reserves(quota_bytes, sum)) {
+        match change.reserves_more().then(|| require_reserves_within_quota(quota_bytes, sum)) {
             Some(Err(e)) if change.stored.is_none() => {
-                return Err(file.at_line(change.declared.limits_line, e));
+                return Err(file.prefix_error_with_line(change.declared.limits_line, e));
             }
             Some(Err(_)) => {}
             _ => reserved = sum,
@@ -171,7 +173,7 @@ fn check_reserves(
     Ok(())
 }
 
-impl Tenants {
+impl TenantManager {
     /// Refuses a file that would create a tenant whose reserve does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;
@@ -180,10 +182,10 @@ impl Tenants {
     }
 
     /// Whether applying the file would change any tenant.
-    pub(crate) fn differs_from(&self, file: &TenantsFile) -> Result<bool> {
-        let would_change = |change: &Change<'_>| {
-            let old = change.old();
-            let wanted = change.wanted();
+    pub(crate) fn would_file_change_any_tenant(&self, file: &TenantsFile) -> Result<bool> {
+        let would_change = |change: &TenantSettingsChange<'_>| {
+            let old = change.old_settings();
+            let wanted = change.wanted_settings();
             change.stored != Some(TenantSettings { limits: old.limits, ..wanted })
                 || wanted.limits != old.limits
                     && self.check_tenant_limits(change.tenant(), wanted.limits).is_ok()
@@ -193,24 +195,31 @@ impl Tenants {
 
     /// Creates and changes tenants as the file declares. `touched` is called for each tenant whose directory is created,
     /// changed or removed again, with `true` if the tenant did not exist before.
-    pub(crate) fn declare_tenants(&self, file: &TenantsFile, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
+    pub(crate) fn apply_tenants_file(
+        &self,
+        file: &TenantsFile,
+        touched: &dyn Fn(&Tenant, bool),
+    ) -> Result<()> {
         let mut misfits = self.misfits.lock();
         let mut changes = self.changes_for(file)?;
         // Progress is counted in tenants, and each of the two passes counts as half of a tenant.
-        let step = LongStep::begin(Phase::Declaring);
-        let failed = |change: &Change<'_>, e: Error| {
-            file.at_line(change.declared.line, e.context(format!("cannot set up tenant {}", change.tenant())))
+        let step = LongStep::begin(LongStepKind::Declaring);
+        let failed = |change: &TenantSettingsChange<'_>, e: Error| {
+            file.prefix_error_with_line(
+                change.declared.line,
+                e.context(format!("cannot set up tenant {}", change.tenant())),
+            )
         };
         let mut begun = 0;
         let directories = changes.iter_mut().try_for_each(|change| {
             begun += 1;
-            step.reach(begun as u64 / 2);
-            self.set_up_directory(change, touched).map_err(|e| failed(change, e))
+            step.raise_count_to(begun as u64 / 2);
+            self.create_or_update_tenant_dir(change, touched).map_err(|e| failed(change, e))
         });
         // Set the limits last: a lower limit evicts keys, which cannot be undone if a later step fails.
         let applied = directories.and_then(|()| {
             changes.iter().zip(1..).try_for_each(|(change, n)| {
-                step.reach((begun as u64 + n) / 2);
+                step.raise_count_to((begun as u64 + n) / 2);
                 self.set_declared_limits(change).map_err(|e| failed(change, e))
             })
         });
@@ -218,10 +227,10 @@ impl Tenants {
             changes[..begun].iter().rev().for_each(|change| self.undo_change(change, touched));
             return applied;
         }
-        *misfits = self.report_misfits(file);
+        *misfits = self.report_unapplied_limits(file);
         let waiting: HashMap<_, _> = misfits.iter().cloned().collect();
         for Declaration { tenant, .. } in &file.tenants {
-            self.mark_as_waiting(tenant, waiting.get(tenant));
+            self.set_pending_limits_mark(tenant, waiting.get(tenant));
         }
         Ok(())
     }
@@ -236,47 +245,47 @@ impl Tenants {
         let mut misfits = self.misfits.lock();
         // Read the declaration again: a reload may have changed it while this thread waited for the lock.
         let declared = self.declared.lock().get(&tenant).copied().unwrap_or(declared);
-        let wanted = TenantSettings { uid, gid, mode, ..TenantSettings::default() }.with(&declared);
+        let wanted = TenantSettings { uid, gid, mode, ..TenantSettings::default() }.overridden_by(&declared);
         let node = self.make_tenant(name, wanted.mode, wanted.uid, wanted.gid)?;
-        let set = self.attributes.set_keeps_directories(node, wanted.keeps_directories);
-        if let Err(e) = set.and_then(|()| self.set_first_limits(&tenant, wanted.limits)) {
+        let set = self.attributes.set_removals_keep_directories(node, wanted.keeps_directories);
+        if let Err(e) = set.and_then(|()| self.set_limits_of_new_tenant(&tenant, wanted.limits)) {
             return self.remove_tenant(name).and(Err(e));
         }
         if self.tree.tenant_limits(&tenant)? != wanted.limits {
-            self.report_misfit(&tenant, wanted.limits, "its declaration in");
-            self.mark_as_waiting(&tenant, Some(&declared));
+            self.report_limits_that_do_not_fit(&tenant, wanted.limits, "its declaration in");
+            self.set_pending_limits_mark(&tenant, Some(&declared));
             misfits.push_back((tenant, declared));
         }
         Ok(node)
     }
 
     /// Remembers the file's declarations without applying them. Only the misfits that the last daemon marked are retried.
-    pub(crate) fn note_declared(&self, file: &TenantsFile) {
-        let mut misfits = self.report_misfits(file);
-        misfits.retain(|(tenant, declared)| self.is_marked_as_waiting(tenant, declared));
+    pub(crate) fn remember_declarations(&self, file: &TenantsFile) {
+        let mut misfits = self.report_unapplied_limits(file);
+        misfits.retain(|(tenant, declared)| self.are_limits_marked_pending(tenant, declared));
         *self.misfits.lock() = misfits;
     }
 
     /// Remembers what the file declares. Returns the declarations whose limits are not in force, and reports
     /// those that do not fit.
-    fn report_misfits(&self, file: &TenantsFile) -> Misfits {
-        let mut misfits = Misfits::new();
+    fn report_unapplied_limits(&self, file: &TenantsFile) -> UnappliedTenantLimits {
+        let mut misfits = UnappliedTenantLimits::new();
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
-        self.errors.end_misfits(None);
+        self.errors.clear_unapplied_limits_errors(None);
         for Declaration { tenant, settings, limits_line, .. } in &file.tenants {
             let Ok(stored) = self.tree.tenant_limits(tenant) else { continue };
-            let wanted = stored.with(settings);
+            let wanted = stored.overridden_by(settings);
             if wanted == stored {
                 continue;
             }
             misfits.push_back((tenant.clone(), *settings));
-            self.report_misfit(tenant, wanted, &format!("line {limits_line} of"));
+            self.report_limits_that_do_not_fit(tenant, wanted, &format!("line {limits_line} of"));
         }
         misfits
     }
 
     /// Reports limits that do not fit. `place` says where the tenants file has them.
-    fn report_misfit(&self, tenant: &Tenant, wanted: TenantLimits, place: &str) {
+    fn report_limits_that_do_not_fit(&self, tenant: &Tenant, wanted: TenantLimits, place: &str) {
         if let Err(e) = self.check_tenant_limits(tenant, wanted) {
             let why = format!(
                 "tenant {tenant} keeps its stored limits, since {place} the tenants file does not fit: {e}"
@@ -288,20 +297,20 @@ impl Tenants {
 
     /// The limits that a tenant would have if the file were applied now, or `None` if the file does not declare it.
     pub(crate) fn declared_limits(&self, tenant: &Tenant, stored: TenantLimits) -> Option<TenantLimits> {
-        self.declared.lock().get(tenant).map(|declared| stored.with(declared))
+        self.declared.lock().get(tenant).map(|declared| stored.overridden_by(declared))
     }
 
     /// Pairs each declaration with the stored settings. Growing reserves come last, after shrinking ones have made room.
-    fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<Change<'a>>> {
+    fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<TenantSettingsChange<'a>>> {
         let change = |declared: &'a Declaration| {
             let exists = self.tree.tenant_node(&declared.tenant).is_ok();
-            Ok(Change {
+            Ok(TenantSettingsChange {
                 declared,
                 stored: exists.then(|| self.tenant_settings(&declared.tenant)).transpose()?,
             })
         };
         let mut changes = file.tenants.iter().map(change).collect::<Result<Vec<_>>>()?;
-        changes.sort_by_key(Change::reserves_more);
+        changes.sort_by_key(TenantSettingsChange::reserves_more);
         Ok(changes)
     }
 
@@ -311,9 +320,13 @@ impl Tenants {
         Ok(TenantSettings { limits: self.tree.tenant_limits(tenant)?, ..stored })
     }
 
-    fn set_up_directory(&self, change: &mut Change<'_>, touched: &dyn Fn(&Tenant, bool)) -> Result<()> {
+    fn create_or_update_tenant_dir(
+        &self,
+        change: &mut TenantSettingsChange<'_>,
+        touched: &dyn Fn(&Tenant, bool),
+    ) -> Result<()> {
         let tenant = &change.declared.tenant;
-        let wanted = change.wanted();
+        let wanted = change.wanted_settings();
         if change.stored.is_none() {
             match self.make_tenant(tenant.as_str().as_bytes(), wanted.mode, wanted.uid, wanted.gid) {
                 // A client has created the tenant meanwhile, so a failure must not remove it.
@@ -322,11 +335,11 @@ impl Tenants {
             }
         }
         step!("tenants.declare");
-        self.set_directory(tenant, change.wanted(), touched)
+        self.apply_settings_except_limits(tenant, change.wanted_settings(), touched)
     }
 
     /// Sets all settings but the limits. It writes only what differs, so an unchanged file needs no space on the disk.
-    fn set_directory(
+    fn apply_settings_except_limits(
         &self,
         tenant: &Tenant,
         new: TenantSettings,
@@ -345,17 +358,17 @@ impl Tenants {
             set?;
         }
         if new.keeps_directories != old.keeps_directories {
-            self.attributes.set_keeps_directories(node, new.keeps_directories)?;
+            self.attributes.set_removals_keep_directories(node, new.keeps_directories)?;
         }
         Ok(())
     }
 
     /// Sets a tenant's declared limits, unless they are a misfit.
-    fn set_declared_limits(&self, change: &Change<'_>) -> Result<()> {
+    fn set_declared_limits(&self, change: &TenantSettingsChange<'_>) -> Result<()> {
         let tenant = change.tenant();
-        let wanted = change.wanted().limits;
+        let wanted = change.wanted_settings().limits;
         if change.stored.is_none() {
-            return self.set_first_limits(tenant, wanted);
+            return self.set_limits_of_new_tenant(tenant, wanted);
         }
         let (used_bytes, ..) = self.quotas.usage(Some(tenant));
         match self.set_limits(tenant, wanted) {
@@ -371,7 +384,11 @@ impl Tenants {
     }
 
     /// Sets the limits of a new tenant. If they do not fit, the tenant gets only those limits that need no reserve.
-    pub(in crate::store) fn set_first_limits(&self, tenant: &Tenant, wanted: TenantLimits) -> Result<()> {
+    pub(in crate::store) fn set_limits_of_new_tenant(
+        &self,
+        tenant: &Tenant,
+        wanted: TenantLimits,
+    ) -> Result<()> {
         match self.set_limits(tenant, wanted) {
             Err(e) if e.kind() == Kind::Invalid => self.set_limits(
                 tenant,
@@ -388,12 +405,14 @@ impl Tenants {
         self.change_tenant_limits(tenant, |limits| *limits = new)
     }
 
-    fn undo_change(&self, change: &Change<'_>, touched: &dyn Fn(&Tenant, bool)) {
+    fn undo_change(&self, change: &TenantSettingsChange<'_>, touched: &dyn Fn(&Tenant, bool)) {
         let tenant = change.tenant();
         let undone = match change.stored {
             None if self.tree.tenant_node(tenant).is_err() => Ok(()),
             None => self.remove_tenant(tenant.as_str().as_bytes()).map(|()| touched(tenant, true)),
-            Some(old) => self.set_directory(tenant, old, touched).and(self.set_limits(tenant, old.limits)),
+            Some(old) => self
+                .apply_settings_except_limits(tenant, old, touched)
+                .and(self.set_limits(tenant, old.limits)),
         };
         if let Err(e) = undone {
             log::error!("cannot undo the declared settings of tenant {tenant}: {e}");

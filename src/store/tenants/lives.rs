@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use super::Tenants;
+use super::TenantManager;
 use super::tenant_limits::TenantLimits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
@@ -24,34 +24,36 @@ use crate::store::Event;
 use crate::store::epoch::fence::Fence;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Directory, NodeId, ROOT};
-use crate::store::records::top_mode::{set_top_mode, top_attr};
-use crate::store::root::store_root::older_than_the_data;
+use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
+use crate::store::root::store_root::ledger_older_than_data_error;
 
 pub use crate::store::records::lookup::unknown;
 
-impl Tenants {
+impl TenantManager {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries
     /// are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {
-        for entry in self.disk.tenants().entries()? {
+        for entry in self.disk.tenants_dir().entries()? {
             let shown = entry.name.escape_ascii().to_string();
             match Tenant::new(&entry.name) {
-                Ok(tenant) if entry.kind == EntryType::Dir => drop(self.adopt_tenant(&tenant, false)?),
+                Ok(tenant) if entry.kind == EntryType::Dir => {
+                    drop(self.load_tenant_into_index(&tenant, false)?)
+                }
                 _ => log::warn!("data/t/{shown} is not a tenant directory; it is left where it is"),
             }
         }
         let default = Tenant::default_tenant();
         if self.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
-            self.disk.tenants().ensure_dir(DEFAULT_TENANT, 0o755)?;
-            self.adopt_tenant(&default, false)?;
+            self.disk.tenants_dir().ensure_dir(DEFAULT_TENANT, 0o755)?;
+            self.load_tenant_into_index(&default, false)?;
         }
         Ok(())
     }
 
-    fn adopt_tenant(&self, tenant: &Tenant, is_new: bool) -> Result<NodeId> {
-        let top = self.disk.tenants().open_dir(tenant.as_str())?;
-        let (epoch, is_pending) = self.known_epoch(tenant);
-        self.check_epochs(tenant, &top, epoch, is_pending)?;
+    fn load_tenant_into_index(&self, tenant: &Tenant, is_new: bool) -> Result<NodeId> {
+        let top = self.disk.tenants_dir().open_dir(tenant.as_str())?;
+        let (epoch, is_pending) = self.latest_removal_epoch(tenant);
+        self.check_and_trash_stale_epoch_dirs(tenant, &top, epoch, is_pending)?;
         let make_epoch = || top.ensure_dir(epoch.to_string(), 0o700).map(drop);
         let mut made = make_epoch();
         if is_pending && made.as_ref().is_err_and(Error::is_full_disk) {
@@ -68,12 +70,12 @@ impl Tenants {
         }
         if self.disk.is_durable() {
             top.sync()?;
-            self.disk.tenants().sync()?;
+            self.disk.tenants_dir().sync()?;
         }
-        let attr = top_attr(&top)?;
+        let attr = shown_attr_of_root_or_tenant_dir(&top)?;
         let limits = TenantLimits::read(&top, tenant)?;
         if limits.ttl_seconds.is_some() {
-            self.lifetimes.ttls().note_tenant();
+            self.lifetimes.ttls().note_tenant_has_ttl();
         }
         let mut index = self.index.lock();
         let number = index.next_tenant_number();
@@ -81,7 +83,7 @@ impl Tenants {
         // count.
         let fence = Fence::new(self.root.storage.epoch_of(tenant));
         let tenant_epoch = Arc::new(TenantEpoch::new(
-            self.disk.tenants(),
+            self.disk.tenants_dir(),
             tenant.clone(),
             number,
             epoch,
@@ -117,9 +119,9 @@ impl Tenants {
     }
 
     /// The epoch of the latest removal of a tenant that is applied or pending, and whether one is pending.
-    fn known_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
+    fn latest_removal_epoch(&self, tenant: &Tenant) -> (Epoch, bool) {
         let applied = self.root.storage.applied().epoch_of(tenant);
-        let pending = self.removing.scopes().epoch_of(tenant);
+        let pending = self.removing.lock_closed_scopes().epoch_after_reopening(tenant);
         (pending.unwrap_or(applied).max(applied), pending.is_some())
     }
 
@@ -139,18 +141,30 @@ impl Tenants {
 
     /// Checks a tenant's epoch directories against the current `epoch`. A newer one fails the start. Older
     /// ones go to the trash, unless a pending removal will take them.
-    fn check_epochs(&self, tenant: &Tenant, top: &Dir, epoch: Epoch, is_pending: bool) -> Result<()> {
+    fn check_and_trash_stale_epoch_dirs(
+        &self,
+        tenant: &Tenant,
+        top: &Dir,
+        epoch: Epoch,
+        is_pending: bool,
+    ) -> Result<()> {
         for entry in top.entries()? {
             let Some(found) = layout::parse_epoch(&entry.name).filter(|_| entry.kind == EntryType::Dir)
             else {
                 continue;
             };
             if found > epoch {
-                return Err(older_than_the_data(&format!("data/t/{tenant}/{found}"), epoch));
+                return Err(ledger_older_than_data_error(&format!("data/t/{tenant}/{found}"), epoch));
             }
             if found < epoch && !is_pending {
                 log::info!("deleting data/t/{tenant}/{found}: it predates the applied removal {epoch}");
-                self.removing.take_epoch(top, tenant, found, Generation(epoch.0), &AtomicU64::new(0))?;
+                self.removing.trash_epoch_or_delete_in_place(
+                    top,
+                    tenant,
+                    found,
+                    Generation(epoch.0),
+                    &AtomicU64::new(0),
+                )?;
             }
         }
         Ok(())
@@ -163,17 +177,19 @@ impl Tenants {
         if self.index.lock().child(ROOT, name).is_some() {
             return Err(Error::new(Kind::Exists, format!("tenant {tenant} exists")));
         }
-        let epoch = self.known_epoch(&tenant).0.to_string();
+        let epoch = self.latest_removal_epoch(&tenant).0.to_string();
         let made = (|| {
-            let top = self.disk.restoring(|| self.disk.tenants().ensure_dir(name, mode | 0o700))?;
-            set_top_mode(&top, mode)?;
-            self.disk.own(&top, uid, gid)?;
+            let top = self.disk.retry_after_recreating_directories(|| {
+                self.disk.tenants_dir().ensure_dir(name, mode | 0o700)
+            })?;
+            set_root_or_tenant_dir_mode(&top, mode)?;
+            self.disk.chown_unless_daemon_owned(&top, uid, gid)?;
             top.ensure_dir(&epoch, 0o700)?;
             drop(top);
-            self.adopt_tenant(&tenant, true)
+            self.load_tenant_into_index(&tenant, true)
         })();
         if made.is_err() {
-            let tenants = self.disk.tenants();
+            let tenants = self.disk.tenants_dir();
             let undone = tenants.rmdir(format!("{tenant}/{epoch}")).and_then(|_| tenants.rmdir(name));
             if let Err(e) = undone {
                 log::warn!("cannot undo the mkdir of tenant {tenant}, which may exist after a restart: {e}");
@@ -194,7 +210,7 @@ impl Tenants {
             let tenant_epoch = Arc::clone(&index.tenant_of(node)?.home);
             // Skip this check while a removal has closed the tenant. Its keys are hidden, so "not empty" would
             // mislead; `hold` below fails with `Busy` instead.
-            if !index.is_closed(tenant_epoch.number) && !index.is_empty(tenant_epoch.number) {
+            if !index.is_fence_closed(tenant_epoch.number) && !index.is_tenant_empty(tenant_epoch.number) {
                 return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
             }
             (node, tenant_epoch)
@@ -219,18 +235,18 @@ impl Tenants {
     /// tenant (`Index::forget_tenant`).
     fn forget_tenant(&self, tenant_epoch: &TenantEpoch) {
         let TenantEpoch { tenant, number, .. } = tenant_epoch;
-        self.errors.end_errors(&Scope::Tenant(tenant.clone()));
-        self.errors.end_misfits(Some(tenant));
-        self.sizing.tenant_removed(*number);
+        self.errors.clear_errors_of_scope(&Scope::Tenant(tenant.clone()));
+        self.errors.clear_unapplied_limits_errors(Some(tenant));
+        self.sizing.forget_tenant(*number);
         self.evicting.forget_tenant(*number);
     }
 
     /// Deletes a tenant, whose fence the caller holds, from the disk and the index. `node` is its directory.
     fn delete_if_empty(&self, tenant_epoch: &TenantEpoch, node: NodeId) -> Result<()> {
-        if !self.index.lock().is_empty(tenant_epoch.number) {
+        if !self.index.lock().is_tenant_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
         }
-        self.records.flush_evictions()?;
+        self.records.flush_legacy_bucket_deletions()?;
         self.drop_tenant_dirs(tenant_epoch)?;
         let mut index = self.index.lock();
         index.mark_tenant_removed(tenant_epoch.number);
@@ -240,7 +256,7 @@ impl Tenants {
 
     /// Fails if `dir`, which is `depth` levels below a tenant's directory, holds anything but epochs and their empty
     /// shards, since rmdir must not delete foreign files.
-    fn require_no_strangers(tenant_epoch: &TenantEpoch, dir: &Dir, depth: u32) -> Result<()> {
+    fn require_no_foreign_files(tenant_epoch: &TenantEpoch, dir: &Dir, depth: u32) -> Result<()> {
         for entry in dir.entries()? {
             let is_expected = match depth {
                 0 => layout::parse_epoch(&entry.name).is_some(),
@@ -252,17 +268,17 @@ impl Tenants {
                 let why = format!("data/t/{} holds {name}, which is not a record", tenant_epoch.tenant);
                 return Err(Error::new(Kind::NotEmpty, why));
             }
-            Self::require_no_strangers(tenant_epoch, &dir.open_dir(&entry.name)?, depth + 1)?;
+            Self::require_no_foreign_files(tenant_epoch, &dir.open_dir(&entry.name)?, depth + 1)?;
         }
         Ok(())
     }
 
     fn drop_tenant_dirs(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
         // Another program has already deleted the directory.
-        let Some(top) = self.disk.tenants().open_dir_if_any(tenant_epoch.tenant.as_str())? else {
+        let Some(top) = self.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? else {
             return Ok(());
         };
-        Self::require_no_strangers(tenant_epoch, &top, 0)?;
+        Self::require_no_foreign_files(tenant_epoch, &top, 0)?;
         for epoch in top.entries()?.into_iter().filter(|e| layout::parse_epoch(&e.name).is_some()) {
             let dir = top.open_dir(&epoch.name)?;
             for level in dir.entries()?.into_iter().filter(|e| tenant_epoch.shards.is_level(&e.name)) {
@@ -274,6 +290,6 @@ impl Tenants {
             }
             top.rmdir(&epoch.name)?;
         }
-        self.disk.tenants().rmdir(tenant_epoch.tenant.as_str()).map(drop)
+        self.disk.tenants_dir().rmdir(tenant_epoch.tenant.as_str()).map(drop)
     }
 }

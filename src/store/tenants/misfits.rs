@@ -7,26 +7,26 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Tenants;
+use super::TenantManager;
 use crate::config::DeclaredSettings;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
 
-const WAITING_XATTR: &str = "user.fencefs.waiting";
+const PENDING_LIMITS_HASH_XATTR: &str = "user.fencefs.waiting";
 /// The most misfits that one round of the keeper tries.
-const TRIED_AT_ONCE: usize = 64;
+const MAX_LIMIT_RETRIES_PER_ROUND: usize = 64;
 
 /// The declarations whose limits are not in force yet.
-pub(in crate::store) type Misfits = VecDeque<(Tenant, DeclaredSettings)>;
+pub(in crate::store) type UnappliedTenantLimits = VecDeque<(Tenant, DeclaredSettings)>;
 
 fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
     let limits = (declared.quota_bytes, declared.reserve_bytes, declared.ttl_seconds, declared.evict);
     xxh3_64(format!("{limits:?}").as_bytes()).to_le_bytes()
 }
 
-impl Tenants {
+impl TenantManager {
     /// Returns whether a mount or a reload has marked exactly these declared limits as waiting until they fit.
-    pub(in crate::store) fn is_marked_as_waiting(
+    pub(in crate::store) fn are_limits_marked_pending(
         &self,
         tenant: &Tenant,
         declared: &DeclaredSettings,
@@ -34,18 +34,22 @@ impl Tenants {
         let mark = self
             .tree
             .tenant_node(tenant)
-            .and_then(|top| self.attributes.tenant_attribute(top, WAITING_XATTR));
+            .and_then(|top| self.attributes.tenant_attribute(top, PENDING_LIMITS_HASH_XATTR));
         mark.ok().flatten().is_some_and(|mark| mark == hash_of_limits(declared))
     }
 
     /// Stores or removes the hash of the waiting limits. If that fails, then after a crash only a reload applies them.
-    pub(in crate::store) fn mark_as_waiting(&self, tenant: &Tenant, declared: Option<&DeclaredSettings>) {
+    pub(in crate::store) fn set_pending_limits_mark(
+        &self,
+        tenant: &Tenant,
+        declared: Option<&DeclaredSettings>,
+    ) {
         let wanted = declared.map(|declared| hash_of_limits(declared).to_vec());
         let marked = self.tree.tenant_node(tenant).and_then(|top| {
-            if self.attributes.tenant_attribute(top, WAITING_XATTR)? == wanted {
+            if self.attributes.tenant_attribute(top, PENDING_LIMITS_HASH_XATTR)? == wanted {
                 return Ok(());
             }
-            self.attributes.set_tenant_attribute(top, WAITING_XATTR, wanted.as_deref())
+            self.attributes.set_tenant_attribute(top, PENDING_LIMITS_HASH_XATTR, wanted.as_deref())
         });
         if let Err(e) = marked {
             log::info!("cannot note whether the declared limits of tenant {tenant} wait: {e}");
@@ -53,25 +57,27 @@ impl Tenants {
     }
 
     /// Retries the declared limits that did not fit.
-    pub(in crate::store) fn retry_misfits(&self) {
+    pub(in crate::store) fn retry_unapplied_limits(&self) {
         // If the lock is taken, a reload is probably replacing the declarations, so skip this round.
         let Some(mut misfits) = self.misfits.try_lock() else { return };
-        for _ in 0..misfits.len().min(TRIED_AT_ONCE) {
+        for _ in 0..misfits.len().min(MAX_LIMIT_RETRIES_PER_ROUND) {
             let Some((tenant, declared)) = misfits.pop_front() else { return };
-            match self.apply_if_fitting(&tenant, &declared) {
+            match self.apply_limits_if_they_fit(&tenant, &declared) {
                 Ok(()) => {
                     log::info!("the declared limits of tenant {tenant} fit now, and are in force");
-                    self.mark_as_waiting(&tenant, None);
+                    self.set_pending_limits_mark(&tenant, None);
                 }
-                Err(e) if e.kind() == Kind::UnknownTenant => self.errors.end_misfits(Some(&tenant)),
+                Err(e) if e.kind() == Kind::UnknownTenant => {
+                    self.errors.clear_unapplied_limits_errors(Some(&tenant))
+                }
                 Err(_) => misfits.push_back((tenant, declared)),
             }
         }
     }
 
-    fn apply_if_fitting(&self, tenant: &Tenant, declared: &DeclaredSettings) -> Result<()> {
+    fn apply_limits_if_they_fit(&self, tenant: &Tenant, declared: &DeclaredSettings) -> Result<()> {
         // Check first, since `change_tenant_limits` takes a lock that a removal may have.
-        self.check_tenant_limits(tenant, self.tree.tenant_limits(tenant)?.with(declared))?;
-        self.change_tenant_limits(tenant, |limits| *limits = limits.with(declared))
+        self.check_tenant_limits(tenant, self.tree.tenant_limits(tenant)?.overridden_by(declared))?;
+        self.change_tenant_limits(tenant, |limits| *limits = limits.overridden_by(declared))
     }
 }

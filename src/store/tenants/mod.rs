@@ -1,4 +1,4 @@
-//! `Tenants` makes and deletes tenants, and sets their limits. It owns the declarations of the tenants file, including
+//! `TenantManager` makes and deletes tenants, and sets their limits. It owns the declarations of the tenants file, including
 //! those whose limits do not fit yet.
 //!
 //! It may call `AttributeWriter`, `KeyTree`, `Removing`, and the lower rooms among its fields.
@@ -11,58 +11,58 @@ pub mod tenant_limits;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evicting;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::report::errors::Errors;
-use crate::store::report::events::Events;
-use crate::store::report::sizing::Sizing;
+use crate::store::report::errors::BackgroundErrorLog;
+use crate::store::report::events::StoreEventChannels;
+use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::tree::KeyTree;
 use crate::sync::Mutex;
-use declared::Declared;
-use misfits::Misfits;
+use declared::DeclaredSettingsByTenant;
+use misfits::UnappliedTenantLimits;
 
 /// Makes and deletes tenants, and sets their limits.
-pub(crate) struct Tenants {
-    declared: Declared,
-    misfits: Mutex<Misfits>,
+pub(crate) struct TenantManager {
+    declared: DeclaredSettingsByTenant,
+    misfits: Mutex<UnappliedTenantLimits>,
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    events: Arc<Events>,
-    errors: Arc<Errors>,
-    sizing: Arc<Sizing>,
+    index: Arc<CheckedIndexLock>,
+    events: Arc<StoreEventChannels>,
+    errors: Arc<BackgroundErrorLog>,
+    sizing: Arc<SharedHitRatioEstimator>,
     root: Arc<StoreRoot>,
 }
 
-tables!(Tenants { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, disk, index, errors, sizing, root });
+tables!(TenantManager { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, disk, index, errors, sizing, root });
 
-impl Tenants {
+impl TenantManager {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         evicting: &Arc<Evicting>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         attributes: &Arc<AttributeWriter>,
     ) -> Self {
-        Tenants {
-            declared: Declared::default(),
+        TenantManager {
+            declared: DeclaredSettingsByTenant::default(),
             misfits: Mutex::default(),
             attributes: Arc::clone(attributes),
             tree: Arc::clone(tree),

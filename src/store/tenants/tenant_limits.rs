@@ -1,15 +1,15 @@
 //! Changes the store's quota and a tenant's limits, and refuses limits that the store could not honor.
 
-use super::Tenants;
-use crate::config::{DiskAmount, TenantEviction};
+use super::TenantManager;
+use crate::config::{BytesOrDiskPercent, TenantEviction};
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os;
-use crate::store::quotas::usage::fits_reserves;
+use crate::store::quotas::usage::require_reserves_within_quota;
 
 pub use crate::store::records::tenant_limits::TenantLimits;
 
-impl Tenants {
+impl TenantManager {
     /// Changes a tenant's limits, durably. Refuses a new quota below the tenant's pinned bytes, and a reserve
     /// above the tenant's quota or above what the other tenants' reserves leave of the store's quota.
     pub(crate) fn change_tenant_limits(
@@ -27,11 +27,11 @@ impl Tenants {
         self.check_tenant_limits(tenant, limits)?;
         if limits.evict == TenantEviction::Never {
             // An evicted value that is still in its legacy bucket would come back at a start, beyond the quota.
-            self.records.flush_evictions()?;
+            self.records.flush_legacy_bucket_deletions()?;
         }
         // On a full disk, retry with the spare blocks: lowering a quota is a way to free space, so it must work
         // there.
-        self.disk.spare().retry(|| {
+        self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
             tenant_epoch.top.with(|top| limits.write(top, &old).and_then(|()| os::sync_file(top)))
         })?;
         self.index.lock().change_tenant(tenant_epoch.number, |entry| {
@@ -41,14 +41,14 @@ impl Tenants {
             entry.evict = limits.evict;
         });
         if self.declared_limits(tenant, limits) == Some(limits) {
-            self.errors.end_misfits(Some(tenant));
+            self.errors.clear_unapplied_limits_errors(Some(tenant));
         }
         if limits.quota_bytes != old.quota_bytes {
-            self.sizing.quota_changed(Some(tenant_epoch.number));
+            self.sizing.reset_counts_after_quota_change(Some(tenant_epoch.number));
         }
         if limits.ttl_seconds != old.ttl_seconds {
-            self.lifetimes.ttls().note_tenant();
-            self.lifetimes.ttls().start_round();
+            self.lifetimes.ttls().note_tenant_has_ttl();
+            self.lifetimes.ttls().restart_deadline_scan();
         }
         self.quotas.wake_keeper();
         Ok(())
@@ -61,13 +61,13 @@ impl Tenants {
         let entry = &index.tenants[number as usize];
         let old = TenantLimits::of(entry);
         let pinned = entry.pinned_bytes;
-        let used = index.promised_under(number, limits.evict);
+        let used = index.bytes_against_quota_in_mode(number, limits.evict);
         let others = index.guaranteed_bytes_except(Some(number));
         drop(index);
         limits.check_change(tenant, &old, pinned, used)?;
         if limits.guaranteed_bytes() > old.guaranteed_bytes() {
             let reserved = others.saturating_add(limits.guaranteed_bytes());
-            fits_reserves(self.quotas.quota_bytes(), reserved)?;
+            require_reserves_within_quota(self.quotas.quota_bytes(), reserved)?;
         }
         Ok(())
     }
@@ -75,11 +75,11 @@ impl Tenants {
     /// Sets the store's quota until the store is next opened. Refuses a quota below the reserved or the
     /// pinned bytes.
     pub(crate) fn set_quota_bytes(&self, bytes: u64) -> Result<()> {
-        self.set_quota(DiskAmount::Bytes(bytes))
+        self.set_quota(BytesOrDiskPercent::Bytes(bytes))
     }
 
-    /// Like [`Tenants::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
-    pub(crate) fn set_quota(&self, quota: DiskAmount) -> Result<()> {
+    /// Like [`TenantManager::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
+    pub(crate) fn set_quota(&self, quota: BytesOrDiskPercent) -> Result<()> {
         let _reserves = self.removing.lock_tenants();
         self.quotas.set_quota(quota)
     }

@@ -20,11 +20,13 @@ fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
 #[test]
 fn a_value_that_is_being_published_counts_only_once() {
     let bench = of_size(100);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let store = Arc::clone(&bench);
     let (tell, told) = std::sync::mpsc::channel();
-    fail::cfg_callback("publish.renamed", move || tell.send(store.index().lock().promised()).unwrap())
-        .unwrap();
+    fail::cfg_callback("publish.renamed", move || {
+        tell.send(store.index().lock().usage_against_store_quota()).unwrap()
+    })
+    .unwrap();
     put(&bench, b"large", &kib(60)).unwrap();
     fail::remove("publish.renamed");
     let promised = told.try_recv().unwrap();
@@ -143,7 +145,7 @@ fn a_put_lets_a_later_overwrite_go_first_if_it_needs_the_room_of_the_old_value()
         started.get_or_init(|| {
             let writer = Arc::clone(&store);
             let thread = std::thread::spawn(move || put(&writer, b"old", &kib(4)).map(drop));
-            while store.index().lock().waiting.overwrites(None).next().is_none() {
+            while store.index().lock().waiting.positions_of_overwrites(None).next().is_none() {
                 std::thread::yield_now();
             }
             thread

@@ -560,7 +560,7 @@ fn nothing_of_a_running_transaction_is_evicted() {
     let dir = written();
     let bench = Bench::new(attaching(dir.path(), &[]));
     let id = id_of(&bench, "a", b"one");
-    let running = bench.records().transaction(Some(id));
+    let running = bench.records().protect_from_eviction(Some(id));
     bench.evict_to_percent(1);
     bench.evicting().evict_down_to(0);
     assert_eq!(get_of(&bench, "a", b"one").unwrap(), b"first");

@@ -293,7 +293,7 @@ mod crashes {
         let count = Arc::clone(&indexes);
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
-            (bench.evicting().evict_keys(60, Evictor::Keeper), indexes.load(Ordering::Relaxed)),
+            (bench.evicting().evict_keys(60, EvictionRequester::Keeper), indexes.load(Ordering::Relaxed)),
             (60, 1)
         );
         assert!(allocated(dir.path()) < 50 * 20_000 + 40 * 8192);
@@ -310,11 +310,11 @@ mod crashes {
         let _scenario = FailScenario::setup();
         let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
         fail::cfg("bucket.index", "return").unwrap();
-        let batch = bench.records().batch_evictions();
+        let batch = bench.records().begin_legacy_eviction_batch();
         assert!(bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(
-            bench.evicting().evict_keys(1, Evictor::Keeper),
+            bench.evicting().evict_keys(1, EvictionRequester::Keeper),
             0,
             "nothing more is given up while no space comes of it"
         );

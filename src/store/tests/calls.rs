@@ -152,15 +152,18 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     // A value whose own sync fails may have lost data. The next check of the disk deletes it.
     let health = bench.disk().health();
     let mut after = after.clone();
-    if (health.has_ever_failed() || !health.damaged().is_empty()) && done.is_err() {
-        while health.is_failed() || health.has_loss() || !health.damaged().is_empty() {
+    if (health.has_ever_failed() || !health.damaged_values().is_empty()) && done.is_err() {
+        while health.is_failed()
+            || health.has_unresolved_writeback_loss()
+            || !health.damaged_values().is_empty()
+        {
             bench.disk_check().check_disk(false);
         }
         after.remove(&("default".to_owned(), b"k".to_vec()));
     }
     let after = &after;
     // Finish directory renames, as the keeper would.
-    bench.mover().advance_relocations(usize::MAX, Turn::endless());
+    bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let used = bench.usage(None).0;
     let on_disk = disk_bytes(bench.path());
@@ -181,7 +184,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         if tree(bench) != now {
             wrong.push("a restart brings another state".to_owned());
         }
-        bench.mover().advance_relocations(usize::MAX, Turn::endless());
+        bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
         bench.sound();
     }
     wrong

@@ -306,7 +306,11 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
         bench.accept_removal(&removal);
         match stage {
             "accepted" => {}
-            "hidden" => _ = bench.removing().hide(&bench.home(&tenant("a")).unwrap(), &mut Vec::new()),
+            "hidden" => {
+                _ = bench
+                    .removing()
+                    .drop_tenant_keys_from_index(&bench.home(&tenant("a")).unwrap(), &mut Vec::new())
+            }
             _ => bench.remove(&removal).unwrap(),
         }
         let usage = bench.index().lock().usage;

@@ -9,7 +9,7 @@ use super::*;
 use crate::config::Checksum;
 use crate::format::record::{self, Record};
 use crate::os;
-use crate::store::disk::checksum::{UnlockedChecksum, read_sum};
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, read_sum};
 
 fn with_checksums() -> Bench {
     Bench::new(StoreSettings { checksum: Checksum::On, ..StoreSettings::default() })
@@ -145,12 +145,12 @@ fn a_checksum_that_was_made_before_another_edit_is_not_used() {
     let bench = with_checksums();
     let id = put(&bench, b"k", b"old").unwrap();
     let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    let edits = bench.writes().edits_of(id);
-    let stale = UnlockedChecksum { value: read_sum(&file).unwrap().0, size_bytes: 3, edits };
+    let edits = bench.writes().edit_count_of(id);
+    let stale = ChecksumComputedWithoutLock { value: read_sum(&file).unwrap().0, size_bytes: 3, edits };
     let (other, _) = bench.begin_edit(id).unwrap().unwrap();
     other.write_all_at(b"new", 0).unwrap();
     bench.end_edit(id, &other).unwrap();
-    bench.editor().end_edit_with(id, &file, Some(stale)).unwrap();
+    bench.editor().end_edit_with_checksum(id, &file, Some(stale)).unwrap();
     assert_eq!(sum_of(&bench, b"k"), Some(xxh3_64(b"new")));
 }
 

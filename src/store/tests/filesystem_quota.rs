@@ -10,7 +10,7 @@ fn write_under_quota(store: &Store, name: &str, most_kib: u64) -> Result<()> {
         true => Err(Error::os("cannot write", rustix::io::Errno::DQUOT)),
         false => Ok(()),
     };
-    store.capacity().within_filesystem_quota(store.home(&tenant(name)).unwrap().number, write)
+    store.capacity().run_with_eviction_on_filesystem_quota(store.home(&tenant(name)).unwrap().number, write)
 }
 
 fn fill(store: &Arc<Store>, dir: NodeId, keys: std::ops::Range<u32>) {
@@ -22,7 +22,7 @@ fn fill(store: &Arc<Store>, dir: NodeId, keys: std::ops::Range<u32>) {
 #[test]
 fn only_the_tenants_of_the_refused_user_pay_and_none_below_its_reserve() {
     let bench = of_size(100_000);
-    if bench.disk().has_one_quota() {
+    if bench.disk().records_share_one_filesystem_quota() {
         return eprintln!("skipped: a quota for each user needs root, and another filesystem than btrfs");
     }
     for (name, uid, keys) in [("other", 1000, 20), ("large", 2000, 16), ("writer", 2000, 0)] {

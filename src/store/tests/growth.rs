@@ -28,7 +28,7 @@ fn child(bench: &Bench, name: &[u8]) -> NodeId {
 fn allocations_are_judged_by_all_that_is_written() {
     let bench = of_size(1024);
     put(&bench, b"k", b"value").unwrap();
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let begin = |name| stage(&bench, default_dir(&bench), name, b"").unwrap();
     let first = begin(b"a");
     let second = begin(b"b");
@@ -104,7 +104,7 @@ fn attributes_are_counted() {
     let large = vec![b'x'; 3000];
     bench.set_attribute(node, &file, ("user.large", &large), XattrMode::Set).unwrap();
     let other = put(&bench, b"b", b"value").unwrap();
-    bench.attributes().set_key_attribute(other, ("user.large", &large), XattrMode::Set).unwrap();
+    bench.attributes().lock_record_and_set_xattr(other, ("user.large", &large), XattrMode::Set).unwrap();
     bench.sound();
     bench.set_pinned(node, true).unwrap();
     bench.set_ttl(node, Some(60)).unwrap();
@@ -122,12 +122,12 @@ fn what_is_open_without_a_name_counts_as_being_written() {
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);
-    bench.records().begin_lending().unwrap();
+    bench.records().mark_store_as_lending().unwrap();
     deleted_values_count_until_their_close(&bench);
 }
 
 fn deleted_values_count_until_their_close(bench: &Bench) {
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let mut open = Vec::new();
     for n in 0..5_u8 {
         let node = put(bench, &[b'a' + n], &VALUE).unwrap();
@@ -135,7 +135,7 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
         // The kernel keeps a reference to the node of an open file.
         bench.index().lock().retain(node).unwrap();
         bench.unlink(default_dir(bench), &[b'a' + n]).unwrap();
-        bench.records().probe_deleted(usize::MAX);
+        bench.records().count_deleted_records_still_open(usize::MAX);
         bench.index().lock().release(node, 1);
     }
     assert_eq!(bench.usage(None), (0, 0, 256 * KIB));
@@ -162,7 +162,7 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
 #[test]
 fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let bench = of_size(256);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
     bench.watch().sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
@@ -183,16 +183,16 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
 #[test]
 fn free_space_is_not_looked_for_in_what_is_open() {
     let bench = of_size(1024);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.evicting().evict_keys(1, Evictor::Keeper), 1);
+    assert_eq!(bench.evicting().evict_keys(1, EvictionRequester::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.evicting().evict_keys(1, Evictor::Keeper), 0);
+    assert_eq!(bench.evicting().evict_keys(1, EvictionRequester::Keeper), 0);
     bench.sound();
 }
 
@@ -211,7 +211,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     // The running store refuses such a quota, but a start still accepts it from the mount's settings.
     bench.settings.quota = Quota { size_bytes: Some(32 * KIB), ..bench.settings.quota };
     bench.reopen();
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let a = child(&bench, b"a");
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(b"in place").unwrap();
@@ -228,7 +228,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     for name in [b"a", b"b", b"c"] {
         let node = put(&bench, name, &VALUE).unwrap();
         bench.set_pinned(node, true).unwrap();
@@ -273,8 +273,8 @@ fn writers_outlive_their_daemon() {
         assert_eq!(get(&bench, b"log").unwrap(), value);
     }
     drop((file, staged));
-    while !bench.writes().may_rest() {
-        bench.survivors().poll();
+    while !bench.writes().mark_watch_idle_if_no_writes() {
+        bench.survivors().release_closed_and_count_unlinked();
     }
     bench.sound();
     bench.close_and_reopen();
@@ -291,8 +291,8 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     bench.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
-    bench.evicting().expire_due(Turn::endless());
-    assert_eq!((names(&bench), bench.writes().edited().len()), (vec!["log".to_owned()], 1));
+    bench.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
+    assert_eq!((names(&bench), bench.writes().in_place_edits().len()), (vec!["log".to_owned()], 1));
 }
 
 /// If an edit outgrows the quota while no daemon runs, the next start evicts that key and no other.

@@ -90,6 +90,6 @@ fn a_truncated_file_keeps_the_grant_for_its_rest_and_its_attributes() {
     let file = &**staged.file();
     for size_bytes in [65536, 8192, 0] {
         bench.resize(staged.node(), file, size_bytes, || os::truncate(file, size_bytes)).unwrap();
-        assert_eq!(bench.index().lock().promised().bytes, size_bytes + 4096);
+        assert_eq!(bench.index().lock().usage_against_store_quota().bytes, size_bytes + 4096);
     }
 }

@@ -3,9 +3,11 @@
 use super::room::{KIB, VALUE, of_size};
 use super::*;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::metering::holdings::Shortage;
-use crate::store::metering::samples::Growth;
-use crate::store::metering::verdict::{Cause, Moment, Verdict, verdict};
+use crate::store::metering::holdings::OpenFileSpaceShortage;
+use crate::store::metering::samples::FileGrowthFacts;
+use crate::store::metering::verdict::{
+    FileGrowthVerdict, GrowthCheckOccasion, GrowthRefusalCause, decide_whether_file_may_grow,
+};
 
 #[test]
 fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
@@ -15,14 +17,21 @@ fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
     bench.unlink(default_dir(&bench), b"deleted").unwrap();
     bench.set_tenant_quota(&Tenant::default_tenant(), Some(128 * KIB)).unwrap();
     let tenant = bench.home(&Tenant::default_tenant()).unwrap().number;
-    let shortage = Shortage::AboveQuota;
-    for (bytes, expected) in
-        [(128 * KIB, Verdict::Proceed), (132 * KIB, Verdict::Discard(Cause::Shortage(shortage)))]
-    {
-        let holdings = bench.meter().holdings(&BytesByTenant::from([(tenant, bytes)]), None);
-        let edit = Growth { tenant, bytes, most_bytes: 256 * KIB, is_edited: true, ..Growth::default() };
-        let moment = Moment::Shortage { holdings: &holdings, shortage, uncounted_bytes: bytes };
-        assert_eq!(verdict(&edit, moment), expected, "{bytes}");
+    let shortage = OpenFileSpaceShortage::AboveQuota;
+    for (bytes, expected) in [
+        (128 * KIB, FileGrowthVerdict::Proceed),
+        (132 * KIB, FileGrowthVerdict::Discard(GrowthRefusalCause::Shortage(shortage))),
+    ] {
+        let holdings = bench.meter().snapshot_open_file_space(&BytesByTenant::from([(tenant, bytes)]), None);
+        let edit = FileGrowthFacts {
+            tenant,
+            bytes,
+            most_bytes: 256 * KIB,
+            is_edited: true,
+            ..FileGrowthFacts::default()
+        };
+        let moment = GrowthCheckOccasion::Shortage { holdings: &holdings, shortage, uncounted_bytes: bytes };
+        assert_eq!(decide_whether_file_may_grow(&edit, moment), expected, "{bytes}");
     }
 }
 
@@ -41,7 +50,7 @@ fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
         available_inodes: 0,
     };
     put(&bench, b"spared", &VALUE.repeat(16)).unwrap();
-    assert!(bench.meter().holdings(&written, Some(space)).has_payer());
+    assert!(bench.meter().snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
     put(&bench, b"evictable", &VALUE.repeat(16)).unwrap();
-    assert!(!bench.meter().holdings(&written, Some(space)).has_payer());
+    assert!(!bench.meter().snapshot_open_file_space(&written, Some(space)).is_any_tenant_refused());
 }

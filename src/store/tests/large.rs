@@ -38,7 +38,7 @@ impl Large {
     fn new(are_pathless: bool) -> Large {
         let bench = Bench::in_memory(StoreSettings::default());
         // The keeper would evict these keys, which have no records.
-        bench.lifecycle().stop_keeper();
+        bench.lifecycle().stop_periodic_threads();
         drop(bench.keeper().keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();
         let dir = if are_pathless { bench.index().lock().tenant_of(top).unwrap().unspelled } else { top };
@@ -125,7 +125,7 @@ fn a_directory_rename_looks_through_pathless_keys_in_batches() {
     let refuses = |from: &[u8]| {
         let rename =
             DirectoryRename { from: key(from), to: key(b"to"), target: Target::Replaced, moves_done: 0 };
-        large.bench.index().refuse_pathless(large.number(large.top), &rename).is_err()
+        large.bench.index().refuse_rename_of_pathless_keys(large.number(large.top), &rename).is_err()
     };
     let pathless = large.bench.index().lock().tenant_of(large.top).unwrap().unspelled;
     add(&mut large.bench.index().lock(), pathless, "a//b", None);
@@ -146,7 +146,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
     let in_use = [KEYS / 2, KEYS / 2 + 3000, KEYS - 9].map(|n| keys[n]);
     for id in keys {
         match in_use.contains(id) {
-            true => assert!(bench.index().lock().hold(*id)),
+            true => assert!(bench.index().lock().protect_open_value_from_eviction(*id)),
             false => bench.index().lock().set_pinned(*id, true).unwrap(),
         }
     }
@@ -164,7 +164,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
         (Search::Found(own), Search::Nothing)
     );
     large.assert_short("the keys of a tenant that is being removed");
-    bench.removing().hide(&tenant_epoch, &mut Vec::new());
+    bench.removing().drop_tenant_keys_from_index(&tenant_epoch, &mut Vec::new());
     assert_eq!(bench.index().lock().order.len(), 1);
     large.assert_short("a removal");
 }

@@ -16,7 +16,7 @@ use super::{key, tenant};
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::{self, FSDIR, StorageKey};
 use crate::store::legacy::{Layout, LegacyFile, TenantMap, TenantRule, Tree, TreeEntry, Why};
-use crate::store::threads::walkers::Walkers;
+use crate::store::threads::walkers::ParallelWalkSettings;
 use crate::sync::Mutex;
 
 /// Unpacks the directories that a real Mooncake wrote.
@@ -96,7 +96,11 @@ fn walk(tree: &Tree) -> Result<Walked> {
         }
         Ok(())
     };
-    tree.walk(&Walkers::alone(2, &AtomicBool::new(false)), &visit, &mut |n| counted = n)?;
+    tree.walk(
+        &ParallelWalkSettings::without_pausing_for_clients(2, &AtomicBool::new(false)),
+        &visit,
+        &mut |n| counted = n,
+    )?;
     let (records, rejected) = seen.into_inner();
     Ok(Walked { records, rejected, counted })
 }
@@ -309,7 +313,14 @@ fn an_error_of_the_visitor_ends_the_walk() {
     }
     let visit = |_| Err(Error::new(Kind::NoSpace, "enough"));
     assert_eq!(
-        dir.tree().walk(&Walkers::alone(2, &AtomicBool::new(false)), &visit, &mut |_| {}).unwrap_err().kind(),
+        dir.tree()
+            .walk(
+                &ParallelWalkSettings::without_pausing_for_clients(2, &AtomicBool::new(false)),
+                &visit,
+                &mut |_| {}
+            )
+            .unwrap_err()
+            .kind(),
         Kind::NoSpace
     );
 }

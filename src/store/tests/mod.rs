@@ -17,8 +17,8 @@ use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::ledger::Pending;
 use crate::os;
 use crate::scope::Scope;
-use crate::store::eviction::victims::Evictor;
-use crate::store::threads::turn::Turn;
+use crate::store::eviction::victims::EvictionRequester;
+use crate::store::threads::turn::TimeSlice;
 use crate::sync::{Mutex, MutexGuard};
 
 mod admission;
@@ -164,7 +164,7 @@ impl Bench {
         while !crate::step::is_single_threaded() && *self.keeper().keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
-        self.removing().verifier().join();
+        self.removing().ownership_proof_task().join();
     }
 
     /// Drops the store without a clean stop, and waits until its background threads have released the lock.
@@ -237,7 +237,8 @@ fn assert_known(store: &Store) {
             for lower in levels(dir.entries().unwrap()) {
                 let entries = dir.open_dir(&lower).unwrap().entries().unwrap();
                 let shard = tenant_epoch.shards.number([&upper, &lower]);
-                let is_known = tenant_epoch.known.compare(shard, &entries).is_known();
+                let is_known =
+                    tenant_epoch.known.compare_with_listing(shard, &entries).has_exactly_proven_records();
                 assert!(is_known, "{} {shard}: {entries:?}", tenant_epoch.tenant);
             }
         }

@@ -16,7 +16,7 @@ fn by_handle(store: &Store, id: NodeId) -> Result<Option<Vec<u8>>> {
 }
 
 fn path_of(store: &Store, id: NodeId) -> std::path::PathBuf {
-    let (tenant_epoch, place) = store.records().locate(id).unwrap();
+    let (tenant_epoch, place) = store.records().tenant_epoch_and_record_path(id).unwrap();
     let RecordPath { digest, .. } = place;
     store.path().join(tenant_epoch.shards.canonical_path(&tenant_epoch.tenant, tenant_epoch.epoch, digest))
 }

@@ -364,7 +364,8 @@ fn a_node_has_its_own_key_and_no_other() {
     let bench = imported(StoreSettings::default(), &keys);
     for own in &keys {
         let id = bench.records().find_key(&tenant("default"), &key(own)).unwrap().unwrap();
-        let matches = keys.iter().filter(|other| bench.index().lock().has_key(id.slot(), &key(other)));
+        let matches =
+            keys.iter().filter(|other| bench.index().lock().node_key_equals(id.slot(), &key(other)));
         assert_eq!(matches.collect::<Vec<_>>(), [own]);
     }
 }

@@ -26,7 +26,7 @@ fn the_records_of_a_tenant_stay_known() {
     let sub = bench.child(dir, b"sub").unwrap();
     bench.remove_dir(sub, b"empty").unwrap();
     bench.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.evicting().evict_keys(3, Evictor::Keeper) > 0);
+    assert!(bench.evicting().evict_keys(3, EvictionRequester::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
@@ -47,15 +47,15 @@ fn the_records_of_a_tenant_stay_known() {
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
     // Stop the keeper, which would verify the records too.
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     fill(&bench, "a");
     let tenant_epoch = bench.home(&tenant("a")).unwrap();
     for path in records(&bench.root()) {
         let name = path.file_name().unwrap().as_encoded_bytes();
         let inode = path.symlink_metadata().unwrap().ino();
-        tenant_epoch.known.take(Digest::parse(name).unwrap(), inode);
+        tenant_epoch.known.subtract_record(Digest::parse(name).unwrap(), inode);
     }
-    assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.of(*shard) != 0).count(), 0);
+    assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.shard_sum(*shard) != 0).count(), 0);
     bench.prove_ownership(&of_tenant("a", 1).scope).unwrap();
     assert_known(&bench);
 }
@@ -156,7 +156,9 @@ fn a_proof_costs_no_more_for_more_keys() {
             put_in(&bench, dir, format!("k{n}").as_bytes(), b"a's").unwrap();
         }
         assert!(Looks::of(&bench, "a").2 > 0);
-        rest(&mut bench, &|bench| bench.removing().verify_ahead(&bench.home(&tenant("a")).unwrap()));
+        rest(&mut bench, &|bench| {
+            bench.removing().refresh_ownership_evidence(&bench.home(&tenant("a")).unwrap())
+        });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
     // After a restart, the proof again needs to list no shard. That holds immediately if the start scanned the store,

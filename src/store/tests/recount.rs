@@ -15,12 +15,12 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
         if restarts {
             bench.reopen();
         }
-        bench.meter().recount_waiting();
+        bench.meter().recount_all_scheduled();
         assert!(bench.usage(None).0 >= 1 << 20);
         os::truncate(&*file, 8192).unwrap();
-        bench.meter().recount_waiting();
+        bench.meter().recount_all_scheduled();
         assert_eq!(bench.usage(None).0, 8192);
-        assert_eq!(bench.index().lock().recounts.next(), None);
+        assert_eq!(bench.index().lock().recounts.next_due_time(), None);
     }
 }
 
@@ -50,9 +50,13 @@ fn the_block_of_a_dropped_checksum_is_not_counted_during_an_edit() {
     bench.change_tenant_limits(&Tenant::default_tenant(), never_evicts).unwrap();
     for length in (1..80).step_by(4) {
         let id = put(&bench, &vec![b'k'; length], b"value").unwrap();
-        let promised = bench.index().lock().promised();
+        let promised = bench.index().lock().usage_against_store_quota();
         let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-        assert_eq!(bench.index().lock().promised(), promised, "the close needs the block again");
+        assert_eq!(
+            bench.index().lock().usage_against_store_quota(),
+            promised,
+            "the close needs the block again"
+        );
         let on_disk = os::stat(&*file).unwrap().allocated_bytes();
         assert_eq!(bench.index().lock().counted_bytes(id), on_disk, "a key of {length} bytes");
         bench.end_edit(id, &file).unwrap();
@@ -70,6 +74,6 @@ fn a_change_that_an_error_has_hidden_is_counted_later() {
     crate::step::at_calls(Some(Box::new(|_| Some(libc::EIO))));
     assert_eq!(bench.end_edit(id, &file).unwrap_err().errno(), libc::EIO);
     crate::step::at_calls(None);
-    bench.meter().recount_waiting();
+    bench.meter().recount_all_scheduled();
     assert_eq!(bench.usage(None).0, 4096);
 }

@@ -678,7 +678,7 @@ fn a_full_quarantine_fails_a_removal_and_loses_nothing() {
 #[test]
 fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let entries = || {
         bench.evicting().evict_to_watermarks();
         bench.index().lock().tenants_in_use()
@@ -709,7 +709,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
 #[test]
 fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     for n in 0..20 {
         // Create each tenant before deleting the previous one, so that the last entry of the index's tenant table is
         // often in use. The table must stay small all the same.

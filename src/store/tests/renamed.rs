@@ -77,7 +77,7 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
 /// the old tree or `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
     // Stop the keeper, which would move some of the records itself.
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
     let calls = std::rc::Rc::new(Cell::new(0));
@@ -107,7 +107,7 @@ fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tre
         while !is_settled(&store) {
             store
                 .mover()
-                .relocate_records(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX)
+                .move_renamed_records(&store.home(&Tenant::default_tenant()).unwrap(), usize::MAX)
                 .unwrap();
         }
         assert_eq!(tree(&store), found, "call {nth}");
@@ -245,7 +245,7 @@ fn a_large_directory_is_renamed_while_it_is_used() {
     assert_eq!(tree(&bench), found);
     bench.close_and_reopen();
     assert_eq!(tree(&bench), found);
-    bench.mover().advance_relocations(usize::MAX, Turn::endless());
+    bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
     assert!(is_settled(&bench));
     assert_eq!(tree(&bench), found);
     bench.sound();

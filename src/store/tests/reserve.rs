@@ -197,8 +197,8 @@ fn a_leaving_victim_takes_its_shadow_from_the_reserve() {
     let mut index = bench.index().lock();
     let number = index.at(victim.slot()).tenant;
     let key = index.key_of(victim.slot()).unwrap();
-    index.add_shadow(number, key, VALUE_BYTES);
-    assert!(!index.is_reserved(other.slot()));
-    index.departures.victims.insert(victim, crate::store::index::waiting::Place::LAST);
-    assert!(index.is_reserved(other.slot()));
+    index.add_outdated_legacy_files(number, key, VALUE_BYTES);
+    assert!(!index.is_protected_by_reserve(other.slot()));
+    index.departures.victims.insert(victim, crate::store::index::waiting::PutQueuePosition::LAST);
+    assert!(index.is_protected_by_reserve(other.slot()));
 }

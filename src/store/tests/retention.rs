@@ -15,7 +15,7 @@ const HOUR: u64 = 3600;
 fn wait(store: &Store, seconds: u64) {
     SKIPPED_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
     let _idle = store.keeper().keeper_rounds.lock();
-    while store.lifetimes().end_due_retentions(Turn::endless()).is_zero() {}
+    while store.lifetimes().end_due_retentions(TimeSlice::endless()).is_zero() {}
 }
 
 fn id_of(store: &Store, name: &[u8]) -> NodeId {
@@ -24,7 +24,7 @@ fn id_of(store: &Store, name: &[u8]) -> NodeId {
 
 /// The whole minutes that a key's retention has left.
 fn minutes(store: &Store, name: &[u8]) -> Option<u32> {
-    store.lifetimes().retention(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
+    store.lifetimes().retention_seconds_left(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
 }
 
 /// Puts values into a tenant and retains each, until that is refused. Returns how many are retained.
@@ -69,17 +69,17 @@ fn a_deadline_only_grows_and_its_end_deletes_nothing() {
 #[test]
 fn a_time_to_live_waits_for_the_end_of_the_retention() {
     let bench = of_size(1024);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let id = put(&bench, b"a", &VALUE).unwrap();
     bench.attributes().set_retention(id, HOUR).unwrap();
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(10)).unwrap();
     let mtime = SetTime::At(Timespec { sec: 1000, nsec: 0 });
     bench.set_attr(id, &SetAttr { mode: None, uid: None, gid: None, atime: SetTime::Keep, mtime }).unwrap();
-    while bench.evicting().expire_due(Turn::endless()).is_zero() {}
+    while bench.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless()).is_zero() {}
     assert!(get(&bench, b"a").is_some());
     wait(&bench, HOUR + 1);
     assert_eq!(bench.attributes().set_retention(id, HOUR).unwrap_err().kind(), Kind::NotFound);
-    bench.evicting().expire_due(Turn::endless());
+    bench.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
     assert_eq!(names(&bench), [""; 0]);
 }
 
@@ -163,7 +163,7 @@ fn empty_keys_cannot_be_retained_up_to_the_limit_on_keys() {
 fn a_put_passes_a_quota_rather_than_fail_for_retained_keys() {
     for of_tenant in [false, true] {
         let bench = of_size(1024);
-        bench.lifecycle().stop_keeper();
+        bench.lifecycle().stop_periodic_threads();
         bench.set_tenant_quota(&Tenant::default_tenant(), of_tenant.then_some(768 * KIB)).unwrap();
         let retained = retain_all_that_fit(&bench, default_dir(&bench), &VALUE);
         put(&bench, b"large", &VALUE.repeat(11)).unwrap();
@@ -211,7 +211,7 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     }
     assert_eq!(bench.set_pinned(plain, true).unwrap_err().kind(), Kind::TenantQuota);
     let id = put_pinned(&bench, own, b"k", &VALUE.repeat(15), user).unwrap();
-    let grows_to = |kib| bench.quotas().room_to_stay_pinned(id, user.uid, kib * KIB).is_ok();
+    let grows_to = |kib| bench.quotas().check_pin_limit_for_growth(id, user.uid, kib * KIB).is_ok();
     assert_eq!([1024, 1028].map(grows_to), [true, false]);
     // Turning a retention into a pin is no way around the limit.
     put_pinned(&bench, own, b"l", &VALUE[..4096], user).unwrap();
@@ -229,7 +229,7 @@ fn retentions_take_no_room_from_an_edit() {
     assert!(retain_all_that_fit(&bench, bench.make_own_tenant(b"t", 0o755).unwrap(), &VALUE) > 0);
     let beside_pin = 1024 * KIB - bench.index().lock().counted_bytes(pinned);
     assert_eq!(
-        [plain, retained, pinned].map(|id| bench.capacity().most_in_place(id)),
+        [plain, retained, pinned].map(|id| bench.capacity().max_bytes_for_in_place_edit(id)),
         [beside_pin, beside_pin, 1024 * KIB]
     );
 }
@@ -237,7 +237,7 @@ fn retentions_take_no_room_from_an_edit() {
 #[test]
 fn retained_keys_cost_no_reserved_value_under_the_limit_on_keys() {
     let bench = with_limits(1024, Some(10), PolicyName::Lru);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     for name in [b"a", b"b", b"c"] {
         bench.attributes().set_retention(put(&bench, name, b"").unwrap(), HOUR).unwrap();
     }

@@ -305,7 +305,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
 #[test]
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     for n in 0..100_u8 {
         put_in(&bench, node, &[n], &VALUE).unwrap();
@@ -342,7 +342,7 @@ fn a_quota_of_nothing_is_refused() {
 #[test]
 fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let bench = of_size(256);
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     for name in [b"a", b"b"] {
         put(&bench, name, &VALUE).unwrap();
     }
@@ -366,7 +366,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace, "the other is not told yet");
     bench.end_edit(a, &second).unwrap();
     bench.keeps_edit(a).unwrap();
-    assert!(bench.writes().may_rest(), "nobody edits it");
+    assert!(bench.writes().mark_watch_idle_if_no_writes(), "nobody edits it");
     assert_eq!(bench.counters.evictions_by_reason().find(|(of, _)| *of == "overgrown").unwrap().1, 1);
     bench.sound();
 }
@@ -422,7 +422,7 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
 fn a_value_on_its_way_into_place_is_not_emptied() {
     let bench = of_size(256);
     // Stop the background threads, which would check the quota too.
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let _scenario = fail::FailScenario::setup();
     let store = Arc::downgrade(&bench);
     let looks = Arc::new(std::sync::atomic::AtomicUsize::new(0));
@@ -489,7 +489,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.writes().may_rest(), "nothing is being written");
+    assert!(bench.writes().mark_watch_idle_if_no_writes(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let store = Arc::clone(&*bench);
     let begun = Arc::clone(&staged);
@@ -498,10 +498,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.writes().may_rest());
+    assert!(!bench.writes().mark_watch_idle_if_no_writes());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.writes().may_rest(), "it was given up");
+    assert!(bench.writes().mark_watch_idle_if_no_writes(), "it was given up");
 }
 
 /// Background eviction spares the most recently published value, even if the policy ranks it as the next victim because
@@ -547,8 +547,9 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().into_reserved_room();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));
-    let end_other =
-        move || other.lock().unwrap().take().into_iter().for_each(|it| store.quotas().release(it));
+    let end_other = move || {
+        other.lock().unwrap().take().into_iter().for_each(|it| store.quotas().release_staged_reservation(it))
+    };
     fail::cfg_callback("reserve.pause", end_other).unwrap();
     put(&bench, b"k", &VALUE).unwrap();
     fail::remove("reserve.pause");

@@ -17,7 +17,7 @@ use crate::scope::{Generation, Mode, Scope};
 use crate::store::epoch::fence::Fence;
 use crate::store::legacy::OpenValue;
 use crate::store::record_file::RecordLookup;
-use crate::sync::scheduled::{explore, find, point};
+use crate::sync::scheduled::{allow_thread_switch, explore_interleavings, find_failing_interleaving};
 
 static VALUE: [u8; 20_000] = [7; 20_000];
 /// The disk space of one test value, with the block for its attribute.
@@ -33,7 +33,7 @@ fn quiet(values: u64) -> Bench {
         low_percent: 100,
     };
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     // Each background thread has a weak reference to its room until it ends.
     while Arc::weak_count(bench.keeper())
         + Arc::weak_count(bench.watch())
@@ -161,7 +161,7 @@ fn remove_and_open(store: &Arc<Store>, removal: &Pending) {
 fn in_every_order_a_removal_takes_what_was_before_it_and_nothing_after() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(250, move || put_beside_removal(&store, remove_and_open, |_| ()));
+    explore_interleavings(250, move || put_beside_removal(&store, remove_and_open, |_| ()));
 }
 
 /// Injected fault: a put checks its epoch, but holds a lease that the removal does not wait for.
@@ -175,7 +175,8 @@ fn a_lease_that_no_removal_waits_for_is_found() {
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    let found = find(1000, move || put_beside_removal(&store, remove_and_open, other_fence));
+    let found =
+        find_failing_interleaving(1000, move || put_beside_removal(&store, remove_and_open, other_fence));
     // The fault shows either in the removal's verification or after it.
     assert!(found.contains("still exists after the removal") || found.contains("outlives it"), "{found}");
 }
@@ -193,7 +194,7 @@ fn a_scope_that_is_opened_too_early_is_found() {
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    let found = find(1000, move || put_beside_removal(&store, open_early, |_| ()));
+    let found = find_failing_interleaving(1000, move || put_beside_removal(&store, open_early, |_| ()));
     assert!(found.contains("admitted under"), "{found}");
 }
 
@@ -224,7 +225,7 @@ fn puts_beside_eviction(store: &Arc<Store>, evict: fn(&Arc<Store>)) {
 fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
     let bench = quiet(4);
     let store = Arc::clone(&bench);
-    explore(300, move || {
+    explore_interleavings(300, move || {
         let dir = default_dir(&store);
         for name in [b"a", b"b", b"c", b"d"] {
             put_in(&store, dir, name, &VALUE).unwrap();
@@ -246,7 +247,7 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
 fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(300, move || {
+    explore_interleavings(300, move || {
         let dir = default_dir(&store);
         for name in [b"a", b"b", b"c"] {
             put_in(&store, dir, name, &VALUE).unwrap();
@@ -266,8 +267,8 @@ fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
 fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || {
-        puts_beside_eviction(&store, |store| _ = store.evicting().evict_keys(1, Evictor::Keeper))
+    explore_interleavings(1000, move || {
+        puts_beside_eviction(&store, |store| _ = store.evicting().evict_keys(1, EvictionRequester::Keeper))
     });
 }
 
@@ -276,7 +277,7 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
 fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(500, move || {
+    explore_interleavings(500, move || {
         let dir = default_dir(&store);
         let mut staged = stage(&store, dir, b".tmp", &VALUE).unwrap();
         store.publish(&mut staged, true).unwrap();
@@ -286,7 +287,8 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
         ];
         as_a_request(|| store.rename((dir, b".tmp"), (dir, b"k"), RenameHow::Replace)).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let (tenant_epoch, place) = store.records().locate(store.child(dir, b"k").unwrap()).unwrap();
+        let (tenant_epoch, place) =
+            store.records().tenant_epoch_and_record_path(store.child(dir, b"k").unwrap()).unwrap();
         let found = store.records().open_record(&tenant_epoch, &place, false).unwrap();
         assert!(matches!(&found, RecordLookup::Record(_, _, record) if !record.editing), "{found:?}");
         assert_whole(&store);
@@ -299,15 +301,15 @@ fn in_every_order_a_last_close_and_the_rename_behind_it_leave_a_settled_record()
 fn an_eviction_that_does_not_look_again_is_found() {
     let blindly = |store: &Arc<Store>| {
         let Some(id) = store.child(default_dir(store), b"a") else { return };
-        let Ok((tenant_epoch, place)) = store.records().locate(id) else { return };
-        point();
+        let Ok((tenant_epoch, place)) = store.records().tenant_epoch_and_record_path(id) else { return };
+        allow_thread_switch();
         let _key = store.records().key_locks().lock(&tenant_epoch, &place);
         store.records().delete_record(&tenant_epoch, &place).and_then(|applied| applied.outcome).unwrap();
         drop(store.index().lock().unlink_for_later(id, os::Timespec::now()));
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    let found = find(1000, move || puts_beside_eviction(&store, blindly));
+    let found = find_failing_interleaving(1000, move || puts_beside_eviction(&store, blindly));
     assert!(found.contains("usage differs"), "{found}");
 }
 
@@ -333,20 +335,24 @@ fn renames_that_cross(store: &Arc<Store>, other: fn(&Arc<Store>)) {
 fn in_every_order_renames_that_cross_come_to_an_end() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || renames_that_cross(&store, |_| ()));
+    explore_interleavings(1000, move || renames_that_cross(&store, |_| ()));
 }
 
 #[test]
 fn a_thread_that_holds_two_key_locks_is_found() {
     let one_by_one = |store: &Arc<Store>| {
-        let [(tenant_epoch, a), (_, b)] = [b"a", b"b"]
-            .map(|name| store.records().locate(store.child(default_dir(store), name).unwrap()).unwrap());
+        let [(tenant_epoch, a), (_, b)] = [b"a", b"b"].map(|name| {
+            store
+                .records()
+                .tenant_epoch_and_record_path(store.child(default_dir(store), name).unwrap())
+                .unwrap()
+        });
         let _first = store.records().key_locks().lock(&tenant_epoch, &a);
         let _second = store.records().key_locks().lock(&tenant_epoch, &b);
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    let found = find(1000, move || renames_that_cross(&store, one_by_one));
+    let found = find_failing_interleaving(1000, move || renames_that_cross(&store, one_by_one));
     assert!(found.contains("max_steps"), "{found}");
 }
 
@@ -382,7 +388,7 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
 fn in_every_order_the_watch_leaves_what_is_published() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(1000, move || put_beside_watch(&store, |store, _| store.watch().sample_writes()));
+    explore_interleavings(1000, move || put_beside_watch(&store, |store, _| store.watch().sample_writes()));
 }
 
 /// A status request and a fallocate run rounds of the write watch too.
@@ -390,11 +396,11 @@ fn in_every_order_the_watch_leaves_what_is_published() {
 fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore(200, move || {
+    explore_interleavings(200, move || {
         let dir = default_dir(&store);
         let first = stage(&store, dir, b"first", b"").unwrap();
         let watch = beside(&store, |store| store.watch().sample_writes());
-        point();
+        allow_thread_switch();
         first.file().write_all_at(&[7; 40 << 10], 0).unwrap();
         store.watch().sample_writes();
         watch.join().unwrap();
@@ -413,7 +419,7 @@ fn a_watch_that_empties_what_is_claimed_is_found() {
     };
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    let found = find(1000, move || put_beside_watch(&store, empty));
+    let found = find_failing_interleaving(1000, move || put_beside_watch(&store, empty));
     assert!(found.contains("a part of a value"), "{found}");
 }
 
@@ -423,7 +429,7 @@ fn in_every_order_a_tenant_goes_only_empty() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
     let round = AtomicU64::new(0);
-    explore(250, move || {
+    explore_interleavings(250, move || {
         let name = format!("t{}", round.fetch_add(1, Ordering::Relaxed));
         let dir = store.make_own_tenant(name.as_bytes(), 0o755).unwrap();
         let put = beside(&store, move |store| {
@@ -454,7 +460,7 @@ fn in_every_order_a_tenant_goes_only_empty() {
 fn in_every_order_a_directory_that_moves_loses_nothing() {
     let bench = quiet(9);
     let store = Arc::clone(&bench);
-    explore(1000, move || {
+    explore_interleavings(1000, move || {
         let top = default_dir(&store);
         let [from, over] = [b"from", b"over"].map(|name| store.make_dir(top, name, owner()).unwrap());
         put_in(&store, top, b"a", &VALUE).unwrap();
@@ -492,7 +498,7 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
 fn in_every_order_a_renamed_directory_has_what_was_in_it() {
     let bench = quiet(9);
     let store = Arc::clone(&bench);
-    explore(500, move || {
+    explore_interleavings(500, move || {
         let top = default_dir(&store);
         let from = store.make_dir(top, b"from", owner()).unwrap();
         for name in [b"a", b"b", b"c"] {
@@ -502,7 +508,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| read_beside(store, from, b"c")),
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.unlink(from, b"b"))),
-            beside(&store, move |store| _ = store.evicting().evict_keys(1, Evictor::Keeper)),
+            beside(&store, move |store| _ = store.evicting().evict_keys(1, EvictionRequester::Keeper)),
         ];
         store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());
@@ -524,7 +530,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
 fn in_every_order_exchanged_directories_keep_their_own_values() {
     let bench = quiet(9);
     let store = Arc::clone(&bench);
-    explore(200, move || {
+    explore_interleavings(200, move || {
         let top = default_dir(&store);
         let [a, b] = [b"a", b"b"].map(|name| store.make_dir(top, name, owner()).unwrap());
         let of_a = put_in(&store, a, b"k", b"of a").unwrap();
@@ -541,7 +547,7 @@ fn in_every_order_exchanged_directories_keep_their_own_values() {
             store.unlink(dir, b"k").unwrap();
             store.remove_dir(top, name).unwrap();
         }
-        store.mover().advance_relocations(usize::MAX, Turn::endless());
+        store.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
         assert_whole(&store);
     });
 }
@@ -554,7 +560,7 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let store = Arc::clone(&bench);
     let shared = Arc::new(AtomicU64::new(0));
     let told = Arc::clone(&shared);
-    explore(100, move || {
+    explore_interleavings(100, move || {
         let first = store.horizon().syncs_begun();
         let sync = |store: &Arc<Store>| {
             let asked = store.horizon().syncs_begun();

@@ -7,7 +7,7 @@ use crate::os::RenameHow;
 static VALUE: [u8; 64 << 10] = [7; 64 << 10];
 
 fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
-    let report = store.hits().sizing(Some(&Tenant::default_tenant())).whole;
+    let report = store.hits().hit_ratio_estimates(Some(&Tenant::default_tenant())).whole;
     (report.hit_ratio, report.estimates.iter().map(|estimate| estimate.hit_ratio).collect())
 }
 
@@ -15,7 +15,7 @@ fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
 fn get_or_put(store: &Arc<Store>, name: &str) {
     if get(store, name.as_bytes()).is_none() {
         let dir = default_dir(store);
-        store.hits().note_missing(1, dir, name.as_bytes());
+        store.hits().note_miss_and_decide_negative_cache(1, dir, name.as_bytes());
         put(store, b"tmp", &VALUE).unwrap();
         store.rename((dir, b"tmp"), (dir, name.as_bytes()), RenameHow::Replace).unwrap();
     }

@@ -24,9 +24,9 @@ fn a_publication_that_must_fail_is_not_deferred() {
         .map(|name| stage(&bench, default_dir(&bench), name, b"value").unwrap());
     let attr = os::stat(&**whole.file()).unwrap();
     bench.quotas().sample_disk(0).unwrap();
-    assert!(bench.writer().reserve_room(&mut whole, &attr).unwrap());
+    assert!(bench.writer().reserve_for_deferred_publication(&mut whole, &attr).unwrap());
     torn.doom(&Error::new(Kind::NoSpace, "a write failed"));
-    assert!(!bench.writer().reserve_room(&mut torn, &attr).unwrap());
+    assert!(!bench.writer().reserve_for_deferred_publication(&mut torn, &attr).unwrap());
     bench.accept_removal(&of_tenant("default", 1));
-    assert!(!bench.writer().reserve_room(&mut removed, &attr).unwrap());
+    assert!(!bench.writer().reserve_for_deferred_publication(&mut removed, &attr).unwrap());
 }

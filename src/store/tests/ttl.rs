@@ -15,7 +15,7 @@ use crate::store::lifetimes::ttl;
 /// Creates a store whose keeper is stopped.
 fn still() -> Bench {
     let bench = Bench::new(StoreSettings::default());
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     bench
 }
 
@@ -56,7 +56,7 @@ fn lives(store: &Store, id: NodeId) -> bool {
 /// Runs the keeper's expiry until nothing is due. Returns the time until its next round.
 fn keep(store: &Store) -> Duration {
     for _ in 0..1_000 {
-        let next = store.evicting().expire_due(Turn::endless());
+        let next = store.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
         if next > Duration::ZERO {
             return next;
         }
@@ -101,7 +101,11 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     ttl_of_default(&bench, Some(100));
     let first = bench.child(default_dir(&bench), b"k1").unwrap();
     assert!(!lives(&bench, first));
-    assert_eq!(bench.evicting().expire_due(Turn::endless()), Duration::ZERO, "it goes over them in parts");
+    assert_eq!(
+        bench.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless()),
+        Duration::ZERO,
+        "it goes over them in parts"
+    );
     keep(&bench);
     assert_eq!((names(&bench).len(), expired(&bench)), (many / 2, many as u64 / 2));
     // Shorten the tenant's time to live, then lengthen it, then remove it.
@@ -116,7 +120,7 @@ fn a_time_that_is_set_counts_at_once_for_keys_that_are_there() {
     age(&bench, second, 1_000_000);
     assert!(lives(&bench, second));
     assert_eq!(keep(&bench), Duration::MAX, "nothing is kept of keys that live for ever");
-    assert_eq!((names(&bench).len(), bench.index().lock().deadlines.next()), (many / 2, None));
+    assert_eq!((names(&bench).len(), bench.index().lock().deadlines.next_due_time()), (many / 2, None));
     bench.sound();
 }
 
@@ -223,7 +227,7 @@ fn what_is_over_gives_way_and_leaves_nothing_to_its_successor() {
     bench.publish(&mut staged, false).unwrap();
     assert!(bench.time_left(staged.node()).unwrap() > Duration::from_secs(40));
     bench.unlink(default_dir(&bench), b"set").unwrap();
-    assert_eq!(bench.index().lock().deadlines.next(), None);
+    assert_eq!(bench.index().lock().deadlines.next_due_time(), None);
     bench.sound();
 }
 
@@ -277,7 +281,7 @@ fn a_restart_finds_what_lives_for_a_time() {
             os::set_times(&file, SetTime::Keep, SetTime::At(before)).unwrap();
         }
         bench.reopen();
-        bench.lifecycle().stop_keeper();
+        bench.lifecycle().stop_periodic_threads();
         assert_eq!(bench.counters.scanned.load(Ordering::Relaxed) == 0, clean);
         assert_eq!(bench.tenant_limits(&Tenant::default_tenant()).unwrap().ttl_seconds, Some(100));
         assert_eq!(get(&bench, b"a"), None, "clean {clean}");
@@ -300,7 +304,7 @@ fn a_restart_finds_what_lives_for_a_time() {
 fn attached_values_live_for_ever_until_they_are_the_stores() {
     let dir = written();
     let bench = Bench::new(attaching(dir.path(), &[]));
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     let id = id_of(&bench, "a", b"one");
     bench.set_tenant_ttl(&tenant("a"), Some(10)).unwrap();
     for (path, _) in super::attach::files(dir.path()) {

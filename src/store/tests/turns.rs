@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use super::room::{KIB, VALUE};
 use super::*;
-use crate::config::{DiskAmount, Quota};
+use crate::config::{BytesOrDiskPercent, Quota};
 use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
 
 /// A turn in which a chore handles one key.
-fn shortest() -> Turn {
-    Turn::of(Duration::ZERO)
+fn shortest() -> TimeSlice {
+    TimeSlice::of(Duration::ZERO)
 }
 
 /// A store for 16 values, whose keeper is stopped. Its watermarks are at 12 and 8 values.
 fn without_keeper() -> Bench {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 75, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });
-    bench.lifecycle().stop_keeper();
+    bench.lifecycle().stop_periodic_threads();
     drop(bench.keeper().keeper_rounds.lock());
     bench
 }
@@ -42,7 +42,7 @@ fn an_eviction_ends_when_the_quota_is_raised() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 16);
     assert!(bench.evicting().evict_in_background(shortest()));
-    bench.quotas().set_quota(DiskAmount::Bytes(2048 * KIB)).unwrap();
+    bench.quotas().set_quota(BytesOrDiskPercent::Bytes(2048 * KIB)).unwrap();
     assert!(!bench.evicting().evict_in_background(shortest()));
     assert_eq!(names(&bench).len(), 15);
 }
@@ -72,7 +72,7 @@ fn expiry_goes_on_in_later_turns() {
     }
     bench.set_tenant_ttl(&Tenant::default_tenant(), Some(100)).unwrap();
     for left in [2, 1, 0] {
-        assert_eq!(bench.evicting().expire_due(shortest()), Duration::ZERO);
+        assert_eq!(bench.evicting().scan_deadlines_and_delete_expired(shortest()), Duration::ZERO);
         assert_eq!(bench.usage(None).1, left);
     }
 }

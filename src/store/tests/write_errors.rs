@@ -88,10 +88,10 @@ fn a_failed_disk_defers_no_publication_so_that_the_close_reports_the_error() {
         [b"a.tmp", b"b.tmp"].map(|name| stage(bench, default_dir(bench), name, b"value").unwrap());
     bench.quotas().sample_disk(0).unwrap();
     let attr = crate::os::stat(&**before.file()).unwrap();
-    assert!(bench.writer().reserve_room(&mut before, &attr).unwrap());
+    assert!(bench.writer().reserve_for_deferred_publication(&mut before, &attr).unwrap());
     failing("syncfs", || bench.sync_names()).unwrap_err();
     bench.quotas().sample_disk(0).unwrap();
-    assert!(!bench.writer().reserve_room(&mut after, &attr).unwrap());
+    assert!(!bench.writer().reserve_for_deferred_publication(&mut after, &attr).unwrap());
     assert_eq!(bench.publish(&mut after, false).unwrap_err().errno(), libc::EIO);
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::sync::Mutex;
 
 /// An occasional background task, executed on a temporary thread. At most one execution is under way at a time.
-pub(in crate::store) struct Chore {
+pub(in crate::store) struct OccasionalBackgroundTask {
     thread_name: &'static str,
     last: Mutex<LastRun>,
 }
@@ -17,15 +17,18 @@ struct LastRun {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Chore {
+impl OccasionalBackgroundTask {
     /// Creates a chore whose first run is due at once.
     pub(in crate::store) fn new(thread_name: &'static str) -> Self {
-        Chore { thread_name, last: Mutex::default() }
+        OccasionalBackgroundTask { thread_name, last: Mutex::default() }
     }
 
     /// Creates a chore whose first run is due after one interval.
-    pub(in crate::store) fn just_done(thread_name: &'static str) -> Self {
-        Chore { thread_name, last: Mutex::new(LastRun { begun: Some(Instant::now()), thread: None }) }
+    pub(in crate::store) fn new_due_after_one_interval(thread_name: &'static str) -> Self {
+        OccasionalBackgroundTask {
+            thread_name,
+            last: Mutex::new(LastRun { begun: Some(Instant::now()), thread: None }),
+        }
     }
 
     /// Starts the work that `prepare` returns, unless the last run is under way or began less than `interval` ago.
@@ -65,7 +68,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    fn starts(chore: &Chore, interval: Duration) -> bool {
+    fn starts(chore: &OccasionalBackgroundTask, interval: Duration) -> bool {
         let (sender, receiver) = mpsc::channel();
         chore.start_if_due(interval, || Some(move || sender.send(()).unwrap()));
         receiver.recv().is_ok()
@@ -73,8 +76,8 @@ mod tests {
 
     #[test]
     fn a_chore_runs_alone_and_once_an_interval() {
-        assert!(!starts(&Chore::just_done("test"), HOUR));
-        let chore = Chore::new("test");
+        assert!(!starts(&OccasionalBackgroundTask::new_due_after_one_interval("test"), HOUR));
+        let chore = OccasionalBackgroundTask::new("test");
         let (finish, gate) = mpsc::channel::<()>();
         chore.start_if_due(HOUR, || Some(move || assert!(gate.recv().is_err())));
         assert!(!starts(&chore, Duration::ZERO), "the first is under way");

@@ -7,19 +7,19 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
 /// Fewer keys than this are not worth a thread.
-const FEWEST_KEYS: u64 = 1 << 14;
+const MIN_KEYS_PER_THREAD: u64 = 1 << 14;
 /// The most jobs that are given to one thread at a time, counting the job that it is running.
-const JOBS_AHEAD: usize = 2;
+const MAX_JOBS_QUEUED_PER_THREAD: usize = 2;
 
 /// How many threads to start for work on this many keys. 0 means that the calling thread does all the work.
 pub(in crate::store) fn threads_for(keys: u64) -> usize {
     let processors = || std::thread::available_parallelism().map_or(1, |n| n.get());
-    if keys < FEWEST_KEYS { 0 } else { processors().min(limits::START_THREADS) }
+    if keys < MIN_KEYS_PER_THREAD { 0 } else { processors().min(limits::START_THREADS) }
 }
 
 /// Runs `work` on each job that `next_job` returns, on up to `threads` threads, and passes the results to `take` in the
 /// order of their jobs. Stops at the first error, and returns it.
-pub(in crate::store) fn run<J: Send, T: Send>(
+pub(in crate::store) fn run_parallel_in_order<J: Send, T: Send>(
     threads: usize,
     mut next_job: impl FnMut() -> Result<Option<J>>,
     work: impl Fn(J) -> Result<T> + Sync,
@@ -44,7 +44,7 @@ pub(in crate::store) fn run<J: Send, T: Send>(
                 take(work(job)?)?;
                 continue;
             }
-            if given - taken == JOBS_AHEAD * lanes.len() {
+            if given - taken == MAX_JOBS_QUEUED_PER_THREAD * lanes.len() {
                 take(result_of(taken)?)?;
                 taken += 1;
             }
@@ -69,7 +69,7 @@ mod tests {
                 results.push(result);
                 Ok(())
             };
-            let done = run(threads, || Ok(jobs.next()), work, take);
+            let done = run_parallel_in_order(threads, || Ok(jobs.next()), work, take);
             assert_eq!((done.is_ok(), results), (failing == 100, (0..expected).collect()));
         }
     }

@@ -43,7 +43,7 @@ impl WakeSignal {
     }
 
     /// Sleeps for `time`, or until stopped. A wake-up meanwhile is kept for the next [`WakeSignal::wait`].
-    pub(in crate::store) fn rest(&self, time: Duration) {
+    pub(in crate::store) fn sleep_ignoring_wakeups(&self, time: Duration) {
         let until = Instant::now() + time;
         let mut requests = self.requests.lock();
         while !requests.stop

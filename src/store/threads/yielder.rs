@@ -10,18 +10,18 @@ use crate::config::limits;
 /// milliseconds, so a million steps would take hours. After each yield, the thread works without yielding for a fixed
 /// fraction of the time that the yield took.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Yielder {
+pub(in crate::store) struct RateLimitedCpuYielder {
     no_yield_until: Cell<Option<Instant>>,
 }
 
-impl Yielder {
+impl RateLimitedCpuYielder {
     /// Yields the processor, unless the last yield was too recent in relation to how long it took. Call it before each
     /// step.
-    pub(in crate::store) fn give_way(&self) {
+    pub(in crate::store) fn yield_if_due(&self) {
         let began = Instant::now();
         if self.is_due(began) {
             std::thread::yield_now();
-            self.gave_way(began, Instant::now());
+            self.record_yield_duration(began, Instant::now());
         }
     }
 
@@ -29,7 +29,7 @@ impl Yielder {
         self.no_yield_until.get().is_none_or(|until| now >= until)
     }
 
-    fn gave_way(&self, began: Instant, back: Instant) {
+    fn record_yield_duration(&self, began: Instant, back: Instant) {
         self.no_yield_until.set(Some(back + back.duration_since(began) / limits::OTHERS_TIME));
     }
 }
@@ -42,15 +42,15 @@ mod tests {
 
     #[test]
     fn whoever_was_kept_long_gets_on_before_it_gives_way_again() {
-        let yielder = Yielder::default();
+        let yielder = RateLimitedCpuYielder::default();
         let start = Instant::now();
         let at = |micros| start + Duration::from_micros(micros);
         assert!(yielder.is_due(at(0)));
-        yielder.gave_way(at(0), at(9000));
+        yielder.record_yield_duration(at(0), at(9000));
         assert!(!yielder.is_due(at(9000)) && !yielder.is_due(at(11_999)));
         assert!(yielder.is_due(at(12_000)));
         // The yield returned at once, so the next step yields as well.
-        yielder.gave_way(at(12_000), at(12_001));
+        yielder.record_yield_duration(at(12_000), at(12_001));
         assert!(yielder.is_due(at(12_002)));
     }
 }

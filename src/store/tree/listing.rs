@@ -8,17 +8,17 @@ use crate::store::index::listing::{ListedEntry, Listing};
 impl KeyTree {
     /// Returns whether readdir cookies given out before the store's last stop are still valid, which is so if the index
     /// was loaded from a checkpoint. The root directory's cookies never survive a stop.
-    pub(crate) fn keeps_cookies(&self) -> bool {
+    pub(crate) fn are_old_readdir_cookies_valid(&self) -> bool {
         self.run_state.is_from_checkpoint()
     }
 
     /// Returns whether any key may have a time to live.
-    pub(crate) fn has_expiry(&self) -> bool {
-        self.lifetimes.ttls().is_used()
+    pub(crate) fn may_any_key_expire(&self) -> bool {
+        self.lifetimes.ttls().is_any_ttl_in_use()
     }
 
     /// Returns a value's readdir cookie. A staged value is assigned the cookie that it will have once published.
-    pub(crate) fn place_in_listing(&self, id: NodeId) -> Result<u64> {
+    pub(crate) fn readdir_cookie_of(&self, id: NodeId) -> Result<u64> {
         self.index.lock().expected_place(id)
     }
 

@@ -1,7 +1,7 @@
 //! `KeyTree` answers questions about keys, directories and tenants, and counts the references to their nodes. It owns
 //! no state, and changes no record.
 //!
-//! It may call `Lifetimes` and `Records`.
+//! It may call `TtlAndRetentionManager` and `Records`.
 
 pub(crate) mod entry_name;
 mod listing;
@@ -11,28 +11,32 @@ mod tenants;
 
 use std::sync::Arc;
 
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::disk::horizon::SyncHorizon;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::records::Records;
-use crate::store::root::run_state::RunState;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 
 /// Looks up and lists nodes, and counts the references to them.
 pub(crate) struct KeyTree {
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    run_state: Arc<RunState>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    run_state: Arc<StartupRecoveryState>,
     root: Arc<StoreRoot>,
 }
 
 impl KeyTree {
-    pub(super) fn new(base: &BaseParts, records: &Arc<Records>, lifetimes: &Arc<Lifetimes>) -> Self {
+    pub(super) fn new(
+        base: &SharedStoreComponents,
+        records: &Arc<Records>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
+    ) -> Self {
         KeyTree {
             lifetimes: Arc::clone(lifetimes),
             records: Arc::clone(records),

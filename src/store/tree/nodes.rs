@@ -4,10 +4,10 @@ use super::KeyTree;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::{Key, RecordKind, Tenant};
-use crate::long_step::{LongStep, Phase};
+use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{self, Attr, Timespec};
-use crate::store::index::check::Guard;
-use crate::store::index::node::{INHERITED_REFS, InKernel};
+use crate::store::index::check::IndexLockGuard;
+use crate::store::index::node::{INHERITED_NODE_REFCOUNT, KernelForgetStage};
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::index::{DirAttr, NOWHERE, NodeId};
 use crate::store::record_file::RecordPath;
@@ -62,11 +62,11 @@ impl KeyTree {
         {
             let index = self.index.lock();
             let (Ok(node), is_linked) = (index.get(id), index.linked(id).is_ok()) else { return Ok(None) };
-            if index.is_hidden(id) {
+            if index.is_hidden_by_removal(id) {
                 return Ok(None);
             }
             match &node.dir {
-                Some(dir) if is_linked || !dir.taken || !index.is_closed(node.tenant) => {
+                Some(dir) if is_linked || !dir.taken || !index.is_fence_closed(node.tenant) => {
                     let links = if is_linked { 2 + dir.subdirs } else { 0 };
                     let attr = attr_of_dir(&dir.attr, node.blocks);
                     return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
@@ -77,32 +77,33 @@ impl KeyTree {
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
-        let (file, attr) = match tenant_epoch.dir.open_known(place.on_disk(tenant_epoch).path()) {
-            _ if self.records.is_attached(id) => match self.records.open_linked(&locked)? {
-                Some(value) => (None, value.attr),
-                None => return Ok(None),
-            },
-            Ok(Some(file)) => {
-                let attr = os::stat(&file)?;
-                (Some(file), attr)
-            }
-            // The path is not cached, or has no regular file: open and validate the record as a get does.
-            by_path => {
-                let mut found = if by_path.is_ok() {
-                    self.records.open_by_handle(tenant_epoch, place, id)?
-                } else {
-                    None
-                };
-                if found.is_none() {
-                    found = self.records.open_or_forget(&locked)?;
+        let (file, attr) =
+            match tenant_epoch.dir.open_known(place.current_location_during_rename(tenant_epoch).path()) {
+                _ if self.records.is_attached(id) => match self.records.open_linked(&locked)? {
+                    Some(value) => (None, value.attr),
+                    None => return Ok(None),
+                },
+                Ok(Some(file)) => {
+                    let attr = os::stat(&file)?;
+                    (Some(file), attr)
                 }
-                let Some((file, attr)) = found else { return Ok(None) };
-                (Some(file), attr)
-            }
-        };
+                // The path is not cached, or has no regular file: open and validate the record as a get does.
+                by_path => {
+                    let mut found = if by_path.is_ok() {
+                        self.records.open_by_handle(tenant_epoch, place, id)?
+                    } else {
+                        None
+                    };
+                    if found.is_none() {
+                        found = self.records.open_record_or_drop_key(&locked)?;
+                    }
+                    let Some((file, attr)) = found else { return Ok(None) };
+                    (Some(file), attr)
+                }
+            };
         if let Some(file) = file
-            && (self.lifetimes.is_expired(id, &file, &attr)?
-                || self.horizon.is_known_lost(id.0, &file, &attr)?)
+            && (self.lifetimes.refresh_deadline_and_check_expired(id, &file, &attr)?
+                || self.horizon.may_be_damaged_by_known_errors(id.0, &file, &attr)?)
         {
             return Ok(None);
         }
@@ -110,7 +111,7 @@ impl KeyTree {
         match index.linked(id) {
             Ok(node) if node.blocks != attr.blocks => {
                 index.set_blocks(id, attr.blocks)?;
-                index.watch_allocation(id, attr.size_bytes);
+                index.schedule_recount_if_overallocated(id, attr.size_bytes);
             }
             Ok(_) => {}
             Err(_) => return Ok(None),
@@ -119,7 +120,7 @@ impl KeyTree {
     }
 
     /// The parent directory and name of a linked node.
-    pub(crate) fn place(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
+    pub(crate) fn parent_and_name(&self, id: NodeId) -> Result<(NodeId, Box<[u8]>)> {
         let index = self.index.lock();
         let node = index.linked(id)?;
         Ok((index.parent_of(node), node.name.clone()))
@@ -127,13 +128,14 @@ impl KeyTree {
 
     /// Finds the node that has replaced the unlinked node `id`. A replacement of another kind is ignored, because
     /// the kernel treats an inode whose file type changes as bad.
-    pub(crate) fn successor(&self, id: NodeId) -> Option<NodeId> {
+    pub(crate) fn replacing_node_of_same_kind(&self, id: NodeId) -> Option<NodeId> {
         let index = self.index.lock();
         let node = index.get(id).ok().filter(|n| n.state == crate::store::index::NodeState::Orphan)?;
-        let is_alike = |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden(*next);
+        let is_alike =
+            |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden_by_removal(*next);
         // Prefer the value that overwrote this one: clients see it as the same file, even if it has since been
         // renamed.
-        let overwrite = index.overwritten.by(id).filter(|now| index.linked(*now).is_ok());
+        let overwrite = index.overwritten.replacement_of(id).filter(|now| index.linked(*now).is_ok());
         overwrite.or_else(|| index.child(index.parent_of(node), &node.name)).filter(is_alike)
     }
 
@@ -141,7 +143,10 @@ impl KeyTree {
     /// none, or it is unlinked too.
     pub(crate) fn overwritten_by(&self, id: NodeId) -> Option<NodeId> {
         let index = self.index.lock();
-        index.overwritten.by(id).filter(|now| index.linked(*now).is_ok() && !index.is_hidden(*now))
+        index
+            .overwritten
+            .replacement_of(id)
+            .filter(|now| index.linked(*now).is_ok() && !index.is_hidden_by_removal(*now))
     }
 
     /// Returns whether a node is still in the index, because it has a name or is still referenced.
@@ -149,46 +154,48 @@ impl KeyTree {
         self.index.lock().get(id).is_ok()
     }
 
-    /// Protects an open, empty value from eviction until a matching [`KeyTree::let_go`]. Returns whether the
+    /// Protects an open, empty value from eviction until a matching [`KeyTree::end_eviction_protection`]. Returns whether the
     /// value still has its name.
-    pub(crate) fn hold(&self, id: NodeId) -> bool {
-        self.index.lock().hold(id)
+    pub(crate) fn protect_empty_value_from_eviction(&self, id: NodeId) -> bool {
+        self.index.lock().protect_open_value_from_eviction(id)
     }
 
-    /// Ends one [`KeyTree::hold`].
-    pub(crate) fn let_go(&self, id: NodeId) {
-        self.index.lock().let_go(id);
+    /// Ends one [`KeyTree::protect_empty_value_from_eviction`].
+    pub(crate) fn end_eviction_protection(&self, id: NodeId) {
+        self.index.lock().end_open_value_protection(id);
     }
 
     /// Returns whether a node still has its name.
     pub(crate) fn is_named(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok_and(|n| match n.state {
-            crate::store::index::NodeState::Linked => !index.is_hidden(id),
+            crate::store::index::NodeState::Linked => !index.is_hidden_by_removal(id),
             state => state == crate::store::index::NodeState::Pending && index.parent_of(n) != NOWHERE,
         })
     }
 
     /// Returns whether a node is a value that has not been published.
-    pub(crate) fn is_pending(&self, id: NodeId) -> bool {
+    pub(crate) fn is_unpublished_value(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(|n| n.state == crate::store::index::NodeState::Pending)
     }
 
     /// Updates a directory's times when a value is created in it. This cannot wait for the publication: the kernel
     /// rereads the times after the create, but not after the publication.
-    pub(crate) fn note_create(&self, dir: NodeId) {
+    pub(crate) fn update_dir_times_for_create(&self, dir: NodeId) {
         if let Ok(dir) = self.index.lock().dir_mut(dir) {
-            dir.changes(Timespec::now());
+            dir.update_mtime_and_ctime(Timespec::now());
         }
     }
 
     /// The tenant and key of a node, and the location of its record.
-    pub(crate) fn identity(&self, id: NodeId) -> Result<Identity> {
+    pub(crate) fn tenant_key_and_record_location(&self, id: NodeId) -> Result<Identity> {
         let index = self.index.lock();
         let kind = index.get(id)?.kind;
         let tenant_epoch = &index.tenant_of(id)?.home;
         let key = index.key_of(id.slot())?;
-        let digest = RecordPath::new(tenant_epoch, key.clone(), kind).on_disk(tenant_epoch).digest;
+        let digest = RecordPath::new(tenant_epoch, key.clone(), kind)
+            .current_location_during_rename(tenant_epoch)
+            .digest;
         Ok(Identity {
             tenant: tenant_epoch.tenant.clone(),
             key,
@@ -211,26 +218,26 @@ impl KeyTree {
         ids.map(key_of).collect()
     }
 
-    /// Counts a reference to a node, to be given back with [`KeyTree::release`].
-    pub(crate) fn retain(&self, id: NodeId) -> Result<()> {
+    /// Counts a reference to a node, to be given back with [`KeyTree::release_references`].
+    pub(crate) fn add_reference(&self, id: NodeId) -> Result<()> {
         self.index.lock().retain(id)
     }
 
     /// Adds so many references to a node that it is never freed. Used when the kernel's real count is
     /// unknown.
-    pub(crate) fn retain_for_good(&self, id: NodeId) -> Result<()> {
+    pub(crate) fn add_permanent_references(&self, id: NodeId) -> Result<()> {
         let mut index = self.index.lock();
         let node = index.get_mut(id)?;
-        node.refs = node.refs.saturating_add(INHERITED_REFS);
+        node.refs = node.refs.saturating_add(INHERITED_NODE_REFCOUNT);
         Ok(())
     }
 
     /// Notes that the kernel no longer has the inode of a directory, unless it was looked up since its invalidation.
-    pub(crate) fn note_directory_dropped(&self, id: NodeId) {
+    pub(crate) fn note_kernel_dropped_directory_inode(&self, id: NodeId) {
         if let Ok(dir) = self.index.lock().dir_mut(id)
-            && dir.in_kernel == InKernel::Invalidated
+            && dir.in_kernel == KernelForgetStage::Invalidated
         {
-            dir.in_kernel = InKernel::Dropped;
+            dir.in_kernel = KernelForgetStage::Dropped;
         }
     }
 
@@ -240,12 +247,12 @@ impl KeyTree {
     }
 
     /// Releases `n` references to a node.
-    pub(crate) fn release(&self, id: NodeId, n: u64) {
+    pub(crate) fn release_references(&self, id: NodeId, n: u64) {
         self.index.lock().release(id, n);
     }
 
     /// Returns whether `dir` is the parent directory of a node.
-    pub(crate) fn stands_in(&self, id: NodeId, dir: NodeId) -> bool {
+    pub(crate) fn is_entry_of(&self, id: NodeId, dir: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok_and(|node| index.parent_of(node) == dir)
     }
@@ -260,70 +267,74 @@ impl KeyTree {
     /// Returns whether a name that a lookup did not find is really absent, rather than expired or hidden by a removal.
     /// An expired or hidden name can reappear without the kernel being told, so the kernel must not cache it as
     /// missing.
-    pub(crate) fn is_absent(&self, parent: NodeId, name: &[u8]) -> bool {
+    pub(crate) fn is_absent_rather_than_hidden(&self, parent: NodeId, name: &[u8]) -> bool {
         // During a removal no name is certain to stay absent, since the removal may recreate the tenant's
         // directories when it ends.
         let is_closed = self
             .records
             .tenant_epoch_of(parent)
             .is_ok_and(|tenant_epoch| tenant_epoch.fence.closed_towards().is_some());
-        let hides_values = self.lifetimes.ttls().is_used() || self.disk.health().has_ever_failed();
+        let hides_values = self.lifetimes.ttls().is_any_ttl_in_use() || self.disk.health().has_ever_failed();
         !is_closed && (!hides_values || self.records.child(parent, name).is_none())
     }
 
     /// The directory and name that a key has, or would have if it existed.
-    pub(crate) fn place_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
+    pub(crate) fn parent_and_name_of_key(&self, tenant: &Tenant, key: &Key) -> Result<(NodeId, Box<[u8]>)> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        self.index.lock().place_of_key(tenant_epoch.number, key)
+        self.index.lock().parent_and_name_for_key(tenant_epoch.number, key)
     }
 
     /// The directory node that holds a tenant's pathless keys, which no path can name.
-    pub(crate) fn unspelled(&self, tenant: &Tenant) -> Result<NodeId> {
+    pub(crate) fn pathless_keys_directory(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
         Ok(self.index.lock().tenants[tenant_epoch.number as usize].unspelled)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the
     /// directory of pathless keys, where it is the tenant's directory.
-    pub(crate) fn governing(&self, dir: NodeId) -> NodeId {
+    pub(crate) fn access_controlling_directory(&self, dir: NodeId) -> NodeId {
         let index = self.index.lock();
         let tenant = index.tenant_of(dir).ok().filter(|t| t.unspelled == dir);
         tenant.map_or(dir, |t| t.node)
     }
 
     /// Returns whether a node is a directory that its tenant keeps across the removal in progress.
-    pub(crate) fn outlasts_removal(&self, id: NodeId) -> bool {
+    pub(crate) fn is_directory_kept_across_removal(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(|node| node.dir.as_ref().is_some_and(|dir| dir.returns))
     }
 
     /// Returns whether a node still exists but is hidden by a removal.
-    pub(crate) fn is_hidden(&self, id: NodeId) -> bool {
+    pub(crate) fn is_hidden_by_removal(&self, id: NodeId) -> bool {
         let index = self.index.lock();
-        index.get(id).is_ok() && index.is_hidden(id)
+        index.get(id).is_ok() && index.is_hidden_by_removal(id)
     }
 
     /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
     /// on meanwhile.
-    pub(crate) fn check(&self) -> Vec<String> {
+    pub(crate) fn check_index_consistency(&self) -> Vec<String> {
         let _alone = self.index.auditing.lock();
         let mut found = Vec::new();
-        let step = LongStep::begin(Phase::Checking);
+        let step = LongStep::begin(LongStepKind::Checking);
         loop {
             let mut index = self.index.lock();
             // Bypass the guard's `DerefMut`, which marks the index as changed: the audit alters nothing checked.
-            let (slots, sums) =
-                index.index.as_deref_mut().expect("it is held").nodes.audit(limits::VISITED_AT_ONCE);
+            let (slots, sums) = index
+                .index
+                .as_deref_mut()
+                .expect("it is held")
+                .nodes
+                .recompute_totals_step(limits::VISITED_AT_ONCE);
             slots.for_each(|slot| index.check_node(slot, &mut found));
             if let Some(sums) = sums {
                 index.check_totals(&sums, &mut found);
                 return found;
             }
-            Guard::unlock_fair(index);
+            IndexLockGuard::unlock_fair(index);
             step.advance(limits::VISITED_AT_ONCE);
         }
     }
 
-    /// Corrupts a tenant's key count, for tests of [`KeyTree::check`].
+    /// Corrupts a tenant's key count, for tests of [`KeyTree::check_index_consistency`].
     #[cfg(test)]
     pub(crate) fn miscount(&self, tenant: crate::key::Tenant) {
         let mut index = self.index.lock();
@@ -337,7 +348,7 @@ impl KeyTree {
     }
 
     /// Counts a node's file as open until the returned guard is dropped.
-    pub(crate) fn keep_open(&self, id: NodeId) -> OpenGuard {
+    pub(crate) fn count_as_open(&self, id: NodeId) -> OpenGuard {
         OpenGuard::new(&self.index, id)
     }
 }

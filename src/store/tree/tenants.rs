@@ -10,7 +10,7 @@ use crate::store::records::tenant_limits::TenantLimits;
 impl KeyTree {
     /// The epoch number that programs see for a tenant. It includes the ledger's baseline, unlike the number on the disk.
     pub(crate) fn shown_epoch(&self, tenant_epoch: &TenantEpoch) -> Epoch {
-        self.root.storage.shown_epoch(&tenant_epoch.tenant, tenant_epoch.epoch)
+        self.root.storage.epoch_shown_to_programs(&tenant_epoch.tenant, tenant_epoch.epoch)
     }
 
     /// Refuses a conditional write whose value belongs to another epoch than its writer expects.

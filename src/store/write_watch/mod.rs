@@ -1,42 +1,42 @@
 //! `WriteWatch` samples the files that are being written, and discards those that cannot be kept. It owns the thread
 //! that does so.
 //!
-//! It may call `Survivors`, `AttributeWriter`, `Capacity`, `SpaceMeter` and `Quotas`.
+//! It may call `InheritedOpenFileTracker`, `AttributeWriter`, `Capacity`, `SpaceMeter` and `Quotas`.
 
 mod rounds;
 
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
-use crate::store::index::check::Checked;
+use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::space::Capacity;
-use crate::store::survivors::Survivors;
+use crate::store::survivors::InheritedOpenFileTracker;
 
 /// Watches the size of the files that are being written.
 pub(crate) struct WriteWatch {
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     attributes: Arc<AttributeWriter>,
     capacity: Arc<Capacity>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     disk: Arc<Disk>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
 }
 
 impl WriteWatch {
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         capacity: &Arc<Capacity>,
         attributes: &Arc<AttributeWriter>,
-        survivors: &Arc<Survivors>,
+        survivors: &Arc<InheritedOpenFileTracker>,
     ) -> Self {
         WriteWatch {
             survivors: Arc::clone(survivors),

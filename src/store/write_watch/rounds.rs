@@ -49,10 +49,13 @@ use crate::config::limits;
 use crate::error::Result;
 use crate::os;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::metering::holdings::{Holdings, Shortage};
-use crate::store::metering::samples::{Growth, WriteSample, by_tenant};
-use crate::store::metering::verdict::{Cause, DiskRisk, Moment, Verdict, verdict};
-use crate::store::open_writes::CutOff;
+use crate::store::metering::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
+use crate::store::metering::samples::{FileGrowthFacts, WrittenFileSizeSample, sum_bytes_by_tenant};
+use crate::store::metering::verdict::{
+    FileGrowthVerdict, GrowthCheckOccasion, GrowthRefusalCause, UnseenWriteFailureRisk,
+    decide_whether_file_may_grow,
+};
+use crate::store::open_writes::DisableDescriptorsCallback;
 use crate::store::threads::worker::start_thread;
 
 impl WriteWatch {
@@ -63,14 +66,14 @@ impl WriteWatch {
         let writes = Arc::clone(&self.writes);
         let run = move || {
             os::process::stand_back(limits::WATCH_NICE);
-            writes.watch(|| watch.upgrade().inspect(WriteWatch::sample_writes).is_some());
+            writes.run_sampling_loop(|| watch.upgrade().inspect(WriteWatch::sample_writes).is_some());
         };
         start_thread("fencefs-watch", run)
     }
 
     /// Registers `cut_off`, which stops the mount's descriptors of a discarded value. The watch calls it at every sample.
-    pub(crate) fn on_discarded(&self, cut_off: CutOff) {
-        self.writes.set_cut_off(cut_off);
+    pub(crate) fn set_disable_descriptors_callback(&self, cut_off: DisableDescriptorsCallback) {
+        self.writes.set_disable_descriptors_callback(cut_off);
     }
 
     /// Runs one round of the write watch: measures the values being written, and discards those that cannot
@@ -78,41 +81,42 @@ impl WriteWatch {
     pub(crate) fn sample_writes(self: &Arc<Self>) {
         let round = self.writes.round.lock();
         let quota = self.quotas.quota_bytes();
-        let mut samples = self.meter.samples();
+        let mut samples = self.meter.sample_all_written_files();
         // Measure the disk after listing the values, so that no value is discarded for a shortage from before its creation.
-        let space = self.disk.recent_space();
+        let space = self.disk.measure_space_without_blocking();
         let is_full = space.is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES);
         let watched = samples.len();
         let now = Instant::now();
-        samples.iter().for_each(|sample| sample.record(now));
-        self.note_written(by_tenant(&samples));
+        samples.iter().for_each(|sample| sample.add_to_history(now));
+        self.update_open_written_bytes(sum_bytes_by_tenant(&samples));
         let mut lost: Vec<_> = samples.extract_if(.., |s| self.must_discard(s, is_full)).collect();
-        self.count_idle_edits(&samples);
+        self.count_usage_of_idle_edits(&samples);
         let granted: u64 =
             samples.extract_if(.., |sample| sample.growth.is_granted).map(|sample| sample.bytes).sum();
-        let mut holdings = self.meter.holdings(&by_tenant(samples.iter().chain(&lost)), space);
+        let mut holdings =
+            self.meter.snapshot_open_file_space(&sum_bytes_by_tenant(samples.iter().chain(&lost)), space);
         let is_disk_short = holdings.is_disk_short();
         let open_bytes = holdings.open_bytes();
-        lost.iter().for_each(|sample| holdings.discard(sample.growth.tenant, sample.bytes));
+        lost.iter().for_each(|sample| holdings.subtract_discarded_file(sample.growth.tenant, sample.bytes));
         let written = holdings.written_bytes();
         let near = written > 0 && written.saturating_add(limits::STAGED_RUSH_BYTES) > quota;
-        lost.extend(self.take_refused(&mut samples, &mut holdings));
+        lost.extend(self.extract_and_fail_refused_writes(&mut samples, &mut holdings));
 
         let lost_bytes: u64 = lost.iter().map(|sample| sample.bytes).sum();
         let is_room_needed = open_bytes > quota.saturating_add(limits::STAGED_RUSH_BYTES)
             || is_disk_short && lost_bytes > limits::EDIT_ON_FULL_DISK_BYTES;
         let lost_grew = lost.iter().any(|sample| sample.state.last_growth().at == Some(now));
-        let is_disk_near = self.disk.headroom().ample_now().is_none()
+        let is_disk_near = self.disk.free_space_samples().token_if_space_is_ample().is_none()
             && samples.iter().any(|l| l.state.allows_passthrough());
         let near = (near || is_disk_near || lost_grew) && watched <= limits::WATCHED_CLOSELY;
-        self.writes.note_sample(holdings.written_bytes() + granted, near);
+        self.writes.store_sampled_bytes(holdings.written_bytes() + granted, near);
         drop(round);
         for (n, sample) in lost.iter().enumerate() {
             self.discard_sampled(sample, is_room_needed, n < limits::EMPTIED_AT_ONCE);
         }
     }
 
-    fn note_written(&self, written: BytesByTenant) {
+    fn update_open_written_bytes(&self, written: BytesByTenant) {
         let mut index = self.index.lock();
         if index.open_bytes.written != written {
             index.open_bytes.written = written;
@@ -120,18 +124,33 @@ impl WriteWatch {
     }
 
     /// Takes the values that must give up their room out of `samples`, and marks them as failed.
-    fn take_refused(&self, samples: &mut Vec<WriteSample>, holdings: &mut Holdings) -> Vec<WriteSample> {
+    fn extract_and_fail_refused_writes(
+        &self,
+        samples: &mut Vec<WrittenFileSizeSample>,
+        holdings: &mut OpenFileSpaceSnapshot,
+    ) -> Vec<WrittenFileSizeSample> {
         // Values that have already failed give up their room first, before any healthy value is discarded.
-        let is_crowded = holdings.open_bytes() > self.quotas.quota_bytes() / 2 || holdings.has_payer();
-        let mut refused: Vec<_> = samples.extract_if(.., |s| is_crowded && s.state.is_doomed()).collect();
-        refused.iter().for_each(|sample| holdings.discard(sample.growth.tenant, sample.bytes));
+        let is_crowded =
+            holdings.open_bytes() > self.quotas.quota_bytes() / 2 || holdings.is_any_tenant_refused();
+        let mut refused: Vec<_> = samples.extract_if(.., |s| is_crowded && s.state.has_failed()).collect();
+        refused
+            .iter()
+            .for_each(|sample| holdings.subtract_discarded_file(sample.growth.tenant, sample.bytes));
         samples.sort_by_cached_key(|s| Reverse((s.state.last_growth(), s.bytes)));
-        for shortage in Shortage::ALL {
+        for shortage in OpenFileSpaceShortage::ALL {
             refused.extend(samples.extract_if(.., |sample| {
-                let moment = Moment::Shortage { holdings, shortage, uncounted_bytes: sample.bytes };
-                let Verdict::Discard(cause) = verdict(&sample.growth, moment) else { return false };
-                sample.state.refuse(&self.capacity.error_for(cause, &sample.growth, moment));
-                holdings.discard(sample.growth.tenant, sample.bytes);
+                let moment =
+                    GrowthCheckOccasion::Shortage { holdings, shortage, uncounted_bytes: sample.bytes };
+                let FileGrowthVerdict::Discard(cause) = decide_whether_file_may_grow(&sample.growth, moment)
+                else {
+                    return false;
+                };
+                sample.state.fail_for_no_space_unless_claimed(&self.capacity.growth_refusal_error(
+                    cause,
+                    &sample.growth,
+                    moment,
+                ));
+                holdings.subtract_discarded_file(sample.growth.tenant, sample.bytes);
                 true
             }));
         }
@@ -140,39 +159,42 @@ impl WriteWatch {
 
     /// Gets the verdict on a sample, and returns whether the file must be truncated. That is also true for a value that has
     /// failed earlier, and for a survivor that no descriptor can read.
-    fn must_discard(&self, sample: &WriteSample, is_disk_full: bool) -> bool {
-        let WriteSample { state, size_bytes, growth, .. } = sample;
-        let risk = DiskRisk {
+    fn must_discard(&self, sample: &WrittenFileSizeSample, is_disk_full: bool) -> bool {
+        let WrittenFileSizeSample { state, size_bytes, growth, .. } = sample;
+        let risk = UnseenWriteFailureRisk {
             is_full: is_disk_full,
-            was_short: state.may_have_met_full_disk(*size_bytes, self.disk.headroom()),
+            was_short: state.may_have_met_full_disk(*size_bytes, self.disk.free_space_samples()),
             is_preallocated: state.is_preallocated(*size_bytes),
             is_readable: state.is_readable(),
             uncounted_bytes: sample.bytes,
         };
-        let verdict = verdict(growth, Moment::Sample(risk));
-        let had_failed = state.is_doomed();
-        if matches!(verdict, Verdict::Withhold(Cause::FullDisk) | Verdict::Discard(Cause::FullDisk))
-            && !had_failed
+        let verdict = decide_whether_file_may_grow(growth, GrowthCheckOccasion::Sample(risk));
+        let had_failed = state.has_failed();
+        if matches!(
+            verdict,
+            FileGrowthVerdict::Withhold(GrowthRefusalCause::FullDisk)
+                | FileGrowthVerdict::Discard(GrowthRefusalCause::FullDisk)
+        ) && !had_failed
         {
-            self.capacity.explain_min_free();
-            if risk.was_short && state.fail_unclaimed() {
+            self.capacity.report_min_free_refusal();
+            if risk.was_short && state.mark_failed_unless_claimed() {
                 log::warn!(
                     "a value will not be published: the disk was nearly full while the kernel wrote it"
                 );
             }
         }
         let is_useless = growth.is_edited && *size_bytes > 0 && self.survivors.is_unreadable(sample.node);
-        matches!(verdict, Verdict::Discard(_))
+        matches!(verdict, FileGrowthVerdict::Discard(_))
             || sample.has_key && had_failed
             || is_useless
-            || state.is_being_emptied()
+            || state.is_being_truncated()
     }
 
     /// Adds the growth of values that are edited in place to usage once they stop growing, even if they stay open
     /// for days, as a database does. A value that is still growing is not added: a writer that never stops would
     /// otherwise cause every other key to be evicted. Nor are the values of a tenant whose edits exceed its quota, since
     /// eviction cannot take them: their growth keeps counting as open files. A value that has shrunk is always recounted.
-    fn count_idle_edits(&self, samples: &[WriteSample]) {
+    fn count_usage_of_idle_edits(&self, samples: &[WrittenFileSizeSample]) {
         let now = Instant::now();
         let edits = samples.iter().filter(|sample| sample.growth.is_edited);
         let mut edited = BytesByTenant::new();
@@ -193,14 +215,19 @@ impl WriteWatch {
             if !sample.growth.is_granted && quota.is_some_and(|quota| edited[&sample.growth.tenant] > quota) {
                 continue;
             }
-            let growth = Growth { most_bytes: self.capacity.most_in_place(id), ..sample.growth };
-            if let Verdict::Discard(_) = verdict(&growth, Moment::Write) {
+            let growth = FileGrowthFacts {
+                most_bytes: self.capacity.max_bytes_for_in_place_edit(id),
+                ..sample.growth
+            };
+            if let FileGrowthVerdict::Discard(_) =
+                decide_whether_file_may_grow(&growth, GrowthCheckOccasion::Write)
+            {
                 // The value no longer fits, because this loop has just added another value's growth to usage.
                 self.writes.fail_edit(id);
                 continue;
             }
             // If this unpins the value, the writer gets the error when it closes the file.
-            let pinned = self.attributes.check_pin(id, &sample.file);
+            let pinned = self.attributes.unpin_and_fail_if_over_pin_limit(id, &sample.file);
             if let Err(e) = self.meter.recount(id, &sample.file) {
                 log::debug!("a value that is edited in place is counted at its close: {e} ({pinned:?})");
             }
@@ -208,18 +235,33 @@ impl WriteWatch {
     }
 
     /// Fails a value, evicts it if it is published, and truncates it if no reader can then see zeros.
-    fn discard_sampled(self: &Arc<Self>, sample: &WriteSample, is_room_needed: bool, in_background: bool) {
-        let WriteSample { node, growth: Growth { is_edited, .. }, ref state, ref file, .. } = *sample;
+    fn discard_sampled(
+        self: &Arc<Self>,
+        sample: &WrittenFileSizeSample,
+        is_room_needed: bool,
+        in_background: bool,
+    ) {
+        let WrittenFileSizeSample {
+            node,
+            growth: FileGrowthFacts { is_edited, .. },
+            ref state,
+            ref file,
+            ..
+        } = *sample;
         let watch = Arc::downgrade(self);
         let lost = Arc::clone(state);
         let may_truncate = move || {
             watch.upgrade().is_some_and(|watch| {
-                (!is_edited || watch.capacity.evict_edited(node))
+                (!is_edited || watch.capacity.evict_overgrown_open_value(node))
                     // `&` does not short-circuit: each call begins to stop its own descriptors, so both must run.
-                    && watch.survivors.cut_off(node, is_room_needed) & watch.writes.cut_off(node, &lost, is_room_needed)
+                    && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed) & watch.writes.disable_descriptors(node, &lost, is_room_needed)
             })
         };
         // If the last sample left the value's content in place, use a thread only if its room is needed now.
-        state.empty(file, in_background && (is_room_needed || !state.is_kept()), may_truncate);
+        state.fail_and_truncate_unless_claimed(
+            file,
+            in_background && (is_room_needed || !state.was_truncation_skipped()),
+            may_truncate,
+        );
     }
 }

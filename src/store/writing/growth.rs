@@ -20,27 +20,30 @@ impl ValueWriter {
     pub(crate) fn allocate(&self, id: NodeId, file: &File, is_edited: bool, range: Allocation) -> Result<()> {
         let Allocation { mode, offset, length } = range;
         let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
-        let allocate =
-            || self.capacity.within_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length));
+        let allocate = || {
+            self.capacity
+                .run_with_eviction_on_filesystem_quota(tenant, || os::fallocate(file, mode, offset, length))
+        };
         if mode & libc::FALLOC_FL_PUNCH_HOLE != 0 {
             return allocate();
         }
-        if self.capacity.grant(id, file, offset.saturating_add(length))? {
-            let make_room = || self.capacity.free_for(tenant, range.adds(&os::stat(file)?));
-            return self.capacity.allocate_as_room_comes(allocate, make_room);
+        if self.capacity.grant_space_up_to_offset(id, file, offset.saturating_add(length))? {
+            let make_room =
+                || self.capacity.evict_for_allocation(tenant, range.max_added_bytes(&os::stat(file)?));
+            return self.capacity.allocate_with_evict_and_retry(allocate, make_room);
         }
         let _alone = self.capacity.lock_allocations();
         let make_room = || {
             self.watch.sample_writes();
-            self.capacity.room_to_allocate(id, &os::stat(file)?, is_edited, range)
+            self.capacity.ensure_room_for_fallocate(id, &os::stat(file)?, is_edited, range)
         };
         make_room()?;
-        self.capacity.allocate_as_room_comes(allocate, make_room)
+        self.capacity.allocate_with_evict_and_retry(allocate, make_room)
     }
 
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
     /// up the room that the record's metadata needs.
-    pub(crate) fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
+    pub(crate) fn reserve_xattr_room_for_metadata(&self, id: NodeId, file: &File) -> Result<()> {
         let (tenant_epoch, key) = {
             let index = self.index.lock();
             // A node that is gone will not be published, and needs no room.
@@ -48,7 +51,7 @@ impl ValueWriter {
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
             (Arc::clone(&index.tenants[node.tenant as usize].home), key)
         };
-        let record = Record { checksum: Some(0), ..tenant_epoch.record(RecordKind::File, key) };
+        let record = Record { checksum: Some(0), ..tenant_epoch.new_record_metadata(RecordKind::File, key) };
         match self.disk.write_attribute(file, record::XATTR, &record.encode()?, XattrMode::Create) {
             Err(e) if e.kind() != Kind::Exists => Err(e),
             _ => Ok(()),

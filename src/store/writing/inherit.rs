@@ -13,7 +13,7 @@ use crate::store::open_writes::StagedState;
 
 /// Whether a staged value inherits the extended attributes and the pin of the value that it replaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Inheritance {
+pub(super) enum AttributeInheritance {
     Never,
     Always,
     /// The value has copied the attributes of the record with this inode number and change time.
@@ -23,19 +23,20 @@ pub(super) enum Inheritance {
     },
 }
 
-impl Inheritance {
+impl AttributeInheritance {
     /// Returns whether the publication must still merge in the attributes of `old`, the record being replaced. That is
     /// so if the staged value inherits attributes, and has not copied them from `old` since `old` last changed.
-    pub(super) fn is_outdated(self, old: &Attr) -> bool {
-        self != Inheritance::Never && self != Inheritance::Copied { ino: old.ino, ctime: old.ctime }
+    pub(super) fn must_merge_attributes_of(self, old: &Attr) -> bool {
+        self != AttributeInheritance::Never
+            && self != AttributeInheritance::Copied { ino: old.ino, ctime: old.ctime }
     }
 }
 
 /// Gives `file` the extended attributes of `old`, except those that the writer of `file` has changed.
-pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> Result<()> {
+pub(super) fn merge_xattrs_from_old(old: &File, file: &File, state: &StagedState) -> Result<()> {
     let inherited = |file| -> Result<Vec<_>> {
         let mut attributes = attributes_of(file)?;
-        attributes.retain(|(name, _)| name != record::XATTR && !state.is_own_attribute(name));
+        attributes.retain(|(name, _)| name != record::XATTR && !state.is_xattr_changed_by_writer(name));
         Ok(attributes)
     };
     let wanted = inherited(old)?;
@@ -50,7 +51,7 @@ pub(super) fn merge_attributes(old: &File, file: &File, state: &StagedState) -> 
 }
 
 /// Gives `file` the owner and the mode of `old`, less the set-id bits that writing has cleared.
-pub(super) fn keep_owner(file: &File, old: &Attr, lost_bits: u32) -> Result<()> {
+pub(super) fn copy_owner_and_mode(file: &File, old: &Attr, lost_bits: u32) -> Result<()> {
     let attr = os::stat(file)?;
     let mode = old.mode & 0o7777 & !lost_bits;
     let is_another = (attr.uid, attr.gid) != (old.uid, old.gid);

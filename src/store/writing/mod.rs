@@ -1,6 +1,6 @@
 //! `ValueWriter` stages new values and publishes them. It owns no state: each value's state is in its `Staged`.
 //!
-//! It may call `WriteWatch`, `Survivors`, `ValueEditor`, and the lower rooms among its fields.
+//! It may call `WriteWatch`, `InheritedOpenFileTracker`, `ValueEditor`, and the lower rooms among its fields.
 
 mod growth;
 mod inherit;
@@ -10,25 +10,25 @@ mod unnamed;
 
 use std::sync::Arc;
 
-use crate::store::base::BaseParts;
+use crate::store::base::SharedStoreComponents;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::Horizon;
+use crate::store::disk::horizon::SyncHorizon;
 use crate::store::editing::ValueEditor;
 use crate::store::eviction::Evicting;
 use crate::store::hits::HitCounter;
-use crate::store::index::check::Checked;
-use crate::store::lifetimes::Lifetimes;
+use crate::store::index::check::CheckedIndexLock;
+use crate::store::lifetimes::TtlAndRetentionManager;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
-use crate::store::open_writes::Writes;
+use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::root::run_state::RunState;
+use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
-use crate::store::survivors::Survivors;
+use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::store::write_watch::WriteWatch;
 
@@ -39,7 +39,7 @@ pub use crate::store::editing::edit;
 /// Stages and publishes values.
 pub(crate) struct ValueWriter {
     watch: Arc<WriteWatch>,
-    survivors: Arc<Survivors>,
+    survivors: Arc<InheritedOpenFileTracker>,
     editor: Arc<ValueEditor>,
     mover: Arc<RecordMover>,
     reader: Arc<ValueReader>,
@@ -47,15 +47,15 @@ pub(crate) struct ValueWriter {
     tree: Arc<KeyTree>,
     capacity: Arc<Capacity>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<Lifetimes>,
+    lifetimes: Arc<TtlAndRetentionManager>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<Horizon>,
-    index: Arc<Checked>,
-    writes: Arc<Writes>,
-    run_state: Arc<RunState>,
+    horizon: Arc<SyncHorizon>,
+    index: Arc<CheckedIndexLock>,
+    writes: Arc<OpenWriteTable>,
+    run_state: Arc<StartupRecoveryState>,
     counters: Arc<SharedCounters>,
     root: Arc<StoreRoot>,
 }
@@ -63,11 +63,11 @@ pub(crate) struct ValueWriter {
 impl ValueWriter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
-        base: &BaseParts,
+        base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<Lifetimes>,
+        lifetimes: &Arc<TtlAndRetentionManager>,
         evicting: &Arc<Evicting>,
         capacity: &Arc<Capacity>,
         tree: &Arc<KeyTree>,
@@ -75,7 +75,7 @@ impl ValueWriter {
         reader: &Arc<ValueReader>,
         mover: &Arc<RecordMover>,
         editor: &Arc<ValueEditor>,
-        survivors: &Arc<Survivors>,
+        survivors: &Arc<InheritedOpenFileTracker>,
         watch: &Arc<WriteWatch>,
     ) -> Self {
         ValueWriter {

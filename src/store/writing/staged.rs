@@ -4,20 +4,20 @@ use std::fs::File;
 use std::sync::Arc;
 
 use super::ValueWriter;
-use super::inherit::Inheritance;
+use super::inherit::AttributeInheritance;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::{StreamingChecksum, UnlockedChecksum};
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum};
 use crate::store::disk::owner::Owner;
-use crate::store::disk::ready_files::ReadyFile;
+use crate::store::disk::ready_files::PrecreatedStagingFile;
 use crate::store::disk::user_attributes::copy_attributes;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
-use crate::store::eviction::victims::Evictor;
+use crate::store::eviction::victims::EvictionRequester;
 use crate::store::index::{DirAttr, Directory, NodeId};
 use crate::store::open_writes::StagedState;
-use crate::store::quotas::reservation::ReservedRoom;
+use crate::store::quotas::reservation::StagedValueReservation;
 use crate::store::space::growth::Allocation;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(super) enum PublishProgress {
 
 /// The call that gave a staged value its name. Only a name given by a create may be a temporary name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NamedBy {
+pub(super) enum NamingCall {
     Create,
     Rename,
     Link,
@@ -52,32 +52,32 @@ pub struct Staged {
     /// `Some(bits)` if the value overwrites an existing file: it keeps that file's owner and mode, except for the
     /// set-id `bits` that writing has cleared. `None` if it is a new file, which replaces whatever has the key.
     pub overwrites: Option<u32>,
-    pub(super) inheritance: Inheritance,
+    pub(super) inheritance: AttributeInheritance,
     /// The data was synced by [`Staged::write_out`], so the record may be marked as synced.
     pub(super) written_out: bool,
-    /// [`Staged::free_lost_room`] has truncated the file.
+    /// [`Staged::truncate_if_failed_for_space`] has truncated the file.
     has_freed_room: bool,
     /// The client that writes the value. The eviction order groups one client's consecutive keys into a run.
     pub opener: Option<Opener>,
     pub(super) state: Arc<StagedState>,
     /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
-    /// The node's edit count (`Writes::edits_of`) when the value was staged.
+    /// The node's edit count (`Writes::edit_count_of`) when the value was staged.
     pub(super) edits: u64,
-    /// The room that [`ValueWriter::reserve_room`] has reserved for the publication.
-    pub(super) room: Option<ReservedRoom>,
+    /// The room that [`ValueWriter::reserve_for_deferred_publication`] has reserved for the publication.
+    pub(super) room: Option<StagedValueReservation>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
     /// The publication is deferred: no call waits for it, and the create has already updated the directory's times.
     pub(crate) is_publication_deferred: bool,
-    pub(super) named_by: NamedBy,
-    /// The value was published while its writer had it open, so [`ValueWriter::end_writing`] has an edit to end.
+    pub(super) named_by: NamingCall,
+    /// The value was published while its writer had it open, so [`ValueWriter::end_edit_of_published`] has an edit to end.
     pub(super) is_edited: bool,
 }
 
 impl Staged {
     /// Records that the value is open for reading too.
-    pub(crate) fn note_readable(&self) {
+    pub(crate) fn note_open_for_reading(&self) {
         self.writer.survivors.note_readable(self.node, &self.state, &self.file);
     }
 
@@ -97,11 +97,11 @@ impl Staged {
         self.passing.as_ref()
     }
 
-    pub(super) fn streamed_sum(&self) -> Option<UnlockedChecksum> {
+    pub(super) fn streamed_checksum(&self) -> Option<ChecksumComputedWithoutLock> {
         let passing = self.passing.as_ref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
         let value = passing.sum(size_bytes)?;
-        Some(UnlockedChecksum { value, size_bytes, edits: self.edits })
+        Some(ChecksumComputedWithoutLock { value, size_bytes, edits: self.edits })
     }
 
     /// Returns whether the value has been published.
@@ -116,7 +116,7 @@ impl Staged {
 
     /// Returns whether the value is still staged and its key does not exist yet.
     pub fn is_new(&self) -> bool {
-        self.is_staged() && self.writer.target_of(self).is_ok_and(|(_, old)| old.is_none())
+        self.is_staged() && self.writer.target_key_and_node(self).is_ok_and(|(_, old)| old.is_none())
     }
 
     /// The epoch that the tenant must be in for the value to be published: the one that the writer asked for, or
@@ -147,23 +147,23 @@ impl Staged {
     /// Marks the value as incomplete, so that it is never published. Its later writes, syncs and closes fail
     /// with the errno of the first cause.
     pub fn doom(&mut self, cause: &Error) {
-        self.state.fail(cause);
+        self.state.mark_failed_with_cause(cause);
     }
 
     /// Records that a request to extend the value was refused for lack of space. The value can still be published,
     /// unless its writer leaves it empty.
     pub fn note_refusal(&mut self, cause: &Error) {
-        self.state.note_refusal(cause);
+        self.state.note_growth_refused(cause);
     }
 
     /// Returns whether the value has lost data or was refused space.
     pub fn has_missed_anything(&self) -> bool {
-        self.state.has_failed_call()
+        self.state.has_failed_or_was_refused_space()
     }
 
     /// Allows passthrough writes to the value, if the disk has ample room (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
-        self.state.allow_passthrough(self.writer.disk.headroom());
+        self.state.allow_passthrough(self.writer.disk.free_space_samples());
     }
 
     /// Returns whether passthrough writes to the value are allowed.
@@ -173,41 +173,41 @@ impl Staged {
 
     /// Returns whether the value has lost data, so that it can never be published.
     pub fn is_doomed(&self) -> bool {
-        self.state.is_doomed()
+        self.state.has_failed()
     }
 
     /// Fails if the value is unpublished and has lost data, so that no caller reports it as stored.
     pub fn is_whole(&self) -> Result<()> {
-        self.state.check_whole()
+        self.state.require_no_data_lost()
     }
 
     /// The error that explains why a failed value cannot be published.
     pub fn lost(&self) -> Error {
-        self.state.error()
+        self.state.failure_error()
     }
 
     /// Copies the extended attributes of `old`, the record that this value overwrites. `attr` is the stat of `old`
     /// from before the copy, so that the publication can detect and merge later changes.
     pub(crate) fn inherit_from(&mut self, old: &File, attr: &Attr) -> Result<()> {
-        self.inheritance = Inheritance::Copied { ino: attr.ino, ctime: attr.ctime };
-        self.writer.disk.spare().retry(|| copy_attributes(old, &self.file))
+        self.inheritance = AttributeInheritance::Copied { ino: attr.ino, ctime: attr.ctime };
+        self.writer.disk.spare_blocks().release_and_retry_if_disk_full(|| copy_attributes(old, &self.file))
     }
 
     /// Makes a value for a new key inherit at its publication. If another writer publishes the same key first, this
     /// value then takes over the attributes and the pin of the other writer's value.
     pub(crate) fn inherit_at_publication(&mut self) {
-        self.inheritance = Inheritance::Always;
+        self.inheritance = AttributeInheritance::Always;
     }
 
     /// Notes that `client` renames the value. It then replaces any value at the new name, and inherits nothing from it.
     pub(crate) fn note_renamed(&mut self, client: Option<Opener>) {
-        (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamedBy::Rename);
+        (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamingCall::Rename);
     }
 
     /// Releases the room that was reserved for the value, if any.
-    pub(super) fn release_room(&mut self) {
+    pub(super) fn release_reserved_room(&mut self) {
         if let Some(room) = self.room.take() {
-            self.writer.quotas.release(room);
+            self.writer.quotas.release_staged_reservation(room);
         }
     }
 
@@ -220,9 +220,9 @@ impl Staged {
     /// published.
     pub fn write_out(&mut self) -> Result<()> {
         if !self.writer.root.notes_syncs {
-            return self.sync_with(|file| os::sync_file(file));
+            return self.sync_or_mark_failed(|file| os::sync_file(file));
         }
-        self.sync_with(|file| os::write_out(file))?;
+        self.sync_or_mark_failed(|file| os::write_out(file))?;
         self.written_out = true;
         Ok(())
     }
@@ -230,27 +230,29 @@ impl Staged {
     /// Runs `sync`, and marks the value as failed on an error. Every sync of a staged file must go through here:
     /// Linux reports a writeback error only once and marks the pages clean, so a second sync would succeed although
     /// the data is lost.
-    pub(super) fn sync_with(&self, sync: impl FnOnce(&File) -> Result<()>) -> Result<()> {
+    pub(super) fn sync_or_mark_failed(&self, sync: impl FnOnce(&File) -> Result<()>) -> Result<()> {
         self.is_whole()?;
         let synced = || {
             step!("staged.sync");
             sync(&self.file)
         };
-        synced().inspect_err(|e| self.state.fail(e))
+        synced().inspect_err(|e| self.state.mark_failed_with_cause(e))
     }
 
     /// Truncates the file of a value that has failed for lack of room, unless a descriptor can still read it.
     /// The write watch or the last close would do so too, but too late for the writer's next put.
-    pub(crate) fn free_lost_room(&mut self) {
+    pub(crate) fn truncate_if_failed_for_space(&mut self) {
         // Truncate only once: on a full btrfs it costs a sync, and a writer may repeat its failed write many times.
         if self.has_freed_room && os::stat(&*self.file).is_ok_and(|attr| attr.blocks == 0) {
             return;
         }
-        let is_lost = self.is_doomed() && self.lost().kind() == Kind::NoSpace && self.state.fail_unclaimed();
-        if !is_lost || !self.writer.writes.cut_off(self.node, &self.state, false) {
+        let is_lost = self.is_doomed()
+            && self.lost().kind() == Kind::NoSpace
+            && self.state.mark_failed_unless_claimed();
+        if !is_lost || !self.writer.writes.disable_descriptors(self.node, &self.state, false) {
             return;
         }
-        match self.writer.disk.free_blocks_of(&self.file) {
+        match self.writer.disk.truncate_to_release_blocks(&self.file) {
             Ok(()) => self.has_freed_room = true,
             Err(e) => log::warn!("cannot free the room of a discarded value: {e}"),
         }
@@ -269,7 +271,7 @@ impl Staged {
             }
             self.writer.index.lock().abandon(self.node);
         }
-        self.release_room();
+        self.release_reserved_room();
     }
 }
 
@@ -295,7 +297,7 @@ impl ValueWriter {
         kind: RecordKind,
         owner: Owner,
     ) -> Result<Staged> {
-        self.stage_in(parent, name, kind, owner, || None)
+        self.stage_in_ready_or_new_file(parent, name, kind, owner, || None)
     }
 
     /// Like [`ValueWriter::stage`], for a temporary file. It may use a file that was created in advance.
@@ -305,26 +307,29 @@ impl ValueWriter {
         name: &[u8],
         owner: Owner,
     ) -> Result<Staged> {
-        let ready =
-            || self.disk.take_ready_file(owner.mode & 0o7777, |made| self.horizon.is_behind_horizon(made));
-        self.stage_in(parent, name, RecordKind::File, owner, ready)
+        let ready = || {
+            self.disk.take_precreated_file(owner.mode & 0o7777, |made| {
+                self.horizon.predicts_sync_before_publishing(made)
+            })
+        };
+        self.stage_in_ready_or_new_file(parent, name, RecordKind::File, owner, ready)
     }
 
     /// Creates the file for the next temporary file in advance, while a client is still writing its current value.
     pub(crate) fn prepare_next_temporary(&self) {
         if self.disk.has_ample_room() {
-            self.disk.make_ready_file();
+            self.disk.precreate_staging_file();
         }
     }
 
     /// Stages a value in the file that `ready` gives, or else in a new one.
-    fn stage_in(
+    fn stage_in_ready_or_new_file(
         self: &Arc<Self>,
         parent: NodeId,
         name: &[u8],
         kind: RecordKind,
         owner: Owner,
-        ready: impl FnOnce() -> Option<ReadyFile>,
+        ready: impl FnOnce() -> Option<PrecreatedStagingFile>,
     ) -> Result<Staged> {
         let (tenant_epoch, replaces) = {
             let index = self.index.lock();
@@ -337,21 +342,25 @@ impl ValueWriter {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");
         let tenant = tenant_epoch.number;
-        self.capacity.make_room_to_stage(Evictor::writer(tenant, replaces))?;
+        self.capacity.evict_before_create_if_disk_low(EvictionRequester::writer(tenant, replaces))?;
         let (staged_name, file) = match ready() {
-            Some(ReadyFile { name, file, .. }) => (name, file),
+            Some(PrecreatedStagingFile { name, file, .. }) => (name, file),
             None => {
-                let name =
-                    format!("{}.{}", Digest::of(&tenant_epoch.tenant, name, kind), self.disk.next_serial());
+                let name = format!(
+                    "{}.{}",
+                    Digest::of(&tenant_epoch.tenant, name, kind),
+                    self.disk.next_file_name_serial()
+                );
                 let create = || self.disk.staging().create_file(&name, owner.mode & 0o7777);
-                let file = self
-                    .capacity
-                    .with_room_to_replace(tenant, replaces.is_some(), || self.disk.restoring(create))?;
+                let file =
+                    self.capacity.run_replacement_with_evict_and_retry(tenant, replaces.is_some(), || {
+                        self.disk.retry_after_recreating_directories(create)
+                    })?;
                 (name, file)
             }
         };
         let made = (|| {
-            self.disk.own(&file, owner.uid, owner.gid)?;
+            self.disk.chown_unless_daemon_owned(&file, owner.uid, owner.gid)?;
             // The owner change drops set-id bits, and the daemon's umask may have taken others.
             if owner.mode & 0o7000 != 0 {
                 os::chmod(&file, owner.mode)?;
@@ -367,7 +376,7 @@ impl ValueWriter {
         let state = Arc::new(StagedState::default());
         if kind == RecordKind::File {
             self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
-            self.meter.wake_watch();
+            self.meter.wake_write_watch();
         }
         let staged = Staged {
             file,
@@ -379,22 +388,22 @@ impl ValueWriter {
             progress: PublishProgress::Staged,
             pinned: false,
             overwrites: None,
-            inheritance: Inheritance::Never,
+            inheritance: AttributeInheritance::Never,
             written_out: false,
             has_freed_room: false,
             opener: None,
             writer: Arc::clone(self),
             state,
             passing: self.reader.new_checksum().filter(|_| kind == RecordKind::File),
-            edits: self.writes.edits_of(node),
+            edits: self.writes.edit_count_of(node),
             room: None,
             closed_bytes: None,
             is_publication_deferred: false,
-            named_by: NamedBy::Create,
+            named_by: NamingCall::Create,
             is_edited: false,
         };
         if kind == RecordKind::File {
-            self.capacity.grant_new(node)?;
+            self.capacity.grant_space_for_new_file(node)?;
         }
         Ok(staged)
     }
@@ -407,28 +416,28 @@ impl ValueWriter {
         state: &StagedState,
         range: Allocation,
     ) -> Result<()> {
-        state.check_whole()?;
+        state.require_no_data_lost()?;
         let size_bytes = os::stat(file)?.size_bytes;
         let done = self.allocate(id, file, false, range);
         match &done {
-            Ok(()) => state.note_allocation(range, size_bytes, self.disk.headroom()),
-            Err(e) if e.is_of_disk() && !e.is_full_disk() => state.fail(e),
-            Err(e) => state.note_refusal(e),
+            Ok(()) => state.note_allocation(range, size_bytes, self.disk.free_space_samples()),
+            Err(e) if e.is_of_disk() && !e.is_full_disk() => state.mark_failed_with_cause(e),
+            Err(e) => state.note_growth_refused(e),
         }
         done
     }
 
     /// Ends the edit of a value that was published while still open, once its last writer has closed it.
-    pub(crate) fn end_writing(&self, staged: &Staged) -> Result<()> {
+    pub(crate) fn end_edit_of_published(&self, staged: &Staged) -> Result<()> {
         if staged.is_edited {
-            self.editor.end_edit_with(staged.node, &staged.file, staged.streamed_sum())
+            self.editor.end_edit_with_checksum(staged.node, &staged.file, staged.streamed_checksum())
         } else {
             Ok(())
         }
     }
 
     /// Moves a staged value to the entry `name` of `parent` before it is published.
-    pub(crate) fn retarget(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn move_staged_to_entry(&self, staged: &Staged, parent: NodeId, name: &[u8]) -> Result<()> {
         let mut index = self.index.lock();
         index.dir(parent)?;
         if index.tenant_of(parent)?.home.number != staged.tenant_epoch.number {
@@ -441,7 +450,7 @@ impl ValueWriter {
 
     /// Returns the key that a staged value will get, and the node that has that key now. Fails if that node
     /// cannot be replaced.
-    pub(in crate::store) fn target_of(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
+    pub(in crate::store) fn target_key_and_node(&self, staged: &Staged) -> Result<(Key, Option<NodeId>)> {
         let index = self.index.lock();
         let node = index.get(staged.node)?;
         let parent = index.parent_of(node);
@@ -458,9 +467,13 @@ impl ValueWriter {
     }
 
     /// Creates an unlinked file on the store's filesystem, for probing what that filesystem supports.
-    pub(crate) fn probe_file(&self) -> Result<std::fs::File> {
-        let name = format!("probe.{}", self.disk.next_serial());
-        let create = || self.disk.spare().retry(|| self.disk.staging().create_file(&name, 0o600));
+    pub(crate) fn create_unlinked_probe_file(&self) -> Result<std::fs::File> {
+        let name = format!("probe.{}", self.disk.next_file_name_serial());
+        let create = || {
+            self.disk
+                .spare_blocks()
+                .release_and_retry_if_disk_full(|| self.disk.staging().create_file(&name, 0o600))
+        };
         let file = match create() {
             // The mount calls this before the keeper is started, so run the keeper's eviction here.
             Err(e) if e.is_full_disk() => {

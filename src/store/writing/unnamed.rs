@@ -1,10 +1,10 @@
 //! Unnamed values, for O_TMPFILE. Their pending node has no directory, so no publication of them succeeds until
-//! [`ValueWriter::name`] gives them a place.
+//! [`ValueWriter::name_unnamed_value`] gives them a place.
 
 use std::sync::Arc;
 
 use super::ValueWriter;
-use super::staged::{NamedBy, Staged};
+use super::staged::{NamingCall, Staged};
 use crate::error::Result;
 use crate::os;
 use crate::store::disk::owner::Owner;
@@ -15,19 +15,19 @@ use crate::store::record_file::RecordPath;
 impl ValueWriter {
     /// Stages a value without a name in the tenant of `dir`. It does not keep `dir` from being removed.
     pub(crate) fn stage_unnamed(self: &Arc<Self>, dir: NodeId, owner: Owner) -> Result<Staged> {
-        self.stage_temporary(dir, b"", owner).inspect(|staged| self.unname(staged))
+        self.stage_temporary(dir, b"", owner).inspect(|staged| self.remove_staged_name(staged))
     }
 
     /// Gives an unnamed value the directory and name to be published under. The eviction order counts a use by `client`.
-    pub(crate) fn name(
+    pub(crate) fn name_unnamed_value(
         &self,
         staged: &mut Staged,
         dir: NodeId,
         name: &[u8],
         client: Option<Opener>,
     ) -> Result<()> {
-        self.retarget(staged, dir, name)?;
-        (staged.opener, staged.named_by) = (client, NamedBy::Link);
+        self.move_staged_to_entry(staged, dir, name)?;
+        (staged.opener, staged.named_by) = (client, NamingCall::Link);
         Ok(())
     }
 
@@ -40,20 +40,20 @@ impl ValueWriter {
         if !staged.is_staged() || index.child(dir, name).is_some() {
             return Ok(());
         }
-        let key = index.key_in(dir, name)?;
+        let key = index.key_of_entry(dir, name)?;
         let has_reserve = index.tenant_of(dir)?.guaranteed_bytes() > 0;
         drop(index);
-        self.records.read_target(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
+        self.records.prefetch_shard_entry(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
         // The room is released again, since an earlier link may need it. Anyone may take it, so spare the reserve.
         if !has_reserve {
-            self.reserve_room(staged, &os::stat(&*staged.file)?)?;
-            staged.release_room();
+            self.reserve_for_deferred_publication(staged, &os::stat(&*staged.file)?)?;
+            staged.release_reserved_room();
         }
         Ok(())
     }
 
     /// Takes a staged value's name away. Does nothing to a value that is published or discarded.
-    pub(crate) fn unname(&self, staged: &Staged) {
+    pub(crate) fn remove_staged_name(&self, staged: &Staged) {
         self.index.lock().retarget(staged.node, NOWHERE, b"");
     }
 }

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 
 use super::args::MountArgs;
 use crate::cli::shared::outlet;
-use crate::cli::{cannot, complain};
+use crate::cli::{os_error_mapper, print_to_stderr};
 use crate::error::{Error, Kind, Result};
 use crate::printable;
-use limit::LogLimit;
+use limit::LogRateLimiter;
 use syslog::Syslog;
 
 static SYSLOG: OnceLock<Syslog> = OnceLock::new();
@@ -25,21 +25,26 @@ static SYSLOG: OnceLock<Syslog> = OnceLock::new();
 /// Opens the file of `--log-file`, if there is one.
 pub(super) fn open_file(args: &MountArgs) -> Result<Option<File>> {
     let Some(path) = &args.log_file else { return Ok(None) };
-    OpenOptions::new().create(true).append(true).open(path).map(Some).map_err(cannot("open log file", path))
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(path)
+        .map(Some)
+        .map_err(os_error_mapper("open log file", path))
 }
 
 /// Starts the logging of a daemon or supervisor. Returns its log file, if it has one.
 pub(super) fn start(args: &MountArgs) -> Result<Option<File>> {
     let file = open_file(args)?;
     if file.is_none() && args.ready_pipe && !args.keep_stderr {
-        copy_to_syslog(&args.mountpoint)?;
+        also_log_to_syslog(&args.mountpoint)?;
     }
     install(args.log_level, file.as_ref())?;
     Ok(file)
 }
 
 /// Sends records and panics to syslog too. Until the mount is live, stderr still reaches the command that started it.
-pub(in crate::cli) fn copy_to_syslog(mountpoint: &Path) -> Result<()> {
+pub(in crate::cli) fn also_log_to_syslog(mountpoint: &Path) -> Result<()> {
     let Some(path) = syslog::socket_path() else { return Ok(()) };
     let syslog =
         Syslog::new(path, std::path::absolute(mountpoint).unwrap_or_else(|_| mountpoint.to_owned()))?;
@@ -58,7 +63,7 @@ pub(super) fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // Rust's default panic hook would block on a full stderr pipe, so use it only if the pipe has room.
-        if outlet::of_stderr().is_none_or(outlet::Outlet::has_room) {
+        if outlet::of_stderr().is_none_or(outlet::NonBlockingLogWriter::is_writable_now) {
             report(panic);
         } else {
             log::error!("{panic}");
@@ -69,7 +74,7 @@ pub(super) fn abort_on_panic() {
                 "the daemon ends because its thread {} has failed; please report this bug",
                 thread.name().unwrap_or("?")
             );
-            outlet::drain(outlet::LAST_WORDS_WAIT);
+            outlet::flush_before_exit(outlet::FAILURE_EXIT_FLUSH_TIMEOUT);
             std::process::abort();
         }
     }));
@@ -92,7 +97,7 @@ pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result
     builder.filter_level(level);
     // One line per record: a key's name must not be able to forge another.
     let is_journal = file.is_none() && stderr_is_journal();
-    let limit = Mutex::new(LogLimit::default());
+    let limit = Mutex::new(LogRateLimiter::default());
     builder.format(move |out, record| {
         let at = out.timestamp();
         let mut said = record.args().to_string();
@@ -129,12 +134,12 @@ fn stderr_is_journal() -> bool {
 }
 
 /// Tells a person at a terminal that the daemon just started in the background has nowhere to log.
-pub(super) fn warn_if_nowhere(args: &MountArgs) {
+pub(super) fn warn_if_no_log_destination(args: &MountArgs) {
     if args.log_file.is_none()
         && std::io::stderr().is_terminal()
         && let Some(path) = syslog::socket_path().filter(|path| !path.exists())
     {
-        complain(&format!(
+        print_to_stderr(&format!(
             "mounted; there is no syslog at {}, so no log is kept (--log-file FILE keeps one)",
             path.display()
         ));

@@ -11,12 +11,12 @@ use std::ffi::OsString;
 use clap::ArgMatches;
 use clap::error::{ContextKind, ErrorKind};
 
-use super::table::{self, Reach};
+use super::table::{self, OptionForwarding};
 use crate::config;
 
 /// The options of `-o`, sorted by who interprets them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) struct Expanded {
+pub(in crate::cli) struct SortedFstabOptions {
     /// Long options, as they would be typed.
     pub(in crate::cli) long_options: Vec<OsString>,
     /// Options that the kernel interprets.
@@ -26,7 +26,7 @@ pub(in crate::cli) struct Expanded {
 }
 
 /// Options that the kernel interprets, each with its opposite, which it cancels.
-const KERNEL: [(&str, &str); 13] = [
+const KERNEL_OPTIONS_WITH_OPPOSITES: [(&str, &str); 13] = [
     ("ro", "rw"),
     ("noexec", "exec"),
     ("exec", "noexec"),
@@ -54,24 +54,24 @@ const IGNORED: [&str; 4] = [
 ];
 
 /// Options of other FUSE filesystems that mean nothing here, as lists of words, each with what to do instead.
-const FOREIGN_OPTIONS: [(&str, &str); 13] = [
+const OTHER_FILESYSTEMS_OPTIONS: [(&str, &str); 13] = [
     ("debug", "log-level=debug logs every request"),
     ("allow_root", "use allow_other; file permissions still apply"),
     ("umask", "use file-mode and dir-mode"),
-    ("kernel_cache writeback_cache direct_io noforget remember", CACHES),
-    ("entry_timeout attr_timeout negative_timeout ac_attr_timeout", CACHES),
+    ("kernel_cache writeback_cache direct_io noforget remember", CACHE_OPTIONS_ADVICE),
+    ("entry_timeout attr_timeout negative_timeout ac_attr_timeout", CACHE_OPTIONS_ADVICE),
     ("auto_unmount", "fencefs mount and fencefs umount remove a dead daemon's mount"),
     ("fsname", "the mount's source is always the store's path"),
     ("subtype", "the type is always fuse.fencefs"),
-    ("max_read max_write max_readahead sync_read", SIZES),
-    ("max_background congestion_threshold max_threads max_idle_threads clone_fd", SIZES),
+    ("max_read max_write max_readahead sync_read", SIZE_OPTIONS_ADVICE),
+    ("max_background congestion_threshold max_threads max_idle_threads clone_fd", SIZE_OPTIONS_ADVICE),
     ("hard_remove", "a deleted file always stays readable while it is open"),
     ("intr", "a request that the daemon has taken cannot be interrupted"),
     ("modules", "fencefs has no modules"),
 ];
 
-const CACHES: &str = "fencefs manages the kernel's caches itself";
-const SIZES: &str = "the daemon chooses it";
+const CACHE_OPTIONS_ADVICE: &str = "fencefs manages the kernel's caches itself";
+const SIZE_OPTIONS_ADVICE: &str = "the daemon chooses it";
 
 /// The values of every `-o` on a command line, in order.
 pub(in crate::cli) fn option_lists(mount: &ArgMatches) -> Vec<String> {
@@ -79,12 +79,15 @@ pub(in crate::cli) fn option_lists(mount: &ArgMatches) -> Vec<String> {
 }
 
 /// Sorts the options of every `-o` into long options and kernel options. `root` is the whole clap tree.
-pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Result<Expanded, clap::Error> {
-    let options: Vec<_> = given.iter().flat_map(|list| split(config::typed(list))).collect();
+pub(in crate::cli) fn expand(
+    root: &mut clap::Command,
+    given: Vec<String>,
+) -> Result<SortedFstabOptions, clap::Error> {
+    let options: Vec<_> = given.iter().flat_map(|list| split_option_list(config::typed(list))).collect();
     let remount = options.iter().any(|option| option == "remount");
     // `mount -s` asks to skip unknown options. For a remount, mount(8) repeats the options that the kernel lists.
     let skips_unknown = remount || options.iter().any(|option| option == "sloppy");
-    let mut expanded = Expanded { remount, ..Expanded::default() };
+    let mut expanded = SortedFstabOptions { remount, ..SortedFstabOptions::default() };
     for option in options {
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, Some(value.trim())),
@@ -94,7 +97,8 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
         let long = name.strip_prefix("x-fencefs.").unwrap_or(&name).replace('_', "-");
         let long = if long == "x-mount.mkdir" { "make-mountpoint".to_owned() } else { long };
         let is_in = |words: &str| words.split(' ').any(|word| word == name);
-        let kernel = KERNEL.iter().find(|(kernel, _)| *kernel == name && value.is_none());
+        let kernel =
+            KERNEL_OPTIONS_WITH_OPPOSITES.iter().find(|(kernel, _)| *kernel == name && value.is_none());
         if let Some((kernel, opposite)) = kernel {
             expanded.kernel_options.retain(|o| o != opposite && o != kernel);
             // `rw` and `async` are the defaults, so they only cancel their opposites.
@@ -103,30 +107,30 @@ pub(in crate::cli) fn expand(root: &mut clap::Command, given: Vec<String>) -> Re
             }
         } else if let Some(takes_value) = takes_value(root, &long) {
             if takes_value && value.is_none() {
-                return Err(usage(root, &format!("the option {name} in -o has no value ({name}=...)")));
+                return Err(usage_error(root, &format!("the option {name} in -o has no value ({name}=...)")));
             }
             // mount(8) allows `x-mount.mkdir=MODE`. The mode is ignored.
             let value = value.filter(|_| takes_value || name != "x-mount.mkdir");
             let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
             expanded.long_options.push(typed.into());
         } else if !skips_unknown && !IGNORED.into_iter().any(is_in) && !name.starts_with("x-") {
-            let sentence = match FOREIGN_OPTIONS.iter().find(|(others, _)| is_in(others)) {
+            let sentence = match OTHER_FILESYSTEMS_OPTIONS.iter().find(|(others, _)| is_in(others)) {
                 Some((_, instead)) => format!("leave {name} out of -o: {instead}"),
                 None => format!(
                     "unknown option {name:?} in -o (fencefs mount --help lists them; a comma within a value is written \\, there)"
                 ),
             };
-            return Err(usage(root, &sentence));
+            return Err(usage_error(root, &sentence));
         }
     }
     Ok(expanded)
 }
 
 /// Options that `fencefs mount` lacks but users tend to try, each with what to use instead.
-const COMMON_GUESSES: [(&str, &str); 7] = [
+const COMMON_WRONG_OPTIONS: [(&str, &str); 7] = [
     ("--daemon", "fencefs mount goes to the background by default"),
-    ("--quota", STORE_QUOTA),
-    ("--cache-size", STORE_QUOTA),
+    ("--quota", STORE_QUOTA_ADVICE),
+    ("--cache-size", STORE_QUOTA_ADVICE),
     ("--free-space-ratio", "use --min-free, such as --min-free 20%"),
     (
         "--ttl",
@@ -142,20 +146,25 @@ const COMMON_GUESSES: [(&str, &str); 7] = [
     ),
 ];
 
-const STORE_QUOTA: &str = "use --size for the store's quota, and `fencefs quota` for a tenant's";
+const STORE_QUOTA_ADVICE: &str = "use --size for the store's quota, and `fencefs quota` for a tenant's";
 
 /// Replaces clap's guess at an unknown option of `mount` where the user's intent is known.
-pub(in crate::cli) fn advise(root: &mut clap::Command, error: clap::Error) -> clap::Error {
+pub(in crate::cli) fn improve_unknown_option_error(
+    root: &mut clap::Command,
+    error: clap::Error,
+) -> clap::Error {
     let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
-    match COMMON_GUESSES.iter().find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name))
+    match COMMON_WRONG_OPTIONS
+        .iter()
+        .find(|(name, _)| unknown.is_some_and(|unknown| unknown.to_string() == *name))
     {
-        Some((name, instead)) => usage(root, &format!("there is no option {name}: {instead}")),
+        Some((name, instead)) => usage_error(root, &format!("there is no option {name}: {instead}")),
         None => error,
     }
 }
 
 /// A usage error of `fencefs mount`.
-pub(in crate::cli) fn usage(root: &mut clap::Command, message: &str) -> clap::Error {
+pub(in crate::cli) fn usage_error(root: &mut clap::Command, message: &str) -> clap::Error {
     let mount = root.find_subcommand_mut("mount").expect("mount is a command of the tree");
     mount.error(ErrorKind::ValueValidation, message)
 }
@@ -164,19 +173,20 @@ pub(in crate::cli) fn usage(root: &mut clap::Command, message: &str) -> clap::Er
 fn takes_value(root: &clap::Command, long: &str) -> Option<bool> {
     let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
     let arg = mount.get_arguments().find(|arg| arg.get_long() == Some(long))?;
-    (table::of_long_option(long).reach != Reach::CommandLineOnly).then(|| arg.get_action().takes_values())
+    (table::properties_of_long_option(long).reach != OptionForwarding::CommandLineOnly)
+        .then(|| arg.get_action().takes_values())
 }
 
 /// Splits a list of options at its commas, and drops empty options. A comma stays in a value if it is written `\,`, or if
 /// the whole value is in quotes.
-fn split(list: &str) -> Vec<String> {
+fn split_option_list(list: &str) -> Vec<String> {
     let mut options = vec![String::new()];
     let mut rest = list;
     while let Some(c) = rest.chars().next() {
         rest = &rest[c.len_utf8()..];
         let option = options.last_mut().expect("never empty");
         let is_value = c == '=' && !option.contains('=');
-        if let Some((value, after)) = quoted(rest).filter(|_| is_value) {
+        if let Some((value, after)) = split_off_quoted_value(rest).filter(|_| is_value) {
             option.push_str(&format!("={value}"));
             rest = after;
         } else if c == '\\' && rest.starts_with([',', '\\']) {
@@ -193,7 +203,7 @@ fn split(list: &str) -> Vec<String> {
 }
 
 /// Splits `"VALUE",REST` into `VALUE` and `,REST`. Returns `None` unless the quotes enclose the option's whole value.
-fn quoted(text: &str) -> Option<(&str, &str)> {
+fn split_off_quoted_value(text: &str) -> Option<(&str, &str)> {
     let (value, after) = text.strip_prefix('"')?.split_once('"')?;
     (after.is_empty() || after.starts_with(',')).then_some((value, after))
 }
@@ -203,23 +213,23 @@ mod tests {
     use super::*;
     use clap::CommandFactory;
 
-    fn expanded(list: &str) -> Result<Expanded, clap::Error> {
+    fn expanded(list: &str) -> Result<SortedFstabOptions, clap::Error> {
         expand(&mut crate::cli::Cli::command(), vec![list.to_owned()])
     }
 
     #[test]
     fn commas_split_unless_escaped() {
-        assert_eq!(split("a,b=c\\,d,,e\\\\,"), ["a", "b=c,d", "e\\"]);
-        assert!(split("").is_empty());
-        assert_eq!(split("\\"), ["\\"]);
-        assert_eq!(split("a=\"b,c\",d=\"e,f"), ["a=b,c", "d=\"e", "f"]);
+        assert_eq!(split_option_list("a,b=c\\,d,,e\\\\,"), ["a", "b=c,d", "e\\"]);
+        assert!(split_option_list("").is_empty());
+        assert_eq!(split_option_list("\\"), ["\\"]);
+        assert_eq!(split_option_list("a=\"b,c\",d=\"e,f"), ["a=b,c", "d=\"e", "f"]);
     }
 
     #[test]
     fn the_last_of_two_opposites_wins() {
         assert_eq!(expanded("ro,noexec,exec,nosuid,ro").unwrap().kernel_options, ["exec", "nosuid", "ro"]);
-        assert_eq!(expanded("ro,rw").unwrap(), Expanded::default());
-        assert_eq!(expanded("sync,async,rw,nofail,x-a=b").unwrap(), Expanded::default());
+        assert_eq!(expanded("ro,rw").unwrap(), SortedFstabOptions::default());
+        assert_eq!(expanded("sync,async,rw,nofail,x-a=b").unwrap(), SortedFstabOptions::default());
     }
 
     #[test]
@@ -239,7 +249,7 @@ mod tests {
             (spaced.long_options, spaced.kernel_options),
             (vec!["--size=10G".into()], vec!["ro".into()])
         );
-        assert_eq!(expanded("big_writes,use_ino,nonempty").unwrap(), Expanded::default());
+        assert_eq!(expanded("big_writes,use_ino,nonempty").unwrap(), SortedFstabOptions::default());
         let refused = expanded("kernel_cache").unwrap_err().to_string();
         assert!(refused.contains("leave kernel_cache out"), "{refused}");
         assert_eq!(expanded("X-mount.mkdir").unwrap().long_options, ["--make-mountpoint"]);

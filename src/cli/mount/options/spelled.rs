@@ -9,13 +9,13 @@ use std::os::unix::ffi::OsStrExt;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches};
 
-use super::table::{self, Reach, Visibility};
+use super::table::{self, OptionForwarding, OptionVisibility};
 use crate::cli::mount::args::{self, WatchdogLimit};
 use crate::config;
-use crate::supervision::state::Options;
+use crate::supervision::state::SupervisedMountOptions;
 
 /// The argument that tells a daemon that its mountpoint is sealed.
-pub(in crate::cli::mount) const SEALED: &str = "--options=seal-mountpoint";
+pub(in crate::cli::mount) const SEALED_MOUNTPOINT_ARG: &str = "--options=seal-mountpoint";
 
 /// The arguments of the daemon: `mount STORE MOUNTPOINT` first, so that `pgrep -f` finds it, then the same options.
 pub(in crate::cli) fn daemon_argv(
@@ -32,15 +32,17 @@ pub(in crate::cli) fn daemon_argv(
     }
     argv.extend(["--foreground".into(), "--ready-pipe".into()]);
     let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
-    argv.extend(mount.get_arguments().flat_map(|arg| words_of(arg, matches)));
+    argv.extend(mount.get_arguments().flat_map(|arg| forwarded_words_of_option(arg, matches)));
     argv.extend(kernel_options.iter().map(|option| format!("--options={option}").into()));
     argv
 }
 
 /// The words that pass the option `arg` on to the daemon. There are none unless it was given and is one that is forwarded.
-fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
+fn forwarded_words_of_option(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     let id = arg.get_id().as_str();
-    let long = arg.get_long().filter(|long| table::of_long_option(long).reach > Reach::Command);
+    let long = arg
+        .get_long()
+        .filter(|long| table::properties_of_long_option(long).reach > OptionForwarding::Command);
     let Some(long) = long.filter(|_| matches.value_source(id) == Some(ValueSource::CommandLine)) else {
         return Vec::new();
     };
@@ -57,8 +59,11 @@ fn words_of(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
         }
         _ => vec![long.into()],
     };
-    let prefixes: &[_] =
-        if table::of_long_option(long).reach == Reach::Both { &["--", "--options="] } else { &["--"] };
+    let prefixes: &[_] = if table::properties_of_long_option(long).reach == OptionForwarding::Both {
+        &["--", "--options="]
+    } else {
+        &["--"]
+    };
     words.iter().flat_map(|word| prefixes.iter().map(move |prefix| joined(prefix, word))).collect()
 }
 
@@ -67,16 +72,20 @@ fn joined(prefix: &str, rest: impl AsRef<OsStr>) -> OsString {
 }
 
 /// Splits `argv`, a result of [`daemon_argv`], into the supervisor's own options and the arguments that it passes on.
-pub(in crate::cli::mount) fn supervised(argv: &[OsString]) -> Options {
+pub(in crate::cli::mount) fn split_off_supervisor_options(argv: &[OsString]) -> SupervisedMountOptions {
     let (place, words) = argv.split_at(argv.len().min(3));
-    let is_daemons =
-        |word: &&OsString| !matches!(table::of_word(word).reach, Reach::Supervisor | Reach::Both);
+    let is_daemons = |word: &&OsString| {
+        !matches!(
+            table::properties_of_argument(word).reach,
+            OptionForwarding::Supervisor | OptionForwarding::Both
+        )
+    };
     let value_of =
         |prefix: &str| words.iter().find_map(|word| word.as_bytes().strip_prefix(prefix.as_bytes()));
     let text_of = |prefix| std::str::from_utf8(value_of(prefix)?).ok();
-    Options {
+    SupervisedMountOptions {
         argv: place.iter().chain(words.iter().filter(is_daemons)).cloned().collect(),
-        watchdog: text_of("--watchdog=").and_then(|text| args::watchdog(text).ok()?.0),
+        watchdog: text_of("--watchdog=").and_then(|text| args::parse_watchdog_limit(text).ok()?.0),
         max_wait: text_of("--max-wait=").and_then(|text| config::parse_fence_wait(text).ok()),
         probation: text_of("--probation=").and_then(|text| config::parse_fence_wait(text).ok()),
         may_lack_drive: words.iter().any(|word| word == "--serve-without-drive")
@@ -85,10 +94,15 @@ pub(in crate::cli::mount) fn supervised(argv: &[OsString]) -> Options {
 }
 
 /// The options in force under `argv`, a result of [`daemon_argv`]. A coordinator's user and key files are left out.
-pub(in crate::cli::mount) fn in_force(argv: &[OsString], is_supervised: bool) -> Vec<String> {
-    let is_shown = |row: table::Row| row.shown != Visibility::Nobody && row.reach != Reach::Supervisor;
-    let shown =
-        argv.iter().skip(3).filter(|word| is_shown(table::of_word(word))).map(|word| word.to_string_lossy());
+pub(in crate::cli::mount) fn options_in_force(argv: &[OsString], is_supervised: bool) -> Vec<String> {
+    let is_shown = |row: table::OptionProperties| {
+        row.shown != OptionVisibility::Nobody && row.reach != OptionForwarding::Supervisor
+    };
+    let shown = argv
+        .iter()
+        .skip(3)
+        .filter(|word| is_shown(table::properties_of_argument(word)))
+        .map(|word| word.to_string_lossy());
     let shown = shown.map(|word| match word.split_once('?') {
         Some((address, _)) if word.starts_with("--coordinator=") => address.to_owned(),
         _ => word.into_owned(),
@@ -105,7 +119,7 @@ mod tests {
         let line = "fencefs mount /s /m -o noexec,size=1G,nofail --supervise --watchdog 5s --coordinator etcd://h:1/p?ca=c";
         let (_, argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
         let shown = "--supervise --watchdog=5s --size=1G --coordinator=etcd://h:1/p --options=noexec";
-        assert_eq!(in_force(&argv, true).join(" "), shown);
+        assert_eq!(options_in_force(&argv, true).join(" "), shown);
         assert_eq!(crate::cli::parse_mount([&["fencefs".into()], &argv[..]].concat()).unwrap().1, argv);
     }
 
@@ -119,7 +133,7 @@ mod tests {
                    --options=watchdog=5s --size=1G --options=ro";
         assert_eq!(argv.join(" ".as_ref()), *format!("{start} {all}"));
         argv.push("--of-a-later-release=1".into());
-        let options = supervised(&argv);
+        let options = split_off_supervisor_options(&argv);
         let daemons =
             "--options=seal-mountpoint --options=watchdog=5s --size=1G --options=ro --of-a-later-release=1";
         assert_eq!(options.argv.join(" ".as_ref()), *format!("{start} {daemons}"));

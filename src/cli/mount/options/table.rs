@@ -2,15 +2,15 @@
 
 use std::ffi::OsStr;
 
-use self::Reach::{Both, Command, CommandLineOnly, Daemon, Supervisor};
-use self::Reload::{ByCommand, Changes, Fixed, Ignored};
-use self::Visibility::{Everybody, Host, Nobody};
+use self::OptionForwarding::{Both, Command, CommandLineOnly, Daemon, Supervisor};
+use self::OptionReloadRule::{ByCommand, Changes, Fixed, Ignored};
+use self::OptionVisibility::{Everybody, Host, Nobody};
 use crate::cli::mount::args::MountArgs;
 use crate::config::Passthrough;
 
 /// How far an option is forwarded, from the mount command through the supervisor to the daemon.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::cli::mount) enum Reach {
+pub(in crate::cli::mount) enum OptionForwarding {
     /// The option is not forwarded, and `-o` cannot name it.
     CommandLineOnly,
     /// The option is not forwarded, since it only selects or cancels other options.
@@ -24,7 +24,7 @@ pub(in crate::cli::mount) enum Reach {
 
 /// What a reload does with an option.
 #[derive(Clone, Copy)]
-pub(in crate::cli::mount) enum Reload {
+pub(in crate::cli::mount) enum OptionReloadRule {
     /// The option has no effect on a running mount.
     Ignored,
     /// The reloading command itself acts on the option, whatever the supervisor's version.
@@ -37,28 +37,31 @@ pub(in crate::cli::mount) enum Reload {
 
 /// Who sees an option in the status.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::cli::mount) enum Visibility {
+pub(in crate::cli::mount) enum OptionVisibility {
     Nobody,
     /// Tenants do not see the option, since it has the host's paths or addresses, or other tenants' names.
     Host,
     Everybody,
 }
 
-const KERNEL: Reload = Fixed("--read-only or an option such as -o noexec", |old, new| {
-    let lacks = |a: &MountArgs, b: &MountArgs| a.kernel_options.iter().any(|o| !b.kernel_options.contains(o));
-    lacks(old, new) || lacks(new, old)
-});
+const KERNEL_OPTIONS_RELOAD_RULE: OptionReloadRule =
+    Fixed("--read-only or an option such as -o noexec", |old, new| {
+        let lacks =
+            |a: &MountArgs, b: &MountArgs| a.kernel_options.iter().any(|o| !b.kernel_options.contains(o));
+        lacks(old, new) || lacks(new, old)
+    });
 /// The rule for `--allow-other`. Only root reloads, and its mounts allow others by default, so only the negation matters.
-const OTHERS: Reload = Fixed("--allow-other", |old, new| old.no_allow_other != new.no_allow_other);
+const ALLOW_OTHER_RELOAD_RULE: OptionReloadRule =
+    Fixed("--allow-other", |old, new| old.no_allow_other != new.no_allow_other);
 
 fn has_passthrough_off(args: &MountArgs) -> bool {
     args.passthrough == Passthrough::Off
 }
 
 /// Each row begins with the long names of the options that it describes.
-const OPTIONS: &[(&str, Reach, Reload, Visibility)] = &[
+const OPTIONS: &[(&str, OptionForwarding, OptionReloadRule, OptionVisibility)] = &[
     ("help foreground reload ready-pipe handed interim trial keep-stderr", CommandLineOnly, Ignored, Nobody),
-    ("options", CommandLineOnly, KERNEL, Everybody),
+    ("options", CommandLineOnly, KERNEL_OPTIONS_RELOAD_RULE, Everybody),
     ("preset no-make-mountpoint no-seal-mountpoint no-defer-temp-files", Command, Ignored, Nobody),
     ("no-supervise", Command, Fixed("--supervise", |_, new| new.no_supervise), Nobody),
     ("supervise", Supervisor, Ignored, Everybody),
@@ -68,8 +71,8 @@ const OPTIONS: &[(&str, Reach, Reload, Visibility)] = &[
     ("seal-mountpoint", Both, ByCommand, Everybody),
     ("make-mountpoint", Daemon, Ignored, Everybody),
     ("require-drive", Daemon, ByCommand, Host),
-    ("read-only", Daemon, KERNEL, Everybody),
-    ("allow-other no-allow-other", Daemon, OTHERS, Everybody),
+    ("read-only", Daemon, KERNEL_OPTIONS_RELOAD_RULE, Everybody),
+    ("allow-other no-allow-other", Daemon, ALLOW_OTHER_RELOAD_RULE, Everybody),
     ("allow-idmap", Daemon, Fixed("--allow-idmap", |old, new| old.allow_idmap != new.allow_idmap), Everybody),
     (
         "passthrough",
@@ -93,35 +96,40 @@ const OPTIONS: &[(&str, Reach, Reload, Visibility)] = &[
 ];
 
 /// The properties of one option.
-pub(in crate::cli::mount) struct Row {
-    pub(in crate::cli::mount) reach: Reach,
-    pub(in crate::cli::mount) reload: Reload,
-    pub(in crate::cli::mount) shown: Visibility,
+pub(in crate::cli::mount) struct OptionProperties {
+    pub(in crate::cli::mount) reach: OptionForwarding,
+    pub(in crate::cli::mount) reload: OptionReloadRule,
+    pub(in crate::cli::mount) shown: OptionVisibility,
 }
 
 /// The row of a long option. An option of a later release goes to the daemon.
-pub(super) fn of_long_option(long: &str) -> Row {
+pub(super) fn properties_of_long_option(long: &str) -> OptionProperties {
     let found = OPTIONS.iter().find(|(names, ..)| names.split(' ').any(|name| name == long));
     let &(_, reach, reload, shown) = found.unwrap_or(&("", Daemon, Changes, Nobody));
-    Row { reach, reload, shown }
+    OptionProperties { reach, reload, shown }
 }
 
 /// The row of a word of a daemon's arguments, such as `--size=1G`.
-pub(in crate::cli::mount) fn of_word(word: impl AsRef<OsStr>) -> Row {
+pub(in crate::cli::mount) fn properties_of_argument(word: impl AsRef<OsStr>) -> OptionProperties {
     let word = word.as_ref().to_string_lossy();
     let mut parts = word.trim_start_matches('-').split('=');
     match (parts.next().unwrap_or_default(), parts.next()) {
-        ("options", Some(it)) if of_long_option(it).reach == Both => {
-            Row { reach: Daemon, shown: Nobody, ..of_long_option(it) }
+        ("options", Some(it)) if properties_of_long_option(it).reach == Both => {
+            OptionProperties { reach: Daemon, shown: Nobody, ..properties_of_long_option(it) }
         }
         // An empty value means that the option is not given. The unit passes `--require-drive=` for a store without a drive.
-        (long, Some("")) if parts.next().is_none() => Row { reach: Supervisor, ..of_long_option(long) },
-        (long, _) => of_long_option(long),
+        (long, Some("")) if parts.next().is_none() => {
+            OptionProperties { reach: Supervisor, ..properties_of_long_option(long) }
+        }
+        (long, _) => properties_of_long_option(long),
     }
 }
 
 /// The name of the first option in the table that differs between `old` and `new`, but that a reload cannot change.
-pub(in crate::cli::mount) fn changed_fixed_option(old: &MountArgs, new: &MountArgs) -> Option<&'static str> {
+pub(in crate::cli::mount) fn changed_unreloadable_option(
+    old: &MountArgs,
+    new: &MountArgs,
+) -> Option<&'static str> {
     OPTIONS.iter().find_map(|(_, _, reload, _)| match reload {
         Fixed(name, differs) if differs(old, new) => Some(*name),
         _ => None,
@@ -163,7 +171,7 @@ mod tests {
             ("--passthrough=OFF", "--passthrough=auto", Some("--passthrough off")),
             ("--tenant=a", "--tenant=b", Some("--tenant")),
         ] {
-            assert_eq!(changed_fixed_option(&args(old), &args(new)), refused, "{old}, then {new}");
+            assert_eq!(changed_unreloadable_option(&args(old), &args(new)), refused, "{old}, then {new}");
         }
     }
 }

@@ -8,23 +8,23 @@ pub(super) mod in_place;
 
 use super::args::MountArgs;
 use super::stand_in;
-use crate::channels::launch::{self, APPLIES_TENANTS};
+use crate::channels::launch::{self, APPLIES_TENANTS_VARIABLE};
 use crate::channels::stand_in::StandInDir;
-use crate::cli::complain;
+use crate::cli::print_to_stderr;
 use crate::cli::shared::mountpoint;
 use crate::config::TenantsFile;
 use crate::error::{Error, Kind, Result};
 use crate::store::Store;
-use crate::store::tenants::declared::{TenantSettings, check_for_empty_store};
+use crate::store::tenants::declared::{TenantSettings, check_tenants_file_for_empty_store};
 
 /// Reads the file, and checks what can be checked without opening the store.
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
     let Some(path) = &args.tenants else { return Ok(None) };
     let file = TenantsFile::read(path)?;
     // An existing store has a quota and reserves of its own, which the daemon checks. An optional drive may be a smaller replacement.
-    let has_own_quota = args.optional_drive().is_some() || mountpoint::is_store(&args.store);
+    let has_own_quota = args.drive_if_optional().is_some() || mountpoint::is_store(&args.store);
     let quota_bytes = if has_own_quota { u64::MAX } else { args.quota_bytes()? };
-    check_for_empty_store(&file, quota_bytes)?;
+    check_tenants_file_for_empty_store(&file, quota_bytes)?;
     Ok(Some(file))
 }
 
@@ -38,21 +38,21 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
     }
     let file = read(args)?;
     if let Some(empty) = file.as_ref().filter(|file| file.tenants.is_empty()) {
-        complain(&format!("warning: the tenants file {} declares no tenant", empty.path.display()));
+        print_to_stderr(&format!("warning: the tenants file {} declares no tenant", empty.path.display()));
     }
     Ok(file)
 }
 
 /// If the tenants file was applied to a stand-in, saves it there, so that it is applied to the real store later.
-fn keep_for_store(applied_to: &Store, file: &TenantsFile) {
+fn save_if_applied_to_stand_in(applied_to: &Store, file: &TenantsFile) {
     let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of_process(std::process::id())).flatten();
-    if let Some(Err(e)) = dir.map(|dir| dir.keep_tenants(&file.text)) {
+    if let Some(Err(e)) = dir.map(|dir| dir.save_tenants_file(&file.text)) {
         log::error!("{e} (reload once the store serves)");
     }
 }
 
 /// The tenants file that a starting daemon has yet to apply.
-pub(super) struct PendingTenants {
+pub(super) struct PendingTenantsFile {
     file: Result<Option<TenantsFile>>,
     /// Whether this start must apply the file. `None` under a supervisor of version 0.3, where a mistake is not fatal.
     applies: Option<bool>,
@@ -64,26 +64,26 @@ pub(super) struct PendingTenants {
     store_lacks_file: bool,
 }
 
-impl PendingTenants {
+impl PendingTenantsFile {
     /// Reads the tenants file, or uses the text `in_force` in its place. Afterwards `in_force` has the text that was used.
     pub(super) fn of_daemon(
         args: &MountArgs,
         continues_mount: bool,
         in_force: &mut Option<String>,
-    ) -> PendingTenants {
-        let applies = match args.connection() {
-            Some(_) => launch::flag(APPLIES_TENANTS),
+    ) -> PendingTenantsFile {
+        let applies = match args.handed_connection() {
+            Some(_) => launch::read_bool_variable(APPLIES_TENANTS_VARIABLE),
             None => Some(true),
         };
-        let stand_in = (applies == Some(false)).then(stand_in::of_supervisor).flatten();
-        let owed = stand_in.as_ref().and_then(StandInDir::tenants);
+        let stand_in = (applies == Some(false)).then(stand_in::supervisors_stand_in_dir).flatten();
+        let owed = stand_in.as_ref().and_then(StandInDir::saved_tenants_file);
         let store_lacks_file = owed.is_some();
         let file = match (&args.tenants, in_force.take().or(owed)) {
             (Some(path), Some(text)) => TenantsFile::parse(path, &text).map(Some),
             _ => read(args),
         };
         *in_force = file.iter().flatten().next().map(|file| file.text.clone());
-        PendingTenants { file, applies, continues_mount, stand_in, store_lacks_file }
+        PendingTenantsFile { file, applies, continues_mount, stand_in, store_lacks_file }
     }
 
     /// Notes that the store is not the one that served last, as after a drive's replacement, and so needs the tenants file.
@@ -101,7 +101,7 @@ impl PendingTenants {
             self.store_lacks_file
         };
         if self.applies == Some(false) && !needs_file {
-            file.iter().flatten().for_each(|file| store.tenants().note_declared(file));
+            file.iter().flatten().for_each(|file| store.tenants().remember_declarations(file));
             return Ok(());
         }
         let declare = |file: TenantsFile| {
@@ -113,12 +113,12 @@ impl PendingTenants {
                 Some(stand_in) => {
                     store
                         .tenants()
-                        .declare_tenants(&without_stand_in_edits(&file, &stand_in)?, &|_, _| {})?;
-                    store.tenants().note_declared(&file);
+                        .apply_tenants_file(&without_stand_in_edits(&file, &stand_in)?, &|_, _| {})?;
+                    store.tenants().remember_declarations(&file);
                 }
-                None => store.tenants().declare_tenants(&file, &|_, _| {})?,
+                None => store.tenants().apply_tenants_file(&file, &|_, _| {})?,
             }
-            keep_for_store(store, &file);
+            save_if_applied_to_stand_in(store, &file);
             Ok(())
         };
         match file.and_then(|file| file.map_or(Ok(()), declare)) {
@@ -137,8 +137,8 @@ impl PendingTenants {
 fn without_stand_in_edits(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
     let mut followed = TenantsFile::parse(&file.path, &file.text)?;
     for declared in &mut followed.tenants {
-        if let Ok(now) = TenantSettings::stored(&stand_in.path(), &declared.tenant) {
-            declared.settings = now.followed(&declared.settings);
+        if let Ok(now) = TenantSettings::read_from_store(&stand_in.path(), &declared.tenant) {
+            declared.settings = now.still_matching_declarations(&declared.settings);
         }
     }
     Ok(followed)

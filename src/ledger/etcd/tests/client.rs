@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::super::client::Client;
-use super::super::failure::Failure;
+use super::super::failure::EtcdCallError;
 use crate::config::{Again, Coordinator, CoordinatorWords, EtcdSettings};
 use crate::error::{Error, Kind};
 use crate::ledger::tests::etcd_server::EtcdServer;
@@ -21,7 +21,7 @@ fn client(endpoints: &[&str], more: &str) -> Client {
     Client::new(&settings).unwrap()
 }
 
-fn call(client: &Client) -> Result<Value, Failure> {
+fn call(client: &Client) -> Result<Value, EtcdCallError> {
     client.call("/v3/kv/txn", &json!({}))
 }
 
@@ -84,7 +84,10 @@ fn a_learner_is_passed_over_whatever_its_version() {
         assert_eq!(call(&client), Ok(json!({"header": {}})), "{status}");
         assert_eq!(asked.lock().len(), 1, "once, and then the one that answers");
         let alone = call(&self::client(&[&learner], "")).unwrap_err();
-        assert!(matches!(&alone, Failure::Unreachable { last, .. } if last.contains("learner")), "{alone:?}");
+        assert!(
+            matches!(&alone, EtcdCallError::Unreachable { last, .. } if last.contains("learner")),
+            "{alone:?}"
+        );
     }
 }
 
@@ -94,7 +97,9 @@ fn nobody_there_is_an_error_that_names_everybody() {
     let two = nobody();
     let client = client(&[&one, &two], "");
     let failure = call(&client).unwrap_err();
-    assert!(matches!(&failure, Failure::Unreachable { endpoints, .. } if *endpoints == [one.clone(), two]));
+    assert!(
+        matches!(&failure, EtcdCallError::Unreachable { endpoints, .. } if *endpoints == [one.clone(), two])
+    );
     let e = Error::from(failure);
     assert_eq!(e.kind(), Kind::Unreachable);
     assert!(e.to_string().contains(&one) && e.to_string().contains("quorum"), "{e}");

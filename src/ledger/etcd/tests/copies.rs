@@ -49,7 +49,7 @@ impl Disk {
     fn start(&self, settings: &EtcdSettings, boot: &str, mut while_waiting: impl FnMut()) -> Membership {
         let membership =
             Membership::new(settings, Arc::clone(&self.storage), Path::new("/store"), boot).unwrap();
-        membership.take_part(&mut |_, _| while_waiting()).unwrap();
+        membership.join_fleet_at_start(&mut |_, _| while_waiting()).unwrap();
         membership
     }
 }
@@ -110,14 +110,17 @@ fn a_copy_leaves_an_older_daemon_its_identity_and_owes_what_it_has_not_applied()
     original.ack(IDENTITY, &applied.scope, applied.generation).unwrap();
     original.ack(IDENTITY, &dropped.scope, dropped.generation).unwrap();
     original
-        .commit(Vec::new(), vec![Op::delete(&original.keys.numbered("req", dropped.generation))])
+        .commit_if_unchanged(
+            Vec::new(),
+            vec![Op::delete(&original.keys.generation_key("req", dropped.generation))],
+        )
         .unwrap();
 
     let copy = snapshot.start(&with_leases(server, &settings, &[(1, 20), (1, 29)]), "boot", || ());
     copy.ledger().ack(IDENTITY, &open.scope, open.generation).unwrap_err();
     original.ack(IDENTITY, &open.scope, open.generation).unwrap();
     assert_eq!(Vec::from_iter(original.unfinished().unwrap().into_keys()), [open.generation]);
-    let pending = copy.standing().unwrap().pending;
+    let pending = copy.poll_storage_progress().unwrap().pending;
     assert_eq!(Vec::from_iter(pending.iter().map(|it| it.generation)), [dropped.generation, open.generation]);
     for owed in pending {
         copy.ledger().ack(snapshot.storage.identity(), &owed.scope, owed.generation).unwrap();
@@ -162,10 +165,10 @@ fn a_displaced_daemon_whose_disk_fails_is_awaited_as_one_store() {
     let aside = NamedTempFile::new().unwrap();
     std::fs::rename(disk.file.path(), aside.path()).unwrap();
     File::create(disk.file.path()).unwrap();
-    original.standing().unwrap_err();
+    original.poll_storage_progress().unwrap_err();
     let request = older_daemon.submit(&Scope::Global, Mode::Physical, None).unwrap().request;
     std::fs::rename(aside.path(), disk.file.path()).unwrap();
-    assert_eq!(original.standing().unwrap().pending.len(), 1);
+    assert_eq!(original.poll_storage_progress().unwrap().pending.len(), 1);
     assert_eq!(request.targets, [IDENTITY, disk.storage.identity()]);
 }
 
@@ -179,10 +182,10 @@ fn retiring_a_copy_does_not_retire_the_daemon_that_it_has_displaced() {
     disk.snapshot().storage.take_part(&other).unwrap();
     other.submit(&Scope::Global, Mode::Physical, None).unwrap();
     other.forget(IDENTITY).unwrap();
-    assert_eq!(original.standing().unwrap().pending.len(), 1);
+    assert_eq!(original.poll_storage_progress().unwrap().pending.len(), 1);
     let identity = disk.storage.identity();
     assert_eq!(other.submit(&Scope::Global, Mode::Physical, None).unwrap().request.targets, [identity]);
 
     other.forget(identity).unwrap();
-    assert!(original.standing().unwrap_err().to_string().contains("permanently retired"));
+    assert!(original.poll_storage_progress().unwrap_err().to_string().contains("permanently retired"));
 }

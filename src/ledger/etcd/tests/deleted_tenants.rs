@@ -28,7 +28,7 @@ fn aged(server: &EtcdServer) -> (EtcdLedger, Uuid) {
             floor_text(floor, Uuid::new_v4()),
         )
     };
-    assert!(ledger.commit(Vec::new(), (1..=100).map(put).collect()).unwrap());
+    assert!(ledger.commit_if_unchanged(Vec::new(), (1..=100).map(put).collect()).unwrap());
     ledger.raise(Generation(100)).unwrap();
     let storage = Uuid::new_v4();
     ledger.register(storage, &[], Uuid::new_v4()).unwrap();
@@ -58,7 +58,7 @@ fn a_tenant_that_exists_or_has_an_open_request_keeps_its_floor_and_its_baseline(
 fn nothing_is_dropped_beside_an_older_daemon_or_one_that_lost_contact() {
     let Some(server) = EtcdServer::shared() else { return };
     let (ledger, storage) = aged(server);
-    let with = |change| assert!(ledger.commit(Vec::new(), vec![change]).unwrap());
+    let with = |change| assert!(ledger.commit_if_unchanged(Vec::new(), vec![change]).unwrap());
     let value_of =
         |key: &str| ledger.dump_for_a_test().into_iter().find(|(found, _)| found == key).unwrap().1;
     let key = ledger.keys.storage(storage);

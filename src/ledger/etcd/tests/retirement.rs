@@ -45,7 +45,9 @@ fn forget_deletes_a_stores_tenants_leftovers_and_acknowledgements() {
     let [stays, goes] = [join(&ledger), join(&ledger)];
     for storage in [stays, goes] {
         ledger.record_tenants(storage, BTreeSet::from([tenant("a")]), false).unwrap();
-        ledger.record_leftovers(storage, Leftovers { attached: Some(1), ..Leftovers::default() }).unwrap();
+        ledger
+            .record_undeleted_files(storage, Leftovers { attached: Some(1), ..Leftovers::default() })
+            .unwrap();
     }
     clear(&ledger, "a", &[stays, goes]);
     clear(&ledger, "b", &[stays]);

@@ -230,7 +230,7 @@ fn a_request_of_many_members_is_complete_with_the_last_of_them() {
     }
     ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
     for storage in storages.iter().chain([&watching]) {
-        ledger.mark_for_a_test(*storage, &tenant("a"), Generation(3));
+        ledger.write_bare_ack_for_a_test(*storage, &tenant("a"), Generation(3));
     }
     assert_eq!(ledger.unfinished().unwrap().len(), 1, "nobody noted it");
     // Each poll checks for complete requests with a chance of one in the number of members.
@@ -281,9 +281,9 @@ fn the_last_contact_is_what_was_noted_last() {
     ledger.leave(storage);
     let key = ledger.keys.storage(storage);
     let [found] = ledger.read([Range::one(&key)]).unwrap();
-    let row: StorageRow = rows::parse_row(found.one().unwrap()).unwrap();
+    let row: StorageRow = rows::parse_row(found.first_entry().unwrap()).unwrap();
     let ahead = StorageRow { registered_ms: 2 * now_ms(), ..row };
-    assert!(ledger.commit(Vec::new(), vec![Op::put(&key, row::to_text(&ahead))]).unwrap());
+    assert!(ledger.commit_if_unchanged(Vec::new(), vec![Op::put(&key, row::to_text(&ahead))]).unwrap());
     let status = ledger.storages().unwrap().remove(0);
     assert_eq!(status.presence, Presence::Absent);
     assert!(status.last_contact_ms <= now_ms(), "{status:?}");

@@ -6,7 +6,7 @@ use crate::store::evict::{Admission, Heat, Policy, SearchScope, Slot, VictimVerd
 
 /// A sampled key, as a simulated store holds it.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Value {
+pub(super) struct SimulatedValue {
     pub(super) digest: u64,
     pub(super) tenant: u32,
     pub(super) bytes: u64,
@@ -15,35 +15,35 @@ pub(super) struct Value {
 
 /// How a value got its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Arrival {
+pub(super) enum ValueNamingOperation {
     Written,
     Renamed,
 }
 
 /// The bytes that the store and a tenant may hold before eviction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::store) struct Limits {
+pub(in crate::store) struct SimulatedByteLimits {
     pub(in crate::store) store_bytes: u64,
     pub(in crate::store) tenant_bytes: Option<u64>,
 }
 
-pub(super) struct Miniature {
+pub(super) struct SimulatedStore {
     policy: Box<dyn Policy>,
     /// The values held, indexed by their slot in the sample.
-    values: Vec<Option<Value>>,
+    values: Vec<Option<SimulatedValue>>,
     used_bytes: u64,
     /// Used bytes by tenant number; a tenant that uses none has no entry.
     tenant_bytes: HashMap<u32, u64>,
 }
 
-tables!(Miniature { values, tenant_bytes });
+tables!(SimulatedStore { values, tenant_bytes });
 
-impl Miniature {
-    pub(super) fn new(policy: Box<dyn Policy>) -> Miniature {
-        Miniature { policy, values: Vec::new(), used_bytes: 0, tenant_bytes: HashMap::new() }
+impl SimulatedStore {
+    pub(super) fn new(policy: Box<dyn Policy>) -> SimulatedStore {
+        SimulatedStore { policy, values: Vec::new(), used_bytes: 0, tenant_bytes: HashMap::new() }
     }
 
-    fn get(&self, slot: Slot) -> Option<Value> {
+    fn get(&self, slot: Slot) -> Option<SimulatedValue> {
         self.values.get(slot as usize).copied().flatten()
     }
 
@@ -59,10 +59,10 @@ impl Miniature {
     pub(super) fn put(
         &mut self,
         slot: Slot,
-        value: Value,
-        limits: Limits,
-        arrival: Arrival,
-        evicted: &mut Vec<(Slot, Value)>,
+        value: SimulatedValue,
+        limits: SimulatedByteLimits,
+        arrival: ValueNamingOperation,
+        evicted: &mut Vec<(Slot, SimulatedValue)>,
     ) {
         self.evict(slot);
         let scope = Some(value.tenant);
@@ -81,7 +81,7 @@ impl Miniature {
         self.used_bytes += value.bytes;
         *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
         if value.is_evictable {
-            if arrival == Arrival::Renamed {
+            if arrival == ValueNamingOperation::Renamed {
                 // A renamed value must advance the policy's clock only once, and the put of its temporary file already
                 // did. `insert` advances the clock for a slot that is new to the policy, so register the slot first.
                 self.policy.restore(slot, Heat::default());
@@ -97,7 +97,7 @@ impl Miniature {
     }
 
     /// Makes the policy forget where it would resume looking for this tenant's next victim.
-    pub(super) fn forget_tenant(&mut self, tenant: u32) {
+    pub(super) fn forget_tenant_victim_cursor(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
     }
 
@@ -114,13 +114,13 @@ impl Miniature {
         found.slot
     }
 
-    fn evict(&mut self, slot: Slot) -> Option<Value> {
+    fn evict(&mut self, slot: Slot) -> Option<SimulatedValue> {
         let value = self.take(slot)?;
         self.policy.evicted(slot, value.digest);
         Some(value)
     }
 
-    fn take(&mut self, slot: Slot) -> Option<Value> {
+    fn take(&mut self, slot: Slot) -> Option<SimulatedValue> {
         let value = self.values.get_mut(slot as usize)?.take()?;
         self.used_bytes -= value.bytes;
         match self.used_by(Some(value.tenant)) - value.bytes {

@@ -19,14 +19,14 @@ use serde::{Deserialize, Serialize};
 use crate::config::StoreSettings;
 use crate::key::Digest;
 use crate::sync::Mutex;
-use estimator::Estimator;
+use estimator::HitRatioEstimator;
 
 pub(crate) use tally::Estimates;
 
 /// Estimates the hit ratio at other quotas.
-pub(in crate::store) struct Sizing(pub(in crate::store) Mutex<Estimator>);
+pub(in crate::store) struct SharedHitRatioEstimator(pub(in crate::store) Mutex<HitRatioEstimator>);
 
-tables!(Sizing { 0 });
+tables!(SharedHitRatioEstimator { 0 });
 
 /// The member `sizing` of the status.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,22 +37,22 @@ pub(crate) struct SizingReport {
     pub(crate) tenants: BTreeMap<String, Estimates>,
 }
 
-impl Sizing {
-    pub(in crate::store) fn new(settings: &StoreSettings) -> Sizing {
-        Sizing(Mutex::new(Estimator::new(settings.policy, settings.evict)))
+impl SharedHitRatioEstimator {
+    pub(in crate::store) fn new(settings: &StoreSettings) -> SharedHitRatioEstimator {
+        SharedHitRatioEstimator(Mutex::new(HitRatioEstimator::new(settings.policy, settings.evict)))
     }
 
-    pub(in crate::store) fn unlinked(&self, digest: Digest) {
-        self.0.lock().unlinked(digest.low());
+    pub(in crate::store) fn record_unlink(&self, digest: Digest) {
+        self.0.lock().record_unlink(digest.low());
     }
 
-    pub(in crate::store) fn tenant_removed(&self, number: u32) {
-        self.0.lock().tenant_removed(number);
+    pub(in crate::store) fn forget_tenant(&self, number: u32) {
+        self.0.lock().forget_tenant(number);
     }
 
     /// Resets the hit and miss counts after a quota has changed: those of one tenant, or with `None` (the store's
     /// quota) all of them.
-    pub(in crate::store) fn quota_changed(&self, tenant: Option<u32>) {
-        self.0.lock().quota_changed(tenant);
+    pub(in crate::store) fn reset_counts_after_quota_change(&self, tenant: Option<u32>) {
+        self.0.lock().reset_counts_after_quota_change(tenant);
     }
 }

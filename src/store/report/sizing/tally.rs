@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The multiples of the quotas that are simulated.
-pub(super) const FACTORS: [f64; 4] = [0.5, 2.0, 4.0, 8.0];
+pub(super) const SIMULATED_QUOTA_FACTORS: [f64; 4] = [0.5, 2.0, 4.0, 8.0];
 /// The fewest uses of sampled keys for which estimates are given. With fewer, the sampling error of a hit ratio
 /// exceeds about two percentage points.
 const MIN_SAMPLED_USES: u64 = 2000;
@@ -36,28 +36,28 @@ pub(crate) struct Estimate {
 /// unreliable: the result would depend heavily on whether one popular key, such as the first block of a system
 /// prompt, happens to be in the sample.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Tally {
+pub(super) struct HitMissCounts {
     hits: f64,
     misses: f64,
-    simulated_misses: [f64; FACTORS.len()],
+    simulated_misses: [f64; SIMULATED_QUOTA_FACTORS.len()],
     sampled_uses: u64,
-    pub(super) filled: [bool; FACTORS.len()],
+    pub(super) filled: [bool; SIMULATED_QUOTA_FACTORS.len()],
 }
 
 /// Whether one use of a sampled key missed in the actual store, and in each simulated one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Missed {
+pub(super) struct ActualAndSimulatedMisses {
     pub(super) actual: bool,
-    pub(super) simulated: [bool; FACTORS.len()],
+    pub(super) simulated: [bool; SIMULATED_QUOTA_FACTORS.len()],
 }
 
-impl Tally {
+impl HitMissCounts {
     pub(super) fn count_hit(&mut self) {
         self.hits += 1.0;
     }
 
     /// Counts a use of a sampled key, which stands for `weight` keys.
-    pub(super) fn count_sampled(&mut self, missed: Missed, weight: f64) {
+    pub(super) fn count_sampled(&mut self, missed: ActualAndSimulatedMisses, weight: f64) {
         self.add_misses(missed, weight);
         self.sampled_uses += 1;
         if self.sampled_uses >= HALVE_AFTER_SAMPLED_USES {
@@ -68,13 +68,13 @@ impl Tally {
         }
     }
 
-    /// Undoes [`Tally::count_sampled`].
-    pub(super) fn uncount_sampled(&mut self, missed: Missed, weight: f64) {
+    /// Undoes [`HitMissCounts::count_sampled`].
+    pub(super) fn uncount_sampled(&mut self, missed: ActualAndSimulatedMisses, weight: f64) {
         self.add_misses(missed, -weight);
         self.sampled_uses = self.sampled_uses.saturating_sub(1);
     }
 
-    fn add_misses(&mut self, missed: Missed, weight: f64) {
+    fn add_misses(&mut self, missed: ActualAndSimulatedMisses, weight: f64) {
         let simulated = self.simulated_misses.iter_mut().zip(missed.simulated);
         for (count, is_miss) in simulated.chain([(&mut self.misses, missed.actual)]) {
             if is_miss {
@@ -90,11 +90,11 @@ impl Tally {
         }
         let ratio = |misses: f64| ((1.0 - misses / uses).max(0.0) * 1e4).round() / 1e4;
         let estimate = |at: usize| Estimate {
-            factor: FACTORS[at],
+            factor: SIMULATED_QUOTA_FACTORS[at],
             hit_ratio: ratio(self.simulated_misses[at]),
             filled: self.filled[at],
         };
-        let estimates = (0..FACTORS.len()).map(estimate).collect();
+        let estimates = (0..SIMULATED_QUOTA_FACTORS.len()).map(estimate).collect();
         Estimates { quota_bytes, hit_ratio: Some(ratio(self.misses)), estimates }
     }
 }

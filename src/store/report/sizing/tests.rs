@@ -1,26 +1,26 @@
 //! Tests that compare the estimator's predictions with caches that really have the estimated sizes.
 
-use super::estimator::{Access, Estimator, MAX_SAMPLED_KEYS};
-use super::miniature::Limits;
-use super::tally::FACTORS;
+use super::estimator::{HitRatioEstimator, KeyUse, MAX_SAMPLED_KEYS};
+use super::miniature::SimulatedByteLimits;
+use super::tally::SIMULATED_QUOTA_FACTORS;
 use crate::config::{EvictOptions, PolicyName};
 use crate::random::Random;
 use crate::store::evict::{self, Admission, Slot, VictimVerdict};
 
 const BYTES: u64 = 4096;
 
-fn estimator(policy: PolicyName) -> Estimator {
-    Estimator::new(policy, EvictOptions::default())
+fn estimator(policy: PolicyName) -> HitRatioEstimator {
+    HitRatioEstimator::new(policy, EvictOptions::default())
 }
 
 /// A use of a block in a store with room for `store_keys`.
-fn access(tenant: u32, block: u64, store_keys: u64) -> Access {
-    let limits = Limits { store_bytes: store_keys * BYTES, tenant_bytes: None };
+fn access(tenant: u32, block: u64, store_keys: u64) -> KeyUse {
+    let limits = SimulatedByteLimits { store_bytes: store_keys * BYTES, tenant_bytes: None };
     let digest = Random(u64::from(tenant) << 40 | block).next();
-    Access { digest, tenant, bytes: BYTES, limits, is_evictable: true }
+    KeyUse { digest, tenant, bytes: BYTES, limits, is_evictable: true }
 }
 
-fn ratios(estimator: &Estimator, tenant: Option<u32>) -> Vec<f64> {
+fn ratios(estimator: &HitRatioEstimator, tenant: Option<u32>) -> Vec<f64> {
     estimator.estimates(tenant, 0).estimates.iter().map(|estimate| estimate.hit_ratio).collect()
 }
 
@@ -40,7 +40,12 @@ fn conversations(requests: usize) -> Vec<Vec<u64>> {
 }
 
 /// Plays requests through a cache of `keys` blocks, as an engine does, and returns its share of prefix hits.
-fn play(requests: &[Vec<u64>], name: PolicyName, keys: u64, mut watching: Option<&mut Estimator>) -> f64 {
+fn play(
+    requests: &[Vec<u64>],
+    name: PolicyName,
+    keys: u64,
+    mut watching: Option<&mut HitRatioEstimator>,
+) -> f64 {
     let mut policy = evict::new(name, EvictOptions::default());
     let mut hits = 0;
     let mut uses = 0;
@@ -64,14 +69,14 @@ fn play(requests: &[Vec<u64>], name: PolicyName, keys: u64, mut watching: Option
             }
             match watching.as_deref_mut() {
                 None => {}
-                Some(estimator) if at < prefix => estimator.hit(used),
+                Some(estimator) if at < prefix => estimator.record_hit(used),
                 Some(estimator) => {
                     if at == prefix {
-                        estimator.miss(used.digest);
+                        estimator.record_miss(used.digest);
                     }
                     let temporary = access(0, (1 << 32) + uses, keys);
                     estimator.put(temporary, false);
-                    estimator.renamed(temporary.digest, used, is_there);
+                    estimator.record_rename(temporary.digest, used, is_there);
                 }
             }
         }
@@ -88,7 +93,8 @@ fn sampled_estimates_are_within_two_points_of_real_caches() {
     let now = play(&requests, policy, keys, Some(&mut estimator));
     assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS, "fewer than the 40,000 keys of the largest size");
     assert!((estimator.estimates(None, 0).hit_ratio.unwrap() - now).abs() < 0.01);
-    let real = FACTORS.map(|factor| play(&requests, policy, (keys as f64 * factor) as u64, None));
+    let real =
+        SIMULATED_QUOTA_FACTORS.map(|factor| play(&requests, policy, (keys as f64 * factor) as u64, None));
     let estimated = ratios(&estimator, None);
     assert!(real[3] - real[0] > 0.15, "the sizes must differ: {real:?}");
     assert!((0..4).all(|at| (real[at] - estimated[at]).abs() < 0.02), "{real:?} {estimated:?}");
@@ -122,20 +128,20 @@ fn little_traffic_tells_nothing() {
     cycle(|block| estimator.put(access(1, block, 100), false));
     estimator.put(access(2, 0, 100), false);
     assert_eq!([1, 2, 3].map(|t| estimator.estimates(Some(t), 0).hit_ratio), [Some(0.0), None, None]);
-    estimator.quota_changed(None);
+    estimator.reset_counts_after_quota_change(None);
     assert_eq!(estimator.estimates(None, 0).hit_ratio, None);
 }
 
 #[test]
 fn what_is_deleted_or_overwritten_is_a_hit_at_no_size() {
-    let ways: [fn(&mut Estimator, Access); 3] = [
+    let ways: [fn(&mut HitRatioEstimator, KeyUse); 3] = [
         |estimator, used| estimator.put(used, true),
         |estimator, used| {
             estimator.put(used, false);
-            estimator.unlinked(used.digest);
+            estimator.record_unlink(used.digest);
         },
         |estimator, used| {
-            estimator.tenant_removed(used.tenant);
+            estimator.forget_tenant(used.tenant);
             estimator.put(used, false);
         },
     ];
@@ -151,26 +157,26 @@ fn a_miss_counts_once_whether_or_not_a_put_follows() {
     let mut estimator = estimator(PolicyName::Lru);
     cycle(|block| {
         let used = access(1, block, 100);
-        estimator.miss(used.digest);
-        estimator.miss(used.digest);
+        estimator.record_miss(used.digest);
+        estimator.record_miss(used.digest);
         estimator.put(used, false);
     });
     assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
-    (0..300).for_each(|block| estimator.miss(access(1, block, 100).digest));
+    (0..300).for_each(|block| estimator.record_miss(access(1, block, 100).digest));
     assert_eq!(ratios(&estimator, None)[3], 0.9091);
 }
 
 #[test]
 fn keys_from_before_the_start_hit_in_larger_stores() {
     let mut estimator = estimator(PolicyName::Lru);
-    cycle(|block| estimator.hit(access(1, block, 300)));
+    cycle(|block| estimator.record_hit(access(1, block, 300)));
     assert_eq!(ratios(&estimator, None), [0.0, 1.0, 1.0, 1.0]);
 }
 
 #[test]
 fn a_tenant_that_never_evicts_keeps_its_room() {
     let mut estimator = estimator(PolicyName::Lru);
-    (0..200).for_each(|block| estimator.put(Access { is_evictable: false, ..access(2, block, 200) }, false));
+    (0..200).for_each(|block| estimator.put(KeyUse { is_evictable: false, ..access(2, block, 200) }, false));
     cycle(|block| estimator.put(access(1, block, 200), false));
     assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
 }
@@ -184,9 +190,9 @@ fn the_sample_is_bounded_and_recovers_when_values_grow() {
     }
     // 100 of these large values fill the store. The exact ratios below result only if the estimator has started
     // over and samples every key.
-    let large = |block| Access { bytes: 200 * BYTES, ..access(2, block, 20_000) };
+    let large = |block| KeyUse { bytes: 200 * BYTES, ..access(2, block, 20_000) };
     (1000..3000).for_each(|block| estimator.put(large(block), false));
-    estimator.quota_changed(None);
+    estimator.reset_counts_after_quota_change(None);
     cycle(|block| estimator.put(large(block), false));
     assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
 }

@@ -12,10 +12,10 @@ use crate::key::{Key, RecordKind};
 use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
-use crate::store::disk::superseded::OpeningStore;
+use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::lifetimes::retention::SKIPPED_SECONDS;
 use crate::store::tests::{owner, tenant};
-use crate::store::threads::turn::Turn;
+use crate::store::threads::turn::TimeSlice;
 use crate::store::{NodeId, SetAttr, Staged, Store};
 
 /// The mtime that `Op::Age` gives a value: so far in the past that any time to live has run out.
@@ -56,7 +56,7 @@ impl World<'_> {
                         store.writer().prepare_to_link(&mut staged, parent(path)?, path.name())?;
                     }
                     let attr = crate::os::stat(&**staged.file())?;
-                    store.writer().reserve_room(&mut staged, &attr)?;
+                    store.writer().reserve_for_deferred_publication(&mut staged, &attr)?;
                     // A third of the values seem to have grown since their close.
                     staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 3 == 0).into()));
                     staged.note_renamed(None);
@@ -75,27 +75,28 @@ impl World<'_> {
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
             Op::Supersede(path) => {
                 let identity = store.identity(node(&store, path)?)?;
-                let listed =
-                    OpeningStore::new(store.path(), None, false).supersede(&identity.tenant, &identity.key);
+                let listed = StoreBeingOpened::new(store.path(), None, false)
+                    .list_key_as_superseded(&identity.tenant, &identity.key);
                 let id = node(&store, path)?;
                 let is_unevictable = store.stand_in_state().is_unevictable(id);
                 let dropped = match listed {
                     // The change back keeps an unevictable value, so the unlink that has waited for the store must find it.
-                    Ok(()) if is_unevictable => {
-                        store.stand_in_state().change_back(None, &Default::default()).and_then(|()| {
+                    Ok(()) if is_unevictable => store
+                        .stand_in_state()
+                        .take_over_from_stand_in(None, &Default::default())
+                        .and_then(|()| {
                             assert!(
                                 node(&store, path).is_ok(),
                                 "the change back has taken a value that cannot be evicted"
                             );
                             store.unlink(parent(path)?, path.name())
-                        })
-                    }
-                    Ok(()) => store.stand_in_state().change_back(None, &Default::default()),
+                        }),
+                    Ok(()) => store.stand_in_state().take_over_from_stand_in(None, &Default::default()),
                     // The disk has no room for the list, so the call would fail before it reached the store.
                     Err(_) => store.unlink(parent(path)?, path.name()),
                 };
                 // A failure would end a real start, but this store goes on.
-                drop(std::fs::remove_file(store.path().join(crate::format::layout::SUPERSEDED)));
+                drop(std::fs::remove_file(store.path().join(crate::format::layout::SUPERSEDED_KEYS_FILE)));
                 // If the value is gone, the operation has succeeded: only the later sync or the list's deletion has failed.
                 if node(&store, path).is_err() { Ok(()) } else { dropped }
             }
@@ -111,7 +112,7 @@ impl World<'_> {
             }
             Op::Wait => {
                 SKIPPED_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
-                while store.lifetimes().end_due_retentions(Turn::endless()).is_zero() {}
+                while store.lifetimes().end_due_retentions(TimeSlice::endless()).is_zero() {}
                 Ok(())
             }
             Op::SetTtl(path, has_ttl) => {
@@ -152,7 +153,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::Name { writer, path } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
-                store.writer().name(&mut writer.staged, parent(path)?, path.name(), None)
+                store.writer().name_unnamed_value(&mut writer.staged, parent(path)?, path.name(), None)
             }),
             Op::Sync { writer } => self.writers[*writer].as_mut().map_or(Ok(()), |writer| {
                 // Simulate the data loss of a failed sync: Linux marks the pages clean and may drop them, so the
@@ -169,7 +170,7 @@ impl World<'_> {
             Op::Hold { path, edits } => self.hold(path, *edits),
             Op::LetGo => {
                 self.open_files.let_go();
-                store.survivors().poll();
+                store.survivors().release_closed_and_count_unlinked();
                 Ok(())
             }
             Op::GrowSurvivors(bytes) => {
@@ -192,9 +193,9 @@ impl World<'_> {
                 let declared = Declaration { tenant: tenant("b"), settings, line: 1, limits_line: 1 };
                 let file =
                     TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] };
-                store.tenants().declare_tenants(&file, &|_, _| {})?;
+                store.tenants().apply_tenants_file(&file, &|_, _| {})?;
                 // A misfit is reported exactly when the limits are not in force, and counts as a refusal.
-                let misfit = store.errors().misfit(&tenant("b"));
+                let misfit = store.errors().unapplied_limits_reason(&tenant("b"));
                 let wanted = store.tenants().declared_limits(&tenant("b"), *new);
                 assert_eq!(misfit.is_none(), wanted == store.tenant_limits(&tenant("b")).ok(), "{misfit:?}");
                 self.waiting_limits = misfit.is_some().then_some(*new);
@@ -203,7 +204,7 @@ impl World<'_> {
             Op::SetLimits(name, new) => store.change_tenant_limits(&tenant(name), |limits| *limits = *new),
             Op::RetryLimits => self.retry_limits(),
             Op::KeepDirectories(name, keeps) => {
-                store.attributes().set_keeps_directories(node(&store, &Path::top(name))?, *keeps)
+                store.attributes().set_removals_keep_directories(node(&store, &Path::top(name))?, *keeps)
             }
             Op::Remove { tenant: name, mode, at_once } => {
                 self.generation += 1;
@@ -228,10 +229,10 @@ impl World<'_> {
             }
             Op::Background => {
                 store.watch().sample_writes();
-                store.disk().drop_ready_files(true);
-                store.evicting().expire_due(Turn::endless());
-                store.mover().advance_relocations(limits::FOLLOWERS_AT_ONCE, Turn::endless());
-                store.evicting().reclaim_directories(Turn::endless());
+                store.disk().delete_idle_precreated_files(true);
+                store.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
+                store.mover().advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
+                store.evicting().reclaim_directories(TimeSlice::endless());
                 store.evicting().evict_to_watermarks();
                 store.survivors().poll_open_files();
                 Ok(())
@@ -271,7 +272,7 @@ impl World<'_> {
     /// Retries the waiting limits. If they stay unapplied, returns why they do not fit, or `Corrupt` if they do fit.
     fn retry_limits(&mut self) -> Result<()> {
         let Some(wanted) = self.waiting_limits else { return Ok(()) };
-        self.store().tenants().retry_misfits();
+        self.store().tenants().retry_unapplied_limits();
         if self.store().tenant_limits(&tenant("b"))? == wanted {
             self.waiting_limits = None;
             return Ok(());

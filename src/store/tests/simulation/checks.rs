@@ -147,8 +147,8 @@ impl World<'_> {
             let attached = index
                 .linked_slots()
                 .filter(|&s| index.at(s).tenant == number && index.is_attached(index.id_of(s)));
-            let attached_bytes =
-                attached.map(|s| index.at(s).blocks * 512).sum::<u64>() + index.attached.shadow_bytes(number);
+            let attached_bytes = attached.map(|s| index.at(s).blocks * 512).sum::<u64>()
+                + index.attached.outdated_file_bytes(number);
             let entry = &index.tenants[number as usize];
             Some((
                 name,
@@ -186,8 +186,14 @@ impl World<'_> {
         };
         let written: u64 =
             self.writers.iter().flatten().map(|writer| writer.data.length as u64 + 2 * BLOCK_BYTES).sum();
-        let moving: usize =
-            self.store().index().lock().tenants.iter().filter_map(|t| t.home.relocation.left()).sum();
+        let moving: usize = self
+            .store()
+            .index()
+            .lock()
+            .tenants
+            .iter()
+            .filter_map(|t| t.home.relocation.record_moves_left())
+            .sum();
         let needs = adds + written + (3 + moving as u64) * BLOCK_BYTES;
         let low = |size: u64| size * u64::from(LOW_WATERMARK_PERCENT) / 100;
         let is_near_quota = |(name, account): (&&str, &Account)| {
@@ -490,7 +496,7 @@ impl World<'_> {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
         // The keeper makes the recounts that the store has scheduled within milliseconds.
-        store.meter().recount_waiting();
+        store.meter().recount_all_scheduled();
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
             let keys = seen
@@ -686,7 +692,7 @@ fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()
                 pinned: store.is_pinned(entry.node),
                 retained: store
                     .lifetimes()
-                    .retention(entry.node)
+                    .retention_seconds_left(entry.node)
                     .map_or(0, |left| left.div_ceil(PERIOD_SECONDS)),
                 has_ttl: own_ttl(&opened.file)?.is_some(),
                 is_aged: opened.attr.mtime == LONG_AGO,

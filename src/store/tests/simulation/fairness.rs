@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::Verdict;
 use super::checks::require;
 use super::skips::is_excused;
-use crate::at_once::briefly;
+use crate::at_once::run_without_slow_work;
 use crate::store::Store;
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::quotas::reservation::SpaceRequest;
 use crate::store::tests::tenant;
 
@@ -47,23 +47,24 @@ impl Drop for LaterPuts {
 /// The room under both the store's quota and the tenant's. `None` if one of them is exceeded.
 fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
     let index = store.index().lock();
-    let in_store = store.quotas().quota_bytes().checked_sub(index.promised().bytes)?;
+    let in_store = store.quotas().quota_bytes().checked_sub(index.usage_against_store_quota().bytes)?;
     let quota = index.tenants[tenant_epoch.number as usize].quota_bytes.unwrap_or(u64::MAX);
-    let in_tenant = quota.checked_sub(index.promised_to(tenant_epoch.number))?;
+    let in_tenant = quota.checked_sub(index.bytes_against_tenant_quota(tenant_epoch.number))?;
     Some(in_store.min(in_tenant))
 }
 
 /// Returns whether a put of one block is admitted to room that is still too small for the waiting put.
 fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
-    let wanted = store.index().lock().waiting.wanted(Some(tenant_epoch.number)).bytes;
-    let is_due = free_bytes(store, tenant_epoch).is_some_and(|free| (BLOCK_BYTES..wanted).contains(&free));
+    let wanted = store.index().lock().waiting.total_usage_to_add(Some(tenant_epoch.number)).bytes;
+    let is_due =
+        free_bytes(store, tenant_epoch).is_some_and(|free| (GRANT_BLOCK_BYTES..wanted).contains(&free));
     if !is_due || is_excused("a waiting put keeps its room", &[]) {
         return false;
     }
     // The step's fault is meant for the waiting put's calls alone.
     let injector = crate::step::at_calls(None);
-    let needs = SpaceRequest { bytes: BLOCK_BYTES, key: false, is_content: false };
-    let is_admitted = briefly(|| store.capacity().reserve(tenant_epoch, needs, None)).is_ok();
+    let needs = SpaceRequest { bytes: GRANT_BLOCK_BYTES, key: false, is_content: false };
+    let is_admitted = run_without_slow_work(|| store.capacity().reserve(tenant_epoch, needs, None)).is_ok();
     crate::step::at_calls(injector);
     is_admitted
 }

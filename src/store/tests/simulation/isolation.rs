@@ -9,7 +9,7 @@ use super::skips::is_excused;
 use super::steps::{Op, Path};
 use super::world::World;
 use crate::config::TenantEviction;
-use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
 
 /// The tenant that stays within its reserve, in a guarded run.
 pub(super) const GUARDED: &str = "a";
@@ -81,12 +81,13 @@ impl World<'_> {
             require!(from_reserve == 0, "a put that fails evicts from a reserve: {from_reserve} bytes; {e}");
             return Ok(());
         }
-        let replaced = self.model.value(path).map_or(0, |old| old.bytes.len() as u64 + 2 * BLOCK_BYTES);
+        let replaced = self.model.value(path).map_or(0, |old| old.bytes.len() as u64 + 2 * GRANT_BLOCK_BYTES);
         // Eviction takes whole values.
         let values = self.model.tree.keys().filter_map(|path| self.model.value(path));
-        let largest_victim =
-            values.map(|value| value.bytes.len() as u64 + 2 * BLOCK_BYTES).fold(LARGEST_PUT_BYTES, u64::max);
-        let most = 2 * (length + 2 * BLOCK_BYTES) + replaced + largest_victim;
+        let largest_victim = values
+            .map(|value| value.bytes.len() as u64 + 2 * GRANT_BLOCK_BYTES)
+            .fold(LARGEST_PUT_BYTES, u64::max);
+        let most = 2 * (length + 2 * GRANT_BLOCK_BYTES) + replaced + largest_victim;
         require!(from_reserve <= most, "a put empties its reserve: {from_reserve} bytes for {length}");
         // On a disk that another program has filled, a put needs the room for its writes too. Each limit may end
         // within a value.

@@ -19,8 +19,8 @@ use crate::config::TenantEviction;
 use crate::config::limits::{DISK_PART, FULL_DISK_BYTES};
 use crate::error::Kind;
 use crate::store::disk::free_space::{free_floor, free_inodes_floor};
-use crate::store::index::directory_tally::Cost;
-use crate::store::index::grants::BLOCK_BYTES;
+use crate::store::index::directory_tally::DirectoryStorageCost;
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::victims::Search;
 
 /// The keys that the store has room for under a limit on keys.
@@ -72,7 +72,7 @@ impl World<'_> {
     pub(super) fn adjust_room(&self) {
         let store = self.store();
         let stored = store.index().lock().charged();
-        let space = store.disk().data().space().unwrap();
+        let space = store.disk().data_dir().space().unwrap();
         let free_for = |floor: u64| {
             if self.is_squeezed {
                 SQUEEZED_BYTES
@@ -174,7 +174,7 @@ impl World<'_> {
         let directories: u64 = index.directories.values().map(|tally| tally.bytes).sum();
         let needs = length
             + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
-            + 4 * BLOCK_BYTES
+            + 4 * GRANT_BLOCK_BYTES
             + outcome.protected_bytes
             + if own.reserve_bytes > 0 || !self.is_under_pressure { directories } else { 0 };
         // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
@@ -192,9 +192,9 @@ impl World<'_> {
         let others = self.accounts.iter().filter(|(name, _)| **name != path.tenant);
         let surplus =
             others.filter_map(|(name, it)| it.bytes.checked_sub(seen.limits_of(name).reserve_bytes?));
-        let remainders: u64 = surplus.map(|bytes| bytes.min(LONGEST_VALUE + 2 * BLOCK_BYTES)).sum();
-        let needs = needs + index.granted().bytes;
-        let fits = needs + index.protected_from(own.home.number) + remainders <= room
+        let remainders: u64 = surplus.map(|bytes| bytes.min(LONGEST_VALUE + 2 * GRANT_BLOCK_BYTES)).sum();
+        let needs = needs + index.granted_uncounted_usage().bytes;
+        let fits = needs + index.bytes_unevictable_for_tenant(own.home.number) + remainders <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota + own_retained.bytes);
         let is_within_reserve = own.charged_bytes() <= own.guaranteed_bytes();
         drop(index);
@@ -216,10 +216,10 @@ impl World<'_> {
                     Binding::MaxKeys | Binding::Inodes => 0,
                     // On a disk that is short already, or becomes so by two new shard directories, an earlier put may have
                     // evicted for this one.
-                    Binding::MinFree | Binding::Disk if before + 2 * BLOCK_BYTES > size => {
-                        BLOCK_BYTES + length
+                    Binding::MinFree | Binding::Disk if before + 2 * GRANT_BLOCK_BYTES > size => {
+                        GRANT_BLOCK_BYTES + length
                     }
-                    _ => BLOCK_BYTES,
+                    _ => GRANT_BLOCK_BYTES,
                 };
                 let passable = if self.binding == Binding::MaxKeys { retained.keys } else { 0 };
                 require!(
@@ -256,7 +256,7 @@ impl World<'_> {
                 .lock()
                 .directories
                 .get(&number)
-                .map_or(0, |tally| tally.empty(Cost::Block) as u64);
+                .map_or(0, |tally| tally.empty_directory_count(DirectoryStorageCost::Block) as u64);
             let is_full = !self.binding.counts_keys()
                 && self.accounts.values().map(|a| a.bytes).sum::<u64>() > size / 10 * 8;
             let floor = if self.binding == Binding::Quota {
@@ -266,7 +266,7 @@ impl World<'_> {
             };
             let are_idle = self.is_under_pressure && limits.evict == TenantEviction::Auto;
             require!(
-                !(is_full && are_idle) || empty * BLOCK_BYTES <= size.max(floor) / 4,
+                !(is_full && are_idle) || empty * GRANT_BLOCK_BYTES <= size.max(floor) / 4,
                 "empty directories are not reclaimed: {name} has {empty}"
             );
         }
@@ -313,7 +313,7 @@ impl World<'_> {
             && !self.model.tree.contains_key(path)
             && outcome.evictions.for_room == 1
             && self.accounts.iter().all(|(name, account)| {
-                let adds = if *name == path.tenant { data.length as u64 + 2 * BLOCK_BYTES } else { 0 };
+                let adds = if *name == path.tenant { data.length as u64 + 2 * GRANT_BLOCK_BYTES } else { 0 };
                 let quota = seen.limits_of(name).quota_bytes.unwrap_or(u64::MAX);
                 beyond_share(&self.model, name) == 0 && account.bytes + adds <= quota
             })

@@ -21,13 +21,14 @@ impl World<'_> {
         let store = self.store();
         let damage = |path: &Path| -> Result<bool> {
             let id = node(store, path)?;
-            let (tenant_epoch, place) = store.records().locate(id)?;
+            let (tenant_epoch, place) = store.records().tenant_epoch_and_record_path(id)?;
             let RecordLookup::Record(file, attr, _) =
                 store.records().open_record(&tenant_epoch, &place, true)?
             else {
                 return Ok(false);
             };
-            let is_recent = !store.horizon().covers(&file) || !store.horizon().covers_time(attr.mtime);
+            let is_recent =
+                !store.horizon().covers_file_creation(&file) || !store.horizon().covers_time(attr.mtime);
             if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }
@@ -47,9 +48,9 @@ impl World<'_> {
     /// Whether an error has left an older copy of this key in the attached directory.
     pub(super) fn has_shadow(&self, path: &Path) -> bool {
         let store = self.store();
-        let place = node(store, path).and_then(|id| store.records().locate(id));
+        let place = node(store, path).and_then(|id| store.records().tenant_epoch_and_record_path(id));
         place.is_ok_and(|(tenant_epoch, place)| {
-            store.index().lock().has_shadow(tenant_epoch.number, &place.key)
+            store.index().lock().has_outdated_legacy_files(tenant_epoch.number, &place.key)
         })
     }
 
@@ -74,7 +75,7 @@ impl World<'_> {
     /// Lets the store delete the values whose own sync has failed, and removes them from the expected states.
     pub(super) fn drop_damaged(&mut self, after: &mut Model) -> Verdict {
         let store = self.store().clone();
-        let damaged = store.disk().health().damaged();
+        let damaged = store.disk().health().damaged_values();
         if damaged.is_empty() {
             return Ok(());
         }
@@ -109,7 +110,7 @@ impl World<'_> {
             store.disk_check().check_disk(false);
         }
         require!(
-            !health.is_failed() && !health.has_loss(),
+            !health.is_failed() && !health.has_unresolved_writeback_loss(),
             "a sound disk stays failed: {:?}",
             store.status().last_error
         );

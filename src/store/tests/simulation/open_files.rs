@@ -111,7 +111,7 @@ impl OpenFiles {
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
         store.survivors().set_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
-        store.watch().on_discarded(Arc::new(move |id, _, is_room_needed| {
+        store.watch().set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
             !readable.contains(&id) || is_room_needed && readable.remove(&id)
         }));
@@ -130,7 +130,7 @@ impl OpenFiles {
     pub(super) fn note_opened(&self, staged: &Staged, data: Data) {
         self.mount.lock().open.insert(staged.node(), Arc::downgrade(staged.file()));
         if data.tag.is_multiple_of(2) {
-            staged.note_readable();
+            staged.note_open_for_reading();
             self.mount.lock().readable.insert(staged.node());
         }
     }
@@ -246,7 +246,7 @@ impl World<'_> {
     /// Whether the store lists deleted records that may be lent.
     pub(super) fn has_loans(&self) -> bool {
         let loans = &self.store().index().lock().loans;
-        loans.deleted.len() > 0 || !loans.is_idle()
+        loans.deleted.len() > 0 || !loans.has_nothing_to_poll()
     }
 
     pub(super) fn hold(&mut self, path: &Path, edits: bool) -> Result<()> {
@@ -261,7 +261,7 @@ impl World<'_> {
         }
         if self.open_files.held.len() + self.open_files.survivors.len() > MOST_HELD {
             self.open_files.let_go();
-            self.store().survivors().poll();
+            self.store().survivors().release_closed_and_count_unlinked();
         }
         Ok(())
     }
@@ -269,10 +269,10 @@ impl World<'_> {
     /// Keeps a lent descriptor, unless the store refuses to lend. Like a survivor, it has no close that the store would see.
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
-        let through = crate::os::Handles::on(store.disk().data());
+        let through = crate::os::Handles::on(store.disk().data_dir());
         let file = match store
             .records()
-            .begin_lending()
+            .mark_store_as_lending()
             .and_then(|()| store.reader().lend_value(id, None, &through, |_, _| Ok(())))
         {
             Err(e) if e.kind() == Kind::Unsupported => return Ok(false),

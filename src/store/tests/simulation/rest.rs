@@ -62,8 +62,8 @@ impl World<'_> {
         let left = [
             ("reserved bytes", index.reserved_bytes),
             ("reserved keys", index.reserved_keys),
-            ("bytes of waiting puts", index.waiting.wanted(None).bytes),
-            ("granted bytes", index.granted().bytes),
+            ("bytes of waiting puts", index.waiting.total_usage_to_add(None).bytes),
+            ("granted bytes", index.granted_uncounted_usage().bytes),
             ("removed bytes", index.hidden.bytes),
             ("bytes of deleted files", index.unlinked_bytes),
             ("bytes being written", written_bytes),

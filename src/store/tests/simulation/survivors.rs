@@ -15,7 +15,7 @@ use super::steps::{Data, Op};
 use super::world::World;
 use crate::os;
 use crate::store::Store;
-use crate::store::survivors::descriptors::{Holder, Label};
+use crate::store::survivors::descriptors::{Holder, ReadableStagedFileXattr};
 use crate::store::tests::tenant;
 
 /// The holder of every lent descriptor, which no inode of the mount stands for.
@@ -48,7 +48,7 @@ impl World<'_> {
     pub(super) fn keep_files_open(&mut self, is_clean: bool) {
         let store = Arc::clone(self.store());
         match is_clean {
-            true => store.survivors().note_mount_ended(),
+            true => store.survivors().snapshot_open_files_at_mount_end(),
             false => (0..2).for_each(|_| store.survivors().poll_open_files()),
         }
         self.excuse_loans_of_unfinished_removals();
@@ -64,7 +64,8 @@ impl World<'_> {
     /// Only its label names the tenant of a staged file, and a put goes on if the disk refuses the label.
     fn excuse_unlabelled_files(&mut self) {
         for survivor in self.open_files.survivors.iter_mut().filter(|it| it.staged.is_some()) {
-            survivor.must_count &= !self.has_met_errors || Label::read(&survivor.file).is_some();
+            survivor.must_count &=
+                !self.has_met_errors || ReadableStagedFileXattr::read(&survivor.file).is_some();
         }
     }
 

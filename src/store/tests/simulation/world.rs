@@ -442,7 +442,9 @@ impl<'a> World<'a> {
             node(&store, path).is_ok_and(|id| store.index().lock().dir(id).is_ok_and(|dir| dir.recorded))
         };
         let keeps = |name| {
-            node(&store, &Path::top(name)).and_then(|top| store.attributes().keeps_directories(top)).unwrap()
+            node(&store, &Path::top(name))
+                .and_then(|top| store.attributes().removals_keep_directories(top))
+                .unwrap()
         };
         let is_kept = |path: &&Path| {
             matches!(op, Op::Remove { tenant, .. } if tenant.is_none_or(|name| name == path.tenant))
