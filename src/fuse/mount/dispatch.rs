@@ -149,7 +149,7 @@ impl RequestGuard<'_> {
     }
 
     /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, unless a stand-in holds or refuses it.
-    fn serve_unless_stand_in_holds_or_refuses<R: Send + 'static>(
+    fn screen_for_stand_in_and_serve<R: Send + 'static>(
         &self,
         who: Caller,
         ino: INodeNo,
@@ -260,14 +260,7 @@ impl Filesystem for Dispatcher {
         let who = fs.count_request_and_get_caller(req);
         let request = ParentInodeAndName::new(parent, name);
         let serve = move |resolver: &Arc<NameResolver>, reply| resolver.lookup(who, request, reply);
-        fs.serve_unless_stand_in_holds_or_refuses(
-            who,
-            parent,
-            Some(name.as_bytes()),
-            reply,
-            ReplyEntry::error,
-            serve,
-        );
+        fs.screen_for_stand_in_and_serve(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, serve);
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -285,16 +278,9 @@ impl Filesystem for Dispatcher {
             screen!(fs, req, reply, RequestKind::Getattr, RequestTarget::Inode(ino));
             return reply.answer(fs.resolver.attr_of_earlier_daemons_open_file(who, ino));
         }
-        fs.serve_unless_stand_in_holds_or_refuses(
-            who,
-            ino,
-            None,
-            reply,
-            ReplyAttr::error,
-            move |resolver, reply| {
-                resolver.getattr(who, ino, fh, reply);
-            },
-        );
+        fs.screen_for_stand_in_and_serve(who, ino, None, reply, ReplyAttr::error, move |resolver, reply| {
+            resolver.getattr(who, ino, fh, reply);
+        });
     }
 
     fn setattr(

@@ -37,7 +37,7 @@ impl TenantManager {
             let shown = entry.name.escape_ascii().to_string();
             match Tenant::new(&entry.name) {
                 Ok(tenant) if entry.kind == EntryType::Dir => {
-                    drop(self.load_tenant_into_index(&tenant, false)?)
+                    self.load_tenant_into_index(&tenant, false)?;
                 }
                 _ => log::warn!("data/t/{shown} is not a tenant directory; it is left where it is"),
             }
