@@ -1052,13 +1052,13 @@ impl Store {
         self.editor.truncate(id, size_bytes)
     }
 
-    /// Checks the limits when a value that was edited in place is closed. Fails with [`Kind::NoSpace`] or
-    /// [`Kind::TenantQuota`] if the value has outgrown a quota. Such a value is deleted, now or at its last close.
+    /// Checks the limits when a value that was edited in place is closed. Fails with [`NoSpace`](crate::error::Kind::NoSpace) or
+    /// [`TenantQuota`](crate::error::Kind::TenantQuota) if the value has outgrown a quota. Such a value is deleted, now or at its last close.
     pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
         self.editor.enforce_limits_at_edit_close(id, file)
     }
 
-    /// Flags an unlinked value as being edited before its length changes, so that [`is_sound`] does not take
+    /// Flags an unlinked value as being edited before its length changes, so that [`is_sound`](super::is_sound) does not take
     /// the change for damage.
     pub fn flag_nameless(&self, file: &File) -> Result<()> {
         self.editor.flag_unlinked_value_as_edited(file)
