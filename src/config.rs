@@ -301,7 +301,7 @@ pub mod limits {
     pub(crate) const KEPT_DIRECTORIES: usize = 1024;
     /// The most directories that a stand-in makes on demand for a tenant, and that the change back to the store copies.
     pub(crate) const STAND_IN_DIRECTORIES: u64 = 16_384;
-    /// The most empty directories of each `Cost` that a tenant keeps even with enough room. It bounds their memory.
+    /// The most empty directories of each `DirectoryStorageCost` that a tenant keeps even with enough room. It bounds their memory.
     pub(crate) const EMPTY_DIRECTORIES: usize = 1 << 17;
     /// How many empty directories one round of reclaiming compares, while it has the index locked.
     pub(crate) const DIRECTORY_SAMPLE: usize = 8192;

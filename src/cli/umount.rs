@@ -108,8 +108,9 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
     Ok(())
 }
 
-/// The helper `umount.fuse.fencefs MOUNTPOINT [-flnrv] [-N NAMESPACE]`. It leaves the unmount and the exit status to umount(8), and
-/// then waits for the store to close, so that systemd can unmount the drive next.
+/// The helper `umount.fuse.fencefs MOUNTPOINT [-flnrv] [-N NAMESPACE]`. It leaves the unmount and the exit status to
+/// umount(8). Unless `-l` or `-N` is given or another mount remains, it waits for the store to close, so that systemd can
+/// unmount the drive next.
 pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), EarlyExit> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");

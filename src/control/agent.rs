@@ -4,7 +4,7 @@
 //!
 //! 1. **Record.** The host that is asked writes the request durably to the ledger (`Removals::submit`).
 //! 2. **Accept.** Each host closes the *fence* of each tenant in the scope. That hides its keys, and stops its writes.
-//!    The asked host answers the caller only then. The other hosts of a fleet accept when they see the request.
+//!    The asked host answers once its own fences are closed. The other hosts of a fleet accept when they see the request.
 //! 3. **Apply.** `Removing::remove` waits for the changes under way, moves the scope's files to the trash, deletes them,
 //!    verifies the result and syncs. A *logical* removal, unlike a *physical* one, empties the trash later.
 //! 4. **Mark.** The store writes the *marker*, its own durable note that it has applied this generation.

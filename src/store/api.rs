@@ -488,7 +488,7 @@ impl Store {
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
     /// wait until the removal ends. Nothing is deleted yet.
     ///
-    /// The keys are hidden by closing their tenants' fences (`ParsedBucketIndex::is_hidden_by_removal`), so the call cannot fail.
+    /// The keys are hidden by closing their tenants' fences (`Index::is_hidden_by_removal`), so the call cannot fail.
     /// It visits every key of the scope, unless the kernel can drop all its cached names at once.
     pub fn accept_removal(&self, removal: &Removal) {
         self.removing.accept_removal(removal)

@@ -1,4 +1,4 @@
-//! Retains keys: one through the attribute `user.fencefs.retain`, or all keys of a prompt through an ioctl on `by-key`.
+//! Pins keys for a limited time: one through the attribute `user.fencefs.retain`, or many through an ioctl on `by-key`.
 
 use super::AttributeEditor;
 use crate::control::permission::read_only_error;

@@ -179,7 +179,7 @@ impl SharedBackingIdTable {
         _ = self.word(slot.at).compare_exchange(slot.note.to_word(), 0, SeqCst, SeqCst);
     }
 
-    /// Takes the notes of earlier daemons, the shortest first. `first` is the first number of this daemon.
+    /// Takes the ranges of backing IDs that earlier daemons left, the shortest first. `first` is this daemon's first ID.
     pub(super) fn take_inherited(&self, first: u32) -> Vec<BackingIdSlot> {
         let mut slots = std::mem::take(&mut *self.inherited.lock());
         for slot in &mut slots {

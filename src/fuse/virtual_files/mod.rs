@@ -417,8 +417,8 @@ impl VirtualFiles {
         });
     }
 
-    /// Whether a writer is root without CAP_SYS_ADMIN, and so gets only the rights of the tenant's owner. A root whose
-    /// capabilities are unknown is confined too, except on a single-tenant mount, which has no other control file.
+    /// Whether the writer of a tenant's control file is root without CAP_SYS_ADMIN, and so gets only the owner's rights. A
+    /// root with unknown capabilities counts too, except on a single-tenant mount, which has no other control file.
     fn is_root_without_sys_admin(&self, who: Caller, v: VirtualIno) -> bool {
         let is_view = self.settings.tenant.is_some();
         who.uid == 0

@@ -124,7 +124,7 @@ impl StreamingChecksum {
 pub(in crate::store) struct ChecksumComputedWithoutLock {
     pub(in crate::store) value: u64,
     pub(in crate::store) size_bytes: u64,
-    /// The node's edit count (`Writes::edit_count_of`) before the checksum was computed.
+    /// The node's edit count (`OpenWriteTable::edit_count_of`) before the checksum was computed.
     pub(in crate::store) edits: u64,
 }
 

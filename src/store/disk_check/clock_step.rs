@@ -24,7 +24,7 @@ impl DiskCheck {
         self.root.notes_syncs && self.horizon.is_ahead_of_clock() && !self.disk.is_disk_failed()
     }
 
-    /// Moves the horizon back to the present. It opens every value, while requests are served.
+    /// Moves the time up to which values count as durable back to the present. It opens every value, beside the requests.
     pub(in crate::store) fn move_horizon_back_to_clock(&self) -> Result<()> {
         self.horizon.move_back_to_present(|now| {
             for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {

@@ -141,7 +141,7 @@ impl ValueEditor {
             let linked = index.linked(id).is_ok();
             (index.add_writers(id, -1), linked)
         };
-        // Puts wait for a value that `Writes` lists as edited, so unlist it only now that it is evictable.
+        // Puts wait for a value that `OpenWriteTable` lists as edited, so unlist it only now that it is evictable.
         self.writes.forget_edited(id);
         if left? > 0 {
             return Ok(());

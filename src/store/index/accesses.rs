@@ -13,8 +13,8 @@ use crate::key::{Digest, is_temporary_name};
 use crate::os::Timespec;
 use crate::store::evict::{Opener, Order, Slot, TenantNumberAndSize, Use};
 
-/// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key of the same
-/// run. Node `id` must be linked, unpinned and in that tenant.
+/// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key that the same
+/// process has used. Node `id` must be linked, unpinned and in that tenant.
 fn may_precede_in_run(nodes: &NodeTable, tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)

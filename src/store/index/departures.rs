@@ -29,7 +29,7 @@ impl Index {
         self.departures.victims.keys().copied().filter(counts)
     }
 
-    /// The usage of [`ParsedBucketIndex::keys_being_evicted`].
+    /// The usage of [`Index::keys_being_evicted`].
     pub(in crate::store) fn usage_being_evicted(&self, tenant: Option<u32>) -> Usage {
         let mut sum = Usage::default();
         for id in self.keys_being_evicted(tenant) {

@@ -63,7 +63,7 @@ impl Index {
         self.bytes_against_quota_in_mode(number, self.tenants[number as usize].evict)
     }
 
-    /// What [`ParsedBucketIndex::bytes_against_tenant_quota`] would return if the tenant had this mode of eviction.
+    /// What [`Index::bytes_against_tenant_quota`] would return if the tenant had this mode of eviction.
     pub(in crate::store) fn bytes_against_quota_in_mode(&self, number: u32, evict: TenantEviction) -> u64 {
         let by_key = self.grants_by_key(number);
         let tenant = &self.tenants[number as usize];

@@ -35,7 +35,7 @@ pub(in crate::store) struct CompactScannedRecord {
     /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order
     /// or, if the record has none, its ctime, which sorts after all positions.
     pub(in crate::store) warmth: u64,
-    /// The offset of the key in `Batch::keys`.
+    /// The offset of the key in `ScannedRecordBatch::keys`.
     pub(in crate::store) at: u32,
     /// The slot of a value's directory, which `link_directories` finds. It means nothing if the key is not a valid path.
     pub(in crate::store) parent: Slot,

@@ -148,7 +148,7 @@ impl Index {
         self.attached.transactions.push(id);
     }
 
-    /// Ends one [`ParsedBucketIndex::begin_legacy_replacement`] of a node.
+    /// Ends one [`Index::begin_legacy_replacement`] of a node.
     pub(in crate::store) fn end_legacy_replacement(&mut self, id: NodeId) {
         if let Some(at) = self.attached.transactions.iter().position(|t| *t == id) {
             self.attached.transactions.swap_remove(at);

@@ -66,7 +66,7 @@ impl Index {
         linked
     }
 
-    /// Ends one [`ParsedBucketIndex::protect_open_value_from_eviction`].
+    /// Ends one [`Index::protect_open_value_from_eviction`].
     pub(in crate::store) fn end_open_value_protection(&mut self, id: NodeId) {
         if let Some(holders) = self.protected_empty_values.get_mut(&id) {
             *holders -= 1;
@@ -287,7 +287,7 @@ impl Index {
         )
     }
 
-    /// Like [`ParsedBucketIndex::is_protected_by_reserve`], but assumes that the tenant has already lost `gone_bytes`.
+    /// Like [`Index::is_protected_by_reserve`], but assumes that the tenant has already lost `gone_bytes`.
     fn is_protected_by_reserve_after_loss(&self, slot: Slot, gone_bytes: u64) -> bool {
         let node = self.at(slot);
         let tenant = self.tenants.get(node.tenant as usize);

@@ -65,7 +65,7 @@ pub(in crate::store) fn sum_bytes_by_tenant<'a>(
 }
 
 impl SpaceMeter {
-    /// Makes the write watch sample a published value that is being edited through `file`, until `Writes::forget_edited`.
+    /// Makes the write watch sample a published value that is being edited through `file`, until `OpenWriteTable::forget_edited`.
     pub(in crate::store) fn start_sampling_edited_value(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);
         self.wake_write_watch();

@@ -58,7 +58,7 @@ impl ValueReader {
         // Once the record is deleted, only its file handle can tell whether a client still has it open.
         let handle = self.records.note_handle(id, &value.file);
         let opened = through.open(handle);
-        // Through the lending mount, the daemon has only the permissions that the record's mode gives to "others".
+        // Records are lent through a private idmapped mount, on which the daemon has only the permissions of "others".
         if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
             self.count_refused_loan(id, DescriptorLoanRefusal::Private);
         }

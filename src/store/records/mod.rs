@@ -1,7 +1,7 @@
 //! `Records` keeps each key's file consistent with its node in the index. It owns the key locks, the records' file
 //! handles, and a Mooncake directory that is served in place.
 //!
-//! It calls no other room. So it never evicts or reserves space, and may be called while a key's lock is held.
+//! It calls no other component of the store. So it never evicts or reserves space, and may be called while a key's lock is held.
 
 mod attached;
 mod directories;

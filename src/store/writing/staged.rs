@@ -62,7 +62,7 @@ pub struct Staged {
     pub(super) state: Arc<StagedState>,
     /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
-    /// The node's edit count (`Writes::edit_count_of`) when the value was staged.
+    /// The node's edit count (`OpenWriteTable::edit_count_of`) when the value was staged.
     pub(super) edits: u64,
     /// The room that [`ValueWriter::reserve_for_deferred_publication`] has reserved for the publication.
     pub(super) room: Option<StagedValueReservation>,
