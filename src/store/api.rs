@@ -32,7 +32,7 @@ use crate::store::index::open_nodes::OpenGuard;
 use crate::store::keeper::BackgroundKeeper;
 use crate::store::lifecycle::Lifecycle;
 use crate::store::lifecycle::opening::mark_open_and_build_components;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::namespace::NamespaceEditor;
@@ -56,7 +56,7 @@ use crate::store::space::Capacity;
 use crate::store::space::growth::Allocation;
 use crate::store::stand_in::StandInTransfer;
 use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
 use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::write_watch::WriteWatch;
@@ -74,7 +74,7 @@ pub struct Store {
     stand_in_state: Arc<StandInTransfer>,
     disk_check: Arc<DiskCheck>,
     namespace: Arc<NamespaceEditor>,
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     writer: Arc<ValueWriter>,
     watch: Arc<WriteWatch>,
     survivors: Arc<InheritedOpenFileTracker>,
@@ -87,7 +87,7 @@ pub struct Store {
     removing: Arc<Removing>,
     capacity: Arc<Capacity>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -157,7 +157,7 @@ impl Store {
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
-        let lifetimes = Arc::new(TtlAndRetentionManager::new(&base, &records, &quotas, &meter)?);
+        let lifetimes = Arc::new(KeyLifetimes::new(&base, &records, &quotas, &meter)?);
         let evicting = Arc::new(Evicting::new(&base, &records, &quotas, &meter, &lifetimes));
         let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &evicting));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
@@ -192,7 +192,7 @@ impl Store {
             &base, &records, &quotas, &meter, &lifetimes, &evicting, &capacity, &tree, &hits, &reader,
             &mover, &editor, &survivors, &watch,
         ));
-        let tenants = Arc::new(TenantManager::new(
+        let tenants = Arc::new(TenantEditor::new(
             &base,
             &records,
             &quotas,
@@ -314,7 +314,7 @@ impl Store {
         &self.meter
     }
 
-    pub(crate) fn lifetimes(&self) -> &Arc<TtlAndRetentionManager> {
+    pub(crate) fn lifetimes(&self) -> &Arc<KeyLifetimes> {
         &self.lifetimes
     }
 
@@ -366,7 +366,7 @@ impl Store {
         &self.writer
     }
 
-    pub(crate) fn tenants(&self) -> &Arc<TenantManager> {
+    pub(crate) fn tenants(&self) -> &Arc<TenantEditor> {
         &self.tenants
     }
 

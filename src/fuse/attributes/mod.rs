@@ -23,7 +23,7 @@ use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
 use crate::store::editing::ValueEditor;
 use crate::store::hits::HitCounter;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::moving::RecordMover;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
@@ -49,7 +49,7 @@ pub(super) struct AttributeEditor {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
     root: Arc<StoreRoot>,

@@ -49,7 +49,7 @@ const MAX_CONCURRENT_REVOCATIONS: usize = 16;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RevocationMethod {
+enum DescriptorDisablingMethod {
     RefuseWrites,
     Revoke,
 }
@@ -57,7 +57,7 @@ enum RevocationMethod {
 /// The inode that an alias names, and what the system call on the alias does to that inode.
 #[derive(Debug, Clone, Copy)]
 enum AliasTarget {
-    Node(NodeId, RevocationMethod),
+    Node(NodeId, DescriptorDisablingMethod),
     /// An inode that an earlier daemon gave to the kernel. It is revoked.
     Earlier(INodeNo),
 }
@@ -98,7 +98,11 @@ pub(super) fn register_revoker_with_store(
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.survivors.set_descriptors(mount.clone());
     revoker.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
-        let means = if is_room_needed { RevocationMethod::Revoke } else { RevocationMethod::RefuseWrites };
+        let means = if is_room_needed {
+            DescriptorDisablingMethod::Revoke
+        } else {
+            DescriptorDisablingMethod::RefuseWrites
+        };
         mount
             .revoker_and_route()
             .is_some_and(|(revoker, route)| revoker.begin_revoking(id, state, means, route))
@@ -190,7 +194,7 @@ impl DescriptorRevoker {
         self: &Arc<Self>,
         id: NodeId,
         state: &Arc<StagedState>,
-        means: RevocationMethod,
+        means: DescriptorDisablingMethod,
         route: OwnMountPathAndDevice,
     ) -> bool {
         let Some(open) = self.opens.open_inode_of(id) else { return true };
@@ -198,13 +202,14 @@ impl DescriptorRevoker {
         cut.cause.get_or_init(|| Arc::clone(state));
         // Without passthrough the daemon fails the reads itself.
         if !cut.is_readable.load(Ordering::SeqCst)
-            || open.backing.is_none() && means == RevocationMethod::Revoke
+            || open.backing.is_none() && means == DescriptorDisablingMethod::Revoke
         {
             cut.is_revoked.store(true, Ordering::SeqCst);
         }
         let is_revoked = cut.is_revoked.load(Ordering::SeqCst);
         let is_done = is_revoked
-            || means == RevocationMethod::RefuseWrites && cut.are_writes_refused.load(Ordering::SeqCst);
+            || means == DescriptorDisablingMethod::RefuseWrites
+                && cut.are_writes_refused.load(Ordering::SeqCst);
         if is_done || open.backing.is_none() || cut.is_under_way.swap(true, Ordering::SeqCst) {
             return is_revoked;
         }
@@ -212,8 +217,8 @@ impl DescriptorRevoker {
         self.aliases.pool.run(move || {
             let cut = &open.uses.cut;
             match (revoker.make_syscall_on_inode_alias(AliasTarget::Node(id, means), &route), means) {
-                (Ok(()), RevocationMethod::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
-                (Ok(()), RevocationMethod::Revoke) => {
+                (Ok(()), DescriptorDisablingMethod::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
+                (Ok(()), DescriptorDisablingMethod::Revoke) => {
                     log::warn!(
                         "a discarded value of tenant {} is emptied because its room is needed; the programs that have \
                          it open get EIO",
@@ -238,13 +243,13 @@ impl DescriptorRevoker {
         let path = route.directory.join(&name);
         self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
         let called = call_in_isolated_thread(route, None, || match target {
-            AliasTarget::Node(_, RevocationMethod::RefuseWrites) => {
+            AliasTarget::Node(_, DescriptorDisablingMethod::RefuseWrites) => {
                 let [last_access, last_modification] =
                     [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
                 let times = Timestamps { last_access, last_modification };
                 rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
             }
-            AliasTarget::Node(_, RevocationMethod::Revoke) => rustix::fs::lstat(&path).map(drop),
+            AliasTarget::Node(_, DescriptorDisablingMethod::Revoke) => rustix::fs::lstat(&path).map(drop),
             // An O_PATH open asks for no attributes, which only the earlier daemon knew.
             AliasTarget::Earlier(_) => {
                 rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
@@ -287,7 +292,7 @@ impl DescriptorRevoker {
         Some(
             self.lookups
                 .with_raised_count(id, attr)
-                .map(|attr| (attr, Generation((means == RevocationMethod::Revoke).into()))),
+                .map(|attr| (attr, Generation((means == DescriptorDisablingMethod::Revoke).into()))),
         )
     }
 

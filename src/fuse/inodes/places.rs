@@ -51,7 +51,7 @@ impl JournalDirectoryEntry {
 
 /// What a journal says besides the places of directories.
 #[derive(Default)]
-pub(super) struct NonDirectoryJournalFacts<'a> {
+pub(super) struct JournalFactsBesidesPlaces<'a> {
     /// The files that were open.
     pub(super) files: HashMap<u64, JournalParentAndName<'a>>,
     /// The targets of the renames that the journal shows as begun but not ended.
@@ -66,7 +66,7 @@ pub(super) struct NonDirectoryJournalFacts<'a> {
 }
 
 impl JournalDirectoryIndex {
-    pub(super) fn read(text: &str) -> (JournalDirectoryIndex, NonDirectoryJournalFacts<'_>) {
+    pub(super) fn read(text: &str) -> (JournalDirectoryIndex, JournalFactsBesidesPlaces<'_>) {
         let step = LongStep::begin(LongStepKind::Inheriting);
         let mut places = JournalDirectoryIndex {
             text: String::with_capacity(text.len()),
@@ -91,7 +91,7 @@ impl JournalDirectoryIndex {
             );
             step.advance(LINES_PER_PROGRESS_REPORT);
         }
-        let mut notes = NonDirectoryJournalFacts::default();
+        let mut notes = JournalFactsBesidesPlaces::default();
         for (line, end) in others {
             places.apply_non_directory_line(line, end, &mut notes);
         }
@@ -105,7 +105,7 @@ impl JournalDirectoryIndex {
         &mut self,
         line: InodeJournalLine<'a>,
         end: JournalEntryIndex,
-        notes: &mut NonDirectoryJournalFacts<'a>,
+        notes: &mut JournalFactsBesidesPlaces<'a>,
     ) {
         match line {
             InodeJournalLine::At(number, place) => _ = notes.files.insert(number, place),

@@ -10,7 +10,7 @@ use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::writes::EntryName;
 use crate::key::Tenant;
 use crate::store::ROOT;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
 
 /// How long a reload waits for its invalidations, which need the root directory's lock in the kernel.
@@ -20,7 +20,7 @@ const RELOAD_INVALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct TenantsFileApplier {
     cache: Arc<KernelCache>,
     inodes: Arc<InodeNumberMap>,
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     tree: Arc<KeyTree>,
 }
 

@@ -17,7 +17,7 @@ use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::store::attributes::AttributeWriter;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::reporting::StatusReporter;
@@ -38,7 +38,7 @@ pub(super) struct NodeView {
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     store_settings: Arc<StoreSettings>,
 }

@@ -36,7 +36,7 @@ use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::attributes::AttributeWriter;
 use crate::store::editing::ValueEditor;
 use crate::store::hits::HitCounter;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
@@ -81,7 +81,7 @@ pub(super) struct FileOpener {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
 }
 

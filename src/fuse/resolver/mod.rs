@@ -26,7 +26,7 @@ use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
 use crate::store::hits::HitCounter;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::tree::KeyTree;
@@ -53,7 +53,7 @@ pub(super) struct NameResolver {
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
 }

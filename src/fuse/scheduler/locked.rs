@@ -226,7 +226,7 @@ impl RequestScheduler {
             if plan.on != RunOn::Pool && self.records.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
-            plan.after.extend(self.closing_writes_at_or_below(dir, name));
+            plan.after.extend(self.closing_writes_at_or_directly_in(dir, name));
         }
         plan
     }

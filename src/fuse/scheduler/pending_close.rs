@@ -51,7 +51,11 @@ impl RequestScheduler {
     }
 
     /// The writes that may be closing under a name, or in the directory of that name. They would block its removal.
-    pub(super) fn closing_writes_at_or_below(&self, dir: NodeId, name: &[u8]) -> Vec<Arc<PendingWrite>> {
+    pub(super) fn closing_writes_at_or_directly_in(
+        &self,
+        dir: NodeId,
+        name: &[u8],
+    ) -> Vec<Arc<PendingWrite>> {
         let below = self.writes.has_staged().then(|| self.records.child(dir, name)).flatten();
         [
             self.closing_writes_at_name(dir, Some(name)),

@@ -75,7 +75,7 @@ impl EtcdLedger {
 
     /// Makes etcd's list equal to `tenants`, then writes `stamp`. Between several transactions, the stamp is void.
     fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
-        let record = |tenant: &Tenant| match self.keys.storage_has_tenant_key(storage, tenant) {
+        let record = |tenant: &Tenant| match self.keys.tenant_holding_key(storage, tenant) {
             key if tenants.contains(tenant) => Op::put(&key, ""),
             key => Op::delete(&key),
         };
@@ -110,7 +110,7 @@ impl EtcdLedger {
         let bumped = rows::parse_bump_generation(&bump)?;
         let keys_of = |id: &Uuid| {
             [
-                self.keys.storage_has_tenant_key(*id, tenant),
+                self.keys.tenant_holding_key(*id, tenant),
                 self.keys.tenant_list_stamp_key(*id),
                 self.keys.session(*id),
             ]

@@ -125,7 +125,7 @@ impl EtcdKeyNames {
         self.with_prefix(&format!("ack/{id}/{}", scope_name(scope)))
     }
 
-    pub(super) fn storage_has_tenant_key(&self, id: Uuid, tenant: &Tenant) -> String {
+    pub(super) fn tenant_holding_key(&self, id: Uuid, tenant: &Tenant) -> String {
         self.with_prefix(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
     }
 

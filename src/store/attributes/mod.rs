@@ -1,7 +1,7 @@
 //! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin,
 //! retention and time to live. It owns no state.
 //!
-//! It may call `RecordMover`, `Capacity`, `TtlAndRetentionManager`, and the lower rooms among its fields.
+//! It may call `RecordMover`, `Capacity`, `KeyLifetimes`, and the lower rooms among its fields.
 
 pub mod change;
 mod extended;
@@ -13,7 +13,7 @@ use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::SyncHorizon;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::open_writes::OpenWriteTable;
@@ -26,7 +26,7 @@ use crate::store::space::Capacity;
 pub(crate) struct AttributeWriter {
     mover: Arc<RecordMover>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -43,7 +43,7 @@ impl AttributeWriter {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         capacity: &Arc<Capacity>,
         mover: &Arc<RecordMover>,
     ) -> Self {

@@ -13,7 +13,7 @@ use crate::store::disk::Disk;
 use crate::store::disk::horizon::SyncHorizon;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::open_writes::OpenWriteTable;
@@ -29,7 +29,7 @@ pub(crate) struct ValueEditor {
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -45,7 +45,7 @@ impl ValueEditor {
         base: &SharedStoreComponents,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         capacity: &Arc<Capacity>,
         hits: &Arc<HitCounter>,
         reader: &Arc<ValueReader>,

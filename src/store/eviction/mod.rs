@@ -2,7 +2,7 @@
 //! the evictions that are under way. An eviction takes its victim's key lock, so nothing that may evict is called
 //! while a key's lock is held.
 //!
-//! It may call `TtlAndRetentionManager`, `SpaceMeter`, `Quotas` and `Records`.
+//! It may call `KeyLifetimes`, `SpaceMeter`, `Quotas` and `Records`.
 
 pub(super) mod admission;
 mod directories;
@@ -22,7 +22,7 @@ use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::open_nodes::BytesByTenant;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
@@ -40,7 +40,7 @@ pub(crate) struct Evicting {
     /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
     departed: Condvar,
     unfinished: Mutex<watermarks::UnfinishedEvictions>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -62,7 +62,7 @@ impl Evicting {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
     ) -> Self {
         Evicting {
             relief: Mutex::default(),

@@ -1,6 +1,6 @@
 //! `Importer` copies the values of Mooncake's directories into the store. It owns no state.
 //!
-//! It may call `TenantManager`, `ValueWriter`, `ValueReader`, and the lower rooms among its fields.
+//! It may call `TenantEditor`, `ValueWriter`, `ValueReader`, and the lower rooms among its fields.
 
 pub(crate) mod copying;
 pub(crate) mod ranks;
@@ -16,13 +16,13 @@ use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
 use crate::store::root::run_state::StartupRecoveryState;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
 /// Imports Mooncake's directories.
 pub(crate) struct Importer {
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     writer: Arc<ValueWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
@@ -45,7 +45,7 @@ impl Importer {
         tree: &Arc<KeyTree>,
         reader: &Arc<ValueReader>,
         writer: &Arc<ValueWriter>,
-        tenants: &Arc<TenantManager>,
+        tenants: &Arc<TenantEditor>,
     ) -> Self {
         Importer {
             tenants: Arc::clone(tenants),

@@ -1,6 +1,6 @@
 //! `BackgroundKeeper` runs the store's periodic work on a thread of its own: eviction, expiry and the other rooms' chores.
 //!
-//! It may call `Recovery`, `TenantManager`, `InheritedOpenFileTracker`, and the lower rooms among its fields.
+//! It may call `Recovery`, `TenantEditor`, `InheritedOpenFileTracker`, and the lower rooms among its fields.
 
 mod memory_watch;
 mod rounds;
@@ -12,7 +12,7 @@ use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evicting;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::open_writes::OpenWriteTable;
@@ -22,7 +22,7 @@ use crate::store::recovery::Recovery;
 use crate::store::removal::Removing;
 use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 
 /// Runs the store's periodic work.
 pub(crate) struct BackgroundKeeper {
@@ -31,12 +31,12 @@ pub(crate) struct BackgroundKeeper {
     #[cfg(test)]
     pub(super) keeper_rounds: crate::sync::Mutex<u64>,
     recovery: Arc<Recovery>,
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     survivors: Arc<InheritedOpenFileTracker>,
     mover: Arc<RecordMover>,
     removing: Arc<Removing>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -54,12 +54,12 @@ impl BackgroundKeeper {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         evicting: &Arc<Evicting>,
         removing: &Arc<Removing>,
         mover: &Arc<RecordMover>,
         survivors: &Arc<InheritedOpenFileTracker>,
-        tenants: &Arc<TenantManager>,
+        tenants: &Arc<TenantEditor>,
         recovery: &Arc<Recovery>,
     ) -> Self {
         BackgroundKeeper {

@@ -1,6 +1,6 @@
 //! `Lifecycle` takes the steps of a start and of a stop, in their order. It owns no state.
 //!
-//! It may call `Recovery`, `DiskCheck`, `TenantManager`, and the lower rooms among its fields.
+//! It may call `Recovery`, `DiskCheck`, `TenantEditor`, and the lower rooms among its fields.
 
 pub(super) mod opening;
 mod running;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::open_writes::OpenWriteTable;
@@ -23,20 +23,20 @@ use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 use crate::store::write_watch::WriteWatch;
 
 /// Starts and closes a store.
 pub(crate) struct Lifecycle {
     recovery: Arc<Recovery>,
     disk_check: Arc<DiskCheck>,
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     watch: Arc<WriteWatch>,
     survivors: Arc<InheritedOpenFileTracker>,
     mover: Arc<RecordMover>,
     removing: Arc<Removing>,
     capacity: Arc<Capacity>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -54,13 +54,13 @@ impl Lifecycle {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         capacity: &Arc<Capacity>,
         removing: &Arc<Removing>,
         mover: &Arc<RecordMover>,
         survivors: &Arc<InheritedOpenFileTracker>,
         watch: &Arc<WriteWatch>,
-        tenants: &Arc<TenantManager>,
+        tenants: &Arc<TenantEditor>,
         disk_check: &Arc<DiskCheck>,
         recovery: &Arc<Recovery>,
     ) -> Self {

@@ -1,4 +1,4 @@
-//! `TtlAndRetentionManager` owns the state of expiry and of retentions. It knows when a key expires and until when it is retained,
+//! `KeyLifetimes` owns the state of expiry and of retentions. It knows when a key expires and until when it is retained,
 //! but deletes nothing.
 //!
 //! It may call `SpaceMeter`, `Quotas` and `Records`.
@@ -22,7 +22,7 @@ use crate::store::records::Records;
 use crate::store::report::events::StoreEventChannels;
 
 /// Keeps each key's time to live and retention.
-pub(crate) struct TtlAndRetentionManager {
+pub(crate) struct KeyLifetimes {
     ttls: ttl::TtlTrackingState,
     /// Whether some record may have a retention.
     has_had_retentions: AtomicBool,
@@ -35,16 +35,16 @@ pub(crate) struct TtlAndRetentionManager {
     settings: Arc<StoreSettings>,
 }
 
-tables!(TtlAndRetentionManager { ttls } except { meter, quotas, records, disk, index, settings });
+tables!(KeyLifetimes { ttls } except { meter, quotas, records, disk, index, settings });
 
-impl TtlAndRetentionManager {
+impl KeyLifetimes {
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
     ) -> Result<Self> {
-        Ok(TtlAndRetentionManager {
+        Ok(KeyLifetimes {
             ttls: ttl::TtlTrackingState::read(base.disk.data_dir())?,
             has_had_retentions: AtomicBool::new(
                 os::xattr_get(base.disk.data_dir(), retention::STORE_HAS_RETENTIONS_XATTR, 8)?.is_some(),

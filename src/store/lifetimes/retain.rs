@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::sync::Arc;
 
-use super::TtlAndRetentionManager;
+use super::KeyLifetimes;
 use super::retention::{retention_end_after, seconds_left};
 use crate::error::{Error, Result};
 use crate::os;
@@ -12,7 +12,7 @@ use crate::store::index::NodeId;
 use crate::store::index::retentions::RetentionEndUnixSeconds;
 use crate::store::index::tenant_entry::Usage;
 
-impl TtlAndRetentionManager {
+impl KeyLifetimes {
     /// Retains a linked value for at least `seconds`, or ends its retention for 0. The caller holds the key's lock.
     pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
         let changed = match seconds {
@@ -53,7 +53,7 @@ impl TtlAndRetentionManager {
         }
     }
 
-    /// Like [`TtlAndRetentionManager::retain_record`] for a value that is retained already, and returns false for any other. The new
+    /// Like [`KeyLifetimes::retain_record`] for a value that is retained already, and returns false for any other. The new
     /// attribute is as long as the old one, so the record needs no more room.
     pub(in crate::store) fn prolong_existing_retention(
         &self,
@@ -73,7 +73,7 @@ impl TtlAndRetentionManager {
         Ok(true)
     }
 
-    /// Like [`TtlAndRetentionManager::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
+    /// Like [`KeyLifetimes::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
     pub(crate) fn set_retention_of_staged_or_unlinked(&self, file: &File, seconds: u64) -> Result<()> {
         if seconds == 0 {
             return self.write_retention_end(file, None);
@@ -103,7 +103,7 @@ impl TtlAndRetentionManager {
         self.index.lock().retained_until(id).and_then(seconds_left)
     }
 
-    /// Like [`TtlAndRetentionManager::retention_seconds_left`], for a staged or unlinked file.
+    /// Like [`KeyLifetimes::retention_seconds_left`], for a staged or unlinked file.
     pub(crate) fn retention_left_of_staged_or_unlinked(&self, file: &File) -> Result<Option<u32>> {
         Ok(self.read_retention_end(file)?.and_then(seconds_left))
     }

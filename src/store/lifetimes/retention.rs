@@ -11,7 +11,7 @@ use std::fs::File;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::TtlAndRetentionManager;
+use super::KeyLifetimes;
 use super::ttl::parse_own;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -66,7 +66,7 @@ pub(in crate::store) fn unexpired_retention_end(file: &File) -> Result<Option<Re
         .filter(|until| *until > now()))
 }
 
-impl TtlAndRetentionManager {
+impl KeyLifetimes {
     /// Returns whether the store has ever had a retention.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
         self.has_had_retentions.load(Ordering::Relaxed)

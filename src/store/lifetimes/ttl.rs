@@ -26,7 +26,7 @@ use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::TtlAndRetentionManager;
+use super::KeyLifetimes;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::RecordKind;
@@ -133,7 +133,7 @@ pub(in crate::store) fn write_per_key_ttl(file: &File, seconds: Option<u64>) -> 
     }
 }
 
-impl TtlAndRetentionManager {
+impl KeyLifetimes {
     /// Reads from a key's record what determines its deadline: its last change and its own TTL. `None` if the store uses
     /// no TTL.
     pub(in crate::store) fn read_expiry_data(&self, file: &File, attr: &Attr) -> Result<Option<Life>> {

@@ -1,6 +1,6 @@
 //! `NamespaceEditor` makes, renames and deletes directories and the names of keys. It owns no state.
 //!
-//! It may call `TenantManager`, `ValueWriter`, `RecordMover`, and the lower rooms among its fields.
+//! It may call `TenantEditor`, `ValueWriter`, `RecordMover`, and the lower rooms among its fields.
 
 mod directories;
 pub mod names;
@@ -22,12 +22,12 @@ use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::store::root::run_state::StartupRecoveryState;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 use crate::store::writing::ValueWriter;
 
 /// Makes, renames and deletes names.
 pub(crate) struct NamespaceEditor {
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     writer: Arc<ValueWriter>,
     mover: Arc<RecordMover>,
     hits: Arc<HitCounter>,
@@ -54,7 +54,7 @@ impl NamespaceEditor {
         hits: &Arc<HitCounter>,
         mover: &Arc<RecordMover>,
         writer: &Arc<ValueWriter>,
-        tenants: &Arc<TenantManager>,
+        tenants: &Arc<TenantEditor>,
     ) -> Self {
         NamespaceEditor {
             tenants: Arc::clone(tenants),

@@ -1,6 +1,6 @@
 //! `ValueReader` opens values, lends their descriptors to clients, and computes and verifies checksums. It owns no state.
 //!
-//! It may call `HitCounter`, `KeyTree`, `TtlAndRetentionManager` and `Records`.
+//! It may call `HitCounter`, `KeyTree`, `KeyLifetimes` and `Records`.
 
 mod batches;
 mod get;
@@ -15,7 +15,7 @@ use crate::store::disk::Disk;
 use crate::store::disk::horizon::SyncHorizon;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::open_writes::OpenWriteTable;
 use crate::store::records::Records;
 use crate::store::root::run_state::StartupRecoveryState;
@@ -25,7 +25,7 @@ use crate::store::tree::KeyTree;
 pub(crate) struct ValueReader {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
     horizon: Arc<SyncHorizon>,
@@ -39,7 +39,7 @@ impl ValueReader {
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         tree: &Arc<KeyTree>,
         hits: &Arc<HitCounter>,
     ) -> Self {

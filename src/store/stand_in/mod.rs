@@ -3,7 +3,7 @@
 //! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
 //! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
 //!
-//! `StandInTransfer` owns no state. It may call `DiskCheck`, `NamespaceEditor`, `TenantManager`, and the lower rooms among its
+//! `StandInTransfer` owns no state. It may call `DiskCheck`, `NamespaceEditor`, `TenantEditor`, and the lower rooms among its
 //! fields. It also reads the other store through that store's `StandInTransfer`.
 
 pub(in crate::store) mod access;
@@ -30,13 +30,13 @@ use crate::store::disk::horizon::SyncHorizon;
 use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::disk_check::DiskCheck;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::tenants::TenantManager;
+use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
@@ -44,13 +44,13 @@ use crate::store::writing::ValueWriter;
 pub(crate) struct StandInTransfer {
     disk_check: Arc<DiskCheck>,
     namespace: Arc<NamespaceEditor>,
-    tenants: Arc<TenantManager>,
+    tenants: Arc<TenantEditor>,
     writer: Arc<ValueWriter>,
     attributes: Arc<AttributeWriter>,
     reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -65,13 +65,13 @@ impl StandInTransfer {
         base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         reader: &Arc<ValueReader>,
         attributes: &Arc<AttributeWriter>,
         writer: &Arc<ValueWriter>,
-        tenants: &Arc<TenantManager>,
+        tenants: &Arc<TenantEditor>,
         namespace: &Arc<NamespaceEditor>,
         disk_check: &Arc<DiskCheck>,
     ) -> Self {

@@ -28,7 +28,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use super::TenantManager;
+use super::TenantEditor;
 use super::misfits::UnappliedTenantLimits;
 use super::tenant_limits::TenantLimits;
 use crate::config::{Declaration, DeclaredSettings, TenantEviction, TenantsFile, format_size};
@@ -173,7 +173,7 @@ fn check_reserves(
     Ok(())
 }
 
-impl TenantManager {
+impl TenantEditor {
     /// Refuses a file that would create a tenant whose reserve does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;

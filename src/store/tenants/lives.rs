@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use super::TenantManager;
+use super::TenantEditor;
 use super::tenant_limits::TenantLimits;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
@@ -29,7 +29,7 @@ use crate::store::root::store_root::ledger_older_than_data_error;
 
 pub use crate::store::records::lookup::unknown;
 
-impl TenantManager {
+impl TenantEditor {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries
     /// are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {

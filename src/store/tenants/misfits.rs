@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::TenantManager;
+use super::TenantEditor;
 use crate::config::DeclaredSettings;
 use crate::error::{Kind, Result};
 use crate::key::Tenant;
@@ -24,7 +24,7 @@ fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
     xxh3_64(format!("{limits:?}").as_bytes()).to_le_bytes()
 }
 
-impl TenantManager {
+impl TenantEditor {
     /// Returns whether a mount or a reload has marked exactly these declared limits as waiting until they fit.
     pub(in crate::store) fn are_limits_marked_pending(
         &self,

@@ -1,4 +1,4 @@
-//! `TenantManager` makes and deletes tenants, and sets their limits. It owns the declarations of the tenants file, including
+//! `TenantEditor` makes and deletes tenants, and sets their limits. It owns the declarations of the tenants file, including
 //! those whose limits do not fit yet.
 //!
 //! It may call `AttributeWriter`, `KeyTree`, `Removing`, and the lower rooms among its fields.
@@ -15,7 +15,7 @@ use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::eviction::Evicting;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
@@ -29,14 +29,14 @@ use declared::DeclaredSettingsByTenant;
 use misfits::UnappliedTenantLimits;
 
 /// Makes and deletes tenants, and sets their limits.
-pub(crate) struct TenantManager {
+pub(crate) struct TenantEditor {
     declared: DeclaredSettingsByTenant,
     misfits: Mutex<UnappliedTenantLimits>,
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -47,21 +47,21 @@ pub(crate) struct TenantManager {
     root: Arc<StoreRoot>,
 }
 
-tables!(TenantManager { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, disk, index, errors, sizing, root });
+tables!(TenantEditor { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, disk, index, errors, sizing, root });
 
-impl TenantManager {
+impl TenantEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         evicting: &Arc<Evicting>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         attributes: &Arc<AttributeWriter>,
     ) -> Self {
-        TenantManager {
+        TenantEditor {
             declared: DeclaredSettingsByTenant::default(),
             misfits: Mutex::default(),
             attributes: Arc::clone(attributes),

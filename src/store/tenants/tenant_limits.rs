@@ -1,6 +1,6 @@
 //! Changes the store's quota and a tenant's limits, and refuses limits that the store could not honor.
 
-use super::TenantManager;
+use super::TenantEditor;
 use crate::config::{BytesOrDiskPercent, TenantEviction};
 use crate::error::Result;
 use crate::key::Tenant;
@@ -9,7 +9,7 @@ use crate::store::quotas::usage::require_reserves_within_quota;
 
 pub use crate::store::records::tenant_limits::TenantLimits;
 
-impl TenantManager {
+impl TenantEditor {
     /// Changes a tenant's limits, durably. Refuses a new quota below the tenant's pinned bytes, and a reserve
     /// above the tenant's quota or above what the other tenants' reserves leave of the store's quota.
     pub(crate) fn change_tenant_limits(
@@ -78,7 +78,7 @@ impl TenantManager {
         self.set_quota(BytesOrDiskPercent::Bytes(bytes))
     }
 
-    /// Like [`TenantManager::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
+    /// Like [`TenantEditor::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
     pub(crate) fn set_quota(&self, quota: BytesOrDiskPercent) -> Result<()> {
         let _reserves = self.removing.lock_tenants();
         self.quotas.set_quota(quota)

@@ -1,7 +1,7 @@
 //! `KeyTree` answers questions about keys, directories and tenants, and counts the references to their nodes. It owns
 //! no state, and changes no record.
 //!
-//! It may call `TtlAndRetentionManager` and `Records`.
+//! It may call `KeyLifetimes` and `Records`.
 
 pub(crate) mod entry_name;
 mod listing;
@@ -15,14 +15,14 @@ use crate::store::base::SharedStoreComponents;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::SyncHorizon;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::records::Records;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 
 /// Looks up and lists nodes, and counts the references to them.
 pub(crate) struct KeyTree {
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
     horizon: Arc<SyncHorizon>,
@@ -35,7 +35,7 @@ impl KeyTree {
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
     ) -> Self {
         KeyTree {
             lifetimes: Arc::clone(lifetimes),

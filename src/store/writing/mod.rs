@@ -18,7 +18,7 @@ use crate::store::editing::ValueEditor;
 use crate::store::eviction::Evicting;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
-use crate::store::lifetimes::TtlAndRetentionManager;
+use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
 use crate::store::open_writes::OpenWriteTable;
@@ -47,7 +47,7 @@ pub(crate) struct ValueWriter {
     tree: Arc<KeyTree>,
     capacity: Arc<Capacity>,
     evicting: Arc<Evicting>,
-    lifetimes: Arc<TtlAndRetentionManager>,
+    lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -67,7 +67,7 @@ impl ValueWriter {
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        lifetimes: &Arc<TtlAndRetentionManager>,
+        lifetimes: &Arc<KeyLifetimes>,
         evicting: &Arc<Evicting>,
         capacity: &Arc<Capacity>,
         tree: &Arc<KeyTree>,

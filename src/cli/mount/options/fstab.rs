@@ -16,7 +16,7 @@ use crate::config;
 
 /// The options of `-o`, sorted by who interprets them.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(in crate::cli) struct SortedFstabOptions {
+pub(in crate::cli) struct ClassifiedFstabOptions {
     /// Long options, as they would be typed.
     pub(in crate::cli) long_options: Vec<OsString>,
     /// Options that the kernel interprets.
@@ -82,12 +82,12 @@ pub(in crate::cli) fn option_lists(mount: &ArgMatches) -> Vec<String> {
 pub(in crate::cli) fn expand(
     root: &mut clap::Command,
     given: Vec<String>,
-) -> Result<SortedFstabOptions, clap::Error> {
+) -> Result<ClassifiedFstabOptions, clap::Error> {
     let options: Vec<_> = given.iter().flat_map(|list| split_option_list(config::typed(list))).collect();
     let remount = options.iter().any(|option| option == "remount");
     // `mount -s` asks to skip unknown options. For a remount, mount(8) repeats the options that the kernel lists.
     let skips_unknown = remount || options.iter().any(|option| option == "sloppy");
-    let mut expanded = SortedFstabOptions { remount, ..SortedFstabOptions::default() };
+    let mut expanded = ClassifiedFstabOptions { remount, ..ClassifiedFstabOptions::default() };
     for option in options {
         let (name, value) = match option.split_once('=') {
             Some((name, value)) => (name, Some(value.trim())),
@@ -213,7 +213,7 @@ mod tests {
     use super::*;
     use clap::CommandFactory;
 
-    fn expanded(list: &str) -> Result<SortedFstabOptions, clap::Error> {
+    fn expanded(list: &str) -> Result<ClassifiedFstabOptions, clap::Error> {
         expand(&mut crate::cli::Cli::command(), vec![list.to_owned()])
     }
 
@@ -228,8 +228,8 @@ mod tests {
     #[test]
     fn the_last_of_two_opposites_wins() {
         assert_eq!(expanded("ro,noexec,exec,nosuid,ro").unwrap().kernel_options, ["exec", "nosuid", "ro"]);
-        assert_eq!(expanded("ro,rw").unwrap(), SortedFstabOptions::default());
-        assert_eq!(expanded("sync,async,rw,nofail,x-a=b").unwrap(), SortedFstabOptions::default());
+        assert_eq!(expanded("ro,rw").unwrap(), ClassifiedFstabOptions::default());
+        assert_eq!(expanded("sync,async,rw,nofail,x-a=b").unwrap(), ClassifiedFstabOptions::default());
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
             (spaced.long_options, spaced.kernel_options),
             (vec!["--size=10G".into()], vec!["ro".into()])
         );
-        assert_eq!(expanded("big_writes,use_ino,nonempty").unwrap(), SortedFstabOptions::default());
+        assert_eq!(expanded("big_writes,use_ino,nonempty").unwrap(), ClassifiedFstabOptions::default());
         let refused = expanded("kernel_cache").unwrap_err().to_string();
         assert!(refused.contains("leave kernel_cache out"), "{refused}");
         assert_eq!(expanded("X-mount.mkdir").unwrap().long_options, ["--make-mountpoint"]);
