@@ -175,7 +175,8 @@ fn names_say_something() {
 /// Clippy refuses the name `Store` in the rooms. The layers above need that name, so this test checks them instead.
 #[test]
 fn the_store_has_its_methods_in_one_file() {
-    for (path, text) in sources("src").iter().filter(|(path, _)| path != "store/api.rs") {
+    let is_exempt = |path: &str| path == "store/api.rs" || path.starts_with("store/tests/");
+    for (path, text) in sources("src").iter().filter(|(path, _)| !is_exempt(path)) {
         let extends_store = |line: &str| line.trim_start().starts_with("impl") && line.ends_with("Store {");
         let is_inherent = |line: &str| has_word(line, "Store") && !line.contains(" for ");
         let found = code(text).find(|(_, line)| extends_store(line) && is_inherent(line)).map(|(n, _)| n);

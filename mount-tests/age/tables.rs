@@ -21,7 +21,7 @@ const HISTORIES: [(&str, usize); 12] = [
     (".misses.sample", 1 << 9),
     (".processes.threads", 4096),
     (".processes.writers", 128),
-    (".store.clients.0", 4096),
+    (".hits.clients.0", 4096),
     (".twins.sent_back", 4096),
     (".tables.latest", 1024),
     (".runs.runs", 1024),

@@ -18,6 +18,7 @@ pub(super) mod ready_files;
 pub(super) mod record_attribute;
 pub mod record_file;
 pub(super) mod spare;
+mod stand_in;
 pub(super) mod stand_in_cause;
 pub(super) mod superseded;
 pub(super) mod trash;
