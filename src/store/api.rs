@@ -93,10 +93,13 @@ pub struct Store {
     records: Arc<Records>,
     disk: Arc<Disk>,
     horizon: Arc<SyncHorizon>,
+    #[cfg_attr(not(feature = "failpoints"), allow(dead_code, reason = "for tests and their census"))]
     index: Arc<CheckedIndexLock>,
+    #[cfg_attr(not(feature = "failpoints"), allow(dead_code, reason = "for tests and their census"))]
     writes: Arc<OpenWriteTable>,
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
+    #[cfg_attr(not(feature = "failpoints"), allow(dead_code, reason = "for tests and their census"))]
     sizing: Arc<SharedHitRatioEstimator>,
     run_state: Arc<StartupRecoveryState>,
     settings: Arc<StoreSettings>,
