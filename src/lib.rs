@@ -17,25 +17,25 @@
 //! let removals = Removals::open(directory.path(), &settings, &Coordinator::Local, &mut |_, _| {})?;
 //! let store = removals.store();
 //! let tenant = Tenant::default_tenant();
-//! let top = store.tree().tenant_node(&tenant)?;
+//! let top = store.tenant_node(&tenant)?;
 //!
 //! // A put stages the value, and nobody finds it before it is published.
 //! let uid = rustix::process::geteuid().as_raw();
 //! let gid = rustix::process::getegid().as_raw();
-//! let mut staged = store.writer().stage(top, b"key", RecordKind::File, Owner { mode: 0o600, uid, gid })?;
+//! let mut staged = store.stage(top, b"key", RecordKind::File, Owner { mode: 0o600, uid, gid })?;
 //! staged.file().as_ref().write_all(b"hello")?;
-//! assert_eq!(store.records().child(top, b"key"), None);
-//! store.writer().publish(&mut staged, false)?;
+//! assert_eq!(store.child(top, b"key"), None);
+//! store.publish(&mut staged, false)?;
 //!
 //! // A get can miss at either step, since the key may be evicted at any time.
-//! let key = store.records().child(top, b"key").ok_or("a miss")?;
-//! let value = store.reader().open_value(key, None)?.ok_or("a miss")?;
+//! let key = store.child(top, b"key").ok_or("a miss")?;
+//! let value = store.open_value(key, None)?.ok_or("a miss")?;
 //! assert_eq!(std::io::read_to_string(value.file)?, "hello");
 //!
 //! // A removal hides the keys at once, and is complete when their files are deleted.
 //! let outcomes = removals.outcomes();
 //! removals.submit(&Scope::Tenant(tenant), Mode::Physical, None)?;
-//! assert_eq!(store.records().child(top, b"key"), None);
+//! assert_eq!(store.child(top, b"key"), None);
 //! let ended = RequestName::Generation(outcomes.recv()?);
 //! assert_eq!(removals.request(&ended)?.state, RequestState::Complete);
 //! removals.close()?;
