@@ -11,7 +11,9 @@ fn fill(m: &Mount, first: u32, last: u32) {
         .ok();
 }
 
+/// Whether stat(2) finds a key, once the daemon has told the kernel of all evictions.
 fn present(m: &Mount, number: u32) -> bool {
+    m.wait_for_rest();
     m.key(format!("k{number:03}")).exists()
 }
 
@@ -33,7 +35,9 @@ fn first_in_first_out() {
     each_with(small("fifo"), |m| {
         for block in 0..10 {
             fill(m, block * 10 + 1, block * 10 + 10);
-            m.shell("[ ! -e $M/k001 ] || cat $M/k001 > $W/out").ok();
+            if present(m, 1) {
+                m.shell("cat $M/k001 > $W/out").ok();
+            }
             assert!(m.status_number("used_bytes") <= 32 << 20, "{}", m.status());
         }
         let left = numbers(m);
@@ -171,7 +175,8 @@ fn a_reader_of_an_evicted_key_finishes() {
         a.run("fd = os.open(M + '/victim', os.O_RDONLY); x = mmap.mmap(fd, 0, prot=mmap.PROT_READ); os.read(fd, 100)");
         b.run("os.stat(M + '/victim')");
         fill(m, 1, 60);
-        // Gone at once, also through a cached directory entry, and for both kinds of look-up.
+        m.wait_for_rest();
+        // The key is gone also for a process that has its directory entry cached.
         assert_eq!(b.error("os.stat(M + '/victim')"), "ENOENT");
         assert_eq!(b.error("os.open(M + '/victim', os.O_RDONLY)"), "ENOENT");
         assert_eq!(b.run("'victim' in os.listdir(M)"), false);

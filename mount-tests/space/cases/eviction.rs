@@ -14,10 +14,11 @@ fn fifo(builder: Builder) -> Builder {
     builder.evict("fifo")
 }
 
-/// Keys of 1 MiB until all that was there before has gone.
+/// Puts keys of 1 MiB until all older keys are evicted. The daemon tells the kernel of that in the background.
 #[track_caller]
 fn fill(m: &Mount) {
     python(m, "for i in range(70): write(M + '/fill%d' % i, bytes(1 << 20))").ok();
+    m.wait_for_rest();
 }
 
 /// What the daemon still has open of files without a name.
