@@ -58,7 +58,7 @@ impl World<'_> {
                     let attr = crate::os::stat(&**staged.file())?;
                     store.writer().reserve_for_deferred_publication(&mut staged, &attr)?;
                     // A third of the values seem to have grown since their close.
-                    staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 3 == 0).into()));
+                    staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 9 == 3).into()));
                     staged.note_renamed(None);
                 }
                 self.publish(&mut staged, data.tag % 2 == 0)
