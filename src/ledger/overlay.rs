@@ -60,6 +60,12 @@ impl InMemoryFileChanges {
         zeros.fill(0);
         file.read_exact_at(data, offset)
     }
+
+    fn read_block(&self, file: &File, block: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; BLOCK_BYTES as usize];
+        self.read_file(file, block * BLOCK_BYTES, &mut bytes)?;
+        Ok(bytes)
+    }
 }
 
 impl CopyOnWriteFileView {
@@ -106,10 +112,12 @@ impl StorageBackend for CopyOnWriteFileView {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut changes = self.changes.lock();
         for piece in changes.split_into_blocks(offset, data.len())? {
-            let mut block = vec![0; BLOCK_BYTES as usize];
-            changes.read_file(&self.file, piece.block * BLOCK_BYTES, &mut block)?;
-            let block = changes.blocks.entry(piece.block).or_insert(block);
+            let mut block = match changes.blocks.remove(&piece.block) {
+                Some(written) => written,
+                None => changes.read_block(&self.file, piece.block)?,
+            };
             block[piece.in_block].copy_from_slice(&data[piece.in_buffer]);
+            changes.blocks.insert(piece.block, block);
         }
         Ok(())
     }
