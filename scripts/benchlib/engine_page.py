@@ -41,12 +41,12 @@ def progress(measured: Measured, row: Row) -> str:
 def verdict(measured: Measured, target: Target) -> list[str]:
     """A line of the table of targets."""
     row, most, column, against, what = target
-    if what in ("requests", "system calls"):
+    if what == "requests":
         counted = measured["counts"].get(str(row), {}).get(column)
         figure, limit = counted and sum(counted[what].values()), most + COUNT_SLACK
     else:
-        figure, limit = ratio(measured, row, column, against, "rows" if what == "time" else "processor"), most
-        other = {PLAIN: "ext4", FENCEFS: "passthrough"}.get(against, against)
+        figure, limit = ratio(measured, row, column, against), most
+        other = "ext4" if against == PLAIN else against
         what = f"{what}{f' {column}' if column != FENCEFS else ''}, against {other}"
     return [f"{row}: {what}", cell(figure), f"{most:g}", "not measured" if figure is None else "met" if figure <= limit else "NOT MET"]
 

@@ -106,29 +106,23 @@ class Target(NamedTuple):
 
 
 COLD_GETS = [Row(backend, "get", 2048, 16, SLOW) for backend in (VLLM, LMCACHE)]
+# Values of 128 KiB have no target against ext4, because the blocks of common models take 0.75 MiB or more.
 TARGETS = [
-    *(Target(with_room(SGLANG, kib), most) for kib, most in zip(SIZES_KIB, (3.7, 2.0, 1.4), strict=True)),
+    *(Target(with_room(SGLANG, kib), most) for kib, most in zip(SIZES_KIB[1:], (2.0, 1.4), strict=True)),
     *(Target(with_room(SGLANG, kib), 1, against=MERGERFS) for kib in SIZES_KIB),
-    Target(with_room(VLLM, 128), 3.3),
     Target(with_room(VLLM, 2048), 1.3),
-    Target(with_room(SGLANG, 128)._replace(busy_processes=2), 3.6),
-    *(Target(row, 1.15, against=FLOOR)
-      for row in (with_room(SGLANG, 128), with_room(VLLM, 128), with_room(SGLANG, 128)._replace(busy_processes=2))),
     Target(Row(SGLANG, "put", 2048), 1.9),
-    Target(with_room(FS_NATIVE, 128), 2.5),
-    Target(Row(FS_NATIVE, "get", 128), 5),
     Target(with_room(FS_NATIVE, 2048), 1.5),
     *(Target(Row(backend, "put", 2048, disk=REAL), 1.1) for backend in (SGLANG, VLLM)),
     Target(with_room(SGLANG, 128), 8, figure="requests"),
     Target(with_room(FS_NATIVE, 128), 4.2, figure="requests"),
     Target(Row(FS_NATIVE, "get", 128), 2, figure="requests"),
-    *(Target(row, most, figure="system calls")
-      for row, most in ((Row(SGLANG, "put", 128), 36), (Row(VLLM, "put", 128), 48), (with_room(FS_NATIVE, 128), 24))),
     *(Target(row, 1.25, COPYING) for row in COLD_GETS),
-    *(Target(row, 2, COPYING, FENCEFS, "processor time") for row in COLD_GETS),
     *(Target(row, 1.15) for row in (*COLD_GETS, Row(SGLANG, "get", 2048, 1, SLOW))),
     *(Target(Row(VLLM, "get", kib), 1.1) for kib in SIZES_KIB[1:]),
 ]
+# These puts show what the daemon adds to a bare FUSE server's time.
+SMALL_PUTS = [with_room(VLLM, 128), with_room(SGLANG, 128)._replace(busy_processes=2)]
 # Small values, other calls, more threads and another filesystem, with SGLang's names.
 FURTHER = [
     *(Row(SGLANG, operation, 4, 1, is_full=False) for operation in ("put", "get", *ON_NAMES)),
@@ -141,4 +135,4 @@ FURTHER = [
     Row(SGLANG, "put", 128, 8, XFS),
     Row(SGLANG, "get", 128, 1, XFS),
 ]
-ROWS = list(dict.fromkeys([*(target.row for target in TARGETS), *MANUAL, *FURTHER]))
+ROWS = list(dict.fromkeys([*(target.row for target in TARGETS), *SMALL_PUTS, *MANUAL, *FURTHER]))

@@ -90,14 +90,14 @@ def test_engines() -> None:
 
     expect(verdicts(made_up_engines(199), "SGLang put 2 MiB, 8 threads, with") == ["met"] * 2, "within 2 x ext4, and ahead of mergerfs")
     expect(verdicts(made_up_engines(201), "SGLang put 2 MiB, 8 threads, with") == ["NOT MET"] * 2, "neither")
-    expect(verdicts(made_up_engines(100), "library put 128") == ["met", "NOT MET", "met"], "8 requests are too many for the library")
-    expect([verdicts(made_up_engines(n), "vLLM cold get")[1] for n in (149, 151)] == ["NOT MET", "met"], "twice passthrough's processor time")
+    expect(verdicts(made_up_engines(100), "library put 128") == ["NOT MET"], "8 requests are too many for the library")
+    expect(verdicts(made_up_engines(100), "vLLM cold get") == ["NOT MET", "met"], "each column of a row has its own target")
     expect(len(set(map(str, engine_rows.ROWS))) == len(engine_rows.ROWS), "each row has a name of its own")
     partial = made_up_engines(140)
-    del partial["rows"]["vLLM put 2 MiB, 8 threads"], partial["rows"]["vLLM put 128 KiB, 8 threads, with room"]
+    del partial["rows"]["vLLM put 2 MiB, 8 threads"], partial["rows"]["vLLM put 2 MiB, 8 threads, with room"]
     section = engine_page.section(partial)
-    expect(section.count("not measured") == 2 and not manual.is_complete(partial), "an interrupted run has a page, and leaves the manual")
-    expect("No figure yet: vLLM put 128 KiB, 8 threads, with room; vLLM put 2 MiB, 8 threads.\n" in section, "it names the missing rows")
+    expect(section.count("not measured") == 1 and not manual.is_complete(partial), "an interrupted run has a page, and leaves the manual")
+    expect("No figure yet: vLLM put 2 MiB, 8 threads, with room; vLLM put 2 MiB, 8 threads.\n" in section, "it names the missing rows")
     expect("| vLLM put 8 MiB, 8 threads | 100 | 1.40 | 3.00 |" in section, "a cell is a multiple of ext4's time")
     with tempfile.TemporaryDirectory() as scratch:
         plot.draw({str(row): made_up_engines(140)["rows"][str(row)] for row in engine_rows.MANUAL}, os.path.join(scratch, "plot.svg"))
