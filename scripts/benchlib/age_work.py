@@ -10,6 +10,7 @@ from typing import Any
 
 from benchlib.removal import remove_all
 from benchlib.shapes import SGLANG, VLLM, Backend, aligned
+from benchlib.user import as_root, as_user
 
 TENANT = "team"
 VALUE = aligned(bytes(4096))
@@ -18,6 +19,11 @@ BATCH = 32
 
 # It gets the mountpoint, and how many operations to make.
 Work = Callable[[str, int], None]
+
+
+def as_engine(work: Work, mountpoint: str, count: int) -> None:
+    with as_user():
+        work(mountpoint, count)
 
 
 def new_name() -> str:
@@ -62,17 +68,19 @@ def fill_and_clear(mountpoint: str, tenant: str) -> None:
 
 
 def clear_one_tenant(mountpoint: str, count: int) -> None:
-    for _ in range(count):
-        fill_and_clear(mountpoint, "default")
+    with as_root():
+        for _ in range(count):
+            fill_and_clear(mountpoint, "default")
 
 
 def clear_new_tenants(mountpoint: str, count: int) -> None:
     """Does what the Kubernetes driver does for each volume."""
-    for _ in range(count):
-        tenant = f"pvc-{new_name()[:36]}"
-        os.mkdir(f"{mountpoint}/{tenant}")
-        fill_and_clear(mountpoint, tenant)
-        os.rmdir(f"{mountpoint}/{tenant}")
+    with as_root():
+        for _ in range(count):
+            tenant = f"pvc-{new_name()[:36]}"
+            os.mkdir(f"{mountpoint}/{tenant}")
+            fill_and_clear(mountpoint, tenant)
+            os.rmdir(f"{mountpoint}/{tenant}")
 
 
 class Library:
@@ -83,7 +91,9 @@ class Library:
     @classmethod
     def open(cls, installed: str, mountpoint: str) -> None:
         sys.path.insert(0, installed)
-        cls.cache = importlib.import_module("fencefs").Cache(f"{mountpoint}/{TENANT}", events=True)
+        library = importlib.import_module("fencefs")
+        with as_user():
+            cls.cache = library.Cache(f"{mountpoint}/{TENANT}", events=True)
 
     @classmethod
     def close(cls) -> None:

@@ -12,10 +12,11 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
-from benchlib import age_work
+from benchlib import age_work, recipe
 from benchlib.cgroups import Cgroup
 from benchlib.devices import Device, daemon_of, run
 from benchlib.removal import remove_all
+from benchlib.user import give_directory
 
 PATIENCE_SECONDS = 600
 # A mount is at rest once it uses less than this share of a processor for this long.
@@ -42,21 +43,19 @@ class AgedMount:
         self._daemons = undo.enter_context(Cgroup(f"{name}-daemons"))
         self._clients = undo.enter_context(Cgroup(f"{name}-clients"))
         self._client = undo.enter_context(ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), self._clients.join))
-        self._command = [device.binary, "mount", self._store, self.mountpoint, "--preset=engines", "--max-wait=1s", "--serve-without-drive",
-                         f"--require-drive={device.mnt}", "--no-keep-awake", f"--size={keys * len(age_work.VALUE)}"]
+        size = f"--size={keys * len(age_work.VALUE)}"
+        self._command = recipe.command(device.binary, self._store, self.mountpoint, "--no-keep-awake", size)
         os.mkdir(self.mountpoint)
-        # The preset makes the directory below the mount immutable.
-        undo.callback(run, "chattr", "-i", self.mountpoint)
         run(*self._command, preexec_fn=self._daemons.join, stdout=subprocess.DEVNULL)
         undo.callback(run, device.binary, "umount", self.mountpoint)
         self._wait_until(self._is_ready)
-        os.mkdir(os.path.join(self.mountpoint, age_work.TENANT))
+        give_directory(os.path.join(self.mountpoint, age_work.TENANT))
 
     def in_client(self, call: Callable[..., None], *arguments: object) -> None:
         self._client.submit(call, *arguments).result()
 
     def work(self, work: age_work.Work, count: int) -> None:
-        self.in_client(work, self.mountpoint, count)
+        self.in_client(age_work.as_engine, work, self.mountpoint, count)
 
     def reload(self) -> None:
         run(*self._command, "--reload", stdout=subprocess.DEVNULL, timeout=PATIENCE_SECONDS)

@@ -35,8 +35,8 @@ def words_of(options: dict[str, list[str]]) -> list[str]:
     return [word for option, values in options.items() for word in (option, *values)]
 
 
-def mount(binary: str, store: str, mountpoint: str, *more: str) -> None:
-    """Returns when the store serves. The file of tenants is written beside the store."""
+def command(binary: str, store: str, mountpoint: str, *more: str) -> list[str]:
+    """The mount command. Its file of tenants is written beside the store."""
     drive = run("findmnt", "--noheadings", "--output=TARGET", "--target", os.path.dirname(store), capture_output=True).stdout.strip()
     tenants = f"{store}.toml"
     with open(tenants, "w", encoding="utf-8") as file:
@@ -47,13 +47,23 @@ def mount(binary: str, store: str, mountpoint: str, *more: str) -> None:
         options = {option: values for option, values in options.items() if option not in DRIVE_OPTIONS}
     # A sealed mountpoint could not be deleted afterwards.
     unsealed = ["--no-seal-mountpoint"] if "--preset" in options else []
-    run(binary, "mount", store, mountpoint, *words_of(options), *unsealed, *more)
-    deadline = time.monotonic() + LONGEST_START
+    return [binary, "mount", store, mountpoint, *words_of(options), *unsealed, *more]
+
+
+def mount(binary: str, store: str, mountpoint: str, *more: str) -> None:
+    """Returns when the store serves."""
+    run(*command(binary, store, mountpoint, *more))
+    wait_until_ready(mountpoint, LONGEST_START)
+    os.chown(os.path.join(mountpoint, "default"), USER, USER)
+
+
+def wait_until_ready(mountpoint: str, seconds: float) -> None:
+    """With `--max-wait`, a stand-in serves until the store is ready."""
+    deadline = time.monotonic() + seconds
     while state_of(mountpoint) != "ready":
         if time.monotonic() > deadline:
-            raise OSError(f"{mountpoint} is not ready after {LONGEST_START} s")
+            raise OSError(f"{mountpoint} is not ready after {seconds} s")
         time.sleep(0.05)
-    os.chown(os.path.join(mountpoint, "default"), USER, USER)
 
 
 def state_of(mountpoint: str) -> str:

@@ -6,7 +6,6 @@ import os
 import struct
 import sys
 import time
-from pathlib import Path
 
 from benchlib.devices import helper, run
 from benchlib.large import LONGEST_SECONDS, Store, empty_store, seconds_of
@@ -66,8 +65,7 @@ def run_retentions(args: argparse.Namespace) -> str:
     with empty_store(args, 2 * keys) as store:
         run(helper("records", args.binary), "--aged", store.store, str(keys), capture_output=True, timeout=LONGEST_SECONDS)
         store.mount()
-        Path(store.mountpoint, "other").mkdir()
-        store.put("other/key")
+        store.add_other_tenant()
         store.put(f"default/{LAST_KEY}")
         names = [*(f"{number:064x}" for number in range(keys)), LAST_KEY]
         for label, ttl in {"Without a time to live": "none", "With one": "30d"}.items():

@@ -3,7 +3,7 @@
 import os
 import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from clientslib.install import HERE
@@ -19,8 +19,9 @@ QUOTA = "16MiB"
 class Driver(Worker):
     """One engine process."""
 
-    def __init__(self, python: str, name: str, directory: str, log: str, model: str, environment: Mapping[str, str], *sizes: int) -> None:
-        super().__init__([python, os.path.join(HERE, "engine.py"), name, directory, model, *map(str, sizes)], log,
+    def __init__(self, python: str, name: str, directory: str, log: str, model: str, environment: Mapping[str, str], *sizes: int,
+                 launcher: Sequence[str] = ()) -> None:
+        super().__init__([*launcher, python, os.path.join(HERE, "engine.py"), name, directory, model, *map(str, sizes)], log,
                          {"LMCACHE_TRACK_USAGE": "false", **environment})
 
     def put(self, key: str, version: int = 1) -> Any:

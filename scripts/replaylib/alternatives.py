@@ -10,14 +10,18 @@ import sys
 import tempfile
 from collections.abc import Iterator
 
+from benchlib import recipe
+from benchlib.user import USER, give_directory
 from clientslib.engine_checks import MODEL, Driver
 from clientslib.install import Environment
-from clientslib.mount import ENGINE_OPTIONS, Mount
 
 from replaylib import cleaner
 from replaylib.hits_plot import Series, draw
 
 DEFAULT_SIZE_PERCENT = 5
+# The engine runs as an ordinary user. It may read everything, because its Python may be installed in root's home.
+AS_USER = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups",
+           "--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search")
 
 
 @contextlib.contextmanager
@@ -33,6 +37,17 @@ def disk(parent: str, size_bytes: int, atime: str) -> Iterator[str]:
             subprocess.run(["umount", "--lazy", top], check=True)
 
 
+@contextlib.contextmanager
+def mount(binary: str, drive: str, parent: str, options: list[str]) -> Iterator[str]:
+    """Mounts a store on `drive` with the README's recipe."""
+    with tempfile.TemporaryDirectory(dir=parent) as mountpoint:
+        recipe.mount(binary, os.path.join(drive, "store"), mountpoint, *options)
+        try:
+            yield mountpoint
+        finally:
+            subprocess.run([binary, "umount", mountpoint], check=True)
+
+
 @dataclasses.dataclass
 class Player:
     python: str
@@ -42,8 +57,9 @@ class Player:
 
     def play(self, name: str, top: str, cleaner_target: int | None = None) -> Series:
         series = Series(name, [len(blocks) for blocks in self.prompts])
-        directory = os.path.join(top, "cache")
-        driver = Driver(self.python, "vllm-tier", directory, self.log, MODEL, {}, self.value_bytes, max(series.blocks))
+        directory = os.path.join(top, "default")
+        give_directory(directory)
+        driver = Driver(self.python, "vllm-tier", directory, self.log, MODEL, {}, self.value_bytes, max(series.blocks), launcher=AS_USER)
         try:
             driver.finish()
             for number, blocks in enumerate(self.prompts, 1):
@@ -73,8 +89,8 @@ def compare(args: argparse.Namespace, binary: str, prompts: list[list[int]]) -> 
             yield player.play("Plain directory", top)
         with disk(base, size_bytes, "strictatime") as top:
             yield player.play("Directory with a cleaner", top, target)
-        with disk(base, size_bytes, "noatime") as top, Mount(binary, top, "90%", *ENGINE_OPTIONS, *args.mount_arg) as mount:
-            yield player.play("fencefs", mount.mountpoint)
+        with disk(base, size_bytes, "noatime") as top, mount(binary, top, base, args.mount_arg) as mountpoint:
+            yield player.play("fencefs", mountpoint)
 
 
 def run(args: argparse.Namespace, binary: str, prompts: list[list[int]]) -> None:
