@@ -1,8 +1,8 @@
-//! Borrows read-only descriptors of records from the daemon, so that values are read without it.
+//! Gets read-only descriptors of records from the daemon ("borrows" them), so that reads of values bypass the daemon.
 //!
-//! The request is an ioctl on the keys' directory. The descriptors come through a *channel*, a socket that
-//! the daemon hands out on request. A read-only mount cannot create that socket. A record has no owner in the
-//! idmapped mount through which it is lent, so "others" must be able to read it.
+//! The request is an ioctl on the keys' directory. The descriptors come through a *channel*, a socket that the daemon hands
+//! out on request. A read-only mount cannot create that socket. The daemon opens a record through an idmapped mount, in
+//! which it has no owner, so its mode must let "others" read it.
 //!
 //! # When the daemon lends (docs/reference/library.md)
 //!
@@ -61,12 +61,12 @@ use crate::error::errno;
 use crate::find::{self, BORROW_IOCTL, MAX_KEYS_PER_IOCTL};
 
 const CONNECT_IOCTL: Opcode = opcode::read::<u64>(0xfc, 6);
-/// After a refusal or a failure, gets use paths for this long. A reload may turn lending on.
+/// After a request for records' descriptors fails, gets open paths for this long. A reload may turn the feature on.
 const PAUSE_AFTER_FAILED_BORROW: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct RecordBorrower {
-    /// Only the drive's opener thread uses the channel, so at most one message is under way.
+    /// The socket on which descriptors arrive. Only the drive's opener thread uses it, so at most one message is under way.
     channel: Mutex<Option<BorrowChannel>>,
     failed_at: Mutex<Option<Instant>>,
 }
@@ -77,13 +77,14 @@ struct BorrowChannel {
 }
 
 impl RecordBorrower {
-    /// Whether to try borrowing: not in a plain directory, nor after a recent failure. Never waits for a drive.
+    /// Whether to ask the daemon for descriptors: not outside fencefs, nor after a recent failure. Never waits for a drive.
     pub(crate) fn should_try_borrowing(&self, directory: &DriveDirectory) -> bool {
         !directory.is_outside_fencefs()
             && self.failed_at.lock().is_none_or(|at| at.elapsed() > PAUSE_AFTER_FAILED_BORROW)
     }
 
-    /// Returns a record, or `None` for a miss, for each of the first `names`. Stops at a name that must be opened by path.
+    /// Asks the daemon for the open record of each name, which is `None` for a miss. The list ends before the first name
+    /// that must be opened by path.
     pub(crate) fn borrow<'n>(
         &self,
         directory: &DriveDirectory,
@@ -93,7 +94,7 @@ impl RecordBorrower {
         let mut kept = self.channel.lock();
         let ask = |channel: BorrowChannel| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
         let asked = match kept.take().map(ask) {
-            // A new daemon does not know the channels of the last one.
+            // ENOTCONN means that a new daemon serves, which does not know this socket. So connect again.
             Some(Err(e)) if errno(&e) == Some(Errno::NOTCONN) => {
                 BorrowChannel::connect(directory, &keys).and_then(ask)
             }
@@ -112,7 +113,7 @@ impl BorrowChannel {
         let place = rustix::fs::open(place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let first = net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         let number = new_channel(keys)?;
-        // The address of a socket has at most 107 bytes.
+        // Go through /proc, because the address of a socket has at most 107 bytes.
         let path = format!("/proc/self/fd/{}/{number:016x}", place.as_raw_fd());
         net::connect(&first, &SocketAddrUnix::new(path)?)?;
         let socket =

@@ -17,7 +17,7 @@ struct InFlight {
     bytes: usize,
     loads: usize,
     puts: usize,
-    /// Puts that are written but not linked. They count against `max_bytes`, not `max_values`.
+    /// Puts whose files are written but not yet linked to a name. They count against `max_bytes`, not `max_values`.
     written: usize,
     /// Loads that are submitted and have not begun.
     queued_loads: usize,
@@ -51,23 +51,22 @@ impl InFlightBudget {
         self.used.lock().queued_loads += count;
     }
 
-    /// Ends a load that has no file to read.
+    /// Takes an announced load off the queue, because it has no file to read.
     pub(crate) fn skip_load(&self) {
         self.used.lock().queued_loads -= 1;
     }
 
-    /// Notes that the files of announced loads are open.
     pub(crate) fn note_opened(&self, count: usize) {
         self.used.lock().opened_loads += count;
     }
 
-    /// Waits until at most `max_values` open files wait for their loads. So the next slice is opened while the last one is read,
-    /// and the descriptors in use stay bounded.
+    /// Blocks until at most `max_values` open files are waiting to be read. So the next batch of files is opened while the
+    /// last one is read, and the number of open descriptors stays bounded.
     pub(crate) fn wait_to_open(&self) {
         self.begun.wait_while(&mut self.used.lock(), |used| used.opened_loads > self.max_values);
     }
 
-    /// Waits until the load may begin.
+    /// Waits until the budget has room for a load of `bytes`, and counts the load as in flight.
     pub(crate) fn begin_load(&self, bytes: usize) {
         let mut used = self.used.lock();
         self.released.wait_while(&mut used, |used| used.loads > 0 && !self.fits(used, bytes));
@@ -91,7 +90,7 @@ impl InFlightBudget {
         self.used.lock().max_put_bytes = Some(max_bytes);
     }
 
-    /// Begins the put if it may begin now.
+    /// Counts a put as in flight if it is the only put, or if it fits and no load is queued or running.
     pub(crate) fn try_begin_put(&self, bytes: usize) -> bool {
         let mut used = self.used.lock();
         let fits = self.fits(&used, bytes) && used.max_put_bytes.is_none_or(|max| used.bytes + bytes <= max);
@@ -103,7 +102,7 @@ impl InFlightBudget {
         may_begin
     }
 
-    /// Records how many of the puts in flight are written and wait for their link.
+    /// Records how many of the puts in flight have written their unnamed file and wait for it to be linked.
     pub(crate) fn set_puts_awaiting_link(&self, count: usize) {
         self.used.lock().written = count;
     }

@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 /// Addresses and lengths that are multiples of this suit O_DIRECT on disks with sectors of up to 4 KiB.
 const DIRECT_ALIGNMENT: usize = 4096;
-/// The most that is copied at once for memory that the kernel cannot pin.
+/// The size of the intermediate buffer through which a value is copied if the kernel cannot pin the caller's memory.
 const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 
 /// The memory of one value, in one or more pieces. A job owns it until its [`Completion`](crate::Completion) returns it.

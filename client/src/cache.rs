@@ -28,10 +28,10 @@ use crate::watchdog::JobWatchdog;
 
 const MAX_DEPTH: usize = 1024;
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
-/// How long a call that blocks waits for a daemon before it goes on without its answer.
+/// How long a blocking call of the library waits for a daemon's answer before it goes on without it.
 const DAEMON_WAIT: Duration = Duration::from_secs(2);
 
-/// Ids are unique in the process, so that the jobs of several caches can share a table.
+/// The next job's id. Ids are unique in the process, so that a caller can keep the jobs of several caches in one table.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A cache in one directory for each drive. Any thread may use it, but not a forked child. Dropping it waits for its jobs.
@@ -46,9 +46,9 @@ pub struct Cache<B: Buffer = Vec<u8>> {
 }
 
 impl<B: Buffer> Cache<B> {
-    /// Opens a cache in tenants' directories, directories below them, or plain directories, in any order. A missing
-    /// directory is created only on a fencefs mount. A drive that does not answer within [`Options::timeout`] is accepted,
-    /// and works once it answers. So is one that is not mounted or has failed, if another drive works.
+    /// Opens a cache on `directories`, in any order. Each is a tenant's directory, one below it, or one outside fencefs. A
+    /// missing directory is created only on a fencefs mount. A drive that does not answer within [`Options::timeout`] is
+    /// accepted, and works once it answers. So is one that is not mounted or has failed, if another drive works.
     pub fn open(directories: &[impl AsRef<Path>], options: &Options) -> Result<Self> {
         validate_options(directories.len(), options)?;
         let namespace = options.namespace.as_deref().map(name::encode).transpose()?.unwrap_or_default();
@@ -99,7 +99,7 @@ impl<B: Buffer> Cache<B> {
         first_missing.filter(|_| !has_working_drive).map_or(Ok(()), Err)
     }
 
-    /// Has puts keep the JSON `text` in the file `.description.json` beside the keys, wherever that is missing. Only the first call counts.
+    /// Has puts write the JSON `text` to `.description.json` beside the keys, if it is missing. Only the first call counts.
     pub fn describe(&self, text: &str) {
         self.drives.iter().for_each(|drive| drop(drive.directory.description.set(text.to_owned())));
     }
@@ -114,7 +114,7 @@ impl<B: Buffer> Cache<B> {
     /// Runs a job and waits for it. Only a wrong argument is an error.
     pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
         if matches!(operation, Operation::Put(_)) {
-            // With the current epoch known, no clock has to decide whether a removal preceded the put.
+            // Learn the current epoch first, so that no clocks must be compared to tell whether a removal preceded the put.
             self.check_drives();
             self.wait_for_status();
         }
@@ -190,12 +190,12 @@ impl<B: Buffer> Cache<B> {
         self.clear_with(ClearOptions::default(), timeout)
     }
 
-    /// Like [`clear`](Self::clear), but waits only for this host. A warning names the others that have yet to follow.
+    /// Like [`clear`](Self::clear), but waits only for this host. A warning names the hosts that have yet to clear.
     pub fn clear_host(&self, timeout: Duration) -> Result<()> {
         self.clear_with(ClearOptions { skip_fleet_wait: true, ..ClearOptions::default() }, timeout)
     }
 
-    /// Like [`clear`](Self::clear), with a choice of the mode and of whom to wait for.
+    /// Like [`clear`](Self::clear), but `options` can choose a logical removal, and not to wait for other hosts.
     pub fn clear_with(&self, options: ClearOptions, timeout: Duration) -> Result<()> {
         let cleared = removal::clear(&self.drives, options, timeout);
         // Read the status again, so that the next put already knows the new epoch.
@@ -268,7 +268,7 @@ impl<B: Buffer> AsFd for Cache<B> {
 impl<B: Buffer> Drop for Cache<B> {
     fn drop(&mut self) {
         self.watchdog.close();
-        // Open files would keep the mounts busy.
+        // Close the event feeds and let status reads end, because their open files would keep the mounts busy.
         self.feed.close(self.patience);
         self.wait_for_status();
         // The buffers are freed here rather than by whichever thread ends last.

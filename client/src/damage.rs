@@ -1,6 +1,6 @@
-//! Remembers the files that a get could not use, so that lookups deny them and the next put replaces them.
+//! Remembers the files that a get could not use, so that lookups report them as missing and the next put replaces them.
 //!
-//! A get deletes nothing, because its buffer may be what has the wrong length.
+//! A get deletes nothing, because the wrong length may be that of the caller's buffer and not that of the file.
 
 use std::collections::HashMap;
 

@@ -24,20 +24,20 @@ const TENANT_NAME_RULE: &str =
 pub(crate) struct DriveDirectory {
     /// The path that the caller gave, made absolute but not resolved.
     path: PathBuf,
-    /// The encoded namespace, or empty.
+    /// The subdirectory for the keys (`Options::namespace`), encoded as a file name, or empty.
     namespace: String,
-    /// True if `check` found no mount. The directory that a mount covers is never written to.
+    /// True if `require_usable` found no fencefs mount. Otherwise a bare mount point is never written to after an unmount.
     may_be_plain: AtomicBool,
-    /// True if `check` failed, as it does for a drive that is not mounted yet.
+    /// True if `require_usable` failed, as it does for a drive that is not mounted yet.
     was_unusable: AtomicBool,
-    /// True if the last status that was read came from a stand-in.
+    /// True if the last status came from a stand-in, the fallback that serves a mount while its store cannot.
     has_stand_in: AtomicBool,
     tenant: OnceLock<Tenant>,
     /// The JSON text of `Cache::describe`, which says what the namespace holds.
     pub(crate) description: OnceLock<String>,
 }
 
-/// The facts about a drive that placement and puts need.
+/// The facts about a drive that are needed to choose a key's drive and to put values.
 #[derive(Clone)]
 pub(crate) struct DriveStatus {
     /// A hash of the store's identity and the tenant's name, or of a plain directory's path.
@@ -47,7 +47,7 @@ pub(crate) struct DriveStatus {
     /// `None` in a plain directory (one that is not on a fencefs mount), as is `epoch`.
     pub(crate) storage_id: Option<Arc<str>>,
     pub(crate) epoch: Option<u64>,
-    /// Whether a removal of this tenant may have begun the epoch. Always true up to version 0.7, which does not report it.
+    /// Whether a removal of this tenant may have begun the epoch. Always true for daemons up to 0.7, which do not tell.
     pub(crate) was_cleared: bool,
     pub(crate) is_removing: bool,
     pub(crate) is_fleet: bool,
@@ -61,7 +61,7 @@ pub(crate) struct Tenant {
 }
 
 impl DriveDirectory {
-    /// Makes no call to the mount.
+    /// Makes `path` absolute, without any call to the mount, which might hang.
     pub(crate) fn new(path: &Path, namespace: &str) -> Result<DriveDirectory> {
         let path = std::path::absolute(path).map_err(|e| failed_action_error("use", path, e))?;
         Ok(DriveDirectory {
@@ -102,7 +102,7 @@ impl DriveDirectory {
         self.tenant.get().is_none() && self.may_be_plain.load(Ordering::Relaxed)
     }
 
-    /// False for a plain directory, and for a drive that is not mounted yet. True for a mount whose daemon does not answer.
+    /// False outside fencefs, and for a drive that is not mounted yet. True for a mount whose daemon does not answer.
     pub(crate) fn was_mounted(&self) -> bool {
         self.tenant.get().is_some()
             || !(self.is_outside_fencefs() || self.was_unusable.load(Ordering::Relaxed))
@@ -124,7 +124,7 @@ impl DriveDirectory {
         self.path.join(&self.namespace).join(name)
     }
 
-    /// Opens the keys' directory for an ioctl. That takes no request to a daemon. Fails in a plain directory.
+    /// Opens the keys' directory for an ioctl. That takes no request to a daemon. Fails outside a fencefs mount.
     pub(crate) fn open(&self) -> Result<fs::File> {
         if self.is_outside_fencefs() {
             Err(ErrorKind::Unsupported.into())
@@ -133,7 +133,7 @@ impl DriveDirectory {
         }
     }
 
-    /// The tenant, or `None` for a plain directory. A tenant that is mounted over a plain directory is found from then on.
+    /// The directory's tenant, or `None` outside fencefs. If a tenant is mounted there later, it is found from then on.
     pub(crate) fn tenant(&self) -> Result<Option<&Tenant>> {
         if let Some(tenant) = self.tenant.get() {
             return Ok(Some(tenant));
@@ -147,7 +147,7 @@ impl DriveDirectory {
 
     fn find_tenant(&self) -> Result<Option<Tenant>> {
         let exists = self.path.try_exists().inspect_err(|e| {
-            // A stand-in for a missing drive answers ENODEV in a tenant that never evicts.
+            // While its drive is missing, a mount's fallback store answers ENODEV in a tenant that never evicts.
             if Errno::from_io_error(e) == Some(Errno::NODEV) && is_below_fencefs(&self.path) {
                 self.has_stand_in.store(true, Ordering::Relaxed);
             }
@@ -209,7 +209,7 @@ impl DriveDirectory {
         }
     }
 
-    /// Reads the drive's status. Fails if a stand-in serves the mount, since a stand-in neither has nor keeps keys.
+    /// Reads the drive's status. Fails if a fallback store (a stand-in) serves the mount, since it has and keeps no keys.
     pub(crate) fn status(&self) -> Result<DriveStatus> {
         let Some(tenant) = self.tenant()? else {
             let disk =
@@ -305,7 +305,7 @@ impl Tenant {
     }
 }
 
-/// Why a stand-in serves, if one does. A daemon of version 0.5 names only the missing drive.
+/// Why a fallback store serves the mount instead of the real one, if it does. Version 0.5 names only the missing drive.
 fn stand_in_reason(status: &Value) -> Option<String> {
     let missing = || status["missing_drive"].as_str().map(|drive| format!("the drive {drive} cannot serve"));
     status["stand_in"].as_str().map(str::to_owned).or_else(missing)

@@ -39,7 +39,7 @@ pub(crate) struct Drive {
     pub(crate) lookups: Pool,
     /// One thread, which opens the keys of loads.
     pub(crate) opener: Pool,
-    /// One thread, for touches and background lookups.
+    /// One thread, for touches, retentions and background lookups.
     pub(crate) background: Pool,
     pub(crate) transfers: Pool,
     feed: Option<EventFeed>,
@@ -50,7 +50,7 @@ pub(crate) struct Drive {
 }
 
 impl Drive {
-    /// `drives` is the number of the cache's drives. Every job is spread over all, so they divide the lookup threads.
+    /// `drives` is the number of the cache's drives. Every job is spread over all, so they share out the lookup threads.
     pub(crate) fn new(
         directory: DriveDirectory,
         feed: Option<EventFeed>,
@@ -71,7 +71,7 @@ impl Drive {
             lookups: Pool::new("fencefs-lookup", lookup_threads)?,
             opener: Pool::new("fencefs-open", 1)?,
             background: Pool::new("fencefs-touch", 1)?,
-            // The budget admits one value beyond the depth.
+            // The budget always admits one load and one put, which can be one value more than `depth`.
             transfers: Pool::new("fencefs-io", options.depth + 1)?,
             feed,
             allows_direct: options.direct.into(),
@@ -80,7 +80,7 @@ impl Drive {
         })
     }
 
-    /// Checks the directory, opens its feed and reads its status.
+    /// Checks that the directory is usable, starts reading its events, and waits for its status.
     pub(crate) fn connect(&self) -> Result<()> {
         let connected = self.health.run_with_hang_detection(SyscallKind::Metadata, || {
             let checked = self.directory.require_usable();
@@ -101,7 +101,7 @@ impl Drive {
         connected
     }
 
-    /// The drive's condition. A change gives a warning.
+    /// Returns the drive's condition, and queues a warning if it has changed since the last call.
     pub(crate) fn condition(&self) -> DriveCondition {
         let mut reported = self.reported.lock();
         let condition = self.health.condition();
@@ -161,7 +161,7 @@ impl Drive {
         counters.direct_bytes += if is_direct { length as u64 } else { 0 };
     }
 
-    /// Counts bytes that were read through a lent descriptor.
+    /// Counts bytes that were read through a record's descriptor that the daemon passed to this process.
     pub(crate) fn count_borrowed_bytes(&self, length: usize) {
         self.counters.lock().borrowed_bytes += length as u64;
     }
@@ -172,14 +172,14 @@ impl Drive {
         self.warnings.warn("damage", || format!("{:?} {}", self.directory.key_path(name), problem()));
     }
 
-    /// Tells the feed's reader of a loss that the daemon does not report.
+    /// Queues an `Evicted` event for a key that this library deleted or found damaged, which the daemon does not report.
     pub(crate) fn report_lost_key_event(&self, name: &str, reason: &str) {
         if let Some((feed, key)) = self.feed.as_ref().zip(name::decode(name)) {
             feed.push(Event::Evicted { key, reason: reason.to_owned() });
         }
     }
 
-    /// Gives a key this drive's answer, and counts a failure. `action` is the verb for the failure's message.
+    /// Records this drive's result for a key, and counts an error. `action` is the verb for the error's message.
     pub(crate) fn answer_key<B>(&self, key: &JobKeyOnDrive<B>, action: &str, result: Result<DriveAnswer>) {
         let result = result.map_err(|e| failed_action_error(action, &self.directory.key_path(key.name()), e));
         if let Err(e) = &result

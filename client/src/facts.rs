@@ -9,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, StatxFlags};
 use rustix::io::Errno;
 
-/// The attributes that also tell a file from its replacement. The modification time would not: a touch changes it.
+/// The attributes of a key's file. They suffice to tell it from a replacement, and omit the mtime, which a touch changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeyFileStat {
     pub(crate) length: u64,

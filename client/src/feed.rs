@@ -22,7 +22,7 @@ const MAX_QUEUED_EVENTS: usize = 1 << 16;
 const READ_BYTES: usize = 1 << 16;
 /// How soon a thread notices that the cache is closed, or that a mount is back.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// End of file means that `fencefs umount` wants the mount, which an open feed would keep busy.
+/// How long the events file stays closed after its end of file, which means that `fencefs umount` needs the mount idle.
 const UNMOUNT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Why keys of the cache are gone.
@@ -162,7 +162,7 @@ impl EventReader {
             Ok(length) => length,
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
                 let timeout = Timespec::try_from(CHECK_INTERVAL).unwrap_or_default();
-                // The next read reports whatever is wrong.
+                // Ignore an error of poll(2): the next read reports whatever is wrong.
                 let _ = poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&timeout));
                 return Ok(());
             }

@@ -1,5 +1,5 @@
-//! The ioctl that finds keys on a mount, and can count a use of them, without a hit or a miss in the mount's figures. Other ioctls
-//! share its argument.
+//! The ioctl that finds a batch of keys on a mount. It can count a use of them for eviction, but adds no hit or miss to the
+//! mount's statistics. The ioctls that look keys up and that ask for their descriptors take the same argument.
 
 use std::fs::File;
 use std::io::{ErrorKind, Result};
@@ -41,14 +41,14 @@ pub(crate) struct IoctlKeyFinder<'a> {
 }
 
 impl<'a> IoctlKeyFinder<'a> {
-    /// Fails in a plain directory.
+    /// Opens the tenant's `by-key` directory, on which the ioctl is made. Fails outside a fencefs mount.
     pub(crate) fn open(directory: &'a DriveDirectory) -> Result<IoctlKeyFinder<'a>> {
         let tenant = if directory.is_outside_fencefs() { None } else { directory.tenant()? };
         let tenant = tenant.ok_or(ErrorKind::Unsupported)?;
         Ok(IoctlKeyFinder { by_key: File::open(tenant.virtual_file("by-key"))?, prefix: &tenant.prefix })
     }
 
-    /// Finds as many of the first `names` as one call takes: at least one, unless there are none.
+    /// Looks for as many of the first `names` as fit into one ioctl: at least one, unless there are none.
     pub(crate) fn find<'n>(&self, names: impl Iterator<Item = &'n str>) -> Result<Vec<HasTtlOrErrno>> {
         self.call(names, 0)
     }
@@ -68,7 +68,7 @@ impl<'a> IoctlKeyFinder<'a> {
     }
 }
 
-/// Makes one call for as many of the first `keys` as it takes. `channel` is only for `BORROW_IOCTL`.
+/// Makes one ioctl for as many of the first `keys` as fit. `channel` numbers the socket for `BORROW_IOCTL`'s descriptors.
 pub(crate) fn call_batch_ioctl<const OPCODE: Opcode>(
     directory: &File,
     keys: impl Iterator<Item = impl AsRef<Path>>,

@@ -2,8 +2,8 @@
 //!
 //! Time is counted in the watchdog's ticks, so that a pause of this process is not blamed on a drive.
 //!
-//! If a disk has failed but its daemon still answers without a stand-in, its keys are plain misses until puts
-//! to that drive fail.
+//! If a disk has failed but its daemon still serves the store, and has not switched to a fallback, the disk's keys are
+//! plain misses until puts to that drive fail.
 
 use std::collections::BTreeMap;
 use std::io::{Error, Result};
@@ -29,7 +29,7 @@ pub(crate) enum DriveCondition {
     Ready,
     /// A call has not returned within the timeout. The drive gets no work until it does.
     Stalled,
-    /// The daemon is dead, the mount is gone, or a stand-in serves. Calls are still tried, since they fail at once.
+    /// The daemon is dead, the mount is gone, or a fallback store serves. Calls are still tried, since they fail at once.
     Unreachable,
     /// The disk gives errors. Other drives are preferred for one timeout.
     Failing,
@@ -61,9 +61,9 @@ struct DriveHealthState {
 
 #[derive(Default)]
 struct RunningCalls {
-    /// How many of the running calls began in each tick.
+    /// For each tick of the watchdog's clock, how many of the running calls began in it.
     begun: BTreeMap<u64, usize>,
-    /// The tick in which a transfer last ended. A transfer may take any time as long as others keep ending.
+    /// The watchdog's tick in which a transfer last ended. A transfer may take any time as long as others keep ending.
     progress: u64,
 }
 

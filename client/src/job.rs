@@ -41,7 +41,7 @@ pub struct Report<B> {
 
 pub(crate) type ReportCallback<B> = Box<dyn FnOnce(Report<B>) + Send>;
 
-/// The drives, as a job sees them. No call waits for a drive.
+/// The drives, as a job sees them. No method blocks on a drive.
 pub(crate) trait Dispatch<B>: Send + Sync {
     fn sites(&self) -> Vec<DrivePlacementInfo>;
     fn hints(&self) -> &KeyDriveHints;
@@ -171,7 +171,7 @@ impl<B> Job<B> {
         Report { completion: Completion { id: self.id, results, buffers, error, elapsed }, failed, bytes }
     }
 
-    /// Gives `answer` to the pending keys of a drive, except those whose buffer is in a system call.
+    /// Gives up on the keys that wait for a drive and records `answer` for them, unless their buffer is in a system call.
     pub(crate) fn abandon_keys_on_drive(self: &Arc<Self>, drive: usize, answer: DriveAnswer, reason: Error) {
         self.answer(0..self.entries.len(), drive, answer, Some(Arc::new(reason)));
     }
@@ -234,7 +234,7 @@ impl<B> JobKeyOnDrive<B> {
         self.job.state.lock().keys[self.index].answers[self.drive] != DriveAnswer::Pending
     }
 
-    /// Sets the drive's answer, unless the key was abandoned.
+    /// Records the drive's result for this key, unless the job has already given up on it.
     pub(crate) fn answer(&self, result: Result<DriveAnswer>) {
         let (answer, error) = match result {
             Ok(answer) => (answer, None),
@@ -243,14 +243,14 @@ impl<B> JobKeyOnDrive<B> {
         self.job.answer(self.index..self.index + 1, self.drive, answer, error);
     }
 
-    /// Abandons this key and the job's other keys on the same drive, unless this key has been abandoned already.
+    /// Gives up on this key and the job's other pending keys on the same drive, unless this key has an answer already.
     pub(crate) fn abandon_job_keys_on_drive(&self, answer: DriveAnswer, reason: Error) {
         if !self.is_answered() {
             self.job.abandon_keys_on_drive(self.drive, answer, reason);
         }
     }
 
-    /// Lends the buffer to `transfer`. Fails without a call if the key was abandoned: the buffer may be in other use.
+    /// Runs `transfer` on the key's buffer. Fails if the job gave up on this drive, since another may use the buffer.
     pub(crate) fn transfer_with_buffer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<()> {
         let mut state = self.job.state.lock();
         let key = &mut state.keys[self.index];
@@ -266,7 +266,7 @@ impl<B> JobKeyOnDrive<B> {
     }
 }
 
-/// Ends the work on an abandoned key. No caller sees this error, because the key has its answer.
+/// The error that ends a drive's work on a key after its job gave up on it. No caller sees it, as the key has an answer.
 pub(crate) fn abandoned_key_error() -> Error {
     Error::other("the key was abandoned")
 }

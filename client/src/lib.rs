@@ -16,10 +16,10 @@
 //!
 //! [`Cache::start`] begins a job without waiting for it. A [`Mailbox`] brings its report to an event loop.
 //!
-//! A call becomes a job, which asks the drives about its keys in rounds. On each drive one thread opens the keys of loads
-//! and one publishes those of puts, both in the caller's order, from which the daemon learns where a prompt
-//! ends. Pools of threads look names up and move the data. They take slices of a job, and where the daemon can, one request to it
-//! serves a whole slice.
+//! A cache has one directory on each drive. A call becomes a job, which asks the drives about its keys in rounds. On each
+//! drive one thread opens the keys of gets and one publishes those of puts. Both keep the caller's order, from which the
+//! daemon learns where a prompt ends. Pools of threads look names up and move the data. They take a job's keys in batches,
+//! and where the daemon supports it, one request serves a whole batch.
 
 mod borrow;
 mod budget;

@@ -1,6 +1,6 @@
-//! Gets: one thread opens the keys in order, a slice at a time, and the pool reads the slices.
+//! Gets: one thread opens the keys in order, a batch at a time, and a pool of threads reads the values.
 //!
-//! A slice's records are borrowed from the daemon in one request. A key that is neither lent nor a miss is opened by path.
+//! One request gets the descriptors of a batch's records from the daemon. Keys that it does not settle are opened by path.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result};
@@ -23,7 +23,7 @@ use crate::plan::DriveAnswer;
 use crate::sweep::{ParallelVisit, ParallelVisitLimits};
 
 const MAX_KEYS_PER_SLICE: usize = 32;
-/// Files that are opened by their paths go to the readers after this time, even if their slice is not full.
+/// Files that are opened by path go to the reading threads after this time, even if their batch is not full.
 const MAX_SLICE_OPEN_TIME: Duration = Duration::from_micros(200);
 
 /// A key whose value is ready to be read.
@@ -35,7 +35,7 @@ struct OpenedKey<B> {
 enum ValueSource {
     /// The key's file, and whether it has O_DIRECT.
     Path(File, bool),
-    /// The key's record, which the daemon has lent.
+    /// A read-only descriptor of the key's record, which the daemon has passed to this process.
     Borrowed(File),
 }
 
@@ -52,9 +52,9 @@ pub(crate) fn submit<B: Buffer>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>)
 /// Opens the keys of one job, in their order.
 struct KeyFileOpener<'a> {
     drive: &'a Arc<Drive>,
-    /// False once borrowing has failed, and the job's remaining keys are being looked up ahead, to be opened by path.
+    /// Whether to ask the daemon for descriptors. After a failure, the job's other keys are prefetched and opened by path.
     may_borrow: bool,
-    /// Whether the mount is known to have been alive, so that a missing name is a miss.
+    /// Whether this job has checked that the mount is alive. Only then does a missing name count as a miss.
     is_probed: bool,
 }
 
@@ -75,7 +75,8 @@ impl KeyFileOpener<'_> {
         }
     }
 
-    /// Borrows records. Returns how many of the first keys were lent or are misses, or `None` if the daemon does not lend.
+    /// Asks the daemon for the keys' open records, and starts reading them. Returns how many of the first keys got a
+    /// descriptor or are misses, or `None` if the daemon passes no descriptors.
     fn borrow<B: Buffer>(&mut self, keys: &[JobKeyOnDrive<B>]) -> Option<usize> {
         let drive = self.drive;
         if keys[0].is_answered() || drive.directory.has_stand_in() {
@@ -175,7 +176,7 @@ fn fill_buffer_if_length_matches<B: Buffer>(
     check: fn(&File, u64) -> Result<()>,
 ) -> Result<KeyFileStat> {
     let length = key.shape().length;
-    // The closure owns the file, so that the close is watched too.
+    // The closure owns the file, so that a hang in its close is detected too.
     let found = drive.health.run_with_hang_detection(SyscallKind::Read, move || {
         let found = KeyFileStat::of(&file, Path::new(""))?;
         if found.length == length as u64 {
@@ -210,7 +211,7 @@ fn read_by_path<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<Driv
     open(drive, key)?.map_or(Ok(DriveAnswer::Absent), |(file, is_direct)| read(drive, key, file, is_direct))
 }
 
-/// Reads a lent record. After any failure the key is read by its path, which also tells the daemon of a failed disk.
+/// Reads a record through a descriptor from the daemon. A failure is retried by path, so the daemon learns of a bad disk.
 fn read_borrowed<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>, record: File) -> Result<DriveAnswer> {
     let is_direct =
         drive.uses_direct(key.shape()) && rustix::fs::fcntl_setfl(&record, OFlags::DIRECT).is_ok();
@@ -233,8 +234,8 @@ fn read_borrowed<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>, record: File)
     }
 }
 
-/// Fails if a borrowed record may have read as zeros. The daemon deletes and then truncates a value that an edit has made outgrow the
-/// quota, and the editor's later writes leave holes in it.
+/// Fails if a record that was read through the daemon's descriptor may have read as zeros. The daemon deletes and then
+/// truncates a value that an edit has made outgrow the quota, and the editor's later writes leave holes in it.
 fn require_intact(record: &File, length: u64) -> Result<()> {
     let now = record.metadata()?;
     // A deletion sets only the change time. A truncation or a write after it sets the modification time too.

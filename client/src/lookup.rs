@@ -17,10 +17,10 @@ use crate::plan::{DriveAnswer, JobKind};
 use crate::pool::Pool;
 use crate::sweep::{ParallelVisit, ParallelVisitLimits};
 
-/// Two threads send slices: one prepares while the daemon answers the other from memory. More threads would only wait.
+/// Two threads send batches of lookups: one prepares while the daemon answers the other from memory. More would only wait.
 const LOOKUP_SLICE_LIMITS: ParallelVisitLimits = ParallelVisitLimits { threads: 2, turn: 1 };
 
-/// A job's deletes are cut into this many slices, or into more if those would have over `MAX_DELETES_PER_SLICE` keys.
+/// A job's deletes are split into one batch for each of these threads, or more if `MAX_DELETES_PER_SLICE` requires it.
 const DELETE_SLICE_LIMITS: ParallelVisitLimits = ParallelVisitLimits { threads: 8, turn: 1 };
 const MAX_DELETES_PER_SLICE: usize = 256;
 
@@ -54,7 +54,7 @@ pub(crate) fn check_for_usable_value<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -
 }
 
 pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
-    // A put needs each value's length, which only its file has.
+    // A put needs each value's length, which the lookup ioctl does not return.
     if keys[0].kind() == JobKind::Put
         || drive.directory.is_outside_fencefs()
         || drive.directory.has_stand_in()
@@ -65,7 +65,7 @@ pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDriv
     ParallelVisit::start(drive, pool_of(&keys[0]), LOOKUP_SLICE_LIMITS, slices, find_in_index);
 }
 
-/// Asks the daemon's index about a slice of a job. Keys without a definite answer are then looked up by their paths.
+/// Asks the daemon's index about a batch of keys. Keys without a definite answer are then looked up by their paths.
 fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
     let mut rest = &keys[..];
     let mut unsettled = Vec::new();
@@ -124,7 +124,7 @@ pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
     );
 }
 
-/// Deletes keys. A stand-in lacks every key, so a key counts as absent only if the store served before and after.
+/// Deletes keys. A fallback store lacks every key, so a key is absent only if the real store served before and after.
 fn delete_from_store<B>(drive: &Drive, keys: &[JobKeyOnDrive<B>]) -> Result<()> {
     drive.status.require_store()?;
     let mut absent = Vec::new();
@@ -147,7 +147,7 @@ fn delete_from_store<B>(drive: &Drive, keys: &[JobKeyOnDrive<B>]) -> Result<()> 
     Ok(())
 }
 
-/// Brings the keys' inodes into memory, so that the thread that takes them in order does not wait for the disk at each.
+/// Stats the keys in parallel, so that the thread that then handles them in order finds their inodes in memory.
 pub(crate) fn prefetch_inodes<B: Send + 'static>(drive: &Arc<Drive>, keys: &[JobKeyOnDrive<B>]) {
     if let [_, later @ ..] = keys
         && !later.is_empty()

@@ -10,7 +10,7 @@ use rustix::event::{EventfdFlags, eventfd};
 /// A queue for the reports of [`Cache::start`](crate::Cache::start). Its descriptor is readable exactly while it has items.
 #[derive(Debug)]
 pub struct Mailbox<T> {
-    /// The last ticket that was issued, and the items by their tickets.
+    /// The last sequence number that `push` returned, and the queued items by their numbers.
     queue: Mutex<(u64, BTreeMap<u64, T>)>,
     eventfd: OwnedFd,
 }
@@ -22,7 +22,7 @@ impl<T> Mailbox<T> {
         Ok(Mailbox { queue: Mutex::default(), eventfd })
     }
 
-    /// Appends an item, and returns its ticket for [`remove`](Self::remove).
+    /// Appends an item, and returns its sequence number, the `ticket` for [`remove`](Self::remove).
     pub fn push(&self, item: T) -> u64 {
         let (ticket, items) = &mut *self.queue.lock();
         *ticket += 1;
@@ -37,7 +37,7 @@ impl<T> Mailbox<T> {
         self.take_and_clear_eventfd_if_empty(std::mem::take).into_values().collect()
     }
 
-    /// Takes one item, if it is still there.
+    /// Takes the item for which [`push`](Self::push) returned `ticket`, if it is still there.
     pub fn remove(&self, ticket: u64) -> Option<T> {
         self.take_and_clear_eventfd_if_empty(|items| items.remove(&ticket))
     }

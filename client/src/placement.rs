@@ -13,7 +13,7 @@ use crate::plan::DriveAnswer;
 
 const HINT_TABLE_ENTRIES: usize = 1 << 18;
 
-/// What placement needs to know about a drive.
+/// What is needed to know about a drive in order to choose the drive for a key.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DrivePlacementInfo {
     pub(crate) identity: u64,
@@ -44,8 +44,8 @@ pub(crate) fn make_drive_identities_distinct<'a>(
     }
 }
 
-/// Where keys were last found, so that the get after a lookup finds a key at once that is not on its preferred drive.
-/// An entry has 16 bits of the name's hash and the drive's index. A wrong hint costs one more round.
+/// The drives on which keys were last found, so that a get after a lookup goes straight to a key that is not on its
+/// preferred drive. An entry has 16 bits of the name's hash and the drive's index. A wrong hint costs one more round.
 pub(crate) struct KeyDriveHints(Vec<AtomicU32>);
 
 impl KeyDriveHints {

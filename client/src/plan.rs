@@ -1,6 +1,6 @@
 //! Decides which drives a job asks about a key, and what their answers mean.
 //!
-//! A key may be on any drive: it stays where it was put when the list, a quota or a drive's health changes. A job
+//! A key may be on any drive: it stays where it was put when the list of drives, a quota or a drive's health changes. A job
 //! therefore runs in rounds. It asks the key's preferred drive first, and all others before it reports a miss.
 
 /// The call that a job serves.
@@ -12,7 +12,7 @@ pub(crate) enum JobKind {
     BackgroundContains,
     Delete,
     Touch,
-    /// Retains the keys for this many seconds. 0 releases them.
+    /// Protects the keys from eviction and expiry for this many seconds. 0 ends the protection.
     Retain(u32),
 }
 
@@ -36,7 +36,7 @@ pub(crate) enum DriveAnswer {
     Present,
     /// The key's file has another length or is unreadable.
     Damaged,
-    /// The key was touched, retained, released or deleted.
+    /// The key was touched, retained, released or deleted, or a put found that it has a value already.
     Done,
     /// The value was read or written.
     Transferred,
@@ -48,9 +48,9 @@ pub(crate) enum DriveAnswer {
 
 pub(crate) struct RoundPlan {
     pub(crate) step: RoundOperation,
-    /// Whether all candidates are asked, rather than the preferred one.
+    /// Whether all candidate drives are asked in this round, rather than only the best one.
     pub(crate) asks_all: bool,
-    /// The answers that make a drive a candidate.
+    /// A drive may be asked about a key in this round if its answer so far is one of these.
     pub(crate) candidates: &'static [DriveAnswer],
 }
 
@@ -78,7 +78,7 @@ impl JobKind {
     pub(crate) fn has_succeeded(self, answers: &[DriveAnswer]) -> bool {
         match self {
             JobKind::Contains | JobKind::BackgroundContains => answers.contains(&DriveAnswer::Present),
-            // A drive that failed may still have a copy.
+            // A delete or release succeeds only if no drive failed, because such a drive may still have a copy.
             JobKind::Delete | JobKind::Retain(0) => {
                 answers.contains(&DriveAnswer::Done) && !answers.contains(&DriveAnswer::Failed)
             }

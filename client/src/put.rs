@@ -27,7 +27,7 @@ use crate::unnamed::{self, UnnamedFile};
 const QUOTA_DIVISOR_FOR_STAGED_BYTES: u64 = 8;
 /// Written files are collected until there are this many, and are then linked by one ioctl.
 const LINK_BATCH_SIZE: usize = 16;
-/// How long a written file waits for others. A daemon that hands its mount over holds new files back until the open ones are closed.
+/// How long a written file waits for its batch to fill. During a reload, new opens block until such files are closed.
 const LINK_BATCH_WAIT: Duration = Duration::from_millis(50);
 
 /// The queue of a drive's puts. Its thread ends when it is dropped.
@@ -35,7 +35,7 @@ pub(crate) struct PutQueue<B>(Sender<Vec<JobKeyOnDrive<B>>>);
 
 struct Put<B> {
     key: JobKeyOnDrive<B>,
-    /// The tenant's epoch in which the put may be published. `None` in a plain directory.
+    /// The tenant's epoch in which the put may be published. `None` outside a fencefs mount.
     epoch: Option<u64>,
     attempt: PutAttempt,
 }
@@ -44,13 +44,13 @@ struct Put<B> {
 enum PutAttempt {
     First,
     Second,
-    /// A third attempt, without the replaced value's pin: two failed for the quota, maybe for the tenant's limit on pins.
+    /// A third attempt, which drops the replaced value's pin. The second got EDQUOT, maybe from the tenant's limit on pins.
     WithoutPin,
 }
 
 /// The file to which a put writes its value before it is published.
 enum StagedPutFile {
-    /// The key has a usable value already.
+    /// No file is needed, because the key has a usable value already.
     Nothing,
     Named {
         temporary: TemporaryFile,
@@ -62,10 +62,10 @@ enum StagedPutFile {
 /// Whether the drive takes unnamed files.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TmpfileSupport {
-    /// Each put tries an unnamed file, on the publishing thread, since a newer daemon may take over at any time.
+    /// Each put tries O_TMPFILE, on the publishing thread, since a newer daemon that supports it may take over at any time.
     Unknown,
     Seen,
-    /// The ioctl was refused.
+    /// The ioctl that links unnamed files was refused, so puts use temporary names from now on.
     Never,
 }
 
@@ -122,7 +122,7 @@ impl<B: Buffer> PutWriter<B> {
         self.begun.is_empty() && self.written.is_empty()
     }
 
-    /// Collects the oldest put from the pool, or links the written files if the pool has no put left.
+    /// Waits for the oldest put that the pool is writing. If there is none, links the written files to their names.
     fn collect_oldest_or_link(&mut self) {
         if self.begun.is_empty() { self.link_written_files() } else { self.collect_oldest(true) }
     }
@@ -174,7 +174,7 @@ impl<B: Buffer> PutWriter<B> {
 
     fn begin(&mut self, put: Put<B>) {
         self.collect_oldest(false);
-        // The budget always admits a put when none is in flight.
+        // This loop ends, because the budget always admits a put when none is in flight.
         let mut has_waited = false;
         while !self.drive.budget.try_begin_put(put.key.shape().length) {
             // Only a link frees bytes of the budget. Link once half the puts are written, so the rest keep the disk busy.
@@ -211,7 +211,7 @@ impl<B: Buffer> PutWriter<B> {
         self.begun.push_back((put, written));
     }
 
-    /// Takes the oldest put from the pool, if its value is written or the caller `waits` for that.
+    /// Takes the oldest put's written file from the pool, to publish it. If it is not written yet, blocks only if `waits`.
     fn collect_oldest(&mut self, waits: bool) {
         let Some((put, receiver)) = self.begun.pop_front() else { return };
         let patience = match waits {
@@ -243,7 +243,7 @@ impl<B: Buffer> PutWriter<B> {
             }
             Ok(StagedPutFile::Nothing) => {
                 self.link_written_files();
-                // Count a use, or the existing start of a prompt would be older for eviction than the end that is put now.
+                // Count a use, or eviction would take a prompt's existing first keys before the later ones just put.
                 count_use(&self.drive, put.key.name(), TouchEffectOnTtl::Kept).and_then(|is_there| {
                     is_there.then_some(DriveAnswer::Done).ok_or(ErrorKind::NotFound.into())
                 })
@@ -378,7 +378,7 @@ impl<B: Buffer> PutWriter<B> {
         status.is_ok_and(|status| status.is_removing || status.epoch != put.epoch)
     }
 
-    /// Fails all the job's puts on this drive after a removal. Each would fail anyway, maybe after waiting at the fence.
+    /// Fails all the job's puts on this drive after a removal. Each would fail anyway, maybe after blocking on the removal.
     fn fail_after_removal(&self, key: &JobKeyOnDrive<B>) {
         let cause = Error::new(ErrorKind::StaleNetworkFileHandle, "the tenant was cleared meanwhile");
         key.abandon_job_keys_on_drive(
@@ -428,7 +428,7 @@ fn write<B: Buffer>(
         StagedPutFile::Named { temporary, .. } => temporary.is_direct,
         StagedPutFile::Unnamed(file) => file.is_direct,
     };
-    // The closure owns the file, so that its removal after a failure is watched too.
+    // The closure owns the file, so that a hang in deleting it after a failure is detected too.
     let written = drive.health.run_with_hang_detection(SyscallKind::Write, move || {
         let file = match &staged {
             StagedPutFile::Nothing => return Ok(staged),

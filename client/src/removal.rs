@@ -23,7 +23,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 pub struct ClearOptions {
     /// Only hide the keys, so that the tenant takes puts again sooner. The daemon deletes their files afterwards.
     pub logical: bool,
-    /// Do not wait for the other hosts of a fleet. A warning names those that have yet to follow.
+    /// Do not wait for the other hosts of a fleet. A warning names those that have yet to apply the removal.
     pub skip_fleet_wait: bool,
 }
 
@@ -129,7 +129,7 @@ fn is_only_waiting_for_other_stores(drive: &Drive, request: &Value) -> Result<bo
     Ok(awaits_others && !status.is_removing)
 }
 
-/// Sends one line and returns the first reply.
+/// Writes one command line to the tenant's control file, and returns the first reply.
 fn send_control_command(tenant: &Tenant, line: &str) -> Result<Value> {
     let mut control = File::options().read(true).write(true).open(tenant.virtual_file("control"))?;
     let refusal = control.write_all(line.as_bytes()).err();

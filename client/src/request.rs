@@ -38,7 +38,7 @@ pub enum Operation<B> {
     /// already retained for longer keeps its deadline. If the tenant reaches its limit for pins, that key and those after
     /// it fail.
     Retain(Duration),
-    /// Ends the keys' retentions, but leaves permanent pins. A result is true if the key exists.
+    /// Ends the protection that `Retain` gave the keys, but leaves permanent pins. A result is true if the key exists.
     Release,
 }
 

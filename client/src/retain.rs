@@ -1,4 +1,4 @@
-//! Retains and releases keys, by the mount's ioctl for a batch of them.
+//! Protects keys from eviction until a deadline, or ends that protection, by the mount's ioctl for a batch of keys.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result};
@@ -30,7 +30,8 @@ struct RetainIoctlArgument {
     keys: [u8; KEY_BUFFER_BYTES],
 }
 
-/// One thread sends a job's keys in order, so that a prompt is retained from its start. 0 `seconds` release them.
+/// Protects keys from eviction for `seconds`, or ends that if 0. One thread sends them in order, so that the start of a
+/// prompt is protected first.
 pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>, seconds: u32) {
     let own = Arc::clone(drive);
     drive.background.run(move || {
@@ -83,7 +84,7 @@ fn send_all<B>(drive: &Drive, mut keys: &[JobKeyOnDrive<B>], seconds: u32, actio
     Ok(())
 }
 
-/// Sends as many of the first `keys` as one call takes, and at least one. Returns 0 or an errno for each.
+/// Makes one ioctl for as many of the first `keys` as fit, and at least one. Returns 0 or an errno for each.
 #[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
 fn send_retain_batch<B>(
     by_key: &File,

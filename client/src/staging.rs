@@ -1,4 +1,4 @@
-//! The temporary file of a put that cannot use an unnamed one, or that replaces a value.
+//! The temporary file of a put that cannot use O_TMPFILE, or that replaces a value.
 //!
 //! Writing under the final name would save a request. But a partial value would then be visible to the writer's own threads,
 //! and published if the process exits or the daemon cannot see that it was killed.
@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use crate::buffer;
 use crate::directory::DriveDirectory;
 
-/// The file for the namespace's description. No key has this name, because it starts with a dot.
+/// The file that describes what a cache's directory holds. No key has this name, because it starts with a dot.
 pub(crate) const DESCRIPTION_FILE_NAME: &str = ".description.json";
 const PIN_XATTR: &str = "user.fencefs.pin";
 const RETAIN_XATTR: &str = "user.fencefs.retain";
@@ -43,7 +43,7 @@ impl TemporaryFile {
         Ok(TemporaryFile { path: Some(path), file, is_direct })
     }
 
-    /// Tags the file so that the daemon publishes it only in `epoch`, and returns it. A plain directory has no epoch.
+    /// Tags the file so that the daemon publishes it only in `epoch`, and returns it. There is no epoch outside fencefs.
     pub(crate) fn tag_with_epoch(&self, epoch: Option<u64>) -> Result<&File> {
         if let Some(epoch) = epoch {
             rustix::fs::fsetxattr(
@@ -56,7 +56,7 @@ impl TemporaryFile {
         Ok(&self.file)
     }
 
-    /// Takes over the time to live and the retention of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop them.
+    /// Copies the TTL and retention of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop them.
     pub(crate) fn inherit_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
         for name in keeps_pin.then_some(PIN_XATTR).into_iter().chain([TTL_XATTR, RETAIN_XATTR]) {
             if let Some(value) = read_nonzero_xattr(target, name) {

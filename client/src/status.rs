@@ -15,13 +15,13 @@ use crate::error::clone_error;
 use crate::health::{DriveHealth, SyscallKind};
 use crate::pool::Pool;
 
-/// A fleet's removal has another host's time, which is trusted only if the epoch was read this soon after the put.
+/// In a fleet, another host's clock dates a removal. That is trusted only if the epoch was read this soon after the put.
 const FLEET_REMOVAL_TIME_TRUST_WINDOW: Duration = Duration::from_millis(50);
 
-/// A tenant that was cleared, deleted and forgotten looks new. That takes longer than this, so a put this recent is safe.
+/// A put this recent may trust a status that says "never cleared". A cleared and deleted tenant takes longer to look new.
 const NEW_TENANT_TRUST_WINDOW: Duration = Duration::from_secs(1);
 
-/// Misses trigger a read of the status at most this often. The status shows whether they come from a stand-in.
+/// Misses trigger a read of the status at most this often. It shows whether a fallback store is causing them.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a job was submitted.
@@ -104,7 +104,7 @@ impl StatusReader {
         }
     }
 
-    /// Fails unless the store itself serves the mount now.
+    /// Reads the status, and fails unless the real store, and not a fallback, serves the mount now.
     pub(crate) fn require_store(&self) -> Result<()> {
         self.request_read();
         self.wait_for_requested_reads(Duration::MAX);
@@ -122,7 +122,8 @@ impl StatusReader {
         }
     }
 
-    /// The status to write a put under, or `None` if a removal came after the put. `ask` was called at its submission.
+    /// The status whose epoch a put must use, or `None` if a removal may have followed the put's submission. The caller has
+    /// called `request_read` at the submission.
     pub(crate) fn status_unless_cleared_since(
         &self,
         submission: SubmissionTime,

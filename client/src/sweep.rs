@@ -1,4 +1,4 @@
-//! Work on a list that the threads of a pool share. Each takes the next item when it is free, so that no item costs a task or a wake-up.
+//! Processes a list on a pool's threads. Each takes the next item when it is free, so no item costs a task or a wake-up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::drive::Drive;
 use crate::pool::Pool;
 
-/// How many threads of its pool a sweep may use, and for how long at a time.
+/// How many threads of a pool may work on one list of items, and for how many items at a time.
 #[derive(Clone, Copy)]
 pub(crate) struct ParallelVisitLimits {
     pub(crate) threads: usize,

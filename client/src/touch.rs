@@ -1,4 +1,4 @@
-//! Counts uses of keys without reading them, and without a hit or a miss in the mount's figures.
+//! Counts uses of keys for eviction, without reading them and without adding a hit or a miss to the mount's statistics.
 //!
 //! The mount's ioctl counts the uses of many keys at once, but postpones no expiry. So keys with a time to live
 //! are touched by their paths, and only if the ioctl finds them, since a look-up of a missing name is a miss.
@@ -21,11 +21,11 @@ use crate::plan::DriveAnswer;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TouchEffectOnTtl {
     Kept,
-    /// As by touch(1), which needs the file's ownership or write permission. Without these the expiry is kept.
+    /// Restarts the time to live, as touch(1) does. Without the file's ownership or write permission, it is kept.
     Postponed,
 }
 
-/// One thread touches a job's keys, so that the daemon sees them in order, as it does the keys of a load.
+/// Queues the touches for one thread, so that the daemon sees a job's keys in order, as it does the keys of a get.
 pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
     let own = Arc::clone(drive);
     drive.background.run(move || {

@@ -1,4 +1,4 @@
-//! Keeps the list of unfinished jobs, takes their keys from a drive that has stalled, and warns when a drive's state changes.
+//! Lists the unfinished jobs, fails their keys on a drive that has stalled, and warns when a drive's state changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ fn kib(length: usize) -> Vec<u8> {
     vec![7; length << 10]
 }
 
-/// Asserts that `room_kib` is the largest value that fits, and that a larger one costs no key.
+/// Asserts that `room_kib` is the largest value that fits, and that a larger put is refused without evicting any key.
 #[track_caller]
 fn assert_room(bench: &Bench, room_kib: usize, refusal: Kind) {
     assert_eq!(put(bench, b"new", &kib(room_kib + 4)).unwrap_err().kind(), refusal);

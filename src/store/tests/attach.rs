@@ -45,7 +45,7 @@ pub(super) fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
     found
 }
 
-/// Asserts that the index is consistent, and that its usage equals the record files plus the `legacy` files.
+/// Asserts that the index is consistent, and that its usage equals the records plus the attached Mooncake files `legacy`.
 #[track_caller]
 pub(super) fn sound_with(store: &Store, legacy: &[(PathBuf, u64)]) {
     assert_sound_with(store, legacy.iter().map(|(_, bytes)| bytes).sum());
@@ -105,7 +105,7 @@ fn two_keys_of_one_path_are_two_keys() {
     let bench = Bench::new(attaching(&dir.path().join("mooncake-real/collision"), &[]));
     assert_eq!(get(&bench, b"c__:___").unwrap(), b"VALUE-1");
     assert_eq!(get(&bench, b"c::::/_"), None, "the file is of another key");
-    // `c::::/_` maps to the same legacy file name as `c__:___`. Writing the first key must not delete the second key's
+    // `c::::/_` maps to the same Mooncake file name as `c__:___`. Writing the first key must not delete the second key's
     // file.
     let dir = bench.place_of_key(&tenant("default"), &key(b"c::::"));
     assert!(dir.is_ok());
@@ -141,7 +141,7 @@ fn storage_key(bytes: &[u8]) -> legacy::StorageKey {
     legacy::StorageKey::new(bytes).unwrap()
 }
 
-/// Every change to an attached value, except a replacement, first migrates it into the store.
+/// Every change to a value in an attached Mooncake directory, except a replacement, first copies it into the store.
 #[test]
 fn changes_in_place_copy_the_value_up_first() {
     type Change = fn(&Arc<Store>, NodeId);
@@ -237,7 +237,7 @@ fn renames_move_records_and_retire_both_names() {
 #[test]
 fn unlinking_takes_every_copy() {
     let dir = written();
-    // Store the key in both layouts, with and without a tenant prefix.
+    // Store the key in both of Mooncake's directory layouts, with and without a tenant prefix.
     for (layout, k) in [
         (Layout::Canonical, &b"default\0k"[..]),
         (Layout::Legacy, b"default\0k"),
@@ -255,11 +255,11 @@ fn unlinking_takes_every_copy() {
     assert_eq!(get(&bench, b"k"), None);
 }
 
-/// A key with a canonical and a legacy record counts once, and the canonical one is served, in either scan
-/// order.
+/// A key with a file in each of Mooncake's two directory layouts counts once. The file in the newer, canonical layout is
+/// served, whichever the scan meets first.
 #[test]
 fn duplicates_count_once_in_either_order() {
-    // For some of these keys the canonical shard sorts first, for others the legacy one.
+    // For some of these keys the scan reaches the file in Mooncake's newer layout first, for others the older one.
     for (n, storage) in [&b"default\0x"[..], b"default\0y", b"default\0z1", b"q\0x"].into_iter().enumerate() {
         for canonical_first in [true, false] {
             let dir = Written::new();
@@ -298,7 +298,7 @@ fn an_older_spelling_stays_behind_its_key_and_is_counted() {
     assert_eq!(get(&bench, b"k").unwrap(), b"newer");
 }
 
-/// A start deletes the legacy file of a key that has a record in the store.
+/// A start deletes a key's file in the attached Mooncake directory if the key has a record in the store.
 #[test]
 fn a_start_retires_what_has_a_record() {
     let dir = written();
@@ -359,7 +359,7 @@ fn a_name_that_is_no_tenant_is_mapped_or_left_alone() {
     sound_with(&bench, &files(dir.path()));
 }
 
-/// Runs a whole removal: proves ownership, removes, and reopens the scope.
+/// Runs a whole removal: proves that the files are the tenants' own, removes them, and lets the tenants write again.
 #[track_caller]
 pub(super) fn remove(store: &Arc<Store>, removal: &Pending) {
     store.prove_ownership(&removal.scope).unwrap();
@@ -412,7 +412,7 @@ fn a_global_removal_takes_every_tenants_legacy_files_and_leaves_the_rest() {
     sound_with(&bench, &[]);
 }
 
-/// A start does not index the legacy files of a pending removal, and the removal then deletes them.
+/// A start does not index the attached Mooncake files of a pending removal, and the removal then deletes them.
 #[test]
 fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
     let dir = written();
@@ -432,8 +432,7 @@ fn a_pending_removal_is_not_recovered_and_takes_the_files_afterwards() {
     sound_with(&store, &files(dir.path()));
 }
 
-/// While a removal is pending, the store opens only with the directory that was attached when it was
-/// requested.
+/// While a removal is pending, the store opens only with the Mooncake directory that was attached when it was requested.
 #[test]
 fn a_pending_removal_holds_the_directory_that_it_is_about() {
     let dir = written();
@@ -481,7 +480,7 @@ fn one_daemon_has_the_directory_and_nothing_is_nested() {
     assert_eq!(missing.kind(), Kind::NotFound, "{missing}");
 }
 
-/// Only the configured fsdir is opened, not another with a similar name.
+/// Only the configured fsdir (Mooncake's subdirectory for values) is opened, not another with a similar name.
 #[test]
 fn exactly_the_configured_fsdir_is_attached() {
     let dir = tempfile::tempdir().unwrap();
@@ -502,7 +501,7 @@ fn quota(bytes: u64) -> Quota {
     Quota { size_bytes: Some(bytes), max_keys: None, high_percent: 100, low_percent: 100 }
 }
 
-/// A migration needs quota for both copies. Without it, nothing changes.
+/// Copying a value from the attached directory into the store needs quota for both copies. Without it, nothing changes.
 #[test]
 fn a_tight_quota_rolls_a_migration_back() {
     let dir = Written::new();
@@ -523,7 +522,7 @@ fn a_tight_quota_rolls_a_migration_back() {
     sound_with(&bench, &[]);
 }
 
-/// Legacy values are evicted in order like others, and a migrated key keeps its position.
+/// Attached Mooncake values are evicted in order like others, and one that is copied into the store keeps its position.
 #[test]
 fn eviction_takes_legacy_values_in_order() {
     for migrated in [false, true] {
@@ -539,7 +538,7 @@ fn eviction_takes_legacy_values_in_order() {
             index.order.all().iter().map(|(s, _)| index.at(*s).name.to_vec()).collect()
         };
         if migrated {
-            // The oldest goes last, so it would be the newest if a migration lost its place.
+            // Migrate the oldest key last, so that it would become the newest if a migration lost its eviction position.
             for name in order.iter().rev() {
                 bench.migrate(id_of(&bench, "default", name)).unwrap();
             }
@@ -585,8 +584,7 @@ fn a_file_that_vanishes_or_changes_is_a_miss() {
     assert_eq!(status(&bench).records, 1);
 }
 
-/// A stop with an attached directory writes no checkpoint, and a start without the directory serves none of
-/// its values.
+/// A stop with an attached directory writes no checkpoint, and a start without the directory serves none of its values.
 #[test]
 fn no_checkpoint_tells_of_an_attached_directory() {
     let dir = written();

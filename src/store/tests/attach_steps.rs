@@ -1,5 +1,5 @@
-//! Injects errors and crashes at each fail point of a migration, replacement, removal and start with an
-//! attached directory.
+//! Injects errors and crashes at each fail point of a start, a replacement and a removal with an attached Mooncake
+//! directory, and of a migration, which copies a value from there into the store.
 
 use std::fs;
 use std::process::Command;
@@ -28,7 +28,7 @@ fn rig(durability: Durability) -> Rig {
 }
 
 const DURABILITIES: [Durability; 2] = [Durability::Rename, Durability::Fsync];
-/// The fail points of a migration before the new record is visible.
+/// The fail points before the new record is visible, when an attached value is migrated into the store.
 const BEFORE: [&str; 3] = ["migrate.stage", "migrate.reserve", "migrate.rename"];
 /// The fail points of a migration at which the new record is served but the legacy file still exists.
 const BETWEEN: [&str; 3] = ["migrate.renamed", "retire.begin", "retire.unlink"];
@@ -64,8 +64,8 @@ fn a_failure_before_the_rename_leaves_the_legacy_record() {
     }
 }
 
-/// After the rename the new record is served. A legacy file that cannot be unlinked stays counted until a
-/// rewrite, an eviction, an unlink or the next start deletes it.
+/// After a migration's rename, the new record is served. If the old Mooncake file cannot be unlinked, it stays counted
+/// until a rewrite, a rename, an eviction, an unlink or the next start deletes it.
 #[test]
 fn a_legacy_file_that_stays_is_counted_and_retried() {
     type Retry = fn(&mut Rig) -> Option<&'static [u8]>;
@@ -139,8 +139,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
     }
 }
 
-/// If a replacement fails before its rename, the legacy value is still served. If it fails later, the new value is
-/// served.
+/// If a replacement fails before its rename, the attached value is still served. If it fails later, the new value is.
 #[test]
 fn a_replacement_that_fails_leaves_the_old_value_or_the_new_one() {
     let steps = [
@@ -292,8 +291,7 @@ fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     }
 }
 
-/// After a crash during a removal, the remaining legacy values stay hidden, and the next start finishes the
-/// removal.
+/// After a crash during a removal, the remaining attached values stay hidden, and the next start finishes the removal.
 #[test]
 fn a_crash_in_a_removal_brings_no_legacy_value_back() {
     let steps = [
@@ -324,7 +322,7 @@ fn a_crash_in_a_removal_brings_no_legacy_value_back() {
     }
 }
 
-/// If a step of a removal fails, the tenant's fence stays closed, its usage stays counted, and the removal can be
+/// If a step of a removal fails, the tenant stays in the state `failed`, its usage stays counted, and the removal can be
 /// repeated.
 #[test]
 fn a_removal_that_cannot_unlink_a_legacy_file_acknowledges_nothing() {
@@ -397,8 +395,7 @@ fn a_start_that_fails_anywhere_in_the_directory_can_be_repeated_in_full() {
     }
 }
 
-/// With durable writes, the new record is synced before the legacy file is deleted. Otherwise a power loss
-/// could lose both.
+/// With durable writes, the new record is synced before the Mooncake file is deleted, or a power loss could lose both.
 #[test]
 fn a_durable_migration_syncs_the_record_before_the_file_goes() {
     let rig = rig(Durability::Fsync);

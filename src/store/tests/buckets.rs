@@ -1,4 +1,4 @@
-//! Tests of attached buckets: serving their values, and deleting some without harming the others.
+//! Tests of attached Mooncake buckets (files with many values): serving them, and deleting some values but not the others.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -15,7 +15,7 @@ use crate::format::legacy::FSDIR;
 use crate::scope::Mode;
 use crate::store::counters::Reason;
 
-/// Two buckets with values of two tenants in each.
+/// Writes two Mooncake bucket files, each with values of two tenants.
 fn shared() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     write_bucket(
@@ -31,7 +31,7 @@ fn shared() -> TempDir {
     dir
 }
 
-/// Lists the files of a bucket directory, and asserts that the fsdir beside them is empty.
+/// Lists the files of a directory of Mooncake buckets, and asserts that its subdirectory for single values is empty.
 fn names(dir: &Path) -> Vec<String> {
     assert_eq!(names_in(&dir.join(FSDIR)), [""; 0]);
     names_in(dir).into_iter().filter(|name| name != FSDIR).collect()
@@ -113,8 +113,8 @@ fn a_removal_of_everything_leaves_no_bucket() {
     assert_eq!((of(&bench, "a"), of(&bench, "b")), (vec![], vec![]));
 }
 
-/// An unlink, eviction, replacement, edit and rename each delete one value from its bucket. The last deletion
-/// unlinks the bucket.
+/// An unlink, an eviction, a replacement and a migration into the store each delete one value from its bucket file. The
+/// last deletion unlinks the file.
 #[test]
 fn keys_leave_their_bucket_one_by_one() {
     let dir = shared();
@@ -197,8 +197,7 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     }
 }
 
-/// A start deletes values that a record or a later bucket supersedes, and buckets that Mooncake did not
-/// finish.
+/// A start deletes values that a record or a later bucket supersedes, and buckets that Mooncake did not finish.
 #[test]
 fn a_start_leaves_one_value_of_each_key() {
     let dir = shared();
@@ -235,7 +234,7 @@ fn buckets_count_and_are_evicted_to_fit() {
     assert_eq!(bench.check(), [""; 0]);
 }
 
-/// Attaching the allocator's pool is refused with a reason, since single values cannot be deleted from it.
+/// Attaching the pool file of Mooncake's offset allocator is refused, since single values cannot be deleted from it.
 #[test]
 fn a_pool_is_imported_not_attached() {
     let dir = unpacked("mooncake-offset.tar.gz");

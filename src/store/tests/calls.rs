@@ -80,11 +80,11 @@ fn place(store: &Store, key: &[u8]) -> (NodeId, Vec<u8>) {
     (parts.iter().fold(default_dir(store), below), name)
 }
 
-/// Makes an empty store. Most of these tests' time goes into making stores, and on a disk into waiting for its
-/// journal. So each operation meets one fault on the disk, and most meet the others in memory.
+/// A constructor of an empty store, on a disk or in tmpfs. Making stores takes most of these tests' time, above all on a
+/// disk. So each operation meets one kind of fault on the disk, and most meet the other kinds in tmpfs.
 type Medium = fn(StoreSettings) -> Bench;
 
-/// Which keys a store has besides the few short ones.
+/// Which keys a test's store has besides the few short ones.
 #[derive(Clone, Copy)]
 struct Extras {
     long_keys: bool,
@@ -162,7 +162,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
         after.remove(&("default".to_owned(), b"k".to_vec()));
     }
     let after = &after;
-    // Finish directory renames, as the keeper would.
+    // Finish renaming the records below renamed directories, as the store's background thread would.
     bench.mover().advance_all_directory_renames(usize::MAX, TimeSlice::endless());
     // Sample the usage before reading the tree: reading a key corrects its counted size, which would hide a miscount.
     let used = bench.usage(None).0;
@@ -191,7 +191,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
 }
 
 fn sweep(durability: Durability, faults: &[(i32, bool)], extras_for: fn(Operation) -> Extras) {
-    // The test checks the disk itself: the thread that does so rests for a second after each error.
+    // Run without background threads and check the disk here, since the checking thread sleeps a second after each error.
     crate::step::set_single_threaded(true);
     let mut all = Vec::new();
     for operation in OPERATIONS {
@@ -237,7 +237,7 @@ fn an_error_at_any_call_leaves_the_old_state_or_the_new_one_where_all_is_synced(
     sweep(Durability::Fsync, &FAULTS, Extras::needed_by);
 }
 
-/// Like [`rig`], with all values on the disk. A failed sync of the filesystem costs those that are not.
+/// Like [`rig`], but syncs all values to the disk. A failed sync of the filesystem would delete the unsynced ones.
 fn synced_rig(medium: Medium) -> Bench {
     let bench = rig(medium, Durability::Rename, Extras::ALL);
     bench.sync_names().unwrap();

@@ -71,7 +71,7 @@ fn mark(bench: &Bench) -> Option<Vec<u8>> {
     os::xattr_get(data(bench), MARK, 64).unwrap()
 }
 
-/// The checkpoint and the mark of a clean stop, saved so that a test can put them back.
+/// The checkpoint file and the xattr that marks a clean stop, saved so that a test can put them back.
 struct Left(Vec<u8>, Vec<u8>);
 
 impl Left {
@@ -250,7 +250,7 @@ fn a_checkpoint_of_another_store_or_format_file_is_not_believed() {
     assert!(scanned(&bench) > 0);
     assert_eq!(tree(&bench), before);
     bench.drop_store();
-    // The store's identity is the same, but its format file has changed since the checkpoint.
+    // The store's identity is the same, but its superblock file has changed since the checkpoint.
     own.put_back(&bench, &own.0);
     let format = bench.root().join(layout::SUPERBLOCK);
     fs::write(&format, format!("{}\n", fs::read_to_string(&format).unwrap())).unwrap();
@@ -296,7 +296,7 @@ fn a_removal_that_came_after_the_stop_needs_a_scan_and_the_next_start_none() {
     assert_eq!((state(&store), scanned(&store)), (before, 0));
 }
 
-/// The stop comes after the removal was accepted, after its keys left the index, or after a logical one was applied.
+/// Stops the store at three points of a removal: once accepted, once its keys left the index, and once applied logically.
 #[test]
 fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
     for stage in ["accepted", "hidden", "in the trash"] {
@@ -353,7 +353,7 @@ fn a_hand_over_saves_the_order_before_its_stop() {
     assert_eq!(state(&bench), saved);
 }
 
-/// Written one after another, each directory's times would cost the waiting clients a read of the disk.
+/// A stop writes directories' times in parallel. In sequence, each would cost the waiting clients a read of the disk.
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_stop_writes_the_times_of_several_directories_at_once() {

@@ -50,7 +50,7 @@ fn known_records_leave_the_trash_without_being_read() {
     assert_eq!(names_in(&bench.root().join("data/.trash")), [""; 0]);
 }
 
-/// A tenant whose directory is missing gets its next epoch only after the deletions were synced.
+/// A removal creates the next epoch's directory of a tenant whose directory is missing last, and must sync that one too.
 #[test]
 fn a_removal_syncs_its_last_new_directory_with_few_tenants_and_with_many() {
     for tenants in [limits::SYNCED_ONE_BY_ONE, limits::SYNCED_ONE_BY_ONE + 1] {
@@ -72,7 +72,7 @@ fn on_a_full_disk_a_tenant_whose_directory_is_missing_takes_its_next_epoch_from_
     remove_logically(bench, "a", 1);
     let top = bench.root().join("data/t/a");
     std::fs::remove_dir_all(&top).unwrap();
-    // The tenant's own directory takes the last block.
+    // Simulate a disk on which the tenant's own directory takes the last block, so that every later mkdir fails.
     at_calls(Some(Box::new(move |name| (name == "mkdir" && top.exists()).then_some(libc::ENOSPC))));
     remove_logically(bench, "a", 2);
     at_calls(None);
@@ -133,7 +133,7 @@ fn a_shortage_that_is_over_costs_one_measurement_and_no_key() {
     assert_eq!(names(bench), ["k"]);
 }
 
-/// A copy without attributes may have millions of files that do not fit in the quarantine.
+/// A store that was copied without xattrs may have millions of invalid files, which do not fit in the quarantine.
 #[test]
 fn a_start_does_not_list_a_full_quarantine_for_each_file() {
     let Quiet(bench) = &mut Quiet::new(StoreSettings::default());

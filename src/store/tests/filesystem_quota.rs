@@ -4,7 +4,7 @@ use super::room::{KIB, VALUE, of_size};
 use super::*;
 use crate::error::Error;
 
-/// Runs a step in a tenant, which the filesystem refuses while the store holds more than `most_kib`.
+/// Runs a mock write for a tenant. It fails with EDQUOT, as under a disk quota, while the store holds over `most_kib`.
 fn write_under_quota(store: &Store, name: &str, most_kib: u64) -> Result<()> {
     let write = || match store.usage(None).0 > most_kib * KIB {
         true => Err(Error::os("cannot write", rustix::io::Errno::DQUOT)),

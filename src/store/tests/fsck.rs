@@ -180,7 +180,7 @@ fn leftovers_of_a_crash() {
     assert_eq!(get(&bench, b"a").unwrap(), b"0123456789");
 }
 
-/// A repair deletes a logical removal's trash, but quarantines files in it that are not the tenant's records.
+/// A repair deletes the files that a logical removal moved to the trash, but quarantines those that are not its records.
 #[test]
 fn what_removals_left() {
     let mut bench = store(Checksum::Off);

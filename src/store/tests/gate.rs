@@ -114,8 +114,7 @@ fn progress_only_grows() {
     rig.is_whole("progress");
 }
 
-/// Copies the store when `operation` reaches `step`, and opens the copy. Returns whether it started from the
-/// checkpoint.
+/// Copies the store when `operation` reaches `step`, and opens the copy. Returns whether that used the checkpoint.
 fn at_step(rig: &mut Rig, step: &str, operation: impl FnOnce(&mut Rig)) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let from = rig.bench.root();
@@ -159,7 +158,7 @@ fn a_kill_at_any_step_of_a_stop_or_a_start_is_believed_for_what_it_is() {
         rig.bench.close().unwrap();
         rig.bench.drop_store();
         assert_eq!(at_step(&mut rig, step, |rig| rig.open().unwrap()), believed, "{step}");
-        // The start has removed the mark, so the next start scans and finds later changes.
+        // The start has removed the xattr that marks a clean stop, so the next start scans and finds later changes.
         put(&rig.bench, b"since", b"since").unwrap();
         rig.sound = tree(&rig.bench);
         rig.bench.reopen();

@@ -88,7 +88,7 @@ fn a_value_that_is_truncated_and_written_again_is_the_later_one() {
     assert_eq!((rewritten.is_doomed(), other.is_doomed()), (true, false));
 }
 
-/// A staged value that the write watch has seen.
+/// Stages a value of `kib` KiB, and has the store sample the sizes of all files that are being written.
 fn sampled(bench: &Bench, name: &[u8], kib: usize) -> Staged {
     let staged = stage(bench, default_dir(bench), name, &vec![1; kib << 10]).unwrap();
     bench.watch().sample_writes();
@@ -118,7 +118,7 @@ fn what_is_open_without_a_name_counts_as_being_written() {
     deleted_values_count_until_their_close(&of_size(256));
 }
 
-/// A store that has lent descriptors also tracks such a value as a loan. Its close must count before the next poll.
+/// A store that has passed descriptors to clients also polls deleted values. A close must count before the next poll.
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);
@@ -223,8 +223,8 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     bench.sound();
 }
 
-/// Pinned keys cannot outgrow the quota through small appends, even if each file is closed before the write watch
-/// samples it.
+/// Pinned keys cannot outgrow the quota through small appends, even if each file is closed before the background thread
+/// samples its size.
 #[test]
 fn pinned_keys_that_grow_by_little_stay_within_the_quota() {
     let bench = of_size(512);
@@ -310,7 +310,7 @@ fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
         bench.open();
         assert_eq!(names(&bench), ["a", "b"], "written: {is_written}");
         bench.watch().sample_writes();
-        // The new daemon cannot know whether the writer reads too.
+        // The file is not truncated, because the new daemon cannot know whether its writer reads it too.
         assert!(file.as_ref().is_none_or(|f| os::stat(&**f).unwrap().size_bytes == 320 << 10));
         drop(file);
         bench.sound();

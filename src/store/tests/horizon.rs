@@ -1,5 +1,5 @@
-//! Tests which values a start keeps after a power loss. They simulate it by editing the horizon's attribute;
-//! `scripts/powerloss` tests the real thing.
+//! Tests which values a start keeps after a power loss. They simulate it by editing the xattr that holds the time of the
+//! last sync (the horizon); `scripts/powerloss` tests the real thing.
 
 use std::os::unix::fs::FileExt;
 
@@ -20,8 +20,8 @@ fn sorted(store: &Store) -> Vec<String> {
     names
 }
 
-/// Returns the two parts of the stored horizon: its time, and an ID that changes whenever the page cache is lost, as in
-/// a reboot.
+/// Returns the two parts of the xattr that records the last sync: its time, and an ID that changes whenever the page cache
+/// is lost, as in a reboot.
 fn noted(bench: &Bench) -> (String, String) {
     let data = std::fs::File::open(bench.root().join("data")).unwrap();
     let text = String::from_utf8(os::xattr_get(&data, XATTR, 256).unwrap().unwrap()).unwrap();
@@ -29,8 +29,8 @@ fn noted(bench: &Bench) -> (String, String) {
     (moment.to_owned(), life.to_owned())
 }
 
-/// Waits until the filesystem's coarse clock has passed the horizon. A value created earlier would seem to predate the
-/// horizon, so the store would sync that value individually.
+/// Waits until the filesystem's coarse clock has passed the time of the last sync. A value created earlier would seem to
+/// predate that sync, so the store would sync the value individually.
 fn pass_horizon(bench: &Bench) {
     while bench.syncs(&bench.probe_file().unwrap()).unwrap() {}
 }
@@ -84,14 +84,13 @@ fn what_is_synced_by_itself_or_has_a_checksum_is_kept() {
     put(&bench, b"k", b"value").unwrap();
     let id = bench.child(default_dir(&bench), b"k").unwrap();
     let (file, _) = bench.begin_edit(id).unwrap().unwrap();
-    // fsync(2) of a published value.
+    // Sync the published value alone, as fsync(2) does.
     bench.sync_value(id, &file, false).unwrap();
     cut_off(&mut bench);
     assert_eq!(get(&bench, b"k").unwrap(), b"value");
 }
 
-/// fsync(2) of a new or published value syncs only that value. It then survives a power loss, also after
-/// renames and later changes.
+/// fsync(2) of a new or published value syncs only that value. It survives a power loss, also after renames and edits.
 #[test]
 fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     let mut bench = bench(StoreSettings::default());
@@ -120,8 +119,8 @@ fn a_value_that_was_synced_since_the_horizon_is_kept_and_no_other() {
     bench.sound();
 }
 
-/// Earlier releases reject records that are flagged as synced. So in a store of format 1, syncing a value must advance
-/// the horizon instead of setting that flag.
+/// Earlier releases reject records that are flagged as synced. So in a store of format 1, syncing a value must sync the
+/// whole store and record that time, instead of setting the flag.
 #[test]
 fn in_a_store_of_the_first_format_the_horizon_moves_for_a_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -171,8 +170,8 @@ fn a_change_of_durability_believes_no_more_than_was_synced() {
     }
 }
 
-/// After a power loss, a file that was created before the horizon is assumed to be complete. So if the horizon passes a
-/// value that is still being written, that value must be synced before it is published.
+/// After a power loss, a file that was created before the store's last sync is assumed to be complete. So a value that was
+/// still being written during that sync must be synced on its own before it is published.
 #[test]
 fn who_writes_longer_than_the_horizon_rests_is_synced() {
     let bench = bench(StoreSettings::default());

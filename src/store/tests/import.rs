@@ -1,5 +1,4 @@
-//! Tests of imports: each value that a real Mooncake wrote arrives intact and once, and existing keys are
-//! kept.
+//! Tests of imports: each value that a real Mooncake wrote arrives intact and once, and existing keys are kept.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -30,8 +29,7 @@ fn import_from(store: &Arc<Store>, dir: &Path, replace: bool) -> Result<ImportSu
     import(store, &tree, ImportOptions { replace }, &mut |_, _, _| {})
 }
 
-/// Imports `dir` and asserts that there are no findings. Returns the counts of imported and already present
-/// values.
+/// Imports `dir` and asserts that no problem is reported. Returns the counts of imported and already present values.
 #[track_caller]
 fn import_all(store: &Arc<Store>, dir: &Path) -> (u64, u64) {
     let summary = import_from(store, dir, false).unwrap();
@@ -266,7 +264,7 @@ fn keys_that_no_path_spells_arrive() {
         bench.sound();
         bench.close_and_reopen();
     }
-    // After a start that scans the records, each directory owns its path, and a value with the same key is pathless.
+    // After a scan at the start, a directory owns its path, so a value with the same key is reachable only by key.
     let pathless_dir = bench.unspelled(&tenant("default")).unwrap();
     let listed = bench.list(pathless_dir, 0, usize::MAX).unwrap();
     assert!(listed.iter().any(|e| *e.name == *b"value") && listed.iter().any(|e| *e.name == *b"both"));
@@ -334,8 +332,7 @@ fn what_is_no_record_is_told_and_the_rest_arrives() {
     assert!(names_in(&bench.root().join("data/t")) == ["default"]);
 }
 
-/// Values that another program writes to the directory during an import are reported, since the store may
-/// lack them.
+/// Values that another program writes to the directory during an import are reported, since the store may lack them.
 #[test]
 fn what_comes_or_changes_behind_an_import_is_told() {
     let dir = Written::new();

@@ -13,9 +13,9 @@ use crate::store::index::expiry::Life;
 use crate::store::index::victims::Search;
 use crate::store::index::{Directory, Index};
 
-/// Above 57,344, where a hash table doubles.
+/// The number of keys in a test's index. It is above 57,344, where a hash table doubles.
 const KEYS: usize = 60_000;
-/// The most accesses allowed in one critical section. Visiting each key exceeds it; the longest batches need about half.
+/// The most table accesses allowed in one hold of the index's lock. A walk of all keys exceeds it; batches need about half.
 const MOST_ACCESSES: u64 = KEYS as u64 / 3;
 
 struct Large {
@@ -34,10 +34,10 @@ fn add(index: &mut Index, parent: NodeId, name: &str, dir: Option<Directory>) ->
 }
 
 impl Large {
-    /// A store whose tenant `large` has [`KEYS`] keys in its directory, or in its directory of pathless keys.
+    /// A store whose tenant `large` has [`KEYS`] keys: in its directory, or among the keys that no path can name.
     fn new(are_pathless: bool) -> Large {
         let bench = Bench::in_memory(StoreSettings::default());
-        // The keeper would evict these keys, which have no records.
+        // Stop background eviction, which would evict these keys, although they have no records.
         bench.lifecycle().stop_periodic_threads();
         drop(bench.keeper().keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();
@@ -100,7 +100,7 @@ fn walks_over_all_keys_release_the_lock() {
     large.assert_short("the growth of the expiry queue");
 }
 
-/// This many keys are saved and loaded on several threads.
+/// With this many keys, a checkpoint is saved and loaded on several threads.
 #[test]
 fn a_checkpoint_restores_the_order_and_the_listing_of_many_keys() {
     let mut large = Large::new(false);
@@ -142,7 +142,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
     assert_eq!(large.victim(default), Search::Found(own));
     large.assert_short("another tenant's keys");
 
-    // Keys in use split the pinned ones into stretches of which the first is the longest.
+    // Pin all keys but three open ones. These split the pinned keys into stretches, of which the first is the longest.
     let in_use = [KEYS / 2, KEYS / 2 + 3000, KEYS - 9].map(|n| keys[n]);
     for id in keys {
         match in_use.contains(id) {
@@ -196,7 +196,7 @@ fn keys_that_are_set_aside_and_evicted_and_their_ghosts_cost_no_long_hold() {
     large.assert_short("the first eviction after the store has shrunk");
 }
 
-/// The check's batches alternate with a thread that adds, resizes, pins and deletes keys all over the index.
+/// The index's consistency check runs in batches, while another thread adds, resizes, pins and deletes keys everywhere.
 #[test]
 fn a_check_beside_changes_finds_only_what_is_wrong() {
     let large = Large::new(false);

@@ -54,7 +54,7 @@ impl Written {
     }
 
     /// Writes a valid Mooncake record at the path that `layout` gives to `storage_key`. Returns that path, relative to
-    /// the fsdir.
+    /// Mooncake's subdirectory for values.
     pub(super) fn record(&self, layout: Layout, storage_key: &[u8], value: &[u8]) -> Vec<u8> {
         let path = layout.path(&StorageKey::new(storage_key).unwrap()).unwrap();
         self.put(&path, &record(storage_key, value));
@@ -115,8 +115,8 @@ fn value(tree: &Tree, found: &LegacyFile) -> Vec<u8> {
     value
 }
 
-/// If the fsdir is the storage directory itself rather than a subdirectory, a walk still visits each entry only once,
-/// and reports its real path.
+/// If Mooncake keeps its values in the storage directory itself rather than in a subdirectory, a walk still visits each
+/// entry only once, and reports its real path.
 #[test]
 fn a_directory_that_is_its_own_fsdir_is_read_once() {
     let dir = tempfile::tempdir().unwrap();
@@ -238,7 +238,7 @@ fn of_two_records_of_a_key_one_counts() {
     let dir = Written::new();
     let legacy = dir.record(Layout::Legacy, b"default\0both", b"old");
     let canonical = dir.record(Layout::Canonical, b"default\0both", b"new");
-    // An invalid canonical file does not shadow the valid legacy record.
+    // An invalid file in Mooncake's newer layout does not hide the key's valid record in the older layout.
     dir.record(Layout::Legacy, b"default\0sound", b"value");
     let broken = legacy::canonical_path(b"default\0sound").into_bytes();
     dir.put(&broken, &record(b"default\0sound", &[1; 300])[..100]);

@@ -1,4 +1,4 @@
-//! Tests that declared limits which do not fit are applied as soon as they do.
+//! Tests that a tenant's declared limits, which its usage does not fit yet, are applied as soon as it does.
 
 use super::room::{KIB, VALUE, of_size};
 use super::*;

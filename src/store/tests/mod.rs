@@ -79,7 +79,7 @@ mod victims;
 #[cfg(feature = "failpoints")]
 mod write_errors;
 
-/// Serialises the tests, because fail points and the collision hook are global to the process.
+/// Serialises the tests, because fail points and the hook that forces digest collisions are global to the process.
 static GLOBAL: Mutex<()> = Mutex::new(());
 
 /// The user who runs the tests. Only root could give a file to anybody else.
@@ -106,7 +106,7 @@ impl Store {
         self.change_tenant_limits(tenant, |limits| limits.quota_bytes = bytes)
     }
 
-    /// Sets a tenant's reserve, durably; `None` takes it away.
+    /// Sets the bytes of a tenant that other tenants cannot evict, durably; `None` takes this reserve away.
     pub(super) fn set_tenant_reserve(&self, tenant: &Tenant, bytes: Option<u64>) -> Result<()> {
         self.change_tenant_limits(tenant, |limits| limits.reserve_bytes = bytes)
     }
@@ -139,7 +139,7 @@ impl Bench {
                 .and_then(|d| crate::os::xattr_set(&d, "user.test", b"1", crate::os::XattrMode::Set))
                 .is_ok()
         };
-        // A container has only 64 MiB there.
+        // Check the free space, because a container has only 64 MiB in /dev/shm.
         let has_room = |dir: &TempDir| {
             rustix::fs::statvfs(dir.path()).is_ok_and(|fs| fs.f_bavail * fs.f_frsize >= 1 << 30)
         };
@@ -215,19 +215,19 @@ fn assert_sound(store: &Store) {
     assert_sound_with(store, 0);
 }
 
-/// Asserts that the index is consistent, that its usage is the disk's plus `legacy_bytes` in an attached
-/// directory, and that staging is empty.
+/// Asserts that the index is consistent, that staging is empty, and that the usage is that of the records plus the
+/// `legacy_bytes` of an attached Mooncake directory.
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
-    // Pause the keeper, because in the middle of an eviction a record is already deleted but still counted as usage.
+    // Pause the background eviction thread: in mid-eviction a record is already deleted but still counted as usage.
     let _idle = store.keeper().keeper_rounds.lock();
     assert_eq!(store.check(), [""; 0]);
     assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
 }
 
-/// Asserts that every shard matches its tenant's ownership evidence, so that a removal could prove ownership without
-/// opening any record.
+/// Asserts that the listing of every shard matches its tenant's ownership checksums, so that a removal could prove that the
+/// records are the tenant's without opening any.
 #[track_caller]
 fn assert_known(store: &Store) {
     for tenant_epoch in store.records().tenant_epochs_in(&Scope::Global) {
@@ -264,7 +264,7 @@ fn open_store(root: &Path, settings: &StoreSettings) -> Result<Arc<Store>> {
     Store::open(StoreRoot::lock(root)?, settings, &[], &mut |_, _| {})
 }
 
-/// Opens a store with the `pending` removals, and waits for its lock if needed.
+/// Opens a store with the `pending` removals, and waits until the store's lock file is free.
 fn open_pending(root: &Path, settings: &StoreSettings, pending: &[Pending]) -> Result<Arc<Store>> {
     loop {
         match StoreRoot::lock_unjudged(root) {
@@ -391,7 +391,7 @@ fn disk_bytes(root: &Path) -> u64 {
 
 /// Sums the allocated bytes of the records below `top`, which is `data/t` or `data/.trash`.
 fn bytes_below(top: &Path) -> u64 {
-    // Skip files that the keeper has deleted since they were listed.
+    // Skip files that background eviction has deleted since they were listed.
     let allocated = |path: &PathBuf| {
         let found = path.symlink_metadata().ok()?;
         // During write-back ext4 reports too few blocks, which `os::stat` waits out.

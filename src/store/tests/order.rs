@@ -39,7 +39,7 @@ fn order(bench: &Bench) -> Vec<(String, u8)> {
     index.order.all().into_iter().map(|(slot, heat)| (name(slot), heat.byte())).collect()
 }
 
-/// Builds a store whose keys have different use counts and belong to no client's run.
+/// Builds a store whose keys have different use counts and belong to no sequence that one process used in a row.
 fn used(policy: PolicyName) -> Bench {
     let bench = Bench::new(of_policy(policy));
     for name in [b"a", b"b", b"c", b"d"] {
@@ -121,7 +121,7 @@ fn each_policy_evicts_its_own_victim() {
     }
 }
 
-/// Keys published through temporary files form a run, whose last key is evicted first.
+/// Keys that one process publishes in a row through temporary files form a sequence, whose last key is evicted first.
 #[test]
 fn a_renamed_file_takes_its_place_in_the_run() {
     let bench = Bench::new(of_policy(PolicyName::MqChain));
@@ -131,8 +131,8 @@ fn a_renamed_file_takes_its_place_in_the_run() {
     }
     let names: Vec<_> = order(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["old", "x2", "x1", "x0"]);
-    // A value that is shorter than the others gets no special treatment. As the run's last key, it is evicted before
-    // the run's other keys.
+    // A value that is shorter than the others gets no special treatment. As the last key that the process put, it is
+    // evicted before the earlier ones.
     put_renamed(&bench, b"x3", b"v");
     assert_eq!(order(&bench).into_iter().map(|(name, _)| name).take(2).collect::<Vec<_>>(), ["old", "x3"]);
     bench.sound();

@@ -1,4 +1,4 @@
-//! Tests of importing buckets and pools: every value arrives, and invalid entries are reported.
+//! Tests of importing Mooncake's files with many values (buckets and pools): all arrive, and invalid entries are reported.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -22,7 +22,7 @@ pub(super) fn unpacked(name: &str) -> TempDir {
     dir
 }
 
-/// Writes a bucket in Mooncake's format, independently of the code under test.
+/// Writes a bucket, Mooncake's file of many values, and its index, independently of the code under test.
 pub(super) fn write_bucket(dir: &Path, id: u64, values: &[(&[u8], &[u8])]) {
     fn number(field: u8, value: usize) -> Vec<u8> {
         // A varint padded to five bytes is as valid as the shortest form.
@@ -71,7 +71,7 @@ pub(super) fn assert_the_40(store: &Store) {
     assert_eq!(store.usage(None).1, 40);
 }
 
-/// Summarises each finding as its path, offset, kind, and whether it leaves a value behind.
+/// Summarises each problem that an import reports: its path, offset, kind, and whether a value was left unimported.
 fn told(summary: &ImportSummary) -> Vec<(String, Option<u64>, &'static str, bool)> {
     let findings = summary.findings.iter();
     findings

@@ -162,7 +162,7 @@ fn a_key_that_a_path_spells_is_one_node_by_either_name() {
     assert_eq!(bench.child(dir, b"k"), Some(id));
     let missing = bench.place_of_key(&Tenant::default_tenant(), &key(b"nowhere/k")).unwrap_err();
     assert_eq!(missing.kind(), Kind::NotFound);
-    // Both keys are pathless: the first lies below a value, and the second has the path of a directory.
+    // No path can name these two keys: the first lies below a value, and the second has the path of a directory.
     put_key(&bench, b"d/k/deeper", b"1");
     put_key(&bench, b"d", b"2");
     assert_eq!(pathless(&bench), sorted(&[b"d", b"d/k/deeper"]));
@@ -182,7 +182,7 @@ fn a_key_whose_obstacle_goes_is_found_by_its_path_and_has_one_node() {
     assert_eq!(read(&bench, old).unwrap(), b"value of a");
     assert_eq!(bench.make_dir(top, b"a", owner()).unwrap_err().kind(), Kind::Exists);
     bench.sound();
-    // A put at the path replaces the pathless value of the same key.
+    // A put at the path replaces the key's old value, which was filed among the keys that no path can name.
     bench.retain(old).unwrap();
     let events = bench.subscribe();
     put(&bench, b"a", b"new").unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the ownership evidence, which lets a removal be accepted without reading every record.
+//! Tests of the ownership checksums, which let a removal verify that all files are its tenant's without reading each.
 
 use std::fs::File;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,7 +9,7 @@ use crate::os::{Dir, DirEntry, RenameHow};
 use crate::store::epoch::evidence::Evidence;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 
-/// The evidence stays complete through every kind of change and every kind of stop.
+/// The checksums over a tenant's known records stay complete through every kind of change and every kind of stop.
 #[test]
 fn the_records_of_a_tenant_stay_known() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -30,7 +30,7 @@ fn the_records_of_a_tenant_stay_known() {
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
-    // Without a clean stop, the next start scans every record, so the evidence covers all of them again.
+    // Without a clean stop, the next start scans every record, so the ownership checksums cover all of them again.
     bench.reopen();
     assert_known(&bench);
     put_in(&bench, bench.tenant_node(&tenant("a")).unwrap(), b"k1", b"again").unwrap();
@@ -42,11 +42,11 @@ fn the_records_of_a_tenant_stay_known() {
     bench.sound();
 }
 
-/// When a proof of ownership has to read records, it adds them to the evidence, even if the evidence was empty before.
+/// If a removal's ownership check has to read records, it adds them to the checksums of the tenant's known records.
 #[test]
 fn a_proof_is_remembered() {
     let bench = Bench::new(StoreSettings::default());
-    // Stop the keeper, which would verify the records too.
+    // Stop the background thread, which would verify the records too.
     bench.lifecycle().stop_periodic_threads();
     fill(&bench, "a");
     let tenant_epoch = bench.home(&tenant("a")).unwrap();
@@ -65,8 +65,8 @@ fn a_proof_is_remembered() {
 struct Looks<'a>(&'a Evidence, AtomicUsize, AtomicUsize, AtomicUsize);
 
 impl Looks<'_> {
-    /// Walks the tenant `name` as a proof of ownership does. Returns the numbers of records read, foreign files found,
-    /// and shards listed.
+    /// Walks the tenant `name` as a removal does to check that all files are the tenant's. Returns the numbers of records
+    /// read, foreign files found, and shards listed.
     fn of(bench: &Bench, name: &str) -> (usize, usize, usize) {
         let tenant_epoch = bench.home(&tenant(name)).unwrap();
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
@@ -101,7 +101,7 @@ impl Visitor for Looks<'_> {
     }
 }
 
-/// The proof of ownership reads none of the daemon's own records, and always finds files that other programs have added.
+/// A removal's check of ownership reads none of the daemon's own records, and always finds files that others have added.
 #[test]
 fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     let bench = Bench::new(StoreSettings::default());
@@ -137,8 +137,8 @@ fn a_proof_looks_into_the_shards_that_others_have_changed_and_no_more() {
     assert_eq!(kept, [inode]);
 }
 
-/// A removal is accepted only after its proof of ownership, so the proof must be fast. It lists only the shards that
-/// have changed, however many keys there are.
+/// A removal is accepted only after a check that all files are its tenant's, so that check must be fast. It lists only the
+/// shards that have changed, however many keys there are.
 #[test]
 fn a_proof_costs_no_more_for_more_keys() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -161,8 +161,8 @@ fn a_proof_costs_no_more_for_more_keys() {
         });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }
-    // After a restart, the proof again needs to list no shard. That holds immediately if the start scanned the store,
-    // and after a short wait if the start loaded the checkpoint.
+    // After a restart, the ownership check again needs to list no shard. That holds immediately if the start scanned the
+    // store, and after a short wait if the start loaded the checkpoint.
     rest(&mut bench, &|bench| bench.reopen());
     bench.close_and_reopen();
     rest(&mut bench, &|_| std::thread::yield_now());

@@ -76,8 +76,7 @@ fn a_value_and_a_directory_of_one_name() {
             match put_in(&store, dir, b"x", b"value") {
                 Ok(_) => {
                     published += 1;
-                    // The unlink must succeed: as long as the value has the name, the other thread's mkdir cannot take
-                    // it.
+                    // The unlink must succeed: while the value has the name, the other thread's mkdir cannot take it.
                     let gone = store.unlink(dir, b"x");
                     assert!(gone.is_ok(), "{gone:?}");
                 }

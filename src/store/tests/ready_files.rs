@@ -1,11 +1,11 @@
-//! Tests of the empty files that are made ahead for temporary files.
+//! Tests of the empty staging files that are created in advance, so that creating a temporary file is faster.
 
 use super::*;
 
 #[test]
 fn one_ready_file_is_made_for_each_create() {
     let bench = Bench::new(StoreSettings::default());
-    // The keeper would delete the ready files after a pause.
+    // Pause the background thread, which would delete the precreated files once they stay unused.
     let _keeper = bench.keeper().keeper_rounds.lock();
     let create = |name: &[u8]| bench.writer().stage_temporary(default_dir(&bench), name, owner()).unwrap();
     let files_after_three_requests = || {

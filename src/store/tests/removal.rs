@@ -1,5 +1,4 @@
-//! Tests of removals on one store, without a ledger: what is deleted, what stays, and which writes are
-//! refused.
+//! Tests of removals on one store, without a ledger: what is deleted, what stays, and which writes are refused.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::mpsc;
@@ -19,7 +18,7 @@ pub(super) fn global(generation: u64) -> Pending {
     Pending { scope: Scope::Global, generation: Generation(generation), mode: Mode::Physical }
 }
 
-/// Runs a removal and reopens its scope.
+/// Runs a removal, and then lets its tenants accept writes again.
 #[track_caller]
 fn remove(store: &Arc<Store>, removal: &Pending) {
     store.remove(removal).unwrap();
@@ -52,8 +51,7 @@ pub(super) fn of(store: &Store, name: &str) -> Vec<Vec<u8>> {
     tree(store).into_keys().filter(|(t, _)| t == name).map(|(_, path)| path).collect()
 }
 
-/// A directory deleted by hand from a live store counts as empty. It blocks neither its tenant's removal nor
-/// a global one.
+/// A directory deleted by hand from a live store counts as empty. It blocks neither a tenant's removal nor a global one.
 #[test]
 fn a_missing_directory_is_an_empty_one() {
     for (gone, removal) in [("a", global(1)), ("a/0", global(1)), ("a", of_tenant("a", 1))] {
@@ -95,7 +93,7 @@ fn what_stands_in_the_place_of_a_tenants_directory_is_named() {
     bench.sound();
 }
 
-/// The proof of ownership does not enter a mount point, and its error says to unmount it.
+/// The ownership check before a removal does not enter a mount point, and its error says to unmount it.
 #[test]
 fn a_mount_inside_a_tenant_is_found_before_anything_changes() {
     let bench = Bench::new(StoreSettings::default());
@@ -303,8 +301,7 @@ fn a_conditional_put_is_refused_once_the_scope_has_moved_on() {
     assert_eq!(of(&bench, "a"), [b"k"]);
 }
 
-/// From the moment a removal closes the fence until it is acknowledged, its tenants accept no writes. Other tenants are
-/// unaffected.
+/// From the start of a removal until it is acknowledged, its tenants accept no writes. Other tenants are unaffected.
 #[test]
 fn a_scope_is_closed_until_it_is_opened() {
     let bench = Bench::new(StoreSettings::default());
@@ -460,8 +457,8 @@ fn a_tenants_removal_is_refused_where_ownership_is_not_proven() {
         assert!(refused.to_string().contains("data/t/a/"), "{what}: {refused}");
         assert_eq!(tree(&bench), before, "{what}");
         bench.prove_ownership(&Scope::Tenant(tenant("b"))).expect(what);
-        // A foreign file that appears after the proof is quarantined. It is not deleted, and does not block
-        // the removal.
+        // A foreign file that appears after the ownership check is quarantined. It is not deleted, and does not block the
+        // removal.
         remove(&bench, &of_tenant("a", 1));
         assert_eq!(names_in(&bench.root().join("data/.quarantine")).len(), 1, "{what}");
         assert_eq!(of(&bench, "a"), [b""; 0], "{what}");
@@ -507,7 +504,7 @@ fn a_logical_removal_hides_now_and_deletes_later() {
     assert_eq!(names_in(&trash), [""; 0]);
     assert_eq!(bench.status().used_bytes, 0);
     assert!(!bench.collect_trash().unwrap());
-    // A later physical removal also deletes the trash of a logical one.
+    // A later physical removal also deletes the files that a logical one has moved to the trash.
     fill(&bench, "a");
     remove(&bench, &Pending { mode: Mode::Logical, ..of_tenant("a", 2) });
     bench.reopen();
@@ -519,8 +516,7 @@ fn a_logical_removal_hides_now_and_deletes_later() {
     bench.sound();
 }
 
-/// A store opened with a pending removal keeps that scope closed, empty and unscanned until the removal is
-/// applied.
+/// A store opened with a pending removal keeps its tenants unwritable, empty and unscanned until the removal is applied.
 #[test]
 fn a_pending_scope_is_not_recovered() {
     let mut bench = Bench::new(StoreSettings::default());
@@ -690,7 +686,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     bench
         .errors()
         .note_error_about(crate::store::report::errors::About::Keys(tenant("gone")), "cannot evict".into());
-    // Run the removal twice, as the removal agent does if its acknowledgement fails.
+    // Run the removal twice, as the daemon does if its acknowledgement to the ledger fails.
     bench.remove(&global(1)).unwrap();
     remove(&bench, &global(1));
     for name in ["gone", "written", "open"] {

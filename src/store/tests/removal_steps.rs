@@ -11,7 +11,7 @@ use super::*;
 use crate::ledger::Pending;
 use crate::os::RenameHow;
 
-/// The steps of `Removing::remove`, in order.
+/// The fail points of `Removing::remove`, in order.
 const STEPS: [&str; 11] = [
     "removal.fence",
     "removal.drain",
@@ -43,7 +43,7 @@ fn removals() -> [Pending; 2] {
     [of_tenant("a", 1), global(1)]
 }
 
-/// Opens the scope and asserts that the removal is complete.
+/// Lets the removal's tenants accept writes again, and asserts that the removal is complete.
 #[track_caller]
 fn assert_removed(store: &Arc<Store>, removal: &Pending, what: &str) {
     store.open_scope(&removal.scope, removal.generation).unwrap();
@@ -129,16 +129,16 @@ fn a_crash_at_any_step_is_followed_by_the_same_removal() {
             let store = open_pending(&dir.path().join("store"), std::slice::from_ref(&removal));
             assert_eq!(of(&store, "a"), [b""; 0], "{step}: nothing of a pending scope is recovered");
             assert_eq!(status_of(&store, "a").1, "removing", "{step}");
-            // Repeat the removal at every step, although the removal agent would skip that if the marker was already
-            // written.
+            // Repeat the removal after a crash at any step, although the daemon would skip that if the store had already
+            // recorded the removal as applied.
             store.remove(&removal).expect(step);
             assert_removed(&store, &removal, step);
         }
     }
 }
 
-/// If a logical removal fails after writing its marker but before updating the usage counters, its trash still counts
-/// as usage until the trash is deleted.
+/// If a logical removal fails after it is recorded as applied but before it updates the usage counters, the files in its
+/// trash still count as usage until they are deleted.
 #[test]
 fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     let rig = rig();
@@ -148,8 +148,8 @@ fn a_logical_removal_that_fails_at_its_counters_goes_on_counting_the_trash() {
     store.remove(&removal).unwrap_err();
     fail::remove("removal.counters");
     assert!(store.storage().applied().covers(&removal.scope, removal.generation));
-    // The marker exists, so the removal agent would not repeat the removal. It would only acknowledge it and reopen the
-    // scope.
+    // The removal is recorded as applied, so the daemon would not repeat it. It would only acknowledge it and let the
+    // tenant accept writes again.
     store.open_scope(&removal.scope, removal.generation).unwrap();
     assert_eq!(status_of(store, "a"), (1, "ready", 0, 0));
     let in_trash = bytes_below(&store.path().join("data/.trash"));
@@ -291,7 +291,7 @@ impl Stall {
     }
 }
 
-/// A write that holds its lease finishes first, and the removal then deletes its value too.
+/// A write that is already committing delays a removal until it finishes, and the removal then deletes its value too.
 #[test]
 fn a_commit_in_progress_finishes_before_anything_is_deleted() {
     let rig = rig();
@@ -310,7 +310,7 @@ fn a_commit_in_progress_finishes_before_anything_is_deleted() {
         let store = Arc::clone(&store);
         move || store.remove(&of_tenant("a", 1))
     });
-    // The fence closes at once; the removal goes no further while the lease is held.
+    // New writes are refused at once, but the removal goes no further while the stalled write is committing.
     while stage(&store, a, b"later", b"v").is_ok() {
         std::thread::yield_now();
     }
@@ -405,7 +405,7 @@ fn a_removal_ends_where_it_is_when_the_store_closes() {
     assert_removed(&store, &of_tenant("a", 1), "after a stop");
 }
 
-/// The path of a leftover, and a function that creates it.
+/// The path of a file or directory that a removal should not leave behind, and a function that creates it.
 type Left = (&'static str, fn(&Path));
 
 /// A removal ends by checking that nothing is left. If that check finds a leftover, the attempt fails, even if every

@@ -76,7 +76,7 @@ fn exchanged(tree: &Tree, other: &[u8]) -> Tree {
 /// Simulates a crash before each disk call of `change` by copying the store. Asserts that each copy opens with either
 /// the old tree or `after`.
 fn sweep_crashes(bench: &Bench, change: impl FnOnce() -> Result<()>, after: &Tree) {
-    // Stop the keeper, which would move some of the records itself.
+    // Stop the background thread, which would move some of the records itself.
     bench.lifecycle().stop_periodic_threads();
     let before = tree(bench);
     let copies = tempfile::tempdir().unwrap();
@@ -220,7 +220,7 @@ fn records_that_have_yet_to_follow_are_as_good_as_others() {
     bench.sound();
 }
 
-/// The rename leaves most records for the keeper to move, while keys are evicted, removed and written.
+/// The rename leaves most records for a background thread to move, while keys are deleted and rewritten.
 #[test]
 fn a_large_directory_is_renamed_while_it_is_used() {
     const KEYS: usize = 3000;
@@ -322,7 +322,7 @@ fn a_rename_that_an_older_release_left_behind_is_found_and_not_applied() {
 
 #[test]
 fn a_rename_that_an_older_release_began_after_a_removal_is_finished() {
-    // Each of the two records of `from` moves twice, and those of `to` once.
+    // An exchange takes six steps: each of the two records of `from` moves twice, and the two of `to` once.
     for steps in 1..6 {
         let mut bench = Bench::new(StoreSettings::default());
         let _scenario = FailScenario::setup();

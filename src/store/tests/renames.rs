@@ -1,4 +1,4 @@
-//! Tests of renames that the model tests do not cover.
+//! Tests of renames that the random simulation against a model does not cover.
 
 use std::os::unix::fs::FileExt;
 
@@ -69,8 +69,7 @@ fn listed(bench: &Bench, behind: u64) -> Vec<(u64, String)> {
     listing.iter().map(|e| (e.cookie, String::from_utf8_lossy(e.name).into_owned())).collect()
 }
 
-/// A listing that begins while a value is staged, and continues after the value is published, shows that value exactly
-/// once.
+/// A listing that begins while a value is staged, and continues after it is published, shows that value exactly once.
 #[test]
 fn a_value_is_published_where_it_was_listed() {
     let bench = Bench::new(StoreSettings::default());

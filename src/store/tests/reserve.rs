@@ -6,7 +6,7 @@ use crate::config::{PolicyName, limits};
 
 const VALUE_BYTES: u64 = VALUE.len() as u64;
 
-/// Creates the tenant `t` with a reserve of `bytes`, and puts a value under each of `names`.
+/// Creates the tenant `t`, protects `bytes` of it from eviction by others, and puts a value under each of `names`.
 fn reserving(bench: &Bench, bytes: u64, names: &[&[u8]]) -> NodeId {
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_reserve(&tenant("t"), Some(bytes)).unwrap();
@@ -140,7 +140,7 @@ fn protected_keys_are_stepped_over_once() {
         COLD as u64 * 4 * KIB,
         "blocks of 4 KiB are what this counts in"
     );
-    // Restart, so that the keys lose the protection of just-closed values.
+    // Restart, so that the keys lose the brief protection from eviction that just-closed values have.
     bench.close_and_reopen();
     let t = bench.tenant_node(&tenant("t")).unwrap();
     let in_order = |bench: &Bench| {

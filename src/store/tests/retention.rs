@@ -1,4 +1,4 @@
-//! Tests of retentions: their limits, their end, and what a restart or an overwrite does to them.
+//! Tests of retentions, which protect keys from eviction until a deadline: limits, expiry, restarts and overwrites.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ use crate::store::lifetimes::retention::SKIPPED_SECONDS;
 
 const HOUR: u64 = 3600;
 
-/// Lets time pass, and ends the retentions that are over.
+/// Advances the clock of retentions by `seconds`, and ends the protection of the keys whose deadline has passed.
 fn wait(store: &Store, seconds: u64) {
     SKIPPED_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
     let _idle = store.keeper().keeper_rounds.lock();
@@ -22,12 +22,12 @@ fn id_of(store: &Store, name: &[u8]) -> NodeId {
     store.child(default_dir(store), name).unwrap()
 }
 
-/// The whole minutes that a key's retention has left.
+/// The minutes, rounded up, for which a key is still protected from eviction. `None` if it has no such deadline.
 fn minutes(store: &Store, name: &[u8]) -> Option<u32> {
     store.lifetimes().retention_seconds_left(id_of(store, name)).map(|seconds| seconds.div_ceil(60))
 }
 
-/// Puts values into a tenant and retains each, until that is refused. Returns how many are retained.
+/// Puts values into a tenant and protects each from eviction for an hour, until that is refused. Returns how many it did.
 fn retain_all_that_fit(store: &Arc<Store>, tenant: NodeId, value: &[u8]) -> usize {
     let retain = |n: usize| {
         store
@@ -213,7 +213,7 @@ fn retentions_stop_a_new_pin_but_no_write_of_a_pinned_value() {
     let id = put_pinned(&bench, own, b"k", &VALUE.repeat(15), user).unwrap();
     let grows_to = |kib| bench.quotas().check_pin_limit_for_growth(id, user.uid, kib * KIB).is_ok();
     assert_eq!([1024, 1028].map(grows_to), [true, false]);
-    // Turning a retention into a pin is no way around the limit.
+    // The limit on pinned bytes also applies when a key's temporary protection is turned into a permanent pin.
     put_pinned(&bench, own, b"l", &VALUE[..4096], user).unwrap();
     assert_eq!(bench.set_pinned(retained, true).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!(put_pinned(&bench, own, b"b", &VALUE, user).unwrap_err().kind(), Kind::TenantQuota);

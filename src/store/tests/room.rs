@@ -1,4 +1,4 @@
-//! Reservation, quota and eviction.
+//! Tests of quotas, of eviction, and of how puts reserve space.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
@@ -274,7 +274,7 @@ fn one_victim_that_cannot_be_removed_does_not_stop_eviction() {
     bench.sound();
 }
 
-/// A put does not have to evict by itself (inline) if the keeper has had time to make room. Puts that outrun the keeper
+/// A put does not have to evict by itself (inline) if background eviction has had time to make room. Puts that outrun it
 /// evict inline, and still succeed.
 #[test]
 fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
@@ -301,7 +301,7 @@ fn evictions_are_in_line_only_where_the_keeper_cannot_be_ahead() {
     bench.sound();
 }
 
-/// After a large quota cut, a put frees only twice what it adds. The keeper evicts the rest.
+/// After a large quota cut, a put frees only twice what it adds. Background eviction frees the rest.
 #[test]
 fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let bench = of_size(16384);
@@ -389,7 +389,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
     bench.sound();
 }
 
-/// A tenant that stays over its quota because its keys are pinned does not stop the keeper from enforcing another
+/// A tenant that stays over its quota because its keys are pinned does not stop background eviction from enforcing another
 /// tenant's quota.
 #[test]
 fn the_keeper_brings_every_tenant_back_that_it_can() {
@@ -415,8 +415,8 @@ fn the_keeper_brings_every_tenant_back_that_it_can() {
     bench.sound();
 }
 
-/// If the write watch finds a value too large after its publication has begun, the value is still published
-/// whole.
+/// If the thread that samples the sizes of open files finds a value too large after its publication has begun, the value is
+/// still published whole.
 #[cfg(feature = "failpoints")]
 #[test]
 fn a_value_on_its_way_into_place_is_not_emptied() {
@@ -438,8 +438,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     put(&bench, b"a", &VALUE).unwrap();
     fail::remove("publish.rename");
     assert_eq!(get(&bench, b"a").unwrap(), VALUE);
-    // If the write watch finds the value too large before its publication begins, the value is discarded and the
-    // publication fails.
+    // If the size check finds the value too large before its publication begins, the value is discarded and the put fails.
     let mut staged = stage(&bench, default_dir(&bench), b"b", &VALUE).unwrap();
     look();
     assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::NoSpace);
@@ -448,8 +447,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     bench.sound();
 }
 
-/// The write watch truncates values that are written past the quota. If one such truncation is slow, it must not delay
-/// the others.
+/// A background thread truncates values that are written past the quota. One slow truncation must not delay the others.
 #[cfg(feature = "failpoints")]
 #[test]
 fn values_are_emptied_beside_each_other() {
@@ -482,8 +480,8 @@ fn values_are_emptied_beside_each_other() {
     }
 }
 
-/// A write begins just as the write watch is about to sleep. The writer sees the watch as awake and does not wake it,
-/// so the watch must notice the write by itself.
+/// A write begins just as the thread that samples the sizes of open files is about to sleep. The writer sees that thread as
+/// awake and does not wake it, so the thread must notice the write by itself.
 #[cfg(feature = "failpoints")]
 #[test]
 fn the_watch_does_not_rest_beside_a_writer() {

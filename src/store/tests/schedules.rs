@@ -20,11 +20,10 @@ use crate::store::record_file::RecordLookup;
 use crate::sync::scheduled::{allow_thread_switch, explore_interleavings, find_failing_interleaving};
 
 static VALUE: [u8; 20_000] = [7; 20_000];
-/// The disk space of one test value, with the block for its attribute.
+/// The disk space of one test value, rounded up to whole blocks.
 const VALUE_BYTES: u64 = 20_480;
 
-/// Creates a store with room for `values` values, and without background threads, which the scheduler cannot
-/// control.
+/// Creates a store with room for `values` values, and without background threads, which the scheduler cannot control.
 fn quiet(values: u64) -> Bench {
     let quota = Quota {
         size_bytes: Some(values * VALUE_BYTES + 4096),
@@ -34,7 +33,7 @@ fn quiet(values: u64) -> Bench {
     };
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
     bench.lifecycle().stop_periodic_threads();
-    // Each background thread has a weak reference to its room until it ends.
+    // Wait until the background threads have ended. Each holds a weak reference to its component until then.
     while Arc::weak_count(bench.keeper())
         + Arc::weak_count(bench.watch())
         + Arc::weak_count(bench.disk_check())
@@ -54,7 +53,7 @@ fn beside<T: Send + 'static>(
     thread::spawn(move || run(&store))
 }
 
-/// Retries `run` while a closed fence refuses it, as the mount does.
+/// Retries `run` while a removal in progress refuses it, as the mount does.
 fn when_open<T>(mut run: impl FnMut() -> Result<T>) -> Result<T> {
     loop {
         match run() {
@@ -164,7 +163,7 @@ fn in_every_order_a_removal_takes_what_was_before_it_and_nothing_after() {
     explore_interleavings(250, move || put_beside_removal(&store, remove_and_open, |_| ()));
 }
 
-/// Injected fault: a put checks its epoch, but holds a lease that the removal does not wait for.
+/// Injected fault: a put checks its epoch, but registers its commit where the removal does not wait for it.
 #[test]
 fn a_lease_that_no_removal_waits_for_is_found() {
     let other_fence = |store: &Arc<Store>| {
@@ -181,8 +180,8 @@ fn a_lease_that_no_removal_waits_for_is_found() {
     assert!(found.contains("still exists after the removal") || found.contains("outlives it"), "{found}");
 }
 
-/// Injected fault: the removal's scope is reopened to writers as soon as its keys are hidden, without waiting for the
-/// removal's marker to be written.
+/// Injected fault: another thread lets the tenant accept writes again at any point of its removal, without waiting until
+/// the removal is durably recorded as applied.
 #[test]
 fn a_scope_that_is_opened_too_early_is_found() {
     let open_early = |store: &Arc<Store>, removal: &Pending| {
@@ -313,7 +312,7 @@ fn an_eviction_that_does_not_look_again_is_found() {
     assert!(found.contains("usage differs"), "{found}");
 }
 
-/// Races crossing renames, an exchange and an unlink. There must be no deadlock and no lost value.
+/// Races two exchanges of the same keys, in opposite directions, against `other`. No deadlock or lost value may result.
 fn renames_that_cross(store: &Arc<Store>, other: fn(&Arc<Store>)) {
     let dir = default_dir(store);
     for name in [b"a", b"b"] {
@@ -356,8 +355,7 @@ fn a_thread_that_holds_two_key_locks_is_found() {
     assert!(found.contains("max_steps"), "{found}");
 }
 
-/// Races a publication against a brief quota cut and the write watch. The value must end up complete or
-/// absent.
+/// Races a publication against a brief quota cut and the size check `look`. The value must end up complete or absent.
 fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
     let dir = default_dir(store);
     let quota = store.quota_bytes();
@@ -391,7 +389,7 @@ fn in_every_order_the_watch_leaves_what_is_published() {
     explore_interleavings(1000, move || put_beside_watch(&store, |store, _| store.watch().sample_writes()));
 }
 
-/// A status request and a fallocate run rounds of the write watch too.
+/// Two threads can sample the sizes of open files at once, since a status request and a fallocate sample them too.
 #[test]
 fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
     let bench = quiet(3);
@@ -423,7 +421,7 @@ fn a_watch_that_empties_what_is_claimed_is_found() {
     assert!(found.contains("a part of a value"), "{found}");
 }
 
-/// Races creating, filling and deleting a tenant. It must end up present with its keys, or absent.
+/// Races a put into a tenant against the tenant's deletion. Exactly one of the two must succeed.
 #[test]
 fn in_every_order_a_tenant_goes_only_empty() {
     let bench = quiet(3);
@@ -454,8 +452,7 @@ fn in_every_order_a_tenant_goes_only_empty() {
     });
 }
 
-/// Races a directory rename against a put and a rename into it. Each value ends up in the renamed directory,
-/// or its operation fails.
+/// Races a directory rename against puts and a rename into the directories. No value is lost unless its operation fails.
 #[test]
 fn in_every_order_a_directory_that_moves_loses_nothing() {
     let bench = quiet(9);
@@ -492,8 +489,7 @@ fn in_every_order_a_directory_that_moves_loses_nothing() {
     });
 }
 
-/// Races a directory rename against reads, replacements, deletions and evictions in it. Each key ends up
-/// gone, or intact under its new name.
+/// Races a directory rename against reads, puts, deletions and evictions in it. Each key ends up gone or intact.
 #[test]
 fn in_every_order_a_renamed_directory_has_what_was_in_it() {
     let bench = quiet(9);

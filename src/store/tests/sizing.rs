@@ -23,7 +23,7 @@ fn get_or_put(store: &Arc<Store>, name: &str) {
 
 #[test]
 fn gets_and_renamed_puts_give_the_ratios_of_other_quotas() {
-    // Room for about 15 values.
+    // The quota has room for about 15 values.
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let store =
         Bench::in_memory(StoreSettings { quota, policy: PolicyName::Lru, ..StoreSettings::default() });

@@ -16,7 +16,7 @@ fn only_a_refusal_of_space_is_remembered_and_it_loses_no_data() {
     }
 }
 
-/// A deferred publication could not report its error, since only the close can return it to the writer.
+/// A publication that will fail must not be put off until after the close, since only the close can report its error.
 #[test]
 fn a_publication_that_must_fail_is_not_deferred() {
     let bench = Bench::new(StoreSettings::default());

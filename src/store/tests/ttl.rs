@@ -1,5 +1,5 @@
-//! Tests of time to live, set per tenant or per key: expiry, and deadlines after a restart. All but the last test stop
-//! the keeper and run its rounds by hand.
+//! Tests of time to live, set per tenant or per key: expiry, and deadlines after a restart. All but the last test stop the
+//! background thread and run its expiry work by hand.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::store::SetAttr;
 use crate::store::counters::Reason;
 use crate::store::lifetimes::ttl;
 
-/// Creates a store whose keeper is stopped.
+/// Creates a store whose background eviction and expiry are stopped.
 fn still() -> Bench {
     let bench = Bench::new(StoreSettings::default());
     bench.lifecycle().stop_periodic_threads();
@@ -53,7 +53,7 @@ fn lives(store: &Store, id: NodeId) -> bool {
     has_attr
 }
 
-/// Runs the keeper's expiry until nothing is due. Returns the time until its next round.
+/// Runs the background thread's expiry work until nothing is due. Returns the time until it is due again.
 fn keep(store: &Store) -> Duration {
     for _ in 0..1_000 {
         let next = store.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
@@ -323,7 +323,7 @@ fn attached_values_live_for_ever_until_they_are_the_stores() {
     assert_eq!(bench.check(), [""; 0]);
 }
 
-/// The running keeper deletes an expired key without any access to it.
+/// The running background thread deletes an expired key without any access to it.
 #[test]
 fn the_keeper_deletes_a_key_when_its_time_is_over_and_not_before() {
     let bench = Bench::new(StoreSettings::default());

@@ -1,4 +1,4 @@
-//! Each chore of the keeper stops when its turn is over, and continues in the next round with the current settings.
+//! Each background task stops when its time slice is over, and continues in the next round with the current settings.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use crate::config::{BytesOrDiskPercent, Quota};
 use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
 
-/// A turn in which a chore handles one key.
+/// A time slice so short that a background task handles only one key in it.
 fn shortest() -> TimeSlice {
     TimeSlice::of(Duration::ZERO)
 }
 
-/// A store for 16 values, whose keeper is stopped. Its watermarks are at 12 and 8 values.
+/// A store for 16 values, without background threads. Eviction starts above 12 values and stops at 8.
 fn without_keeper() -> Bench {
     let quota = Quota { size_bytes: Some(1024 * KIB), max_keys: None, high_percent: 75, low_percent: 50 };
     let bench = Bench::new(StoreSettings { quota, ..StoreSettings::default() });

@@ -65,7 +65,7 @@ impl Policy for Counting {
     }
 }
 
-/// Creates a store without background eviction, and a counter of the keys that its searches examine.
+/// Creates a store that evicts only at its quota, and a counter of the keys that its searches for a victim examine.
 fn counting(kib: u64, name: PolicyName) -> (Bench, Arc<AtomicUsize>) {
     let bench = with_limits(kib, None, name);
     let asked = Arc::new(AtomicUsize::new(0));
@@ -93,8 +93,8 @@ fn a_tenant_at_its_quota_steps_over_the_keys_of_others_once() {
             put_in(&bench, t, format!("own{n}").as_bytes(), &VALUE).unwrap();
         }
         assert_eq!(bench.counters.evicted_keys(), 38);
-        // A search should examine each of the 38 victims and the 500 other keys once. Allow twice that, since the
-        // keeper may have searched too.
+        // A search should examine each of the 38 victims and the 500 other keys once. Allow twice that, since background
+        // eviction may have searched too.
         let asked = asked.load(Ordering::Relaxed);
         assert!(asked < 2 * (500 + 38), "{name:?}: {asked}");
         bench.sound();
@@ -121,15 +121,15 @@ fn pinned_keys_are_stepped_over_once() {
     bench.sound();
 }
 
-/// A chain policy places a key next to its predecessor in the run. The key must be evictable even if that predecessor
-/// is pinned.
+/// A chain policy places a key next to the one that the same process used just before. The key must be evictable even if
+/// that predecessor is pinned.
 #[test]
 fn a_key_that_follows_a_pinned_one_can_be_evicted() {
     for (_, name) in PolicyName::NAMES {
         let bench = with_limits(4096, None, name);
         let one = Some(Opener(1));
-        // A short run ends after eight keys. Stop pinning in the middle of a run, so that the next key joins a run
-        // whose previous key is pinned.
+        // The policy cuts the keys that a process puts in a row into sequences of eight. Stop pinning in the middle of one,
+        // so that the next key joins a sequence whose previous key is pinned.
         let pinned = 2 * limits::GAP_SLOTS - 3;
         for n in 0..pinned {
             let key = format!("pinned{n:02}");

@@ -1,4 +1,4 @@
-//! Carries out an operation on the store, with the calls that the mount and the removal agent make for it.
+//! Carries out a simulated operation on the store, with the calls that the FUSE layer or the removal thread makes for it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -33,7 +33,7 @@ pub(super) fn node(store: &Store, path: &Path) -> Result<NodeId> {
 }
 
 impl Data {
-    /// Whether the value is put as a temporary file under `--defer-temp-files`.
+    /// Whether the value is put as a temporary file, whose publication `--defer-temp-files` puts off until its rename.
     fn is_temporary(self) -> bool {
         self.tag.is_multiple_of(3)
     }
@@ -80,7 +80,7 @@ impl World<'_> {
                 let id = node(&store, path)?;
                 let is_unevictable = store.stand_in_state().is_unevictable(id);
                 let dropped = match listed {
-                    // The change back keeps an unevictable value, so the unlink that has waited for the store must find it.
+                    // A takeover from the fallback store keeps an unevictable value, so a later unlink must find it.
                     Ok(()) if is_unevictable => store
                         .stand_in_state()
                         .take_over_from_stand_in(None, &Default::default())
@@ -92,10 +92,10 @@ impl World<'_> {
                             store.unlink(parent(path)?, path.name())
                         }),
                     Ok(()) => store.stand_in_state().take_over_from_stand_in(None, &Default::default()),
-                    // The disk has no room for the list, so the call would fail before it reached the store.
+                    // The list of superseded keys cannot be written, so fall back to a plain unlink.
                     Err(_) => store.unlink(parent(path)?, path.name()),
                 };
-                // A failure would end a real start, but this store goes on.
+                // Delete the list, which a failure leaves behind. That would end a real start, but this store goes on.
                 drop(std::fs::remove_file(store.path().join(crate::format::layout::SUPERSEDED_KEYS_FILE)));
                 // If the value is gone, the operation has succeeded: only the later sync or the list's deletion has failed.
                 if node(&store, path).is_err() { Ok(()) } else { dropped }
@@ -181,7 +181,7 @@ impl World<'_> {
             Op::RemoveTenant(name) => {
                 store.remove_tenant(name.as_bytes()).map(|()| self.cancel_writers(Some(name)))
             }
-            // Tenant `b` gets its limits as `--tenants` sets them.
+            // Tenant `b` gets its limits from a declaration, as in the file of `--tenants`.
             Op::SetLimits("b", new) if store.tenant_node(&tenant("b")).is_ok() => {
                 let settings = DeclaredSettings {
                     quota_bytes: Some(new.quota_bytes),
@@ -194,7 +194,7 @@ impl World<'_> {
                 let file =
                     TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] };
                 store.tenants().apply_tenants_file(&file, &|_, _| {})?;
-                // A misfit is reported exactly when the limits are not in force, and counts as a refusal.
+                // The store gives a reason exactly when the declared limits are not in force. That counts as a refusal.
                 let misfit = store.errors().unapplied_limits_reason(&tenant("b"));
                 let wanted = store.tenants().declared_limits(&tenant("b"), *new);
                 assert_eq!(misfit.is_none(), wanted == store.tenant_limits(&tenant("b")).ok(), "{misfit:?}");
@@ -210,7 +210,7 @@ impl World<'_> {
                 self.generation += 1;
                 let scope = name.map_or(Scope::Global, |name| Scope::Tenant(tenant(name)));
                 let removal = Pending { scope, generation: Generation(self.generation), mode: *mode };
-                // The kernel refers to some directories, as for a bind mount. Those that are kept come back as the same nodes.
+                // Reference some directories, as a bind mount does. A removal that keeps them reuses their nodes.
                 let held = self.kept_dirs.iter().step_by(2).filter_map(|dir| node(&store, dir).ok());
                 let held: Vec<_> =
                     held.filter(|id| store.is_directory(*id) && store.retain(*id).is_ok()).collect();
@@ -238,7 +238,7 @@ impl World<'_> {
                 Ok(())
             }
             Op::Restart { is_clean: true, runs_fsck } => {
-                // If nothing comes between the stop and the start, it is a hand-over.
+                // A clean restart without an fsck in between is simulated as a reload, which hands the mount over.
                 if !runs_fsck {
                     store.recovery().prepare_hand_over();
                     store.recovery().note_hand_over();
@@ -269,7 +269,7 @@ impl World<'_> {
         }
     }
 
-    /// Retries the waiting limits. If they stay unapplied, returns why they do not fit, or `Corrupt` if they do fit.
+    /// Retries tenant `b`'s declared limits. If they stay unapplied, returns why they do not fit, or `Corrupt` if they do.
     fn retry_limits(&mut self) -> Result<()> {
         let Some(wanted) = self.waiting_limits else { return Ok(()) };
         self.store().tenants().retry_unapplied_limits();

@@ -43,7 +43,7 @@ pub(super) use require;
 pub(super) struct Account {
     pub(super) bytes: u64,
     pub(super) keys: u64,
-    /// The part of `bytes` that is in the attached directory.
+    /// The part of `bytes` that is in the attached Mooncake directory.
     pub(super) attached_bytes: u64,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Outcome<'a> {
     /// The state that the model has if the operation took effect.
     pub(super) after: Model,
     pub(super) evictions: Evictions,
-    /// A quota or the disk may have had too little room.
+    /// Whether a quota or the disk may have had too little room, so that the step may be refused or may evict.
     pub(super) is_tight: bool,
     /// An error was injected.
     pub(super) is_faulted: bool,
@@ -85,13 +85,13 @@ pub(super) struct Outcome<'a> {
     pub(super) has_disk_failed: bool,
     /// The keys that the policy could choose next before the step, if the step is a put under `--max-keys`.
     pub(super) next_victim: Vec<Path>,
-    /// The staged values that the step's removal covers.
+    /// The staged values that the step removes, if it is a removal that runs at once.
     pub(super) staged: Vec<NodeId>,
-    /// The bytes of the keys kept open before the step. The step may evict a lent key, which frees nothing on the disk.
+    /// Bytes of the keys kept open before the step. It may evict one whose descriptor a client has, which frees no space.
     pub(super) protected_bytes: u64,
-    /// Before the step, deleted records were tracked as loans. They keep their tenant until the keeper's next round.
+    /// Before the step, clients may have had deleted records open. Their tenant stays in memory until the next poll.
     pub(super) had_loans: bool,
-    /// Before the step, the bytes on the disk of each tenant whose count was in doubt.
+    /// The bytes on disk before the step, for each tenant whose usage an error during an open edit may have falsified.
     pub(super) doubted_bytes: BTreeMap<&'static str, u64>,
 }
 
@@ -162,12 +162,11 @@ impl World<'_> {
         TENANTS.into_iter().filter_map(account).collect()
     }
 
-    /// Returns whether space is so short that the operation may be refused, or may evict. The estimate is a few blocks
-    /// too cautious, so borderline cases count as tight.
+    /// Returns whether space is so short that the operation may be refused, or may evict. The estimate errs by a few blocks
+    /// towards true.
     pub(super) fn is_tight(&self, op: &Op) -> bool {
         let length_of = |path: &Path| self.model.value(path).map_or(0, |value| value.bytes.len() as u64);
-        // Allow for a full copy of each value: a value in the attached directory is copied into the store before it
-        // changes.
+        // Allow for a full copy of each value: an attached Mooncake value is copied into the store before it changes.
         let cost_of =
             |path: &Path| self.model.within(path).map(|path| length_of(path) + 2 * BLOCK_BYTES).sum::<u64>();
         let adds = match op {
@@ -180,7 +179,7 @@ impl World<'_> {
             | Op::SetTtl(path, _)
             | Op::Age(path)
             | Op::Hold { path, .. } => cost_of(path),
-            // The keeper starts to delete empty directories when usage is within a tenth of a limit.
+            // Background eviction starts to delete empty directories when usage is within a tenth of a limit.
             Op::Background => STORE_QUOTA_BYTES / 10,
             _ => 0,
         };
@@ -273,7 +272,7 @@ impl World<'_> {
             || e.kind() == Kind::NotFound && evictions.for_room > 0;
         require!(lacks_room, "an operation fails that should not: {e}; expected {answer:?}");
         require!(!self.only_frees(op), "lack of room blocks what frees space: {e}");
-        // "Writes in progress" in docs/capacity.md.
+        // On a short disk, a tenant with too many deleted files open is refused ("Writes in progress", docs/capacity.md).
         let is_disk_short = matches!(self.binding, Binding::MinFree | Binding::Disk);
         let is_hoarding = is_disk_short && outcome.tenant.is_some_and(|name| self.hoards(name));
         if is_excused("a refusal is for lack of room", &[(is_hoarding && !is_tight, "hoarded files")]) {
@@ -290,8 +289,8 @@ impl World<'_> {
             let Ok(top) = self.store().tenant_node(&tenant(name)) else { continue };
             seen.limits.insert(name, self.store().tenant_limits(&tenant(name))?);
             read_tree(self.store(), top, Path::top(name), &mut seen.tree)?;
-            // No key should be pathless. Add any that is to the tree with a `?` prefix, so that the comparison fails
-            // and names it.
+            // Every key should have a path. Add any that has none with a `?` prefix, so that the comparison fails and names
+            // it.
             for entry in self.store().list(self.store().unspelled(&tenant(name))?, 0, usize::MAX)?.iter() {
                 seen.tree.insert(
                     Path::top(name).join(&format!("?{}", entry.name.escape_ascii())),
@@ -318,8 +317,8 @@ impl World<'_> {
         }
     }
 
-    /// After an error, an evicted value may remain in its bucket and reappear at the next start. This adds such values
-    /// to the expected state. A value is not allowed to reappear if its key was written or removed after the eviction.
+    /// After an error, an evicted value may remain in its Mooncake bucket file and reappear at the next start. This adds
+    /// such values to the expected state, unless their key was written or removed after the eviction.
     fn expect_left_in_buckets(&mut self, outcome: &mut Outcome<'_>, seen: &Model) {
         let is_removed = |path: &Path| match outcome.op {
             Op::Remove { tenant, .. } => tenant.is_none_or(|name| name == path.tenant),
@@ -357,7 +356,7 @@ impl World<'_> {
     fn allowed_states(&self, outcome: &Outcome<'_>, seen: &Model) -> Vec<Model> {
         let before = self.model.clone();
         let mut after = outcome.after.clone();
-        // A value that grows in place may outgrow its tenant's room for retentions.
+        // A value that grows in place may exceed its tenant's limit on protected bytes, and then loses its protection.
         if let Op::Edit { path, .. } | Op::Truncate { path, .. } = outcome.op
             && let (Some(old), Some(now)) = (before.value(path), seen.value(path))
             && let Some(Entry::Value(expected)) = after.tree.get_mut(path)
@@ -495,7 +494,7 @@ impl World<'_> {
     fn check_counters(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
-        // The keeper makes the recounts that the store has scheduled within milliseconds.
+        // Measure the scheduled records again now, as the background thread would within milliseconds.
         store.meter().recount_all_scheduled();
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
@@ -549,7 +548,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The retained keys of a tenant or of the store. A put may pass a limit by that much.
+    /// The usage of a tenant's or all keys that are protected until a deadline. A put may pass a limit by that much.
     pub(super) fn retained(&self, name: Option<&str>) -> Usage {
         let number = name.map(|name| {
             self.store().home(&tenant(name)).map_or(u32::MAX, |tenant_epoch| tenant_epoch.number)

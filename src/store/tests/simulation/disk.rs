@@ -85,7 +85,7 @@ impl Disk {
         self.dir.path().join("filler")
     }
 
-    /// Deletes everything of the last run.
+    /// Deletes all files of the previous simulation run.
     pub(super) fn wipe(&self) {
         self.free();
         for dir in [self.store(), self.legacy(), self.dir.path().join("inodes")]
@@ -174,7 +174,7 @@ pub(super) fn bytes_below(dir: &Path) -> u64 {
     if dir.exists() { bytes_in(CWD, dir) } else { 0 }
 }
 
-/// Every step walks hundreds of shards, so this makes as few system calls as it can.
+/// Sums the allocated bytes below a directory, in few system calls, since every step walks hundreds of shards.
 fn bytes_in(parent: BorrowedFd<'_>, name: impl rustix::path::Arg) -> u64 {
     let dir = rustix::fs::openat(parent, name, OFlags::NOATIME | OFlags::CLOEXEC, Mode::empty()).unwrap();
     let mut buffer = [MaybeUninit::uninit(); 1024];
@@ -204,8 +204,8 @@ pub(super) fn files_below(dir: &Path) -> Vec<fs::DirEntry> {
     files
 }
 
-/// Whether a count of the files below `dir` is right. It may lack a block for each file whose extents do not
-/// fit into an ext4 inode, because writeback adds that block after the store has counted the file.
+/// Whether `counted_bytes` matches the `disk_bytes` of the files below `dir`. It may lack a block for each file whose
+/// extents do not fit into an ext4 inode, because writeback adds that block after the store has counted the file.
 pub(super) fn is_count_right(dir: &Path, counted_bytes: u64, disk_bytes: u64) -> bool {
     let Some(lacking_bytes) = disk_bytes.checked_sub(counted_bytes) else { return false };
     let trees = || files_below(dir).iter().filter(|file| has_extent_tree(&file.path())).count() as u64;
@@ -215,7 +215,7 @@ pub(super) fn is_count_right(dir: &Path, counted_bytes: u64, disk_bytes: u64) ->
 
 fn has_extent_tree(file: &Path) -> bool {
     let Ok(output) = Command::new("filefrag").arg(file).env("LC_ALL", "C").output() else { return false };
-    // The line ends with "5 extents found".
+    // The output of filefrag(8) ends like "5 extents found". An ext4 inode holds four.
     let line = String::from_utf8_lossy(&output.stdout);
     let extents = line.split_whitespace().nth_back(2).and_then(|number| number.parse::<u64>().ok());
     extents.is_some_and(|extents| extents > 4)
@@ -227,9 +227,9 @@ pub(super) struct Injected {
     pub(super) calls: usize,
     /// A call was made to fail.
     pub(super) has_failed: bool,
-    /// One of those calls was a sync of the filesystem.
+    /// One of the calls that were made to fail was a sync of the filesystem.
     pub(super) has_failed_sync: bool,
-    /// The process is dead: no call reaches the disk any more.
+    /// The simulated process is dead: no call reaches the disk any more.
     pub(super) has_crashed: bool,
 }
 

@@ -14,13 +14,13 @@ use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::quotas::reservation::SpaceRequest;
 use crate::store::tests::tenant;
 
-/// The later puts of one step. They end when this is dropped.
+/// Competing one-block puts, one of which is tried whenever a step's put evicts a key. They end when this is dropped.
 pub(super) struct LaterPuts {
     has_taken_room: Arc<AtomicBool>,
 }
 
 impl LaterPuts {
-    /// Returns `None` if the tenant is missing or a quota is exceeded, since a put then need not reach that quota.
+    /// Starts the competing puts. `None` if the tenant is missing or over a quota, since a put then need not restore it.
     pub(super) fn start(store: &Arc<Store>, name: &str) -> Option<LaterPuts> {
         let tenant_epoch = store.records().tenant_epoch(&tenant(name)).ok()?;
         free_bytes(store, &tenant_epoch)?;
@@ -53,7 +53,7 @@ fn free_bytes(store: &Store, tenant_epoch: &TenantEpoch) -> Option<u64> {
     Some(in_store.min(in_tenant))
 }
 
-/// Returns whether a put of one block is admitted to room that is still too small for the waiting put.
+/// Returns whether a later put of one block gets free space that a waiting, larger put is still collecting.
 fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
     let wanted = store.index().lock().waiting.total_usage_to_add(Some(tenant_epoch.number)).bytes;
     let is_due =
@@ -61,7 +61,7 @@ fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
     if !is_due || is_excused("a waiting put keeps its room", &[]) {
         return false;
     }
-    // The step's fault is meant for the waiting put's calls alone.
+    // Suspend fault injection, since the step's fault is meant for the waiting put's calls alone.
     let injector = crate::step::at_calls(None);
     let needs = SpaceRequest { bytes: GRANT_BLOCK_BYTES, key: false, is_content: false };
     let is_admitted = run_without_slow_work(|| store.capacity().reserve(tenant_epoch, needs, None)).is_ok();

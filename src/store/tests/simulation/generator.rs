@@ -11,7 +11,7 @@ use crate::random::Random;
 use crate::scope::Mode;
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-/// A name, as a letter and a length.
+/// A file name, as a letter and the number of times that it is repeated.
 type Name = (&'static str, usize);
 
 /// Short, medium and long names. On ext4, a record's attribute fits in the inode with one key of 20 to 30 bytes, but
@@ -116,7 +116,7 @@ const PRESSING_OPS: [(usize, Draw); 16] = [
     (7, |_, _| Op::LetGo),
 ];
 
-/// What a guarded run adds to the usual operations: the guarded tenant's puts, and neighbours that take all they can.
+/// The extra operations of a run that tests isolation: one tenant's small puts, and neighbours that take all they can.
 const HOSTILE_OPS: [(usize, Draw); 11] = [
     (24, |g, _| Op::Put { path: g.guarded_key(), data: g.small_data(), pinned: false }),
     (8, |g, _| Op::Open { writer: g.random.below(WRITERS), path: g.guarded_key(), data: g.small_data() }),
@@ -154,7 +154,7 @@ pub(super) struct Generator {
     focus: Option<&'static str>,
     /// On average, one in this many steps gets an injected fault.
     fault_rarity: usize,
-    /// The steps leave [`GUARDED`] within its reserve, and the disk alone.
+    /// Whether the steps keep the tenant [`GUARDED`] within its reserved bytes, and never fill or break the disk.
     is_guarded: bool,
     holds_to_edit: bool,
 }
@@ -195,11 +195,11 @@ impl Generator {
         generator
     }
 
-    /// A generator in which one tenant stays within its reserve, while the others do anything.
+    /// A generator in which one tenant stays within its reserved bytes, while the others do anything.
     pub(super) fn guarded(seed: u64, steps: usize) -> Generator {
         let mut generator = Generator { is_guarded: true, ..Generator::new(seed, steps) };
         generator.holds_to_edit = generator.one_in(3);
-        // An injected crash closes every file, so most runs have few.
+        // Make faults rarer, because an injected crash closes every file, and these runs need files that stay open.
         generator.fault_rarity = generator.fault_rarity.saturating_mul(8);
         for (weight, draw) in HOSTILE_OPS {
             generator.urn.extend(std::iter::repeat_n(draw, weight * 2));
@@ -215,7 +215,7 @@ impl Generator {
         Data { length: self.pick(&[1, 4096, 9000]), ..self.data() }
     }
 
-    /// Whether a step of a guarded run is a neighbour's, or one that keeps the guarded tenant within its reserve.
+    /// Whether `op` suits a run that tests isolation: it harms no disk, and keeps [`GUARDED`] within its reserved bytes.
     fn is_fit_beside_guarded(op: &Op, world: &World<'_>) -> bool {
         let is_own_key = |path: &Path| ["g1", "g2", "g3"].contains(&&*path.key);
         match op {
@@ -338,7 +338,7 @@ impl Generator {
 
     /// Draws a path whose parent directory exists, in `tenant` if given, and otherwise in any tenant.
     fn path_in(&mut self, world: &World<'_>, tenant: Option<&str>) -> Path {
-        // A writer may have outlived its tenant.
+        // Ignore a tenant that no longer exists: the caller may have taken it from a file that is still open.
         let tenant = tenant.filter(|name| world.model.tree.keys().any(|path| path.tenant == *name));
         let is_fit =
             |path: &Path| tenant.is_none_or(|t| t == path.tenant) && path.key.matches('/').count() < 2;

@@ -11,9 +11,9 @@ use super::world::World;
 use crate::config::TenantEviction;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 
-/// The tenant that stays within its reserve, in a guarded run.
+/// The tenant that stays within its reserved bytes in a run that tests isolation, and so must never lose a value.
 pub(super) const GUARDED: &str = "a";
-/// Room for three short values, one more beside them, and all writers.
+/// The bytes reserved for [`GUARDED`]: room for three short values, one more beside them, and all open writers.
 pub(super) const GUARDED_RESERVE_BYTES: u64 = 160 << 10;
 /// The space of the longest value that a put writes. An unnamed file that gets a name can be longer.
 const LARGEST_PUT_BYTES: u64 = 64 << 10;
@@ -55,7 +55,7 @@ impl World<'_> {
         else {
             return Ok(());
         };
-        // In the last two cases, the store must make room before it knows the value's length.
+        // A failed put may evict on a full disk or in a tenant that never evicts: room is made before its length is known.
         let never_evicts = |name| self.model.limits_of(name).evict == TenantEviction::Never;
         let excuses = [
             (outcome.is_faulted, "a fault"),
@@ -82,15 +82,15 @@ impl World<'_> {
             return Ok(());
         }
         let replaced = self.model.value(path).map_or(0, |old| old.bytes.len() as u64 + 2 * GRANT_BLOCK_BYTES);
-        // Eviction takes whole values.
+        // Allow for one more value, because eviction takes whole values.
         let values = self.model.tree.keys().filter_map(|path| self.model.value(path));
         let largest_victim = values
             .map(|value| value.bytes.len() as u64 + 2 * GRANT_BLOCK_BYTES)
             .fold(LARGEST_PUT_BYTES, u64::max);
         let most = 2 * (length + 2 * GRANT_BLOCK_BYTES) + replaced + largest_victim;
         require!(from_reserve <= most, "a put empties its reserve: {from_reserve} bytes for {length}");
-        // On a disk that another program has filled, a put needs the room for its writes too. Each limit may end
-        // within a value.
+        // Skip a disk that another program has filled, where a put needs room for its writes too. Allow two more victims,
+        // since eviction for each limit may overshoot by part of a value.
         let evicted = outcome.evictions.bytes;
         require!(
             self.is_full || self.is_squeezed || evicted <= most + 2 * largest_victim,

@@ -23,9 +23,9 @@ use crate::store::index::directory_tally::DirectoryStorageCost;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::victims::Search;
 
-/// The keys that the store has room for under a limit on keys.
+/// The number of keys that the store has room for, in runs that limit keys or inodes.
 pub(super) const MOST_KEYS: u64 = 24;
-/// The longest value that a step writes.
+/// The length of the longest value that an ordinary put of the simulation writes.
 pub(super) const LONGEST_VALUE: u64 = 50_000;
 /// The usable free space that [`Op::Squeeze`] leaves, so little that the disk counts as full.
 const SQUEEZED_BYTES: u64 = 128 << 10;
@@ -67,7 +67,7 @@ fn evictable<'a>(model: &'a Model, name: &'a str) -> impl Iterator<Item = &'a Pa
 }
 
 impl World<'_> {
-    /// Adjusts the disk or `--min-free` so that the binding limit leaves the store its fixed amount of room or, after
+    /// Adjusts the disk or `--min-free` so that the limit under test leaves the store its fixed amount of room or, after
     /// [`Op::Squeeze`], almost none.
     pub(super) fn adjust_room(&self) {
         let store = self.store();
@@ -83,8 +83,8 @@ impl World<'_> {
         match self.binding {
             Binding::Quota | Binding::MaxKeys => return,
             Binding::MinFree => {
-                // The floor depends on the space above `--min-free`, and the right `--min-free` depends on the floor,
-                // so iterate.
+                // The free space that eviction keeps depends on the space above `--min-free`, and the right `--min-free`
+                // depends on that free space, so iterate.
                 for _ in 0..4 {
                     let floor = free_floor(&store.disk().usable_space().unwrap());
                     store.quotas().set_min_free_bytes(space.available_bytes - free_for(floor));
@@ -95,12 +95,11 @@ impl World<'_> {
                 self.disk.leave_inodes((MOST_KEYS + free_inodes_floor(&space)).saturating_sub(stored.keys))
             }
         }
-        // Make the store sample the disk's free space now, as the write watch of a real daemon would within
-        // milliseconds.
+        // Sample the disk's free space now, as a real daemon's background thread would within milliseconds.
         store.quotas().sample_disk(0).unwrap();
     }
 
-    /// The size of the binding limit, and what the store uses of it.
+    /// The size of the limit that this run reaches first, and what the store uses of it, in keys or in bytes.
     pub(super) fn binding_use(&self) -> (u64, u64) {
         let stored = self.store().index().lock().charged();
         if self.binding.counts_keys() { (MOST_KEYS, stored.keys) } else { (STORE_QUOTA_BYTES, stored.bytes) }
@@ -134,7 +133,7 @@ impl World<'_> {
         self.check_shares(outcome, seen)
     }
 
-    /// The keys that are kept open and whose eviction is forbidden, or would free nothing of the binding limit.
+    /// The keys that are kept open and whose eviction is forbidden, or would free nothing under the limit being tested.
     pub(super) fn held_keys(&self) -> impl Iterator<Item = HeldFile> {
         let is_of_disk = !matches!(self.binding, Binding::Quota | Binding::MaxKeys);
         self.held_files().into_iter().filter(move |it| !it.is_deleted && (it.edits || is_of_disk))
@@ -145,8 +144,8 @@ impl World<'_> {
         keys.count().saturating_sub(self.held_keys().filter(|it| it.tenant == name).count())
     }
 
-    /// Whether deleted and removed files exceed the store's quota, or a tenant's own exceed its quota. Its new
-    /// values are then refused.
+    /// Whether the deleted and removed files that are still open exceed the store's quota, or this tenant's exceed its own
+    /// quota. The tenant's new values are then refused.
     pub(super) fn hoards(&self, name: &str) -> bool {
         let in_trash = files_below(&self.disk.store().join("data/.trash"));
         let has_no_key =
@@ -170,25 +169,25 @@ impl World<'_> {
         let Some(own) = index.tenants.iter().find(|t| t.live && t.home.tenant.as_str() == path.tenant) else {
             return Ok(());
         };
-        // A put cannot count on directories becoming empty.
+        // Count all directories' bytes as needed, since a put cannot rely on directories becoming empty and being deleted.
         let directories: u64 = index.directories.values().map(|tally| tally.bytes).sum();
         let needs = length
             + seen.value(path).map_or(0, |old| old.bytes.len() as u64)
             + 4 * GRANT_BLOCK_BYTES
             + outcome.protected_bytes
             + if own.reserve_bytes > 0 || !self.is_under_pressure { directories } else { 0 };
-        // On a squeezed disk, the only room is what eviction frees outside all reserves, which may end within a value.
+        // On a nearly full disk, only eviction outside all tenants' reserves makes room. A reserve may end within a value.
         let own_reserve = self.accounts[path.tenant].bytes.min(own.reserve_bytes + LONGEST_VALUE);
         // Eviction for a value that is being written also leaves a part of the disk to the stored keys.
         let on_disk = self.accounts.values().map(|a| a.bytes).sum::<u64>() + SQUEEZED_BYTES;
         let stays = (on_disk / DISK_PART).max(if own.reserve_bytes > 0 { own_reserve } else { 0 });
         let room = match self.is_squeezed {
             true => on_disk.saturating_sub(FULL_DISK_BYTES + stays),
-            // No put fails for retained keys.
+            // A put may exceed the quota by the bytes of the keys that are protected until a deadline.
             false if self.binding == Binding::Quota => STORE_QUOTA_BYTES + retained.bytes,
             false => STORE_QUOTA_BYTES,
         };
-        // Another tenant keeps the whole key that reaches into its reserve.
+        // Another tenant keeps the whole of a key that its reserved bytes cover only in part.
         let others = self.accounts.iter().filter(|(name, _)| **name != path.tenant);
         let surplus =
             others.filter_map(|(name, it)| it.bytes.checked_sub(seen.limits_of(name).reserve_bytes?));
@@ -233,14 +232,14 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Checks that after a round of the keeper, no limit's usage is above its high watermark, and empty directories
-    /// take no more than their allowed share.
+    /// Checks that after a round of background eviction, no limit's usage is above its high watermark, and empty
+    /// directories take no more than their allowed share.
     fn check_background(&self, seen: &Model) -> Verdict {
         let high = |size: u64| size * u64::from(HIGH_WATERMARK_PERCENT) / 100;
         let (size, used) = self.binding_use();
         for (name, account) in self.read_accounts().into_iter().filter(|(name, _)| !self.is_closed(name)) {
             let limits = seen.limits_of(name);
-            // Require at least two evictable keys, because the keeper spares the newest key.
+            // Require at least two evictable keys, because background eviction spares the newest key.
             if limits.reserve_bytes.is_none() && self.beyond_held(name, evictable(seen, name)) > 1 {
                 require!(used <= high(size), "the keeper is not ahead: {used} of {size}, {:?}", self.binding);
                 require!(
@@ -287,7 +286,7 @@ impl World<'_> {
         may_go.map(|(path, _)| path.clone()).collect()
     }
 
-    /// Whether a key counts for its tenant's quota. An empty one does if its attributes need a block, as with a retention.
+    /// Whether a key takes bytes of its tenant's quota. An empty one does if its attributes need a block of their own.
     fn takes_a_block(&self, path: &Path) -> bool {
         node(self.store(), path).is_ok_and(|id| self.store().index().lock().counted_bytes(id) > 0)
     }

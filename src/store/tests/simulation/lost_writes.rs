@@ -32,7 +32,7 @@ impl World<'_> {
             if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }
-            // On a full disk, a value that begins with a hole stays intact.
+            // Overwrite the first byte, and keep the mtime. On a full disk, a value that begins with a hole stays intact.
             if attr.size_bytes > 0 && file.write_all_at(b"?", 0).is_ok() {
                 os::set_times(&file, SetTime::Keep, SetTime::At(attr.mtime))?;
             }
@@ -54,7 +54,7 @@ impl World<'_> {
         })
     }
 
-    /// A start that has deleted a damaged record serves its older copy again.
+    /// Expects the older attached copies of `paths` again, since a start that deletes a damaged record serves those.
     pub(super) fn expect_older_copies(&mut self, paths: &[Path], after: &mut Model) {
         let store = self.store().clone();
         for path in paths.iter().filter(|path| node(&store, path).is_ok_and(|id| store.is_attached(id))) {

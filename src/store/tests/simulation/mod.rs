@@ -44,13 +44,13 @@ use world::{Setup, World};
 const SEEDS: RangeInclusive<u64> = 1..=72;
 /// The default seeds for runs that drive the store to a limit. They cycle through the kinds of limit.
 const PRESSING_SEEDS: RangeInclusive<u64> = 1..=20;
-/// The default seeds for runs in which one tenant stays within its reserve.
+/// The default seeds for runs that test isolation, in which one tenant stays within its reserved bytes.
 const GUARDED_SEEDS: RangeInclusive<u64> = 1..=12;
 const STEPS_PER_SEED: usize = 300;
-/// Time spent on shortening a history that failed.
+/// The most time spent on shortening a sequence of steps that failed.
 const SHORTENING: Duration = Duration::from_secs(40);
 
-/// Why a step failed its checks. The text before the first colon names the rule.
+/// The result of a step's checks. In an error, the text before the first colon names the rule that was broken.
 type Verdict = Result<(), String>;
 
 /// Runs the steps that `next` gives on a new store. If a step fails, returns the history up to that step and the
@@ -143,12 +143,12 @@ fn simulate(disk: &Disk, group: Group, usual: RangeInclusive<u64>, draw: impl Fn
     let rare = skips::rarely_run();
     let never = skips::never_run(group);
     eprint!("{}", skips::take_report());
-    // The settings of a few seeds can excuse a check throughout.
+    // Fail if a check was nearly always skipped, unless only a few seeds ran, whose settings can skip it throughout.
     assert!(
         count < usual.clone().count() || rare.is_empty(),
         "these checks are nearly always excused: {rare:?}"
     );
-    // Other seeds need not reach every check, and some checks need a disk that can fill up.
+    // Require every check to have run only with the default seeds, and on a disk that can fill up, which some need.
     let is_usual = first == *usual.start() && count >= usual.count() && disk.is_mounted();
     assert!(!is_usual || never.is_empty(), "these checks never ran: {never:?}");
 }

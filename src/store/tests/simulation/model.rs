@@ -21,7 +21,7 @@ pub(super) const PERIOD_SECONDS: u32 = 1000;
 pub(super) struct Value {
     pub(super) bytes: Rc<Vec<u8>>,
     pub(super) pinned: bool,
-    /// The periods that its retention has left.
+    /// For how many more [`Op::Wait`] steps the value is protected from eviction and expiry.
     pub(super) retained: u32,
     pub(super) has_ttl: bool,
     pub(super) is_aged: bool,

@@ -36,14 +36,14 @@ struct Held {
 impl Drop for Held {
     fn drop(&mut self) {
         if self.edits {
-            // A removal or an injected error may refuse it, as at a last close.
+            // Ignore a failure: a removal or an injected error may refuse to end the edit, as at a real last close.
             drop(self.store.end_edit(self.id, &self.file));
         }
         self.store.release(self.id, 1);
     }
 }
 
-/// The file behind some descriptors of a program.
+/// A file that a simulated program keeps open, through one or more descriptors.
 pub(super) struct HeldFile {
     pub(super) tenant: &'static str,
     pub(super) inode: u64,
@@ -55,14 +55,14 @@ pub(super) struct HeldFile {
 /// The state that a real mount would keep about open files.
 #[derive(Default)]
 struct Mount {
-    /// The staged values whose descriptors can read, until they are revoked.
+    /// The staged values whose descriptors can read, until the store disables those descriptors.
     readable: HashSet<NodeId>,
-    /// The nodes whose names a removal has had the kernel forget.
+    /// The nodes whose names a removal has asked the kernel to drop from its cache.
     forgotten: HashSet<NodeId>,
     open: HashMap<NodeId, Weak<File>>,
     /// How many daemons have served the FUSE connection.
     daemons: u64,
-    /// The inodes of earlier daemons that no longer work.
+    /// The FUSE inodes of earlier daemons whose open descriptors the store has disabled.
     revoked: Vec<Holder>,
 }
 
@@ -98,14 +98,14 @@ pub(super) struct OpenFiles {
     /// A staged file that was open for reading and writing at the last crash, and still is.
     left_in_staging: Option<(Arc<File>, Data, Holder)>,
     pub(super) survivors: VecDeque<Survivor>,
-    /// The store has just been stopped, and nothing but its open files could keep it from writing a checkpoint.
+    /// Whether the next start must use a checkpoint: the store has just stopped, and only open files could prevent one.
     pub(super) expects_checkpoint: bool,
-    /// An injected crash has ended a daemon in this step.
+    /// Whether a fault, rather than the operation itself, has crashed a daemon in this step.
     pub(super) has_crashed_unasked: bool,
 }
 
 impl OpenFiles {
-    /// Stands in for the mount of a store that has just been opened.
+    /// Connects a store that has just been opened to a mock of the FUSE layer.
     pub(super) fn connect(&self, store: &Store) {
         let Mount { daemons, revoked, .. } = std::mem::take(&mut *self.mount.lock());
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
@@ -126,7 +126,7 @@ impl OpenFiles {
         });
     }
 
-    /// Makes every second writer one that can read.
+    /// Registers a staged file with the mock mount. Every second one is also open for reading.
     pub(super) fn note_opened(&self, staged: &Staged, data: Data) {
         self.mount.lock().open.insert(staged.node(), Arc::downgrade(staged.file()));
         if data.tag.is_multiple_of(2) {
@@ -136,7 +136,7 @@ impl OpenFiles {
     }
 
     fn can_read(&self, writer: &Writer) -> bool {
-        // A failed sync is simulated by zeros.
+        // Exclude a file whose sync has failed, because the simulation then fills it with zeros.
         self.mount.lock().readable.contains(&writer.staged.node()) && !writer.has_failed_sync
     }
 
@@ -155,7 +155,7 @@ impl OpenFiles {
         }
     }
 
-    /// Keeps the descriptors of the open files and of the readable writers, without telling the store of a close.
+    /// Keeps the open files and the readable staged files open across a restart, without telling the store of a close.
     pub(super) fn turn_into_survivors<'a>(&mut self, writers: impl Iterator<Item = &'a Writer>) {
         let survivor = |id, file: &Arc<File>, tenant, edits, staged| {
             let holder = self.mount.lock().holder(id);
@@ -173,7 +173,7 @@ impl OpenFiles {
         self.held.drain(..).for_each(|mut held| held.edits = false);
     }
 
-    /// The files of a tenant that was deleted need not count for it, nor for a later one of its name.
+    /// Stops requiring that a deleted tenant's open files count as its usage, or that of a later tenant of the same name.
     pub(super) fn excuse_files_of(&mut self, tenant: &str) {
         self.held.iter_mut().for_each(|it| it.has_lost_tenant |= it.tenant == tenant);
         self.survivors.iter_mut().for_each(|it| it.must_count &= it.tenant != tenant);
@@ -210,7 +210,7 @@ pub(super) fn is_intact(file: &File, data: Data) -> bool {
 }
 
 impl World<'_> {
-    /// Each file that is kept open or lent, once, as the filesystem reports it.
+    /// Lists each file that simulated programs keep open, once, as the filesystem reports it.
     pub(super) fn held_files(&self) -> Vec<HeldFile> {
         let held = self.open_files.held.iter().map(|it| (&it.file, it.tenant, it.edits));
         let survivors = self.open_files.survivors.iter().map(|it| (&it.file, it.tenant, it.edits));
@@ -243,7 +243,7 @@ impl World<'_> {
         self.held_files().iter().any(|it| it.edits && tenant.is_none_or(|tenant| tenant == it.tenant))
     }
 
-    /// Whether the store lists deleted records that may be lent.
+    /// Whether the store tracks deleted records whose descriptors it may have passed to clients.
     pub(super) fn has_loans(&self) -> bool {
         let loans = &self.store().index().lock().loans;
         loans.deleted.len() > 0 || !loans.has_nothing_to_poll()
@@ -266,7 +266,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Keeps a lent descriptor, unless the store refuses to lend. Like a survivor, it has no close that the store would see.
+    /// Gets and keeps a record's descriptor as a client does, unless the store refuses. The store will not see its close.
     fn borrow(&mut self, id: NodeId, tenant: &'static str) -> Result<bool> {
         let store = Arc::clone(self.store());
         let through = crate::os::Handles::on(store.disk().data_dir());
@@ -310,7 +310,7 @@ impl World<'_> {
         Ok(())
     }
 
-    /// The staged values that an operation removes at once.
+    /// The staged values that `op` discards, if it is a removal that runs at once.
     pub(super) fn staged_under(&self, op: &Op) -> Vec<NodeId> {
         let Op::Remove { tenant, at_once: true, .. } = op else { return Vec::new() };
         let is_covered = |w: &&Writer| !w.is_cancelled && tenant.is_none_or(|name| name == w.tenant);

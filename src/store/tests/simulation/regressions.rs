@@ -1,4 +1,4 @@
-//! Shortened histories with which the simulation has found bugs.
+//! Shortened sequences of steps with which the simulation has found bugs.
 
 use super::disk::{Disk, Injector, bytes_below, is_count_right};
 use super::limits::{Binding, MOST_KEYS};
@@ -123,7 +123,7 @@ fn the_ledger_grows_into_its_reserve_on_a_full_disk() {
     }
 }
 
-/// The file's blocks include one of its extent tree here, so their number is not the offset at which they end.
+/// Here the ledger file's blocks include one of its extent tree, so their number is not the offset at which they end.
 #[test]
 fn a_ledger_that_shrinks_on_a_full_ext4_gets_no_hole_in_its_reserve() {
     let remove = |tenant, mode, at_once| Op::Remove { tenant, mode, at_once };
@@ -197,7 +197,7 @@ fn an_evicted_value_does_not_come_back_after_its_directory_has_lost_its_name() {
     }
 }
 
-/// The bug: migrating the attached source evicted the target, and the rename then succeeded.
+/// The bug: copying the source from the attached directory into the store evicted the target, so the rename succeeded.
 #[test]
 fn a_rename_that_must_not_replace_its_target_does_not_evict_it() {
     let a = |name: &str| Path::top("a").join(name);
@@ -264,7 +264,7 @@ fn a_switch_to_never_evict_deletes_the_evicted_values_that_an_error_left_in_buck
     passes("ext4", 2_799_053_419_982, steps);
 }
 
-/// The store is one key above `--max-keys` once the retention has ended, and only one key can be evicted.
+/// Once a key's temporary protection ends, the store is one key above `--max-keys`, and only one key can be evicted.
 #[test]
 fn a_put_that_needs_two_keys_and_finds_one_evicts_none() {
     let a = |n| Path::top("a").join(&format!("k{n}"));
@@ -392,7 +392,7 @@ fn a_key_that_is_served_after_a_failed_unlink_is_still_in_its_bucket() {
     }
 }
 
-/// A random history is too short to make more empty directories than a limit of the disk allows.
+/// A random run is too short to make more empty directories than a limit of the disk allows, so this test makes them.
 #[test]
 fn empty_directories_are_reclaimed_under_every_limit_on_bytes() {
     let _global = crate::store::tests::GLOBAL.lock();
@@ -434,7 +434,7 @@ fn a_reserve_protects_an_empty_key_from_a_lack_of_bytes() {
 
 #[test]
 fn a_block_that_an_error_hid_in_an_open_edit_is_counted_at_rest_after_a_restart() {
-    // With this name, a retention takes a block.
+    // With a name of this length, the attribute that protects the key until a deadline takes an extra block.
     let path = Path::top("a").join(&"p".repeat(30));
     for call in 0..16 {
         let steps = [
@@ -541,7 +541,7 @@ fn on_a_fragmented_disk_a_count_lacks_only_the_block_that_writeback_adds() {
 #[test]
 fn a_put_evicts_nothing_for_the_block_of_a_directory_above_one_without_a_block() {
     let [long, short, old, new] = [&"d".repeat(150), "d", "old", "new"].map(|name| Path::top("a").join(name));
-    // The record keeps the block that its long name has taken.
+    // The directory's record keeps the block that its long name has taken, even after a rename to a short name.
     let ops = [
         Op::SetLimits("a", TenantLimits { quota_bytes: Some(20 << 10), ..TenantLimits::default() }),
         Op::MakeDir(long.clone()),
@@ -588,7 +588,7 @@ fn a_quarantine_that_cannot_grow_blocks_neither_a_recovery_nor_a_start() {
             ..TenantLimits::default()
         };
         let mut ops = vec![Op::SetLimits("a", never_evicts)];
-        // One block of the quarantine has room for about 80 names.
+        // Put enough keys to need a new block in the quarantine directory, where one block has room for about 80 names.
         ops.extend((0..100).map(|n| put(&Path::top("a").join(&n.to_string()), 0)));
         ops.extend([Op::FillDisk, Op::FailSync(then)]);
         passes("ext4", WITHOUT_SYNCS, ops);
@@ -603,7 +603,7 @@ fn a_failed_sync_loses_an_edit_that_no_stored_horizon_covers() {
     let key = Path::top("a").join("key");
     world.step(&put(&key, 100).into()).unwrap();
     world.store().sync_names().unwrap();
-    // The times of files come from a coarse clock.
+    // Wait, so that the edit's mtime is later than the sync. The times of files come from a coarse clock.
     std::thread::sleep(crate::config::limits::CLOCK_STEP);
     let edit = Op::Edit { path: key.clone(), offset: 0, data: Data { tag: 2, length: 9 } };
     world.step(&edit.into()).unwrap();
@@ -657,7 +657,7 @@ fn a_full_tenant_that_never_evicts_gets_no_block_for_the_late_record_of_a_direct
     let ops = [
         Op::MakeDir(from.clone()),
         Op::KeepDirectories("a", true),
-        // The removal cannot write the record of the directory that it keeps.
+        // Make creates fail, so that the removal cannot write the record of the directory that it keeps.
         Op::BreakDisk { call: "create", errno: libc::EROFS },
         Op::Remove { tenant: Some("a"), mode: Mode::Physical, at_once: true },
         Op::RepairDisk,
@@ -674,7 +674,7 @@ fn a_reserve_is_kept_when_a_victim_takes_its_shadow_along() {
     let reserve = TenantLimits { reserve_bytes: Some(19_712), ..TenantLimits::default() };
     let ops = [
         Op::Unlink(a("m").join("a")),
-        // The rename copies its value into the store, but cannot delete it from the bucket.
+        // Make the rename copy its value into the store, but fail to delete it from its Mooncake bucket file.
         Op::BreakDisk { call: "fdatasync", errno: libc::ENOSPC },
         Op::Rename { from: a("k1"), to: a("m").join("d"), how: RenameHow::Replace },
         Op::RepairDisk,

@@ -1,4 +1,4 @@
-//! Brings the store to rest, and checks that its counters then equal the disk. No fault excuses a difference.
+//! Ends all faults and pending work, and checks that the store's counters then equal the disk, without any exception.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use super::steps::Op;
 use super::world::{WRITERS, World};
 use crate::store::Store;
 
-/// Polls as a daemon does, since a background thread may have a closed file open during any single poll.
+/// Polls until no bytes count as being written, and returns the count. A background thread may briefly hold a closed file.
 fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {

@@ -1,11 +1,11 @@
-//! Lists the checks that depend on a history, and counts how often each ran and why it did not.
+//! Lists the checks that the simulation may skip, and counts how often each ran and why it did not.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 /// A check may be skipped (*excused*) at most this many times for each time that it runs.
 const EXCUSES_FOR_A_RUN: u64 = 9;
-/// This many skips are always allowed, since a single history can repeat the same case many times.
+/// This many skips of a check are always allowed, since a single run can repeat the same case many times.
 const EXCUSES_BY_CHANCE: u64 = 50;
 
 /// A group of seeds, which is one test.
@@ -16,7 +16,7 @@ pub(super) enum Group {
     Guarded,
 }
 
-/// Every check that is due only at times or can be excused, with the group whose usual seeds must run it.
+/// Every check that applies only at times or can be skipped, with the group whose default seeds must run it.
 const CHECKS: &[(&str, Group)] = &[
     ("a count is exact", Group::Anything),
     ("a held or lent file counts for its tenant", Group::Anything),
@@ -48,7 +48,7 @@ thread_local! {
     static COUNTS: RefCell<BTreeMap<&'static str, Count>> = RefCell::default();
 }
 
-/// Returns whether one of the `excuses` holds for a check that is due, and counts the first that does.
+/// Returns whether `check` must be skipped because one of `excuses` holds. Counts the run, or the first such reason.
 pub(super) fn is_excused(check: &'static str, excuses: &[(bool, &'static str)]) -> bool {
     assert!(CHECKS.iter().any(|(name, _)| *name == check), "add {check:?} to the list of checks");
     let excuse = excuses.iter().find(|(holds, _)| *holds);
@@ -68,7 +68,7 @@ pub(super) fn never_run(group: Group) -> Vec<&'static str> {
     CHECKS.iter().filter(|(check, of)| *of == group && !has_run(*check)).map(|(check, _)| *check).collect()
 }
 
-/// The checks that were nearly always excused.
+/// The checks that were nearly always skipped.
 pub(super) fn rarely_run() -> Vec<&'static str> {
     let allowed = |count: &Count| EXCUSES_BY_CHANCE.max(count.ran * EXCUSES_FOR_A_RUN);
     let is_rare = |count: &Count| count.skipped.values().sum::<u64>() > allowed(count);

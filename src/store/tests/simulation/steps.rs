@@ -87,15 +87,15 @@ pub(super) enum Op {
         how: RenameHow,
     },
     Unlink(Path),
-    /// A stand-in lists a key as superseded, and the store drops its value.
+    /// A key is listed as superseded, as if it had changed while a fallback store served, and the store drops its value.
     Supersede(Path),
     MakeDir(Path),
     RemoveDir(Path),
     MakeLink(Path, Data),
     Pin(Path, bool),
-    /// Retains a key until so many [`Op::Wait`] have passed. 0 releases it.
+    /// Protects a key from eviction until so many [`Op::Wait`] have passed. 0 ends the protection.
     Retain(Path, u32),
-    /// Puts the retentions' clock forward by one period, and has the keeper end those that are over.
+    /// Advances the clock by one period, and ends the protection of the keys whose `Retain` deadline has passed.
     Wait,
     /// Gives a key a time to live of its own, or takes it away.
     SetTtl(Path, bool),
@@ -138,7 +138,7 @@ pub(super) enum Op {
     MakeTenant(&'static str),
     RemoveTenant(&'static str),
     SetLimits(&'static str, TenantLimits),
-    /// The keeper tries the declared limits of tenant `b` again, if they did not fit.
+    /// The declared limits of tenant `b` are tried again, as a background thread does if they did not fit.
     RetryLimits,
     /// Sets whether removals of the tenant keep its directories.
     KeepDirectories(&'static str, bool),
@@ -165,9 +165,9 @@ pub(super) enum Op {
     /// From now on another program takes every block that becomes free.
     FillDisk,
     FreeDisk,
-    /// Another program takes nearly all free space for the time of the next step.
+    /// Another program takes nearly all free space for the duration of the next step.
     Squeeze,
-    /// From now on every call of this kind fails.
+    /// From now on every disk call of this kind fails.
     BreakDisk {
         call: &'static str,
         errno: i32,

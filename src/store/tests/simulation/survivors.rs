@@ -1,5 +1,5 @@
-//! Files that stay open through a hand-over or a crash. Checks that they count for their tenant, and that they
-//! cost no scan.
+//! Files that stay open through a reload or a crash. Checks that they count for their tenant, and that they do not force
+//! the next start to scan the store.
 
 use std::fs::File;
 use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt};
@@ -18,10 +18,10 @@ use crate::store::Store;
 use crate::store::survivors::descriptors::{Holder, ReadableStagedFileXattr};
 use crate::store::tests::tenant;
 
-/// The holder of every lent descriptor, which no inode of the mount stands for.
+/// The dummy holder of every descriptor that the store passed to a client, since no FUSE inode stands for those.
 pub(super) const BORROWER: Holder = Holder { connection: 0, inode: 0 };
 
-/// A program's descriptor from before the last start.
+/// A file that a program opened under an earlier daemon, or got as a passed descriptor, and still has open.
 pub(super) struct Survivor {
     pub(super) file: Arc<File>,
     pub(super) tenant: &'static str,
@@ -29,12 +29,12 @@ pub(super) struct Survivor {
     pub(super) edits: bool,
     /// The data that was first written, if the file is a staged one.
     pub(super) staged: Option<Data>,
-    /// No error can have kept a daemon from finding the file, and its tenant has existed all along.
+    /// Whether the file must count as its tenant's usage: no error can have hidden it, and the tenant was never deleted.
     pub(super) must_count: bool,
 }
 
 impl Survivor {
-    /// Whether this is a lent record that was removed, and that the store counts only once no removal has files left to delete.
+    /// Whether this is a client's descriptor of a removed record, which counts only once all removals have deleted files.
     fn waits_for_trash(&self, store: &Store) -> bool {
         let handle = store.records().handle_of(&*self.file);
         let index = store.index().lock();
@@ -56,12 +56,12 @@ impl World<'_> {
         let is_calm = !self.has_met_errors && !store.run_state().was_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint =
             is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
-        // The guarded tenant's own staged files would take it beyond its reserve.
+        // Skip the staged files of the tenant that must stay within its reserved bytes, which they would exceed.
         self.open_files.turn_into_survivors(self.writers.iter().flatten().filter(|it| it.tenant != GUARDED));
         self.excuse_unlabelled_files();
     }
 
-    /// Only its label names the tenant of a staged file, and a put goes on if the disk refuses the label.
+    /// Stops requiring that a staged file counts, if an error kept the store from setting the xattr that names its tenant.
     fn excuse_unlabelled_files(&mut self) {
         for survivor in self.open_files.survivors.iter_mut().filter(|it| it.staged.is_some()) {
             survivor.must_count &=
@@ -69,7 +69,7 @@ impl World<'_> {
         }
     }
 
-    /// The next daemon does not count a lent record that was removed, if this one ends while a removal still has files to delete.
+    /// Stops requiring that clients' descriptors of removed records count, if the daemon ends while a removal is deleting.
     fn excuse_loans_of_unfinished_removals(&mut self) {
         let store = Arc::clone(self.store());
         let closed: Vec<_> = TENANTS.into_iter().filter(|name| self.is_closed(name)).collect();
@@ -78,7 +78,7 @@ impl World<'_> {
         }
     }
 
-    /// The store does not follow a lent record into the quarantine.
+    /// Stops requiring that passed descriptors of quarantined records count, since the store does not track those.
     fn excuse_quarantined_loans(&mut self) {
         let Ok(entries) = std::fs::read_dir(self.disk.store().join("data/.quarantine")) else { return };
         let inodes: Vec<_> = entries.map(|entry| entry.unwrap().ino()).collect();
@@ -87,7 +87,7 @@ impl World<'_> {
         }
     }
 
-    /// Has each staged survivor append `bytes`, and then runs the write watch.
+    /// Appends `bytes` to each staged file that is open from an earlier daemon, and has the store check the files' sizes.
     pub(super) fn grow_survivors(&self, bytes: usize) {
         let files = &self.open_files;
         for survivor in files.survivors.iter().filter(|it| it.staged.is_some() && it.must_count) {
@@ -96,7 +96,7 @@ impl World<'_> {
                 // The store may have made the file immutable.
                 drop(survivor.file.write_all_at(&vec![7; bytes], end));
             }
-            // The first round revokes, and the second truncates.
+            // If the file is too large, the first check disables its descriptor, and the second truncates it.
             (0..2).for_each(|_| self.store().watch().sample_writes());
         }
     }
@@ -107,7 +107,7 @@ impl World<'_> {
         if let Op::RemoveTenant(name) = outcome.op {
             self.open_files.excuse_files_of(name);
         }
-        // The next daemon learns of deleted files from a list, which a full or failed disk refuses.
+        // The next daemon learns of deleted open files from a list, which cannot be written on a full or failed disk.
         let may_lack_list = is_faulted || self.is_full || outcome.has_disk_failed;
         for survivor in &mut self.open_files.survivors {
             survivor.must_count &= !(may_lack_list && outcome.restarts);

@@ -38,7 +38,7 @@ pub(super) struct Setup {
     /// The limit that this run drives the store to. `None` for a general run, which mixes all operations under the
     /// store's quota.
     pub(super) pressure: Option<Binding>,
-    /// The tenant [`GUARDED`] has a reserve and stays within it.
+    /// Whether the tenant [`GUARDED`] has reserved bytes and stays within them, so that it must never lose a value.
     is_guarded: bool,
 }
 
@@ -56,7 +56,7 @@ impl Setup {
         }
     }
 
-    /// Returns the settings for a run in which one tenant stays within its reserve.
+    /// Returns the settings for a run in which one tenant stays within its reserved bytes.
     pub(super) fn guarded(seed: u64) -> Setup {
         Setup { has_buckets: false, has_large_directory: false, is_guarded: true, ..Setup::of(seed) }
     }
@@ -100,7 +100,7 @@ pub(super) struct World<'a> {
     pub(super) broken: Option<(&'static str, i32)>,
     /// An error was injected since the last start.
     pub(super) has_met_errors: bool,
-    /// An edit was open after an error, and a checkpoint has carried its count over to this start.
+    /// An edit was open after an error, and a checkpoint has carried its possibly wrong usage over to this start.
     pub(super) has_inherited_errors: bool,
     /// An in-place write ran into the full disk in this step, so only part of its data may have been written.
     pub(super) is_write_cut: bool,
@@ -113,9 +113,9 @@ pub(super) struct World<'a> {
     pub(super) kept_dirs: BTreeSet<Path>,
     /// Directories that had no record before this step. A restart drops those that are empty.
     pub(super) unrecorded_dirs: Vec<Path>,
-    /// What the buckets held at the beginning.
+    /// What the attached Mooncake bucket files held at the beginning.
     pub(super) in_buckets: Tree,
-    /// Values that were evicted in a step with an error, and may still be in their buckets.
+    /// Values that were evicted in a step with an error, and may still be in their Mooncake bucket files.
     pub(super) left_in_buckets: BTreeSet<Path>,
 }
 
@@ -183,7 +183,7 @@ impl<'a> World<'a> {
         world
     }
 
-    /// Creates a directory with so many empty values that renaming it leaves some records for the keeper to move.
+    /// Creates a directory with so many empty values that a rename leaves some records for background work to move.
     fn write_large_directory(&mut self) {
         let dir = Path::top("a").join("d");
         let data = Data { tag: 0, length: 0 };
@@ -238,7 +238,7 @@ impl<'a> World<'a> {
         let protected_bytes = self.held_keys().map(|it| it.bytes).sum();
         let had_loans = self.has_loans();
         let doubted_bytes = self.doubted_bytes();
-        // Without file handles no open file survives a restart. Close the files now, so that the stop's fault misses them.
+        // Without file handles no open file survives a restart. Close them now, so that the injected fault hits the stop.
         if matches!(op, Op::Restart { .. }) && !self.disk.has_handles {
             self.open_files.let_go_of_all();
         }
@@ -255,7 +255,7 @@ impl<'a> World<'a> {
             self.open_files.outlive(self.writers.iter().flatten(), self.disk);
             self.writers.fill_with(|| None);
         }
-        // The close of an edit that was kept open may have evicted its key.
+        // Count the evictions only now, because closing an edit that was kept open may have evicted its key.
         let evictions = self.evictions().since(&evictions_before);
         if restarts {
             self.store = None;
@@ -280,7 +280,7 @@ impl<'a> World<'a> {
         );
         self.drop_damaged(&mut after)?;
         if has_disk_failed {
-            // An injected error of a sync damages nothing, but the store cannot know that.
+            // An injected sync error damages nothing, but the store cannot know that, so it may delete any value.
             let values = || {
                 let entries = self.model.tree.iter().chain(&after.tree);
                 entries.filter(|(_, entry)| **entry != Entry::Dir).map(|(path, _)| path.clone()).collect()
@@ -339,13 +339,13 @@ impl<'a> World<'a> {
             }
             Op::RetryLimits => after.apply(&Op::SetLimits("b", self.waiting_limits?))?,
             Op::FailSync(_) if self.broken.is_some() => return None,
-            // A removal waits for the readers of a bucket.
+            // Do not hold an attached value open, because a removal would wait for the readers of its bucket file.
             Op::Hold { path, .. }
                 if node(self.store(), path).is_ok_and(|id| self.store().is_attached(id)) =>
             {
                 return None;
             }
-            // Nothing writes to a value in a bucket.
+            // Skip this for a value in a Mooncake bucket file, to which nothing writes.
             Op::FailFile(path) if self.in_buckets.contains_key(path) => return None,
             Op::Sync { writer } if self.writers[*writer].as_ref()?.staged.is_doomed() => return None,
             Op::Close { writer } => match self.writers[*writer].as_ref()? {
@@ -495,8 +495,8 @@ impl Drop for World<'_> {
     }
 }
 
-/// Writes two buckets that hold values of all tenants, and adds those values to `model`. Returns the settings that
-/// attach the buckets.
+/// Writes two Mooncake bucket files that hold values of all tenants, and adds those values to `model`. Returns the settings
+/// that attach them.
 fn write_buckets(disk: &Disk, model: &mut Model) -> StoreSettings {
     std::fs::create_dir(disk.legacy()).unwrap();
     for (bucket, keys) in [(1, ["a", "m/a", "k1"]), (2, ["b", "k2", "k3"])] {
