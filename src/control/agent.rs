@@ -47,9 +47,10 @@ use crate::sync::spawn;
 const LEDGER_READ_FAILURE: &str = "cannot check the ledger for pending removals";
 
 pub(super) struct Agent {
-    /// Dropped before `store`, whose lock keeps other processes out of the ledger's file. Keep this order.
+    /// Dropped before the fields below, which keep the store locked and so others out of the ledger's file. Keep this
+    /// order.
     ledger: Arc<dyn Ledger>,
-    /// `None` outside a fleet.
+    /// The store's membership in its fleet, or `None` outside a fleet.
     membership: Option<Membership>,
     stand_in_state: Arc<StandInTransfer>,
     removing: Arc<Removing>,
@@ -61,7 +62,7 @@ pub(super) struct Agent {
     changed: Condvar,
     /// The error of the last read of the ledger, if it failed, and since when such reads fail.
     ledger_trouble: Lasting,
-    /// The scopes whose removal is being accepted. Hiding their keys takes time. Until that is done, no attempt at an
+    /// The scopes whose keys a thread is hiding now, for a new removal. That takes time. Until it is done, no attempt at an
     /// overlapping scope may begin, and no other caller who asks for such a scope may be answered.
     accepting: Mutex<BTreeSet<Scope>>,
     accepted: Condvar,
@@ -81,15 +82,15 @@ struct AgentState {
     woken: bool,
     stop: bool,
     ended: bool,
-    /// The scope and generation of each attempt that is under way.
+    /// The scope and generation of each removal that a thread is carrying out now.
     running: BTreeMap<Scope, Generation>,
     /// For each scope whose last attempt failed: the number of failures in a row, and when the next attempt is due.
     failed: BTreeMap<Scope, RetryBackoff>,
-    /// For each scope, the highest generation after which this host reopened it. The global entry covers forgotten tenants.
+    /// For each scope, the last removal after which this host took writes again. The global entry covers deleted tenants.
     opened: Applied,
-    /// The requests that are not complete, or whose scope is still closed on this host.
+    /// The removal requests that are not complete, or whose scope still refuses writes on this host.
     unfinished: BTreeMap<Generation, Scope>,
-    /// Whether the list above may be outdated, and must be read from the ledger again.
+    /// Whether the list of unfinished requests may be outdated, and must be read from the ledger again.
     needs_recount: bool,
     /// The highest generation that the ledger last reported. `None` while the ledger does not answer.
     reported_highest: Option<Generation>,
@@ -97,7 +98,7 @@ struct AgentState {
     highest_seen: Generation,
     /// Counts the changes of the unfinished requests, so that an answer of the ledger that predates a change is discarded.
     unfinished_version: u64,
-    /// Whether the trash may hold files that no attempt will delete, as after a logical removal or a start.
+    /// Whether the trash may hold files that no removal's own thread will delete, as after a logical removal or a start.
     may_have_trash: bool,
     is_emptying_trash: bool,
     trash_retry: Option<RetryBackoff>,
@@ -111,11 +112,11 @@ struct AgentState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeletedTenantRowsToDrop {
     OfThisStore,
-    /// Also the fleet's floors (highest requested generations). For that, this host reads the tenant lists of all hosts.
+    /// Also the fleet's shared rows, with each tenant's last removal. For that, this host reads all hosts' tenant lists.
     OfAll,
 }
 
-/// A callback that gets each generation whose attempt has ended. It is removed when it returns `false`.
+/// A callback that gets a removal's generation whenever an attempt at it ends. It is dropped when it returns `false`.
 struct AttemptEndListener(Box<dyn Fn(Generation) -> bool + Send>);
 
 impl std::fmt::Debug for AttemptEndListener {
@@ -191,7 +192,7 @@ impl AgentState {
         }
     }
 
-    /// Forgets the tenants whose last removal is at or below the baseline. The store still knows which scopes are closed.
+    /// Forgets when tenants were reopened, up to the generation `baseline`. The store still knows which scopes are closed.
     fn forget_opened_up_to_baseline(&mut self, baseline: Generation) {
         self.opened.advance(&Scope::Global, baseline);
         self.opened.tenants.retain(|_, generation| *generation > baseline);
@@ -205,7 +206,7 @@ impl AgentState {
 }
 
 impl Agent {
-    /// Starts the agent's threads. `acked` is what the store had acknowledged when it was opened, so those scopes are open.
+    /// Starts the threads that carry out removals. `acked` is what the store had acknowledged, so those scopes are open.
     pub(super) fn start(
         store: &Store,
         ledger: Arc<dyn Ledger>,
@@ -257,7 +258,7 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Interrupts the running attempts, and waits until they and the agent's main thread have ended.
+    /// Interrupts the running removals, and waits until their threads and the agent's main thread have ended.
     pub(super) fn stop(&self) {
         self.removing.stop_removals();
         let mut work = self.work.lock();
@@ -274,7 +275,7 @@ impl Agent {
         self.changed.notify_all();
     }
 
-    /// Starts to track a request that was just submitted. If it has already finished, the next recount drops it.
+    /// Starts to track a request that was just submitted. If it has already finished, the next read of the ledger drops it.
     pub(super) fn track_request(&self, request: &Request) {
         {
             let mut work = self.work.lock();
@@ -307,7 +308,7 @@ impl Agent {
         self.changed.notify_all();
     }
 
-    /// Asks for the dropping of those rows of deleted tenants that concern only this store.
+    /// Asks for a background pass that drops this store's own ledger rows of deleted tenants.
     pub(super) fn schedule_drop_of_deleted_tenants(&self) {
         let mut work = self.work.lock();
         work.to_drop.get_or_insert(DeletedTenantRowsToDrop::OfThisStore);
@@ -345,7 +346,7 @@ impl Agent {
         self.work.lock().has_running_attempt(scope, generation)
     }
 
-    /// The state of the closed scope whose removal covers the request with this scope and generation.
+    /// The state of the removal that now blocks `scope` on this host and covers the request of this generation, if any.
     pub(super) fn covering_closed_scope_state(
         &self,
         scope: &Scope,
@@ -357,8 +358,8 @@ impl Agent {
             .find(|s| s.generation >= generation)
     }
 
-    /// Whether this request's scope is still closed on this host. If so, the request is not finished here, even if every
-    /// store has acknowledged it.
+    /// Whether this request still keeps its scope closed to reads and writes on this host. If so, the request is not
+    /// finished here, even if every store has acknowledged it.
     pub(super) fn is_scope_still_closed(&self, scope: &Scope, generation: Generation) -> bool {
         self.is_scope_still_closed_in(&self.work.lock(), scope, generation)
     }
@@ -368,11 +369,11 @@ impl Agent {
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
         let is_closed = closed.into_iter().any(|s| s.generation <= generation || !is_opened);
-        // An attempt still has work to do after it has opened the fences.
+        // A removal's thread still has work to do after it has reopened the scope.
         is_closed || !is_opened && work.has_running_attempt(scope, generation)
     }
 
-    /// Opens the fences of a scope whose removal is acknowledged (step 6).
+    /// Lets a scope's tenants take writes again, once its removal is acknowledged (step 6).
     fn open_scope_fences(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.removing.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
@@ -453,15 +454,15 @@ impl Agent {
         self.work.lock().highest_seen
     }
 
-    /// Closes the scope of every pending removal, even if its next attempt is not due yet.
+    /// Hides the keys and stops the writes of every pending removal's scope, even if its next attempt is not due yet.
     pub(super) fn close_all_pending_scopes(&self) -> Result<()> {
         self.close_scopes_of_removals(&self.require_ledger_lost_no_request()?.pending);
-        // The agent's thread skips a removal while another thread is accepting it, so it must look again.
+        // The agent's thread skips a removal while another thread is closing its scope, so it must look again.
         self.wake();
         Ok(())
     }
 
-    /// Accepts these removals on this host (step 2), whichever host they were submitted to.
+    /// Hides the keys and stops the writes in the scopes of these removals (step 2), whichever host they were submitted to.
     pub(super) fn close_scopes_of_removals(&self, pending: &[Pending]) {
         for removal in pending {
             let mut accepting = self.accepting.lock();
@@ -471,7 +472,7 @@ impl Agent {
         }
     }
 
-    /// Accepts a removal and returns `true`, unless another thread is accepting one with an overlapping scope.
+    /// Hides the keys of a removal's scope and returns `true`, unless another thread is doing so for an overlapping scope.
     fn try_close_scope_of_removal(
         &self,
         accepting: &mut MutexGuard<'_, BTreeSet<Scope>>,
@@ -485,7 +486,7 @@ impl Agent {
             accepting.insert(scope.clone());
             MutexGuard::unlocked(accepting, || {
                 self.removing.accept_removal(removal);
-                // A removal that was already applied is not accepted again, and gets no event.
+                // An applied removal does not close its scope again, and is not published in the event feed.
                 if self.removing.has_accepted(removal) {
                     self.events.publish_event(FeedEvent::Removed(scope.clone(), *generation));
                 }
@@ -496,7 +497,7 @@ impl Agent {
         true
     }
 
-    /// Reads the ledger and accepts the pending removals. Then starts the attempts and the clean-up work that are due.
+    /// Reads the ledger, and closes the pending removals' scopes. Then starts the removals and clean-ups that are due.
     fn poll_ledger(self: &Arc<Self>, now: Instant) -> Result<()> {
         let mut standing = self.require_ledger_lost_no_request()?;
         if self
@@ -551,7 +552,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Drops the rows of deleted tenants. After a failure they stay until the next dropping.
+    /// Drops the ledger's rows of deleted tenants. After a failure they stay until the next such clean-up.
     fn run_deleted_tenant_cleanup(&self, dropping: DeletedTenantRowsToDrop) {
         if let Err(e) = self.drop_deleted_tenant_rows(dropping) {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
@@ -575,7 +576,7 @@ impl Agent {
         if self.root.storage().baseline().generation == Generation(0) {
             return Ok(());
         }
-        // Acknowledgements go first. A start that found one without its marker would take the store for an old snapshot.
+        // Acknowledgements go first. A start that found one that the disk lacks would take the store for an old snapshot.
         fleet.drop_acknowledgements(self.root.storage().identity(), &goes_on)?;
         self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::Another)
     }
@@ -599,7 +600,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Opens the scopes that are acknowledged but still closed, because the ledger's answer was lost or opening failed.
+    /// Allows writes again where a removal is acknowledged, but the ledger's answer was lost or reopening the scope failed.
     fn open_acknowledged_scopes(&self, pending: &[Pending]) {
         for (scope, state) in self.removing.closed_scopes() {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
@@ -618,7 +619,8 @@ impl Agent {
         self.wake();
     }
 
-    /// Does steps 3 to 6 of a removal. If its marker exists, as after a crash, only steps 5 and 6 are left.
+    /// Deletes a scope's values, acknowledges the removal, and reopens the scope (steps 3 to 6). It deletes nothing if the
+    /// store has already marked the removal as applied, as after a crash.
     fn carry_out_removal(&self, removal: &Pending) -> Result<()> {
         let Pending { scope, generation, .. } = removal;
         let storage = self.root.storage();
@@ -660,7 +662,7 @@ impl Agent {
         })
     }
 
-    /// Tells the fleet this store's tenants, so that any host takes a request for them. `is_final`: the daemon is stopping.
+    /// Tells the fleet this store's tenants, so that any host accepts their removal. `is_final` says that the daemon stops.
     pub(super) fn publish_tenants_to_fleet(&self, is_final: bool) {
         let Some(membership) = &self.membership else { return };
         let tenants = self.records.tenant_names();
@@ -674,7 +676,7 @@ impl Agent {
     fn finish_attempt(&self, scope: &Scope, generation: Generation, done: Result<()>) {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
-            // The stop has interrupted the attempt. The next start repeats it.
+            // The daemon's shutdown has interrupted the removal. The next start repeats it.
             Err(_) if self.removing.is_stopping() => {
                 self.work.lock().running.remove(scope);
                 return;
@@ -732,7 +734,7 @@ impl Agent {
 
 #[cfg(test)]
 impl Agent {
-    /// The number of rows in the agent's tables, or `None` while it drops some. A new field must be named here.
+    /// The number of entries in the agent's tables, or `None` while it is busy. A new field must be named here.
     pub(super) fn in_memory_entry_count(&self) -> Option<usize> {
         let AgentState {
             running,

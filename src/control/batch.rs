@@ -32,7 +32,7 @@ pub(crate) struct ControlCommandBatch {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct UnreadReplies {
     pub(crate) text: Vec<u8>,
-    /// The removals that were accepted. Each gets a second reply when its attempt ends.
+    /// The removals that were accepted. Each gets a second reply when the attempt to carry it out ends.
     pub(crate) removals: Vec<Generation>,
 }
 
@@ -88,7 +88,7 @@ impl ControlCommandBatch {
         Ok(None)
     }
 
-    /// Adds the second reply of the line that has waited, and returns its outcome.
+    /// Adds the second reply to a `remove-all` line that has waited for its removal, and returns the wait's outcome.
     pub(crate) fn add_reply_after_wait(&mut self, wait: &RemovalWait, outcome: Result<()>) -> Result<()> {
         outcome.map_err(|e| self.add_failure_reply(self.line, e, wait.latest_reply_members()))?;
         self.replies.text.extend_from_slice(reply::ok(&wait.latest_reply_members()).as_bytes());

@@ -51,7 +51,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = (&'static str, &'static str
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ControlLine {
     Command(Command),
-    /// Gives every reader of the event feed end of file.
+    /// Ends the event feed, so that each of its readers gets end of file.
     EndEvents,
     /// Sets the store's quota to this percentage of its filesystem.
     QuotaShare(u8),
@@ -83,7 +83,7 @@ pub enum Command {
         tenant: Option<Tenant>,
         /// The new quota; `None` leaves the one in force.
         bytes: Option<QuotaValue>,
-        /// The tenant's new reserve; `None` leaves the one in force.
+        /// The space that other tenants cannot evict from this one; `None` leaves the reserve in force.
         reserve: Option<QuotaValue>,
         /// The tenant's new time to live; `None` leaves the one in force.
         ttl: Option<TtlValue>,
@@ -230,7 +230,7 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
     let mut lines = Vec::new();
     for (number, line) in (1..).zip(text.split('\n')) {
         let Some(first) = words_of(line).next() else { continue };
-        // Comments too: the rest of one that is too long must not run as a command.
+        // Comment lines are checked too, since the rest of an overlong comment must not run as a command.
         check_line(line).map_err(|e| (number, e))?;
         if !first.starts_with('#') {
             lines.push((number, line));
@@ -243,12 +243,11 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
 /// only run at the close, and a shell would take the success of the write for the acknowledgement.
 pub(crate) fn ends_in_unterminated_wait(written: &[u8]) -> bool {
     let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
-    // A no-break space counts too, so that the write and not the close reports it.
+    // A no-break space also separates words here, so that the write, and not the later close, reports the error.
     let mut words = strip_bom_and_cr(&last).split_whitespace();
     words.next().is_some_and(|first| !first.starts_with('#')) && words.any(|word| word.starts_with("wait="))
 }
 
-/// Counts the newlines in `text`.
 pub(crate) fn count_newlines(text: &[u8]) -> usize {
     text.split(|b| *b == b'\n').count() - 1
 }
@@ -267,7 +266,7 @@ pub fn parse(line: &str) -> Result<Command> {
     }
 }
 
-/// [`parse`] of any line that the control file takes. `own` is the tenant whose control file it is.
+/// Like [`parse`], but for any line that the control file takes. `own` is the tenant whose control file it is.
 pub(crate) fn parse_line(line: &str, own: Option<&Tenant>) -> Result<ControlLine> {
     check_line(line)?;
     parse_words(line, own).map_err(|e| match describe_non_ascii_space(line) {
@@ -576,7 +575,6 @@ fn check_line(line: &str) -> Result<()> {
     }
 }
 
-/// Quotes a word for an error message, and shortens it if it is long.
 fn quote_and_shorten(word: &str) -> String {
     match word.char_indices().nth(MAX_SHOWN_CHARS) {
         Some((end, _)) => format!("{:?}...", &word[..end]),

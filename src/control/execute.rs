@@ -109,7 +109,7 @@ pub fn execute(
     }
 }
 
-/// [`execute`] of any line that the control file takes. It also returns what the line has to wait for.
+/// Like [`execute`], but for any line of the control file. It also returns the removal that the line waits for, if any.
 pub(crate) fn execute_line(
     removals: &Removals,
     facts: MountFacts,
@@ -131,7 +131,7 @@ pub(crate) fn execute_line(
     Ok((fields, wait))
 }
 
-/// Fails if the store is a stand-in that cannot carry out a command.
+/// Fails if a temporary stand-in serves in place of the real store, and cannot carry out this command.
 pub(super) fn require_allowed_in_stand_in(
     store: &Store,
     asker: &Requester,
@@ -172,7 +172,7 @@ fn dispatch_command(
         ControlLine::AwaitedRemoval { scope, mode, id, limit } => {
             let began = Instant::now();
             let submitted = remove_all(removals, asker, scope, *mode, id.as_deref())?;
-            // The pause after an earlier failure could outlast the wait.
+            // Retry a failed removal at once, since its backoff could outlast the caller's wait.
             retry_failed(removals, scope.tenant())?;
             let fields = report::submitted(&submitted);
             return Ok((fields, Some(RemovalWait::new(removals, submitted.request, began, *limit))));
@@ -181,7 +181,7 @@ fn dispatch_command(
     Ok((fields, None))
 }
 
-/// Requests a removal, for a line or an ioctl.
+/// Checks the caller's permission and requests a removal, for a line of the control file or an ioctl.
 pub(super) fn remove_all(
     removals: &Removals,
     asker: &Requester,

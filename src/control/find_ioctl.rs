@@ -32,8 +32,8 @@ impl FindBatch {
         Ok(FindBatch { is_use: flags == FLAG_COUNT_AS_USE, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
     }
 
-    /// The start of the argument as the program gets it back. The kernel leaves the rest as it is. `results` has an errno for
-    /// each key, or whether it has a time to live.
+    /// Encodes the start of the ioctl's argument as the program gets it back. The kernel leaves the rest as it is.
+    /// `results` has, for each key, an errno or whether the key has a time to live.
     pub(crate) fn encode_reply(&self, results: &[std::result::Result<bool, i32>]) -> Vec<u8> {
         let head = encode_header(self.keys.len(), if self.is_use { FLAG_COUNT_AS_USE } else { 0 });
         let has_ttl = results.iter().rfold(0, |bits, result| bits << 1 | u64::from(*result == Ok(true)));

@@ -2,7 +2,7 @@
 
 use crate::error::{Result, invalid};
 
-/// The first word of every argument.
+/// The version of the ioctls' layout, which is the first `u32` of every argument.
 pub(super) const VERSION: u32 = 1;
 
 pub(super) fn require_exact_size<const N: usize>(bytes: &[u8]) -> Result<&[u8; N]> {

@@ -21,7 +21,7 @@ use crate::key::Tenant;
 use crate::ledger::Request;
 use crate::scope::Scope;
 
-/// The members of a reply that say what a request has left. A `viewer` learns only of its own files.
+/// The JSON members that list the files which a removal has not deleted. The tenant `viewer` learns only of its own.
 pub(crate) fn leftover_files_reply_members(
     removals: &Removals,
     request: &Request,

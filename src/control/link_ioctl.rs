@@ -48,7 +48,7 @@ impl LinkBatch {
         Ok(LinkBatch { epoch: Epoch(read_u64(bytes, 8)), links })
     }
 
-    /// The start of the argument as the program gets it back, with an errno or 0 for each file. The kernel leaves the rest as it is.
+    /// The start of the argument as the program gets it back, with an errno or 0 for each file. The rest stays as it is.
     pub(crate) fn encode_reply(&self, errors: &[i32]) -> Vec<u8> {
         let head = [VERSION, self.links.len() as u32].into_iter().flat_map(u32::to_ne_bytes);
         let head = head.chain([self.epoch.0, 0].into_iter().flat_map(u64::to_ne_bytes));

@@ -1,7 +1,7 @@
-//! The arguments of the ioctls with which a client looks up many keys of a directory, and borrows their records.
+//! The arguments of the ioctls with which a client looks up many keys of a directory, and gets their records' descriptors.
 //!
-//! `LOOK_UP` and `BORROW` take a `struct fencefs_find` without flags. For `BORROW` the member `has_ttl` holds the channel's number,
-//! which `CONNECT` has returned.
+//! `LOOK_UP` and `BORROW` take a `struct fencefs_find` without flags. For `BORROW` the member `has_ttl` holds the number of
+//! the channel that passes the descriptors, which `CONNECT` has returned.
 
 use rustix::ioctl::{Opcode, opcode};
 

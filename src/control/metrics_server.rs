@@ -1,6 +1,6 @@
 //! A minimal HTTP server for the page `/metrics`. It serves one connection at a time.
 //!
-//! A probe asks for `/metrics?after-probation`. Versions up to 0.7 ignore the query, so one probe suits every image.
+//! A readiness probe asks for `/metrics?after-probation`. Versions up to 0.7 ignore the query, so it suits every image.
 //!
 //! Clients are not trusted: a request is limited in length and time, and only its first line is parsed. There is no
 //! authentication, so anybody who can reach the address may read the metrics.
@@ -45,7 +45,7 @@ pub struct Scrapes {
     thread: Option<JoinHandle<()>>,
 }
 
-/// `[::]` means every address of the host, so on a kernel without IPv6 it means `0.0.0.0`.
+/// Binds a TCP listener. `[::]` means every address of the host, so on a kernel without IPv6 it means `0.0.0.0`.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     match TcpListener::bind(address) {
         Err(e) if address.ip().is_unspecified() && e.raw_os_error() == Some(libc::EAFNOSUPPORT) => {

@@ -122,7 +122,6 @@ impl MountRestrictions {
     }
 }
 
-/// The refusal of a change on a read-only mount.
 pub(crate) fn read_only_error() -> Error {
     // `Kind::Io` would count as an error of the store's disk.
     Error::new(Kind::Coordinator(libc::EROFS), "the mount is read-only")

@@ -32,7 +32,7 @@ const READ_BURST_DURATION: Duration = Duration::from_millis(10);
 pub struct PrefetchBounds {
     /// The most bytes to read. `None` means half of the available memory.
     pub bytes: Option<u64>,
-    /// Longest run, pauses included.
+    /// The longest time that the prefetch may take, pauses included.
     pub time: Duration,
     /// The share of the time spent reading, 1 to 100.
     pub share_percent: u8,
@@ -100,7 +100,7 @@ impl Prefetcher {
             .ok()
             .filter(|_| at != ROOT)
             .map(|tenant_epoch| tenant_epoch.tenant.clone());
-        // Keep the progress locked until it is reset, so that the new thread cannot see the counts of the previous run.
+        // Keep the progress locked until it is reset, so that the new thread cannot see the previous prefetch's counts.
         let mut progress = self.progress.lock();
         let spawned =
             std::thread::Builder::new().name("fencefs-prefetch".into()).spawn(move || reader.run(at));
@@ -179,7 +179,7 @@ impl PacedReader {
         ControlFlow::Continue(())
     }
 
-    /// Pauses if that is due, then says how much may be read next, or why the run ends.
+    /// Pauses if that is due, then says how much may be read next, or why the prefetch ends.
     fn pause_and_size_next_read(&mut self) -> ControlFlow<PrefetchState, u64> {
         let PrefetchProgress { bytes, limit_bytes, .. } = *self.progress.lock();
         if bytes >= limit_bytes {
@@ -201,7 +201,7 @@ impl PacedReader {
 
 /// The pause that keeps a burst of reading at its share of the time.
 fn pause_after(burst: Duration, share_percent: u8) -> Duration {
-    // A test holds the run in its first pause, which only a stop ends.
+    // A test holds the prefetch in its first pause, which only a stop ends.
     fail::fail_point!("prefetch.pause", |_| Duration::from_secs(1800));
     let share = u32::from(share_percent.clamp(1, 100));
     if burst < READ_BURST_DURATION { Duration::ZERO } else { burst * (100 - share) / share }

@@ -1,9 +1,9 @@
 //! Submits removals for the control file, and reports their state: the ledger's record, plus this store's own progress.
 //!
-//! A submission is recorded in the ledger before any fence closes. So a request that the ledger refuses changes nothing,
-//! and a closed fence never has to be undone. A tenant's physical removal is refused with
-//! `UNSUPPORTED_TENANT_LOCAL_CLEANUP` if its directory has a file that is not proven to belong to it. A request from
-//! another host is accepted when the agent sees it, and the agent then makes that check.
+//! A submission is recorded in the ledger before any keys are hidden. So a request that the ledger refuses changes nothing,
+//! and the hiding never has to be undone. A tenant's physical removal is refused with `UNSUPPORTED_TENANT_LOCAL_CLEANUP` if
+//! its directory has a file that is not proven to belong to it. A request from another host is accepted when the agent, the
+//! thread that carries out removals, sees it. The agent then makes that check.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -33,7 +33,7 @@ use crate::store::{Outline, Store, StoreRoot};
 pub struct Removals {
     store: Arc<Store>,
     ledger: Arc<dyn Ledger>,
-    /// The same ledger, if it is that of a fleet.
+    /// The same object as `ledger`, if that is a fleet's ledger in etcd.
     pub(super) fleet: Option<Arc<EtcdLedger>>,
     agent: Arc<Agent>,
     questions: TimeLimitedQueryRunner,
@@ -86,9 +86,9 @@ impl Removals {
         Ok(removals)
     }
 
-    /// Like [`Removals::open`], but the caller locks the store and starts its keeper.
-    /// `prepare` gets the recovered store before any removal is carried out or acknowledged.
-    /// It also gets a function that closes the scopes of the removals that a fleet has requested during the scan.
+    /// Like [`Removals::open`], but the caller locks the store and starts its background keeper thread. `prepare` gets the
+    /// recovered store before any removal is carried out or acknowledged. It also gets a function that hides the keys of
+    /// the removals that a fleet has requested during the store's scan.
     pub(crate) fn open_without_keeper(
         root: StoreRoot,
         settings: &StoreSettings,
@@ -118,7 +118,7 @@ impl Removals {
             None => root.storage().take_part(&*ledger),
         })
         .map_err(of_fleet)?;
-        // The pending scopes must be closed before programs see the mount, so the start waits for this answer.
+        // The keys of pending removals must be hidden before programs see the mount, so the start waits for this answer.
         let mut standing =
             ask_until_reachable(&*ledger, progress, |_| ledger.standing(root.storage().identity()))
                 .map_err(of_fleet)?;
@@ -344,13 +344,13 @@ impl Removals {
         receiver
     }
 
-    /// Like [`Removals::outcomes`], but calls `listener`, under the agent's lock, until it returns `false`.
+    /// Like [`Removals::outcomes`], but calls `listener`, under the removal agent's lock, until it returns `false`.
     pub fn on_outcome(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
         self.agent.add_attempt_end_listener(listener);
     }
 
-    /// Waits until every scope is open: what was pending at the start has been applied. `progress` is called with the
-    /// records deleted so far.
+    /// Waits until the removals that were pending at the start are applied, and all tenants take writes again. `progress`
+    /// is called with the number of records deleted so far.
     ///
     /// # Errors
     /// [`Kind::Busy`] once an attempt has failed.
@@ -387,7 +387,7 @@ impl Removals {
         Ok(self.agent.retry_failed_removals(request.as_ref().map(|r| &r.scope)))
     }
 
-    /// Retries the failed removals that keep one tenant closed. Returns their number.
+    /// Retries the failed removals that keep one tenant from taking writes. Returns their number.
     pub(super) fn retry_tenant(&self, tenant: &Tenant) -> usize {
         self.agent.retry_failed_removals(Some(&Scope::Tenant(tenant.clone())))
     }
@@ -451,7 +451,7 @@ impl Removals {
             }
         }
         let done = self.ledger.ack(storage, scope, generation);
-        // The agent must also look after an error, because the ledger may have recorded the change and lost the answer.
+        // Reread the ledger even after an error, because it may have recorded the change and lost the answer.
         self.agent.schedule_unfinished_reread();
         done
     }
@@ -488,7 +488,7 @@ impl Removals {
         let is_running = self.agent.has_running_attempt(scope, generation);
         let failed = self.agent.covering_closed_scope_state(scope, generation).and_then(|state| state.failed);
         if !is_running && failed.is_some() {
-            // This test comes before the marker's, because an attempt can also fail at the acknowledgement.
+            // A failure is tested first, because an applied removal can still fail at its acknowledgement.
             (RequestState::Failed, failed)
         } else if self.store.storage().applied().covers(scope, generation) {
             // Pass the error on: if the scope has failed to open, the ledger has the request as complete, without an error.
@@ -501,7 +501,7 @@ impl Removals {
     }
 }
 
-/// Closes the scopes of the removals that a store has yet to carry out.
+/// Hides the keys and stops the writes in the scopes of the removals that a store has yet to carry out.
 fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Result<()> {
     let mut standing = ledger.standing(store.storage().identity())?;
     store.storage().require_no_loss(ledger, &standing)?;
@@ -599,7 +599,7 @@ mod tests {
         let is_complete = |generation| {
             removals.request(&RequestName::Generation(generation)).unwrap().state == RequestState::Complete
         };
-        // The first acceptance lasts until it is released.
+        // Hiding the keys of the first removal blocks until the test releases it.
         let [is_hiding, is_released] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
         let hiding = Arc::clone(&is_hiding);
         let released = Arc::clone(&is_released);

@@ -156,7 +156,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     Ok(into_json_map(json!(status)))
 }
 
-/// Why a stand-in serves, if one does. A tenant is not told how many keys the others have.
+/// Why a temporary stand-in serves in place of the real store, if one does. A tenant is not told others' key counts.
 pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<String> {
     let Some(opening) = store.disk().path_of_store_being_opened() else {
         return store
@@ -225,7 +225,7 @@ fn visible_options_in_force(removals: &Removals, is_for_tenant: bool) -> Vec<Str
     shown.map(|(_, word)| word.clone()).collect()
 }
 
-/// Maps each advancing long step's name to its count. A tenant gets no counts that may reveal other tenants' keys.
+/// Maps each long task that is making progress to its count. A tenant gets no counts that may reveal other tenants' keys.
 fn long_step_progress_counts<'a>(
     steps: impl Iterator<Item = &'a RecentlyAdvancedStep>,
     with_counts: bool,
@@ -318,7 +318,6 @@ pub(crate) fn each_with_awaited_hosts<'a>(
     Ok(requests.iter().map(move |one| add_hosts_to_awaited_storages(request(one), &storages)))
 }
 
-/// Adds the host and its state to each storage that a request waits for.
 fn add_hosts_to_awaited_storages(
     mut object: Map<String, Value>,
     storages: &BTreeMap<String, RosterEntry>,

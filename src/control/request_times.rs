@@ -39,7 +39,7 @@ const NAMES: [&str; FuseOperation::Other as usize + 1] = [
 
 #[derive(Debug, Default)]
 struct Histogram {
-    /// Not cumulative. The last bucket has no bound.
+    /// The number of requests in each latency bucket, not cumulative. The last bucket has no upper bound.
     buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len() + 1],
     nanoseconds: AtomicU64,
 }

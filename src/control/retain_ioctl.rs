@@ -1,4 +1,4 @@
-//! The argument of the ioctl that retains or releases a batch of keys.
+//! The argument of the ioctl that protects a batch of keys from eviction until a deadline, or ends that protection.
 //!
 //! `struct fencefs_retain` in the byte order of the machine: u32 version, count, seconds, reserved; i32 error[128];
 //! char keys[15360]. The keys follow each other, each ended by a NUL.
@@ -17,7 +17,7 @@ pub(crate) const RETAIN: Opcode =
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RetainBatch {
-    /// How long the keys are to be protected from eviction. 0 ends their retentions.
+    /// How long the keys are to be protected from eviction. 0 ends their protection.
     pub(crate) seconds: u32,
     pub(crate) keys: Vec<Box<[u8]>>,
 }
@@ -30,7 +30,7 @@ impl RetainBatch {
         Ok(RetainBatch { seconds, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
     }
 
-    /// The start of the argument as the program gets it back, with 0 or an errno for each key. The kernel leaves the rest as it is.
+    /// The start of the argument as the program gets it back, with 0 or an errno for each key. The rest stays as it is.
     pub(crate) fn encode_reply(&self, errors: impl Iterator<Item = i32>) -> Vec<u8> {
         encode_header(self.keys.len(), self.seconds).chain(errors.flat_map(i32::to_ne_bytes)).collect()
     }

@@ -1,4 +1,4 @@
-//! The table of what each FUSE request and control command does in a stand-in, the small store that replaces the real one.
+//! What each FUSE request and control command does in a stand-in, the small store that serves while the real one cannot.
 //!
 //! To a client, a stand-in behaves like a full cache, which may evict values and refuse puts. Any other change is either
 //! carried into the store whole (`store/stand_in/change_back.rs`), or waits, or fails.
@@ -72,7 +72,7 @@ pub(crate) enum RequestKind<'a> {
     Readlink,
     Release,
     Rename,
-    /// The ioctl that retains keys.
+    /// The ioctl that protects keys from eviction until a deadline.
     RetainBatch,
     Rmdir,
     Setattr,
@@ -89,7 +89,7 @@ pub(crate) enum XattrKind {
     Pin,
     Retention,
     Epoch,
-    /// An ACL, or an attribute that configures a tenant. The store's outline, from which a stand-in begins, has these.
+    /// An ACL, or an attribute that configures a tenant. A temporary stand-in store gets a saved copy of these.
     Setting,
     Other,
 }
@@ -100,11 +100,11 @@ pub(crate) enum RequestTargetKind {
     Directory,
     /// A directory of a tenant that never evicts.
     UnevictableDirectory,
-    /// Any other name or file of such a tenant.
+    /// Any name or file, other than a directory, in a tenant that never evicts.
     Unevictable,
-    /// A name under which the store has something that the stand-in must not replace.
+    /// A name under which the real store has something that its temporary stand-in must not replace.
     Protected,
-    /// A name that the stand-in lacks, and that the store may have.
+    /// A name that the temporary stand-in store lacks, and that the real store may have.
     Unseen,
     ControlFile,
     /// `.fencefs/requests` or `.fencefs/fleet`.
@@ -112,11 +112,11 @@ pub(crate) enum RequestTargetKind {
     Other,
 }
 
-/// What a stand-in does with a request.
+/// What a stand-in, which serves while the real store cannot, does with a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StandInTreatment {
     Serve,
-    /// Serves, and warns that the old drive's return can undo the change.
+    /// Serves the request, and warns that the return of the missing drive can undo the change.
     Warn,
     /// Keeps the request waiting until the real store serves.
     Wait,
@@ -126,7 +126,7 @@ pub(crate) enum StandInTreatment {
     Fail,
 }
 
-/// Looks a request up in the table. A real store serves everything.
+/// Whether a temporary stand-in store serves, delays or refuses a request. The real store serves everything.
 pub(crate) fn look_up_treatment(
     disk: &Disk,
     asked: RequestKind<'_>,
@@ -142,7 +142,8 @@ pub(crate) fn look_up_treatment(
     }
 }
 
-/// Returns the treatment while the store is being opened, and that without a drive. No row has a wildcard for the request.
+/// Returns what a stand-in store does with a request while the real store is being opened, and what it does without the
+/// drive. Every kind of request is listed, without a wildcard.
 fn treatments_opening_and_driveless(
     asked: RequestKind<'_>,
     subject: RequestTargetKind,
@@ -163,7 +164,7 @@ fn treatments_opening_and_driveless(
         (Statfs, Unevictable | UnevictableDirectory) => (Wait, Serve),
         (Statfs, _) => (Serve, Serve),
 
-        // A new name evicts the key's stored value. A link cannot wait: its O_TMPFILE file ends with the stand-in's daemon.
+        // A new name evicts the key's value in the real store. A link cannot wait: its O_TMPFILE ends with this daemon.
         (Link, Protected) | (LinkBatch, _) => (Refuse, Refuse),
         (Create | Mknod | Symlink | Link | Mkdir | Rename, Unevictable | Protected) => (Wait, Fail),
         (Rename | Rmdir, UnevictableDirectory) => (Wait, Fail),
@@ -179,7 +180,8 @@ fn treatments_opening_and_driveless(
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange, Unevictable) => (Serve, Fail),
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange | Flush | Release | Poll, _) => (Serve, Serve),
 
-        // The return to the store may evict any file, so no pin is promised. An engine must not wait for a retention.
+        // The switch back to the real store may evict any file, so no pin is promised. A pin with a deadline fails at once,
+        // because an inference engine must not wait for it.
         (Setattr | ChangeXattr(_), Unevictable) | (ChangeXattr(XattrKind::Pin), _) => (Wait, Fail),
         (RetainBatch | ChangeXattr(XattrKind::Retention), _) => (Fail, Fail),
         (Setattr | ChangeXattr(XattrKind::Setting), Directory | UnevictableDirectory) => (Wait, Serve),
@@ -204,7 +206,7 @@ fn treatments_opening_and_driveless(
     }
 }
 
-/// The error of a command that needs the store.
+/// The error of a command that needs the real store while a temporary stand-in serves.
 pub(super) fn needs_store_error(store: &Store) -> Error {
     let why = match store.disk().missing_drive() {
         Some(drive) if drive.cause() != StandInCause::Drive => format!(

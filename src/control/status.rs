@@ -314,7 +314,7 @@ pub(crate) struct FleetHealth {
 }
 
 impl Status {
-    /// Why a stand-in serves after an outage, if one does. A daemon up to version 0.7 blames every outage on the drive.
+    /// Why a stand-in store serves after an outage, if one does. A daemon up to 0.7 blames every outage on the drive.
     pub(crate) fn stand_in_outage_cause(&self) -> Option<StandInCause> {
         let named = self.stand_in_cause.as_deref().and_then(StandInCause::from_name);
         self.missing_drive.as_ref().map(|_| named.unwrap_or(StandInCause::Drive))

@@ -15,8 +15,8 @@ use crate::ledger::{Request, RequestName, RequestState};
 const MIN_LEDGER_POLL_PAUSE: Duration = Duration::from_millis(2);
 const MAX_LEDGER_POLL_PAUSE: Duration = Duration::from_millis(500);
 
-/// The members of the reply to `query`, and of the one that ends a wait. `viewer` is the tenant whose own
-/// control file has asked.
+/// The JSON members of the reply to `query`, and of the reply that ends a wait for a removal. `viewer` is the tenant whose
+/// own control file has asked.
 pub(super) fn removal_state_reply(
     removals: &Removals,
     request: &Request,

@@ -26,12 +26,12 @@ use rustix::io::Errno;
 use super::commit_slot::{HEADER_BYTES, point_flags_at_newest_commit};
 use crate::error::Result;
 
-/// The margin that is preallocated beyond twice the length. A small ledger halves between commits, and then grows twice.
+/// Preallocated on top of twice the file's length, since redb halves a small file between commits, then grows it twice.
 const PREALLOCATION_MARGIN_BYTES: u64 = 256 << 10;
 const BLOCK_BYTES: u64 = 4096;
 /// The number of fallocate(2) calls into which a preallocation is divided.
 const FALLOCATE_CALLS_PER_PREALLOCATION: u64 = 32;
-/// The limit of [`read_ahead`]. A ledger with a full history is smaller.
+/// The most bytes that [`read_ahead`] asks the disk for. A ledger with a full history is smaller.
 const MOST_READ_AHEAD_BYTES: u64 = 64 << 20;
 /// The size of one read-ahead request. The kernel cuts a request to its read-ahead window, which is rarely smaller.
 const READ_AHEAD_BYTES: NonZeroU64 = NonZeroU64::new(128 << 10).unwrap();
@@ -121,7 +121,7 @@ impl PreallocatingRedbFile {
     }
 }
 
-/// The fail point through which tests outside the process inject such an error.
+/// The fail point through which tests outside the process inject a disk error.
 fn disk_fail_point() -> Result<()> {
     step!("ledger.disk");
     Ok(())

@@ -6,9 +6,9 @@
 //!
 //! `control/model/deleted_tenants.rs` checks these rules:
 //!
-//! 1. A floor is deleted only when its tenant has no open request, and in the transaction that raises the baseline.
-//! 2. A store deletes its acknowledgement only after the floor, and its marker only when it lacks the tenant and the
-//!    name's baseline has reached the marker.
+//! 1. A tenant's floor (its last requested removal) goes only if no request is open, and together with a raised baseline.
+//! 2. A store deletes its acknowledgement only after the floor, and its marker (its note of the applied removal) only when
+//!    it lacks the tenant and the name's baseline has reached the marker.
 //! 3. A store that has not noted all requests up to a tenant's baseline is a snapshot. It clears that tenant.
 //! 4. A fleet drops nothing while one of its stores runs a release that knows no baseline.
 //!
@@ -36,16 +36,16 @@ use serde::{Deserialize, Serialize};
 use crate::key::Tenant;
 use crate::scope::Generation;
 
-/// The key under which `generation` is stored among the tenants' names. No tenant can have this name.
+/// The map key that holds the lowest epoch of all tenants that are not listed by name. No tenant can have this name.
 const OTHER_TENANTS_KEY: &str = "*";
 
 /// The lowest epoch that programs can see for each tenant name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, u64>", into = "BTreeMap<String, u64>")]
 pub struct Baseline {
-    /// The highest generation among the tenants whose rows were dropped. It is the baseline of every name not in `named`.
+    /// The last removal of any deleted tenant whose rows were dropped. It is the lowest epoch of each name not in `named`.
     pub(crate) generation: Generation,
-    /// The tenants that keep an earlier baseline.
+    /// The tenants that existed when `generation` rose, each with the lowest epoch that it had before and keeps.
     pub(super) named: BTreeMap<Tenant, Generation>,
 }
 
@@ -54,7 +54,7 @@ impl Baseline {
         self.named.get(tenant).copied().unwrap_or(self.generation)
     }
 
-    /// Returns the higher of the two baselines for each name. Only names that `other` lists stay, unless `self` is later.
+    /// Returns the higher minimum epoch of each tenant name. Only names that `other` lists stay, unless `self` is later.
     pub(crate) fn merged(&self, other: &Baseline) -> Baseline {
         let own_names = self.named.keys().filter(|_| self.generation > other.generation);
         let mut named = BTreeMap::new();

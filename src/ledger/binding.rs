@@ -1,5 +1,5 @@
-//! Binds a storage to one ledger for good. Another ledger uses the same generations for other requests, so the storage's
-//! markers would cover those, and the storage would acknowledge removals that it never carried out.
+//! Binds a storage to one ledger for good. Another ledger uses the same generations for other requests, so the storage
+//! would take those for applied, and would acknowledge removals that it never carried out.
 
 use redb::{ReadTransaction, TableDefinition, TableError};
 use uuid::Uuid;
@@ -82,7 +82,7 @@ impl StorageFile {
             )),
             (Some(_), Some(bound)) => {
                 let bumped = ledger.bumped()?;
-                // After a new bump above all that this storage knows, no old marker can cover a future request.
+                // If `fencefs bump` has skipped all generations that this storage knows, no new request can look applied.
                 let is_vouched_for = bumped > bound.bumped && bumped >= self.highest_known_generation()?;
                 if !is_vouched_for {
                     self.refuse_outdated_ledger(ledger, bound.registered)?;
@@ -112,7 +112,7 @@ impl StorageFile {
         Ok(self.database().read(read_binding)?.map(|bound| bound.name))
     }
 
-    /// Records the binding on the disk. Once the storage has registered, `registered` is the ledger's last bump.
+    /// Records on disk which ledger was joined. After the registration, `registered` is the ledger's last `fencefs bump`.
     fn record_joined_ledger(
         &self,
         ledger: &dyn Ledger,

@@ -7,14 +7,14 @@
 
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
-/// Length of the header, at the start of the file.
+/// The length of redb's header, at the start of the file.
 pub(super) const HEADER_BYTES: usize = 320;
 
 const FLAGS_OFFSET: usize = 9;
 const SECOND_IS_PRIMARY: u8 = 1;
 const TWO_PHASE_COMMIT: u8 = 4;
 const SLOT_OFFSETS: [usize; 2] = [64, 192];
-/// The positions of two fields within a commit slot.
+/// The positions of the transaction ID and of the checksum within one of redb's commit slots.
 const TRANSACTION_ID: std::ops::Range<usize> = 104..112;
 const CHECKSUM: std::ops::Range<usize> = 112..128;
 

@@ -1,4 +1,4 @@
-//! The file `ledger.redb`. A store opens it once, for both its local ledger and its own markers.
+//! The file `ledger.redb`. A store opens it once, both for its local ledger and for its own record of applied removals.
 
 use std::fmt;
 use std::fs::File;
@@ -31,7 +31,7 @@ pub struct Database {
     path: PathBuf,
     storage: Uuid,
     source: Box<dyn Fn() -> Result<File> + Send + Sync>,
-    /// The check of the first open. After an error of the disk, all tables are checked.
+    /// How the tables are checked when the file is first opened. After an error of the disk, all tables are checked.
     first_check: TableCheck,
     /// Device and inode of the file that was opened first.
     file: OnceLock<(u64, u64)>,
@@ -89,7 +89,7 @@ impl Database {
         Database::open_with(path, storage, source, tables::check_tables_decode)
     }
 
-    /// Like [`Database::open`], for a ledger that is new or has just passed [`super::look`] under the store's lock.
+    /// Like [`Database::open`], for a ledger that is new, or that [`super::look`] has just checked under the store's lock.
     /// It does not decode the kept requests again, since clients wait for a start.
     pub(crate) fn open_already_checked(
         path: &Path,

@@ -1,6 +1,5 @@
-//! Drops the rows of deleted tenants from a storage's file, and follows the baseline of its fleet.
-//!
-//! `baseline.rs` has the rules.
+//! Drops the rows of deleted tenants from a storage's file, and adopts its fleet's baseline, the lowest epoch of each
+//! tenant name, which replaces those rows. `baseline.rs` has the rules.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +18,9 @@ use crate::key::Tenant;
 use crate::scope::{Generation, Mode, Scope};
 
 impl StorageFile {
-    /// Records the pending requests of `standing` on the disk, and adopts the ledger's baseline. Adds to `standing` the
-    /// removals that this disk has not applied although the ledger has dropped them. Returns whether the baseline was new.
+    /// Records the pending requests of `standing` on the disk, and adopts the ledger's baseline (the lowest epoch of each
+    /// tenant name). Adds to `standing` the removals that this disk has not applied although the ledger has dropped them.
+    /// Returns whether the baseline was new.
     pub(crate) fn sync_requests_and_baseline(
         &self,
         ledger: &dyn Ledger,
@@ -44,8 +44,8 @@ impl StorageFile {
         Ok(is_new)
     }
 
-    /// Takes the removals out of `standing` whose marker this disk has dropped, and only acknowledges them. A restored
-    /// ledger asks for them again, although their tenant may have returned with new values.
+    /// Takes the removals out of `standing` that this disk has applied and since forgotten, and only acknowledges them. A
+    /// restored ledger asks for them again, although their tenant may have returned with new values.
     fn acknowledge_dropped_markers(&self, ledger: &dyn Ledger, standing: &mut StorageProgress) {
         let is_dropped = |p: &mut Pending| {
             self.has_finished_removal(&p.scope, p.generation) && !self.covers(&p.scope, p.generation)
@@ -57,7 +57,7 @@ impl StorageFile {
         }
     }
 
-    /// Records a missed removal for each tenant whose baseline is above every generation that this disk knows.
+    /// Records a missed removal for each tenant whose lowest epoch in `baseline` exceeds all generations known here.
     fn record_missed_removals(
         &self,
         baseline: &Baseline,
@@ -141,7 +141,8 @@ impl StorageFile {
         Ok(deleted)
     }
 
-    /// Raises a local ledger's baseline to the last removal of the `dropped` tenants. Other tenants keep their baseline.
+    /// With a local ledger, raises the lowest epoch of unknown tenant names to the last removal of the `dropped` tenants.
+    /// The tenants that stay keep theirs.
     pub(crate) fn raise_baseline_to(
         &self,
         dropped: &[(Tenant, Generation)],
@@ -162,7 +163,7 @@ impl StorageFile {
         })
     }
 
-    /// Drops the rows of those `tenants` whose baseline has reached their last removal. Their deletion must be durable.
+    /// Drops the rows of those `tenants` whose lowest epoch has reached their last removal. Their deletion must be durable.
     pub(crate) fn drop_tenants(&self, tenants: &[&Tenant]) -> Result<()> {
         let baseline = self.baseline();
         let dropped = self.database().write(|tx| {
@@ -193,7 +194,7 @@ impl StorageFile {
             step!("ledger.drop");
             Ok(WriteOutcome::Changed(dropped))
         })?;
-        // Forget the requests before the markers, since a recorded request without its marker would count as missed.
+        // Forget the requests first, since a recorded request without its applied marker would count as missed.
         for &tenant in &dropped {
             self.last_requests().remove(&Scope::Tenant(tenant.clone()));
         }

@@ -22,9 +22,9 @@ pub struct StorageProgress {
     pub marks: BTreeMap<Generation, Uuid>,
     /// The ledger's highest generation when the storage joined its fleet.
     pub joined_after: Generation,
-    /// The generation of its fleet's baseline. Floors and acknowledgements up to it may be gone.
+    /// The last removal of the deleted tenants that the fleet has forgotten. etcd may have dropped the rows up to it.
     pub baseline: Generation,
-    /// A random ID that changes whenever the fleet's baseline does. `None` until the fleet has a baseline.
+    /// A random ID that changes whenever the fleet forgets deleted tenants. `None` until it first does.
     pub baseline_mark: Option<Uuid>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Leftovers {
     pub(crate) host: Option<String>,
     /// How many files the quarantine has from each tenant's directory.
     pub(crate) quarantined: BTreeMap<String, u64>,
-    /// How many entries of the attached directory are not records, if one is attached.
+    /// If a Mooncake directory is attached to the store, the number of its entries that are not records.
     pub(crate) attached: Option<u64>,
 }
 

@@ -1,10 +1,10 @@
 //! A storage's own record of the last request that its fleet made for each scope. It is durable before the removal begins.
 //!
-//! An etcd that is restored from a backup assigns generations a second time. The marker of the lost request would then
-//! cover the new one, and the storage would acknowledge a removal that it never carried out. So the storage records each
-//! request's random ID (its *mark*) with the generation. It trusts a ledger only if that has the very request, or this
-//! storage's acknowledgement of it. A fleet's baseline passes a generation only after this storage has acknowledged a
-//! request of at least that generation, so the baseline counts as such an acknowledgement.
+//! An etcd that is restored from a backup assigns generations a second time. The new request would then look applied, and
+//! the storage would acknowledge a removal that it never carried out. So the storage records each request's random ID (its
+//! *mark*) with the generation. It trusts a ledger only if that has the very request, or this storage's acknowledgement of
+//! it. A fleet forgets a deleted tenant's removal, and raises its *baseline* to that generation, only after this storage
+//! has acknowledged a request at least as late. So the baseline counts as such an acknowledgement.
 
 use redb::WriteTransaction;
 use uuid::Uuid;
@@ -18,7 +18,7 @@ use super::tables::{self, LAST_REQUESTS, LastRequests};
 use crate::error::{Error, Kind, Result};
 use crate::scope::{Generation, Scope};
 
-/// The mark of a removal that this disk has missed, and that the ledger had dropped when the disk noted it.
+/// Recorded in place of a request's random ID, for a removal that this disk has missed and the ledger has already dropped.
 pub(super) const MISSED_REMOVAL_MARK: Uuid = Uuid::nil();
 
 /// Forgets the recorded requests after a `fencefs bump`. Missed removals stay, because no ledger asks for them again.

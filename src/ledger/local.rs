@@ -345,7 +345,7 @@ fn active_storages(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
     Ok(targets)
 }
 
-/// The two watermarks of a storage that can cover a request of `scope`: that scope's own and the global one.
+/// What a storage has acknowledged for `scope` and globally. Either acknowledgement can cover a request of `scope`.
 fn covering_watermarks(
     watermarks: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,

@@ -1,16 +1,16 @@
-//! The highest generation of each scope, as used for a storage's markers and for its watermarks.
+//! The highest generation of each scope, as used for the removals that a storage has applied or has acknowledged.
 
 use std::collections::BTreeMap;
 
 use crate::key::{Epoch, Tenant};
 use crate::scope::{Generation, Scope};
 
-/// The highest generation applied, globally and per tenant. [`super::StorageFile`] keeps a storage's markers on disk.
+/// The generation of the last removal that was applied, globally and per tenant. [`super::StorageFile`] keeps it on disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
-    /// Highest global generation.
+    /// The highest generation among the removals of all tenants at once.
     pub global: Generation,
-    /// Highest generation of each tenant's own requests.
+    /// For each tenant, the highest generation among the removals of that tenant alone.
     pub tenants: BTreeMap<Tenant, Generation>,
 }
 
@@ -28,13 +28,13 @@ impl Applied {
         }
     }
 
-    /// Whether a request has been applied. Only the global marker covers a global request. A tenant's request is covered by
-    /// the tenant's marker or by the global one.
+    /// Whether a request has been applied. A global request needs a global removal of at least its generation. For a
+    /// tenant's request, such a removal of that tenant is enough too.
     pub fn covers(&self, scope: &Scope, generation: Generation) -> bool {
         generation <= self.of(scope).max(self.global)
     }
 
-    /// Each scope that has a marker, in the order of the generations.
+    /// Each scope that has had a removal, with its highest generation, in the order of the generations.
     pub(crate) fn scopes(&self) -> Vec<(Scope, Generation)> {
         let tenants =
             self.tenants.iter().map(|(tenant, generation)| (Scope::Tenant(tenant.clone()), *generation));
@@ -44,7 +44,7 @@ impl Applied {
         scopes
     }
 
-    /// Raises the marker of `scope` to `generation`. A marker never falls.
+    /// Raises the highest generation of `scope` to `generation`. It never falls.
     pub fn advance(&mut self, scope: &Scope, generation: Generation) {
         let marker = match scope {
             Scope::Global => &mut self.global,

@@ -20,8 +20,7 @@
 //! repeated, which is safe because the scope has taken no new value. After a crash between the marker and the
 //! acknowledgement, the request is still pending, but the marker covers it: the agent deletes nothing, and does only steps
 //! 5 and 6. After the acknowledgement nothing is pending, so the scope starts open. A failed step is retried with the
-//! fences closed. `last_requests.rs` guards against a ledger restored from a backup, and a [`Token`] against a copied
-//! store.
+//! fences closed. `last_requests.rs` detects a ledger restored from a backup, and a [`Token`] detects a copied store.
 
 mod backend;
 mod baseline;
@@ -91,11 +90,11 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(Generation(0))
     }
 
-    /// Makes all future generations greater than `least`. A joining storage calls it so that its markers cover none.
+    /// Makes all future generations exceed `least`. A joining storage calls it, so that no new request looks applied to it.
     fn raise(&self, least: Generation) -> Result<()>;
 
-    /// Registers a storage, which becomes a target of all later requests, and gives it the token `next`. A storage that has
-    /// registered before must present its last token among `known`, which has several if replies were lost.
+    /// Registers a storage, which must then apply all later requests, and stores `next` as its proof of identity. A storage
+    /// that has registered before must present its last such token among `known`, which has several if replies were lost.
     ///
     /// # Errors
     /// [`crate::Kind::Stale`] if the storage is retired, or lacks the token because it is a copy or an older state.
@@ -107,7 +106,7 @@ pub trait Ledger: Send + Sync + Debug {
     /// [`crate::Kind::Invalid`] if `id` was used for another scope or mode.
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted>;
 
-    /// Reads a consistent snapshot of a storage's watermarks and pending removals. Changes neither.
+    /// Reads a consistent snapshot of the removals that a storage has acknowledged and has yet to apply. Changes nothing.
     ///
     /// # Errors
     /// [`crate::Kind::NotFound`] for an identity that never registered, [`crate::Kind::Stale`] for a retired one.
@@ -121,7 +120,7 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(self.standing(storage)?.pending)
     }
 
-    /// The baseline of a fleet. It is empty in a local ledger, whose storage keeps its own baseline.
+    /// A fleet's lowest epoch for each tenant name. It is empty in a local ledger, whose storage keeps these itself.
     fn baseline(&self) -> Result<Baseline> {
         Ok(Baseline::default())
     }
@@ -175,7 +174,7 @@ pub trait Ledger: Send + Sync + Debug {
         None
     }
 
-    /// The ongoing failure to write to the coordinator, if any. It is answered from memory.
+    /// The ongoing failure to write to etcd, if any. It is answered from memory.
     fn unrecorded(&self) -> Option<Trouble> {
         None
     }

@@ -52,7 +52,7 @@ pub struct Request {
     pub acked: Vec<Uuid>,
     /// The targets that an operator retired before they acknowledged the request.
     pub retired: Vec<Uuid>,
-    /// How far the request has got.
+    /// How far the removal has got.
     pub state: RequestState,
     /// Why the last attempt failed, until one succeeds.
     pub last_error: Option<String>,

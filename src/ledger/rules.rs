@@ -19,7 +19,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Returns a storage's new registration, with the token `next`. Fails if it is retired, or its token is not in `known`.
+    /// Returns a storage's registration with `next` as its identity token. Fails if it is retired or `known` lacks its own.
     pub(super) fn after_registration(before: Option<Member>, known: &[Token], next: Token) -> Result<Member> {
         match before {
             Some(member) if member.retired => Err(Error::new(
@@ -80,12 +80,13 @@ impl Floor {
     }
 }
 
-/// A storage's pending removals: the floors that its watermarks (`marks`) do not cover, in order of generation.
+/// A storage's pending removals, in order of generation: each scope's latest request (`floors`) that its acknowledgements
+/// (`marks`) do not cover.
 ///
-/// A tenant's floor below a pending global one is listed too. Applying both in order is harmless, and the tenant's removal
-/// may succeed while another tenant blocks the global one. Acknowledging a global request acknowledges every earlier
-/// request, so the global removal is physical if any physical floor is pending. Otherwise a logical global request would
-/// report a tenant's files as deleted.
+/// A tenant's request before a pending global one is listed too. Applying both in order is harmless, and the tenant's
+/// removal may succeed while another tenant blocks the global one. Acknowledging a global request acknowledges every
+/// earlier request, so the global removal is physical if any physical one is pending. Otherwise a logical global request
+/// would report a tenant's files as deleted.
 pub(super) fn pending_removals(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending> {
     let open = |scope: &Scope, generation| !marks.covers(scope, generation);
     let any_physical = floors.iter().any(|(scope, floor)| open(scope, floor.physical));
@@ -102,8 +103,8 @@ pub(super) fn pending_removals(floors: &[(Scope, Floor)], marks: &Applied) -> Ve
     found
 }
 
-/// Returns whether an acknowledgement raises a watermark, or an error if it is invalid. `kept` is the request of that
-/// generation, or `None` if it was dropped, which happens only after all its targets have acknowledged it.
+/// Whether an acknowledgement goes beyond the storage's earlier ones (`marks`). Fails if it is invalid. `kept` is the
+/// request of that generation, or `None` if it was dropped, which happens only after all its targets have acknowledged it.
 pub(super) fn ack_raises_watermark(
     scope: &Scope,
     generation: Generation,

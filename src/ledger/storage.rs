@@ -1,4 +1,4 @@
-//! A storage's own durable state: its identity, its tokens, its markers and its baseline.
+//! A storage's own durable state: its identity, registration tokens, applied removals and tenants' lowest epochs.
 
 use std::sync::Arc;
 
@@ -21,28 +21,28 @@ use crate::scope::{Generation, Scope};
 pub struct StorageFile {
     database: Arc<Database>,
     identity: RwLock<Uuid>,
-    /// The markers. This copy changes only after the change is durable.
+    /// The markers, which say which removals the store has applied. This copy changes only after the change is durable.
     applied: RwLock<Arc<Applied>>,
     /// The removals that the fleet had before this storage joined. They delete nothing here, but count for the epochs.
     before_joining: RwLock<Applied>,
     baseline: RwLock<Arc<Baseline>>,
-    /// The mark (random ID) of the fleet's baseline that this process adopted last. Locked while it adopts one.
+    /// The random ID of the fleet's baseline (lowest epochs) that this process adopted last. Locked while it adopts one.
     pub(super) followed_baseline: Mutex<Option<Uuid>>,
     tokens: Mutex<RegistrationTokens>,
     /// The last request of the fleet for each scope: a copy of the table `LAST_REQUESTS`.
     last_requests: Mutex<LastRequests>,
 }
 
-/// Every token that the ledger may have for this storage, oldest first. There are several if replies were lost.
+/// Each proof of identity that the ledger may have for this storage, oldest first. There are several if replies were lost.
 #[derive(Debug)]
 struct RegistrationTokens {
     known: Vec<Token>,
-    /// Whether this process made the last token, and may therefore offer it again.
+    /// Whether this process made the last token in `known`, and may therefore offer it to the ledger again.
     last_is_own: bool,
 }
 
 impl StorageFile {
-    /// Loads the storage's identity, tokens, markers and baseline from its file.
+    /// Loads the storage's identity, registration tokens, applied removals and lowest epochs from its file.
     pub fn open(database: Arc<Database>) -> Result<StorageFile> {
         let (applied, known, asked) = database.read(|tx| {
             let mut known = Vec::new();
@@ -96,12 +96,12 @@ impl StorageFile {
         self.last_requests.lock()
     }
 
-    /// The storage's markers, all of which are durable.
+    /// The last removal of each scope that the storage has applied. All of them are durable.
     pub fn applied(&self) -> Arc<Applied> {
         self.applied.read().clone()
     }
 
-    /// The tenant's epoch on this disk: the highest marker that covers the tenant.
+    /// The tenant's epoch on this disk: the generation of the last applied removal that covers the tenant.
     pub fn epoch_of(&self, tenant: &Tenant) -> Epoch {
         self.applied.read().epoch_of(tenant)
     }
@@ -116,7 +116,7 @@ impl StorageFile {
 
     /// The epoch that programs see for a tenant whose epoch on this disk is `stored`. It is the same on all hosts.
     pub(crate) fn epoch_shown_to_programs(&self, tenant: &Tenant, stored: Epoch) -> Epoch {
-        // Read the baseline last, because it is raised before the numbers that it replaces are dropped.
+        // Read the baseline (the lowest epoch) last, because it is raised before the removals that it replaces are dropped.
         let removed = self.before_joining.read().epoch_of(tenant).max(stored);
         removed.max(self.baseline.read().of(tenant).into())
     }
@@ -125,7 +125,7 @@ impl StorageFile {
         self.baseline.read().clone()
     }
 
-    /// Merges `other` into the baseline, on the disk first and then in memory. Only one thread may call this at a time.
+    /// Raises each name's lowest epoch to that in `other`, on disk and then in memory. Only one thread at a time may do so.
     pub(crate) fn raise_baseline(&self, other: &Baseline) -> Result<()> {
         let before = self.baseline();
         let raised = before.merged(other);
@@ -143,7 +143,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Removes these tenants' markers from memory, after they were deleted from the file.
+    /// Forgets in memory which removals of these tenants were applied, after that was deleted from the file.
     pub(super) fn forget_markers(&self, tenants: &[&Tenant]) {
         let mut applied = self.applied.write();
         for tenant in tenants {
@@ -151,19 +151,19 @@ impl StorageFile {
         }
     }
 
-    /// Whether a request has been applied, also if its marker was dropped since.
+    /// Whether a request has been applied, even if its tenant was since deleted and the record of the removal dropped.
     pub(crate) fn has_finished_removal(&self, scope: &Scope, generation: Generation) -> bool {
         let is_dropped =
             |tenant| generation <= self.baseline().of(tenant) && !self.last_requests().contains_key(scope);
         self.covers(scope, generation) || scope.tenant().is_some_and(is_dropped)
     }
 
-    /// Whether one of the storage's markers covers this request.
+    /// Whether the storage has recorded this removal as applied, or a later one that includes it.
     pub fn covers(&self, scope: &Scope, generation: Generation) -> bool {
         self.applied.read().covers(scope, generation)
     }
 
-    /// Raises the marker of `scope`, on the disk first and then in memory. `deleted` counts the removal's records.
+    /// Records a removal as applied, on the disk first and then in memory. `deleted` counts the records that it deleted.
     pub fn mark(&self, scope: &Scope, generation: Generation, deleted: u64) -> Result<()> {
         self.database.write(|tx| {
             let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
@@ -182,7 +182,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Writes the markers of several removals in one transaction. The store must hold no value that they would remove.
+    /// Records several removals as applied, in one transaction. The store must hold no value that they would remove.
     pub(crate) fn write_applied_markers(&self, removed: &Applied) -> Result<()> {
         let mut newer = removed.scopes();
         newer.retain(|(scope, generation)| !self.covers(scope, *generation));
@@ -203,7 +203,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Registers this storage with a ledger, under a new token.
+    /// Registers this storage with a ledger, under a new random token that will prove its identity at the next start.
     ///
     /// # Errors
     /// The errors of [`Ledger::register`] and of the disk.
@@ -214,7 +214,7 @@ impl StorageFile {
         self.registered(next)
     }
 
-    /// The tokens that this storage has offered. If the ledger knows the storage, it has one of them.
+    /// The proofs of identity that this storage has offered at registrations. If the ledger knows the storage, it has one.
     pub fn known_tokens(&self) -> Vec<Token> {
         self.tokens.lock().known.clone()
     }
@@ -237,7 +237,7 @@ impl StorageFile {
         Ok(next)
     }
 
-    /// Records that the ledger has accepted `token`, and drops all earlier tokens.
+    /// Records that the ledger has accepted `token` as this storage's proof of identity, and drops all earlier tokens.
     pub fn registered(&self, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
         self.write_tokens(&[token])?;

@@ -27,7 +27,7 @@ const COPY_CHUNK_BYTES: usize = 64 << 10;
 pub struct LedgerSummary {
     /// The highest generation that was applied or requested for each scope.
     pub removed: Applied,
-    /// The baseline, which replaces the rows of deleted tenants.
+    /// The lowest epoch of each tenant name, which replaces the rows of deleted tenants.
     pub baseline: Baseline,
     /// Whether the storage has ever registered. If so, the store's data must exist.
     pub registered: bool,

@@ -21,9 +21,9 @@ use crate::scope::{Generation, Scope};
 
 /// Has the keys `format`, `storage` (the identity of the file's owner) and, optionally, [`NEW_IDENTITY`].
 pub(super) const IDENTITY: TableDefinition<&str, &str> = TableDefinition::new("identity");
-/// The key in [`IDENTITY`] of the identity that a store took because a copy had its first one.
+/// The key in [`IDENTITY`] of the new UUID that a store took because a copy of the store was running under its first one.
 pub(super) const NEW_IDENTITY: &str = "member";
-/// The storage's tokens, oldest first.
+/// The random tokens with which the storage proves its identity when it registers, oldest first.
 pub(super) const TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
 /// The storage's markers: maps a scope to the highest generation applied.
 pub(super) const APPLIED_MARKERS: TableDefinition<&str, u64> = TableDefinition::new("applied");
@@ -64,7 +64,6 @@ pub(super) fn to_scope(key: &str) -> Result<Scope> {
     }
 }
 
-/// Creates the tables of a new file.
 pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> {
     let mut identity = tx.open_table(IDENTITY)?;
     identity.insert("format", FORMAT)?;
@@ -117,7 +116,7 @@ pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result
     Ok(())
 }
 
-/// The value of [`NEW_IDENTITY`].
+/// The UUID that the store took because a copy of it was running under its first one, if that has happened.
 pub(super) fn new_identity(tx: &ReadTransaction) -> Result<Option<Uuid>> {
     let Some(entry) = tx.open_table(IDENTITY)?.get(NEW_IDENTITY)? else { return Ok(None) };
     let text = entry.value();
@@ -144,13 +143,12 @@ pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> 
     Ok(())
 }
 
-/// Reads the highest assigned generation from [`HIGHEST_GENERATION`].
 pub(super) fn read_highest_generation(table: &impl ReadableTable<(), u64>) -> Result<Generation> {
     let entry = table.get(())?.ok_or_else(|| corrupt("it has no generation counter"))?;
     Ok(Generation(entry.value()))
 }
 
-/// Reads the storage's markers from [`APPLIED_MARKERS`].
+/// Reads from [`APPLIED_MARKERS`] the last removal of each scope that the storage has applied.
 pub(super) fn read_applied_markers(table: &impl ReadableTable<&'static str, u64>) -> Result<Applied> {
     let mut applied = Applied::default();
     for entry in table.iter()? {
@@ -179,7 +177,7 @@ pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<
     })
 }
 
-/// All watermarks of a storage.
+/// The highest generation that a storage has acknowledged, for each scope.
 pub(super) fn watermarks(
     table: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,
@@ -193,7 +191,6 @@ pub(super) fn watermarks(
     Ok(marks)
 }
 
-/// Reads a storage's registration from [`STORAGES`].
 pub(super) fn member(
     table: &impl ReadableTable<u128, &'static str>,
     storage: Uuid,
@@ -239,7 +236,7 @@ pub(super) fn record_deleted_count(
     Ok(())
 }
 
-/// Maps a tenant's name, or `*` for all other names, to its baseline. Missing until the first tenant is dropped.
+/// Maps a tenant's name, or `*` for all other names, to its lowest epoch. Missing until a deleted tenant is first dropped.
 const BASELINE: TableDefinition<&str, u64> = TableDefinition::new("baseline");
 
 pub(super) fn baseline(tx: &ReadTransaction) -> Result<Baseline> {

@@ -14,7 +14,7 @@ const IDENTITY_IS_KEPT: &str = "a store that restarts or moves keeps its identit
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mistake {
-    /// A start checks only the token, and takes the identity from a running daemon.
+    /// A starting daemon checks only its registration token, and takes the identity from a running daemon.
     IgnoresSession,
     /// A daemon whose identity was taken only notes the error.
     ServesOnWhenDisplaced,

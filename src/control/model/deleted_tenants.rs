@@ -1,8 +1,8 @@
 //! (tests) A model that shows that a deleted tenant's rows can be dropped safely (`ledger/baseline.rs` has the rules).
 //!
-//! One name is made, cleared and deleted on two hosts. The removal of one other tenant moves the baseline as well.
-//! The first host may return to a snapshot of its disk, which stands for a copy too. A store without a fleet is a
-//! fleet of one. The main model has the steps within a removal, so here a removal is applied at once.
+//! One name is made, cleared and deleted on two hosts. Dropping another tenant also raises the baseline, the lowest epoch
+//! of unknown names. The first host may return to a snapshot of its disk, which stands for a copy too. A store without a
+//! fleet is a fleet of one. The main model has the steps within a removal, so here a removal is applied at once.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -17,25 +17,25 @@ const OPENS: &str = "the ledger on a disk knows the epoch directory of its tenan
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mistake {
-    /// A tenant's floor (its highest requested generation) is dropped without raising the baseline.
+    /// The ledger drops a tenant's last removal without raising the baseline, the lowest epoch of unknown names.
     NoBaseline,
-    /// An existing tenant gets no baseline of its own, so its epoch rises with the fleet's baseline.
+    /// An existing tenant's lowest epoch is not saved, so its epoch rises when the fleet drops other tenants.
     NoOwnBaseline,
-    /// A tenant's own baseline is kept when its floor is dropped.
+    /// A tenant's old lowest epoch is kept when the ledger drops the tenant's last removal.
     OwnBaselineStays,
-    /// The floor of a request that is not complete is dropped.
+    /// The ledger drops a tenant's last removal although that request is not complete.
     DropsOpenRequest,
-    /// A host drops the marker of a tenant that still exists there.
+    /// A host forgets which removal it has applied to a tenant that still exists there.
     MarkerOfLiving,
-    /// A host drops a marker that its baseline has not reached.
+    /// A host forgets a tenant's applied removal before the name's lowest epoch has risen to that generation.
     MarkerBeforeBaseline,
-    /// A store that was restored from a snapshot concludes from a missing floor that it has missed no removal.
+    /// A store that was restored from a snapshot finds no removal in the ledger, and concludes that it has missed none.
     SnapshotTrustsLedger,
-    /// A host clears each tenant whose baseline is above its marker.
+    /// Every host, restored or not, clears each tenant whose lowest epoch is above its last applied removal.
     EveryDiskIsASnapshot,
     /// A store that was restored from a snapshot forgets the request that it had noted.
     ForgetsAsked,
-    /// Rows are dropped although a host runs an older release, which knows no baseline.
+    /// Rows are dropped although a host runs an older release, which knows no lowest epochs (the baseline).
     IgnoresOlderHost,
 }
 
@@ -49,7 +49,7 @@ struct Disk {
     asked: u8,
     /// The highest generation that this disk has noted.
     known: u8,
-    /// The baseline that this disk has for the tenant's name.
+    /// The lowest epoch that this disk has recorded for the tenant's name.
     baseline: u8,
 }
 
@@ -95,7 +95,7 @@ struct DroppingState {
 }
 
 impl DroppingState {
-    /// The baseline that the ledger has for the tenant's name. It is 0 while the tenant has a floor.
+    /// The lowest epoch that the ledger has for the tenant's name. It is 0 while the ledger has the tenant's last removal.
     fn baseline_of_name(&self) -> u8 {
         self.floor.map(|_| 0).or(self.own_baseline).unwrap_or(self.baseline)
     }
@@ -129,7 +129,7 @@ struct Dropping {
     /// How many of the `HOSTS` hosts take part. The others do nothing.
     hosts: usize,
     has_snapshots: bool,
-    /// The last host runs a release that knows no baseline.
+    /// Whether the last host runs a release that does not know that deleted tenants' rows can be dropped.
     has_older_host: bool,
     mistake: Option<Mistake>,
 }

@@ -89,7 +89,7 @@ impl Protocol {
     }
 
     /// After a caller has its answer, no older value of the scope is visible, and a new write gets an epoch that the
-    /// removal does not clear. A closed fence ensures both, so only open tenants are checked.
+    /// removal does not clear. A closed tenant shows no value and takes no write, so only open ones are checked.
     fn answers_are_boundaries(&self, s: &System) -> bool {
         let answered = s.ledger.requests.iter().filter(|r| s.callers[r.caller] == Caller::Answered);
         s.daemon.phase != Phase::Up
@@ -148,8 +148,8 @@ impl Protocol {
         (0..VALUES).all(|value| s.daemon.names[value].is_none() || !moved(value))
     }
 
-    /// A tenant stays closed from its fencing, or from a start, until the ledger has the acknowledgement. Until then, a
-    /// start also loads none of the tenant's values.
+    /// A tenant stays closed from when a removal closes it, or from a start, until the ledger has the acknowledgement.
+    /// Until then, a start also loads none of the tenant's values.
     fn ready_after_ack(&self, s: &System) -> bool {
         (0..TENANTS).filter(|_| s.daemon.phase == Phase::Up).all(|tenant| {
             let acked = s.ledger.watermarks[0].epoch_of(tenant);

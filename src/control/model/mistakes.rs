@@ -12,19 +12,19 @@ pub(super) enum Mistake {
     RepeatIsNew,
     /// `publish.commit` writes into the tenant's current epoch directory, whatever epoch the writer was told.
     NoEpochCheck,
-    /// `ledger.ack` before `removal.marker`.
+    /// The removal is acknowledged (`ledger.ack`) before the store has recorded it as applied (`removal.marker`).
     AckBeforeMarker,
-    /// `removal.marker` before `removal.delete`.
+    /// The removal is recorded as applied (`removal.marker`) before the files are deleted (`removal.delete`).
     MarkerBeforeDelete,
-    /// `removal.open` before `ledger.ack`.
+    /// The tenants take writes again (`removal.open`) before the removal is acknowledged (`ledger.ack`).
     OpenBeforeAck,
-    /// `removal.trash` before `removal.hide`.
+    /// The files move to the trash (`removal.trash`) before their names leave the index (`removal.hide`).
     TrashBeforeHide,
-    /// The caller is answered before `removal.accept`: the agent closes the fence later.
+    /// The caller is answered before the scope's values are hidden (`removal.accept`), which happens only later.
     AnswersFirst,
-    /// No `removal.sync`.
+    /// The removal does not sync its deletions to the disk (`removal.sync`).
     NoSync,
-    /// No `removal.drain`.
+    /// The removal does not wait for the writes that are being published (`removal.drain`).
     NoDrain,
     /// A failure of `removal.delete` is ignored, and `removal.verify` does not check for remaining records.
     NoVerify,
@@ -34,7 +34,7 @@ pub(super) enum Mistake {
     OwnTrashAlone,
     /// A request for one tenant removes all tenants.
     GlobalInstead,
-    /// A failed attempt leaves the counters at zero.
+    /// A failed removal sets the tenant's usage counters to zero.
     CountersOnFailure,
     /// After a start, a pending scope reports zero usage although its records were never counted.
     UncountedIsZero,
@@ -52,9 +52,9 @@ pub(super) enum Mistake {
     ModeOfTheFloor,
     /// A global logical request covers a pending physical one of a tenant.
     ModeOfOneScope,
-    /// `removal.open` also opens fences that a later removal has closed.
+    /// `removal.open` also reopens the tenants that a later removal has closed.
     OpensForAll,
-    /// `removal.open` trusts the fence's epoch, which after a start may come from a marker that is not acknowledged.
+    /// `removal.open` trusts the tenant's epoch, which after a start may be that of an unacknowledged removal.
     OpensByEpoch,
 }
 

@@ -80,7 +80,7 @@ struct Protocol {
     owners: [usize; VALUES],
     /// For each writer, whether it takes part.
     writes: [bool; WRITERS],
-    /// Whether a writer is told its epoch first, with its work, and creates its file later.
+    /// Whether a writer learns its tenant's epoch in advance, and creates its file later, as in a conditional write.
     conditional: [bool; WRITERS],
     faults: FaultBudget,
     /// Whether a crash may be a power loss, which undoes all changes that were not synced.
@@ -94,22 +94,22 @@ struct Protocol {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
-    /// `ledger.submit`
+    /// A caller records its removal request in the ledger (`ledger.submit`).
     Submit {
         caller: usize,
         answered: bool,
     },
-    /// `removal.accept`, after which this caller gets its answer.
+    /// The daemon hides the scope's values (`removal.accept`), after which this caller gets its answer.
     Answer(usize),
-    /// The other storage applies and acknowledges something.
+    /// The other storage applies and acknowledges this pending removal.
     PeerAcks(Pending),
-    /// `ledger.poll`, with the entry that the agent chooses to work on.
+    /// The removal agent polls the ledger (`ledger.poll`), and chooses this pending removal to work on.
     Poll(Pending),
-    /// The agent's next step succeeds.
+    /// The next step of the running removal succeeds.
     Step(Step),
-    /// The agent's next step fails before it has changed anything.
+    /// The next step of the running removal fails before it has changed anything.
     Fails(Step),
-    /// `removal.marker` reports an error, although the marker is durable.
+    /// Recording the removal as applied (`removal.marker`) reports an error, although the record is durable.
     MarkerUncertain,
     /// `ledger.ack` is recorded, and the answer is lost.
     AckUnanswered,

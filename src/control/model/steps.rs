@@ -103,11 +103,11 @@ impl Protocol {
         s.ledger.floors.advance(scope, generation);
     }
 
-    /// `removal.accept`: closes the scope's fences, which hides its old values and blocks the writes that it would remove.
+    /// `removal.accept`: closes the scope's tenants, which hides their old values and blocks their writes.
     fn accept(&self, s: &mut System, caller: usize) {
         let asked = s.ledger.requests.iter().find(|r| r.caller == caller).cloned();
         let Some(Request { scope, mode, generation, .. }) = asked else { return };
-        // The agent may have applied the removal already.
+        // The removal may have been applied already.
         if !s.marker.covers(scope, generation) && !self.is(Mistake::AnswersFirst) {
             self.fence(s, Pending { scope, generation, mode });
         }
@@ -120,7 +120,7 @@ impl Protocol {
         }
     }
 
-    /// `ledger.ack`: raises the store's watermark, and so covers every earlier request that the scope includes.
+    /// `ledger.ack`: acknowledges a removal for the store, and with it every earlier request that the scope includes.
     fn acknowledge(&self, s: &mut System, what: Pending) {
         let acked = s.ledger.watermarks[0];
         for r in &mut s.ledger.requests {
@@ -136,7 +136,7 @@ impl Protocol {
         }
     }
 
-    /// The agent starts an attempt at an entry of the poll. If the marker covers the entry, it resumes after the marker.
+    /// Starts an attempt at a pending removal. If it is already marked as applied, the attempt resumes after that step.
     fn start_attempt(&self, s: &mut System, what: Pending) {
         if self.is(Mistake::DestructivePoll) {
             s.ledger.floors.set(what.scope, 0);
@@ -192,7 +192,7 @@ impl Protocol {
         live.is_none() && !named && !kept
     }
 
-    /// Carries out the agent's next step successfully. Returns `None` if the step has to wait.
+    /// Carries out the next step of the running removal successfully. Returns `None` if the step has to wait.
     fn advance(&self, s: &mut System) -> Option<()> {
         let work = s.daemon.work?;
         let what = work.what;
@@ -282,12 +282,12 @@ impl Protocol {
         true
     }
 
-    /// `removal.open`: opens the fences under the new epoch, except those that a later removal has closed.
+    /// `removal.open`: lets the tenants take writes under the new epoch, except those that a later removal has closed.
     fn open(&self, s: &mut System, what: Pending) {
         for tenant in (0..TENANTS).filter(|t| self.cleared_scope(what).has(*t)) {
             let fence = &mut s.daemon.fences[tenant];
             fence.epoch = fence.epoch.max(what.generation);
-            // The fence's epoch will not do here: after a start it is the marker's, which may not be acknowledged yet.
+            // The tenant's epoch will not do here: after a start it may be that of a removal that is not acknowledged yet.
             let acked = if self.is(Mistake::OpensByEpoch) { fence.epoch } else { what.generation };
             if self.is(Mistake::OpensForAll) || fence.closed_towards <= Some(acked) {
                 fence.closed_towards = None;
@@ -309,7 +309,7 @@ impl Protocol {
         s.daemon.usage[tenant] = Some(s.disk.count(&self.owners, tenant));
     }
 
-    /// The agent's step fails before it has changed anything. The attempt ends, and the fences stay closed.
+    /// The removal's next step fails before it has changed anything. The attempt ends, and the tenants stay closed.
     fn fail(&self, s: &mut System) -> Option<()> {
         let work = s.daemon.work?;
         let plan = self.plan(work.what.mode);

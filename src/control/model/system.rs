@@ -33,7 +33,7 @@ impl Scope {
     }
 }
 
-/// A generation for each scope. It models both a store's markers (`ledger::Applied`) and its acknowledgements.
+/// A generation for each scope. It models both a store's applied removals (`ledger::Applied`) and its acknowledgements.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct Marks {
     pub(super) global: Number,
@@ -101,9 +101,9 @@ pub(super) struct Ledger {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Place {
-    /// `t/<tenant>/<epoch>`
+    /// The epoch directory is in use, at `t/<tenant>/<epoch>`.
     Live,
-    /// `.trash/<generation>/<tenant>/<epoch>`
+    /// The removal of this generation has moved the epoch directory to `.trash/<generation>/<tenant>/<epoch>`.
     Trash(Number),
 }
 
@@ -111,7 +111,7 @@ pub(super) enum Place {
 pub(super) struct Record {
     /// The number of the epoch directory that holds the record, whether that directory is live or in the trash.
     pub(super) dir: Number,
-    /// The epoch that its writer was told.
+    /// The tenant's epoch that the record's writer had learnt before it wrote.
     pub(super) epoch: Number,
 }
 
@@ -139,15 +139,15 @@ pub(super) enum Phase {
 pub(super) enum Writer {
     #[default]
     Idle,
-    /// The writer was told an epoch together with its work, but has not created a file yet.
+    /// The writer has learnt its tenant's epoch, for a conditional write, but has not created a file yet.
     Told(Number),
     /// `stage.create`: the writer has a file in `.staging`, created in epoch `admitted` for work of epoch `told`.
     Staged { told: Number, admitted: Number },
-    /// Holds a lease; the file is still in `.staging`.
+    /// The writer holds a lease, which a removal must wait for. Its file is still in `.staging`.
     Leased { told: Number, admitted: Number },
-    /// `publish.commit`: holds the lease; the record is in its directory, and no name leads to it yet.
+    /// `publish.commit`: the record is in its directory, but not in the index yet. A removal must still wait for it.
     Committed { told: Number },
-    /// Published, refused, or dead.
+    /// The writer has published its value, was refused, or has died.
     Done,
 }
 
@@ -217,7 +217,7 @@ impl Step {
     }
 }
 
-/// The attempt that the agent is making.
+/// The attempt at a removal that is under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Work {
     pub(super) what: Pending,
@@ -259,11 +259,11 @@ pub(in crate::control) enum Caller {
 /// History that only the invariants read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(in crate::control) struct History {
-    /// The generation that each tenant was fenced for since the start of the daemon.
+    /// For each tenant, the highest generation whose removal has closed it since the daemon started.
     pub(super) fenced_for: [Number; TENANTS],
     /// The generation that each tenant had pending when the daemon started.
     pub(super) pending_at_start: [Number; TENANTS],
-    /// A value went that no removal covers and nobody evicted.
+    /// Whether a value has vanished that no removal covers and nobody evicted.
     pub(super) has_lost_value: bool,
 }
 
@@ -271,7 +271,7 @@ pub(in crate::control) struct History {
 pub(super) struct System {
     pub(super) callers: Vec<Caller>,
     pub(super) ledger: Ledger,
-    /// The storage's applied markers: durable at once, in the storage's own file.
+    /// The last removal of each scope that the storage has applied. It is durable at once, in the storage's own file.
     pub(super) marker: Marks,
     pub(super) disk: Disk,
     /// The disk as of the last sync, to which a power loss reverts.

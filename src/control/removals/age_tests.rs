@@ -1,7 +1,7 @@
-//! Tenants come and go, and every table of the ledger, etcd, the agent and the outline keeps its size.
+//! Tests that no table in the ledger, in etcd, in memory or in the saved directory tree grows as tenants come and go.
 //!
-//! The tables are listed from the file and from etcd, so a new one is counted too. It also changes the list of names
-//! that each test expects: give it a row in the round trip then.
+//! The tables are listed from the file and from etcd, so a new one is counted too. A new table also changes the list of
+//! names that each test expects. Make the test fill it then.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -113,7 +113,7 @@ fn a_deleted_tenant_keeps_its_rows_while_it_has_trash() {
     let path = dir.path().join("store");
     let host = open(&path, &Coordinator::Local);
     come_and_go(&host, 0);
-    // The agent empties the trash only at its start and after a logical removal.
+    // The daemon empties the trash only at its start and after a logical removal.
     assert!(wait_until(|| std::fs::read_dir(path.join("data/.trash")).unwrap().count() == 0));
     std::fs::create_dir_all(path.join("data/.trash/2/pvc-0-2@0.0")).unwrap();
     for n in 0..KEPT {

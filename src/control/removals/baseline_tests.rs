@@ -115,7 +115,7 @@ fn outdated_snapshot(snapshot: &Path, settings: &EtcdSettings) -> Vec<(String, S
     let ledger = EtcdLedger::new(settings).unwrap();
     let host = start();
     put(&host.store, make_tenant(&host.store));
-    // A copy of a stopped store would have an outdated token after the next start.
+    // Copy the running store, since the next start would outdate the registration token in a copy of the stopped one.
     let status = std::process::Command::new("cp").arg("-a").args([&original, snapshot]).status();
     assert!(status.unwrap().success());
     clear(&host, NAME, Mode::Physical);

@@ -1,13 +1,12 @@
 //! Reads a storage's pending removals from etcd, records its acknowledgements, and records which requests are complete.
 //!
-//! - A daemon's poll of etcd first checks whether anything has changed. Every tenant that has been cleared
-//!   has rows in etcd, so reading them all each time would be costly. etcd returns the rows only if they have
-//!   changed (`Compare::same_revision_and_value`). The poll compares values as well as revisions, because an etcd that was
-//!   restored from a backup reuses revisions.
-//! - Whether a request is complete is derived from the acknowledgements, and then recorded. After a host has
-//!   acknowledged a request, it searches for a missing acknowledgement, in batches that double in size. If
-//!   two hosts acknowledge at the same time, the later one sees both acknowledgements. If a crash prevents a
-//!   host from recording the completion, the completion can still be derived later.
+//! - A daemon's poll of etcd first checks whether anything has changed. Every tenant that has been cleared has rows in
+//!   etcd, so reading them all each time would be costly. etcd returns the rows only if they have changed. The poll
+//!   compares values as well as revisions, because an etcd that was restored from a backup reuses revisions.
+//! - Whether a request is complete is derived from the acknowledgements, and then recorded. After a host has acknowledged a
+//!   request, it searches for a missing acknowledgement, in batches of growing size. If two hosts acknowledge at the same
+//!   time, the later one sees both acknowledgements. If a crash prevents a host from recording the completion, the
+//!   completion can still be derived later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -31,8 +30,8 @@ use crate::ledger::rules::{self, Member, no_such_generation};
 use crate::scope::{Generation, Scope};
 
 impl EtcdLedger {
-    /// Polls a storage's progress, and renews its session if that is due. Every tenant that was ever cleared has a floor
-    /// and a watermark, so these are read only if one may have changed. Otherwise the cached progress is returned.
+    /// Polls a storage's progress, and renews its session if that is due. Every tenant that was ever cleared has two keys,
+    /// for its last request and its acknowledgement. They are read only if one may have changed, or else the cache answers.
     pub(super) fn poll_storage_progress(&self, storage: Uuid) -> Result<StorageProgress> {
         let (same, known) = self.standings.lock().get(&storage).cloned().unzip();
         let standing =
@@ -97,7 +96,7 @@ impl EtcdLedger {
             self.note_removals_before_joining(row, floors)?;
         }
         let standing = self.parse_storage_progress(storage, found)?;
-        // These keys show every change: a submission writes `seq` and a floor, and an acknowledgement writes `seen`.
+        // These keys show every change: a submission writes `seq` and a `floor` key, and an acknowledgement writes `seen`.
         let mut same = Compare::unchanged_since_read(&self.keys.storage(storage), row);
         same.extend(Compare::unchanged_since_read(&self.keys.highest_generation_key(), seq));
         same.extend(Compare::unchanged_since_read(&self.keys.last_seen_key(storage), seen));
@@ -118,14 +117,14 @@ impl EtcdLedger {
         let first = rows::parse_row::<StorageRow>(row)?.first;
         let mut before = Applied::default();
         for (scope, latest) in self.latest_removals(floors)?.scopes() {
-            // A floor above `first` is pending or applied here. It may have replaced an earlier floor, of at most `first`.
+            // A removal after this store joined (`first`) is pending or applied here. It may hide one from before.
             before.advance(&scope, latest.min(first));
         }
         self.before_joining.get_or_init(|| before.into());
         Ok(())
     }
 
-    /// Each scope's latest removal, from the ledger's floors.
+    /// Each scope's latest requested removal, parsed from the ledger's `floor` keys.
     pub(super) fn latest_removals(&self, floors: &RangeResponse) -> Result<Applied> {
         let mut removed = Applied::default();
         for entry in &floors.kvs {
@@ -192,7 +191,7 @@ impl EtcdLedger {
             let mut marks = Applied::default();
             marks.advance(&Scope::Global, rows::parse_generation_or_zero(&global)?);
             marks.advance(scope, rows::parse_generation_or_zero(&own)?);
-            // A copy of a store may owe a request whose record was dropped. The floor still proves the request's scope.
+            // A copy of a store may still have to apply a request that etcd has dropped. The `floor` key proves its scope.
             let floor = floor.first_entry().map(rows::to_floor).transpose()?;
             let is_floor = floor.is_some_and(|(floor, _)| floor.highest() == generation);
             let is_owed = is_floor && !marks.covers(scope, generation);
@@ -335,7 +334,7 @@ impl EtcdLedger {
         self.commit_if_unchanged(vec![Compare::has_mod_revision(&open, revision)], change).map(drop)
     }
 
-    /// Reads the storages' global watermarks and those of `scopes`. Reading all would take a key per storage and tenant.
+    /// Reads what the storages have acknowledged globally and for `scopes`. All would take a key per storage and tenant.
     pub(super) fn read_watermarks(
         &self,
         storages: impl Iterator<Item = Uuid>,
@@ -353,7 +352,7 @@ impl EtcdLedger {
         self.parse_watermarks(&all)
     }
 
-    /// Parses `ack` keys into the watermarks of each storage.
+    /// Parses `ack` keys into the highest generation that each storage has acknowledged for each scope.
     pub(super) fn parse_watermarks(&self, found: &RangeResponse) -> Result<BTreeMap<Uuid, Applied>> {
         let mut marks = BTreeMap::<Uuid, Applied>::new();
         for entry in &found.kvs {

@@ -206,8 +206,8 @@ impl Client {
         self.access.lock().agent.clone()
     }
 
-    /// Opens a stream at the current endpoint, and calls `heard` for each line until the stream ends. There is no retry,
-    /// because the events are only hints that it is time to poll.
+    /// Opens a watch stream at the current endpoint, and calls `heard` for each line until the stream ends. There is no
+    /// retry, because the events are only hints that it is time to poll.
     ///
     /// An idle stream looks like a dead one, so it ends after [`limits::ETCD_WATCH`]. The polls notice a dead member sooner.
     pub(super) fn watch_stream(

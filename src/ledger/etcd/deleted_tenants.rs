@@ -1,7 +1,7 @@
 //! Drops the keys of the tenants that no store of a fleet has any more. `ledger/baseline.rs` has the rules.
 //!
-//! One host drops their floors, and then each deletes its own acknowledgements. Every change compares the baseline's
-//! key, so of two hosts that drop at the same time, one stops.
+//! One host drops the `floor` keys with their last removals, and then each deletes its own acknowledgements. Every change
+//! compares the key `baseline/g`, which each drop rewrites, so of two hosts that drop at the same time, one stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +22,14 @@ const TENANTS_DROPPED_PER_TXN: usize = limits::ETCD_MARKS_AT_ONCE / 2;
 
 /// A deleted tenant whose keys in etcd are to be dropped.
 struct DeletedTenant<'a> {
-    /// The generation of the tenant's last removal, or 0 if it has a baseline key but no floor.
+    /// The generation of the tenant's last removal, or 0 if etcd has only a `baseline` key for it, and no removal.
     latest: Generation,
     scope: Scope,
     floor: Option<&'a KeyValue>,
 }
 
 impl EtcdLedger {
-    /// Builds the baseline from the `floor` and `baseline` keys of one read. A tenant that has a floor gets the baseline 0.
+    /// Builds each tenant name's lowest epoch from the `floor` and `baseline` keys of one read. A `floor` key makes it 0.
     pub(super) fn to_baseline(&self, floors: &RangeResponse, baselines: &RangeResponse) -> Result<Baseline> {
         let mut baseline = Baseline::default();
         for entry in &baselines.kvs {
@@ -47,7 +47,7 @@ impl EtcdLedger {
         Ok(baseline)
     }
 
-    /// Drops the floors of the deleted tenants, except the latest ones. Stops early once `goes_on` returns `false`.
+    /// Drops the etcd keys of all deleted tenants but the latest ones. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_deleted_tenants(&self, goes_on: &dyn Fn() -> bool) -> Result<()> {
         let key = self.keys.baseline(&Scope::Global);
         let [floors, baselines, open, current] = self.read([
@@ -98,7 +98,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Every tenant of the fleet. `None` if they are not all known, or a member does not follow the baseline.
+    /// Every tenant of the fleet. `None` if they are not all known, or a member's release is too old for dropping tenants.
     fn all_tenants_if_baseline_followed(&self) -> Result<Option<BTreeSet<Tenant>>> {
         let [storages] = self.read_paged(["storage"])?;
         let mut members = Vec::new();
@@ -112,7 +112,7 @@ impl EtcdLedger {
         self.tenants_of_all(&members)
     }
 
-    /// Deletes a storage's acknowledgements of the tenants that have no floor. Stops early once `goes_on` returns `false`.
+    /// Deletes a storage's acknowledgements for tenants that etcd has dropped. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_acknowledgements(&self, storage: Uuid, goes_on: &dyn Fn() -> bool) -> Result<()> {
         let [floors, acks] = self.read([self.keys.range_of_kind("floor"), self.keys.acks_of(storage)])?;
         let floors = self.entries_by_tenant("floor", &floors);
@@ -120,7 +120,7 @@ impl EtcdLedger {
         unused.retain(|(tenant, _)| !floors.contains_key(tenant));
         for part in unused.chunks(limits::ETCD_MARKS_AT_ONCE).take_while(|_| goes_on()) {
             let mut compare = vec![Compare::has_mod_revision(&self.keys.retired(storage), super::Int(0))];
-            // A poll reads the acknowledgements again only if `seen` has changed.
+            // A poll reads the acknowledgements again only if the heartbeat key `seen` has changed.
             let mut change = vec![self.heartbeat_put_op(storage)];
             for (tenant, entry) in part {
                 let key = self.keys.ack(storage, &Scope::Tenant(tenant.clone()));
@@ -139,7 +139,7 @@ impl EtcdLedger {
     }
 }
 
-/// The tenants whose keys are to be dropped, oldest first. The list is empty unless one of them has a floor.
+/// The deleted tenants whose keys are to be dropped, oldest first. It is empty unless one of them has had a removal.
 fn choose_tenants_to_drop<'a>(
     floors: &BTreeMap<Tenant, &'a KeyValue>,
     named: &BTreeMap<Tenant, &KeyValue>,

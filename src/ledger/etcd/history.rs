@@ -13,7 +13,7 @@ use crate::ledger::request::Request;
 use crate::ledger::rules::{no_such_generation, no_such_id};
 use crate::scope::{Generation, Scope};
 
-/// The storages and the scopes whose watermarks must be read.
+/// The storages and the scopes whose acknowledgements must be read from etcd.
 #[derive(Default)]
 struct WatermarkQuery {
     storages: BTreeSet<Uuid>,
@@ -38,7 +38,7 @@ impl EtcdLedger {
                 return Err(no_such_id(id));
             }
             let generation = rows::parse_generation_or_zero(&found)?;
-            // A request moves from `req` to `past`, and is then dropped with its id. It may move between these reads.
+            // An old request moves from the key `req` to `past`, and is then dropped. It may move between these reads.
             let [past, again] = self.read_keys([&self.keys.generation_key("past", generation), &rid])?;
             if let Some(entry) = past.first_entry() {
                 return rows::parse_row::<RequestRow>(entry)?.request(generation).map(Some);
@@ -104,7 +104,7 @@ impl EtcdLedger {
     fn add_targets_and_state(&self, made: Vec<StoredRequest>) -> Result<Vec<Request>> {
         let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
-        // For a complete request only the retired targets' watermarks are needed, since all others have acknowledged it.
+        // For a complete request only the retired targets are looked up, since all others have acknowledged it.
         let mut here = WatermarkQuery::default();
         let mut gone = WatermarkQuery::default();
         for made in &made {

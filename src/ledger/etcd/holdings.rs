@@ -1,4 +1,4 @@
-//! What each store tells the fleet of its contents, so that every host gives the same answer to a removal.
+//! Each store tells the fleet its tenants and its undeleted files, so that every host gives the same answer to a removal.
 //! Daemons up to 0.6.0 neither write nor read these keys.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,19 +17,19 @@ use crate::ledger::fleet::Leftovers;
 use crate::ledger::row;
 use crate::scope::Generation;
 
-/// The last word of the stamp of a store whose daemon has stopped, so that its tenants cannot change.
+/// Ends the stamp on a store's tenant list in etcd if the store's daemon has stopped, so that the list cannot change.
 const STOPPED_DAEMON_SUFFIX: &str = "final";
 
-/// The value of `has/{id}/g`, which says what a store's list of tenants was compared with: the last bump, and a digest
-/// of the tenants.
+/// The value of `has/{id}/g`, which vouches for a store's list of tenants in etcd: the generation of the last `fencefs
+/// bump`, a digest of the tenants, and whether the daemon still runs.
 fn tenant_list_stamp(bumped: Generation, tenants: &BTreeSet<Tenant>, is_final: bool) -> String {
     let names: Vec<&str> = tenants.iter().map(Tenant::as_str).collect();
     let digest = xxh3_64(names.join("/").as_bytes());
     format!("{bumped} {digest:016x} {}", if is_final { STOPPED_DAEMON_SUFFIX } else { "running" })
 }
 
-/// Whether a member's list of tenants can be relied on. One that has lost contact may have made tenants since, and a
-/// bump follows a restore. A daemon of 0.7.0 writes no stamp.
+/// Whether a member's list of tenants in etcd can be relied on. A member that has lost contact may have made tenants since,
+/// and a list from before a `fencefs bump` may come from a backup. A daemon of 0.7.0 writes no `stamp` for its list.
 fn is_tenant_list_current(stamp: Option<&str>, has_session: bool, bumped: Generation) -> bool {
     match stamp {
         Some(stamp) => {
@@ -73,7 +73,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Makes etcd's list equal to `tenants`, then writes `stamp`. Between several transactions, the stamp is void.
+    /// Makes etcd's list equal to `tenants`, then writes `stamp` to mark it valid. Between transactions it is invalid.
     fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
         let record = |tenant: &Tenant| match self.keys.tenant_holding_key(storage, tenant) {
             key if tenants.contains(tenant) => Op::put(&key, ""),
@@ -156,7 +156,7 @@ impl EtcdLedger {
         ))
     }
 
-    /// Records the files that removals have left in the daemon's store. The agent calls this before each acknowledgement.
+    /// Tells the fleet which files the removals have left in the daemon's store. It is called before each acknowledgement.
     pub(crate) fn record_undeleted_files(&self, storage: Uuid, left: Leftovers) -> Result<()> {
         let key = self.keys.undeleted_files_key(storage);
         let has_any = !left.quarantined.is_empty() || left.attached > Some(0);

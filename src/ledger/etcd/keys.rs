@@ -17,9 +17,9 @@
 //! | `done/{gen}` | when the request became complete |
 //! | `fail/{gen}` | the number of failed attempts, and the last error |
 //! | `past/{gen}` | the reduced form of a request that was dropped and had an id |
-//! | `floor/g`, `floor/t/{tenant}` | highest generations requested: physical, logical; the mark of the higher request |
-//! | `baseline/g` | the baseline's generation, and a mark that changes whenever the baseline of a name does |
-//! | `baseline/t/{tenant}` | the earlier baseline of a tenant that exists and has no floor |
+//! | `floor/g`, `floor/t/{tenant}` | highest generations requested: physical, logical; the later request's random ID |
+//! | `baseline/g` | the lowest epoch of all other names, and a random ID that changes whenever any lowest epoch does |
+//! | `baseline/t/{tenant}` | the earlier lowest epoch of a tenant that exists and has no `floor` key |
 //! | `ack/{id}/g`, `ack/{id}/t/{tenant}` | highest generation that a storage acknowledged |
 //! | `has/{id}/t/{tenant}` | nothing; the storage has this tenant |
 //! | `has/{id}/g` | the bump at which that list was complete, a digest of it, and `running` or `final` |
@@ -45,7 +45,7 @@ const KINDS_KEYED_BY_GENERATION: [&str; 5] = ["req", "open", "done", "fail", "pa
 /// Builds the names of the etcd keys below one ledger's prefix.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct EtcdKeyNames {
-    /// Ends in a slash.
+    /// The ledger's key prefix in etcd. It ends in a slash.
     prefix: String,
 }
 
@@ -142,7 +142,7 @@ impl EtcdKeyNames {
         self.with_prefix(&format!("{kind}/{}", encode_generation(generation)))
     }
 
-    /// Every key of a kind.
+    /// The range of all etcd keys below `{prefix}/{kind}/`.
     pub(super) fn range_of_kind(&self, kind: &str) -> Range {
         let all = Range::below(&self.with_prefix(&format!("{kind}/")));
         // Leave out foreign keys, such as those of a ledger with a nested prefix, so that etcd does not count them.

@@ -10,7 +10,7 @@ use super::wire::{Int, TimeToLive};
 use crate::config::limits;
 use crate::error::Result;
 
-/// What watching a session has shown.
+/// What watching a daemon's session key and lease in etcd has shown about the daemon.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Liveness {
     /// The daemon is dead or cannot reach etcd. `session` is the revision of the session that it left, or 0.

@@ -41,11 +41,11 @@ impl DaemonSession {
 /// The terms on which a daemon registers an identity.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum IdentityClaimMode {
-    /// Only the token is checked, even if another daemon has a session under this identity.
+    /// Only the storage's registration token is checked, even if another daemon has a session under this identity.
     ByToken,
-    /// No other daemon may have a session, except the one of this revision, which was seen to be silent.
+    /// No other daemon may have a session, except the one with this revision, which was seen not to renew its lease.
     IfVacant { silent_session: Int },
-    /// The identity is new, but its store is not empty. It is a target of all generations after `first`.
+    /// The store is a copy that takes a new identity. It is not empty, so it must apply all removals after `first`.
     AsCopy { first: Generation },
 }
 
@@ -77,7 +77,7 @@ impl EtcdLedger {
             }
             let is_new = before.is_none();
             let row = found.first_entry().map(rows::parse_row::<StorageRow>).transpose()?;
-            // A restored ledger may have an old token that the storage has dropped. After a bump, accept that token once.
+            // A restored ledger may have a token that the storage has dropped. After `fencefs bump`, accept it once.
             let excused = row.as_ref().filter(|row| row.bumped < bumped).map(|row| row.token);
             let known: Vec<Token> = known.iter().copied().chain(excused).collect();
             Member::after_registration(before, &known, next)?;
@@ -134,7 +134,7 @@ impl EtcdLedger {
         Ok(true)
     }
 
-    /// All members, cached under the revision `mver`. The caller's commit must compare `mver` to detect a later change.
+    /// All members, cached under `mver`, the member list's revision. The caller's commit must compare it to see a change.
     pub(super) fn members_at(&self, mver: Int) -> Result<Arc<Members>> {
         if let Some((of, members)) = &*self.members.lock()
             && *of == mver
@@ -155,7 +155,7 @@ impl EtcdLedger {
         Members::from_rows(storages, retired, |kind, entry| self.storage_in_key(kind, entry))
     }
 
-    /// Whether a session may belong to a running daemon. It cannot if it names the file that this daemon has locked.
+    /// Whether a session may be another running daemon's. It is not if it names the ledger file that this one has locked.
     fn may_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
         let Some(entry) = session.first_entry() else { return Ok(false) };
         Ok(entry.mod_revision != silent_session && rows::parse_row::<SessionRow>(entry)?.lock != self.lock)
@@ -169,7 +169,7 @@ impl EtcdLedger {
         Ok(last.filter(|last| last.token != session.token && last.revision > session.previous_revision))
     }
 
-    /// The last registration of an identity, even a retired one. A retirement applies only to the store that made it.
+    /// The last registration of an identity, even a retired one, since retiring one store does not retire its copies.
     pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
         let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
         let Some(entry) = found.first_entry().or(retired.first_entry()) else { return Ok(None) };
@@ -223,8 +223,8 @@ impl EtcdLedger {
         let kinds = ["storage", "session"];
         let counted = self.read(kinds.map(|kind| self.keys.range_of_kind(kind).count_only()))?;
         let [mut size, mut present] = counted.map(|found| usize::try_from(found.count.0).unwrap_or(0));
-        // Read all keys, which is costly, only if some may be foreign. A host joins with both keys, so one alone is
-        // suspect.
+        // Read all keys, which is costly, only if some may not be this ledger's. A host joins with both a `storage` and a
+        // `session` key, so a new key without the other is suspect.
         let before = self.census.lock().as_ref().map_or((0, 0), |c| (c.present + c.absent, c.absent));
         let is_suspect = present > size || size > before.0 && size - present > before.1;
         if self.saw_foreign_key.swap(false, Ordering::Relaxed) || is_suspect {
@@ -253,7 +253,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Commits `change` only if the storage still has `token`, since another daemon may have taken its identity.
+    /// Commits `change` only if the storage is still registered with `token`, as another daemon may have its identity now.
     pub(super) fn commit_if_token(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
         let key = self.keys.storage(storage);
         let [found] = self.read_keys([&key])?;

@@ -44,7 +44,7 @@ use crate::ledger::storage::StorageFile;
 use crate::scope::Generation;
 use crate::sync::spawn;
 
-/// A locked store and the ledger of its fleet.
+/// A store's membership in its fleet: the store's own ledger file, and the fleet's ledger in etcd.
 #[derive(Debug)]
 pub(crate) struct Membership {
     ledger: Arc<EtcdLedger>,
@@ -58,7 +58,7 @@ pub(crate) struct Membership {
 struct NewIdentity {
     storage: Uuid,
     token: Token,
-    /// The generation after which the original joined. The store may hold values of every later removal.
+    /// The ledger's generation when the original of this copied store joined. The copy must apply every later removal.
     first: Generation,
 }
 
@@ -183,7 +183,7 @@ impl Membership {
     }
 }
 
-/// Renews the session also while nobody polls, as during a scan. A copy would take a silent daemon for dead.
+/// Renews the etcd lease even while nobody polls, as during a scan. Otherwise a copy of the store would take its identity.
 fn keep_renewing_session(ledger: &Weak<EtcdLedger>) {
     while let Some(ledger) = ledger.upgrade() {
         let pace = ledger.intervals_without_jitter();

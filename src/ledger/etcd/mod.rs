@@ -64,7 +64,7 @@ pub struct EtcdLedger {
     ledger_id: OnceLock<Uuid>,
     /// The sessions of the storages that this process has registered.
     sessions: Mutex<BTreeMap<Uuid, DaemonSession>>,
-    /// A cache of the members, with the revision of the key `mver` at which they were read.
+    /// A cache of the fleet's members, with the revision of the key `mver` (the members' version) at which they were read.
     members: Mutex<Option<(Int, Arc<Members>)>>,
     host: String,
     /// The directory of the daemon's store. This and `lock` are `None` if the ledger is not used by a daemon.
@@ -75,7 +75,7 @@ pub struct EtcdLedger {
     renewing: Mutex<()>,
     /// The last polled progress of each storage in `sessions`, with comparisons that succeed while it is still current.
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
-    /// The latest removals from before the daemon's store joined, as of its first poll, until they are taken.
+    /// The fleet's last removals from before the daemon's store joined. The first poll sets them, and they are taken once.
     before_joining: OnceLock<Mutex<Applied>>,
     /// The list of tenants that the daemon last compared with etcd, with the storage's identity and the time.
     recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>, Instant)>>,
@@ -87,7 +87,7 @@ pub struct EtcdLedger {
     census: Mutex<Option<Census>>,
     /// The ongoing failure to write to etcd, if any.
     write_trouble: Lasting,
-    /// Whether a foreign key was seen below the prefix since the last count, and whether one was ever logged.
+    /// Whether a key that is not this ledger's was seen below its prefix since the members were last counted.
     saw_foreign_key: AtomicBool,
     has_logged_foreign_key: AtomicBool,
     /// A warning for the operator that another fleet's prefix overlaps this one.

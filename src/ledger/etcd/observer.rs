@@ -1,4 +1,4 @@
-//! Reads a fleet's removals without taking part in them, for a stand-in.
+//! Reads a fleet's removals without joining it, for the stand-in store that serves while the real one cannot.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ use crate::scope::{Generation, Scope};
 
 /// A fleet's removals at one moment.
 pub(crate) struct FleetRemovals {
-    /// The highest generation and the baseline's row. Whenever another field changes, one of these two does too.
+    /// The highest generation and the value of `baseline/g`. Whenever another field changes, one of these two does too.
     version: (Generation, Option<BaselineRow>),
     /// Each scope's latest removal.
     pub(crate) removed: Applied,

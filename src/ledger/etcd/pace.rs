@@ -55,17 +55,15 @@ impl EtcdCallIntervals {
 }
 
 impl EtcdLedger {
-    /// The current intervals, with fresh random jitter.
     pub(super) fn jittered_intervals(&self) -> EtcdCallIntervals {
         self.intervals_without_jitter().with_jitter(Uuid::new_v4().as_bytes()[0])
     }
 
-    /// The current intervals, without jitter.
     pub(super) fn intervals_without_jitter(&self) -> EtcdCallIntervals {
         EtcdCallIntervals::for_fleet_size(self.fleet_size.load(Ordering::Relaxed))
     }
 
-    /// The longest time from a daemon's death until the census shows it as absent: its lease, plus the time to a count.
+    /// The longest time from a daemon's death until it is counted as absent: its lease, plus the time to the next count.
     pub(crate) fn time_to_count_as_absent(&self) -> Duration {
         let pace = self.intervals_without_jitter();
         3 * pace.renew + pace.longest_time_to_lease_renewal()

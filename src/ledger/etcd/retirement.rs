@@ -4,7 +4,7 @@
 //! from those that it has missed. An acknowledgement of a tenant stays only if it followed a missed request.
 //! All of them go once the storage is not among the latest retired ones, and no kept request has it as a target.
 //! The empty key `gone/{id}` then stays for good. Without it the store would look like one that a restore has lost, and
-//! would join after a bump with the values of all removals that it has missed.
+//! would rejoin after a `fencefs bump` with the values of all removals that it has missed.
 
 use uuid::Uuid;
 
@@ -101,7 +101,7 @@ impl EtcdLedger {
         let standing = self.read_storage_progress(storage)?;
         let mut open = self.incomplete_requests()?;
         open.retain(|generation, scope| !standing.acked.covers(scope, *generation));
-        // A copy of a store may owe a request that is complete, and so no longer open.
+        // A copy of a store may still have to apply a request that is complete, and so no longer listed as open.
         let missed = open.into_keys().chain(standing.pending.iter().map(|pending| pending.generation));
         Ok(missed.min().map_or(standing.highest, |first| Generation(first.0.saturating_sub(1))))
     }
@@ -130,7 +130,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Leaves only `gone/{id}` of the storages that were retired longest ago, except those that a kept request names.
+    /// Leaves only the tombstone `gone/{id}` of the storages retired longest ago, except those that a kept request names.
     fn drop_oldest_retired(&self) -> Result<()> {
         let [found] = self.read_paged(["retired"])?;
         let mut retired = Vec::new();

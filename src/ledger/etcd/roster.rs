@@ -12,7 +12,7 @@ use crate::ledger::local::now_ms;
 use crate::ledger::markers::Applied;
 
 impl EtcdLedger {
-    /// Every current or retired store of the fleet, with its watermarks.
+    /// Every current or retired store of the fleet, with the highest generation that it has acknowledged for each scope.
     pub(crate) fn roster_with_watermarks(&self) -> Result<Vec<RosterEntry>> {
         let mut roster = self.roster()?;
         let [acked] = self.read_paged(["ack"])?;
@@ -49,7 +49,7 @@ impl EtcdLedger {
         let mut roster = Vec::new();
         for (storage, row) in &members {
             let is_here = here.contains(storage);
-            // Prefer `seen` even if it is earlier: a clock that was ahead at the registration would hide a long absence.
+            // Prefer the heartbeat even if it is earlier: a clock that was ahead at registration would hide an absence.
             let seen_ms = last.remove(storage).unwrap_or(row.registered_ms);
             let status = StorageStatus {
                 storage: *storage,

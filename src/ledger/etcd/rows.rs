@@ -1,7 +1,7 @@
 //! The values of the ledger's keys in etcd, and how a request's state is derived from them.
 //!
 //! A request's targets and acknowledgements are not stored with it. They follow from when each storage joined and left, and
-//! from its watermarks, which are one small key each. So a request has the same size in a fleet of ten thousand.
+//! from its highest acknowledged generations, one small key each. So a request is no larger in a fleet of ten thousand.
 
 use std::collections::BTreeMap;
 
@@ -32,12 +32,12 @@ pub(super) struct StorageRow {
     pub(super) bumped: Generation,
     /// The store's directory on its host. Daemons up to 0.5.0 do not write it.
     pub(super) path: Option<String>,
-    /// Whether its last daemon follows the baseline. Daemons up to 0.7.0 do not write it.
+    /// Whether its last daemon copes with the fleet forgetting deleted tenants. Daemons up to 0.7.0 do not write it.
     #[serde(default)]
     pub(super) follows_baseline: bool,
 }
 
-/// The baseline of every name that has neither a floor nor a baseline of its own.
+/// The value of `baseline/g`: the lowest epoch of every tenant name for which etcd has no key of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BaselineRow {
     pub(super) generation: Generation,
@@ -50,7 +50,7 @@ pub(super) struct Registration {
     pub(super) token: Token,
     pub(super) first: Generation,
     pub(super) host: String,
-    /// The revision of the row.
+    /// The etcd revision at which the registration was written.
     #[serde(skip)]
     pub(super) revision: super::wire::Int,
 }
@@ -88,7 +88,7 @@ pub(super) struct SessionRow {
     pub(super) token: Token,
     pub(super) host: String,
     pub(super) since_ms: u64,
-    /// Names the file that the daemon has locked. Daemons up to 0.5.0 do not write it.
+    /// Identifies the store's ledger file, which the daemon has locked. Daemons up to 0.5.0 do not write it.
     pub(super) lock: Option<String>,
 }
 
@@ -189,12 +189,12 @@ pub(super) fn parse_bump_generation(found: &RangeResponse) -> Result<Generation>
     found.first_entry().map_or(Ok(Generation(0)), |entry| Ok(parse_row::<BumpRow>(entry)?.to))
 }
 
-/// The baseline's row, if the fleet has one.
+/// Parses the key `baseline/g`, the lowest epoch of unknown tenant names, if the fleet has that key.
 pub(super) fn baseline(found: &RangeResponse) -> Result<Option<BaselineRow>> {
     found.first_entry().map(parse_row).transpose()
 }
 
-/// Encodes the value of a `floor` key: the physical and the logical generation, and the mark of the latest request.
+/// Encodes a scope's `floor` key: the generations of its last physical and logical request, and the later one's random ID.
 pub(super) fn floor_text(floor: Floor, mark: Uuid) -> String {
     format!("{} {} {mark}", keys::encode_generation(floor.physical), keys::encode_generation(floor.logical))
 }
@@ -253,7 +253,7 @@ impl Members {
         Ok(Members(members))
     }
 
-    /// The targets of a generation, in order of their identity.
+    /// The storages that must apply the request of this generation, in order of their identity.
     pub(super) fn targets_of_generation(&self, generation: Generation) -> Vec<Uuid> {
         let is_target = |stay: &MembershipGenerations| {
             stay.first < generation && stay.last.is_none_or(|last| generation <= last)
@@ -275,7 +275,7 @@ pub(super) struct StoredRequest {
     pub(super) failed: Option<FailRow>,
 }
 
-/// Derives a request's targets and state. For a complete request, `marks` needs only the retired storages' watermarks.
+/// Derives a request's targets and state. If it is complete, `marks` needs only the retired storages' acknowledgements.
 pub(super) fn derive_request_state(
     made: StoredRequest,
     members: &Members,
@@ -361,7 +361,7 @@ mod tests {
         marks.insert(id(2), mark(5));
         let whole = derive_request_state(made.clone(), &members, &marks).unwrap();
         assert_eq!((whole.state, whole.last_error, whole.failed_attempts), (RequestState::Complete, None, 2));
-        // A complete request needs only the watermarks of the retired storages.
+        // A complete request needs only the acknowledgements of the retired storages.
         let made = StoredRequest { done: Some(DoneRow { completed_ms: 9 }), ..made };
         let whole = derive_request_state(made, &members, &[(id(3), mark(4))].into()).unwrap();
         assert_eq!((whole.acked, whole.retired), (vec![id(1), id(2), id(3)], vec![]));

@@ -54,7 +54,7 @@ impl EtcdLedger {
             let mut compare = vec![
                 Compare::has_mod_revision(&self.keys.highest_generation_key(), seq.first_mod_revision()),
                 Compare::has_mod_revision(&self.keys.members_version_key(), mver.first_mod_revision()),
-                // A floor changes only together with `seq`. This comparison guards against edits by hand.
+                // A scope's `floor` key changes only together with `seq`. This comparison guards against edits by hand.
                 Compare::has_mod_revision(&self.keys.floor(scope), floor.first_mod_revision()),
             ];
             let (mut raised, _) = floor.first_entry().map(rows::to_floor).transpose()?.unwrap_or_default();

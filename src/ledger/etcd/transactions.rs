@@ -66,8 +66,8 @@ impl EtcdLedger {
     }
 
     /// Reads every key of these kinds in pages, since a large fleet's keys do not fit in one timely response. The result is
-    /// not a snapshot. But watermarks only rise, and a member vanishes only by retirement. So if the result shows a request
-    /// that was read earlier as complete, that request is complete.
+    /// not a snapshot. But acknowledged generations only rise, and a member vanishes only by retirement. So if the result
+    /// shows a request that was read earlier as complete, that request is complete.
     pub(super) fn read_paged<const N: usize>(&self, kinds: [&str; N]) -> Result<[RangeResponse; N]> {
         let part = |kind: &str| self.keys.range_of_kind(kind).with_limit(limits::ETCD_PART);
         let mut whole: [RangeResponse; N] = std::array::from_fn(|_| RangeResponse::default());

@@ -1,4 +1,4 @@
-//! Makes a store's watermarks in the ledger agree with the markers on its own disk.
+//! Makes a store's acknowledgements in etcd agree with the removals that its own disk has recorded as applied.
 
 use uuid::Uuid;
 
@@ -50,7 +50,7 @@ impl EtcdLedger {
     fn put_watermarks(&self, storage: Uuid, watermarks: &[(Scope, Generation)]) -> Result<()> {
         let token = self.own_token(storage).ok_or_else(|| not_a_member_error(storage))?;
         for part in watermarks.chunks(limits::ETCD_MARKS_AT_ONCE) {
-            // A poll reads the watermarks again only if `seen` has changed.
+            // A poll reads the acknowledgements again only if the heartbeat key `seen` has changed.
             let mut change = vec![self.heartbeat_put_op(storage)];
             for (scope, generation) in part {
                 change.push(Op::put(&self.keys.ack(storage, scope), encode_generation(*generation)));

@@ -133,7 +133,6 @@ impl Compare {
         ]
     }
 
-    /// The condition that the key has this value.
     pub(super) fn has_value(key: &str, value: &str) -> Compare {
         Compare { value: Some(Bytes(value.into())), ..Compare::equal("VALUE", key.as_bytes()) }
     }

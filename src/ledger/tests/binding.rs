@@ -18,7 +18,7 @@ fn error_message<T: Debug>(result: Result<T>, kind: Kind) -> String {
     e.to_string()
 }
 
-/// In another ledger, the storage's markers would cover requests that it never applied.
+/// In another ledger, the generations that the storage has applied would cover requests that it never applied.
 #[test]
 fn a_storage_takes_part_in_one_ledger_for_good() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -48,7 +48,7 @@ fn a_request_that_is_newer_than_a_standing_is_no_loss() {
     file.require_no_loss(&ledger, &earlier).unwrap();
 }
 
-/// The fleet's generations continue above the storage's markers, so that no marker covers a future request.
+/// The fleet's generations continue above those that the storage has applied, so that no future request looks applied.
 #[test]
 fn a_storage_with_a_past_joins_after_it() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -121,7 +121,7 @@ fn what_is_asked_is_noted_in_the_storage() {
     assert_eq!(file.applied().of(&tenant("a")), Generation(0), "it is not applied by that");
 }
 
-/// Other hosts have reused the lost generations for other requests, so only a request's mark reveals the loss.
+/// Other hosts have reused the lost generations for other requests, so only a request's random ID reveals the loss.
 #[test]
 fn a_ledger_that_went_backwards_and_on_again_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -172,7 +172,7 @@ fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
 
-/// After a bump, each storage may register once more, above all lost generations. A copy of a storage is still refused.
+/// After `fencefs bump`, each storage may register once more, above all lost generations. Its copy is still refused.
 #[test]
 fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -218,13 +218,13 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let copy = StorageFile::open(open(&copied.path(), one.storage).unwrap()).unwrap();
     let refused = error_message(copy.take_part(&etcd(&settings)), Kind::Stale);
     assert!(refused.contains("is a copy"), "{refused}");
-    // The ledger goes backwards a second time, which the earlier bump does not excuse.
+    // The ledger goes backwards a second time, which the earlier `fencefs bump` does not excuse.
     let ledger = etcd(&settings);
     ledger.restore_for_a_test(&older);
     error_message(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
 }
 
-/// The list shows each storage's presence, last contact and watermarks, and includes the retired storages.
+/// The list shows each storage's presence, last contact and acknowledgements, and includes the retired storages.
 #[test]
 fn the_fleet_is_listed() {
     let Some(server) = EtcdServer::shared() else { return };

@@ -55,7 +55,7 @@ impl Conforming for EtcdBench {
     }
 }
 
-/// Runs a test against each kind of ledger, by turns.
+/// Runs a test against the local ledger, and then against the ledger in etcd.
 pub(super) fn each(test: impl Fn(&mut dyn Conforming)) {
     each_keeping(HistoryLimits { requests: 1000, ids: 1000 }, test);
 }

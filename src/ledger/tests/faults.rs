@@ -3,7 +3,7 @@
 use super::*;
 use crate::scope::Mode::Physical;
 
-/// Serves as both the identity and the token of a storage that registers.
+/// Serves as both the UUID and the registration token of a storage that registers.
 const NEW: Uuid = Uuid::from_u128(7);
 
 /// Everything that a transaction can change, as one string for comparisons.

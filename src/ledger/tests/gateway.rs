@@ -17,7 +17,7 @@ pub(crate) struct Asked {
 
 /// The mock's response to a request.
 pub(crate) enum Say {
-    /// Status and body.
+    /// Sends this HTTP status and body.
     This(u16, String),
     /// Sends half a body, and closes the connection.
     Cut,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::conformance::{Conforming, each_keeping};
 use super::*;
 
-/// A request in the model, with its targets. The model derives nothing from floors, and never drops a request.
+/// A request in the model, with its targets. Unlike a ledger, the model keeps every request, and no summary per scope.
 struct Made {
     scope: Scope,
     mode: Mode,
@@ -84,7 +84,7 @@ fn a_ledger_does_what_a_list_would() {
     }
 }
 
-/// Limits that are low enough for the runs to drop requests.
+/// History limits that are low enough for the random tests to drop requests.
 pub(in crate::ledger) const KEPT: HistoryLimits = HistoryLimits { requests: 5, ids: 1000 };
 
 pub(in crate::ledger) fn run(bench: &mut dyn Conforming, seed: u64, steps: usize) {

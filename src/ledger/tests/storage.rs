@@ -1,4 +1,4 @@
-//! Tests of a storage's markers and tokens, and of how a copy of a storage is detected.
+//! Tests of a storage's record of applied removals, and of the registration tokens that expose a copy of a storage.
 
 use super::*;
 use crate::config::limits;

@@ -1,4 +1,4 @@
-//! How a start tells a copy from a restart and from a moved drive.
+//! Tests of how a starting daemon tells a copy of a store from a restart and from a moved drive.
 
 use std::fs::File;
 use std::path::Path;
@@ -94,7 +94,7 @@ fn a_drive_that_moves_within_the_lease_keeps_its_identity_through_an_election() 
     assert_eq!((disk.storage.identity(), pauses), (IDENTITY, 3));
 }
 
-/// The original registers by its token alone and names no lock, as daemons up to 0.5.0 do.
+/// The original store registers with its token alone and names no locked file, as daemons up to 0.5.0 do.
 #[test]
 fn a_copy_leaves_an_older_daemon_its_identity_and_owes_what_it_has_not_applied() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -141,7 +141,7 @@ fn an_original_that_reloads_while_its_copy_waits_keeps_its_identity() {
     assert_ne!(snapshot.storage.identity(), IDENTITY);
 }
 
-/// A daemon that scans its store does not poll.
+/// A daemon that is scanning its store does not poll etcd, and must not be taken for dead by a copy of the store.
 #[test]
 fn an_original_that_does_not_poll_keeps_its_identity() {
     let Some(server) = EtcdServer::shared() else { return };

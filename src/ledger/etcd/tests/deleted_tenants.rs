@@ -1,4 +1,4 @@
-//! When a fleet drops the floor of a tenant, and when it must not.
+//! Tests of when a fleet drops the etcd key with a tenant's last removal (its `floor` key), and when it must not.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ fn tenant(name: &str) -> Tenant {
     Tenant::new(name.as_bytes()).unwrap()
 }
 
-/// A ledger with the floors of the tenants `t1` to `t100`, and one member that joined after those removals.
+/// A ledger in which the tenants `t1` to `t100` were each cleared once, with one member that joined afterwards.
 fn aged(server: &EtcdServer) -> (EtcdLedger, Uuid) {
     let ledger = EtcdLedger::new(&server.settings()).unwrap();
     let put = |n| {

@@ -110,7 +110,7 @@ fn the_last_acknowledgement_completes_whoever_it_was() {
     }
 }
 
-/// A storage that registers during a submission either is a target and owes the request, or is neither.
+/// A storage that registers during a submission is listed as a target exactly if the request is pending for it.
 #[test]
 fn joining_and_submitting_have_an_order() {
     let Some(server) = EtcdServer::shared() else { return };
