@@ -1,11 +1,12 @@
 //! The file `checkpoint`: the index as of a clean stop, so that the next start need not scan the records.
 //!
-//! Numbers are little-endian. The head has the magic, the store's ID, the XXH3-64 of the format file and of the markers,
-//! the stop's random mark, the data directory's file handle, the number of tenants (u32) and of entries (u64). The tenants
-//! follow, then the entries (parents first, values coldest first), and last the XXH3-64 of all preceding bytes.
+//! Numbers are little-endian. The head has the magic, the store's ID, the XXH3-64 of the format file and of the applied
+//! removals' generations, a random mark of the stop, the data directory's file handle, and the numbers of tenants (u32) and
+//! of entries (u64). The tenants follow, then the entries (parents first, values coldest first), and last the XXH3-64 of
+//! all preceding bytes.
 //!
-//! [`Checkpoint::decode`] accepts what [`Writer`] or the daemon writes and nothing else. The daemon writes and reads the file in pieces,
-//! since a large store's would add half to its memory.
+//! [`Checkpoint::decode`] accepts what [`Writer`] or the daemon writes and nothing else. The daemon writes and reads the
+//! file in pieces, since a large store's whole checkpoint would add half to its memory.
 
 use std::io::Read;
 use std::ops::Range;
@@ -21,7 +22,7 @@ const MAGIC: &[u8; 16] = b"FENCEFS-CHECK-4\n";
 const MAGIC_WITHOUT_FILE_HANDLES: &[u8; 16] = b"FENCEFS-CHECK-3\n";
 const PINNED: u8 = 1;
 const DIRECTORY_HAS_RECORD_FLAG: u8 = 2;
-/// The value's checksum has not been verified since a crash. Releases up to 0.5.0 refuse this flag, and scan.
+/// The value's checksum has not been verified since a crash. Releases up to 0.5.0 refuse this flag, and scan the records.
 const CHECKSUM_UNVERIFIED_FLAG: u8 = 4;
 /// The offset of the flags within an entry.
 const ENTRY_FLAGS_OFFSET: usize = 5;
@@ -30,8 +31,8 @@ const CHECKSUM_BYTES: usize = 8;
 const MAX_ENCODED_ITEM_BYTES: usize = 66 << 10;
 const READ_CHUNK_BYTES: u64 = 256 << 10;
 
-/// Stands for the number of shards of a tenant whose keys a removal has hidden. Such a tenant has no entries, and its keys and
-/// bytes are those that the removal is to delete.
+/// A special value of [`TenantPart::shards`], which means that a removal has hidden the tenant's keys. Such a tenant has no
+/// entries in the checkpoint, and its counts of keys and bytes say how much the removal has yet to delete.
 pub(crate) const REMOVED_TENANT_SHARD_COUNT: u32 = u32::MAX;
 
 /// Identifies the store, and the state of that store, that a checkpoint belongs to.
@@ -41,9 +42,9 @@ pub struct Head {
     pub storage_id: Uuid,
     /// XXH3-64 of the format file.
     pub superblock: u64,
-    /// XXH3-64 of the store's markers, which are the generations of the removals that it had applied.
+    /// XXH3-64 of the store's removal markers, which are the generations of the removals that it had applied.
     pub applied: u64,
-    /// The random mark of the clean stop. The checkpoint is valid only if the data directory has the same mark.
+    /// A random number that the clean stop also wrote on the data directory. The checkpoint is valid only if the two agree.
     pub stop: u128,
 }
 
@@ -83,8 +84,8 @@ pub struct DirectoryPart {
 /// A directory, value or symlink.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointEntry<'a> {
-    /// The number of the parent directory. The tenants' roots count from 0. Then come the tenants' directories for keys
-    /// that no path can name (pathless keys), and then the directories among the entries, in their order.
+    /// The number of the parent directory. Directories are numbered from 0: first each tenant's root, then each tenant's
+    /// hidden directory for the keys that are no valid paths, and then the directories among the entries, in their order.
     pub parent: u32,
     /// The entry's name in its parent directory.
     pub name: &'a [u8],
@@ -100,7 +101,7 @@ pub struct CheckpointEntry<'a> {
     pub heat: u8,
     /// The file handle of a value's record, from name_to_handle_at(2). It is empty for a directory, and if it is unknown.
     pub handle: &'a [u8],
-    /// Present for a directory.
+    /// A directory's mode, owner and times. It is `None` for a value or a symlink.
     pub directory: Option<DirectoryPart>,
 }
 
@@ -134,7 +135,7 @@ impl Writer {
     }
 }
 
-/// Encodes what precedes the entries.
+/// Encodes the checkpoint's head and its tenants, which precede the entries. `data` is the data directory's file handle.
 pub(crate) fn encode_head(head: &Head, data: &[u8], tenants: &[TenantPart], entries: u64) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     bytes.extend_from_slice(head.storage_id.as_bytes());
@@ -275,7 +276,7 @@ fn decode_directory(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
 struct DecodedDirectoryNumbers {
     /// Whether this version of the format has a file handle for each value.
     handles: bool,
-    /// The numbers of the directories of pathless keys, one for each tenant. Their entries' names are whole keys.
+    /// The numbers of each tenant's hidden directory for keys that are no valid paths. Names there are whole keys.
     pathless_dirs: Range<u32>,
     count: u32,
 }
@@ -414,7 +415,7 @@ pub(crate) struct Reader<R> {
     entries_left: u64,
 }
 
-/// Consecutive entries, which any thread can decode.
+/// Consecutive entries of a checkpoint that are still encoded, so that another thread can decode them.
 pub(crate) struct EncodedEntryBatch {
     bytes: Vec<u8>,
     entries: usize,
@@ -471,7 +472,7 @@ impl<R: Read> Reader<R> {
 }
 
 impl EncodedEntryBatch {
-    /// The entries, in their order, and whether each is unverified.
+    /// Decodes the entries in order. Each comes with whether its value's checksum has yet to be verified after a crash.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Result<(CheckpointEntry<'_>, bool)>> {
         let mut rest = &*self.bytes;
         let mut directories = self.directories.clone();

@@ -8,31 +8,32 @@ pub const SUPERBLOCK: &str = "FENCEFS";
 pub const LOCK: &str = "lock";
 /// An attribute of [`LOCK`]: `0` while a daemon has the store open, and `1` once it has closed the store cleanly.
 pub const CLOSED_XATTR: &str = "user.fencefs.closed";
-/// The attribute of the lock file that says how far a long start or stop is.
+/// The attribute of the lock file in which the daemon reports the progress of a long start or stop.
 pub(crate) const START_STOP_PROGRESS_XATTR: &str = "user.fencefs.progress";
-/// The attribute that opens a tenant's directories to its group. The mount shows its absence as `off`.
+/// The attribute that makes a tenant's directories accessible to its Unix group. The mount shows its absence as `off`.
 pub(crate) const GROUP_DIRECTORIES_XATTR: &str = "user.fencefs.group_directories";
 /// Eviction order at the last clean stop: a hint, never evidence that a key exists.
 pub const ORDER: &str = "order";
-/// The evidence, as of the last clean stop, of which records belong to their tenant. It saves a removal from opening them.
+/// The file with checksums, as of the last clean stop, over the records that are known to belong to their tenant.
+/// A removal compares them with directory listings, so that it need not open each record.
 pub const PROVEN: &str = "proven";
-/// The index as of the last clean stop. A start uses it once, and only if the data directory has the same stop's mark.
+/// The index as of the last clean stop. A start uses it once, and only if the data directory has that stop's random mark.
 pub const CHECKPOINT: &str = "checkpoint";
-/// The retained keys of the checkpoint.
+/// The file beside the checkpoint that lists the keys that are protected from eviction until a deadline.
 pub(crate) const RETAINED_KEYS_FILE: &str = "retentions";
 /// The files that programs have open: a hint for the next daemon.
 pub(crate) const OPEN_FILES_HINT_FILE: &str = "open-files";
-/// The tenants and upper directories: a hint for a stand-in.
+/// A file with the tenants and their upper directories. A temporary store shows them while this store cannot serve.
 pub(crate) const STAND_IN_DIRECTORY_HINT_FILE: &str = "outline";
 /// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.
 pub(crate) const SUPERSEDED_KEYS_FILE: &str = "superseded";
-/// Holds the path of the attached legacy directory, so that the removals that are pending at a start also clear it.
+/// Holds the path of the Mooncake directory that is served in place, so that removals pending at a start clear it too.
 pub const ATTACHED: &str = "attached";
 /// On ext4, XFS and btrfs, a file without content that reserves blocks, which the store frees when the disk is full.
 pub(crate) const RESERVED_BLOCKS_FILE: &str = "spare";
-/// The database of the store's identity, removal requests and markers. It lies outside [`DATA`], which removals clear.
+/// The database of the store's identity and its requested and applied removals. It is outside [`DATA`], which they clear.
 pub const LEDGER: &str = "ledger.redb";
-/// The directory of all records. A removal touches nothing beside it in the store.
+/// The directory of all records. A removal changes nothing in the store outside this directory.
 pub const DATA: &str = "data";
 /// Below [`DATA`]: values being written.
 pub const STAGING: &str = ".staging";
@@ -51,7 +52,7 @@ pub struct Shards {
 }
 
 impl Shards {
-    /// `hh/hh`, which gives 65,536 directories. Format 1 and Mooncake's canonical layout use it.
+    /// `hh/hh`, which gives 65,536 directories. Format 1 and the layout that Mooncake's RFC proposes use it.
     pub const MANY: Shards = Shards { level_bits: 8 };
     /// `h/h`, which gives 256 directories. Format 2 uses it, because so few directories stay in the kernel's cache.
     pub const FEW: Shards = Shards { level_bits: 4 };

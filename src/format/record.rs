@@ -25,7 +25,7 @@ const SYNCED_FLAG: u8 = 16;
 const KNOWN_FLAGS: u8 = EDITED_IN_PLACE_FLAG | PINNED | HAS_CHECKSUM_FLAG | HAS_ORIGIN_FLAG | SYNCED_FLAG;
 const HEAD_BYTES: usize = 4 + 8 + 8;
 
-/// The length of a tenant's longest key that fits in an attribute of `attribute_bytes`, without a checksum or an origin.
+/// The length of a tenant's longest key that fits in an attribute of `attribute_bytes`, without a checksum or former key.
 pub fn longest_key(attribute_bytes: usize, tenant: &Tenant) -> usize {
     attribute_bytes.saturating_sub(HEAD_BYTES + 2 + tenant.as_str().len() + 1)
 }
@@ -141,7 +141,7 @@ impl Record {
         })
     }
 
-    /// Returns whichever of the key and the origin hashes to the file name `name`, or `None` if neither does.
+    /// Returns the current key or the key before the last rename, whichever hashes to the file name `name`, if either does.
     pub fn key_at(&self, name: Digest) -> Option<&Key> {
         let hashes = |key: &Key| Digest::of(&self.tenant, key.as_bytes(), self.kind) == name;
         if hashes(&self.key) { Some(&self.key) } else { self.origin.as_ref().filter(|k| hashes(k)) }

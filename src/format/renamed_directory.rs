@@ -26,7 +26,7 @@ pub enum Target {
     ExchangedValue,
 }
 
-/// The decoded attribute: a directory rename that is committed, and how far its moves have come.
+/// The decoded attribute: a directory rename that is committed, and how many of its steps are complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectoryRename {
     /// The old key of the directory.
@@ -35,7 +35,7 @@ pub struct DirectoryRename {
     pub to: Key,
     /// What the new key referred to before the rename.
     pub target: Target,
-    /// How many moves are complete.
+    /// How many of the rename's steps ([`Move`]) are complete.
     pub moves_done: u8,
 }
 
@@ -69,7 +69,7 @@ impl Move {
 }
 
 impl DirectoryRename {
-    /// The moves that are not complete, in order.
+    /// The steps of the rename that are not complete yet, in order.
     pub fn moves(&self) -> Result<Vec<Move>> {
         let a = &self.from;
         let b = &self.to;

@@ -72,13 +72,13 @@ impl Credentials {
         Credentials { uid, gid, groups: Some(Vec::new()), capabilities, mapping: None }
     }
 
-    /// A user with these groups, in the IDs that files have, and with no capability.
+    /// Credentials with these groups and no capability. The IDs are those on files, so no idmapping is applied.
     pub(crate) fn with_groups(uid: u32, groups: &[u32]) -> Credentials {
         let gid = groups.first().copied().unwrap_or(u32::MAX);
         Credentials { groups: Some(groups.to_vec()), capabilities: 0, ..Credentials::plain(uid, gid) }
     }
 
-    /// The known groups, in the IDs that files have.
+    /// The caller's known groups, translated through the mount's idmapping to the IDs that files have.
     pub(crate) fn groups_on_files(&self) -> Vec<u32> {
         let groups = std::iter::once(&self.gid).chain(self.groups.iter().flatten());
         groups

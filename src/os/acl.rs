@@ -145,7 +145,7 @@ impl Acl {
     }
 }
 
-/// Where a mode has the three bits of an entry, in a list whose group class is `group`. `None` if the mode does not show the entry.
+/// The shift of an entry's `rwx` bits in a mode, if they appear there. `group` is the tag that gives the group's bits.
 fn shift_in_mode(tag: Tag, group: Tag) -> Option<u32> {
     match tag {
         Tag::UserObj => Some(6),

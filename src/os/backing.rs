@@ -4,7 +4,7 @@ use std::fs::File;
 
 use fuser::{BackingId, ReplyCreate, ReplyOpen};
 
-/// A reply through whose connection a file can be registered.
+/// A FUSE reply through whose connection a backing file for passthrough can be registered.
 pub(crate) trait Registrar {
     fn register(&self, file: &File) -> std::io::Result<(BackingId, u32)>;
 }

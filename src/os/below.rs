@@ -34,32 +34,32 @@ impl Below {
         run(&self.above.open_dir(&self.path)?)
     }
 
-    /// As [`Dir::open_file`].
+    /// Opens the regular file `name` in this directory, like [`Dir::open_file`].
     pub fn open_file(&self, name: impl AsRef<[u8]>, write: bool) -> Result<Option<std::fs::File>> {
         self.above.open_file(self.path_of_entry(name), write)
     }
 
-    /// As [`Dir::open_known`].
+    /// Opens the file `name` only if the kernel has its path cached, like [`Dir::open_known`].
     pub fn open_known(&self, name: impl AsRef<[u8]>) -> Result<Option<std::fs::File>> {
         self.above.open_known(self.path_of_entry(name))
     }
 
-    /// As [`Dir::open_known_dir`].
+    /// Opens the subdirectory `name` only if the kernel has its path cached, like [`Dir::open_known_dir`].
     pub fn open_known_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
         self.above.open_known_dir(self.path_of_entry(name))
     }
 
-    /// As [`Dir::open_dir_if_any`].
+    /// Opens the subdirectory `name` if it exists, like [`Dir::open_dir_if_any`].
     pub fn open_dir_if_any(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
         self.above.open_dir_if_any(self.path_of_entry(name))
     }
 
-    /// As [`Dir::ensure_dir`]; [`crate::Kind::NotFound`] where the directory itself is not there.
+    /// Opens or creates the subdirectory `name`. Fails with [`crate::Kind::NotFound`] if this directory is missing.
     pub fn ensure_dir(&self, name: impl AsRef<[u8]>, mode: u32) -> Result<Dir> {
         self.above.ensure_dir(self.path_of_entry(name), mode)
     }
 
-    /// As [`Dir::rmdir`].
+    /// Removes the empty subdirectory `name`, and returns whether it existed.
     pub fn rmdir(&self, name: impl AsRef<[u8]>) -> Result<bool> {
         self.above.rmdir(self.path_of_entry(name))
     }

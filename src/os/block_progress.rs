@@ -33,7 +33,7 @@ impl BlockDevices {
         )
     }
 
-    /// The sum of the devices' completed writes, discards and flushes. `None` unless all devices are known to count.
+    /// The sum of the devices' completed writes, discards and flushes. `None` unless all devices keep I/O statistics.
     pub(crate) fn completed_writes(&self) -> Option<u64> {
         let mut sum = 0_u64;
         for device in &self.0 {

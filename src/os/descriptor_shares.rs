@@ -32,7 +32,7 @@ pub(crate) struct OpenFileCounts {
 tables!(OpenFileCounts { processes, users });
 
 impl OpenFileCounts {
-    /// How many descriptors are free after `newest` was opened, without a spare for closes. Fails with EMFILE if none is.
+    /// How many descriptors are free after `newest` was opened, less a few kept for closes. Fails with EMFILE at 0.
     pub(crate) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
         // The kernel assigns the lowest free number, so all numbers below `newest` are in use.
         let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);

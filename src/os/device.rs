@@ -75,7 +75,7 @@ impl Number {
     /// Makes this number refer to `file` from now on, as dup3(2) does. The number's owner keeps it.
     #[expect(unsafe_code, reason = "what owns the number is out of reach, and goes on owning it")]
     pub fn becomes(self, file: BorrowedFd<'_>) -> Result<()> {
-        // SAFETY: dup3 touches no memory. The number stays open throughout, and its owner its owner.
+        // SAFETY: dup3 touches no memory. The number stays open throughout, and keeps its owner.
         let done = unsafe { libc::dup3(file.as_raw_fd(), self.0, libc::O_CLOEXEC) };
         if done < 0 {
             return Err(Error::os("cannot replace a descriptor", std::io::Error::last_os_error()));
@@ -140,7 +140,7 @@ fn close_all_but(low: RawFd, high: RawFd) -> Result<()> {
 )]
 fn close_descriptor_range((first, last): (RawFd, RawFd)) -> std::io::Result<()> {
     let [first, last] = [first, last].map(libc::c_long::from);
-    // SAFETY: it touches no memory, and by the invariant takes nothing from anybody.
+    // SAFETY: the call touches no memory, and by the function's invariant no other code owns these descriptors.
     let done = unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) };
     if done < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -163,7 +163,7 @@ impl Dir {
         Ok(self.open_if_dentry_cached(name.as_ref(), FILE_OPEN_FLAGS)?.map(File::from))
     }
 
-    /// Like [`Dir::open_known`], for a directory.
+    /// Opens a directory below this one only if the kernel has its path cached, like [`Dir::open_known`].
     pub fn open_known_dir(&self, name: impl AsRef<[u8]>) -> Result<Option<Dir>> {
         Ok(self.open_if_dentry_cached(name.as_ref(), DIRECTORY_OPEN_FLAGS)?.map(Dir))
     }

@@ -15,8 +15,8 @@ use rustix::fs::OFlags;
 
 /// Alignment of memory, offset and length. It satisfies every device with sectors of up to 4 KiB.
 const DIRECT_IO_ALIGNMENT: usize = 4096;
-/// An [`AlignedBuffer`] is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for each transfer, and with
-/// small pages that and the longer scatter lists are a third of the daemon's time for a get.
+/// An [`AlignedBuffer`] is one transparent huge page, where the kernel has one. The kernel pins a buffer page by page for
+/// each transfer. With small pages, that and the longer scatter lists take a third of the daemon's time for a read.
 const HUGE_PAGE: usize = 2 << 20;
 /// A write shorter than this is copied to the heap, since it would leave most of a huge page unused.
 const LEAST_HUGE_PAGE_WRITE_BYTES: usize = 256 << 10;

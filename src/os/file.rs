@@ -13,7 +13,7 @@ use super::privileges::is_root;
 use super::speculation;
 use crate::error::{Error, Result};
 
-/// The first pause, and the limit of the doubling pauses, with which `stat` waits for a file that `is_ext4_allocating_delayed_blocks`.
+/// The first of the doubling pauses with which `stat` waits while ext4 allocates a file's delayed blocks, and their limit.
 const FIRST_STAT_RETRY_PAUSE: Duration = Duration::from_micros(10);
 const LONGEST_STAT_RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The magic number of ext2, ext3 and ext4.

@@ -152,7 +152,7 @@ impl RawHandle {
             RawHandle { length: MOST_LONG_HANDLE_BYTES as u32, kind: 0, bytes: [0; MOST_LONG_HANDLE_BYTES] };
         let mut mount = 0;
         let file = file.as_fd().as_raw_fd();
-        // SAFETY: the path is a string that ends, the handle has room for `length` bytes, and the mount's number is an integer.
+        // SAFETY: the path ends in NUL, the handle has room for `length` bytes, and `mount` is a writable integer.
         let done = unsafe {
             let handle = (&raw mut raw).cast();
             libc::name_to_handle_at(file, c"".as_ptr(), handle, &raw mut mount, libc::AT_EMPTY_PATH)
@@ -163,7 +163,7 @@ impl RawHandle {
     #[expect(unsafe_code, reason = "rustix does not have this call")]
     fn open(mut self, on: &OwnedFd, flags: i32) -> Result<Option<File>> {
         call!("open");
-        // SAFETY: the handle has `length` bytes; a number that is not negative is a descriptor that nobody else has.
+        // SAFETY: the handle has `length` bytes. A result of 0 or more is a new descriptor that nothing else owns.
         let file = unsafe {
             match libc::open_by_handle_at(on.as_raw_fd(), (&raw mut self).cast(), flags) {
                 number @ 0.. => Ok(File::from_raw_fd(number)),

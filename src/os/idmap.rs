@@ -18,9 +18,9 @@ use super::thread_status::ThreadStatus;
 
 /// The ID of a user or group that is not known. No file has it.
 pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
-/// A container with this many mounts or more gets no mapping.
+/// The idmapping of a container is not looked up if it has this many mounts or more.
 const MOST_CONTAINER_MOUNTS: usize = 1024;
-/// Room for about a hundred ranges of IDs.
+/// The size of the buffer for a mount's ID maps, which is enough for about a hundred ranges of IDs.
 const MOST_MAP_BYTES: usize = 4096;
 
 /// The user and group with which a thread accesses files; `None` if it is gone or outside this PID namespace.
@@ -67,8 +67,8 @@ impl ContainerMountNamespace {
         (is_answered && creator == 0).then_some(ContainerMountNamespace(id))
     }
 
-    /// The mapping of the container's mounts of the FUSE connection with this number, if all have the same one (Linux 6.15). A request
-    /// does not say which mount it came through.
+    /// The idmapping of the container's mounts of the FUSE connection with this number, if all have the same one (Linux
+    /// 6.15). They must agree, because a request does not say which mount it came through.
     pub(crate) fn idmap_of_fuse_mounts(self, connection: u32) -> Option<MountIdmap> {
         let mut found = None;
         for mount in self.mounts()? {

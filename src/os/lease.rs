@@ -13,7 +13,7 @@ const F_SETSIG: libc::c_int = 10;
 
 pub(super) fn fcntl(file: &File, command: libc::c_int, argument: libc::c_int) -> std::io::Result<()> {
     #[allow(unsafe_code)]
-    // SAFETY: see the invariant above; the descriptor is open as long as it is borrowed.
+    // SAFETY: the command takes a number, so it touches no memory. The descriptor is open as long as it is borrowed.
     let done = unsafe { libc::fcntl(file.as_raw_fd(), command, argument) };
     if done < 0 { Err(std::io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -68,7 +68,7 @@ pub fn lock_range(file: &File, how: RangeLock, offset: u64, bytes: u64) -> Resul
         l_pid: 0,
     };
     #[allow(unsafe_code)]
-    // SAFETY: see the invariant above; the descriptor is open as long as it is borrowed.
+    // SAFETY: the kernel only reads `lock`, which outlives the call. The descriptor is open as long as it is borrowed.
     let done = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
     match std::io::Error::last_os_error() {
         _ if done >= 0 => Ok(true),

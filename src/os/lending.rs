@@ -1,7 +1,7 @@
-//! The mount through which records are opened for clients, and which clients may get such descriptors.
+//! The private mount through which the daemon opens records to pass their descriptors to clients, and who may get them.
 //!
-//! The mount is a read-only clone of the store's, and is attached nowhere. It is idmapped so that records have no owner in it. An owner
-//! could take a lease on a record, which would fail the daemon's own opens.
+//! The mount is a read-only clone of the store's, and is attached nowhere. It is idmapped so that records have no owner in
+//! it. An owner could take a file lease on a record, which would fail the daemon's own opens.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,21 +20,22 @@ use super::idmap::is_proc_of_own_pid_namespace;
 use super::thread_status::ThreadStatus;
 use crate::error::{Error, Kind, Result};
 
-/// An idmapping cannot be empty, so it has this one user ID. The owner of a lent record could take a lease on it, so this user's records
-/// are not lent, and no file can be given to this user. The ID is drawn from a billion at each boot, so that no program can depend on it.
-/// All daemons of one boot agree on it, and no descriptor outlives a boot.
+/// The only user ID in the idmapping of the mount for clients' descriptors, since a mapping cannot be empty. This user
+/// could take file leases there, so no client gets a descriptor of its records, and no file can be given to it. The ID is
+/// drawn from a billion at each boot, so no program can depend on it. A boot's daemons agree on it, and no descriptor
+/// outlives a boot.
 pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
     let random = super::kernel::boot_id().get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
     1 << 31 | random.unwrap_or(u32::MAX) >> 2
 });
-/// The capabilities that bar a borrower: `CAP_DAC_READ_SEARCH` opens any file by handle, `CAP_LEASE` leases any file.
+/// Clients with `CAP_DAC_READ_SEARCH` (opens any file by handle) or `CAP_LEASE` (leases any file) get no descriptors.
 const CAPABILITIES_BARRING_BORROWERS: u64 = 1 << 2 | 1 << 28;
 
-/// The user namespace that defines the mount's idmapping.
+/// The user namespace that defines the idmapping of the private read-only mount for clients' descriptors.
 pub(crate) struct LendingNamespace(File);
 
 impl LendingNamespace {
-    /// Needs `CAP_SETUID` and `CAP_SETGID`, so call it before the daemon drops them.
+    /// Creates the user namespace. That needs `CAP_SETUID` and `CAP_SETGID`, so call it before the daemon drops them.
     #[expect(unsafe_code, reason = "rustix does not have clone(2)")]
     pub(crate) fn new() -> Result<LendingNamespace> {
         if !super::privileges::is_root() || !is_proc_of_own_pid_namespace() {
@@ -59,7 +60,7 @@ impl LendingNamespace {
         waited.map_err(io::Error::from).and(users).map(LendingNamespace).map_err(failed)
     }
 
-    /// Opens `dir` through a new lending mount, which lasts as long as any descriptor from it.
+    /// Opens `dir` through a new read-only, idmapped mount, which is attached nowhere and lasts as long as its descriptors.
     #[expect(unsafe_code, reason = "rustix does not have mount_setattr(2)")]
     pub(crate) fn lending_mount(&self, dir: &Dir) -> Result<OwnedFd> {
         let failed = |e| Error::os("cannot clone the mount of the store's filesystem", e);
@@ -79,7 +80,7 @@ impl LendingNamespace {
             propagation: 0,
             userns_fd: self.0.as_raw_fd() as u64,
         };
-        // SAFETY: the path is a string that ends, and the kernel reads only the given size of `attr`.
+        // SAFETY: the path ends in NUL, and the kernel reads only the given size of `attr`.
         let done = unsafe {
             let tree = tree.as_raw_fd();
             let flags = libc::AT_EMPTY_PATH;
@@ -97,8 +98,8 @@ impl LendingNamespace {
     }
 }
 
-/// Fails if a file's owner can take a lease on it `through` a lending mount. Before Linux 6.3 leases ignored a mount's idmapping, unless
-/// the kernel has a backport of the fix. Such a kernel is tried with a temporary file in `dir`.
+/// Fails if a file's owner can take a file lease on it `through` the idmapped mount for clients' descriptors. Before Linux
+/// 6.3 leases ignored idmappings, unless the fix was backported. Such a kernel is tested with a temporary file in `dir`.
 pub(crate) fn require_owner_cannot_lease(through: &Handles, dir: &Dir) -> Result<()> {
     if super::kernel::release() >= (6, 3) {
         return Ok(());
@@ -132,7 +133,7 @@ pub(crate) fn has_message_unread_by_peer(socket: &OwnedFd) -> bool {
     done == 0 && bytes > 0
 }
 
-/// Whether a lent descriptor would give a thread no new power. False for a thread that the daemon cannot see.
+/// Whether a record's descriptor can be passed to a thread without giving it new power. False if /proc does not show it.
 pub(crate) fn may_borrow(tid: u32) -> bool {
     let status = ThreadStatus::of(tid);
     let Some((permitted, effective)) = status.mask("CapPrm").zip(status.mask("CapEff")) else { return false };

@@ -96,8 +96,8 @@ pub(crate) fn attach_or_replace_mount(
     done.map_err(|e| Error::os(format!("cannot mount at {}", mountpoint.display()), e))
 }
 
-/// Drops all cached entries that no process uses, in every mount of the connection. The kernel does that for any reconfiguration, also
-/// for one that changes nothing (`reconfigure_super`).
+/// Drops all cached dentries that no process uses, in every mount of the connection. The kernel does that for any
+/// reconfiguration, even one that changes nothing (`reconfigure_super`).
 pub(crate) fn drop_unused_entries(mountpoint: &Path, connection: u32) -> Result<()> {
     let what = format!("cannot drop the kernel's cached names of {}", mountpoint.display());
     let failed = |e| Error::os(what.clone(), e);

@@ -38,7 +38,7 @@ const DAEMON_CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::SYS_PTRACE)
     .union(CapabilitySet::SYS_RESOURCE);
-/// Needed for a hand-over, whose answers pass through a socket with a buffer above the system's limit (SO_SNDBUFFORCE).
+/// Needed to hand the mount to a new daemon: FUSE replies then pass through a socket with a huge buffer (SO_SNDBUFFORCE).
 const HAND_OVER_CAPABILITIES: CapabilitySet = CapabilitySet::NET_ADMIN;
 /// The options of `docker run` that let a container mount. Docker's AppArmor profile forbids all mounts.
 /// The last two capabilities let the daemon recognise a killed writer, and hand its mount over.

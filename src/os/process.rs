@@ -36,7 +36,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Any process in a foreign PID namespace.
+    /// Stands for any process outside the daemon's PID namespace, which FUSE reports as process 0.
     pub(crate) const UNKNOWN: Process = Process { pid: 0, identity: None };
 
     pub(crate) fn of_thread(tid: u32) -> Process {
@@ -123,7 +123,7 @@ pub(super) fn open_pidfd(pid: u32) -> Option<OwnedFd> {
     rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok()
 }
 
-/// The program that a closing process runs.
+/// The program that a process runs when it closes a file on the mount.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct ClosingProgram {
     pub(crate) name: String,
@@ -190,10 +190,10 @@ impl ClosingThread {
         if let ThreadExit::Killed { signal, .. } = self.exit_kind() { Some(signal) } else { None }
     }
 
-    /// The program of the thread's `process`, which closes `file_name`.
+    /// The program that this thread's `process` runs while it closes the file `file_name`.
     ///
-    /// `None` in the middle of an exec, when `stat` would block: the thread then has memory but no code. No other thread can get that
-    /// far in an exec while this one is alive.
+    /// `None` in the middle of an exec, when reading its `stat` would block: the thread then has memory but no code. No
+    /// other thread can get that far in an exec while this one is alive.
     pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<ClosingProgram> {
         let tid = self.tid;
         let has_memory = self.has_memory?;
@@ -205,7 +205,7 @@ impl ClosingThread {
         let is_file = |fd: u32| {
             let path = std::fs::read_link(format!("/proc/{tid}/fd/{fd}")).unwrap_or_default();
             let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-            // The kernel drops the entry of a staged file when another process looks its name up.
+            // The kernel drops a staged file's dentry when another process looks its name up, and then shows it as deleted.
             name == file_name || name.strip_suffix(b" (deleted)") == Some(file_name)
         };
         let has_file_as_output = has_memory && !is_fork && (is_file(1) || is_file(2));

@@ -11,7 +11,7 @@ use super::in_place::frees_late;
 const XFS: u64 = 0x5846_5342;
 const LEAST_STEP_BYTES: u64 = 4096;
 
-/// Whether changes that take no space fail on a full disk. XFS first reserves blocks for the worst case, and btrfs copies on write.
+/// Whether even changes that take no space fail on a full disk: XFS first reserves blocks, and btrfs copies on write.
 pub(crate) fn needs_spare_blocks(fd: impl AsFd) -> bool {
     frees_late(&fd) || is_xfs(&fd)
 }

@@ -11,7 +11,7 @@ use super::spare::is_xfs;
 
 /// `FS_XFLAG_PREALLOC`, which fallocate(2) sets on a file of XFS.
 const XFS_PREALLOC_FLAG: u32 = 2;
-/// The most extents beyond a file's end that are left out. XFS allocates ahead in one or a few.
+/// The most extents beyond a file's end that are examined. XFS preallocates only one or a few.
 const MOST_EXTENTS: usize = 32;
 
 /// `struct fiemap` with its extents (`linux/fiemap.h`).

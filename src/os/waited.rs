@@ -71,7 +71,7 @@ impl Pace {
 /// The calling thread's voluntary context switches: how often it has waited for a disk, a lock or another thread.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 fn voluntary_switches() -> i64 {
-    // SAFETY: numbers are what the structure consists of, and 0 is one of each kind; the call writes nothing else.
+    // SAFETY: `rusage` consists of integers, so zeros are a valid value. The call writes nothing but that structure.
     let (done, usage) = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
         (libc::getrusage(libc::RUSAGE_THREAD, &raw mut usage), usage)

@@ -1,6 +1,6 @@
 //! Recognises, by their names, the files of those Mooncake backends that keep many values in one file.
 
-/// A file that holds many values, with the index beside it.
+/// A pair of Mooncake's files: one that holds many values, and its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pack {
     /// `kv_cache.data` and `kv_cache.meta`, which hold all values of Mooncake's offset allocator backend.
@@ -9,7 +9,7 @@ pub enum Pack {
     Bucket(u64),
 }
 
-/// Which of the two files of a pack is meant.
+/// Which of the two files of a [`Pack`] is meant: Mooncake's file of many values, or its index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     /// The file that holds the values.
@@ -19,7 +19,7 @@ pub enum Part {
 }
 
 impl Pack {
-    /// Parses the name of a file in Mooncake's storage directory. Returns `None` if the file belongs to no pack.
+    /// Parses a file name in Mooncake's storage directory. `None` unless it names a file of many values or its index.
     pub fn of(name: &[u8]) -> Option<(Pack, Part)> {
         match name {
             b"kv_cache.data" => return Some((Pack::Pool, Part::Values)),
@@ -37,7 +37,7 @@ impl Pack {
         (pack.name(part).as_bytes() == name).then_some((pack, part))
     }
 
-    /// The file name of one part of this pack.
+    /// The name of this pack's file of values, or of its index.
     pub fn name(self, part: Part) -> String {
         match (self, part) {
             (Pack::Pool, Part::Values) => "kv_cache.data".into(),

@@ -28,7 +28,7 @@ const WINDOW_BYTES: usize = 8192;
 pub(crate) struct ParsedBucketIndex {
     /// Each value, with the position of its key in the index file.
     pub(crate) entries: Vec<(Packed, Span)>,
-    /// Whether the file also has erased entries.
+    /// Whether the index also has entries whose keys fencefs has overwritten with zeros, to delete them on a full disk.
     pub(crate) has_erased: bool,
 }
 
@@ -109,8 +109,8 @@ fn parse_bucket_index(
     Ok(index)
 }
 
-/// The number of the unknown field for which an index was refused, if that was why. Such a field may change what the others mean, or
-/// mark a value as deleted.
+/// The number of the unknown protobuf field for which a bucket's index was refused, if that was the reason. Such a field
+/// may change what the others mean, or mark a value as deleted.
 pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
     match why {
         // Only protobuf's valid wire types count. Any other type means damage, not a new field.

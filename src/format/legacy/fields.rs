@@ -81,7 +81,7 @@ impl ProtobufField {
         if let FieldContent::Bytes(span) = self.content { Ok(span) } else { Err(self.unexpected_type()) }
     }
 
-    /// The field's number value. Fails if the field is not a varint.
+    /// The integer that the field holds. Fails if the field is not a varint.
     pub(super) fn require_varint(self) -> Result<u64, ParseFailure> {
         if let FieldContent::Number(number) = self.content { Ok(number) } else { Err(self.unexpected_type()) }
     }

@@ -45,11 +45,11 @@ pub enum Malformed {
     },
     /// More than `MAX_FIELDS` fields.
     TooManyFields,
-    /// A bucket's index has different numbers of keys and of places.
+    /// A bucket's index lists different numbers of keys and of value positions.
     Uneven {
         /// The number of keys.
         keys: usize,
-        /// The number of places.
+        /// The number of value positions.
         places: usize,
     },
     /// An index places a value beyond the end of the file, or inside another value.

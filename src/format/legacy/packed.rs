@@ -22,11 +22,11 @@ impl Place {
     }
 }
 
-/// An entry of a pack's index: a key, and the place of its value.
+/// An entry in the index of a Mooncake file with many values: a key, and the position of its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packed {
     /// The storage key: any bytes, of any length.
     pub key: Box<[u8]>,
-    /// Where the key and the value are in the pack's file.
+    /// Where the key and the value are in the file of values.
     pub place: Place,
 }

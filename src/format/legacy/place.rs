@@ -10,7 +10,7 @@ use crate::key::Digest;
 
 /// The default name of the fsdir, the directory of records below Mooncake's storage directory.
 pub const FSDIR: &str = "file_per_key_dir";
-/// Below the fsdir: values that Mooncake is writing in the canonical layout; never records.
+/// The directory, below Mooncake's directory of records, of the values that it is still writing in the hashed layout.
 pub const STAGING: &str = ".staging";
 /// The longest file name that Linux filesystems allow.
 pub const MAX_NAME_BYTES: usize = 255;
@@ -18,7 +18,7 @@ pub const MAX_NAME_BYTES: usize = 255;
 /// The seed that libstdc++ hashes strings with.
 const LIBSTDCXX_HASH_SEED: u64 = 0xc70f_6907;
 
-/// The path below Mooncake's fsdir of `storage_key` (`tenant NUL key`); always three components.
+/// The path of `storage_key` (`tenant NUL key`) below Mooncake's directory of records. It always has three components.
 pub fn path(storage_key: &[u8]) -> Vec<u8> {
     let hash = hash_bytes(storage_key);
     let mut path = vec![directory_letter_of_hash(hash), b'/', directory_letter_of_hash(hash >> 4), b'/'];
@@ -26,7 +26,7 @@ pub fn path(storage_key: &[u8]) -> Vec<u8> {
     path
 }
 
-/// The path below the fsdir of `storage_key` in the canonical layout that Mooncake's RFC proposes: `hh/hh/<32 hex>`.
+/// The path of `storage_key` below the directory of records, in the layout that Mooncake's RFC proposes: `hh/hh/<32 hex>`.
 ///
 /// For `tenant NUL key`, the digits equal fencefs's own digest. A storage key without a tenant is hashed as it is.
 pub fn canonical_path(storage_key: &[u8]) -> String {
@@ -38,7 +38,7 @@ fn digest(storage_key: &[u8]) -> Digest {
     Digest::from_u128(xxh3_128(storage_key))
 }
 
-/// A valid path in one of the two layouts, against which the storage key of the record there can be checked.
+/// A valid record path in one of Mooncake's two layouts. The key inside the record can be checked against it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum LegacyPath {
     /// `hh/hh/<32 hex>`.
@@ -48,7 +48,7 @@ pub enum LegacyPath {
 }
 
 impl LegacyPath {
-    /// Parses a path relative to the fsdir. Returns `None` if it is valid in neither layout.
+    /// Parses a path relative to Mooncake's directory of records. Returns `None` if it is valid in neither of its layouts.
     pub fn parse(path: &[u8]) -> Option<LegacyPath> {
         let mut parts = path.split(|b| *b == b'/');
         let first = parts.next()?;

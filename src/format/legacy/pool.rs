@@ -17,7 +17,7 @@ use super::packed::{Packed, Place};
 use super::storage_key::MAX_STORAGE_KEY_BYTES;
 
 const VERSION: u64 = 3;
-/// The state before the nodes: base, shift, capacity, allocated bytes and count; then size, nodes, most nodes, free, lists.
+/// The size of the saved state before the nodes: 40 bytes of the allocator's fields, then its counters and free lists.
 const ALLOCATOR_STATE_BYTES: usize = 40 + 20 + 32 + 4 * 256 + 4;
 const ALLOCATOR_NODE_BYTES: usize = 28;
 /// How many of the allocator's nodes are read at once.
@@ -122,7 +122,7 @@ impl PoolIndex {
         })
     }
 
-    /// Reads an extent's record. Returns its sequence number, which is highest for a key's newest record, and its place.
+    /// Reads an extent's record, and returns its sequence number (highest for a key's newest record), key and position.
     /// `None` means evicted, or newer than the index. If `is_summed` returns true, the value's checksum is verified.
     pub fn read_value(
         &self,

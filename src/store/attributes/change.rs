@@ -46,7 +46,7 @@ impl SetAttr {
 }
 
 impl AttributeWriter {
-    /// Changes attributes of a linked node.
+    /// Changes the mode, owner or times of a key or directory that has not been unlinked.
     pub(crate) fn set_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let is_dir = self.index.lock().linked(id)?.dir.is_some();
         if is_dir {
@@ -147,8 +147,8 @@ impl AttributeWriter {
         Ok((locked, file))
     }
 
-    /// Runs `change` on the record of a node below a tenant's directory, and counts the record's space again.
-    /// The key is locked meanwhile, so `change` must not evict. An attached value must be migrated first.
+    /// Runs `change` on the record of a key or subdirectory, and measures the record's space again. The key is locked
+    /// meanwhile, so `change` must not evict. A value in a Mooncake directory must be copied into the store first.
     pub(crate) fn change_record_and_recount<T>(
         &self,
         id: NodeId,
@@ -161,7 +161,7 @@ impl AttributeWriter {
         Ok(done)
     }
 
-    /// Pins a linked value without an end, or ends its pin and its retention, durably.
+    /// Durably pins a value with no deadline, or ends both its pin and any temporary protection from eviction.
     pub(crate) fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
         self.change_value_record_under_lock(
@@ -169,7 +169,7 @@ impl AttributeWriter {
             "only values can be pinned, not directories",
             |file, mut record| {
                 if pinned && !record.pinned {
-                    // A retained value adds nothing to the sum of pins and retentions, but it adds to the pins.
+                    // A value that is protected until a deadline already counts as protected, but not yet as pinned.
                     let is_retained = self.index.lock().retained_until(id).is_some();
                     let counted =
                         if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
@@ -192,11 +192,11 @@ impl AttributeWriter {
         )
     }
 
-    /// Protects a linked value from eviction and expiry for at least `seconds`. A later deadline stays, and so
-    /// does a pin without an end. 0 ends the retention.
+    /// Protects a value from eviction and expiry for at least `seconds`. A later deadline stays, and so does a pin without
+    /// a deadline. 0 ends this temporary protection (the retention).
     ///
     /// # Errors
-    /// [`Kind::TenantQuota`] if the tenant has no room to retain it.
+    /// [`Kind::TenantQuota`] if the tenant's limit on protected values would be exceeded.
     pub(crate) fn set_retention(&self, id: NodeId, seconds: u64) -> Result<()> {
         if seconds > 0 {
             self.lifetimes.mark_store_as_having_retentions()?;
@@ -206,8 +206,8 @@ impl AttributeWriter {
         })
     }
 
-    /// Makes a running retention last at least `seconds` from now, if `permit` accepts the value's file. It opens that
-    /// file once, and reads nothing of it. Returns false if the key needs [`AttributeWriter::set_retention`] instead.
+    /// Extends a value's protection from eviction to at least `seconds` from now, if `permit` accepts its file, which is
+    /// opened once and not read. Returns false if the key needs the slower [`AttributeWriter::set_retention`] instead.
     pub(crate) fn prolong_retention(
         &self,
         id: NodeId,
@@ -235,7 +235,7 @@ impl AttributeWriter {
         self.lifetimes.prolong_existing_retention(id, &file, seconds)
     }
 
-    /// Runs `change` on the record of a linked value, under a lease and the key's lock. A directory is
+    /// Runs `change` on a value's record, while its key is locked and removals of its tenant have to wait. A directory is
     /// refused with the message `refusal`.
     pub(in crate::store) fn change_value_record_under_lock<T>(
         &self,
@@ -303,8 +303,8 @@ impl AttributeWriter {
         )
     }
 
-    /// Checks that a pinned value has not grown in place beyond the limit on pinned bytes. If it has, unpins the
-    /// value, which is kept, and fails with [`Kind::TenantQuota`]. A retention that no longer fits ends without an error.
+    /// Checks that a pinned value has not grown in place beyond the limit on pinned bytes. If it has, unpins the value,
+    /// which is kept, and fails with [`Kind::TenantQuota`]. A protection with a deadline that no longer fits ends silently.
     pub(in crate::store) fn unpin_and_fail_if_over_pin_limit(&self, id: NodeId, file: &File) -> Result<()> {
         self.quotas.require_not_unpinned_for_growth(id)?;
         // Filesystems allocate blocks ahead of a writer, so count no more than the file's length rounded up to a

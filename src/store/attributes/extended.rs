@@ -23,7 +23,7 @@ impl AttributeWriter {
         self.meter.recount(id, file)
     }
 
-    /// Like [`AttributeWriter::set_xattr_on_open_record`], but opens the record itself, and keeps a rename from copying it meanwhile.
+    /// Reserves space and sets an extended attribute, under the key's lock so that no rename copies the record.
     pub(crate) fn lock_record_and_set_xattr(
         &self,
         id: NodeId,

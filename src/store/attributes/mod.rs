@@ -1,7 +1,7 @@
-//! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin,
-//! retention and time to live. It owns no state.
+//! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin, retention
+//! (protection from eviction until a deadline) and time to live. It owns no state.
 //!
-//! It may call `RecordMover`, `Capacity`, `KeyLifetimes`, and the lower rooms among its fields.
+//! It may call `RecordMover`, `Capacity`, `KeyLifetimes`, and the lower-level components among its fields.
 
 pub mod change;
 mod extended;

@@ -26,8 +26,8 @@ impl ValueEditor {
         self.begin_edit_for_client(id, None, true)
     }
 
-    /// [`ValueEditor::begin_edit`] for a client. With `reads`, the open counts as a hit if the value is unchanged
-    /// at its close.
+    /// Opens a value for a client to edit in place, like [`ValueEditor::begin_edit`]. With `reads`, the open counts as a
+    /// cache hit if the value is unchanged at its close.
     pub(crate) fn begin_edit_for_client(
         &self,
         id: NodeId,
@@ -118,8 +118,8 @@ impl ValueEditor {
     ) -> Result<()> {
         self.hits.count_hit_at_close_if_unmodified(id, file);
         let ended = self.remove_writer_and_finalize_if_last(id, file, streamed_sum);
-        // Release the value's grant (its promised space) only after `remove_writer_and_finalize_if_last`. Until that call has run, the
-        // tenant's usage does not include everything that was written.
+        // Release the space that was promised to the open value (its grant) only now. Before the call above, the tenant's
+        // usage did not include everything that was written.
         let mut index = self.index.lock();
         index.end_grant(id);
         // The value can be evicted from now on.
@@ -141,14 +141,14 @@ impl ValueEditor {
             let linked = index.linked(id).is_ok();
             (index.add_writers(id, -1), linked)
         };
-        // Puts wait for a value that `OpenWriteTable` lists as edited, so unlist it only now that it is evictable.
+        // Writers that need space wait for values listed as edited, so unlist this one only now that it is evictable.
         self.writes.forget_edited(id);
         if left? > 0 {
             return Ok(());
         }
         if !linked {
-            // The value was unlinked and its last writer is done, so the write watch stops counting its space. A reader
-            // may still keep the file open, so count the space as that of an open, deleted file.
+            // The value was unlinked and its last writer is done, so its size is no longer sampled as a growing file's. A
+            // reader may still keep the file open, so count the space as that of an open, deleted file.
             let bytes = os::stat(file)?.allocated_bytes();
             self.index.lock().set_unlinked_bytes(id, bytes);
             return Ok(());

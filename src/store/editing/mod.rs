@@ -1,6 +1,6 @@
 //! `ValueEditor` begins and ends edits of a value in place. It owns no state.
 //!
-//! It may call `AttributeWriter`, `RecordMover`, `ValueReader`, and the lower rooms among its fields.
+//! It may call `AttributeWriter`, `RecordMover`, `ValueReader`, and the lower-level components among its fields.
 
 pub mod edit;
 pub(super) mod unlinked;

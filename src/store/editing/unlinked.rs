@@ -31,7 +31,7 @@ impl ValueEditor {
         }
     }
 
-    /// Begins an edit of an unlinked value, under the write watch like any other. End it with
+    /// Begins an edit of an unlinked value, whose growth is then sampled like that of any other edited value. End it with
     /// [`ValueEditor::end_edit`].
     pub(crate) fn begin_edit_of_unlinked_value(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
         // Lock the key, because the value may not really be unlinked: an expired value is hidden but still linked.

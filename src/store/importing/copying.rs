@@ -114,9 +114,9 @@ impl std::fmt::Display for ImportIssue {
 /// An entry that was not copied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportFinding {
-    /// Its path below the fsdir.
+    /// The entry's path, relative to Mooncake's directory of per-key files (the fsdir).
     pub path: Box<[u8]>,
-    /// The offset in the file, for a value in a pack.
+    /// The value's offset, if it is in a file that holds many values.
     pub at: Option<u64>,
     /// The value's tenant and key, if known.
     pub owner: Option<(Tenant, Key)>,
@@ -140,12 +140,12 @@ pub struct ImportSummary {
 }
 
 impl ImportSummary {
-    /// Counts the findings that may hold a value that the store lacks.
+    /// Counts the entries that were not copied and may hold a value that the store lacks.
     pub fn left(&self) -> usize {
         self.findings.iter().filter(|f| f.what.leaves_a_value()).count()
     }
 
-    /// Counts the findings whose key has a different value in the store.
+    /// Counts the entries that were not copied because their key has a different value in the store.
     pub fn differing(&self) -> usize {
         self.findings.iter().filter(|f| f.what == ImportIssue::Differs).count()
     }
@@ -155,7 +155,7 @@ impl ImportSummary {
 pub type ImportProgress<'a> = &'a mut dyn FnMut(&str, u64, Option<u64>);
 
 impl Importer {
-    /// Copies the values of `tree` into the store. `legacy::import::import` has the contract.
+    /// Copies the valid records of the Mooncake directory `tree` into the store, durably. See `legacy::import::import`.
     pub(crate) fn import(
         &self,
         tree: &Tree,
@@ -213,7 +213,7 @@ impl ImportJob<'_> {
         Ok(rows)
     }
 
-    /// Scans the directory again, and reports each record that is new or changed since `rows` was planned.
+    /// Scans the Mooncake directory again, and reports each record that is new or changed since `rows` was listed.
     fn report_changes_since_listing(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
         let changed = Mutex::new(Vec::new());
         self.for_each_importable_record(progress, &|row| {
@@ -225,7 +225,7 @@ impl ImportJob<'_> {
         changed.into_inner().iter().try_for_each(|row| self.report_issue(row, ImportIssue::Changed))
     }
 
-    /// Calls `show` for each valid record that the store can hold, and adds a finding for every other entry.
+    /// Calls `show` for each valid record that the store can hold, and reports every other entry in the import's summary.
     fn for_each_importable_record(
         &self,
         progress: ImportProgress<'_>,

@@ -1,6 +1,6 @@
 //! `Importer` copies the values of Mooncake's directories into the store. It owns no state.
 //!
-//! It may call `TenantEditor`, `ValueWriter`, `ValueReader`, and the lower rooms among its fields.
+//! It may call `TenantEditor`, `ValueWriter`, `ValueReader`, and the lower-level components among its fields.
 
 pub(crate) mod copying;
 pub(crate) mod ranks;

@@ -1,4 +1,4 @@
-//! Imports a Mooncake directory together with the storage directories that SGLang makes in it for its ranks.
+//! Imports a Mooncake directory together with the storage directories that SGLang makes in it for its ranks (GPU workers).
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::copying::{ImportOptions, ImportProgress, ImportSummary};
 use crate::error::Result;
 use crate::store::mooncake::tree::Tree;
 
-/// The directories of one import.
+/// The Mooncake directories of one import: the one that the user gave, and those of SGLang's GPU workers (ranks) in it.
 pub(crate) struct ImportSourceDirs {
     pub(crate) top: Tree,
     /// Each rank's directory, with its path relative to Mooncake's data directory (the fsdir) in `top`.
@@ -16,12 +16,12 @@ pub(crate) struct ImportSourceDirs {
 }
 
 impl ImportSourceDirs {
-    /// Opens all ranks, so that one which is in use stops the import before it begins.
+    /// Opens the directory of each SGLang worker (rank) in `top`, so that one that is in use stops the import at once.
     pub(crate) fn open_with_rank_dirs(top: Tree) -> Result<ImportSourceDirs> {
         Ok(ImportSourceDirs { ranks: top.open_sglang_rank_dirs()?, top })
     }
 
-    /// The paths of all fsdirs.
+    /// The path of each source's directory of per-key files, which Mooncake calls the fsdir.
     pub(crate) fn paths(&self) -> impl Iterator<Item = &Path> {
         self.ranks.iter().map(|(_, rank)| rank.path()).chain([self.top.path()])
     }
@@ -41,7 +41,7 @@ impl ImportSourceDirs {
             all.imported_bytes += summary.imported_bytes;
             all.replaced += summary.replaced;
             all.already_there += summary.already_there;
-            // The import of `top` has reported the rank's directory as unread. It has been read now, so drop that finding.
+            // The import of `top` reported this worker's directory as unread. It is read now, so drop that report.
             all.findings.retain(|finding| *finding.path != *way.as_os_str().as_bytes());
             for mut finding in summary.findings {
                 finding.path =

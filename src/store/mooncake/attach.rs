@@ -1,4 +1,4 @@
-//! Attaches a Mooncake directory: locks it, notes it in the store, and scans it at every start.
+//! Attaches a Mooncake directory, to serve it in place: locks it, saves its path in the store, and scans it at every start.
 //!
 //! The store's own records take precedence: if a key has a record in the store, the key's legacy file is deleted before
 //! the directory is indexed. Any error aborts the start and names the path; the next start repeats all steps.
@@ -162,8 +162,8 @@ impl AttachedMooncakeDir {
     }
 }
 
-/// Attaches the directory that `settings` names, if any. Saves its path and tenant rules in the store, so that a later
-/// start can tell whether they have changed.
+/// Opens the Mooncake directory that `settings` names, if any, to serve it in place. Saves its path and its rules for
+/// renaming tenants in the store, so that a later start can tell whether they have changed.
 ///
 /// # Errors
 /// [`Kind::Busy`] if pending removals were requested with different attach settings.
@@ -205,7 +205,7 @@ pub(in crate::store) fn attach(
     Ok(attached)
 }
 
-/// Encodes the store's note of an attached directory: its path and the sorted tenant rules, separated by NUL.
+/// Encodes which Mooncake directory is served with the store: its path and the sorted `--map-tenant` rules, joined by NUL.
 fn encode_attachment_settings(path: &Path, tenants: &[OsString]) -> Vec<u8> {
     let mut words: Vec<&[u8]> = tenants.iter().map(|word| word.as_bytes()).collect();
     words.sort_unstable();
@@ -214,7 +214,7 @@ fn encode_attachment_settings(path: &Path, tenants: &[OsString]) -> Vec<u8> {
     words.join(&0)
 }
 
-/// Formats a note of an attached directory as mount options.
+/// Formats the saved path and tenant rules of a Mooncake directory as the mount options that would attach it.
 fn as_mount_options(note: &[u8]) -> String {
     let mut words = note.split(|b| *b == 0).map(|word| word.escape_ascii());
     let path = words.next().map(|path| format!("--attach-legacy {path}")).unwrap_or_default();

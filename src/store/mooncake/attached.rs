@@ -1,4 +1,4 @@
-//! A legacy directory that is served in place, and the deferred deletion of its values.
+//! A Mooncake directory that is served in place (attached), and the deferred deletion of its values.
 
 use std::sync::atomic::AtomicU64;
 
@@ -11,22 +11,22 @@ use crate::key::{Key, Tenant};
 /// A Mooncake directory that is served in place.
 #[derive(Debug)]
 pub(in crate::store) struct AttachedMooncakeDir {
-    /// The legacy directory. Its open descriptor holds the flock that keeps other daemons from attaching it.
+    /// The Mooncake directory. Its open descriptor holds the flock that keeps other daemons from serving it.
     pub(in crate::store) tree: Tree,
     pub(in crate::store) deferred: DeferredBucketDeletions,
     /// The number of rejected entries, not counting files that are merely superseded by another file of the same key.
     pub(in crate::store) rejected: AtomicU64,
-    /// Failed attempts to unlink an outdated legacy file.
+    /// Failed attempts to unlink a Mooncake file whose key has a newer value in the store.
     pub(in crate::store) failed_retirements: AtomicU64,
-    /// Values that were copied into records.
+    /// The number of values that were copied from this directory into the store.
     pub(in crate::store) migrated: AtomicU64,
 }
 
 tables!(AttachedMooncakeDir { tree, deferred });
 
 impl AttachedMooncakeDir {
-    /// Postpones deleting the legacy value of the evicted `key` until this thread's batch of evictions ends. The legacy
-    /// value must be the key's only copy. Returns `false` if the value is not in a bucket or the deletion cannot be
+    /// Postpones deleting the evicted `key`'s value from its Mooncake bucket until this thread's batch of evictions ends.
+    /// That value must be the key's only copy. Returns `false` if the value is not in a bucket or the deletion cannot be
     /// deferred; the caller must then delete the value now.
     pub(in crate::store) fn defer_deletion_of_evicted(&self, tenant: &Tenant, key: &Key) -> Result<bool> {
         Ok(match self.tree.find(tenant, key)?.map(|(_, found)| found.layout) {

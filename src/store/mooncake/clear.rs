@@ -1,4 +1,4 @@
-//! Decides which entries of the attached directory a removal deletes, and clears the buckets.
+//! Decides which entries of an attached Mooncake directory a removal deletes, and clears its files of many values.
 
 use super::attached::AttachedMooncakeDir;
 use super::entry::{LegacyFile, Rejected, TreeEntry, Why};
@@ -7,7 +7,7 @@ use crate::format::legacy::{Packed, Part, StorageKey};
 use crate::scope::Scope;
 
 impl AttachedMooncakeDir {
-    /// Returns the valid legacy file that `entry` refers to, even if another file with the same key supersedes it.
+    /// Returns the valid Mooncake record that `entry` refers to, even if another file with the same key supersedes it.
     pub(in crate::store) fn valid_legacy_file_of(&self, entry: TreeEntry) -> Result<Option<LegacyFile>> {
         match entry {
             TreeEntry::Record(found) => Ok(Some(found)),
@@ -17,7 +17,7 @@ impl AttachedMooncakeDir {
     }
 
     /// Returns whether fencefs leaves `entry` on disk and counts it as rejected. That holds for every rejected entry
-    /// except a superseded legacy file and an empty staging directory.
+    /// except a record that another of the same key supersedes, and an empty staging directory.
     pub(in crate::store) fn is_rejected_and_kept_on_disk(&self, entry: &TreeEntry) -> Result<bool> {
         Ok(match entry {
             TreeEntry::Record(_) | TreeEntry::Rejected(Rejected { why: Why::Shadow { .. }, .. }) => false,

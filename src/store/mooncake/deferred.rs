@@ -15,7 +15,7 @@ use crate::sync::{Mutex, turn};
 /// Once a thread has deferred this many bytes, the values are deleted without waiting for its batch to end. If more
 /// evicted bytes stayed on disk, the free-space check would conclude that another program is filling the disk.
 const MAX_DEFERRED_BYTES_PER_THREAD: u64 = 8 << 20;
-/// Each deferred value counts as at least this many bytes towards `MAX_DEFERRED_BYTES_PER_THREAD`, which bounds the number of tiny values.
+/// A deferred deletion counts as at least this many bytes towards a thread's limit, which bounds the number of tiny values.
 const MIN_COUNTED_BYTES_PER_VALUE: u64 = 4096;
 
 #[derive(Debug, Default)]
@@ -26,10 +26,10 @@ tables!(DeferredBucketDeletions { 0 });
 #[derive(Debug, Default)]
 struct DeferredDeletions {
     values: BTreeMap<Pack, BTreeSet<Place>>,
-    /// The threads that are in a batch of evictions, and the bytes that each has deferred since its last flush.
+    /// The threads that are in a batch of evictions, each with the bytes of the values whose deletion it has deferred.
     batches: HashMap<(ThreadId, usize), u64>,
-    /// Whether the last flush failed. Until a flush succeeds, no deletion is deferred, so that each eviction sees its
-    /// own error.
+    /// Whether the last attempt to delete the deferred values failed. Until one succeeds, no deletion is deferred, so that
+    /// each eviction sees its own error.
     has_failed: bool,
 }
 
@@ -99,8 +99,8 @@ impl DeferredBucketDeletions {
     }
 
     fn delete_from_bucket_now(&self, packs: &MooncakePackFiles, pack: Pack) -> Result<()> {
-        // Keep the values in the deferred list until they are deleted, so that a concurrent `delete_value_now_if_deferred` still finds
-        // them and waits for the deletion.
+        // Keep the values in the deferred list until they are deleted, so that a concurrent `delete_value_now_if_deferred`
+        // still finds them and waits for the deletion.
         let Some(places) = self.0.lock().values.get(&pack).cloned() else { return Ok(()) };
         packs.delete_selected_values(pack, false, &|value| places.contains(&value.place))?;
         let mut state = self.0.lock();

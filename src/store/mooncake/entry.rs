@@ -18,13 +18,13 @@ pub enum Layout {
 }
 
 impl Layout {
-    /// Returns the value's position in its pack, if it is in one.
+    /// Returns the value's position, if it is in a file that holds many values.
     pub fn place(self) -> Option<Place> {
         if let Layout::Packed(_, place) = self { Some(place) } else { None }
     }
 
-    /// Returns the path, below the fsdir, of the file that holds `storage_key` in this layout. For a packed value,
-    /// returns the name of the pack's values file. Returns `None` if the key is not usable as a file name.
+    /// Returns the path of the file that holds `storage_key` in this layout, relative to Mooncake's directory of records.
+    /// For a file of many values it is only the name. Returns `None` if the key is not usable as a file name.
     pub fn path(self, storage_key: &StorageKey) -> Option<Vec<u8>> {
         let bytes = storage_key.as_bytes();
         match self {
@@ -48,7 +48,7 @@ pub struct LegacyFile {
     pub key: Key,
     /// Where the value is in the file.
     pub value: Span,
-    /// The file's attributes. For a value in a pack, `blocks` covers only that value.
+    /// The file's attributes. If the file holds many values, `blocks` covers only this one.
     pub attr: Attr,
 }
 
@@ -66,15 +66,15 @@ pub enum Why {
     /// An entry that may hold values, and was not read. Either it has Mooncake's files, or nothing in the tree
     /// resembles a Mooncake layout, so that the user may have given the wrong path.
     Unlike,
-    /// A pack file that fencefs does not read, such as the offset allocator's pool in an attached directory.
+    /// A file of many values, or its index, that fencefs does not read, such as the offset allocator's pool at a mount.
     Unread(Pack, Part),
-    /// A pack's values file whose index file is missing.
+    /// A file of many values whose index file is missing.
     NoIndex(Pack),
-    /// A pack's index file whose values file is missing.
+    /// An index file whose file of values is missing.
     NoValues(Pack),
-    /// A pack's values file whose index file cannot be read.
+    /// A file of many values whose index file cannot be read.
     BadIndex(Pack, Malformed),
-    /// A file whose path belongs to no layout.
+    /// A foreign file, whose path belongs to none of Mooncake's layouts.
     Stranger,
     /// A mount point. Its contents were not read.
     Mount,
@@ -88,7 +88,7 @@ pub enum Why {
     Unowned(Unowned),
     /// A record hidden by another record of the same key that takes precedence.
     Shadow {
-        /// The path, below the fsdir, of the record that takes precedence.
+        /// The path of the record that takes precedence, relative to Mooncake's directory of records.
         by: Box<[u8]>,
     },
 }
@@ -209,9 +209,9 @@ impl fmt::Display for Why {
 /// An entry of a Mooncake directory that is neither served nor imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejected {
-    /// Its path below the fsdir.
+    /// The entry's path, relative to Mooncake's directory of per-key files (the fsdir).
     pub path: Box<[u8]>,
-    /// The offset in the file, for a value in a pack.
+    /// The value's offset, if it is in a file that holds many values.
     pub at: Option<u64>,
     /// The reason for the rejection.
     pub why: Why,
@@ -220,7 +220,7 @@ pub struct Rejected {
 /// An entry found by a walk of a Mooncake directory.
 #[derive(Debug)]
 pub enum TreeEntry {
-    /// A valid legacy file that is not superseded by another file with the same key.
+    /// A valid Mooncake record that is not superseded by another one with the same key.
     Record(LegacyFile),
     /// An entry that is invalid, or is superseded by another file with the same key.
     Rejected(Rejected),

@@ -23,7 +23,7 @@ use crate::sync::Mutex;
 /// The lock file beside the buckets. A running Mooncake (0.3.14 or later) holds an exclusive flock on it.
 pub(super) const LOCK_FILE: &str = ".mooncake_local_disk.lock";
 
-/// A value listed in a pack's index. The field order is the sort order: by key, then oldest first.
+/// A value in the index of a Mooncake file with many values. The fields are in sort order: by key, then oldest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct IndexedValue {
     /// The hash of the storage key.
@@ -33,7 +33,7 @@ struct IndexedValue {
     place: Place,
 }
 
-/// One entry read from a pack.
+/// One entry read from a Mooncake file that holds many values.
 pub(super) enum PackEntry {
     /// A value and its sequence number, which is 0 in a bucket.
     Value(u64, Packed),
@@ -41,18 +41,18 @@ pub(super) enum PackEntry {
     Malformed(u64, Malformed),
 }
 
-/// The directory in which an entry of a Mooncake directory lies.
+/// Where an entry lies: in Mooncake's directory of per-key files (the fsdir), or in the storage directory above that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FsdirOrParent {
     Fsdir,
-    /// The storage directory, if that is not the fsdir itself.
+    /// Mooncake's storage directory, if the per-key files are in a subdirectory of it.
     Parent,
 }
 
 const PARENT_PREFIX: &[u8] = b"../";
 
 impl FsdirOrParent {
-    /// Returns the path of the entry `name` of this directory, relative to the fsdir.
+    /// Returns the path of this directory's entry `name`, relative to Mooncake's directory of per-key files (the fsdir).
     pub(super) fn path_of(self, name: &[u8]) -> Vec<u8> {
         match self {
             FsdirOrParent::Fsdir => name.to_vec(),
@@ -60,7 +60,7 @@ impl FsdirOrParent {
         }
     }
 
-    /// Splits a path that is relative to the fsdir into its directory and the path below that directory.
+    /// Splits a path relative to the directory of per-key files into the directory that it starts in, and the rest.
     pub(super) fn split(path: &[u8]) -> (FsdirOrParent, &[u8]) {
         match path.strip_prefix(PARENT_PREFIX) {
             Some(rest) => (FsdirOrParent::Parent, rest),
@@ -69,12 +69,12 @@ impl FsdirOrParent {
     }
 }
 
-/// The packs of one of Mooncake's storage directories.
+/// The files with many values each (packs) in one of Mooncake's storage directories.
 #[derive(Debug)]
 pub(in crate::store) struct MooncakePackFiles {
     pub(super) dir: Dir,
     location: FsdirOrParent,
-    /// Whether the directory is attached, so that fencefs may change its packs. An import only reads them.
+    /// Whether a mount serves the directory in place, so that fencefs may change its files. An import only reads them.
     in_place: bool,
     /// Disk blocks that the store keeps allocated for emergencies. They are freed if a full disk prevents a change to a
     /// bucket. Set when the directory is attached.
@@ -120,17 +120,17 @@ impl MooncakePackFiles {
         }
     }
 
-    /// Returns whether the packs are in the fsdir itself, not in its parent.
+    /// Returns whether these files are in Mooncake's directory of per-key files (the fsdir) itself, not in its parent.
     pub(super) fn are_in_fsdir(&self) -> bool {
         self.location == FsdirOrParent::Fsdir
     }
 
-    /// The path of a pack's file below the fsdir.
+    /// The path of a file of many values, or of its index, relative to Mooncake's directory of per-key files.
     pub(super) fn path(&self, pack: Pack, part: Part) -> Vec<u8> {
         self.location.path_of(pack.name(part).as_bytes())
     }
 
-    /// Returns the packs that have both their files, in order, and a rejection for every other pack file.
+    /// Returns, in order, the usable files of many values with their indexes, and a rejection for every other such file.
     pub(super) fn list_complete_and_rejected(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let mut parts = BTreeMap::<Pack, (bool, bool)>::new();
         for entry in entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File) {
@@ -144,7 +144,7 @@ impl MooncakePackFiles {
         let mut rejected = Vec::new();
         for (pack, has) in parts {
             match has {
-                // The allocator's pool cannot be attached: single values cannot be deleted from it.
+                // The offset allocator's pool cannot be served in place: single values cannot be deleted from it.
                 (values, index) if self.in_place && pack == Pack::Pool => {
                     let parts = [(values, Part::Values), (index, Part::Index)]
                         .into_iter()
@@ -163,14 +163,14 @@ impl MooncakePackFiles {
         Rejected { path: self.path(pack, part).into(), at: None, why }
     }
 
-    /// Lists every pack file as rejected with [`Why::Unread`].
+    /// Lists every file of many values, and every index file, as rejected with [`Why::Unread`].
     pub(super) fn list_all_as_rejected(&self) -> Result<Vec<Rejected>> {
         let files = entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File);
         let packs = files.filter_map(|entry| Pack::of(&entry.name));
         Ok(packs.map(|(pack, part)| self.reject(pack, part, Why::Unread(pack, part))).collect())
     }
 
-    /// Returns whether the directory has no pack files.
+    /// Returns whether the directory has no file of many values, and no index of one.
     pub(super) fn is_empty(&self) -> Result<bool> {
         Ok(self.list_all_as_rejected()?.is_empty())
     }
@@ -182,8 +182,8 @@ impl MooncakePackFiles {
         Ok(Some((file, attr)))
     }
 
-    /// Calls `show` for each entry of a pack, and verifies the checksums of the values that `is_summed`
-    /// selects. Returns a rejection if the pack's index is unusable.
+    /// Calls `show` for each entry of a file of many values, and verifies the checksums of the values that `is_summed`
+    /// selects. Returns a rejection if the file's index is unusable.
     pub(super) fn for_each_entry(
         &self,
         pack: Pack,
@@ -247,7 +247,7 @@ impl MooncakePackFiles {
         Ok(())
     }
 
-    /// Returns the pack and position of a storage key's current value.
+    /// Returns the file that holds a storage key's current value, and the value's position in it.
     pub(super) fn find(&self, storage_key: &[u8]) -> Option<(Pack, Place)> {
         let known = self.known.get()?;
         let digest = xxh3_128(storage_key);
@@ -256,7 +256,7 @@ impl MooncakePackFiles {
         Some((pack, place))
     }
 
-    /// Opens the pack that holds a value. Returns `None` if `key` is no longer at `place`.
+    /// Opens the file of many values that holds a value. Returns `None` if `key` is no longer at `place`.
     pub(super) fn open_value(
         &self,
         pack: Pack,
@@ -269,8 +269,8 @@ impl MooncakePackFiles {
     }
 }
 
-/// Returns the attributes of the value at `place`: those of its pack's `file`, except that `blocks` counts only this
-/// value and its key.
+/// Returns the attributes of the value at `place`: those of the `file` that it shares with other values, except that
+/// `blocks` counts only this value and its key.
 pub(super) fn attr_of_packed_value(file: Attr, place: Place) -> Attr {
     Attr { blocks: (place.value.end() - place.key_at).div_ceil(512), ..file }
 }

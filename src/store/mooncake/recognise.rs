@@ -51,7 +51,7 @@ fn search_for_values(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> 
         }
         Err(e) => return Err(e),
     };
-    // A rank's fsdir may have another name than the one that the user gave.
+    // An SGLang worker's directory of per-key files may have another name than the one that the user gave.
     let may_be_fsdir = |name: &[u8]| is_sglang_rank_dir_name(&entry.name) || fsdir == OsStr::from_bytes(name);
     for entry in entries_of(&inside)? {
         let name = &entry.name;
@@ -75,7 +75,7 @@ fn has_shards(above: &Dir, fsdir: &[u8]) -> bool {
     entries.map_or(true, |entries| entries.iter().any(|entry| is_shard_dir_name(&entry.name)))
 }
 
-/// Returns whether a shard directory of either layout may have this name.
+/// Returns whether a shard directory may have this name in one of Mooncake's two layouts: two hex digits, or `a` to `p`.
 pub(super) fn is_shard_dir_name(name: &[u8]) -> bool {
     Shards::MANY.is_level(name) || matches!(name, [b'a'..=b'p'])
 }
@@ -94,8 +94,8 @@ fn detect_mooncake_backend(dir: &Dir, fsdir: &Path) -> Result<Option<&'static st
     Ok(None)
 }
 
-/// Returns advice on which path to give instead of `dir`, if `dir` is one level too deep (it is the fsdir, inside the
-/// storage directory) or one level too high (it contains the storage directory).
+/// Returns advice on which path to give instead of Mooncake's storage directory, if `dir` is one level too deep (it is the
+/// subdirectory of per-key files) or one level too high (it contains the storage directory).
 pub(super) fn advice_for_wrong_path_level(dir: &Dir, fsdir: &Path) -> Result<Option<String>> {
     let dirs: Vec<_> = entries_of(dir)?.into_iter().filter(|entry| entry.kind == EntryType::Dir).collect();
     if dirs.iter().any(|entry| is_sglang_rank_dir_name(&entry.name)) {

@@ -1,4 +1,4 @@
-//! Deletes some values from a bucket and keeps the others.
+//! Deletes some values from a bucket, which is a Mooncake file of many values with an index, and keeps the others.
 //!
 //! | step | what | when it fails, or the process dies |
 //! |---|---|---|
@@ -47,9 +47,9 @@ impl MooncakePackFiles {
         self.delete_values_with_partial_outcome(pack, tidy, is_selected)?.outcome
     }
 
-    /// Like [`MooncakePackFiles::delete_selected_values`], but tells the caller how far a failed call got. An error inside the returned `AppliedDiskChange`
-    /// means that the values are deleted, and only syncing or freeing their space failed. Any earlier failure is
-    /// returned as the outer error.
+    /// Deletes the selected values from a bucket, and tells how far a failed call got. An error inside the returned
+    /// `AppliedDiskChange` means that the values are deleted, and only syncing or freeing their space failed. Any earlier
+    /// failure is returned as the outer error.
     pub(in crate::store) fn delete_values_with_partial_outcome(
         &self,
         pack: Pack,

@@ -33,22 +33,22 @@ use crate::store::threads::walkers::{ParallelWalkSettings, WalkThread};
 pub struct Tree {
     fsdir: Dir,
     path: PathBuf,
-    /// The name that the user gave for the fsdir.
+    /// The name that the user gave for the fsdir, Mooncake's subdirectory with one file per key.
     fsdir_name: PathBuf,
-    /// The storage directory, unless it is the fsdir.
+    /// Mooncake's storage directory, unless that is itself the directory of per-key files.
     parent: Option<Dir>,
     tenants: TenantMap,
     /// The files that hold many values each, such as buckets.
     packs: MooncakePackFiles,
-    /// The packs in the fsdir's parent directory. Set only if the fsdir has packs of its own, in which case the
-    /// parent's packs are reported but not read.
+    /// The files of many values in the storage directory. Set only if its subdirectory of per-key files has such files too,
+    /// in which case these are reported but not read.
     unread_parent_packs: Option<MooncakePackFiles>,
     _mooncake_lock: Option<File>,
 }
 
 tables!(Tree { packs, unread_parent_packs } except { tenants });
 
-/// Progress is reported after this many values of a pack.
+/// While a file of many values is read, progress is reported each time that this many values are done.
 const VALUES_PER_PROGRESS_REPORT: u64 = 1000;
 
 type TreeEntryVisitor<'a> = &'a (dyn Fn(TreeEntry) -> Result<()> + Sync);
@@ -72,7 +72,7 @@ impl Tree {
         Tree::open_storage(dir, fsdir, tenants, true)
     }
 
-    /// Gives the packs the store's spare disk blocks, which they can free if a full disk prevents a change to a bucket.
+    /// Passes on the store's spare disk blocks, which are freed if a full disk prevents a change to a Mooncake file.
     pub(super) fn share_spare_blocks_with_packs(&mut self, spare: &SpareDiskBlocks) {
         self.packs.spare = spare.clone();
     }
@@ -89,7 +89,7 @@ impl Tree {
         let (packs, unread_parent_packs) = if parent.is_some() {
             choose_packs(&fsdir_path, &storage_path, in_place)?
         } else {
-            // The fsdir is the storage directory itself, whose packs must not be listed twice.
+            // The directory of per-key files is the storage directory itself, whose buckets must not be listed twice.
             (open_packs(&storage_path, FsdirOrParent::Fsdir, in_place)?, None)
         };
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(storage_path.display()))?;
@@ -105,8 +105,8 @@ impl Tree {
         })
     }
 
-    /// Opens a storage directory that has no fsdir, and treats the directory itself as the fsdir. It must have readable
-    /// packs or, for an import, the directories of SGLang's ranks.
+    /// Opens a storage directory that has no subdirectory of per-key files (fsdir), and uses the directory itself as that.
+    /// It must have readable files of many values or, for an import, the directories of SGLang's GPU workers.
     fn open_without_fsdir(
         path: PathBuf,
         fsdir_name: &Path,
@@ -160,7 +160,7 @@ impl Tree {
         &self.packs
     }
 
-    /// Returns the readable packs, and a rejection for every other pack file.
+    /// Returns the readable files of many values (packs), and a rejection for every other such file or index.
     fn list_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let list = || {
             let (packs, mut others) = self.packs.list_complete_and_rejected()?;
@@ -172,7 +172,7 @@ impl Tree {
         list().map_err(|e: Error| e.context(self.path.display()))
     }
 
-    /// Lists the directories, in the fsdir or beside it, that hold the values of another storage directory.
+    /// Lists the directories, in or beside that of the per-key files, that hold the values of another Mooncake storage.
     fn list_nested_storage_dirs(&self) -> Result<Vec<Rejected>> {
         let mut nested = self.list_nested_storage_dirs_in(&self.fsdir, FsdirOrParent::Fsdir)?;
         if let Some(parent) = &self.parent {
@@ -199,7 +199,7 @@ impl Tree {
         let leads_to_fsdir = || self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name);
         match location {
             FsdirOrParent::Fsdir if entry.name == STAGING.as_bytes() => Ok(false),
-            // If the fsdir is the storage directory itself, a name such as `01` may be another storage directory.
+            // If the per-key files are in the storage directory itself, a name like `01` may be another storage.
             FsdirOrParent::Fsdir if has_shard_name && self.parent.is_none() => {
                 recognise::is_nested_storage_dir(dir, entry, &self.fsdir_name)
             }
@@ -211,7 +211,7 @@ impl Tree {
         }
     }
 
-    /// Opens the directories of SGLang's ranks that have values. Returns each with its path from the fsdir.
+    /// Opens the storage directories of SGLang's GPU workers (ranks) that have values. Returns each with its relative path.
     pub(in crate::store) fn open_sglang_rank_dirs(&self) -> Result<Vec<(PathBuf, Tree)>> {
         let mut ranks = Vec::new();
         for Rejected { path, .. } in self.list_nested_storage_dirs()? {
@@ -228,7 +228,7 @@ impl Tree {
         Ok(ranks)
     }
 
-    /// Converts a path that is relative to the fsdir into a path that is relative to the storage directory.
+    /// Converts a path relative to the subdirectory of per-key files into one relative to Mooncake's storage directory.
     pub(in crate::store) fn path_relative_to_storage_dir(&self, at: &[u8]) -> PathBuf {
         match FsdirOrParent::split(at) {
             (FsdirOrParent::Fsdir, rest) if self.parent.is_some() => {
@@ -238,7 +238,7 @@ impl Tree {
         }
     }
 
-    /// Lists the pack files and directories, in the fsdir or its parent, whose values are not served.
+    /// Lists the files of many values and the nested storage directories whose values fencefs does not serve.
     pub(in crate::store) fn list_unserved_packs_and_dirs(&self) -> Result<Vec<Rejected>> {
         let mut others = self.list_packs()?.1;
         others.retain(|rejected| matches!(rejected.why, Why::Unread(_, Part::Values)));
@@ -246,9 +246,9 @@ impl Tree {
         Ok(others)
     }
 
-    /// Formats a path relative to the fsdir as a full path, for messages.
+    /// Formats a path relative to Mooncake's directory of per-key files as a full path, for messages.
     pub fn display_path(&self, at: &[u8]) -> String {
-        // If the fsdir is the storage directory itself, its path ends in ".". Collecting the components drops that dot.
+        // The directory's path ends in "." if it is the storage directory itself. Collecting the components drops that dot.
         let path: PathBuf = self.path.components().collect();
         let (location, rest) = FsdirOrParent::split(at);
         match (location, path.parent()) {
@@ -296,7 +296,7 @@ impl Tree {
         walkers.map(&packs, pack, &mut |n| progress(count + n)).map(drop)
     }
 
-    /// The path of a record below the fsdir.
+    /// The path of a record, relative to Mooncake's directory of per-key files.
     pub fn path_of(&self, layout: Layout, storage_key: &StorageKey) -> Vec<u8> {
         match layout {
             Layout::Packed(pack, _) => self.packs.path(pack, Part::Values),
@@ -334,12 +334,12 @@ impl Tree {
         }))
     }
 
-    /// Returns the valid record at `path` below the fsdir, if there is one.
+    /// Returns the valid record at `path` below Mooncake's directory of per-key files, if there is one.
     pub fn record_at(&self, path: &[u8]) -> Result<Option<LegacyFile>> {
         Ok(self.open_if_valid_record(path, self.display_path(path))?.map(|(_, found)| found))
     }
 
-    /// Opens the file at `path` below the fsdir, if it is a valid record. The error of a failed open names `shown`.
+    /// Opens the file at the relative `path`, if it is a valid record. The error of a failed open names `shown`.
     fn open_if_valid_record(&self, path: &[u8], shown: impl Display) -> Result<Option<(File, LegacyFile)>> {
         let opened = match self.fsdir.read_file(path) {
             Err(e) if is_obstructed_path_error(&e) => None,
@@ -387,7 +387,7 @@ impl Tree {
     }
 }
 
-/// Opens the fsdir of the storage directory at `path`, and returns it with its path. `None` if there is none.
+/// Opens the subdirectory `fsdir` of per-key files in the storage directory at `path`, if any. Also returns its path.
 fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     let Some(inside) = fsdir.to_str().filter(|name| !name.is_empty() && !fsdir.is_absolute()) else {
         return Ok(None);
@@ -401,7 +401,7 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     })
 }
 
-/// Durably creates the fsdir, with the owner and mode of the storage directory.
+/// Durably creates Mooncake's subdirectory for per-key files, with the owner and mode of the storage directory.
 fn create_fsdir(storage: &Dir, name: &Path) -> Result<()> {
     let attr = storage.attr()?;
     let fsdir = storage.ensure_dir(name.as_os_str().as_bytes(), attr.mode & 0o777)?;
@@ -418,7 +418,7 @@ fn open_packs(dir: &Path, location: FsdirOrParent, in_place: bool) -> Result<Moo
     Ok(MooncakePackFiles::new(Dir::open_unmarked(dir)?, location, in_place))
 }
 
-/// Returns the packs to read, and the packs that are only reported. The parent's are read only if the fsdir has none.
+/// Returns the files of many values to read, and those only to report. The ones in `parent` are read if `fsdir` has none.
 fn choose_packs(
     fsdir: &Path,
     parent: &Path,
@@ -441,8 +441,8 @@ fn not_a_storage_dir_error(path: &Path, dir: &Dir, fsdir: &Path) -> Result<Error
     Ok(Error::new(Kind::NotFound, format!("{} is not a Mooncake storage directory: {hint}", path.display())))
 }
 
-/// Returns whether `entry` is a shard directory of the canonical layout (if `canonical` is true) or of the legacy
-/// layout (if it is false).
+/// Returns whether `entry` is a shard directory of Mooncake's hashed layout, with two hex digits (if `canonical` is true),
+/// or of its older layout, with one letter.
 fn is_shard_dir_of_layout(entry: &DirEntry, canonical: bool) -> bool {
     entry.kind == EntryType::Dir
         && if canonical {
@@ -455,11 +455,11 @@ fn is_shard_dir_of_layout(entry: &DirEntry, canonical: bool) -> bool {
 struct TreeWalk<'a> {
     tree: &'a Tree,
     visit: TreeEntryVisitor<'a>,
-    /// The fsdir has shard directories of the canonical layout. If it has none, look-ups in that layout are skipped.
+    /// Whether there are shard directories of Mooncake's hashed layout. If not, look-ups in that layout are skipped.
     canonical: bool,
-    /// The fsdir has shard directories of either layout.
+    /// Whether there are shard directories of either of Mooncake's layouts with one file per key.
     has_levels: bool,
-    /// The tree has shard directories, packs or ranks, so it looks like Mooncake's.
+    /// Whether the tree looks like Mooncake's: it has shards, files of many values, or SGLang's worker directories.
     has_layout: bool,
 }
 
@@ -546,7 +546,7 @@ impl TreeWalk<'_> {
         }
     }
 
-    /// Validates every value of a pack, and passes each result to the visitor.
+    /// Validates every value in a file of many values, and passes each result to the visitor.
     fn visit_pack(&self, pack: Pack, walker: &WalkThread<'_>) -> Result<()> {
         let packs = &self.tree.packs;
         let path = packs.path(pack, Part::Values);

@@ -15,7 +15,7 @@ use crate::store::tree::entry_name::EntryName;
 
 /// The slow work that a mkdir or a rename needs done first.
 pub(crate) struct NameChangePrework {
-    /// Values to copy out of the attached directory, and directories that may hold some.
+    /// Values to copy into the store from the attached Mooncake directory, and directories that may hold some.
     attached: Vec<NodeId>,
     /// The tenant whose pending directory rename must be completed, if any.
     relocating: Option<Arc<TenantEpoch>>,
@@ -72,9 +72,9 @@ impl RecordMover {
             && key().is_ok_and(|key| tenant_epoch.relocation.blocks_publication_of(&key, kind))
     }
 
-    /// Does one step of the work that a mkdir or a rename needs first: lists a directory's legacy values, copies one
-    /// legacy value into the store, or moves one batch of a renamed directory's records. Returns whether all the work
-    /// is done.
+    /// Does one step of the work that a mkdir or a rename needs first: lists a directory's values that are still in
+    /// Mooncake's files, copies one of them into the store, or moves one batch of a renamed directory's records. Returns
+    /// whether all the work is done.
     pub(crate) fn do_prework_step(&self, backlog: &mut NameChangePrework) -> Result<bool> {
         if let Some(id) = backlog.attached.pop() {
             match self.records.is_directory(id) {
@@ -88,8 +88,8 @@ impl RecordMover {
         Ok(!tenant_epoch.relocation.is_under_way())
     }
 
-    /// Lists the values in a subtree that are served from the attached legacy directory. A rename must first copy
-    /// them into the store, because a legacy file's key cannot be changed.
+    /// Lists the values in a subtree that are served in place from a Mooncake directory. A rename must first copy them into
+    /// the store, because the key inside a Mooncake file cannot be changed.
     pub(in crate::store) fn attached_values_below(&self, id: NodeId) -> Result<Vec<NodeId>> {
         let mut nodes = {
             let index = self.index.lock();

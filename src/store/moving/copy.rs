@@ -1,4 +1,4 @@
-//! Copies a legacy value's bytes, owner and mode into a record of the store.
+//! Copies the bytes, owner and mode of a value in Mooncake's files into a record of the store.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -11,10 +11,10 @@ use crate::store::disk::Disk;
 use crate::store::disk::checksum::StreamingChecksum;
 use crate::store::disk::owner::Owner;
 
-/// The permission bits that the copy of a legacy file keeps.
+/// The permission bits that the store's copy of a Mooncake file keeps.
 const MODE_BITS: u32 = 0o777;
-/// Returns the owner and mode for a copy of a legacy file. If the daemon runs as root, the copy keeps the file's owner;
-/// otherwise the daemon's user owns the copy.
+/// Returns the owner and mode for the store's copy of a Mooncake file. If the daemon runs as root, the copy keeps the
+/// file's owner; otherwise the daemon's user owns the copy.
 pub(in crate::store) fn owner_of_copy(disk: &Disk, attr: &Attr) -> Owner {
     let (uid, gid) = if disk.daemon_uid() == 0 { (attr.uid, attr.gid) } else { disk.daemon_uid_and_gid() };
     Owner { mode: attr.mode & MODE_BITS, uid, gid }

@@ -1,4 +1,4 @@
-//! Migration: an attached value is copied into a record of the store before it is changed.
+//! Migration: a value that is served from a Mooncake directory is copied into a record of the store before it is changed.
 //!
 //! | step | what | when it fails, or the process dies |
 //! |---|---|---|
@@ -30,16 +30,16 @@ use crate::store::quotas::reservation::SpaceRequest;
 use crate::store::record_file::RecordPath;
 use crate::store::records::place::SourceFile;
 
-/// How often a migration is attempted before it fails, if concurrent changes to its key keep interrupting it.
+/// How often copying a value from Mooncake's files into the store is attempted, if changes to its key keep interrupting it.
 const MAX_MIGRATION_ATTEMPTS: u32 = 16;
 
-/// One attempt to copy an attached value into a record.
+/// One attempt to copy a value from the attached Mooncake directory into a record of the store.
 #[derive(Clone, Copy)]
 struct AttachedValueCopyAttempt<'a> {
     id: NodeId,
     tenant_epoch: &'a Arc<TenantEpoch>,
     place: &'a RecordPath,
-    /// The open legacy file, and the record found in it.
+    /// The open Mooncake file, and the record found in it.
     source: &'a File,
     found: &'a LegacyFile,
     /// The new file in staging, and its name there.
@@ -48,8 +48,8 @@ struct AttachedValueCopyAttempt<'a> {
 }
 
 impl RecordMover {
-    /// Copies a value from the attached legacy directory into a record of the store. Does nothing if the node is gone
-    /// or its value is not in that directory.
+    /// Copies a value from the Mooncake directory that is served in place into a record of the store. Does nothing if the
+    /// node is gone or its value is not in that directory.
     pub(crate) fn copy_attached_value_into_store(&self, id: NodeId) -> Result<()> {
         for _ in 0..MAX_MIGRATION_ATTEMPTS {
             let Some(attached) = self.records.attached().filter(|_| self.records.is_attached(id)) else {
@@ -63,8 +63,8 @@ impl RecordMover {
         Err(Error::new(Kind::Busy, "the legacy record changes faster than it can be copied"))
     }
 
-    /// Makes one attempt to migrate `id`. Returns `false` if the key changed meanwhile and the caller should
-    /// retry.
+    /// Makes one attempt to copy a value from the Mooncake directory into the store. Returns `false` if the key changed
+    /// meanwhile and the caller should retry.
     fn try_copy_attached_value(&self, attached: &AttachedMooncakeDir, id: NodeId) -> Result<bool> {
         let Ok((tenant_epoch, place)) = self.records.tenant_epoch_and_record_path(id) else {
             return Ok(true);
@@ -72,8 +72,7 @@ impl RecordMover {
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let _transaction = self.records.protect_from_eviction(Some(id));
         let Some((source, found)) = attached.tree.find(&tenant_epoch.tenant, &place.key)? else {
-            // The legacy file is gone, so there is nothing to copy. The next open of the key removes its node from the
-            // index.
+            // The Mooncake file is gone, so there is nothing to copy. The next open of the key drops its node.
             return Ok(true);
         };
         let name = format!("{}.{}", place.digest, self.disk.next_file_name_serial());
@@ -107,7 +106,7 @@ impl RecordMover {
         let AttachedValueCopyAttempt { id, tenant_epoch, place, source, found, staged, name } = migration;
         let passing = self.reader.new_checksum();
         let copy = || {
-            // `with_room` may run this closure again, so discard any bytes that an earlier run has copied.
+            // This closure may run again after an eviction, so discard any bytes that an earlier attempt has copied.
             os::truncate(staged, 0)?;
             if let Some(passing) = &passing {
                 passing.cut(0);
@@ -160,7 +159,7 @@ impl RecordMover {
         attached.migrated.fetch_add(1, Ordering::Relaxed);
         step!("migrate.renamed");
         if self.disk.is_durable() {
-            // The new record must be durable before the legacy copy is deleted.
+            // The new record must be durable before the copy in the Mooncake directory is deleted.
             shard.sync()?;
         }
         self.records.delete_legacy_copy_or_retry_later(tenant_epoch, &place.key);

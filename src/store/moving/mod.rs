@@ -1,6 +1,6 @@
-//! `RecordMover` gives a key its own record in the right place before it is changed. It moves records after a
-//! directory's rename, copies attached values into the store, and makes the records of implied directories. It owns
-//! no state.
+//! `RecordMover` gives a key its own record in the right place before it is changed. It moves records after a directory's
+//! rename, copies values from an attached Mooncake directory into the store, and creates the records of directories that
+//! exist only in the index. It owns no state.
 //!
 //! It may call `ValueReader`, `Removing`, `Capacity`, `Quotas` and `Records`.
 
@@ -23,7 +23,7 @@ use crate::store::records::Records;
 use crate::store::removal::Removing;
 use crate::store::space::Capacity;
 
-/// Moves or creates a key's record, where the key cannot be changed otherwise.
+/// Moves the records of renamed directories, and creates a record for a key that must have one before it is changed.
 pub(crate) struct RecordMover {
     reader: Arc<ValueReader>,
     removing: Arc<Removing>,

@@ -1,4 +1,4 @@
-//! Reads the directory rename that is noted on an epoch directory, and decides whether it belongs to that epoch.
+//! Reads the unfinished directory rename in an epoch directory's attribute, and decides whether it belongs to that epoch.
 //!
 //! On a full disk a removal reuses the emptied epoch directory for the next epoch. Older releases left the rename
 //! attribute on the reused directory, and did not store the epoch in the attribute. So an attribute without an
@@ -25,8 +25,8 @@ pub(in crate::store) enum EpochDirRenameXattr {
 }
 
 impl EpochDirRenameXattr {
-    /// Reads the rename attribute of the directory of `epoch`. `at.dir` must be freshly opened, because it
-    /// may be listed here.
+    /// Reads the attribute in which the directory of `epoch` records an unfinished directory rename. `at.dir` must be
+    /// freshly opened, because it may be listed here.
     pub(in crate::store) fn read(
         at: &EpochDir<'_>,
         epoch: Epoch,

@@ -22,8 +22,7 @@ use crate::store::removal::ownership::EpochDir;
 use crate::store::threads::turn::TimeSlice;
 
 impl RecordMover {
-    /// Moves up to `most` records of a tenant's pending directory rename, and ends the rename once all have
-    /// moved.
+    /// Moves up to `most` records of a tenant's pending directory rename, and ends the rename once all have moved.
     pub(in crate::store) fn move_renamed_records(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -50,8 +49,8 @@ impl RecordMover {
         }
     }
 
-    /// Moves up to `most` records in the current step (move) of a directory rename, and returns how many. If one
-    /// record fails, the others are still moved and the first error is returned.
+    /// Moves up to `most` records in the current step of a directory rename, and returns how many. If one record fails, the
+    /// others are still moved and the first error is returned.
     fn move_records_of_current_rename_step(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -77,8 +76,8 @@ impl RecordMover {
         failed.map_or(Ok(count), Err)
     }
 
-    /// Moves up to `most` records of a pending directory rename, and wakes the keeper for the rest. Errors
-    /// are only logged.
+    /// Moves up to `most` records of a pending directory rename within the time slice `turn`, and wakes the background
+    /// keeper thread for the rest. Errors are only logged.
     pub(in crate::store) fn advance_directory_rename(
         &self,
         tenant_epoch: &TenantEpoch,
@@ -95,7 +94,7 @@ impl RecordMover {
         }
     }
 
-    /// Runs [`RecordMover::advance_directory_rename`] for every tenant that has a pending directory rename.
+    /// Moves up to `most` records to their new keys for each tenant that has a pending directory rename.
     pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: TimeSlice) {
         let tenant_epochs: Vec<_> = {
             let index = self.index.lock();
@@ -105,8 +104,7 @@ impl RecordMover {
         tenant_epochs.iter().for_each(|tenant_epoch| self.advance_directory_rename(tenant_epoch, most, turn));
     }
 
-    /// Resumes the directory renames that the last daemon left unfinished. Called before a start scans the
-    /// records.
+    /// Resumes the directory renames that the last daemon left unfinished. Called before a start scans the records.
     pub(in crate::store) fn resume_directory_renames_before_scan(
         &self,
         tenant_epochs: &[Arc<TenantEpoch>],

@@ -1,6 +1,6 @@
 //! `NamespaceEditor` makes, renames and deletes directories and the names of keys. It owns no state.
 //!
-//! It may call `TenantEditor`, `ValueWriter`, `RecordMover`, and the lower rooms among its fields.
+//! It may call `TenantEditor`, `ValueWriter`, `RecordMover`, and the lower-level components among its fields.
 
 mod directories;
 pub mod names;
@@ -25,7 +25,7 @@ use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::tenants::TenantEditor;
 use crate::store::writing::ValueWriter;
 
-/// Makes, renames and deletes names.
+/// Creates directories and symbolic links, and renames and deletes keys and directories.
 pub(crate) struct NamespaceEditor {
     tenants: Arc<TenantEditor>,
     writer: Arc<ValueWriter>,

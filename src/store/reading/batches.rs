@@ -1,4 +1,4 @@
-//! The store's part in batched requests: look-ups that the index answers, and record descriptors lent to clients.
+//! The store's part in batched requests: look-ups in the index, and opening records to pass their descriptors to clients.
 
 use std::fs::File;
 
@@ -12,8 +12,8 @@ use crate::store::index::NodeId;
 use crate::store::refused_loans::DescriptorLoanRefusal;
 
 impl ValueReader {
-    /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a directory, a
-    /// symbolic link or a pathless key.
+    /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a
+    /// directory, a symbolic link, or a key that is no valid path.
     pub(crate) fn value_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
         let index = self.index.lock();
         let Some(id) = index.child(dir, name).filter(|id| !index.is_hidden_by_removal(*id)) else {
@@ -32,7 +32,9 @@ impl ValueReader {
         Ok(is_there.then_some(id))
     }
 
-    /// Like [`ValueReader::open_value`], but opens the record `through` a lending mount, if `may_read` allows it. A failure counts no hit.
+    /// Opens a value's record `through` the private read-only mount, to pass its descriptor to a client, if `may_read`
+    /// allows
+    /// that. Only a success counts as a hit.
     pub(crate) fn lend_value(
         &self,
         id: NodeId,
@@ -58,7 +60,7 @@ impl ValueReader {
         // Once the record is deleted, only its file handle can tell whether a client still has it open.
         let handle = self.records.note_handle(id, &value.file);
         let opened = through.open(handle);
-        // Records are lent through a private idmapped mount, on which the daemon has only the permissions of "others".
+        // On the private idmapped mount for clients' descriptors, the daemon has only the permissions of "others".
         if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
             self.count_refused_loan(id, DescriptorLoanRefusal::Private);
         }
@@ -67,14 +69,14 @@ impl ValueReader {
         Ok(Some(lent))
     }
 
-    /// Counts a refusal to lend a descriptor, for the tenant of a value or directory.
+    /// Counts a refusal to pass a record's descriptor to a client, for the tenant of a value or directory.
     pub(crate) fn count_refused_loan(&self, id: NodeId, why: DescriptorLoanRefusal) {
         if let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) {
             self.index.lock().traffic.count_refused_loan(tenant_epoch.number, why);
         }
     }
 
-    /// Reads from the disk what [`ValueReader::lend_value`] needs: the record's inode, and the block in which the kernel looks for an ACL.
+    /// Reads a record's inode and ACL block into the kernel's cache, so that opening it for a client need not wait.
     pub(crate) fn prefetch_record_for_lending(&self, id: NodeId, through: &Handles) {
         let handle = || self.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
         // Reading the attributes stores the file handle as a side effect, if the record's path is not cached.

@@ -1,7 +1,8 @@
 //! A get: from a node of the index to its open, validated record.
 //!
-//! [`ValueReader::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the checksum once after an unclean stop, lock the key,
-//! open the record, check it for a write error and for its time to live, and count the use. A record that is missing or invalid is a miss, and leaves the index.
+//! [`ValueReader::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the checksum once
+//! after an unclean stop, lock the key, open the record, check it for a write error and for its time to live, and count the
+//! use. A record that is missing or invalid is a miss, and leaves the index.
 
 use super::ValueReader;
 use crate::at_once::at_once;
@@ -12,8 +13,7 @@ use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 
 impl ValueReader {
-    /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has
-    /// expired.
+    /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has expired.
     pub(crate) fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
         self.open_and_count(id, opener, true)
     }
@@ -50,7 +50,7 @@ impl ValueReader {
         Ok((!self.is_value_expired(id, &value)?).then_some((locked, value)))
     }
 
-    /// Returns whether an open value's time to live has passed. An attached value is not checked.
+    /// Returns whether an open value's time to live has passed. A value in Mooncake's files is not checked.
     fn is_value_expired(&self, id: NodeId, value: &OpenValue) -> Result<bool> {
         Ok(value.span.is_none()
             && self.lifetimes.refresh_deadline_and_check_expired(id, &value.file, &value.attr)?)
@@ -84,8 +84,7 @@ impl ValueReader {
         {
             let index = self.index.lock();
             let is_value = index.linked(id).is_ok_and(|node| node.dir.is_none());
-            // A value that is in use or was just written is cached. Skip the probe below for it, so that puts stay
-            // cheap.
+            // A value that is in use or was just written is cached. Skip the probe for it, so that puts stay cheap.
             if !is_value || index.is_written_or_protected(id) || index.order.is_fresh(id.slot()) {
                 return false;
             }
@@ -97,8 +96,8 @@ impl ValueReader {
         at_once(probe).unwrap_or(true)
     }
 
-    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
-    /// writer, to copy it out of the attached directory.
+    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to copy
+    /// it from the attached Mooncake directory into the store.
     pub(crate) fn must_read_whole_value_before_open(&self, id: NodeId, writes: bool) -> bool {
         self.needs_verification_before_use(id) || (writes && self.records.is_attached(id))
     }

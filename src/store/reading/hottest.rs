@@ -10,7 +10,7 @@ impl Index {
     fn is_value_below(&self, id: NodeId, dir: NodeId) -> bool {
         let parent =
             |id: &NodeId| self.linked(*id).ok().filter(|_| *id != ROOT).map(|node| self.parent_of(node));
-        // Also match by tenant: a pathless key belongs to its tenant, but its node is not below the tenant's
+        // Also match by tenant: a key that is no valid path belongs to its tenant, but its node is not below the tenant's
         // directory node.
         let is_below = || {
             self.tenant_of(id).is_ok_and(|tenant| dir == ROOT || dir == tenant.node)

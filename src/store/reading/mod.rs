@@ -1,4 +1,4 @@
-//! `ValueReader` opens values, lends their descriptors to clients, and computes and verifies checksums. It owns no state.
+//! `ValueReader` opens values, passes their descriptors to clients, and computes and checks checksums. It owns no state.
 //!
 //! It may call `HitCounter`, `KeyTree`, `KeyLifetimes` and `Records`.
 
@@ -21,7 +21,7 @@ use crate::store::records::Records;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::tree::KeyTree;
 
-/// Opens and lends values.
+/// Opens values for reading, by the daemon or by a client that gets the descriptor, and verifies their checksums.
 pub(crate) struct ValueReader {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,

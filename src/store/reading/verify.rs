@@ -24,14 +24,12 @@ impl ValueReader {
         }
     }
 
-    /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
-    /// take long.
+    /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may take long.
     pub(crate) fn needs_verification_before_use(&self, id: NodeId) -> bool {
         self.run_state.was_unclean() && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
-    /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be
-    /// read.
+    /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be read.
     pub(in crate::store) fn checksum_without_key_lock(
         &self,
         id: NodeId,
@@ -50,8 +48,7 @@ impl ValueReader {
         }
     }
 
-    /// Returns whether a checksum that was computed without the key's lock is still current. Call it under
-    /// the lock.
+    /// Returns whether a checksum that was computed without the key's lock is still current. Call it under the lock.
     pub(in crate::store) fn is_checksum_current(
         &self,
         id: NodeId,
@@ -77,8 +74,7 @@ impl ValueReader {
             else {
                 return Ok(());
             };
-            // Release the key's lock during the read. The last attempt keeps the lock, so that no edit can disturb
-            // it.
+            // Release the key's lock during the read. The last attempt keeps it, so that no edit can disturb the read.
             let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
             let is_sound = match record.checksum {
                 Some(expected) => read_sum(&file)?.0 == expected,

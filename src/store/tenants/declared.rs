@@ -113,7 +113,7 @@ impl TenantSettings {
     }
 }
 
-/// Refuses a file that an empty store with this quota would refuse.
+/// Checks a tenants file without a store: fails if its limits would be refused by an empty store with this quota.
 pub(crate) fn check_tenants_file_for_empty_store(file: &TenantsFile, quota_bytes: u64) -> Result<()> {
     let changes: Vec<_> =
         file.tenants.iter().map(|declared| TenantSettingsChange { declared, stored: None }).collect();
@@ -150,8 +150,8 @@ impl TenantSettingsChange<'_> {
     }
 }
 
-/// Checks the changes in their order, for a store whose tenants have `reserved` bytes of its quota. Only a new tenant is refused,
-/// since any other can keep its stored limits.
+/// Checks, in order, that the declared reserves fit the store's quota, of which `reserved` bytes are guaranteed to tenants
+/// already. Only a new tenant is refused, since any other can keep its stored limits.
 fn check_reserves(
     file: &TenantsFile,
     changes: &[TenantSettingsChange<'_>],
@@ -174,14 +174,14 @@ fn check_reserves(
 }
 
 impl TenantEditor {
-    /// Refuses a file that would create a tenant whose reserve does not fit the store's quota.
+    /// Refuses a tenants file that would create a tenant whose reserve (guaranteed space) does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
         let changes = self.changes_for(file)?;
         let reserved = self.index.lock().guaranteed_bytes_except(None);
         check_reserves(file, &changes, reserved, self.quotas.quota_bytes())
     }
 
-    /// Whether applying the file would change any tenant.
+    /// Whether applying the tenants file would change any tenant.
     pub(crate) fn would_file_change_any_tenant(&self, file: &TenantsFile) -> Result<bool> {
         let would_change = |change: &TenantSettingsChange<'_>| {
             let old = change.old_settings();
@@ -235,7 +235,7 @@ impl TenantEditor {
         Ok(())
     }
 
-    /// Makes a tenant for a mkdir. What the file declares of it takes precedence over `owner`.
+    /// Creates a tenant for a mkdir. What the tenants file declares for that name takes precedence over `owner`.
     pub(in crate::store) fn make_tenant_as_declared(&self, name: &[u8], owner: Owner) -> Result<NodeId> {
         let Owner { mode, uid, gid } = owner;
         let tenant = Tenant::new(name)?;
@@ -259,15 +259,16 @@ impl TenantEditor {
         Ok(node)
     }
 
-    /// Remembers the file's declarations without applying them. Only the misfits that the last daemon marked are retried.
+    /// Remembers the tenants file's declarations without applying them. Limits that did not fit are retried only if the
+    /// last daemon marked them as waiting.
     pub(crate) fn remember_declarations(&self, file: &TenantsFile) {
         let mut misfits = self.report_unapplied_limits(file);
         misfits.retain(|(tenant, declared)| self.are_limits_marked_pending(tenant, declared));
         *self.misfits.lock() = misfits;
     }
 
-    /// Remembers what the file declares. Returns the declarations whose limits are not in force, and reports
-    /// those that do not fit.
+    /// Remembers what the tenants file declares. Returns the declarations whose limits are not in force, and reports those
+    /// that do not fit.
     fn report_unapplied_limits(&self, file: &TenantsFile) -> UnappliedTenantLimits {
         let mut misfits = UnappliedTenantLimits::new();
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
@@ -284,7 +285,7 @@ impl TenantEditor {
         misfits
     }
 
-    /// Reports limits that do not fit. `place` says where the tenants file has them.
+    /// Logs and records an error if a tenant's declared limits do not fit. `place` says where the tenants file has them.
     fn report_limits_that_do_not_fit(&self, tenant: &Tenant, wanted: TenantLimits, place: &str) {
         if let Err(e) = self.check_tenant_limits(tenant, wanted) {
             let why = format!(
@@ -295,12 +296,13 @@ impl TenantEditor {
         }
     }
 
-    /// The limits that a tenant would have if the file were applied now, or `None` if the file does not declare it.
+    /// The limits that a tenant would have if the tenants file were applied now; `None` if that does not declare it.
     pub(crate) fn declared_limits(&self, tenant: &Tenant, stored: TenantLimits) -> Option<TenantLimits> {
         self.declared.lock().get(tenant).map(|declared| stored.overridden_by(declared))
     }
 
-    /// Pairs each declaration with the stored settings. Growing reserves come last, after shrinking ones have made room.
+    /// Pairs each declaration with the stored settings. Tenants whose guaranteed space grows come last, after those that
+    /// free some.
     fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<TenantSettingsChange<'a>>> {
         let change = |declared: &'a Declaration| {
             let exists = self.tree.tenant_node(&declared.tenant).is_ok();
@@ -363,7 +365,7 @@ impl TenantEditor {
         Ok(())
     }
 
-    /// Sets a tenant's declared limits, unless they are a misfit.
+    /// Sets a tenant's declared limits. If they do not fit yet, an existing tenant silently keeps its stored limits.
     fn set_declared_limits(&self, change: &TenantSettingsChange<'_>) -> Result<()> {
         let tenant = change.tenant();
         let wanted = change.wanted_settings().limits;
@@ -383,7 +385,7 @@ impl TenantEditor {
         }
     }
 
-    /// Sets the limits of a new tenant. If they do not fit, the tenant gets only those limits that need no reserve.
+    /// Sets the limits of a new tenant. If they do not fit, it gets only those limits that guarantee it no space.
     pub(in crate::store) fn set_limits_of_new_tenant(
         &self,
         tenant: &Tenant,

@@ -1,11 +1,11 @@
 //! Creates, loads and removes tenants. Each has a directory, whose owner and mode control access and whose
 //! attributes hold its settings. The epoch directory inside holds its records.
 //!
-//! A start compares each tenant's epoch directories with the pending removals and the marker. If a removal is
-//! pending, the tenant's fence is closed and its older epochs are neither scanned nor counted: the tenant appears
-//! empty, and changes to it wait. If none is pending, an epoch directory older than the marker is garbage and goes
-//! to the trash. An epoch directory newer than every known removal means that the ledger is older than the data,
-//! and the start is refused.
+//! A start compares each tenant's epoch directories with the pending removals and the last applied one. If a removal is
+//! pending, the tenant's fence is closed and its older epochs are neither scanned nor counted: the tenant appears empty,
+//! and changes to it wait. If none is pending, an epoch directory older than the last applied removal is garbage and goes
+//! to the trash. An epoch directory newer than every known removal means that the ledger is older than the data, and the
+//! start is refused.
 //!
 //! The epoch that programs see for a name never decreases, even after rmdir. The number of its epoch directory
 //! begins anew once the ledger has dropped the deleted tenant (`ledger/baseline.rs`).
@@ -30,8 +30,7 @@ use crate::store::root::store_root::ledger_older_than_data_error;
 pub use crate::store::records::lookup::unknown;
 
 impl TenantEditor {
-    /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries
-    /// are left alone.
+    /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries are left alone.
     pub(in crate::store) fn load_tenants(&self) -> Result<()> {
         for entry in self.disk.tenants_dir().entries()? {
             let shown = entry.name.escape_ascii().to_string();
@@ -79,8 +78,8 @@ impl TenantEditor {
         }
         let mut index = self.index.lock();
         let number = index.next_tenant_number();
-        // The fence starts at the epoch of the last removal that was applied. A removal that is still pending does not
-        // count.
+        // The fence, which admits changes only in the tenant's current epoch, starts at the epoch of the last removal that
+        // was applied. A removal that is still pending does not count.
         let fence = Fence::new(self.root.storage.epoch_of(tenant));
         let tenant_epoch = Arc::new(TenantEpoch::new(
             self.disk.tenants_dir(),
@@ -219,14 +218,14 @@ impl TenantEditor {
         let result = self.delete_if_empty(&tenant_epoch, node);
         match &result {
             Ok(()) => {
-                // Open the fence under an epoch that no writer has. Writers that began before the tenant was
-                // removed then fail as stale, instead of waiting for the fence.
+                // Admit changes again, but in an epoch that no writer has. Writers that began before the tenant was removed
+                // then fail as stale, instead of waiting.
                 tenant_epoch.fence.open(Epoch(u64::MAX));
                 self.forget_tenant(&tenant_epoch);
             }
             Err(_) => tenant_epoch.fence.unhold(),
         }
-        // Wake the requests that found the fence closed meanwhile.
+        // Wake the requests that had to wait while the tenant was closed to changes.
         self.events.send(Event::Opened);
         result
     }
@@ -241,7 +240,7 @@ impl TenantEditor {
         self.evicting.forget_tenant(*number);
     }
 
-    /// Deletes a tenant, whose fence the caller holds, from the disk and the index. `node` is its directory.
+    /// Deletes an empty tenant from the disk and the index. The caller has blocked changes to it. `node` is its directory.
     fn delete_if_empty(&self, tenant_epoch: &TenantEpoch, node: NodeId) -> Result<()> {
         if !self.index.lock().is_tenant_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));

@@ -1,7 +1,7 @@
 //! Applies a tenant's declared limits as soon as they fit.
 //!
-//! A daemon that replaces a crashed one must not apply the tenants file, which may be half edited. So a hash of a misfit's
-//! limits is kept on the tenant's directory, and the new daemon retries only declarations that match it.
+//! A daemon that replaces a crashed one must not apply the tenants file, which may be half edited. So a hash of the limits
+//! that do not fit yet is kept on the tenant's directory, and the new daemon retries only declarations that match it.
 
 use std::collections::VecDeque;
 
@@ -13,10 +13,10 @@ use crate::error::{Kind, Result};
 use crate::key::Tenant;
 
 const PENDING_LIMITS_HASH_XATTR: &str = "user.fencefs.waiting";
-/// The most misfits that one round of the keeper tries.
+/// The most tenants whose declared limits, which did not fit before, are retried in one round of background work.
 const MAX_LIMIT_RETRIES_PER_ROUND: usize = 64;
 
-/// The declarations whose limits are not in force yet.
+/// The tenants whose limits in the tenants file are not in force yet, each with its declared settings.
 pub(in crate::store) type UnappliedTenantLimits = VecDeque<(Tenant, DeclaredSettings)>;
 
 fn hash_of_limits(declared: &DeclaredSettings) -> [u8; 8] {
@@ -38,7 +38,8 @@ impl TenantEditor {
         mark.ok().flatten().is_some_and(|mark| mark == hash_of_limits(declared))
     }
 
-    /// Stores or removes the hash of the waiting limits. If that fails, then after a crash only a reload applies them.
+    /// Stores or removes the hash of a tenant's declared limits that do not fit yet, so that a daemon retries them after a
+    /// crash. If that fails, only a reload applies them after a crash.
     pub(in crate::store) fn set_pending_limits_mark(
         &self,
         tenant: &Tenant,

@@ -1,7 +1,7 @@
 //! `TenantEditor` makes and deletes tenants, and sets their limits. It owns the declarations of the tenants file, including
 //! those whose limits do not fit yet.
 //!
-//! It may call `AttributeWriter`, `KeyTree`, `Removing`, and the lower rooms among its fields.
+//! It may call `AttributeWriter`, `KeyTree`, `Removing`, and the lower-level components among its fields.
 
 pub(crate) mod declared;
 pub mod lives;

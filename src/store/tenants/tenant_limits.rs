@@ -10,8 +10,8 @@ use crate::store::quotas::usage::require_reserves_within_quota;
 pub use crate::store::records::tenant_limits::TenantLimits;
 
 impl TenantEditor {
-    /// Changes a tenant's limits, durably. Refuses a new quota below the tenant's pinned bytes, and a reserve
-    /// above the tenant's quota or above what the other tenants' reserves leave of the store's quota.
+    /// Changes a tenant's limits, durably. Refuses a new quota below the tenant's pinned bytes, and a reserve (guaranteed
+    /// space) above the tenant's quota or above what the other tenants' reserves leave of the store's quota.
     pub(crate) fn change_tenant_limits(
         &self,
         tenant: &Tenant,
@@ -26,11 +26,10 @@ impl TenantEditor {
         limits.ttl_seconds = limits.ttl_seconds.filter(|n| *n > 0);
         self.check_tenant_limits(tenant, limits)?;
         if limits.evict == TenantEviction::Never {
-            // An evicted value that is still in its legacy bucket would come back at a start, beyond the quota.
+            // An evicted value that is still in a Mooncake file would come back at a start, beyond the quota.
             self.records.flush_legacy_bucket_deletions()?;
         }
-        // On a full disk, retry with the spare blocks: lowering a quota is a way to free space, so it must work
-        // there.
+        // On a full disk, retry with the spare blocks: lowering a quota is a way to free space, so it must work there.
         self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
             tenant_epoch.top.with(|top| limits.write(top, &old).and_then(|()| os::sync_file(top)))
         })?;
@@ -54,7 +53,7 @@ impl TenantEditor {
         Ok(())
     }
 
-    /// Refuses limits that do not fit what the tenant holds, or what the other tenants' reserves leave.
+    /// Refuses limits that do not fit what the tenant holds, or the space that is not guaranteed to other tenants.
     pub(in crate::store) fn check_tenant_limits(&self, tenant: &Tenant, limits: TenantLimits) -> Result<()> {
         let number = self.records.tenant_epoch(tenant)?.number;
         let index = self.index.lock();
@@ -72,13 +71,12 @@ impl TenantEditor {
         Ok(())
     }
 
-    /// Sets the store's quota until the store is next opened. Refuses a quota below the reserved or the
-    /// pinned bytes.
+    /// Sets the store's quota until the store is next opened. Refuses a quota below the reserved or the pinned bytes.
     pub(crate) fn set_quota_bytes(&self, bytes: u64) -> Result<()> {
         self.set_quota(BytesOrDiskPercent::Bytes(bytes))
     }
 
-    /// Like [`TenantEditor::set_quota_bytes`], also for a share of the disk. The next daemon of the same mount keeps the quota.
+    /// Sets the store's quota, in bytes or as a share of the disk. The next daemon of the same mount keeps that quota.
     pub(crate) fn set_quota(&self, quota: BytesOrDiskPercent) -> Result<()> {
         let _reserves = self.removing.lock_tenants();
         self.quotas.set_quota(quota)

@@ -12,11 +12,10 @@ use crate::store::index::NodeId;
 use crate::store::space::growth::Allocation;
 
 impl ValueWriter {
-    /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
-    /// space.
+    /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of space.
     ///
-    /// One call can take any amount of space, faster than the write watch could react. So the calls run one
-    /// at a time, and each first checks the quotas against all open files.
+    /// One call can take any amount of space, faster than the thread that samples growing files could react. So the calls
+    /// run one at a time, and each first checks the quotas against all open files.
     pub(crate) fn allocate(&self, id: NodeId, file: &File, is_edited: bool, range: Allocation) -> Result<()> {
         let Allocation { mode, offset, length } = range;
         let tenant = self.index.lock().get(id).map_or(u32::MAX, |node| node.tenant);
@@ -46,7 +45,7 @@ impl ValueWriter {
     pub(crate) fn reserve_xattr_room_for_metadata(&self, id: NodeId, file: &File) -> Result<()> {
         let (tenant_epoch, key) = {
             let index = self.index.lock();
-            // A node that is gone will not be published, and needs no room.
+            // A node that is gone will not be published, and needs no space for metadata.
             let Ok(node) = index.get(id) else { return Ok(()) };
             let Ok(key) = index.key_of(id.slot()) else { return Ok(()) };
             (Arc::clone(&index.tenants[node.tenant as usize].home), key)

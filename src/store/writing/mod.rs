@@ -1,6 +1,6 @@
 //! `ValueWriter` stages new values and publishes them. It owns no state: each value's state is in its `Staged`.
 //!
-//! It may call `WriteWatch`, `InheritedOpenFileTracker`, `ValueEditor`, and the lower rooms among its fields.
+//! It may call `WriteWatch`, `InheritedOpenFileTracker`, `ValueEditor`, and the lower-level components among its fields.
 
 mod growth;
 mod inherit;

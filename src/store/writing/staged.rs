@@ -55,16 +55,16 @@ pub struct Staged {
     pub(super) inheritance: AttributeInheritance,
     /// The data was synced by [`Staged::write_out`], so the record may be marked as synced.
     pub(super) written_out: bool,
-    /// [`Staged::truncate_if_failed_for_space`] has truncated the file.
+    /// Whether the file was truncated to free its blocks, after the value had failed for lack of space.
     has_freed_room: bool,
-    /// The client that writes the value. The eviction order groups one client's consecutive keys into a run.
+    /// The client that writes the value. The eviction order groups the keys that one client uses in a row.
     pub opener: Option<Opener>,
     pub(super) state: Arc<StagedState>,
     /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
-    /// The node's edit count (`OpenWriteTable::edit_count_of`) when the value was staged.
+    /// The node's count of edits when the value was staged, by which a later edit is seen to have outdated a checksum.
     pub(super) edits: u64,
-    /// The room that [`ValueWriter::reserve_for_deferred_publication`] has reserved for the publication.
+    /// The space that is reserved for the value while its publication is deferred.
     pub(super) room: Option<StagedValueReservation>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
@@ -135,8 +135,7 @@ impl Staged {
         &self.tenant_epoch
     }
 
-    /// Fails with [`Kind::Stale`] if a removal has ended the value's epoch, so that it can never be
-    /// published.
+    /// Fails with [`Kind::Stale`] if a removal has ended the value's epoch, so that it can never be published.
     pub fn admitted(&self) -> Result<()> {
         if let Some(expected) = self.expected {
             self.writer.tree.require_epoch(&self.tenant_epoch, expected)?;
@@ -161,7 +160,7 @@ impl Staged {
         self.state.has_failed_or_was_refused_space()
     }
 
-    /// Allows passthrough writes to the value, if the disk has ample room (see `disk/headroom.rs`).
+    /// Allows passthrough writes to the value, if the disk has ample free space (see `disk/headroom.rs`).
     pub fn leave_to_kernel(&self) {
         self.state.allow_passthrough(self.writer.disk.free_space_samples());
     }
@@ -204,7 +203,7 @@ impl Staged {
         (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamingCall::Rename);
     }
 
-    /// Releases the room that was reserved for the value, if any.
+    /// Releases the space that was reserved for the value, if any.
     pub(super) fn release_reserved_room(&mut self) {
         if let Some(room) = self.room.take() {
             self.writer.quotas.release_staged_reservation(room);
@@ -239,8 +238,8 @@ impl Staged {
         synced().inspect_err(|e| self.state.mark_failed_with_cause(e))
     }
 
-    /// Truncates the file of a value that has failed for lack of room, unless a descriptor can still read it.
-    /// The write watch or the last close would do so too, but too late for the writer's next put.
+    /// Truncates the file of a value that has failed for lack of space, unless a descriptor can still read it. A background
+    /// thread or the last close would do so too, but too late for the writer's next value.
     pub(crate) fn truncate_if_failed_for_space(&mut self) {
         // Truncate only once: on a full btrfs it costs a sync, and a writer may repeat its failed write many times.
         if self.has_freed_room && os::stat(&*self.file).is_ok_and(|attr| attr.blocks == 0) {
@@ -262,8 +261,8 @@ impl Staged {
     pub fn discard(&mut self) {
         if self.progress == PublishProgress::Staged {
             self.progress = PublishProgress::Discarded;
-            // Only unlink the file. A program that has it open may keep writing, so the write watch keeps sampling
-            // it until this `Staged` is dropped.
+            // Only unlink the file. A program that has it open may keep writing, so its size is still sampled until this
+            // `Staged` is dropped.
             if let Err(e) = self.writer.disk.staging().unlink(&self.name) {
                 log::warn!(
                     "cannot delete a discarded value; it stays in data/.staging until the next start: {e}"
@@ -279,8 +278,7 @@ impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
         self.writer.index.lock().end_grant(self.node);
-        // The writer of a discarded value could still write to its file, so the write watch kept sampling it. Stop that
-        // now.
+        // The writer of a discarded value could still write to its file, so its size was still sampled. Stop that now.
         if self.progress == PublishProgress::Discarded {
             self.writer.writes.forget_staged(&self.name);
         }
@@ -288,8 +286,7 @@ impl Drop for Staged {
 }
 
 impl ValueWriter {
-    /// Creates a staged value for the entry `name` of `parent`, with a pending node that gets the name at
-    /// publication.
+    /// Creates a staged value for the entry `name` of `parent`, with a pending node that gets the name at publication.
     pub(crate) fn stage(
         self: &Arc<Self>,
         parent: NodeId,
@@ -300,7 +297,7 @@ impl ValueWriter {
         self.stage_in_ready_or_new_file(parent, name, kind, owner, || None)
     }
 
-    /// Like [`ValueWriter::stage`], for a temporary file. It may use a file that was created in advance.
+    /// Stages a value that has a temporary name, or none. It may use a file that was created in advance.
     pub(crate) fn stage_temporary(
         self: &Arc<Self>,
         parent: NodeId,
@@ -315,7 +312,7 @@ impl ValueWriter {
         self.stage_in_ready_or_new_file(parent, name, RecordKind::File, owner, ready)
     }
 
-    /// Creates the file for the next temporary file in advance, while a client is still writing its current value.
+    /// Creates a staging file in advance for the next temporary file, while a client is still writing its current value.
     pub(crate) fn prepare_next_temporary(&self) {
         if self.disk.has_ample_room() {
             self.disk.precreate_staging_file();
@@ -337,8 +334,7 @@ impl ValueWriter {
             self.records.refuse_long_key(&index, parent, name)?;
             (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name))
         };
-        // Hold the lease until the file is registered, so that a removal finds every staged file that it must
-        // discard.
+        // Keep removals waiting until the file is registered, so that a removal finds every staged file to discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");
         let tenant = tenant_epoch.number;
@@ -475,7 +471,7 @@ impl ValueWriter {
                 .release_and_retry_if_disk_full(|| self.disk.staging().create_file(&name, 0o600))
         };
         let file = match create() {
-            // The mount calls this before the keeper is started, so run the keeper's eviction here.
+            // The mount calls this before background eviction has started, so evict here.
             Err(e) if e.is_full_disk() => {
                 self.evicting.evict_to_watermarks();
                 create()?

@@ -44,7 +44,8 @@ impl ValueWriter {
         let has_reserve = index.tenant_of(dir)?.guaranteed_bytes() > 0;
         drop(index);
         self.records.prefetch_shard_entry(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
-        // The room is released again, since an earlier link may need it. Anyone may take it, so spare the reserve.
+        // Release the space at once, since an earlier link may need it. Any tenant may then take it, so a tenant with
+        // guaranteed space must not evict its own keys for it.
         if !has_reserve {
             self.reserve_for_deferred_publication(staged, &os::stat(&*staged.file)?)?;
             staged.release_reserved_room();

@@ -146,7 +146,7 @@ fn the_28_paths() {
     }
 }
 
-/// The fsdir and the expected values, by storage key, that `scripts/mooncake-roundtrip` passes in the environment.
+/// Mooncake's directory of records and the expected values by storage key, as `scripts/mooncake-roundtrip` passes them.
 fn round_trip() -> (PathBuf, BTreeMap<Vec<u8>, Vec<u8>>) {
     let given = |name| PathBuf::from(env::var_os(name).expect("set by scripts/mooncake-roundtrip"));
     let manifest = fs::read(given("FENCEFS_ROUNDTRIP_MANIFEST")).unwrap();
