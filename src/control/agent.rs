@@ -47,8 +47,7 @@ use crate::sync::spawn;
 const LEDGER_READ_FAILURE: &str = "cannot check the ledger for pending removals";
 
 pub(super) struct Agent {
-    /// Dropped before the fields below, which keep the store locked and so others out of the ledger's file. Keep this
-    /// order.
+    /// Dropped before the fields below, whose lock on the store keeps others out of the ledger's file. Keep this order.
     ledger: Arc<dyn Ledger>,
     /// The store's membership in its fleet, or `None` outside a fleet.
     membership: Option<Membership>,
