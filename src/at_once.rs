@@ -1,7 +1,7 @@
 //! Keeps blocking work off the event loop, which serves every tenant.
 //!
-//! The loop runs a request under a limit. Work that the limit forbids fails with [`Kind::WouldWait`] before it has changed anything, and
-//! the request runs again on a thread that may block. In a test build, blocking work that reaches an event loop aborts the daemon.
+//! The loop runs a request with some blocking work forbidden. Such work fails with [`Kind::WouldWait`] before any change,
+//! and the request runs again on a thread that may block. In a test build, blocking on an event loop aborts the daemon.
 
 use std::cell::RefCell;
 
@@ -20,7 +20,7 @@ enum BlockingLimit {
 }
 
 thread_local! {
-    /// The limits in force, by `turn()`: the threads of a test's schedule share one system thread.
+    /// The limits on blocking that are in force, each with its thread's ID, as a test's threads may share a system thread.
     static LIMITS: RefCell<Vec<(usize, BlockingLimit)>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn run_without_slow_work<T>(run: impl FnOnce() -> Result<T>) -> Resul
     run_under_limit(BlockingLimit::Brief, run)
 }
 
-/// Whether this thread is inside [`at_once`].
+/// Whether this thread is inside [`at_once`], and so must neither read the disk nor wait for a lock.
 pub fn is_at_once() -> bool {
     is_under(BlockingLimit::InMemory)
 }
@@ -58,7 +58,7 @@ pub fn may_wait() -> Result<()> {
     if is_at_once() { Err(Error::new(Kind::WouldWait, "it is not in memory")) } else { Ok(()) }
 }
 
-/// Call before blocking work, while the request can still be run again. Fails inside [`at_once`] and [`run_without_slow_work`].
+/// Call before a sync, copy or eviction, while the request can still be rerun. Fails where such work is forbidden.
 pub(crate) fn require_blocking_allowed(work: &'static str) -> Result<()> {
     if is_at_once() || is_under(BlockingLimit::Brief) {
         return Err(Error::new(Kind::WouldWait, work));

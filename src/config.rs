@@ -179,7 +179,7 @@ pub struct StoreSettings {
     pub checksum: Checksum,
     /// Whether to keep the processors out of sleep states while requests arrive or a long walk over the store runs.
     pub keep_awake: bool,
-    /// A legacy directory to serve beside the store's own records.
+    /// A Mooncake directory to serve beside the store's own records.
     pub attach: Option<AttachLegacy>,
     /// Whether keys are evicted to make room. If not, a value that does not fit is refused.
     pub evicts: bool,
@@ -209,7 +209,7 @@ impl Default for StoreSettings {
 /// Settings of a mount.
 #[derive(Debug, Clone)]
 pub struct MountSettings {
-    /// If set, the mount is a view, whose root is this tenant's directory.
+    /// If set, the mount shows only this tenant, whose directory is its root.
     pub tenant: Option<crate::key::Tenant>,
     /// Whether users other than the mounting one may access the mount. Permissions are enforced either way.
     pub allow_other: bool,
@@ -271,25 +271,25 @@ pub mod limits {
     pub const THREAD_REMEMBERED: Duration = Duration::from_secs(1);
     /// The most records that the quarantine keeps. Further invalid records are deleted instead.
     pub const QUARANTINED_RECORDS: usize = 1000;
-    /// How often the write watch samples the sizes of the values that are being written.
+    /// How often the daemon samples the sizes of the files that are open for writing.
     pub const STAGED_POLL: Duration = Duration::from_millis(20);
-    /// The write watch's shorter interval while those values are near the quota, or the disk is nearly full.
+    /// How often the sizes of files being written are sampled while they are near the quota, or the disk is nearly full.
     pub const STAGED_POLL_NEAR: Duration = Duration::from_millis(2);
-    /// How many bytes writers at full speed can add between two samples. Closer than this to the quota counts as near.
+    /// How many bytes fast writers can add between two samples of their files' sizes. Within this, a quota counts as near.
     pub const STAGED_RUSH_BYTES: u64 = 128 << 20;
-    /// With more values being written than this, the write watch does not use its costly shorter interval.
+    /// With more files open for writing than this, their sizes are not sampled at the costly shorter interval.
     pub const WATCHED_CLOSELY: usize = 256;
-    /// After a sample, the write watch sleeps at least this many times as long as the sample took.
+    /// After sampling the sizes of files being written, the thread sleeps at least this many times as long as that took.
     pub const LOOKS_REST: u32 = 4;
     /// How long a value that is edited in place must stop growing before its growth counts as used space.
     pub const EDIT_RESTS: Duration = Duration::from_secs(1);
     /// A value that is edited in place is not discarded on a full disk unless its uncounted growth reaches this size.
     pub const EDIT_ON_FULL_DISK_BYTES: u64 = 16 << 20;
-    /// The most discarded values that one sample truncates on background threads.
+    /// The most discarded values that are truncated on background threads after one sample of the open files' sizes.
     pub const EMPTIED_AT_ONCE: usize = 16;
-    /// After this many samples in a row with nothing being written, the write watch stops sampling frequently.
+    /// After this many samples in a row find no file being written, the sizes of open files are sampled only rarely.
     pub const IDLE_LOOKS: u32 = 50;
-    /// The keeper's longest pause between two rounds while nothing is being written.
+    /// The longest pause between two rounds of the store's background work while nothing is being written.
     pub const IDLE_POLL: Duration = Duration::from_secs(1);
     /// The most entries below a directory that can be renamed. The index is locked while they are counted.
     pub const RENAMED_ENTRIES: usize = 1 << 18;
@@ -299,27 +299,27 @@ pub mod limits {
     pub(crate) const RECORDED_DIRECTORIES: u64 = 128;
     /// The empty directories that a tenant keeps even when it is short of room, for programs that expect a fixed set.
     pub(crate) const KEPT_DIRECTORIES: usize = 1024;
-    /// The most directories that a stand-in makes on demand for a tenant, and that the change back to the store copies.
+    /// The most directories that a fallback store makes on demand for a tenant, and that are copied back to the real store.
     pub(crate) const STAND_IN_DIRECTORIES: u64 = 16_384;
-    /// The most empty directories of each `DirectoryStorageCost` that a tenant keeps even with enough room. It bounds their memory.
+    /// The most empty directories of each kind that a tenant keeps even with enough free space. It bounds their memory.
     pub(crate) const EMPTY_DIRECTORIES: usize = 1 << 17;
     /// How many empty directories one round of reclaiming compares, while it has the index locked.
     pub(crate) const DIRECTORY_SAMPLE: usize = 8192;
-    /// How often the keeper looks for directories to reclaim.
+    /// How often the background keeper thread looks for empty directories to delete.
     pub(crate) const DIRECTORY_POLL: Duration = Duration::from_millis(250);
     /// How long after its last look-up an empty directory is safe from being reclaimed.
     pub(crate) const DIRECTORY_IDLE: Duration = Duration::from_secs(2);
     /// How long a new directory that has no entry yet is safe from being reclaimed.
     pub(crate) const NEW_DIRECTORY_IDLE: Duration = Duration::from_secs(60);
-    /// The most runs that the chain policies track at once. A run is the sequence of keys that one process uses.
+    /// The most sequences of keys, each used in a row by one process, that the `-chain` eviction policies track at once.
     pub const RUNS: usize = 1024;
-    /// A run with this many keys ends where a new request seems to begin. At twice as many it ends at once.
+    /// One process's sequence of keys ends at this length if a new request seems to begin, and always at twice as many.
     pub const RUN_KEYS: usize = 1024;
-    /// A run is old after the store's number of keys, divided by this, in accesses. At twice that age it ends at once.
+    /// One process's sequence of keys is old after (stored keys / this) accesses. At twice that age it is always ended.
     pub const RUN_SHARE: usize = 16;
-    /// The least age, in accesses, at which a run is ended at once. It matters in a store with few keys.
+    /// The least age, in accesses, at which one process's sequence of keys is always ended. It matters with few keys.
     pub const SHORTEST_RUN_BOUND: usize = 8;
-    /// A pause that suggests a new request, and so ends an old run.
+    /// A pause between a process's accesses that suggests a new request, and so ends its sequence of keys if that is old.
     pub const RUN_PAUSE: Duration = Duration::from_secs(1);
     /// How often the store's filesystem is synced while values are published without fsync. It equals the default time
     /// after which Linux writes a dirty page back.
@@ -354,7 +354,7 @@ pub mod limits {
     pub const FULL_DISK_BYTES: u64 = 256 << 10;
     /// A new value is written with passthrough, which hides write errors from the daemon, only with this much free space.
     pub const AMPLE_DISK_BYTES: u64 = 512 << 20;
-    /// The least free space that eviction counts as defending, when it judges whether other programs take what it frees.
+    /// The least free-space target by which eviction judges whether other programs take the space that it frees.
     pub const RELIEF_LEAST_BYTES: u64 = 8 << 20;
     /// How often btrfs is synced while its disk is short of space, so that it shows the space of deleted files as free.
     pub const LATE_SPACE_PAUSE: Duration = Duration::from_millis(500);
@@ -362,35 +362,35 @@ pub mod limits {
     pub const RELIEF_PAUSE: Duration = Duration::from_millis(50);
     /// How many times [`RELIEF_PAUSE`] is doubled at most, while other programs keep taking the freed space.
     pub const RELIEF_DOUBLINGS: u32 = 12;
-    /// How many times, at most, the space that other programs may take before eviction pauses again is halved.
+    /// Eviction pauses once other programs have taken a certain amount of freed space. That is halved at most this often.
     pub const RELIEF_HALVINGS: u32 = 5;
     /// After the disk has had enough room for this long, the pauses of eviction start again from [`RELIEF_PAUSE`].
     pub const RELIEF_QUIET: Duration = Duration::from_secs(2);
-    /// Empty directories that are reclaimed at once for a write that lacks room.
+    /// How many empty directories are deleted in one batch for a write that lacks space.
     pub const EVICTED_FOR_ROOM: usize = 32;
     /// How often one operation evicts and retries when the backing filesystem refuses a file or a directory.
     pub const ROOM_TRIES: usize = 8;
     /// Victims in a row that could not be removed, after which one round of eviction gives up.
     pub const STUCK_VICTIMS: usize = 64;
-    /// How long a newly closed value is young: it may be about to be renamed, so it is evicted only if no other key can be.
+    /// How long a newly closed value is evicted only if no other key can be, since it may be about to be renamed.
     pub const YOUNG: Duration = Duration::from_secs(2);
-    /// In a store with fewer keys, only temporary files are young (see [`YOUNG`]). This many of those always may be.
+    /// With fewer keys, only temporary files are spared from eviction after their close. This many of those always may be.
     pub const FEWEST_WITH_YOUNG: u64 = 4;
     /// How long a closed temporary file that awaits its rename is evicted only after all other keys.
     pub(crate) const RENAME_AWAITED: Duration = Duration::from_secs(60);
     /// The shortest range of unevictable keys that a victim search remembers, so that the next search can skip it.
     pub const GAP_SLOTS: usize = 16;
-    /// The most keys that a victim search sets aside for their tenant's reserve before it releases the index lock.
+    /// The most keys that eviction skips, as protected by their tenant's reserved space, before it releases the index lock.
     pub const SET_ASIDE_AT_ONCE: usize = 1024;
-    /// How many set-aside keys a victim search checks again, for each tenant that is above its reserve.
+    /// How many keys that were skipped for their tenant's reserved space eviction checks again, once the tenant exceeds it.
     pub const ASKED_OF_ASIDE: usize = 64;
-    /// How many expired keys the keeper deletes before it turns to other work.
+    /// How many expired keys the background keeper thread deletes before it turns to other work.
     pub const EXPIRED_AT_ONCE: usize = 256;
-    /// The delay before the keeper retries an expired key that could not be deleted, or is being written.
+    /// The delay before the deletion of an expired key is retried, if it has failed or the key is being written.
     pub const EXPIRE_AGAIN_SECONDS: i64 = 10;
-    /// How many keys' deadlines the keeper reads in one batch of its scan for keys with a time to live.
+    /// How many keys' deadlines are read in one batch of the background scan for keys with a time to live.
     pub const AGED_AT_ONCE: usize = 256;
-    /// How many nodes that scan for keys with a time to live visits each time it locks the index.
+    /// How many nodes the background scan for keys with a time to live visits each time it locks the index.
     pub const AGED_SLOTS_AT_ONCE: usize = 16 << 10;
     /// Removals of different tenants that run at once.
     pub const REMOVALS_AT_ONCE: usize = 8;
@@ -398,7 +398,7 @@ pub mod limits {
     pub const FIRST_RETRY: Duration = Duration::from_millis(100);
     /// Longest pause between attempts at a removal.
     pub const LAST_RETRY: Duration = Duration::from_secs(30);
-    /// The agent's pause after it has failed to read the ledger.
+    /// How long the thread that carries out removals pauses after it has failed to read the ledger.
     pub const LEDGER_RETRY: Duration = Duration::from_secs(1);
     /// How many records the scan at a start reads before it reports its progress and checks whether to stop.
     pub const SCANNED_AT_ONCE: usize = 256;
@@ -412,13 +412,13 @@ pub mod limits {
     pub const DESCRIPTORS_FOR_OPEN_SHARDS: u64 = 16 * OPEN_SHARDS as u64;
     /// How long shard directories are kept open.
     pub const SHARDS_STAY_OPEN: Duration = Duration::from_secs(1);
-    /// The most threads of a walk whose steps mostly wait for the disk.
+    /// The most threads of a parallel walk over the store whose steps mostly wait for the disk.
     pub(crate) const DISK_WAITS_AT_ONCE: usize = 32;
-    /// Threads that a start walks with, at most.
+    /// The most threads that scan the store's directories when the daemon starts.
     pub const START_THREADS: usize = 8;
     /// Threads that a removal deletes with, at most.
     pub const REMOVAL_THREADS: usize = 2;
-    /// The nice(1) value of the write watch, which raises its priority if the daemon is permitted to.
+    /// The nice(1) value of the thread that samples the sizes of open files. It raises the priority, if that is permitted.
     pub const WATCH_NICE: i32 = -10;
     /// The nice(1) value of the thread that verifies idle tenants' records, which lowers its priority.
     pub const LOOK_NICE: i32 = 5;
@@ -432,9 +432,9 @@ pub mod limits {
     pub(crate) const VICTIM_WAIT: Duration = Duration::from_secs(30);
     /// An upper bound on one tick of the coarse clock that filesystems use for timestamps.
     pub const CLOCK_STEP: Duration = Duration::from_millis(20);
-    /// An idle tenant is verified ahead of a removal once its changes exceed its number of evidence groups divided by this.
+    /// An idle tenant's records are verified in advance once its changes exceed (its ownership checksums / this).
     pub const LISTED_BY_A_REMOVAL: usize = 16;
-    /// How often the keeper looks for idle tenants whose changed records should be verified ahead of a removal.
+    /// How often the daemon looks for idle tenants whose changed records it should verify, to speed up a later removal.
     pub const LOOK_THROUGH_INTERVAL: Duration = Duration::from_secs(1);
     /// The threads that walk a tenant with a full set of upper-level shards. A tenant with fewer gets fewer threads.
     pub const WALKERS_OF_ALL: usize = 16;
@@ -452,15 +452,15 @@ pub mod limits {
     pub const KEPT_REQUESTS: u64 = if cfg!(test) { 40 } else { 10_000 };
     /// How many further requests, older than the [`KEPT_REQUESTS`], can still be found by their id.
     pub const KEPT_REQUEST_IDS: u64 = if cfg!(test) { 16 } else { 100_000 };
-    /// How many deleted tenants a ledger remembers by name. It drops the others once in this many requests.
+    /// How many deleted tenants a ledger remembers by name. It drops the others each time this many requests have passed.
     pub const KEPT_DELETED_TENANTS: usize = 32;
     /// How many deleted tenants one transaction drops from a store's ledger. No tenant can be created meanwhile.
     pub const TENANTS_DROPPED_AT_ONCE: usize = 1000;
-    /// Retired storages that a fleet's ledger remembers, besides the targets of kept requests.
+    /// How many retired stores a fleet's ledger remembers, besides those that its kept requests name.
     pub const KEPT_RETIRED_STORAGES: usize = if cfg!(test) { 12 } else { 1000 };
-    /// The most old requests, ids or retired storages that one operation drops from the ledger, which bounds its cost.
+    /// The most old requests, ids or retired stores that one operation drops from the ledger, which bounds its cost.
     pub const DROPPED_AT_ONCE: usize = 16;
-    /// The most registration tokens that a storage keeps while it does not know which one the ledger has.
+    /// The most random proofs of identity that a store keeps while it does not know which one the ledger has registered.
     pub const OPEN_TOKENS: usize = 64;
     /// The longest HTTP request that the metrics endpoint accepts.
     pub const SCRAPE_BYTES: usize = 8 << 10;

@@ -117,7 +117,7 @@ impl Error {
         Error { remedy: RetryRemedy::Lookup, ..Error::new(Kind::Stale, "no such key any more") }
     }
 
-    /// A lost race. It ends as ESTALE if every repetition loses too.
+    /// The error for a request that lost a race and may be repeated. It ends as ESTALE if every repetition loses too.
     pub(crate) fn lost_race() -> Self {
         Error::new(Kind::Stale, "the key was changed at the same moment").repeatable()
     }

@@ -134,7 +134,7 @@ impl RecordKind {
         [Self::File, Self::Symlink, Self::Directory].get(usize::from(number)).copied()
     }
 
-    /// Directories hash with a seed of their own: the path `a` as a directory and as a value are two records.
+    /// The seed of the digest. Directories have their own, so the path `a` as a directory and as a value are two records.
     fn hash_seed(self) -> u64 {
         match self {
             RecordKind::File | RecordKind::Symlink => 0,
@@ -221,7 +221,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Test seam: while set, every key that begins with `collide` has one digest.
+/// For tests: while this is set, all keys that begin with `collide` have the same digest.
 #[cfg(test)]
 pub(crate) static COLLIDE: AtomicBool = AtomicBool::new(false);
 

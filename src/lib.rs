@@ -56,7 +56,7 @@
 //! | 6 | `cli` | commands for people; the only layer that prints |
 //! | 5 | `supervision` | the supervisor and the guard, reloads and take-overs |
 //! | 4 | `fuse` | the mount: close-to-open over the store, virtual files |
-//! | 3 | `control` | the control file's language, and the agent that carries removals out |
+//! | 3 | `control` | the control file's language, and the thread that carries removals out |
 //! | 2 | `store`, `workers`, `channels` | the engine: records, index, quota, eviction, fence, removal, recovery; thread pools and the timer; what the processes of a mount tell each other |
 //! | 1 | `os`, `format`, `ledger` | confined system calls; the bytes on disk; the removal protocol |
 //! | 0 | `key`, `scope`, `error`, `config`, `step`, `sync`, `at_once`, `printable`, `percent`, `random`, `tables`, `long_step` | values that can only be made valid; named steps; locks; tables that grow in small steps; progress of long work; what may not wait; text for terminals; choices of tests |

@@ -38,7 +38,7 @@ const NOTIFY_EVERY: Duration = Duration::from_millis(500);
 /// How long a step counts as advancing after its last item.
 const RECENT_PROGRESS_WINDOW: Duration = Duration::from_secs(3);
 
-/// What a long step does.
+/// What a long-running step does, such as scanning records, saving the index or deleting a tenant's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum LongStepKind {
     Sweeping,
@@ -90,7 +90,7 @@ impl LongStepKind {
     }
 }
 
-/// One long step in progress. Several threads may advance it.
+/// Counts and reports the progress of one long-running step. Several threads may advance it.
 #[derive(Debug)]
 pub(crate) struct LongStep {
     phase: LongStepKind,
@@ -107,7 +107,7 @@ impl LongStep {
         LongStep { phase, tenant: None, began: Instant::now(), count, logged }
     }
 
-    /// Begins a step of one tenant's removal.
+    /// Begins counting the progress of a step in one tenant's removal.
     pub(crate) fn begin_for(phase: LongStepKind, tenant: &str) -> LongStep {
         LATEST_PROGRESS.lock().retain(|_, (at, _)| at.elapsed() < RECENT_PROGRESS_WINDOW);
         LongStep { tenant: Some(tenant.into()), ..LongStep::begin(phase) }
@@ -177,7 +177,7 @@ pub(crate) fn listen_to_progress(hear: impl FnMut(&str, u64) + Send + 'static) -
     ProgressListenerGuard(())
 }
 
-/// Dropping this drops the listener.
+/// Dropping this unregisters the callback that [`listen_to_progress`] has installed.
 #[must_use]
 pub(crate) struct ProgressListenerGuard(());
 

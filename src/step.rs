@@ -1,7 +1,7 @@
 //! Fail points: named steps and disk calls at which tests (feature `failpoints`) inject an error, kill the process or
 //! stall. A test's scheduler may also switch threads at a step (`sync`). In other builds the macros do nothing.
 
-/// Marks a named step of a function that returns [`crate::Result`].
+/// Marks a fail point, at which tests can inject an error or a crash, in a function that returns [`crate::Result`].
 ///
 /// With the feature, `return` makes the step fail with EIO, `return(enospc)`, `(edquot)` and `(erofs)` with that errno,
 /// and `return(kill)` ends the process as `kill -9` does.

@@ -17,7 +17,7 @@ pub use scheduled::{AtomicU8, Condvar, Mutex, MutexGuard, turn};
 #[cfg(not(test))]
 pub use std::sync::atomic::AtomicU8;
 
-/// Identifies a thread of a test's schedule, whose threads all share one system thread. Always 0 in production.
+/// Identifies the thread under a test's scheduler, where all share one system thread. Always 0 in production.
 #[cfg(not(test))]
 pub fn turn() -> usize {
     0

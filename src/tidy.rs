@@ -9,11 +9,11 @@ mod circles;
 mod tables;
 
 /// The files that may contain unchecked code (see `no_unchecked_code`), relative to src/, and what each needs it for.
-/// `os/device.rs`: two ioctls of the FUSE device, a descriptor that a library owns, and a thread with descriptors of its own. `os/lease.rs`: four of fcntl's commands. `os/handle.rs`, `os/waited.rs`,
-/// `os/write_out.rs`: four calls that rustix does not have. `os/process.rs`: one ioctl of a pidfd.
-/// `os/idmap.rs`: three ioctls of a namespace, listmount and statmount. `os/memory.rs`: malloc_trim and mallopt.
-/// `cli/bench/calls.rs`: the result of close, and a mapped file. `os/lending.rs`: clone and mount_setattr.
-/// `os/quota.rs`: quotactl_fd, and an ioctl of btrfs. `os/direct.rs`: mincore.
+/// `os/device.rs`: two ioctls of the FUSE device, a descriptor that a library owns, and a thread with descriptors of its
+/// own. `os/lease.rs`: four of fcntl's commands. `os/handle.rs`, `os/waited.rs`, `os/write_out.rs`: four calls that rustix
+/// does not have. `os/process.rs`: one ioctl of a pidfd. `os/idmap.rs`: three ioctls of a namespace, listmount and
+/// statmount. `os/memory.rs`: malloc_trim and mallopt. `cli/bench/calls.rs`: the result of close, and a mapped file.
+/// `os/lending.rs`: clone and mount_setattr. `os/quota.rs`: quotactl_fd, and an ioctl of btrfs. `os/direct.rs`: mincore.
 /// `os/speculation.rs`: the ioctls FIEMAP and FSGETXATTR. `os/backing.rs`: the number of a passthrough file.
 /// `os/shared_words.rs`: a mapped file.
 const UNSAFE_ALLOWED: [&str; 15] = [
@@ -172,7 +172,7 @@ fn names_say_something() {
     }
 }
 
-/// Clippy refuses the name `Store` in the rooms. The layers above need that name, so this test checks them instead.
+/// Checks that only `store/api.rs` has an `impl Store`. Clippy forbids that name in the store's components, but not above.
 #[test]
 fn the_store_has_its_methods_in_one_file() {
     let is_exempt = |path: &str| path == "store/api.rs" || path.starts_with("store/tests/");
@@ -291,7 +291,7 @@ fn check_test(at: &str, word: &str, mounted: &str) {
 fn the_removal_matrix_names_what_there_is() {
     const MATRIX: &str = "mount-tests/removal-matrix.md";
     let (tests, names, rows) = check_matrix(MATRIX);
-    // The letters stand for the matrix, the invariants, the timelines and the acceptance criteria.
+    // The rows' letters stand for the matrix, the invariants, the timelines and the acceptance criteria.
     for (letter, count) in [("M", 16), ("I", 13), ("T", 4), ("A", 6)] {
         assert_eq!(rows.get(letter), Some(&count), "{MATRIX}: rows that begin with {letter}");
     }

@@ -1,4 +1,4 @@
-//! A supervisor's claim on its store. The store's lock is free between two daemons, and the claim outlasts that gap.
+//! A supervisor's claim, which shows others that its store is in use even between two daemons, when the lock is free.
 //!
 //! The claim is a memfd with the mount's FUSE connection number. It ends with its supervisor, and keeps no drive busy.
 
@@ -12,7 +12,7 @@ use crate::os::other_process::{self, is_same_file};
 
 const CLAIM_MEMFD_NAME: &str = "fencefs-claim";
 
-/// Claims the store of the mount with this FUSE connection, for as long as the returned file stays open.
+/// Shows other processes that the store of this FUSE connection is in use, for as long as the returned file stays open.
 pub(crate) fn claim_store(connection: u32) -> Result<File> {
     memory::create_memfd(CLAIM_MEMFD_NAME, connection.to_string().as_bytes())
 }

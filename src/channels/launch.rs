@@ -6,7 +6,7 @@ use crate::os::other_process::command_line;
 
 /// The option that describes the FUSE connection which the daemon gets on stdin.
 pub(crate) const HANDED_CONNECTION_OPTION: &str = "--handed=";
-/// Like [`HANDED_CONNECTION_OPTION`], for an interim daemon. The other name keeps processes from taking it for the store's daemon.
+/// Passes the FUSE connection to a fallback store's daemon. Its name tells that daemon from the one opening the store.
 pub(crate) const INTERIM_CONNECTION_OPTION: &str = "--interim=";
 /// The option that makes the program only check whether it could serve the mount, and then exit.
 pub(crate) const TRIAL_RUN_OPTION: &str = "--trial";
@@ -14,18 +14,18 @@ pub(crate) const TRIAL_RUN_OPTION: &str = "--trial";
 pub(crate) const KEEP_STDERR_OPTION: &str = "--keep-stderr";
 /// The variable in which a supervisor tells its daemon whether to apply the tenants file: `true` or `false`.
 pub(crate) const APPLIES_TENANTS_VARIABLE: &str = "FENCEFS_APPLY_TENANTS";
-/// The variable that tells a daemon to open its store first, and then to ask for the connection. It is `true` if the daemon
-/// continues a mount of that store, and else `false`.
+/// The variable that tells a daemon to open its store first, and only then to ask the supervisor for the FUSE connection.
+/// It is `true` if the daemon continues a mount of that store, and else `false`.
 pub(crate) const OPEN_BEFORE_CONNECTION_VARIABLE: &str = "FENCEFS_WAIT_FOR_TURN";
-/// The variable that tells a daemon to serve a stand-in. It has the seconds until the drive is tried again, a space and the cause.
+/// Tells a daemon to serve a fallback store. The value is the seconds until the drive is retried, a space and the cause.
 pub(crate) const OUTAGE_VARIABLE: &str = "FENCEFS_OUTAGE";
 
-/// How the cause of an outage begins if no daemon of the store starts.
+/// The start of an outage's error text if the drive works, but every daemon for the store fails to start.
 pub(crate) const NO_DAEMON_CAUSE_PREFIX: &str = "the daemon does not start: ";
-/// How an outage's cause begins if the drive works, but a part of the store is gone. All other causes lie in the drive.
+/// The start of an outage's error text if the drive works, but some of the store's files are gone.
 pub(crate) const DAMAGED_STORE_CAUSE_PREFIX: &str = "the store is damaged: ";
 
-/// Why a drive cannot serve.
+/// Why the store's drive cannot be used, so that the mount must serve an in-memory fallback store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct DriveOutage {
     pub(crate) cause: String,

@@ -24,7 +24,7 @@ impl ProgressNote {
         ProgressNote { lock: store.join(layout::LOCK), is_set: false }
     }
 
-    /// Writes the note. If that fails, waiting commands see no progress, and give up after their usual time limit.
+    /// Writes the progress to the lock file. If that fails, waiting commands give up after their usual time limit.
     pub(crate) fn set(&mut self, phase: &str, count: u64) {
         let mut note = format!("{count} {phase}");
         while note.len() > MAX_PROGRESS_NOTE_BYTES {
@@ -58,7 +58,7 @@ fn read_progress_note(lock: &Path) -> Option<(String, u64)> {
     Some((phase.replace(char::is_control, " "), count.parse().ok()?))
 }
 
-/// The phase and the count that a store's daemon has noted last.
+/// The current phase of opening or closing `store`, and its progress count, as the daemon last wrote them to the lock file.
 pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
     read_progress_note(&store.join(layout::LOCK))
 }
@@ -66,7 +66,7 @@ pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
 /// A callback that receives the phase and the count of a daemon's progress.
 pub(crate) type OnProgress<'a> = &'a mut dyn FnMut(&str, u64);
 
-/// A time limit for a process that waits for a daemon. It restarts whenever the store's progress note changes.
+/// A time limit for a process that waits for a daemon. It restarts whenever the daemon reports progress in the lock file.
 pub(crate) struct StallLimit {
     lock: PathBuf,
     limit: Duration,

@@ -30,20 +30,20 @@ pub(crate) enum ReloadAnswer {
     Applied,
     /// The reload has failed for this reason, and nothing has changed.
     Refused(String),
-    /// The daemon has changed nothing, and the command must ask the supervisor.
+    /// The daemon cannot apply the new options itself and has changed nothing. The supervisor must start a new daemon.
     NeedsHandOver,
 }
 
-/// An open mailbox file. Both its owner and the reloading command use this type.
+/// An open memfd through which `mount --reload` sends arguments to a supervisor or daemon and gets the answer.
 pub(crate) struct ReloadMailbox(File);
 
 impl ReloadMailbox {
-    /// Makes this process's mailbox.
+    /// Makes the memfd through which this process receives reload requests.
     pub(crate) fn new() -> Result<ReloadMailbox> {
         memory_file(&mailbox_memfd_name(std::process::id())).map(ReloadMailbox)
     }
 
-    /// Opens the mailbox of a process. A supervisor before version 0.3 has none, nor has a daemon before 0.5.
+    /// Opens a process's memfd for reload requests. A supervisor before version 0.3 has none, nor has a daemon before 0.5.
     pub(crate) fn of_process(owner: u32) -> Option<ReloadMailbox> {
         memory::open_memfd_of_process(owner, &mailbox_memfd_name(owner)).map(ReloadMailbox)
     }
@@ -51,7 +51,7 @@ impl ReloadMailbox {
     /// Keeps other commands from reloading until the mailbox is dropped.
     pub(crate) fn lock(&self) -> Result<()> {
         match lock_exclusive(&self.0)? {
-            // Empty the mailbox, or our lock would make the request of a command that has ended look valid again.
+            // Clear any request that an exited command has left. A request counts while the file is locked, as it now is.
             true => self.write(STATE_EMPTY, &[]),
             false => Err(Error::new(Kind::Busy, "another reload is under way")),
         }

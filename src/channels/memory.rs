@@ -8,13 +8,13 @@ use rustix::fs::FlockOperation;
 use crate::error::{Error, Result};
 use crate::os::{self, other_process};
 
-/// The journal in which each daemon records the kernel's view of the mount for the next daemon. The supervisor makes it.
+/// The memfd in which each daemon lists the inodes that the kernel knows, for the next daemon. The supervisor makes it.
 pub(crate) const JOURNAL_MEMFD: &str = "fencefs-known";
 /// The daemon's reply to FUSE_INIT. A supervisor that takes the mount over reads it.
 pub(crate) const INIT_REPLY_MEMFD: &str = "fencefs-answer";
 /// An empty file by which a supervisor says that it can start any number of daemons.
 pub(crate) const UNLIMITED_DAEMONS_MEMFD: &str = "fencefs-no-limit";
-/// The outline of the store that served last, as JSON. The supervisor makes the file, and its daemons write it.
+/// The memfd with the last served store's tenants and settings, as JSON. The supervisor makes it, and daemons write it.
 pub(crate) const STORE_OUTLINE_MEMFD: &str = "fencefs-outline";
 /// The tenants file and the coordinator's file in force, as JSON. The supervisor makes it, and its daemons write it.
 pub(crate) const CONFIG_FILES_MEMFD: &str = "fencefs-files";
@@ -41,7 +41,7 @@ pub(super) fn is_locked(file: &File) -> Result<bool> {
     Ok(!is_free)
 }
 
-/// A memfd that is not empty while an unsupervised daemon serves. It is the guard's stdout, and is emptied on drop.
+/// A memfd that holds a byte while an unsupervised daemon serves. The guard process has it as stdout, to detect a crash.
 pub(crate) struct DaemonRunningMark(pub(crate) File);
 
 impl DaemonRunningMark {
@@ -49,7 +49,7 @@ impl DaemonRunningMark {
         create_memfd("running", &[0]).map(DaemonRunningMark)
     }
 
-    /// Tells a guard whether its daemon ended without dropping the mark, by a kill or a crash.
+    /// Called in the guard process: whether the daemon has died without emptying the memfd, as after a kill or a crash.
     pub(crate) fn shows_crash() -> bool {
         rustix::fs::fstat(std::io::stdout()).is_ok_and(|mark| mark.st_size > 0)
     }

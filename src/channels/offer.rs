@@ -1,9 +1,10 @@
 //! `--take-over`: how one supervisor passes a live mount to another, such as the next pod of a DaemonSet.
 //!
-//! Every supervisor keeps an empty file in memory, its [`TakeoverOffer`]. A successor opens that through /proc, locks it, and asks the daemon
-//! to let go. The old supervisor finds the lock and starts no further daemon. If the successor's daemon comes up, the successor writes
-//! a byte to the file. If the lock is released without that byte, the old supervisor resumes. A successor that is stopped while the
-//! old supervisor still runs, as in a rollback, writes a second byte and releases the lock. The old one then takes the mount over in turn.
+//! Every supervisor keeps an empty memfd, its [`TakeoverOffer`]. A successor opens that through /proc, locks it, and asks
+//! the daemon to release the mount. The old supervisor finds the lock and starts no further daemon. If the successor's
+//! daemon comes up, the successor writes a byte to the file. If the lock is released without that byte, the old supervisor
+//! resumes. A successor that is stopped while the old supervisor still runs, as in a rollback, writes a second byte and
+//! releases the lock. The old one then takes the mount back.
 //!
 //! A supervisor of version 0.1 has no offer. It is stopped while its daemon lets go, and then killed.
 
@@ -17,12 +18,12 @@ use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OtherProcess;
 use crate::os::{self, lock_exclusive, memory_file};
 
-/// The name of a supervisor's own offer among its descriptors, which may include its predecessor's.
+/// The name of a supervisor's takeover memfd. It has the pid, since a supervisor may also hold its predecessor's.
 fn offer_name(supervisor: u32) -> String {
     format!("fencefs-offer-{supervisor}")
 }
 
-/// The old supervisor's side.
+/// A supervisor's own memfd, which the next supervisor locks in order to take the mount over.
 pub(crate) struct TakeoverOffer(File);
 
 impl TakeoverOffer {
@@ -30,12 +31,12 @@ impl TakeoverOffer {
         memory_file(&offer_name(std::process::id())).map(TakeoverOffer)
     }
 
-    /// Whether a successor has locked the offer: it is taking the mount over, or has taken it and still runs.
+    /// Whether a successor has locked this file: it is taking the mount over, or has taken it and still runs.
     pub(crate) fn is_claimed(&self) -> Result<bool> {
         memory::is_locked(&self.0)
     }
 
-    /// Locks out successors until [`TakeoverOffer::unlock_for_takeover`] or [`TakeoverOffer::is_claimed`]. Returns `false` if one has come already.
+    /// Keeps successors out until the next unlock or `is_claimed` call. Returns `false` if one already has the lock.
     pub(crate) fn try_lock_against_takeover(&self) -> Result<bool> {
         lock_exclusive(&self.0)
     }
@@ -56,12 +57,12 @@ impl TakeoverOffer {
     }
 }
 
-/// A successor's claim on the supervisor that has the mount now.
+/// The lock that a new supervisor holds on the old one during a takeover, so that the old one starts no further daemon.
 #[derive(Debug)]
 pub(crate) struct OldSupervisorClaim {
     lock: File,
     pub(crate) process: OtherProcess,
-    /// False for a supervisor of version 0.1, which makes no offer and is controlled by signals instead.
+    /// False for a supervisor of version 0.1, which has no [`TakeoverOffer`] to lock and is controlled by signals instead.
     has_offer: bool,
 }
 
@@ -72,7 +73,7 @@ impl OldSupervisorClaim {
         let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
         let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
         let has_offer = offer.is_some();
-        // Without an offer, lock any file that competing successors would lock too.
+        // A supervisor of version 0.1 has no memfd to lock, so lock any file that competing successors would lock too.
         let lock = offer.or_else(|| memory::open_memfd_of_process(daemon, memory::INIT_REPLY_MEMFD));
         let lock = lock.or_else(|| File::open(format!("/proc/{daemon}")).ok()).ok_or_else(ended)?;
         if !lock_exclusive(&lock)? {
@@ -82,9 +83,9 @@ impl OldSupervisorClaim {
         predecessor.signal(Signal::STOP).map(|()| predecessor)
     }
 
-    /// Call this once the old daemon has released the mount. Returns the claim, or kills a predecessor that has no offer.
+    /// Call this once the old daemon has released the mount. Returns `self`, or kills a supervisor of version 0.1.
     pub(crate) fn keep_or_kill_if_no_offer(self) -> Result<Option<OldSupervisorClaim>> {
-        // Any signal but SIGKILL would make a supervisor without an offer unmount.
+        // Any signal but SIGKILL would make a supervisor of version 0.1 unmount. Newer ones get no signal.
         self.signal(Signal::KILL)?;
         Ok(self.has_offer.then_some(self))
     }

@@ -1,12 +1,12 @@
 //! The pipe on a daemon's stdout, through which it tells its parent how its start goes.
 //!
-//! The daemon writes to its stdout, a pipe: `progress PHASE COUNT` any number of times, `answer BYTES` where it is supervised,
-//! then `ready` or `error: SENTENCE`. Before `ready` it has left the terminal, the session and every standard stream of its parent.
-//! More lines of progress follow while it hands the mount over or closes the store.
+//! The daemon writes these lines: `progress PHASE COUNT` any number of times, `answer BYTES` if it is supervised, then
+//! `ready` or `error: SENTENCE`. Before `ready` it has left the terminal, the session and every standard stream of its
+//! parent. More lines of progress follow while it hands the mount over or closes the store.
 //!
-//! A supervisor's pipe is a socket. With `--max-wait` the daemon says `opened` before its `answer`, and reads one line that describes the
-//! connection. It says `released` once it has let go of that. `outage: SENTENCE` asks the supervisor for a stand-in.
-//! A daemon that serves one says `stand-in CAUSE` before `ready`, and again whenever the cause changes.
+//! A supervisor's pipe is a socket. With `--max-wait` the daemon says `opened` before its `answer`, and reads one line that
+//! describes the FUSE connection. It says `released` once it has let go of that. `outage: SENTENCE` asks the supervisor for
+//! a fallback store. A daemon that serves one says `stand-in CAUSE` before `ready` and whenever the cause changes.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -51,7 +51,7 @@ impl ParentPipe {
         (&self.pipe).write_all(format!("{}\n", one_line(line)).as_bytes())
     }
 
-    /// Reports the progress of a long step. A failed write is ignored: [`ParentPipe::detach_and_report_live`] finds out if the parent is gone.
+    /// Reports the progress of a long step. A failed write is ignored, since the final `ready` notices a dead parent.
     pub(crate) fn report_progress(&self, phase: &str, count: u64) {
         drop(self.write_line(&format!("progress {phase} {count}")));
     }
@@ -61,7 +61,7 @@ impl ParentPipe {
         drop(self.write_line(&format!("answer {}", STANDARD_NO_PAD.encode(answer))));
     }
 
-    /// Says that the store is open, and waits until no other daemon serves. Returns the description of the connection.
+    /// Tells the supervisor that the store is open, and waits for its reply, a line that describes the FUSE connection.
     pub(crate) fn wait_for_connection(&self) -> Result<String> {
         let failed = |e| Error::os("cannot ask the supervisor for the FUSE connection", e);
         self.write_line("opened").map_err(failed)?;
@@ -79,7 +79,7 @@ impl ParentPipe {
         drop(self.write_line(&format!("outage: {cause}")));
     }
 
-    /// Names the cause of the stand-in that this daemon serves.
+    /// Tells the parent why this daemon serves a fallback store instead of the real one.
     pub(crate) fn report_stand_in_cause(&self, cause: &str) {
         drop(self.write_line(&format!("stand-in {cause}")));
     }

@@ -8,9 +8,9 @@ use crate::error::{Error, Result};
 
 /// Asks for an unmount. SIGINT does too, and in the foreground SIGHUP.
 pub(crate) const STOP: Signal = Signal::TERM;
-/// Asks a supervisor for a new daemon, and a daemon to release the mount. The kernel sends it to a guard whose daemon has died.
+/// Asks a supervisor for a new daemon, and a daemon to release the mount. It also tells a guard that its daemon died.
 pub(crate) const HAND_OVER: Signal = Signal::USR1;
-/// Tells a daemon that its mailbox has a request.
+/// Tells a daemon that a request to reload its options waits in its memfd.
 pub(crate) const RELOAD_IN_PLACE: Signal = Signal::USR2;
 
 /// Installs handlers for SIGTERM, SIGINT and SIGHUP, which ask for a stop, and for the signals in `others`.

@@ -11,7 +11,7 @@ pub const HELD_THREADS: &str = "fencefs-forget";
 pub(crate) const HAND_OVER_WAKER_THREAD: &str = "fencefs-leave";
 /// The name of the thread that invalidates inodes after a hand-over.
 pub(crate) const INODE_INVALIDATOR_THREAD: &str = "fencefs-sweep";
-/// The name of the thread that cuts off the open descriptors of a discarded value.
+/// The name of the thread that stops programs from writing to a discarded value through descriptors that are still open.
 pub(crate) const DESCRIPTOR_CUT_OFF_THREAD: &str = "fencefs-cut-off";
 /// The threads that can wait for the daemon's own mount.
 const THREADS_CALLING_OWN_MOUNT: [&str; 3] =
@@ -29,7 +29,7 @@ pub(crate) fn any_waits_for_own_mount(pid: u32) -> bool {
     blocked_threads(pid).iter().any(|name| THREADS_CALLING_OWN_MOUNT.contains(&name.as_str()))
 }
 
-/// Whether the daemon has died, and only threads are left that end once the next daemon answers.
+/// Whether the daemon has died, but for threads that stay blocked in the kernel until the next daemon answers a request.
 pub(crate) fn is_dead_but_for_blocked_threads(pid: u32) -> bool {
     process::is_held(pid, HELD_THREADS)
 }

@@ -16,7 +16,7 @@ use super::{os_error_mapper, print, print_to_stderr};
 use crate::error::Result;
 
 const EVENT_FEED_PATH: &str = ".fencefs/events";
-/// Longer than any line, so that each read returns whole lines.
+/// The size of the read buffer. It is longer than any line of the feed, so that each read returns whole lines.
 const BUFFER_BYTES: usize = 1 << 20;
 /// The feed is read at least this often, since a daemon that crashes does not wake a reader in poll(2).
 const POLL_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };

@@ -1,4 +1,4 @@
-//! `fencefs guard`: the process that `mount` starts beside a daemon.
+//! `fencefs guard`: the process that `mount` starts beside a daemon, to abort the FUSE connection if the daemon dies.
 
 use clap::Args;
 

@@ -40,7 +40,7 @@ pub(super) struct UnpinArgs {
     pub(super) files: Vec<PathBuf>,
 }
 
-/// Parses a retention's length, and rounds it up to whole seconds.
+/// Parses the length of a timed pin (`--for`), and rounds it up to whole seconds.
 fn parse_seconds(text: &str) -> Result<u64> {
     match parse_duration(text)? {
         Duration::ZERO => {
@@ -117,7 +117,7 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Says if a path lies in a mount that a stand-in serves, where all stored keys are missing.
+/// Warns if a path lies in a mount that serves a fallback store, where all stored keys are missing.
 fn warn_if_stand_in_serves_path(path: &Path) {
     let mounts = mountinfo::read().unwrap_or_default();
     let mount = std::path::absolute(path).ok().and_then(|path| mountinfo::containing(&mounts, &path));

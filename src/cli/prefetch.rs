@@ -33,7 +33,7 @@ use crate::error::Result;
 use crate::os::mountinfo;
 use crate::percent;
 
-/// The longest wait between two looks at a running prefetch.
+/// The longest pause between two requests for the progress of a running prefetch.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Load values into the page cache, starting with those that would be evicted last

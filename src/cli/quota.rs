@@ -74,7 +74,7 @@ pub(super) struct Limits {
     evict: Option<String>,
     used_bytes: u64,
     disk_bytes: Option<u64>,
-    /// A JSON object with the tenants file's values for those of the members above that differ from that file.
+    /// A JSON object with the value that the tenants file declares for each limit that is now set differently.
     declared: Value,
 }
 

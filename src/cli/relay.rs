@@ -59,7 +59,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
             Task::Unpin => set(PIN_XATTR, b"0"),
             Task::Retain => set(RETAIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
         };
-        // Stop at the first retention that finds no room, since a prompt's later files are useless without that one.
+        // Stop at the first timed pin that exceeds the quota, since a prompt's later files are useless without that one.
         let is_last =
             args.task == Task::Retain && matches!(&done, Err(e) if e.raw_os_error() == Some(libc::EDQUOT));
         print_unescaped(&done.map_or_else(|e| format_failure_line(&e), |said| format!("reply {said}\n")))?;
@@ -97,7 +97,7 @@ fn relay_control_commands(mountpoint: &Path) -> Result<(), EarlyExit> {
     Ok(())
 }
 
-/// At each line of input, tells the progress of the store behind `place` if that has changed.
+/// For each line on stdin, prints the progress in opening or closing the store behind `place`, if that has changed.
 fn relay_progress(place: &Path) -> Result<(), EarlyExit> {
     let store = store_behind(place);
     let read = || store.as_deref().and_then(lock_file::progress_of);
@@ -152,7 +152,7 @@ fn is_on_fencefs(file: &Path) -> io::Result<bool> {
     Ok(mounts.iter().any(|m| m.is_fencefs() && m.device == (major(device), minor(device))))
 }
 
-/// Prints the pinned and retained files under `top` as JSON lists, with `[]` as a heartbeat. False if not on fencefs.
+/// Prints the files under `top` with a lasting or timed pin as JSON lists, and `[]` as a heartbeat. False if not fencefs.
 fn list_pins(top: &Path) -> io::Result<bool> {
     if !is_on_fencefs(top)? {
         return Ok(false);

@@ -125,7 +125,7 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), EarlyExit> {
     Err(EarlyExit::Status(1))
 }
 
-/// Follows the daemon's work on the tenants of `scope`.
+/// Makes a tracker of the daemon's progress in removing the keys of the tenants in `scope`.
 fn progress_of<'a>(scope: &'a str, args: &'a RemoveAllArgs) -> DaemonProgress<'a> {
     DaemonProgress::new(&args.mountpoint, &PHASES, scope.strip_prefix("tenant="))
 }
@@ -149,7 +149,7 @@ fn unfinished_message(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
 /// Reports that the daemon died, or stopped answering, after it had accepted the request.
 fn report_lost_daemon(asked: Reply<RemovalRequest>, e: Error, args: &RemoveAllArgs) -> Result<(), EarlyExit> {
     if e.kind() == Kind::Invalid {
-        // This error is a refusal, so the daemon does answer.
+        // The daemon has refused the query, so it is not lost. Report the error as it is.
         return Err(e.into());
     }
     let then = match e.kind() {
@@ -169,7 +169,7 @@ fn open_control(args: &RemoveAllArgs, limit: Duration) -> Result<ControlClient> 
     ControlClient::open_with_wait_policy(&args.mountpoint, limit, args.timeout.is_none())
 }
 
-/// The scope as the control file takes it; `None` if neither an option nor the path names one.
+/// The removal's scope for the control file: `tenant=NAME` or `scope=global`. `None` if no option or path names one.
 fn scope_words(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
     match &args.tenant {
         Some(tenant) => Some(format!("tenant={tenant}")),

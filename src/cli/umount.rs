@@ -43,7 +43,7 @@ use crate::supervision::running_daemon;
 
 /// How long readers of the event feed get to close it.
 const FEED_READERS_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a call that shows in no process's files, such as the watchdog's, may keep the mount busy.
+/// How long a call without an open descriptor, such as the watchdog's probe, may keep the mount busy.
 const UNSEEN_CALL_BUSY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a container that is just starting or stopping gets to release the mount, unless `--timeout` is longer.
 const CONTAINER_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -257,7 +257,7 @@ fn fencefs_mount_at<'a>(mounts: &'a [MountEntry], place: &Path) -> Result<&'a Mo
     Err(Error::new(Kind::NotFound, format!("{what}: nothing is mounted there{hint}")))
 }
 
-/// Unmounts, or says who keeps the mount busy. Relays of earlier commands get `wait`, since only the daemon can end them.
+/// Unmounts, or says who keeps the mount busy. Stuck helper processes of earlier commands get `wait` to end.
 fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
     let began = Instant::now();
     let mut refusal = None;

@@ -112,9 +112,9 @@ pub mod limits {
     pub const ETCD_ATTEMPT_WAIT: Duration = Duration::from_secs(3);
     /// How long a call is retried on all endpoints. After so long without any answer, a call tries each endpoint only once.
     pub const ETCD_PATIENCE: Duration = Duration::from_secs(6);
-    /// Pause after the first round over the endpoints; each further one doubles it.
+    /// The pause after the first failed round over all etcd endpoints. It doubles with each further round.
     pub const ETCD_FIRST_PAUSE: Duration = Duration::from_millis(20);
-    /// Longest pause between such rounds.
+    /// The longest pause between two rounds of retries over all etcd endpoints.
     pub const ETCD_LAST_PAUSE: Duration = Duration::from_millis(500);
     /// How long a change of the ledger is retried while it loses races with other hosts.
     pub const ETCD_CONTENTION_WAIT: Duration = Duration::from_secs(20);
@@ -140,13 +140,13 @@ pub mod limits {
     pub const ETCD_PART: usize = if cfg!(test) { 100 } else { 500 };
     /// The most ranges in one read. etcd allows 128 operations in a transaction, and one reads the ledger's ID.
     pub const ETCD_QUESTIONS: usize = 127;
-    /// The most storages whose acknowledgements are read in one batch, and the most keys in one batch of writes.
+    /// The most stores whose acknowledgements are read in one batch, and the most keys in one batch of writes.
     pub const ETCD_MARKS_AT_ONCE: usize = 120;
-    /// The number of storages in the first batch, when a daemon checks whether a request is complete.
+    /// How many stores' acknowledgements a daemon reads in the first batch, when it checks whether a removal is complete.
     pub const ETCD_FIRST_MARKS: usize = 2;
-    /// The longest that `fencefs forget` waits to see whether a storage's daemon still renews its lease.
+    /// The longest that `fencefs forget` waits to see whether a store's daemon still renews its etcd lease.
     pub const ETCD_ABSENCE_SECONDS: i64 = 20;
-    /// The length of a daemon's lease in a small fleet. A dead daemon is shown as present until its lease expires.
+    /// The length of a daemon's etcd lease in a small fleet. A dead daemon is shown as present until its lease expires.
     pub const ETCD_LEASE: Duration = Duration::from_secs(30);
 }
 

@@ -13,11 +13,11 @@ pub enum PolicyName {
     Fifo,
     /// Least recently opened or published, first out.
     Lru,
-    /// Like `Lru`, but the keys that one process used in sequence (a run) are evicted from the last to the first.
+    /// Like `Lru`, but the keys that one process used in a row are evicted from the last to the first.
     LruChain,
-    /// The least frequently used of those that were not used for a while: multi-queue replacement.
+    /// Multi-queue replacement: evicts the least frequently used of the keys that were not used for a while.
     Mq,
-    /// Like `Mq`, but the keys that one process used in sequence (a run) are evicted from the last to the first.
+    /// Like `Mq`, but the keys that one process used in a row are evicted from the last to the first.
     MqChain,
 }
 
@@ -85,7 +85,7 @@ pub struct EvictOptions {
     /// The number of accesses to the store, in percent of its keys, after which an unused key moves to a lower queue. A hit
     /// counts as 2.75 accesses, and a new key as 1/16.
     pub lifetime_percent: u32,
-    /// Evicted keys whose frequency is remembered, in percent of the keys.
+    /// How many evicted keys have their frequency of use remembered, in percent of the stored keys.
     pub ghosts_percent: u32,
 }
 
@@ -95,7 +95,7 @@ impl Default for EvictOptions {
     }
 }
 
-/// Most queues of an eviction policy: a key's frequency is counted up to 31.
+/// The most queues of a multi-queue policy. More would stay empty, since a key's uses are counted only up to 31.
 pub const MAX_QUEUES: u8 = 5;
 /// The upper limit of `lifetime_percent` and `ghosts_percent` in [`EvictOptions`].
 pub const MAX_EVICT_PERCENT: u32 = 10_000;

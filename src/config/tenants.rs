@@ -135,7 +135,7 @@ fn integer_as_decimal_text(number: &DeInteger<'_>) -> String {
         .map_or_else(|_| number.to_string(), |n| n.to_string())
 }
 
-/// Names a curly quote, an unusual space or a leading zero in `line`, which the parser's message would not explain.
+/// The error for a TOML syntax error in `line`. It names a curly quote, odd space or leading zero, unlike `message`.
 fn syntax_error(message: &str, line: &str) -> Error {
     let code = line.split('#').next().unwrap_or_default();
     if let Some(odd) = code.chars().find(|c| !c.is_ascii()) {

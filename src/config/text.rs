@@ -194,7 +194,7 @@ pub fn parse_ttl(text: &str) -> Result<u64> {
     Ok(time.as_secs())
 }
 
-/// Parses a fence wait: a duration of at most [`MAX_FENCE_WAIT`].
+/// Parses a waiting time, such as that of `--fence-wait` or `--max-wait`: a duration of at most [`MAX_FENCE_WAIT`].
 pub fn parse_fence_wait(text: &str) -> Result<Duration> {
     let wait = parse_duration(text)?;
     if wait > MAX_FENCE_WAIT {
@@ -310,7 +310,7 @@ fn multiply_decimal_by_unit(what: &str, text: &str, number: &str, unit: u128) ->
     let ten_to = 10_u128.pow(fraction.len() as u32);
     let fraction: u128 =
         if fraction.is_empty() { 0 } else { fraction.parse().map_err(|_| not_a_number_error(what, text))? };
-    // Below 2^64 * 2^50 + 10^9 * 2^50: far from overflow.
+    // The sum is below 2^64 * 2^50 + 10^9 * 2^50, so it cannot overflow `u128`.
     u64::try_from(u128::from(whole) * unit + fraction * unit / ten_to).map_err(|_| too_large())
 }
 

@@ -1,8 +1,8 @@
 //! (tests) Locks and atomics that a test's scheduler controls. Outside a schedule they behave as in production.
 //!
-//! A schedule's threads take turns on one system thread, and may lose their turn at a *point*: before they use a lock or an
-//! atomic, and at each named step. Between two points they run freely, and may use a real disk. No timeout expires: a
-//! thread that waits at a [`Condvar`] is notified or waits for ever, which the schedule reports as a failure.
+//! A *schedule* is one interleaving of a test's threads. They share one system thread, and the scheduler may switch between
+//! them at a *point*: before they use a lock or an atomic, and at each fail point. In between they may use a real disk. No
+//! timeout expires: a thread at a [`Condvar`] is notified or waits for ever, which fails the test.
 
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,22 +14,22 @@ pub use parking_lot::MutexGuard;
 use shuttle::scheduler::{PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, MaxSteps, Runner};
 
-/// The most points of one schedule. A run that passes more is taken to be waiting for something that never happens.
+/// The most thread switch points in one interleaving. A test that passes more is taken to be waiting for ever.
 const MAX_SWITCH_POINTS: usize = 20_000;
-/// How long a thread really blocks on a lock that it has tried many times. The lock's holder may be a preempted thread
-/// outside the schedule, and the schedule would use up its points meanwhile.
+/// How long a thread really blocks on a lock that it has tried many times. The holder may be a preempted thread that the
+/// test's scheduler does not control, and spinning would meanwhile exceed the limit of switch points.
 const OUTSIDE_HOLDER_WAIT: Duration = Duration::from_millis(300);
 
 fn is_scheduled() -> bool {
     shuttle::current::try_get_current_task().is_some()
 }
 
-/// The ID of the current thread within its schedule; `usize::MAX` outside a schedule.
+/// The ID that the test's scheduler (shuttle) has given the current thread; `usize::MAX` if it does not control it.
 pub fn turn() -> usize {
     shuttle::current::try_get_current_task().map_or(usize::MAX, usize::from)
 }
 
-/// Lets the scheduler switch to another thread of the schedule.
+/// Lets the test's scheduler (shuttle) switch to another thread. Does nothing on a thread that it does not control.
 pub(crate) fn allow_thread_switch() {
     if is_scheduled() && !std::thread::panicking() {
         // shuttle's sleep takes no time, but lets the scheduler choose the next thread.
@@ -37,7 +37,7 @@ pub(crate) fn allow_thread_switch() {
     }
 }
 
-/// Fails inside a schedule, because the scheduler could not control a new system thread.
+/// Fails on a thread that the test's scheduler controls, because it could not control a new system thread.
 pub(super) fn refuse_spawn_inside_schedule() -> std::io::Result<()> {
     if is_scheduled() {
         Err(std::io::Error::other("a schedule has the threads that it began with"))
@@ -81,7 +81,7 @@ impl<T: ?Sized> Mutex<T> {
 #[derive(Debug, Default)]
 pub struct Condvar {
     waiting: parking_lot::Condvar,
-    /// How many notifications there have been. Waiters in a schedule poll this number.
+    /// How many notifications there have been. Waiters that the test's scheduler controls poll this number.
     notifications: AtomicU64,
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn explore_interleavings(orders: usize, run: impl Fn() + Send + Sync 
     explore_exact_interleaving_count(orders * more, &(Arc::new(run) as Arc<dyn Fn() + Send + Sync>));
 }
 
-/// Like [`explore_interleavings`], for code with a planted bug. Returns the panic message of the first interleaving that shows it.
+/// Explores interleavings of code with a planted bug. Returns the panic message of the first one that shows the bug.
 pub(crate) fn find_failing_interleaving(orders: usize, run: impl Fn() + Send + Sync + 'static) -> String {
     let run = Arc::new(run) as Arc<dyn Fn() + Send + Sync>;
     let found = catch_unwind(AssertUnwindSafe(|| explore_exact_interleaving_count(orders, &run)));

@@ -1,4 +1,4 @@
-//! (fail points) Counts the rows of every table, for the test that finds them unchanged after many operations.
+//! (fail points) Counts the entries of every in-memory collection (a *table*), for the test that looks for leaks.
 //!
 //! A type names its tables with `tables!`, and `tidy/tables.rs` checks that it leaves none out.
 
@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock};
 
 use super::{ChunkedQueue, ChunkedVec, SparseArray, SplitMap, SplitTable};
 
-/// The number of rows in each table, by the path of fields that leads to the table.
+/// The number of entries in each in-memory collection, by the path of fields that leads to it.
 pub(crate) type RowCountsByTable = BTreeMap<String, usize>;
 
-/// A table, or a type that contains tables.
+/// A collection, or a type that contains collections, whose entries the test for memory leaks counts.
 pub(crate) trait Census {
-    /// Adds the row counts of this value's tables to `sizes`. `name` is the path of fields that leads to this value.
+    /// Adds the lengths of this value's collections to `sizes`. `name` is the path of fields that leads to this value.
     fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable);
 }
 

@@ -13,7 +13,7 @@ fn new_chunk<T>(number: usize) -> Vec<T> {
     Vec::with_capacity(if number == 0 { 0 } else { ENTRIES_PER_CHUNK })
 }
 
-/// A vector. INVARIANT: no chunk is empty, and all but the last are full.
+/// A vector in chunks, so that growth moves no entries. INVARIANT: no chunk is empty, and all but the last are full.
 #[derive(Debug)]
 pub(crate) struct ChunkedVec<T> {
     chunks: Vec<Vec<T>>,
@@ -124,7 +124,7 @@ impl<T: Clone + Default> SparseArray<T> {
     }
 }
 
-/// A queue. INVARIANT: no chunk is empty.
+/// A queue in chunks, so that growth moves few entries. INVARIANT: no chunk is empty.
 #[derive(Debug, Default)]
 pub(crate) struct ChunkedQueue<T> {
     chunks: VecDeque<VecDeque<T>>,

@@ -1,6 +1,5 @@
-//! Tables that grow in small steps. A `Vec` or a hash table moves all its entries when it doubles, which with millions of
-//! keys takes seconds under a lock, and needs the old and the new memory at once. These never move more than a few
-//! thousand.
+//! Collections that grow in small steps, and never move more than a few thousand entries. A `Vec` or a hash table moves all
+//! when it doubles, which with millions of keys takes seconds under a lock, and needs both memories at once.
 
 #[cfg(feature = "failpoints")]
 pub(crate) mod census;
@@ -12,8 +11,8 @@ pub(crate) mod work;
 pub(crate) use chunked::{ChunkedQueue, ChunkedVec, SparseArray};
 pub(crate) use split::{SplitMap, SplitTable, ThreadTableShare};
 
-/// Names the fields of a type that are or contain tables, for `census.rs`. The fields after `except` are counted elsewhere,
-/// never change, or are not tables.
+/// Names the fields of a type that are or contain collections, so that the test for memory leaks counts their entries
+/// (`census.rs`). The fields after `except` are counted elsewhere, never change, or are not collections.
 macro_rules! tables {
     ($type:ident $(<$generic:ident $(: $bound:ident)?>)? { $($field:tt),* $(,)? } $(except { $($other:tt),* $(,)? })?) => {
         #[cfg(feature = "failpoints")]

@@ -1,5 +1,5 @@
-//! A hash table made of small ones. A part that is full is split in two by one more bit of its entries' hashes
-//! (extendible hashing: Fagin, Nievergelt, Pippenger and Strong, 1979).
+//! A hash table made of small subtables. A full subtable is split in two by one more bit of its entries' hashes (extendible
+//! hashing: Fagin, Nievergelt, Pippenger and Strong, 1979).
 
 use std::hash::{BuildHasher, Hash};
 
@@ -8,17 +8,16 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 
 use super::count_access;
 
-/// The capacity of a part: seven eighths of 2,048 buckets.
+/// The capacity of a subtable: seven eighths of 2,048 buckets.
 const SUBTABLE_CAPACITY: usize = 1792;
-/// A part with fewer entries than this is full only because deleted entries still occupy buckets. It is rebuilt instead
-/// of split.
+/// A full subtable with fewer entries than this is rebuilt instead of split, since deleted entries fill its buckets.
 const MIN_ENTRIES_TO_SPLIT: usize = SUBTABLE_CAPACITY / 8 * 7;
-/// The lowest of the hash's *choosing bits*, which select the part. A part's own table uses the lowest and top 7 bits.
+/// The lowest of the hash bits that select the subtable. A subtable itself uses the lowest bits and the top 7.
 const FIRST_SUBTABLE_HASH_BIT: u32 = 25;
 
 #[derive(Debug)]
 struct Subtable<T> {
-    /// How many of the choosing bits all its entries have in common.
+    /// How many of the hash bits that select the subtable are the same in all its entries.
     bits: u32,
     entries: HashTable<T>,
 }
@@ -28,7 +27,7 @@ struct Subtable<T> {
 #[derive(Debug)]
 pub(crate) struct SplitTable<T> {
     parts: Vec<Subtable<T>>,
-    /// The number of the part for each value of the choosing bits. Its length is a power of two.
+    /// The subtable's index for each value of the selecting hash bits. The length is a power of two.
     directory: Vec<u32>,
     len: usize,
 }
@@ -86,7 +85,7 @@ impl<T> SplitTable<T> {
         if entries.len() == entries.capacity() && entries.len() >= MIN_ENTRIES_TO_SPLIT {
             self.split(subtable_selector_bits(hash), hash_of);
         } else if entries.len() == entries.capacity() && entries.len() > SUBTABLE_CAPACITY / 2 {
-            // Rebuild the part without its deleted entries, or hashbrown would double it.
+            // Rebuild the subtable without its deleted entries, or hashbrown would double it.
             for entry in std::mem::replace(entries, HashTable::with_capacity(SUBTABLE_CAPACITY)) {
                 entries.insert_unique(hash_of(&entry), entry, hash_of);
             }
@@ -95,7 +94,7 @@ impl<T> SplitTable<T> {
         self.len += 1;
     }
 
-    /// Splits the part that these choosing bits lead to.
+    /// Splits in two the subtable that the hash bits `chosen` select.
     fn split(&mut self, chosen: usize, hash_of: impl Fn(&T) -> u64) {
         let number = self.directory[chosen & (self.directory.len() - 1)] as usize;
         let bits = self.parts[number].bits;
@@ -117,7 +116,7 @@ impl<T> SplitTable<T> {
         self.parts.push(upper);
     }
 
-    /// Splits the parts ahead of time, so that about `more` further entries split none.
+    /// Splits the subtables ahead of time, so that about `more` further entries cause no split.
     pub(crate) fn reserve(&mut self, more: usize, hash_of: impl Fn(&T) -> u64) {
         let parts = (self.len + more).div_ceil(MIN_ENTRIES_TO_SPLIT).next_power_of_two();
         for chosen in 0..parts {
@@ -131,8 +130,8 @@ impl<T> SplitTable<T> {
         }
     }
 
-    /// Divides the table into up to `count` shares, which `fill` may give to a thread each. Shares split no part, so call
-    /// [`SplitTable::reserve`] first.
+    /// Divides the subtables into up to `count` groups, which `fill` may give to a thread each. Inserting into a group
+    /// splits no subtable, so call [`SplitTable::reserve`] first.
     pub(crate) fn fill_in_parallel_shares<R>(
         &mut self,
         count: usize,
@@ -153,17 +152,17 @@ impl<T> SplitTable<T> {
     }
 }
 
-/// Some parts of a [`SplitTable`], to be filled by one thread.
+/// Some consecutive subtables of a [`SplitTable`], to be filled by one thread.
 pub(crate) struct ThreadTableShare<'a, T> {
     parts: &'a mut [Subtable<T>],
-    /// The number of the first of these parts.
+    /// The index of the first of these subtables in the whole table.
     first: usize,
     directory: &'a [u32],
 }
 
 impl<T> ThreadTableShare<'_, T> {
-    /// Inserts an entry unless the table has an equal one, and returns whether it did. Returns `None` if the entry belongs to
-    /// another share.
+    /// Inserts an entry unless the table has an equal one, and returns whether it did. Returns `None` if the entry belongs
+    /// to another thread's subtables.
     #[inline]
     pub(crate) fn insert(
         &mut self,
@@ -179,7 +178,7 @@ impl<T> ThreadTableShare<'_, T> {
     }
 }
 
-/// A map on a [`SplitTable`].
+/// A hash map that grows by splitting small subtables, so that no insertion moves many entries.
 #[derive(Debug)]
 pub(crate) struct SplitMap<K, V> {
     table: SplitTable<(K, V)>,
@@ -238,7 +237,7 @@ mod tests {
         let mut plain = HashMap::new();
         let mut random = Random(5);
         for step in 0..200_000 {
-            // Most keys are new, so deleted entries pile up in the parts while the size levels off.
+            // Most keys are new, so deleted entries pile up in the subtables while the size levels off.
             let key = step - random.below(step.min(50) + 1);
             let before = thread_access_count();
             map.insert(key, step);

@@ -1,4 +1,4 @@
-//! (tests) Counts each thread's accesses to the entries of tables, as a measure of work that a busy machine does not change.
+//! (tests) Counts each thread's accesses to entries of collections, a measure of work that a busy machine does not change.
 
 use std::cell::Cell;
 
@@ -10,7 +10,7 @@ pub(super) fn count_entry_access() {
     ACCESSES.set(ACCESSES.get() + 1);
 }
 
-/// The accesses of this thread so far.
+/// How many entries of the chunked and split collections this thread has accessed so far.
 pub(crate) fn thread_access_count() -> u64 {
     ACCESSES.get()
 }

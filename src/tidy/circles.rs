@@ -169,7 +169,7 @@ fn circle(sources: &[(String, String)]) -> Vec<String> {
     circle_in(Crate::read(sources).imports())
 }
 
-/// Like [`circle`], for the folders directly in the module `top`.
+/// Finds one import cycle among the folders directly in the module `top`. Empty if there is none.
 fn circle_of_folders(sources: &[(String, String)], top: &str) -> Vec<String> {
     let files = Crate::read(sources);
     let mut imports = BTreeMap::<&str, BTreeSet<&str>>::new();

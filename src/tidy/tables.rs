@@ -1,6 +1,6 @@
-//! (tests) Checks that no table is left out of the census (`tables/census.rs`).
+//! (tests) Checks that the test for memory leaks counts the entries of every collection (`tables/census.rs`).
 //!
-//! The census starts at `Fs`. A field that `tables!` names compiles only if its type has a `tables!` too. So it is enough
+//! The count starts at `Fs`. A field that `tables!` names compiles only if its type has a `tables!` too. So it is enough
 //! that each `tables!` names all fields of its type that have a collection.
 
 use super::{code, sources};
@@ -22,7 +22,7 @@ const COLLECTIONS: [&str; 14] = [
     "VecDeque",
 ];
 
-/// A struct, or an alias. An alias and a tuple have the one field `0`.
+/// A struct or a type alias, as parsed from the source. An alias and a tuple struct have the one field `0`.
 struct Type {
     path: String,
     name: String,

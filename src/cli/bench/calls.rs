@@ -60,7 +60,7 @@ pub(super) struct Style {
     pub(super) names: usize,
 }
 
-/// One thread's buffers.
+/// Runs one benchmark thread's operations, and owns the buffers for them.
 pub(super) struct BenchWorker<'a> {
     style: Style,
     /// The content of every value. It is not empty.

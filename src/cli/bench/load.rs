@@ -22,10 +22,10 @@ pub(super) struct BenchWorkload<'a> {
     pub(super) value_bytes: usize,
     pub(super) threads: usize,
     pub(super) paths: &'a [PathBuf],
-    /// How often each path is visited.
+    /// How many times the operation runs on each path.
     pub(super) repeats: usize,
     pub(super) evictor: Option<EvictionImitator<'a>>,
-    /// Called before each operation. Its error ends the load.
+    /// Called before each operation. Its error ends the measurement.
     pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
 }
 
@@ -50,7 +50,7 @@ struct OperationCounts {
 }
 
 impl BenchWorkload<'_> {
-    /// Runs the load. Its time leaves out the start and end of the threads, and the filling and checking of their buffers.
+    /// Runs and times the operations. The time leaves out starting and ending threads, and filling and checking buffers.
     pub(super) fn run(&self) -> Result<LoadTimes> {
         let content = &incompressible_bytes(self.value_bytes);
         let counts = &OperationCounts::default();

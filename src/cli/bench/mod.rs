@@ -52,7 +52,7 @@ pub(super) struct BenchArgs {
     json: bool,
 }
 
-/// Unlike a quota, a token's size may be a small number without a unit.
+/// Parses `--bytes-per-token`. Unlike a quota, this size may be a small number without a unit.
 fn parse_token_bytes(text: &str) -> Result<NonZeroU64> {
     let bytes = config::parse_whole(text).or_else(|_| config::parse_size(text))?;
     NonZeroU64::new(bytes).ok_or_else(|| Error::new(Kind::Invalid, "a token takes at least one byte"))

@@ -8,13 +8,13 @@ use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::store::{free_floor, free_inodes_floor};
 
-/// The most inodes that one value needs: its record, three directories of its key, and two shards.
+/// The most inodes that one value needs: its record, three directories of its key, and two shard directories.
 const MAX_INODES_PER_VALUE: u64 = 6;
-/// The space that those inodes take in addition to the value's own bytes.
+/// The most disk space that a value's inodes and directories take in addition to its own bytes.
 const OVERHEAD_BYTES_PER_VALUE: u64 = MAX_INODES_PER_VALUE * 4096;
 /// The benchmark uses a quota's free room divided by this. The rest is for other writers and XFS's preallocated blocks.
 const QUOTA_ROOM_DIVISOR: u64 = 2;
-/// Like [`QUOTA_ROOM_DIVISOR`], for the disk. It frees blocks late, and the daemon keeps room there for open files to double.
+/// The benchmark uses the disk's free space divided by this. Blocks are freed late, and open files may double in size.
 const DISK_ROOM_DIVISOR: u64 = 4;
 
 /// How many values fit under the tightest limit, and the name of that limit.
@@ -23,7 +23,7 @@ pub(super) struct FreeRoom {
     pub(super) limit: &'static str,
 }
 
-/// Measures the room for values of this size.
+/// Computes how many values of this size can be written to the mount without causing an eviction.
 pub(super) fn measure(target: &MeasuredMount, value_bytes: usize) -> Result<FreeRoom> {
     let status = target.status()?;
     if status.options.is_none() {
@@ -39,7 +39,7 @@ pub(super) fn measure(target: &MeasuredMount, value_bytes: usize) -> Result<Free
 
     let [quota, used, staged, keys, directories] =
         target.metrics(["quota_bytes", "used_bytes", "staged_bytes", "keys", "directories"])?;
-    // In a tenant that never evicts, an open pool file counts with its whole length. An older daemon lacks this metric.
+    // Add the space reserved for open, presized files of tenants that never evict. An older daemon lacks this metric.
     let staged = staged + target.metrics(["granted_bytes"]).map_or(0, |[granted]| granted);
     let own_quota = status.quota_bytes;
     let own_used = status.used_bytes.unwrap_or(0);

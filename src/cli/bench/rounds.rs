@@ -18,7 +18,7 @@ use crate::error::Result;
 
 /// The value sizes that are measured, smallest first. They are those of the manual's tables.
 pub(super) const VALUE_BYTES: [usize; 3] = [128 << 10, 2 << 20, 8 << 20];
-/// The engines' own backends read a prompt on one thread. This many stand for many prompts at once, or for a backend that reads in parallel.
+/// The threads of the parallel gets. They stand for many prompts at once, since engines read a prompt on one thread.
 const PARALLEL_GET_THREADS: usize = 16;
 /// The number of values in the first round, one for each thread of the parallel gets.
 const FIRST_ROUND_VALUE_COUNT: usize = PARALLEL_GET_THREADS;
@@ -26,7 +26,7 @@ const MOST_ROUND_BYTES: usize = 1 << 30;
 /// Rounds are sized so that about this many fit into the time.
 const TARGET_ROUND_COUNT: f64 = 5.0;
 
-/// An engine's file backend, with the layout of `scripts/benchlib/shapes.py` and the threads of the manual's tables.
+/// How an inference engine names and writes its files. It matches `scripts/benchlib/shapes.py` and the manual's tables.
 pub(super) struct EngineProfile {
     pub(super) name: &'static str,
     style: Style,
@@ -64,7 +64,7 @@ pub(super) struct OperationTotals {
     pub(super) value_bytes: usize,
     pub(super) threads: usize,
     pub(super) values: usize,
-    /// The time of each [`MeasuredFilesystem`].
+    /// The total time on the mount and on the plain filesystem, indexed by [`MeasuredFilesystem`].
     pub(super) times: [Duration; 2],
 }
 
@@ -83,7 +83,7 @@ pub(super) struct RoundRunner<'a> {
 }
 
 impl RoundRunner<'_> {
-    /// Runs rounds for about `time`, and at least one if there is room. Calls `on_turn` before each side's turn.
+    /// Runs rounds for about `time`, and at least one if there is room. Calls `on_turn` before timing each filesystem.
     pub(super) fn run(&self, time: Duration, mut on_turn: impl FnMut()) -> Result<RoundResults> {
         let engine = self.engine.name;
         let value_bytes = self.value_bytes;
@@ -157,7 +157,7 @@ impl RoundRunner<'_> {
             time(Operation::Get, threads, row)?;
         }
         scratch::delete_values(&directory, &paths)?;
-        // The next turn must not pay for these deletions.
+        // Sync now, so that the next measurement does not pay for these deletions.
         disk.sync_filesystem()
     }
 }

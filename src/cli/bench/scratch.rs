@@ -32,7 +32,7 @@ pub(super) struct ScratchDirs<'a> {
 }
 
 impl<'a> ScratchDirs<'a> {
-    /// Makes both directories. In the root of a mount, that makes a tenant. [`delete_scratch_dirs_of_all_runs`] undoes it, also after a failure.
+    /// Makes both directories. In a mount's root, that makes a tenant. The caller must delete them, also after a failure.
     pub(super) fn make(target: &'a MeasuredMount) -> Result<Self> {
         let scratch =
             ScratchDirs { target, name: format!("{SCRATCH_DIR_PREFIX}{}", Uuid::new_v4().simple()) };
@@ -65,7 +65,7 @@ impl<'a> ScratchDirs<'a> {
         }
         let status = self.target.status()?;
         let (entry, top) = match status.tenants.as_slice() {
-            // Only a view or a tenant's directory lists a single tenant. The root lists `default` and our own tenant.
+            // The status lists one tenant only in a `--tenant` mount or a tenant's directory. The root lists at least two.
             [only] => (Some(only), self.target.directory.clone()),
             all => (all.iter().find(|tenant| tenant.name == self.name), self.directory(side)),
         };
@@ -94,7 +94,7 @@ fn drop_pages(path: &Path) -> Result<()> {
         .map_err(os_error_mapper("drop the cached pages of", path))
 }
 
-/// Deletes the directories of this run and of all earlier ones.
+/// Deletes the scratch directories of this benchmark, and those that earlier benchmarks have left.
 pub(super) fn delete_scratch_dirs_of_all_runs(target: &MeasuredMount) -> Result<()> {
     for plain in entries(&target.store)? {
         let name = plain.file_name().and_then(|name| name.to_str()).unwrap_or_default();
@@ -104,7 +104,7 @@ pub(super) fn delete_scratch_dirs_of_all_runs(target: &MeasuredMount) -> Result<
         // Fail if the mount has gone: the directory in the store must then stay, so that the next run can clean up.
         target.status()?;
         if !delete(&target.directory.join(name))? {
-            // A killed run may have been given another directory of the mount.
+            // A killed benchmark may have run in another directory of the mount, so look in the root and in each tenant.
             for parent in entries(&target.mountpoint)?.iter().chain([&target.mountpoint]) {
                 if parent.join(name).is_dir() {
                     delete(&parent.join(name))?;

@@ -1,4 +1,4 @@
-//! `fencefs bench-load`: the internal command by which `scripts/bench` runs one load.
+//! `fencefs bench-load`: the internal command by which `scripts/bench` times one operation on a list of paths.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead};

@@ -47,7 +47,7 @@ impl MeasuredMount {
         Ok(MeasuredMount { directory, mountpoint, store: mount.source.clone(), mount: mount.clone(), disk })
     }
 
-    /// A note for the report, if other users' paths cost a FUSE request for the root's ACL that this user's paths do not.
+    /// A note for the report, if only other users' path look-ups cost a FUSE request for the root directory's ACL.
     pub(super) fn root_acl_cost_note(&self, status: &Status) -> Option<String> {
         let top = fs::metadata(&self.mountpoint).ok()?;
         let is_spared = top.uid() == rustix::process::geteuid().as_raw();
@@ -55,12 +55,12 @@ impl MeasuredMount {
         Some(format!("An engine under another user gets lower figures: {advice}."))
     }
 
-    /// Reads the mount's status. In a view or a tenant's directory, this is the tenant's status.
+    /// Reads the mount's status. In a `--tenant` mount or a tenant's directory, this is the tenant's status.
     pub(super) fn status(&self) -> Result<Status> {
         control_client::parse_status(&self.read("status")?)
     }
 
-    /// Reads the metrics with these names, given without `fencefs_`. They cover the whole store, also in a view.
+    /// Reads the named metrics, given without `fencefs_`. They cover the whole store, even in a `--tenant` mount.
     pub(super) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N]> {
         let text = self.read("metrics")?;
         let mut values = [0; N];

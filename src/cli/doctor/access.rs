@@ -72,7 +72,7 @@ pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<F
     found
 }
 
-/// Notes if each path costs ordinary users a request for the root's ACL. It is no warning, as containers are spared.
+/// Reports if each path look-up by a user costs a FUSE request for the root's ACL. It is no warning: containers are spared.
 fn check_root_acl_cost(live: &LiveMount) -> Option<Finding> {
     let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
     let (_, rights) = probe_rights(vec![top], &calling_user()).ok()?.pop()?;
@@ -98,7 +98,7 @@ fn check_world_readable_tenants(live: &LiveMount, dirs: &[(PathBuf, Rights)]) ->
     })
 }
 
-/// The directory and the name of each tenant that other users cannot enter. [`check_user_access`] reports a failure.
+/// The directory and name of each tenant that other users cannot enter. Errors are left to [`check_user_access`].
 pub(super) fn private_tenants<'a>(live: &'a LiveMount) -> Vec<(PathBuf, &'a str)> {
     let tenants = live.tenants();
     let found = probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &calling_user())
@@ -115,7 +115,7 @@ fn calling_user() -> User {
     }
 }
 
-/// Says to which of `dirs` the user can write.
+/// Makes the findings that say to which of `dirs` the user can write, with a cure where it cannot.
 fn write_access_findings(
     live: &LiveMount,
     user: &User,

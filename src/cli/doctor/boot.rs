@@ -7,7 +7,7 @@ use super::report::{Finding, warning};
 /// The services that start containers at boot.
 const CONTAINER_START_SERVICES: [&str; 2] = ["docker.service", "podman-restart.service"];
 
-/// Warns of each such service that is enabled and does not wait for the unit of `daemon`. Without systemd there is no finding.
+/// Warns of each enabled container service that does not wait for the unit of `daemon`. Finds nothing without systemd.
 pub(super) fn check_start_order(daemon: u32) -> Vec<Finding> {
     let cgroups = std::fs::read_to_string(format!("/proc/{daemon}/cgroup")).unwrap_or_default();
     // A daemon that was started by hand has no unit. Nor has one in a container, which Docker or podman itself starts.

@@ -44,7 +44,7 @@ pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
     }
 }
 
-/// Checks the lending of records. Only the client library borrows them, so a mount that cannot lend is no problem.
+/// Reports whether the daemon passes records' descriptors to the client library. If not, gets are only slower.
 pub(super) fn check_record_lending(live: &LiveMount) -> Vec<Finding> {
     let Some(serving) = &live.status.serving else { return Vec::new() };
     let mut found = Vec::new();
@@ -188,7 +188,7 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     found
 }
 
-/// Suggests the options that let a stand-in serve. The check of the drive suggests `--require-drive`.
+/// Suggests `--max-wait` and `--serve-without-drive`, with which a fallback store serves while the real one cannot.
 fn suggest_stand_in_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
     if live.option("--max-wait").is_none() {
@@ -207,7 +207,7 @@ fn suggest_stand_in_options(live: &LiveMount) -> Vec<Finding> {
     found
 }
 
-/// Checks the unit's file as it is now, which the next start will read. No finding for a daemon without a unit.
+/// Checks the systemd unit's configuration file, which the next start will read. Finds nothing if there is no unit.
 pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Finding> {
     let file = unit_file::conf_path_of_process(
         &read_proc_file(daemon, "environ"),

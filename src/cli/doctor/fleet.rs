@@ -7,7 +7,7 @@ use crate::cli::shared::removal::{MAX_NAMED_STORES, Storage, mount_root_for_forg
 use crate::cli::shared::table::{count_with_noun, now_ms};
 use crate::printable::shell_word;
 
-/// Gives no finding outside a fleet, in a mount of one tenant, or while the coordinator has an error.
+/// Warns of absent stores that removals wait for. Skipped outside a fleet, for one tenant, or if the coordinator fails.
 pub(super) fn check_absent_stores(live: &LiveMount) -> Vec<Finding> {
     let has_coordinator = live.status.fleet_health.as_ref().is_some_and(|it| it.coordinator_error.is_none());
     if !has_coordinator || live.shows_single_tenant() {

@@ -1,4 +1,4 @@
-//! Checks who holds a live or dead mount, in containers too.
+//! Checks which processes and containers keep a live or dead mount open.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::os::mountinfo::MountEntry;
 /// How long to wait when probing whether a mount is dead. The kernel answers for a dead mount at once.
 const DEAD_MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reports who uses `mount`. Without one the store is unknown, so it reports all mounts that only containers still have.
+/// Reports who uses `mount`. If it is `None`, reports every fencefs mount that only containers still have.
 pub(super) fn check_mount_holders(
     mounts: &[MountEntry],
     place: &Path,

@@ -96,7 +96,7 @@ fn check_existing_mount(
         report.add("kernel", [daemon::check_kernel_features(live)]);
         report.add("lending", daemon::check_record_lending(live));
         report.add("state", daemon::check_daemon_state(live));
-        // The other checks would judge the stand-in, or wait for the store.
+        // Stop here while a fallback store serves. The other checks would judge that, or wait for the real store.
         if live.status.state.as_deref() == Some(crate::store::status::STATE_OPENING) {
             return object;
         }

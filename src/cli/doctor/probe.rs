@@ -1,4 +1,4 @@
-//! The doctor's calls that can block on a mount or a drive. They run in a relay, and change nothing.
+//! The doctor's calls that can block on a mount or a drive. They run in a helper process, and change nothing.
 
 use std::io;
 use std::os::fd::OwnedFd;

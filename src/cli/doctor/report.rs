@@ -23,7 +23,7 @@ pub(super) struct Finding {
 }
 
 impl Finding {
-    /// Adds the cure for the DaemonSet's pod, where the usual one names systemd or a command of the host.
+    /// Adds the advice to print in the DaemonSet's pod, where the usual advice names systemd or a command of the host.
     pub(super) fn with_cure_for_pod(self, cure: &'static str) -> Finding {
         Finding { cure_in_pod: Some(cure), ..self }
     }
@@ -52,7 +52,7 @@ impl Report {
         self.0.extend(findings.into_iter().map(|finding| (check, finding)));
     }
 
-    /// Replaces the cures that do not work in the DaemonSet's pod.
+    /// Switches each finding to its advice for the DaemonSet's pod, if it has such advice.
     pub(super) fn use_cures_of_pod(&mut self) {
         for (_, finding) in &mut self.0 {
             finding.cure = finding.cure_in_pod.map(str::to_owned).or(finding.cure.take());

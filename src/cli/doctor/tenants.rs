@@ -12,7 +12,7 @@ use crate::cli::shared::tenant_changes;
 use crate::config::{Declaration, TenantsFile};
 use crate::store::tenants::declared::check_tenants_file_for_empty_store;
 
-/// How many differing tenants are named.
+/// The most tenants that get a warning because they differ from the tenants file.
 const MAX_TENANTS_NAMED: usize = 10;
 
 /// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
@@ -56,7 +56,7 @@ pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(Path
         .collect()
 }
 
-/// Warns of private tenants whose mode the tenants file does not declare. After a boot, a stand-in knows only that file.
+/// Warns of private tenants whose mode the tenants file omits. After a boot without the drive, only that file is known.
 fn check_undeclared_private_modes(
     live: &LiveMount,
     private: &[(PathBuf, &str)],

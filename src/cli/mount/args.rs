@@ -31,7 +31,7 @@ use crate::store::{MountSizeSettings, Outline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
-/// How long a command, a supervisor or a trial waits for a check of the drive. Only the daemon's check decides what serves.
+/// How long processes other than the daemon wait for a check of the drive. Only the daemon's own check is decisive.
 const SHORT_DRIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Mount a store, creating it if needed, and return once the mount is ready
@@ -114,16 +114,16 @@ pub(in crate::cli) struct MountArgs {
     /// Mount in this mount namespace, as mount(8) asks with -N
     #[arg(short = 'N', hide = true)]
     pub(super) namespace: Option<PathBuf>,
-    /// Say on stdout when the mount is live: how the daemon talks to the command that started it
+    /// Report on stdout, a pipe to the parent process, when the mount is live
     #[arg(long, hide = true)]
     pub(in crate::cli) ready_pipe: bool,
-    /// Serve the connection on stdin: how a daemon is started by who supervises it
+    /// Serve the FUSE connection that the supervisor has passed on stdin
     #[arg(long, hide = true)]
     pub(super) handed: Option<ConnectionInfo>,
-    /// Serve a stand-in on the connection on stdin, while another daemon opens the store
+    /// Serve a fallback store on the FUSE connection on stdin, while another daemon opens the real store
     #[arg(long, hide = true)]
     pub(super) interim: Option<ConnectionInfo>,
-    /// Say whether this program could serve a mount that another daemon serves now, and end
+    /// Only check whether this program could serve a mount that another daemon serves now, and exit
     #[arg(long, hide = true)]
     pub(super) trial: bool,
     /// Go on logging to stderr once the mount is live
@@ -281,10 +281,10 @@ pub(in crate::cli) struct MountArgs {
 
     #[arg(skip)]
     pub(super) kernel_options: Vec<String>,
-    /// Whether the options are for a mount that is there.
+    /// Whether `-o remount` was given, so that the options are for an existing mount.
     #[arg(skip)]
     pub(super) remount: bool,
-    /// The result of [`MountArgs::drive_fault`], so that a whole start goes by one check.
+    /// The cached result of [`MountArgs::drive_fault`], so that all steps of a start rely on the same check.
     #[arg(skip)]
     drive_fault: OnceLock<Option<DriveFault>>,
 }
@@ -461,12 +461,12 @@ impl MountArgs {
         )
     }
 
-    /// The connection that a supervisor has given to this process.
+    /// The FUSE connection that a supervisor has passed to this process on stdin, if any.
     pub(super) fn handed_connection(&self) -> Option<&ConnectionInfo> {
         self.handed.as_ref().or(self.interim.as_ref())
     }
 
-    /// The facts from these options that decide whether the store or a stand-in serves.
+    /// The facts from these options that decide whether the real store or an in-memory fallback store serves.
     pub(super) fn facts_for_stand_in_choice(&self, occasion: DaemonStartReason) -> StandInConditions {
         StandInConditions {
             may_lack_drive: self.drive_if_optional().is_some(),
@@ -476,7 +476,7 @@ impl MountArgs {
         }
     }
 
-    /// The bytes of `--size`, or of its default.
+    /// The store's quota in bytes, from `--size` or its default.
     pub(super) fn quota_bytes(&self) -> Result<u64> {
         bytes_of(self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA), || self.disk_bytes())
     }
@@ -486,7 +486,7 @@ impl MountArgs {
         self.require_drive.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
 
-    /// The drive, if the mount may serve without it.
+    /// The path of `--require-drive`, if `--serve-without-drive` lets the mount serve without that drive.
     pub(super) fn drive_if_optional(&self) -> Option<&Path> {
         self.required_drive().filter(|_| self.serve_without_drive)
     }
@@ -521,8 +521,8 @@ impl MountArgs {
         self.drive_fault().map_or_else(|| disk_bytes(&self.store), |_| Ok(drive::MISSING_DRIVE_NOMINAL_BYTES))
     }
 
-    /// The store's settings and sizes for a daemon. One that `continues` a mount keeps a quota set at run time.
-    /// After an outage, only the `last` outline has that quota.
+    /// The store's settings and sizes for a daemon. If it `continues` a mount, a quota that was set at run time stays.
+    /// After a drive outage that quota comes from `last`, the supervisor's summary of the store that served last.
     pub(super) fn daemon_settings(
         &self,
         continues: bool,
@@ -540,7 +540,7 @@ impl MountArgs {
         let sizes = if continues { sizes.with_saved_runtime_quota(&self.store) } else { sizes }
             .or_runtime_quota_from_text(last.mount_quota());
         let mut settings = self.store_settings()?;
-        // Recovery and the declared tenants are checked against the kept quota.
+        // Apply a quota that was set at run time already now, since recovery and the tenants file are checked against it.
         if let Some(quota) = sizes.kept_quota {
             settings.quota.size_bytes = Some(bytes_of(quota, || self.disk_bytes())?);
         }
@@ -560,7 +560,7 @@ impl MountArgs {
     pub(super) fn coordinator(&self, content: &mut Option<coordinator::FileContent>) -> Result<Coordinator> {
         let words = self.coordinator.clone().unwrap_or_default();
         let file = self.coordinator_file.as_deref();
-        // An interim daemon must not drain a pipe, and ignores a mistake in the file. Both are left to the store's daemon.
+        // The daemon of a temporary fallback store must not drain a pipe or fail on a bad file. The real daemon reads it.
         match self.interim {
             Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
             Some(_) => Ok(coordinator::load_coordinator_caching_file(words, file, content)
@@ -606,7 +606,7 @@ impl MountArgs {
         Ok(Some(AttachLegacy { dir, fsdir, tenants }))
     }
 
-    /// The settings of the store. `attach` is left empty, since [`MountArgs::attach_legacy_settings`] needs the mountpoint to find it.
+    /// The store's settings. `attach` is left empty, since finding the attached directory needs the mountpoint.
     pub(in crate::cli) fn store_settings(&self) -> Result<StoreSettings> {
         Ok(StoreSettings {
             quota: self.quota.quota_for_disk_size(|| self.disk_bytes())?,

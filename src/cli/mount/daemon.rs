@@ -36,7 +36,7 @@ use crate::supervision::probation::Probation;
 use crate::supervision::setup::Audience;
 use crate::supervision::{guard, supervised};
 
-/// A daemon that has opened its store or a stand-in, and is ready to mount it.
+/// A daemon that has opened its store or a fallback store, and is ready to mount it.
 struct Daemon<'a> {
     args: &'a MountArgs,
     reporter: &'a Arc<LifecycleReporter>,
@@ -70,8 +70,8 @@ pub(super) fn serve(
     let mut files = FilesInForce::inherited_if_restart();
     let coordinator = args.coordinator(&mut files.coordinator)?;
     let tenants = PendingTenantsFile::of_daemon(args, start.continues_mount, &mut files.tenants);
-    // Bind the metrics port before the store is touched, to fail early. But an interim daemon may need the port first.
-    let metrics = if start.waits_for_turn { None } else { bind_metrics_listener(args)? };
+    // Bind the metrics port now, to fail early, unless a fallback store's daemon may serve first and need the port.
+    let metrics = if start.awaits_connection { None } else { bind_metrics_listener(args)? };
     raise_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
     let users = if args.no_lending { Err(is_off()) } else { LendingNamespace::new() };
@@ -85,7 +85,7 @@ pub(super) fn serve(
     inherited.close();
     let mut limits = PostMountSettings { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
-        // Apply the tenants file before mounting, since containers have those tenants as volumes.
+        // Apply the tenants file to the fallback store before mounting, since containers have those tenants as volumes.
         limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
         limits.sizes = stand_in::NOMINAL_SIZES;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
@@ -170,7 +170,7 @@ impl Daemon<'_> {
         });
         let (scrapes, signal_thread) = match begun {
             Ok(begun) => begun,
-            // The supervisor keeps the mount for the next daemon.
+            // Do not unmount after the failure: the supervisor keeps the mount for the next daemon.
             Err(e) if connection.is_some() => return Err(e),
             Err(e) => {
                 stopper.stop();
@@ -290,7 +290,7 @@ impl Daemon<'_> {
     }
 }
 
-/// The connection of the dead mount that the new one replaces. Only root can do that, so for others it is detached now.
+/// The FUSE connection of the dead mount that the new one replaces. Without root, detaches that mount and returns `None`.
 fn connection_to_replace(place: &MountPaths) -> Result<Option<u32>> {
     if place.replaced.is_some() && !is_root() {
         let dead =

@@ -1,4 +1,4 @@
-//! Counts the containers that hold an earlier mount of the daemon's store, for a metric.
+//! Counts the containers that still have a dead, earlier mount of the daemon's store, for a metric.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

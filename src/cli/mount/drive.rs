@@ -7,7 +7,7 @@ use crate::cli::shared::mountpoint;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 
-/// The size that a missing drive is taken to have. Any tenant's reserve fits it.
+/// The size that a missing drive is taken to have. It is so large that any tenant's reserved space fits.
 pub(super) const MISSING_DRIVE_NOMINAL_BYTES: u64 = 1 << 50;
 
 /// Refuses unless a filesystem is mounted at `drive`, and `store` is below it.

@@ -20,7 +20,7 @@ use crate::store::StoreRoot;
 
 /// A drive hangs if a check has taken this long while the drive has completed no write. The default watchdog waits longer.
 const HANG_LIMIT: Duration = Duration::from_secs(15);
-/// The limit for a drive without statistics, whose silence may be no more than a long writeback.
+/// How long a drive without I/O statistics may be silent before it counts as hung. It may only be in a long writeback.
 const HANG_LIMIT_WITHOUT_IO_STATS: Duration = Duration::from_secs(300);
 
 /// Print why a drive cannot serve a store (started by `mount`)
@@ -34,7 +34,7 @@ pub(in crate::cli) struct Drive {
     pub(super) min_free_bytes: u64,
 }
 
-/// Why a drive cannot serve.
+/// Why the store's drive cannot be used, as a check has found.
 #[derive(Debug, Clone)]
 pub(super) struct DriveFault {
     pub(super) cause: String,

@@ -34,7 +34,7 @@ const TICK: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_secs(2);
 /// The number of ticks between two test writes to a drive that serves.
 const TICKS_BETWEEN_TEST_WRITES: u64 = 5;
-/// How long a failed disk gets to recover before it is released. Releasing it costs a scan of the store later.
+/// How long a failed disk may take to recover before the daemon gives it up, which costs a scan of the store later.
 const DISK_FAILURE_GRACE_MS: u64 = 3000;
 
 /// The daemon's store, once it is open.
@@ -114,8 +114,8 @@ fn find_outage_cause(
     has_lasted.then(|| format!("the drive {} has failed: {}", drive.path.display(), failure.cause))
 }
 
-/// Starts a thread that hands the mount to a new daemon once the drive works. Until then it reports the fault to `stand_in`
-/// and the supervisor. The store is tried only after `pause`, unless somebody has unmounted or replaced the drive.
+/// Starts a thread that hands the mount to a new daemon once the drive works. Until then it reports the fault to the
+/// fallback store and the supervisor. It waits out `pause` first, unless the drive is unmounted or replaced.
 pub(super) fn spawn_drive_recovery_watcher(
     drive: Drive,
     pause: Duration,

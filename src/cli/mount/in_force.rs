@@ -13,7 +13,7 @@ use crate::cli::shared::coordinator::FileContent;
 use crate::os;
 use crate::supervision::supervised;
 
-/// The files as the last mount, reload or take-over has read them. Daemons of different releases exchange this as JSON.
+/// The content of the tenants file and the coordinator's file as last applied. Daemons of all releases share it as JSON.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct FilesInForce {
@@ -21,13 +21,13 @@ pub(super) struct FilesInForce {
     pub(super) coordinator: Option<FileContent>,
 }
 
-/// Whether this process is a daemon that replaces another without a reload, as after a crash, or is the self-check for one.
+/// Whether this daemon, or the daemon that this `--trial` run checks, replaces another without a reload, as after a crash.
 pub(super) fn is_restart_without_reload() -> bool {
     launch::read_bool_variable(APPLIES_TENANTS_VARIABLE) == Some(false)
 }
 
 impl FilesInForce {
-    /// What this start uses in place of the files. It is empty unless the start is a recovery.
+    /// The configuration files that the last daemon saved, if this start is a restart without a reload. Else it is empty.
     pub(super) fn inherited_if_restart() -> FilesInForce {
         let file = is_restart_without_reload()
             .then(|| supervised::supervisor_memfd(memory::CONFIG_FILES_MEMFD))
@@ -38,7 +38,7 @@ impl FilesInForce {
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
     }
 
-    /// Leaves the files with the supervisor, for the next daemon.
+    /// Saves the configuration files' content in the supervisor's memfd, for the next daemon.
     pub(super) fn save_with_supervisor(&self) {
         let Some(file) = supervised::supervisor_memfd(memory::CONFIG_FILES_MEMFD) else { return };
         if let Err(e) = file.write_all_at(&serde_json::to_vec(self).unwrap_or_default(), 0) {

@@ -152,7 +152,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     Ok(())
 }
 
-/// Says if the mount that has just started is served by a stand-in.
+/// Warns if the mount that has just started serves a fallback store instead of the real one.
 fn warn_if_stand_in_serves(args: &MountArgs) {
     if args.facts_for_stand_in_choice(DaemonStartReason::NewMount).allows_stand_in() {
         control_client::query_and_warn_if_stand_in(&args.mountpoint);
@@ -182,7 +182,7 @@ fn check_daemon_would_start(args: &MountArgs) -> Result<()> {
     }
 }
 
-/// Whether the next daemon may serve a stand-in if the store does not open. Fails if the drive is faulty and it may not.
+/// Whether the next daemon may serve a fallback store if the real one fails. Fails if it may not and the drive is faulty.
 fn may_fall_back_to_stand_in(args: &MountArgs) -> Result<bool> {
     let occasion = DaemonStartReason::of_reload(stand_in::supervisors_stand_in_dir().is_some());
     let has_outline = || StoreOutlineMemfd::of_supervisor().is_some_and(|file| !file.read().is_empty());

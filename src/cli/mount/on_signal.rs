@@ -14,20 +14,20 @@ use crate::os::mountinfo;
 use crate::supervision::place::MountPaths;
 use crate::supervision::supervised;
 
-/// What the signal thread acts on.
+/// Handles the daemon's signals on their own thread, and holds what it needs to reload, hand over or unmount.
 pub(super) struct SignalHandler {
     pub(super) stopper: Stopper,
     pub(super) in_place: InPlaceReloader,
     pub(super) reporter: Arc<LifecycleReporter>,
     pub(super) place: MountPaths,
-    /// Set if the daemon serves the store, and a stand-in may follow.
+    /// Where to save the store's tenants and directories at a hand-over. Set only if a fallback store may serve next.
     pub(super) outline: Option<Arc<StoreOutlineMemfd>>,
 }
 
 impl SignalHandler {
     pub(super) fn handle(&mut self, signal: Signal) {
         if self.stopper.has_handed_over_connection() {
-            // The mount may be another daemon's by now.
+            // Ignore the signal, since the mount may be another daemon's by now.
         } else if signal == signals::RELOAD_IN_PLACE {
             if let Err(e) = self.in_place.answer_mailbox_request(&self.reporter) {
                 log::error!("cannot answer a reload: {e}");
@@ -56,7 +56,7 @@ impl SignalHandler {
             outline.update(&self.in_place.store, true);
         }
         self.reporter.with_progress(|| self.stopper.leave());
-        // An interim daemon must make way even if it cannot do so in order, as when the mount is detached.
+        // A temporary fallback store's daemon must make way for the real one even if the hand-over fails, as when detached.
         if self.is_interim() && !self.stopper.has_handed_over_connection() {
             std::process::exit(1);
         }

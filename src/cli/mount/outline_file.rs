@@ -1,5 +1,5 @@
-//! Keeps the store's outline in the supervisor's memory, where it outlives both the daemon and the drive.
-//! A copy in the store outlives the supervisor.
+//! Keeps the store's outline, a summary of its tenants and directories from which a fallback store is built, in the
+//! supervisor's memory. There it outlives the daemon and the drive. A copy in the store outlives the supervisor.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -27,23 +27,23 @@ const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
 const LAST_UPDATE_WAIT: Duration = Duration::from_secs(2);
 
-/// A daemon's handle on the supervisor's memfd that holds the outline.
+/// A daemon's handle on the supervisor's memfd with the store's outline, a summary of its tenants and directories.
 pub(super) struct StoreOutlineMemfd {
     file: File,
-    /// The outline that this process has last read from the memfd or written to it.
+    /// The summary of tenants and directories that this process has last read from the memfd or written to it.
     last: Mutex<Arc<Outline>>,
-    /// The outline that this process has last saved in the store.
+    /// The summary of tenants and directories that this process has last saved in the store.
     saved: Mutex<Arc<Outline>>,
 }
 
 impl StoreOutlineMemfd {
-    /// Opens the supervisor's outline file. Returns `None` under a supervisor up to version 0.5, which has none.
+    /// Opens the supervisor's memfd. Returns `None` under a supervisor up to version 0.5, which has none.
     pub(super) fn of_supervisor() -> Option<Arc<StoreOutlineMemfd>> {
         let file = supervised::supervisor_memfd(memory::STORE_OUTLINE_MEMFD)?;
         Some(Arc::new(StoreOutlineMemfd { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
-    /// Reads the outline. It is empty if no daemon has written a complete one.
+    /// Reads the summary of the store's tenants and directories. It is empty if no daemon has written a complete one.
     pub(super) fn read(&self) -> Arc<Outline> {
         let outline = Arc::new(Outline::parse(&os::read_all(&self.file).unwrap_or_default()));
         *self.last.lock() = Arc::clone(&outline);
@@ -81,7 +81,7 @@ impl StoreOutlineMemfd {
         }
     }
 
-    /// Updates the outline of a store whose drive cannot serve.
+    /// Updates the summary of tenants and directories without using the failed drive. Waits only briefly for the update.
     pub(super) fn update_from_memory(self: Arc<Self>, store: Arc<Store>) {
         let (done, is_done) = channel::<()>();
         drop(spawn(THREAD_NAME, move || {
@@ -91,8 +91,8 @@ impl StoreOutlineMemfd {
         _ = is_done.recv_timeout(LAST_UPDATE_WAIT);
     }
 
-    /// Updates the outline for as long as the daemon `serves`, since that may crash at any moment.
-    /// Each removal brings an update, so that the outline has the new epoch.
+    /// Starts a thread that updates the memfd for as long as the daemon `serves`, since that may crash at any moment. Each
+    /// removal triggers an update, so that the memfd has the tenant's new epoch.
     pub(super) fn keep_up_to_date(
         self: Arc<Self>,
         removals: &Removals,

@@ -55,7 +55,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let mut argv = argv.to_vec();
     let mut underlay = MountpointPreparation::default();
     if was_sealed {
-        // A reload never unseals the mountpoint.
+        // A reload never makes the directory under the mount writable again.
         argv.push(spelled::SEALED_MOUNTPOINT_ARG.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
     }
@@ -71,7 +71,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         shrink_warning::warn_of_large_eviction(status.used_bytes.unwrap_or(0), args.quota_bytes()?);
     }
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
-    // Prepare the seal only after the warnings, during which the user may press Ctrl-C.
+    // Plan to make the covered directory immutable only after the warnings, during which the user may press Ctrl-C.
     if args.seal_mountpoint && !was_sealed {
         underlay.warn_of_hidden_files_and_plan_seal(&daemon.place, true);
     }
@@ -129,7 +129,7 @@ fn warn_of_unapplied_settings(
     for (declared, stored) in differing {
         match entries.get(declared.tenant.as_str()) {
             Some(TenantEntry { misfit: Some(why), .. }) => print_to_stderr(&format!("warning: {why}")),
-            // A view's status has no other tenant.
+            // The status of a `--tenant` mount lists no other tenant, so the reason is unknown.
             None if is_view && stored.is_some() => {
                 print_to_stderr(&format!(
                     "warning: tenant {} differs from the tenants file (the log says why)",
@@ -145,8 +145,8 @@ fn warn_of_unapplied_settings(
     Ok(())
 }
 
-/// The options in force, read from the daemon's command line, since a view's status omits some. If this version cannot
-/// parse that line, it falls back on `first_argv`, the arguments with which the supervisor was started.
+/// The options in force, read from the daemon's command line, since a `--tenant` mount's status omits some. If this version
+/// cannot parse that line, it falls back on `first_argv`, with which the supervisor was started.
 fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Status) -> Vec<String> {
     let first = spelled::options_in_force(first_argv, true);
     let Ok((args, argv)) = crate::cli::parse_mount(command_line(daemon.process.pid)) else { return first };
@@ -172,7 +172,7 @@ fn warn_of_evictions(file: &TenantsFile, status: &Status) {
     }
 }
 
-/// The options in `argv` whose change needs a new daemon, without the unit's watchdog, which must not prevent an upgrade.
+/// The options whose change needs a new daemon. It omits the systemd unit's watchdog, which must not block an upgrade.
 fn options_needing_new_daemon(argv: &[OsString]) -> Vec<&OsString> {
     let is_units = |word: &OsString| word == "--watchdog=20s" || word == "--options=watchdog=20s";
     let is_of_start = |word| {

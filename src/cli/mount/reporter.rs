@@ -24,7 +24,7 @@ use crate::supervision::setup::Audience;
 /// Reports for one daemon or supervisor, from any of its threads.
 pub(super) struct LifecycleReporter {
     store: PathBuf,
-    /// Set while a stand-in serves. No progress is then written to the store's lock file, whose drive may hang.
+    /// Set while a fallback store serves. No progress is then written to the real store's lock file, whose drive may hang.
     leaves_store_alone: AtomicBool,
     /// The pipe to the process that started this one, which passes the reports on.
     pub(super) parent: Option<Arc<ParentPipe>>,

@@ -1,4 +1,4 @@
-//! Refuses a second mount of a store, before a stand-in could serve it.
+//! Refuses a second mount of a store early, since it would otherwise come up with a fallback store.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::supervision::place::MountPaths;
 /// How long another mount of the store may take to show that it is alive.
 const OTHER_MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Fails if another mount's supervisor claims the store, even while that mount changes its daemon.
+/// Fails if another mount's supervisor uses the store, even while that mount is between two daemons.
 pub(super) fn refuse_if_supervisor_claims_store(place: &MountPaths) -> Result<()> {
     let own = mountinfo::fencefs_at(&place.mountpoint)?.map(|mount| mount.device);
     match claim::claiming_supervisors(&place.store).find(|(_, mount)| Some(mount.device) != own) {
@@ -21,7 +21,7 @@ pub(super) fn refuse_if_supervisor_claims_store(place: &MountPaths) -> Result<()
     }
 }
 
-/// Like [`refuse_if_supervisor_claims_store`], but also fails if the store is locked and has a live mount, which may be unsupervised.
+/// Fails if the store has another live mount, with or without a supervisor.
 pub(super) fn refuse_if_store_mounted_elsewhere(place: &MountPaths) -> Result<()> {
     if lock_file::is_store_unlocked(&place.store)? == Some(false) {
         let answers = |mount: &MountEntry| {

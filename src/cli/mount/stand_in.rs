@@ -16,7 +16,7 @@ use crate::ledger::{EtcdLedger, Ledger};
 use crate::store::{MissingDrive, MountSizeSettings, Outline, StandInCause, Store, StoreRoot};
 use crate::sync::spawn;
 
-/// The nominal quota of a stand-in, which is never reached. Its tmpfs is the real limit.
+/// The nominal quota of the in-memory fallback store, which is never reached. Its tmpfs is the real limit.
 pub(super) const NOMINAL_SIZES: MountSizeSettings = MountSizeSettings {
     size: BytesOrDiskPercent::Bytes(MISSING_DRIVE_NOMINAL_BYTES),
     kept_quota: None,
@@ -25,24 +25,24 @@ pub(super) const NOMINAL_SIZES: MountSizeSettings = MountSizeSettings {
 };
 
 const CONTENTS_LOST_MESSAGE: &str = "the directories and files that were made in the stand-in are lost";
-/// How long the last daemon may take to close the stand-in.
+/// How long to wait for the previous daemon to close and unlock the fallback store.
 const CLOSING_WAIT: Duration = Duration::from_secs(3);
 
 pub(super) struct StandIn {
     pub(super) removals: Arc<Removals>,
-    /// The stand-in's store, until it is closed. Locked during a fleet's removal, which no other daemon could finish.
+    /// The fallback store, until it is closed. Locked during a fleet's removal, which no other daemon could finish.
     open_store: Arc<Mutex<Weak<Store>>>,
     /// Kept open, since the supervisor looks for this descriptor, and the store's path leads through it.
     _dir: StandInDir,
 }
 
-/// The stand-in that the supervisor of this process keeps, if one has served since the store last did.
+/// The fallback store's directory that this process's supervisor keeps, if one has served since the real store last did.
 pub(super) fn supervisors_stand_in_dir() -> Option<StandInDir> {
     StandInDir::of_process(std::os::unix::process::parent_id())
 }
 
 impl StandIn {
-    /// Opens the stand-in for a drive that cannot serve. A new stand-in gets the tenants and directories of `outline`.
+    /// Opens the fallback store for a drive that cannot serve. A new one gets the tenants and directories of `outline`.
     pub(super) fn open_for_drive_outage(
         drive: &Path,
         cause: StandInCause,
@@ -68,7 +68,7 @@ impl StandIn {
         Ok(stand_in)
     }
 
-    /// Opens the stand-in for the store at `path`, which is being opened. Also returns the `known` outline, brought up to date.
+    /// Opens a fallback store while the store at `path` is being opened. Also returns `known` with the tenants now on disk.
     pub(super) fn open_while_store_opens(
         path: &Path,
         known: &Outline,
@@ -80,7 +80,7 @@ impl StandIn {
         let ledger = StoreRoot::removals_of(path)?;
         store.stand_in_state().become_stand_in_for_opening_store(path, &ledger, has_attached)?;
         let outline = match known.updated_from_tenants_on_disk(path)? {
-            // The stand-in reads each of this store's directories at its first use.
+            // Create only the tenants. The fallback store reads each directory from the real store at its first use.
             Some(mut outline) => {
                 outline.note_removals(ledger.removed.scopes());
                 outline.note_baseline(&ledger.baseline);
@@ -99,7 +99,7 @@ impl StandIn {
         Ok((stand_in, outline))
     }
 
-    /// Starts a thread that applies the fleet's removals to the stand-in. It is no member, so no removal waits for it.
+    /// Starts a thread that applies the fleet's removals to the fallback store. It is no member, so none waits for it.
     pub(super) fn spawn_fleet_removal_follower(&self, settings: &EtcdSettings) -> Result<()> {
         let ledger = EtcdLedger::new(settings)?;
         let open_store = Arc::clone(&self.open_store);
@@ -131,13 +131,13 @@ impl StandIn {
         })
     }
 
-    /// Closes the stand-in, once a removal that is under way in it has ended.
+    /// Closes the fallback store, once a removal that is under way in it has ended.
     pub(super) fn close(&self) -> Result<()> {
         *self.open_store.lock() = Weak::new();
         self.removals.close()
     }
 
-    /// Opens the earlier stand-in, or a new one if a stuck daemon keeps that locked. The flag is true for a new one.
+    /// Opens the earlier fallback store, or a new one if there is none or it fails to open. The flag is true for a new one.
     fn open_earlier_or_new(keep_awake: bool) -> Result<(StandIn, bool)> {
         match supervisors_stand_in_dir().map(|dir| StandIn::open(dir, keep_awake)) {
             Some(Ok(earlier)) => return Ok((earlier, false)),
@@ -166,14 +166,14 @@ impl StandIn {
     }
 }
 
-/// Gives the real store what programs have made in the stand-in `dir`, which began with `outline`.
+/// Copies to the real store what programs have made in the fallback store `dir` since that was built from `outline`.
 pub(super) fn carry_contents_over_to_store(
     store: &Arc<Store>,
     dir: StandInDir,
     outline: &Outline,
 ) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
-    // The stand-in's files are outdated once the store serves, so it must never serve again.
+    // The fallback store's files are outdated once the real store serves, so it must never serve again.
     dir.rename_as_retired()?;
     let stand_in = match StandIn::open(dir, false) {
         Ok(stand_in) => stand_in,

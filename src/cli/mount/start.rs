@@ -1,4 +1,4 @@
-//! A daemon's start: it opens the store or a stand-in, and gets the connection from its supervisor.
+//! A daemon's start: it opens the store or a fallback store, and gets the FUSE connection from its supervisor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,29 +28,29 @@ use crate::supervision::serving::{
 use crate::supervision::setup::Audience;
 use crate::supervision::supervised;
 
-/// The state of a daemon's start, from resolving its paths until it has opened the store or a stand-in.
+/// The state of a daemon's start, from resolving its paths until it has opened the store or a fallback store.
 pub(super) struct DaemonStartup<'a> {
     args: &'a MountArgs,
     reporter: &'a Arc<LifecycleReporter>,
     pub(super) place: MountPaths,
-    /// The supervisor's connection. It is missing for as long as the daemon `waits_for_turn`.
+    /// The FUSE connection from the supervisor. It is `None` while a daemon opens its store before asking for it.
     pub(super) takeover: Option<Takeover>,
-    pub(super) waits_for_turn: bool,
+    pub(super) awaits_connection: bool,
     /// The store has served this mount before. It is false after the drive has been away, which counts as a new mount.
     pub(super) continues_mount: bool,
     situation: StandInConditions,
     drive: Option<Drive>,
-    /// Set if the mount can have a stand-in, and its supervisor keeps an outline.
+    /// The supervisor's summary of tenants and directories, if it keeps one and the mount may use a fallback store.
     pub(super) outline: Option<Arc<StoreOutlineMemfd>>,
     watched: Option<WatchedStore>,
 }
 
-/// What a daemon serves.
+/// The store that a daemon serves: the real one, or an in-memory fallback store.
 pub(super) enum ServedStore {
     Store(Arc<Removals>),
-    /// The stand-in of an interim daemon.
+    /// A fallback store that serves only while another daemon opens the real one.
     Interim(StandIn),
-    /// The stand-in for a drive that cannot serve, that drive, and the least time until it is tried again.
+    /// The fallback store for a drive that cannot serve, that drive, and the least time until it is tried again.
     WithoutDrive(StandIn, Drive, Duration),
 }
 
@@ -113,13 +113,13 @@ impl<'a> DaemonStartup<'a> {
                 "--max-wait has no effect until the supervisor of version 0.5 or older is replaced (restart the service, or use --take-over outside systemd)"
             );
         }
-        let waits_for_turn = turn.is_some();
+        let awaits_connection = turn.is_some();
         Ok(DaemonStartup {
             args,
             reporter,
             place,
             takeover,
-            waits_for_turn,
+            awaits_connection,
             continues_mount,
             situation,
             drive,
@@ -128,7 +128,7 @@ impl<'a> DaemonStartup<'a> {
         })
     }
 
-    /// Opens the store, or a stand-in if the store cannot serve. Afterwards the daemon has its supervisor's connection.
+    /// Opens the store, or a fallback store if it cannot serve. Afterwards the daemon has the supervisor's FUSE connection.
     pub(super) fn open_store_or_stand_in(
         &mut self,
         settings: &StoreSettings,
@@ -195,8 +195,8 @@ impl<'a> DaemonStartup<'a> {
             )?);
         }
         let tell = |phase: &str, count| reporter.progress(phase, count);
-        // The interim daemon's status shows this note, which also names a wait for etcd.
-        let mut note = self.waits_for_turn.then(|| ProgressNote::new(&self.place.store));
+        // Write the progress to the lock file too, for the status of the daemon that serves a fallback store meanwhile.
+        let mut note = self.awaits_connection.then(|| ProgressNote::new(&self.place.store));
         let mut tell_all = |phase: &str, count| {
             tell(phase, count);
             if let Some(note) = &mut note {
@@ -228,7 +228,7 @@ impl<'a> DaemonStartup<'a> {
         })
     }
 
-    /// Takes the FUSE connection, and carries over to the store what programs have made or used while a stand-in served.
+    /// Takes the FUSE connection, and carries over to the store what programs have made or used in a fallback store.
     fn take_over_from_stand_in(&mut self, store: &Arc<Store>) -> Result<()> {
         self.wait_for_fuse_connection()?;
         let outline = self.last_outline();
@@ -252,21 +252,21 @@ impl<'a> DaemonStartup<'a> {
 
     fn wait_for_fuse_connection(&mut self) -> Result<()> {
         if let Some(supervisor) = &self.reporter.parent
-            && self.waits_for_turn
+            && self.awaits_connection
         {
             let handed = supervisor.wait_for_connection()?.parse()?;
             self.takeover = Some(supervised::take_connection(handed, &self.place.mountpoint)?);
-            self.waits_for_turn = false;
+            self.awaits_connection = false;
         }
         Ok(())
     }
 
-    /// The outline of the store that served last. It is empty if that is not known.
+    /// The summary of the tenants and directories of the store that served last. It is empty if that is not known.
     pub(super) fn last_outline(&self) -> Arc<Outline> {
         self.outline.as_ref().map(|file| file.read()).unwrap_or_default()
     }
 
-    /// Has the mount make a directory that the outline lacks, when a program uses its inode from an earlier daemon.
+    /// Has the mount recreate a missing directory when a program uses the inode that an earlier daemon gave it.
     fn make_directories_on_use(&mut self) {
         let make = |stand_in: &StandInTransfer, parent: NodeId, name: &[u8]| {
             if parent != ROOT

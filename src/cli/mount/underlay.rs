@@ -34,7 +34,7 @@ impl MountpointPreparation {
         if is_missing(&mountpoint) { std::fs::create_dir_all(mountpoint).map_err(failed) } else { Ok(()) }
     }
 
-    /// Warns of files that the mount hides. With `seal`, the commit seals the mountpoint.
+    /// Warns of files that the mount hides. With `seal`, `commit` will make the covered directory immutable.
     pub(super) fn warn_of_hidden_files_and_plan_seal(&mut self, place: &MountPaths, seal: bool) {
         let at = place.mountpoint.display();
         let covered = open_dir_under_mount(&place.mountpoint);

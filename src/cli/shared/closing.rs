@@ -24,7 +24,7 @@ pub(in crate::cli) fn retry_while_store_closes<T>(
     retry_while_closing_with_progress(store, |_| true, |phase, count| shown.update(phase, count), work)
 }
 
-/// Like [`retry_while_store_closes`], but only a mount that `is_in_the_way` counts, and the other daemon's progress goes to `tell`.
+/// Like [`retry_while_store_closes`], but only a mount that `is_in_the_way` ends the wait, and progress goes to `tell`.
 pub(in crate::cli) fn retry_while_closing_with_progress<T>(
     store: &Path,
     is_in_the_way: impl Fn(&MountEntry) -> bool,

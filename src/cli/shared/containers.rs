@@ -9,7 +9,7 @@ use super::holders::{self, read_proc_file};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::os::other_process;
 
-/// How a mount relates to the one at a mountpoint of this namespace.
+/// How a mount in another mount namespace relates to ours, which decides whether our unmount removes it too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli) enum MountRelation {
     /// The kernel unmounts this mount along with ours, as in a service with `PrivateTmp=`.
@@ -66,7 +66,7 @@ pub(in crate::cli) fn without_covered_mounts(
     mounts
 }
 
-/// A process's mount table, unless one with the same first line was seen. Unlike `ns/mnt`, any user may read that line.
+/// Reads a process's mount table, unless its first line was seen. That tells namespaces apart, and needs no privilege.
 fn read_mount_table_if_unseen(pid: u32, first_lines: &mut HashSet<Vec<u8>>) -> Option<Vec<MountEntry>> {
     let mut file = BufReader::with_capacity(256, File::open(format!("/proc/{pid}/mountinfo")).ok()?);
     let mut text = Vec::new();
@@ -104,7 +104,7 @@ pub(in crate::cli) fn classify_mount(
     }
 }
 
-/// A directory of the mount `parent`, as its device and its path in that filesystem.
+/// The device and the path within its filesystem of the directory `path`, which lies in the mount `parent`.
 fn device_and_path_in_filesystem(parent: &MountEntry, path: &Path) -> ((u32, u32), PathBuf) {
     (parent.device, parent.root.join(path.strip_prefix(&parent.mountpoint).unwrap_or(path)))
 }

@@ -56,7 +56,7 @@ impl ControlClient {
         Self::open_with_wait_policy(mountpoint, limit, true)
     }
 
-    /// Like [`Self::open`], but progress in opening or closing the store renews the limit only with `awaits_store`.
+    /// Like [`Self::open`], but progress in opening or closing the store restarts the timeout only with `awaits_store`.
     pub(in crate::cli) fn open_with_wait_policy(
         mountpoint: &Path,
         limit: Duration,
@@ -171,7 +171,7 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 }
 
-/// Says on stderr if a reply or a status comes from a stand-in, and returns whether it does.
+/// Warns on stderr if a reply or a status comes from a fallback store, and returns whether it does.
 pub(in crate::cli) fn warn_if_from_stand_in(sent: &Value) -> bool {
     static TOLD: Once = Once::new();
     let Some(reason) = sent["stand_in"].as_str() else { return false };
@@ -184,7 +184,7 @@ pub(in crate::cli) fn warn_if_from_stand_in(sent: &Value) -> bool {
     true
 }
 
-/// Like [`warn_if_from_stand_in`], for a command that reads no reply. It asks the mount for its status.
+/// Asks the mount for its status, and warns if a fallback store serves it. Returns whether one does.
 pub(in crate::cli) fn query_and_warn_if_stand_in(mountpoint: &Path) -> bool {
     let status =
         read_virtual_file_with_hard_timeout(mountpoint, Task::Status).and_then(|text| parse_status(&text));

@@ -107,7 +107,7 @@ fn is_rereadable(path: &Path) -> bool {
         && !["/dev/fd", "/dev/stdin", "/proc"].iter().any(|of_process| path.starts_with(of_process))
 }
 
-/// Whether [`load_coordinator`] leaves the coordinator's file, if there is one, for another reader.
+/// Whether the coordinator's file, if there is one, can be read again by another process. A pipe cannot.
 pub(in crate::cli) fn can_be_read_twice(words: &CoordinatorWords, file: Option<&Path>) -> bool {
     file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_rereadable(&path))
 }

@@ -45,7 +45,7 @@ impl<'a> DaemonProgress<'a> {
         let status: Status = control_client::status(self.mountpoint).unwrap_or_default();
         self.asked_at = Instant::now();
         let own = self.tenant.zip(status.tenant_steps.as_ref()).map(|(tenant, steps)| steps.get(tenant));
-        // A daemon of version 0.4 has only the steps of all tenants.
+        // A daemon of version 0.4 reports no progress per tenant, so use its progress over all tenants.
         let steps = own.unwrap_or(Some(&status.steps));
         let count_of = |phase: &LongStepKind| Some((*phase, *steps?.get(phase.name())?));
         let advancing = self.phases.iter().find_map(count_of);

@@ -1,4 +1,4 @@
-//! Who holds a mount: a scan of /proc for descriptors, directories, programs and mappings on its device.
+//! Finds the processes that use a mount, by scanning /proc for descriptors, directories, programs and mappings on it.
 //!
 //! Nothing here sends a request to the mounted filesystem, so a hung mount cannot hang the scan.
 
@@ -26,7 +26,7 @@ const WHOLE_SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(in crate::cli) struct MountUsingProcess {
     pub(in crate::cli) pid: u32,
     name: String,
-    /// The process is a relay whose command has exited. It may be in another mount, and ends once its daemon answers.
+    /// The process is a `fencefs relay` helper whose command has exited. It ends once its daemon, of any mount, answers.
     pub(in crate::cli) is_abandoned_relay: bool,
 }
 
@@ -85,12 +85,12 @@ pub(in crate::cli) fn join_first_names_and_count_rest(
     names.take(MAX_NAMED).collect::<Vec<_>>().join(", ") + &rest
 }
 
-/// Returns the process as a holder, if it uses `device`. For a relay, it returns the fencefs command that started it.
+/// Describes the process, if it uses `device`. For a `fencefs relay` helper, describes the command that started it.
 fn holder_of(pid: u32, device: (u32, u32)) -> Option<MountUsingProcess> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     let asker = command_pid_of_relay(&fs::read(process.join("cmdline")).unwrap_or_default());
     let is_abandoned_relay = asker.is_some() && asker != crate::os::process::parent(pid);
-    // Count every abandoned relay: one that is stuck in an open keeps the mount busy, but shows no descriptor yet.
+    // Count every helper whose command has exited: one stuck in an open keeps the mount busy, but has no descriptor yet.
     (is_abandoned_relay || process_uses_device(&process, device)).then(|| {
         let pid = asker.filter(|_| !is_abandoned_relay).unwrap_or(pid);
         MountUsingProcess { pid, name: process_name(pid), is_abandoned_relay }

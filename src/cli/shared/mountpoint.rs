@@ -163,7 +163,7 @@ pub(in crate::cli) fn resolve_possibly_missing(path: &Path) -> Result<PathBuf> {
                 return Ok(if missing.as_os_str().is_empty() { found } else { found.join(missing) });
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            // A dead drive is reported by whoever uses the path.
+            // Skip an ancestor on a dead drive. Whoever uses the path reports that error.
             Err(e) if e.raw_os_error() == Some(libc::EIO) => {}
             Err(e) => return Err(failed(e)),
         }

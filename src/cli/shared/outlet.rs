@@ -1,8 +1,8 @@
 //! Writes the log without waiting for its reader. A container runtime or the journal may stop reading.
 //!
-//! Other processes share the pipe, so it cannot be made non-blocking, and its room may go at any moment.
-//! A thread therefore does the writing. Whoever logs waits for that thread only while the pipe has room, so a
-//! line is normally out before the next statement runs.
+//! Other processes share the pipe, so it cannot be made non-blocking, and it may fill up at any moment. A thread therefore
+//! does the writing. Whoever logs waits for that thread only while the pipe has room, so a line is normally out before the
+//! next statement runs.
 //!
 //! # The log (docs/reference/operations.md)
 //!
@@ -63,7 +63,7 @@ impl LogLineQueue {
     }
 }
 
-/// Returns the outlet of the log, which is `file` or else stderr. From now on [`of_stderr`] has one too.
+/// Returns the log's writer, which writes to `file` or else to stderr. From now on [`of_stderr`] returns a writer too.
 pub(in crate::cli) fn open(file: Option<File>) -> &'static NonBlockingLogWriter {
     let stderr = STDERR.get_or_init(NonBlockingLogWriter::default);
     if file.is_some() {
@@ -73,7 +73,7 @@ pub(in crate::cli) fn open(file: Option<File>) -> &'static NonBlockingLogWriter 
     }
 }
 
-/// The outlet of stderr, if this process has started a log. A plain command has not, and writes to stderr directly.
+/// The queued writer for stderr, if this process has started a log. A plain command writes to stderr directly instead.
 pub(in crate::cli) fn of_stderr() -> Option<&'static NonBlockingLogWriter> {
     STDERR.get()
 }

@@ -26,11 +26,11 @@ pub(in crate::cli) const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// How often a command that waits for long work looks whether that advances.
 const PROGRESS_POLL: Duration = Duration::from_millis(250);
 
-/// How long a relay gets to exit, and so to release the mount, once its command has closed its stdin.
+/// How long the helper process gets to exit, and so to release the mount, once its command has closed its stdin.
 const RELAY_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const SCAN_OR_HAND_OVER_TEXT: &str = "the store's scan or hand-over";
 
-/// What a relay does.
+/// What the `fencefs relay` helper process does on a command's behalf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(in crate::cli) enum Task {
     /// Hands lines to the control file, and its replies back.
@@ -63,20 +63,20 @@ pub(in crate::cli) enum Task {
     Progress,
 }
 
-/// A relay's answer. The outer error means that no answer came. The inner one is the error of the relay's system call.
+/// The helper process's answer. The outer error means that none came. The inner one is that of the helper's system call.
 type RelayAnswer<T> = Result<io::Result<T>>;
 
-/// A command's handle on the `fencefs relay` process that it has started.
+/// A command's handle on its `fencefs relay` helper process, which makes the calls on the mount that may hang.
 pub(in crate::cli) struct RelayProcess {
     process: Child,
     words: Receiver<String>,
     /// An answer did not come in time. It may still come, and would then be mistaken for the answer to the next request.
     has_overdue_answer: bool,
-    /// Whether progress in the store's start or stop renews a time limit.
+    /// Whether progress in opening or closing the store restarts a timeout.
     pub(super) awaits_store: bool,
 }
 
-/// Follows the start or stop of a mount's store. That takes a second relay, because the disk may hang.
+/// Follows the progress in opening or closing a mount's store, through a second helper process, as the disk may hang.
 #[derive(Default)]
 struct StoreOpenCloseWatcher {
     relay: Option<RelayProcess>,
@@ -124,7 +124,7 @@ pub(in crate::cli) fn is_store_open_or_close_timeout(error: &Error) -> bool {
 }
 
 impl Drop for RelayProcess {
-    /// Waits for the relay to exit, so that it does not keep the mount busy if the next command unmounts.
+    /// Waits for the helper process to exit, so that it does not keep the mount busy if the next command unmounts.
     fn drop(&mut self) {
         drop(self.process.stdin.take());
         let until = Instant::now() + RELAY_EXIT_TIMEOUT;
@@ -160,12 +160,12 @@ impl RelayProcess {
         Ok(RelayProcess { process, words, has_overdue_answer: false, awaits_store: true })
     }
 
-    /// Whether the relay still waits for the daemon's answer to an earlier request.
+    /// Whether the helper process still waits for the daemon's answer to an earlier request that has timed out.
     pub(in crate::cli) fn has_overdue_answer(&self) -> bool {
         self.has_overdue_answer
     }
 
-    /// Writes a line to the relay's stdin, such as a command for the control file.
+    /// Writes a line to the helper process's stdin, such as a command for the control file.
     pub(in crate::cli) fn send_line(&mut self, line: &str) -> Result<()> {
         if self.has_overdue_answer {
             return Err(Error::new(Kind::NoAnswer, "the daemon has not answered an earlier request"));
@@ -174,7 +174,7 @@ impl RelayProcess {
         writeln!(relay, "{line}").map_err(|e| Error::os("cannot send the request to the daemon", e))
     }
 
-    /// Waits for the relay's next answer: a reply, or the error of its call at `place`.
+    /// Waits for the helper process's next answer: a reply, or the error of its system call on `place`.
     ///
     /// # Errors
     /// [`Kind::NoAnswer`] after `limit`.
@@ -223,10 +223,10 @@ impl RelayProcess {
     }
 }
 
-/// Has a relay do one thing at `place`, and gives up after `limit`, also during a scan.
+/// Has a helper process do `task` on `place`. Gives up after `limit`, even if the daemon is busy scanning its store.
 ///
 /// # Errors
-/// [`Kind::NoAnswer`] after `limit`. An error of the relay's own call is returned as the inner result.
+/// [`Kind::NoAnswer`] after `limit`. An error of the helper's own system call is returned as the inner result.
 pub(in crate::cli) fn ask_through_relay<T: DeserializeOwned>(
     task: Task,
     place: &Path,
@@ -237,7 +237,7 @@ pub(in crate::cli) fn ask_through_relay<T: DeserializeOwned>(
     relay.receive(limit, place)
 }
 
-/// Like [`ask_through_relay`], but waits for as long as the store's start or stop advances.
+/// Has a helper process do `task` on `place`, and keeps waiting while the opening or closing of the store advances.
 pub(in crate::cli) fn ask_while_store_progresses<T: DeserializeOwned>(
     task: Task,
     place: &Path,
@@ -246,7 +246,7 @@ pub(in crate::cli) fn ask_while_store_progresses<T: DeserializeOwned>(
     RelayProcess::start(task, [place])?.receive(limit, place)
 }
 
-/// If `cmdline` is a relay's, returns the pid of the command that started it. That command may have exited since.
+/// If `cmdline` is that of a `fencefs relay` helper, returns the pid of the command that started it, which may be gone.
 pub(super) fn command_pid_of_relay(cmdline: &[u8]) -> Option<u32> {
     let pid = cmdline.strip_prefix(b"fencefs\0relay\0")?.split(|b| *b == 0).next()?;
     std::str::from_utf8(pid).ok()?.parse().ok()

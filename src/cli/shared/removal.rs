@@ -1,4 +1,4 @@
-//! Removal requests and the storages of a fleet, as the commands read them. A member that the daemon does not send gets its default.
+//! Removal requests and the stores of a fleet, as the commands read them. A missing JSON member gets its default.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -44,7 +44,7 @@ struct Quarantined {
     path: String,
 }
 
-/// A line of `.fencefs/fleet`, or a storage that a request waits for.
+/// A store of the fleet, as a line of `.fencefs/fleet` or a request's list of awaited stores describes it.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(in crate::cli) struct Storage {
@@ -56,7 +56,7 @@ pub(in crate::cli) struct Storage {
     pub(in crate::cli) applied: Applied,
 }
 
-/// The highest generations that a storage has applied.
+/// The highest generations of removal requests that a store has applied, globally and for each tenant.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(in crate::cli) struct Applied {
     pub(in crate::cli) global: u64,
@@ -166,7 +166,7 @@ impl Storage {
         one_line(self.host.as_deref().unwrap_or_default())
     }
 
-    /// When the storage was last heard of, in words.
+    /// Says whether the store is present in the fleet, or else when it was last heard of.
     pub(in crate::cli) fn describe_last_contact(&self, now_ms: u64) -> String {
         match self.state.as_str() {
             "present" => "present".to_owned(),

@@ -6,7 +6,7 @@ use crate::control::status::Status;
 use crate::os::mountinfo::MountEntry;
 use crate::printable::shell_word;
 
-/// Names the cost and its cure, if the kernel asks for the ACL of the top of `mount` at each path. That directory has `mode`.
+/// Advice for the case that each path look-up costs a FUSE request for the ACL of the mount's root, which has `mode`.
 pub(in crate::cli) fn advice(status: &Status, mount: &MountEntry, mode: u32) -> Option<String> {
     // A bind mount of a tenant begins below the root. Without bits for the group, the kernel needs no ACL.
     let is_asked =

@@ -19,7 +19,7 @@ use crate::os::Dir;
 /// How long a person at a terminal has to press Ctrl-C.
 const CTRL_C_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Warns if a quota would evict more than half of what is used, and on a terminal waits.
+/// Warns if a quota would evict more than half of what is used. On a terminal it then pauses, to allow Ctrl-C.
 pub(in crate::cli) fn warn_of_large_eviction(used_bytes: u64, quota_bytes: u64) {
     let Some(warning) = eviction_warning(used_bytes, quota_bytes) else { return };
     if std::io::stderr().is_terminal() {
@@ -33,8 +33,8 @@ pub(in crate::cli) fn warn_of_large_eviction(used_bytes: u64, quota_bytes: u64) 
     }
 }
 
-/// Like [`warn_of_large_eviction`], before a mount and only on a terminal. It needs the store's size, which only a clean stop records. In
-/// every case the daemon logs a warning when it begins to evict.
+/// Warns before a mount, on a terminal only, if the quota would evict most of the store. That needs the store's size, which
+/// only a clean stop records. In every case the daemon logs a warning when it begins to evict.
 pub(in crate::cli) fn warn_before_mount(store: &Path, quota_bytes: u64) {
     if std::io::stderr().is_terminal()
         && let Some(used_bytes) = bytes_at_last_stop(store)

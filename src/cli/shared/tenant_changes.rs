@@ -22,7 +22,7 @@ pub(in crate::cli) fn pending_settings(
         .filter(|wanted| stored != Some(*wanted))
 }
 
-/// Names each setting that differs, as in `quota from 1 GiB to 2 GiB`. Without `old` settings, it names those that are not the default.
+/// Names each setting that differs from `old`, or else from the default, as in `quota from 1 GiB to 2 GiB`.
 pub(in crate::cli) fn differences(old: Option<TenantSettings>, new: TenantSettings) -> Vec<String> {
     let pairs = named_settings(old.unwrap_or_default()).into_iter().zip(named_settings(new));
     let difference = |((name, from), (_, to))| match old {

@@ -48,7 +48,7 @@ fn mistake(is_fatal: bool, message: impl Into<String>, cure: impl Into<String>) 
     ConfigMistake { is_fatal, message: message.into(), cure: cure.into() }
 }
 
-/// The file of the unit that runs a process, from its `environ` and `cgroup` in /proc. Units before 0.4.0 set no [`CONF_PATH_VARIABLE`].
+/// The configuration file of a process's systemd unit, from its `environ` or, for units before 0.4.0, its `cgroup`.
 pub(in crate::cli) fn conf_path_of_process(environment: &str, cgroups: &str) -> Option<String> {
     let named =
         environment.split('\0').find_map(|entry| entry.strip_prefix(CONF_PATH_VARIABLE)?.strip_prefix('='));
@@ -57,7 +57,7 @@ pub(in crate::cli) fn conf_path_of_process(environment: &str, cgroups: &str) -> 
     named.map(str::to_owned).or(instance.map(|name| format!("/etc/fencefs/{name}.conf")))
 }
 
-/// The mistakes in the unit's file, if `argv` is the unit's start or reload. A daemon's restart never depends on the file.
+/// The mistakes in the systemd unit's configuration file, if `argv` is the unit's start or reload, not a daemon's restart.
 pub(in crate::cli) fn check_file_if_started_by_unit(argv: &[OsString]) -> Vec<ConfigMistake> {
     let words: Vec<String> = argv.iter().map(|word| word.to_string_lossy().into_owned()).collect();
     let is_of_unit = words.get(1).is_some_and(|w| w == "mount") && !words.iter().any(|w| w == "--ready-pipe");
@@ -65,7 +65,7 @@ pub(in crate::cli) fn check_file_if_started_by_unit(argv: &[OsString]) -> Vec<Co
     file.map_or_else(Vec::new, |file| check(Path::new(&file), &words))
 }
 
-/// The mistakes in `file`. `words` are the mount's arguments, which a drop-in may take from elsewhere.
+/// The mistakes in the unit's configuration `file`. `words` are the mount's arguments, which a drop-in may have changed.
 pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<ConfigMistake> {
     // systemd passes an unset `${STORE}` as an empty argument.
     let lacks_path = words.iter().any(String::is_empty);
@@ -147,7 +147,7 @@ fn check_value(name: &str, value: &ConfValue) -> Option<ConfigMistake> {
     Some(mistake(is_path && !Path::new(&value.text).exists(), message, cure))
 }
 
-/// Judges a line that assigns none of the settings.
+/// Finds the mistake, if any, in a line that sets none of DRIVE, STORE, MOUNTPOINT and OPTIONS.
 fn check_unknown_setting(
     entry: &ConfLine,
     in_force: &[&ConfLine],

@@ -36,7 +36,7 @@ use crate::store::StandInCause;
 use crate::store::status::STATE_DISK_FAILED;
 use crate::workers::CpusKeptAwake;
 
-/// How long a check may make no progress.
+/// How long `status --check` waits while the daemon's check makes no progress.
 const CHECK_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The exit status if the store's disk has failed.
@@ -160,7 +160,7 @@ fn add_fleet_to_status(status: &mut Value, storages: Value) -> Result<()> {
     Ok(())
 }
 
-/// Reads the list of the fleet's stores, which is null in a view. Fails if the coordinator cannot be asked.
+/// Reads the list of the fleet's stores, which is null in a `--tenant` mount. Fails if the coordinator cannot be asked.
 fn read_fleet_stores(args: &StatusArgs) -> Result<Value> {
     let text = match control_client::read_virtual_file(&args.mountpoint, Task::Fleet) {
         Err(e) if e.kind() == Kind::NotFound => return Ok(Value::Null),

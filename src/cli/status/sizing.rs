@@ -37,7 +37,7 @@ pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
     Ok(out + LEGEND + if has_mark { NOT_FILLED_FOOTNOTE } else { "" })
 }
 
-/// The cells of a row; `None` while there is too little traffic.
+/// Formats a quota, its hit ratio and the estimates for other quotas as a row. `None` while there is too little traffic.
 fn format_estimate_cells(of: &Estimates) -> Option<String> {
     let cell = |ratio: f64, filled| format!("{:>6.1} %{}", ratio * 100.0, if filled { ' ' } else { '*' });
     let others: String = of.estimates.iter().map(|it| cell(it.hit_ratio, it.filled)).collect();

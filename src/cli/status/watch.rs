@@ -127,7 +127,7 @@ fn redraw_until_signal(mountpoint: &Path, mut before: Status, signals: &Receiver
 struct SavedTerminalMode(Termios);
 
 impl SavedTerminalMode {
-    /// Reports `q` as SIGINT. `None` where stdin is not a terminal that this process may read.
+    /// Makes the terminal unbuffered, and reports the key `q` to `tell` as SIGINT. `None` if stdin is not our terminal.
     fn save_and_forward_quit_key(tell: Sender<i32>) -> Option<SavedTerminalMode> {
         if termios::tcgetpgrp(stdin()).ok()? != rustix::process::getpgrp() {
             return None;
@@ -214,7 +214,7 @@ impl ColumnLayout {
         ColumnLayout { style, columns, label_columns, bar_columns }
     }
 
-    /// The lines of a label, a bar (its share, and whether much is good) and a text. A long label stands above the rest.
+    /// Renders a label, a bar (its share, and whether much is good) and a text as lines. A long label gets its own line.
     fn row(self, label: &str, bar: Option<(f64, bool)>, text: &str) -> Vec<String> {
         if label.len() > self.label_columns {
             return [vec![label.to_owned()], self.row("", bar, text)].concat();
@@ -318,7 +318,7 @@ fn hit_ratio(status: &Status, rates: Rates) -> (f64, String) {
     (ratio, format!("{:.0} %{since}, {:.0} hits/s, {other_rate:.0} {others}/s", ratio * 100.0, rates.hits))
 }
 
-/// The tenants that use most, as many as fit, a bar each.
+/// Renders a usage bar for each of the largest tenants, as many as fit into `rows`.
 fn render_tenant_bars(status: &Status, rows: usize, layout: ColumnLayout) -> Vec<String> {
     let mut tenants: Vec<_> = status.tenants.iter().collect();
     tenants.sort_by_key(|t| std::cmp::Reverse(t.bytes));

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// How many lines one statement may log at once.
 const MAX_BURST_LINES: u32 = 20;
-/// After its burst, a statement may log one line in each such interval.
+/// After its first burst of lines, a log statement may log one line in each such interval.
 const LINE_REFILL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A rate limit for each log statement, which is identified by its source file and line.

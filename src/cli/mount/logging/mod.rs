@@ -43,7 +43,7 @@ pub(super) fn start(args: &MountArgs) -> Result<Option<File>> {
     Ok(file)
 }
 
-/// Sends records and panics to syslog too. Until the mount is live, stderr still reaches the command that started it.
+/// Sends log lines and panics to syslog too. Until the mount is live, stderr still reaches the command that started it.
 pub(in crate::cli) fn also_log_to_syslog(mountpoint: &Path) -> Result<()> {
     let Some(path) = syslog::socket_path() else { return Ok(()) };
     let syslog =
@@ -95,7 +95,7 @@ pub(super) fn to_syslog(level: Level, message: &str) {
 pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result<()> {
     let mut builder = env_logger::Builder::new();
     builder.filter_level(level);
-    // One line per record: a key's name must not be able to forge another.
+    // Write each log entry as one line, so that a key's name cannot forge another entry.
     let is_journal = file.is_none() && stderr_is_journal();
     let limit = Mutex::new(LogRateLimiter::default());
     builder.format(move |out, record| {

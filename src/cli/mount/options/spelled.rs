@@ -14,7 +14,7 @@ use crate::cli::mount::args::{self, WatchdogLimit};
 use crate::config;
 use crate::supervision::state::SupervisedMountOptions;
 
-/// The argument that tells a daemon that its mountpoint is sealed.
+/// The argument that tells a daemon that the directory under its mount has been made immutable.
 pub(in crate::cli::mount) const SEALED_MOUNTPOINT_ARG: &str = "--options=seal-mountpoint";
 
 /// The arguments of the daemon: `mount STORE MOUNTPOINT` first, so that `pgrep -f` finds it, then the same options.
@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(crate::cli::parse_mount([&["fencefs".into()], &argv[..]].concat()).unwrap().1, argv);
     }
 
-    /// Supervisors and daemons of other releases exchange these very words.
+    /// Pins the exact arguments, since supervisors and daemons of other releases exchange them.
     #[test]
     fn each_process_gets_its_words() {
         let line = "fencefs mount /s /m --supervise --take-over --watchdog 5s --seal-mountpoint --require-drive= -o ro,size=1G";

@@ -95,21 +95,21 @@ const OPTIONS: &[(&str, OptionForwarding, OptionReloadRule, OptionVisibility)] =
     ),
 ];
 
-/// The properties of one option.
+/// One row of the table of mount options: how far an option is forwarded, what a reload does with it, and who sees it.
 pub(in crate::cli::mount) struct OptionProperties {
     pub(in crate::cli::mount) reach: OptionForwarding,
     pub(in crate::cli::mount) reload: OptionReloadRule,
     pub(in crate::cli::mount) shown: OptionVisibility,
 }
 
-/// The row of a long option. An option of a later release goes to the daemon.
+/// Looks a long option up in the table. An unknown one is taken to be of a later release, and goes to the daemon.
 pub(super) fn properties_of_long_option(long: &str) -> OptionProperties {
     let found = OPTIONS.iter().find(|(names, ..)| names.split(' ').any(|name| name == long));
     let &(_, reach, reload, shown) = found.unwrap_or(&("", Daemon, Changes, Nobody));
     OptionProperties { reach, reload, shown }
 }
 
-/// The row of a word of a daemon's arguments, such as `--size=1G`.
+/// Looks up the properties of one of a daemon's arguments, such as `--size=1G`.
 pub(in crate::cli::mount) fn properties_of_argument(word: impl AsRef<OsStr>) -> OptionProperties {
     let word = word.as_ref().to_string_lossy();
     let mut parts = word.trim_start_matches('-').split('=');

@@ -15,7 +15,7 @@ use crate::long_step;
 use crate::os::other_process::{OWN_PROGRAM, is_same_file};
 use crate::store::Store;
 
-/// What a daemon needs to answer such a reload.
+/// Lets the running daemon apply a changed tenants file on `mount --reload`, without a new daemon.
 pub(in crate::cli::mount) struct InPlaceReloader {
     pub(in crate::cli::mount) mailbox: ReloadMailbox,
     pub(in crate::cli::mount) store: Arc<Store>,
@@ -25,7 +25,7 @@ pub(in crate::cli::mount) struct InPlaceReloader {
 }
 
 impl InPlaceReloader {
-    /// Answers the request in the mailbox. The command has checked that its options are those in force.
+    /// Answers the pending reload request, if any. The command has checked that its options are those in force.
     pub(in crate::cli::mount) fn answer_mailbox_request(
         &mut self,
         reporter: &LifecycleReporter,

@@ -1,8 +1,8 @@
 //! `--tenants`: which daemons apply the file, and what a mistake in it does.
 //!
-//! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not apply it:
-//! the store has the settings, and the file may be half edited. What was applied only to a stand-in is applied to the store when
-//! that returns.
+//! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not apply
+//! it: the store has the settings, and the file may be half edited. What was applied only to a fallback store is applied to
+//! the real store when that returns.
 
 pub(super) mod in_place;
 
@@ -21,7 +21,7 @@ use crate::store::tenants::declared::{TenantSettings, check_tenants_file_for_emp
 pub(super) fn read(args: &MountArgs) -> Result<Option<TenantsFile>> {
     let Some(path) = &args.tenants else { return Ok(None) };
     let file = TenantsFile::read(path)?;
-    // An existing store has a quota and reserves of its own, which the daemon checks. An optional drive may be a smaller replacement.
+    // Only a new store's quota is known here. An existing store has its own, and an optional drive may get replaced.
     let has_own_quota = args.drive_if_optional().is_some() || mountpoint::is_store(&args.store);
     let quota_bytes = if has_own_quota { u64::MAX } else { args.quota_bytes()? };
     check_tenants_file_for_empty_store(&file, quota_bytes)?;
@@ -43,7 +43,7 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
     Ok(file)
 }
 
-/// If the tenants file was applied to a stand-in, saves it there, so that it is applied to the real store later.
+/// If the tenants file was applied to a fallback store, saves it there, so that it is applied to the real store later.
 fn save_if_applied_to_stand_in(applied_to: &Store, file: &TenantsFile) {
     let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of_process(std::process::id())).flatten();
     if let Some(Err(e)) = dir.map(|dir| dir.save_tenants_file(&file.text)) {
@@ -58,7 +58,7 @@ pub(super) struct PendingTenantsFile {
     applies: Option<bool>,
     /// Whether the store has served this mount before, so that the mount keeps its old settings if this daemon fails.
     continues_mount: bool,
-    /// The stand-in that served before this daemon, if there was one.
+    /// The directory of the fallback store that served before this daemon, if there was one.
     stand_in: Option<StandInDir>,
     /// The tenants file is in force, but has not been applied to this store yet.
     store_lacks_file: bool,
@@ -91,7 +91,7 @@ impl PendingTenantsFile {
         self.store_lacks_file = true;
     }
 
-    /// Applies the file, if needed, at the first call. `lacks_settings` says that `store` is a stand-in without an outline.
+    /// Applies the file once, if needed. `lacks_settings` says that `store` is a fallback store that knows no tenants.
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
@@ -105,7 +105,7 @@ impl PendingTenantsFile {
             return Ok(());
         }
         let declare = |file: TenantsFile| {
-            // Refuse oversized reserves only if the mount can go on. A new mount must serve the tenants that do fit.
+            // Refuse reserves that exceed the quota only if the old settings can stay. A new mount must serve what fits.
             if self.continues_mount {
                 store.tenants().check_declared_reserves(&file)?;
             }
@@ -133,7 +133,7 @@ impl PendingTenantsFile {
     }
 }
 
-/// The file without the settings that somebody has changed in the stand-in since it was applied.
+/// The tenants file without the settings that somebody has changed in the fallback store since it was applied there.
 fn without_stand_in_edits(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
     let mut followed = TenantsFile::parse(&file.path, &file.text)?;
     for declared in &mut followed.tenants {
