@@ -1,4 +1,4 @@
-//! Counts, by reason, how often the daemon refused to lend a record's descriptor, so that the client had to open its path.
+//! Counts, by reason, how often the daemon refused to pass a record's descriptor to a client, which then opens the path.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +46,7 @@ impl RefusedLoans {
         }
     }
 
-    /// The reasons for which at least one loan was refused.
+    /// The reasons for which the daemon has refused at least once to pass a record's descriptor to a client.
     pub(crate) fn reasons(&self) -> impl Iterator<Item = DescriptorLoanRefusal> {
         let all = [
             (DescriptorLoanRefusal::Private, self.private),

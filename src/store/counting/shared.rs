@@ -1,7 +1,7 @@
-//! Gives the parts of the store access to the store's counters.
+//! Gives the store's components access to the store's counters.
 //!
-//! The counters are an exported field of `Store`, so they cannot have an `Arc` of their own. The parts therefore keep a
-//! weak reference to the `Store`, as a trait object that exposes only the counters.
+//! The counters are an exported field of `Store`, so they cannot have an `Arc` of their own. The components therefore keep
+//! a weak reference to the `Store`, as a trait object that exposes only the counters.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};

@@ -73,7 +73,7 @@ pub(crate) struct TenantTraffic {
     pub(crate) evicted_unread_bytes: u64,
     /// The time from each evicted value's modification time to its eviction.
     pub(crate) eviction_age_seconds: EvictionAgeHistogram,
-    /// How many retention requests were refused because the tenant had no room. A batch of keys counts once.
+    /// How many requests to pin keys until a deadline were refused for the tenant's limit. A batch of keys counts once.
     pub(crate) refused_retentions: u64,
     pub(crate) refused_loans: RefusedLoans,
 }

@@ -5,11 +5,12 @@
 //! in a hash table, 11 to 18 bytes in all. Keys with the same fingerprint share a ghost. With a million
 //! ghosts, such collisions give one key in two thousand a wrong frequency.
 //!
-//! The use counts of evicted keys (the *ghosts*) are lost at every restart.
+//! The ghosts are not saved, so every restart forgets the use counts of evicted keys.
 
 use crate::tables::{ChunkedQueue, SplitMap};
 
-/// The most ghosts that one eviction drops. A removal of many keys can put millions of ghosts over their limit at once.
+/// The most entries that one eviction drops from the history of evicted keys. A removal of many keys can put millions of
+/// entries over the history's limit at once.
 const MAX_GHOSTS_DROPPED_PER_EVICTION: usize = 1024;
 /// The most times that one fingerprint can be in the ring, since its count is stored in three bits.
 const MAX_FINGERPRINT_OCCURRENCES: u8 = 7;
@@ -63,8 +64,8 @@ impl EvictedKeyHistory {
         }
     }
 
-    /// Records an evicted key's frequency, and drops the oldest ghosts beyond `most`. The new ghost is kept even if
-    /// `most` is 0, so that a value that is overwritten can pass its frequency to the new value.
+    /// Records an evicted key's use count, and drops the oldest entries beyond `most`. The new entry is kept even if `most`
+    /// is 0, so that a value that is overwritten can pass its use count to the new value.
     pub(super) fn remember(&mut self, key: u64, frequency: u8, most: usize) {
         for _ in 0..(self.ring.len() + 1).saturating_sub(most.max(1)).min(MAX_GHOSTS_DROPPED_PER_EVICTION) {
             if let Some(oldest) = self.ring.pop_front() {
@@ -88,8 +89,8 @@ impl EvictedKeyHistory {
         let ghost = EvictedKeyEntry::unpacked(*entry);
         *entry = EvictedKeyEntry { frequency: 0, ..ghost }.packed();
         if self.ring.back() == Some(&fingerprint) {
-            // When a value is replaced, its ghost is taken right after it was added. Free its place in the ring, so that
-            // replacements do not push older ghosts out.
+            // When a value is replaced, its entry is taken right after it was added. Free its place in the ring, so that
+            // replacements do not push the entries of other evicted keys out.
             self.ring.pop_back();
             self.uncount_fingerprint(fingerprint);
         }

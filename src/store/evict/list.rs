@@ -42,9 +42,9 @@ impl SlotList {
 /// Where a slot enters a list.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum ListInsertPosition {
-    /// As the hottest slot.
+    /// At the end of the list that is evicted last.
     HotEnd,
-    /// Next to this slot of the list, on its cold side.
+    /// Next to this slot of the list, on the side that is evicted first.
     ColderThan(Slot),
 }
 

@@ -31,7 +31,7 @@ pub use runs::{Opener, Use};
 /// A key's slot number in the index. Slots are dense, and reused after [`Policy::remove`].
 pub type Slot = u32;
 
-/// The tenant whose keys a victim search considers, by its number, or `None` for all tenants.
+/// The tenant whose keys a search for an eviction victim considers, by its number, or `None` for all tenants.
 pub type SearchScope = Option<u32>;
 
 /// The caller's answer when a victim search proposes a slot.
@@ -88,12 +88,12 @@ impl Heat {
         Heat(queue << Self::BITS | frequency.min(Self::MOST))
     }
 
-    /// Decodes a saved heat. Every byte is valid.
+    /// Decodes a key's rank (use count and queue) from the byte that was saved. Every byte is valid.
     pub fn from_byte(byte: u8) -> Heat {
         Heat(byte)
     }
 
-    /// Encodes the heat for [`Heat::from_byte`].
+    /// Encodes the key's rank (use count and queue) as the byte that [`Heat::from_byte`] decodes.
     pub fn byte(self) -> u8 {
         self.0
     }
@@ -127,16 +127,16 @@ pub trait Policy: Send {
     /// new name or value.
     fn insert(&mut self, slot: Slot, admission: Admission);
 
-    /// Does nothing.
+    /// Does nothing. It remains only because it is exported.
     #[deprecated(note = "a short value is no longer evicted first")]
     fn end_run(&mut self, _slot: Slot) {}
 
-    /// Puts a slot at the hot end of the queue that `heat` names, without counting a use.
+    /// Puts a slot last in line for eviction in the queue that the saved rank `heat` names, without counting a use.
     fn restore(&mut self, slot: Slot, heat: Heat);
 
-    /// Counts a use of the key in `slot`. `after` is the previous key of the same run. If both keys are in the same
-    /// queue, a chain policy places `slot` so that it is evicted just before `after`. Pass `slot` itself as `after` to
-    /// keep the key in its place. Unknown slots are ignored.
+    /// Counts a use of the key in `slot`. `after` is the key that the same process used just before. If both keys are in
+    /// the same queue, the policies `lru-chain` and `mq-chain` place `slot` so that it is evicted just before `after`. Pass
+    /// `slot` itself as `after` to keep the key in its place. Unknown slots are ignored.
     fn touch(&mut self, slot: Slot, after: Option<Slot>);
 
     /// Adds the number of rows in each of the policy's tables to `sizes`, for the test that no table keeps growing.

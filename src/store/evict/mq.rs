@@ -1,8 +1,8 @@
-//! Multi-queue replacement (Zhou, Philbin and Li, USENIX ATC 2001), optionally with chains.
+//! Multi-queue replacement (Zhou, Philbin and Li, USENIX ATC 2001). `mq-chain` also evicts a key sequence from its end.
 //!
 //! A key's frequency is the number of its uses, and the key is in the queue numbered log2(frequency). The victim is the
-//! coldest key of the lowest queue. A key that goes unused for a period, the *lifetime*, drops one queue. [`EvictedKeyHistory`]
-//! remembers an evicted key's frequency for a while, in case the key is written again.
+//! coldest key of the lowest queue. A key that goes unused for a period, the *lifetime*, drops one queue.
+//! [`EvictedKeyHistory`] remembers an evicted key's frequency for a while, in case the key is written again.
 //!
 //! The lifetime is measured on a clock that uses of keys advance, and a hit advances it far more than a new key. A store
 //! that is small for its workload has few hits, so its clock runs slowly, and reused keys stay in the high queues while
@@ -45,7 +45,7 @@ impl QueueEntry {
     }
 }
 
-/// The policies `mq` and `mq-chain`.
+/// The multi-queue eviction policies, `mq` and `mq-chain`, which keep keys in queues by how often they were used.
 pub(super) struct MultiQueuePolicy {
     links: SlotLinkTable<QueueEntry>,
     queues: Vec<SlotList>,
@@ -96,8 +96,8 @@ impl MultiQueuePolicy {
         Some(entry)
     }
 
-    /// Moves a slot to the hot end of the queue that `entry` names. Under `mq-chain`, if `after` (the previous key of the
-    /// run) is in that queue, the slot is instead placed so that it is evicted just before `after`.
+    /// Moves a slot to the hot end of the queue that `entry` names. Under `mq-chain`, if `after` (the key that the same
+    /// process used before it) is in that queue, the slot is instead placed so that it is evicted just before `after`.
     fn move_to_hot_end_or_predecessor(&mut self, slot: Slot, entry: QueueEntry, after: Option<Slot>) {
         let is_in_queue = |slot: &Slot| self.links.get(*slot).is_some_and(|other| other.queue == entry.queue);
         let position = match after.filter(|after| self.chain && is_in_queue(after)) {
@@ -113,7 +113,7 @@ impl MultiQueuePolicy {
     fn advance_clock_and_demote_idle(&mut self, ticks: u32) {
         self.clock = self.clock.wrapping_add(ticks);
         // Make the lifetime at least two hits long. In a tiny store, a key could otherwise be demoted before the next key
-        // of its run is queued after it.
+        // that the same process uses is queued after it.
         let lifetime = self.period_ticks(self.options.lifetime_percent).max(2 * HIT_TICKS);
         for queue in 1..self.options.queues {
             if let Some(slot) = self.queues[usize::from(queue)].coldest()

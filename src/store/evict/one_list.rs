@@ -1,4 +1,4 @@
-//! The policies with one list: `fifo`, `lru`, and `lru-chain`, which evicts the keys of a run from its end.
+//! The policies with one list: `fifo`, `lru`, and `lru-chain`, which evicts keys that a process used in a row, last first.
 
 use super::list::{ListInsertPosition, SlotLinkTable, SlotList};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};

@@ -1,9 +1,9 @@
-//! The eviction order of a store. It combines a policy, the keys that a reserve protects, the young keys, and the runs by
-//! which the chain policies order keys.
+//! The eviction order of a store. It combines a policy, the keys that a tenant's reserve protects, the keys that were just
+//! closed, and the sequences of keys that one process used in a row, which `lru-chain` and `mq-chain` evict from the end.
 //!
-//! Several calls take `is_linked`, which tells whether an earlier key of a run still exists, unpinned and in the same
-//! tenant. A key is placed next to its predecessor only if so. If not, the predecessor's slot may have been reused, or
-//! may lie in a range that searches for a victim skip.
+//! Several calls take `is_linked`, which tells whether an earlier key of a sequence still exists, unpinned and in the same
+//! tenant. A key is placed next to its predecessor only if so. If not, the predecessor's slot may have been reused, or may
+//! lie in a range that searches for a victim skip.
 
 use std::time::Instant;
 
@@ -51,8 +51,8 @@ impl Order {
         TenantNumberAndSize { number, keys: self.len() }
     }
 
-    /// Records a use of a key, and places the key next to the previous key of its run if possible. Returns that previous
-    /// key if so. `apply` must report the use to the policy, and pass its own second argument on as `after`.
+    /// Records a use of a key. If possible, places the key next to the key that the same process used before it, and
+    /// returns that earlier key. `apply` must report the use to the policy, and pass its own second argument on as `after`.
     fn record_use(
         &mut self,
         access: Option<KeyAccess>,
@@ -66,8 +66,8 @@ impl Order {
             return None;
         };
         let slot = access.id.slot();
-        // A key that is used again within one run keeps its place, so that the keys that followed it are still evicted
-        // first. It moves only if the use takes it to another queue.
+        // A key that a process uses again within one sequence of keys keeps its place, so that the keys that followed it
+        // are still evicted first. It moves only if the use takes it to another queue.
         let is_repeat = self.runs.record_access(&access, self.len());
         let old_queue = self.policy.heat(slot).map(Heat::queue).filter(|_| is_repeat);
         apply(&mut *self.policy, is_repeat.then_some(slot));
@@ -105,8 +105,7 @@ impl Order {
         self.record_use(access, is_linked, |policy, after| policy.touch(id.slot(), after));
     }
 
-    /// Records that a value was closed and published. The value counts as young, and so is evicted last, until it is
-    /// renamed or a short time has passed.
+    /// Records that a value was closed and published. It is evicted last until it is renamed or a short time has passed.
     pub fn finished(
         &mut self,
         (id, tenant): (NodeId, u32),
@@ -118,8 +117,8 @@ impl Order {
         self.record_close_and_publication(self.as_sole_tenant(tenant), id, key, by, is_linked);
     }
 
-    /// Records that a value of `tenant` was closed and published, and is now young. Unlike [`Order::finished`], it takes
-    /// the tenant's own key count, so it suits a store with several tenants.
+    /// Records that a value of `tenant` was closed and published, so that it is evicted last for a moment. Unlike
+    /// [`Order::finished`], it takes the tenant's own key count, so it suits a store with several tenants.
     pub(in crate::store) fn record_close_and_publication(
         &mut self,
         tenant: TenantNumberAndSize,
@@ -155,8 +154,8 @@ impl Order {
         self.record_publication_or_rename(self.as_sole_tenant(0), id, key, by, is_linked);
     }
 
-    /// Records that a value of a tenant was published or renamed. If the value is placed next to its predecessor in its
-    /// run, returns that predecessor.
+    /// Records that a value of a tenant was published or renamed. If the value is placed next to the key that the same
+    /// process used before it, returns that key.
     pub(in crate::store) fn record_publication_or_rename(
         &mut self,
         tenant: TenantNumberAndSize,
@@ -171,14 +170,13 @@ impl Order {
         self.record_use(access, is_linked, |policy, after| policy.insert(id.slot(), Admission { key, after }))
     }
 
-    /// Turns young keys into normal candidates for eviction: those that are old enough, and the oldest ones if too many
-    /// of the scope's keys are young. Call it before searching `scope` for a victim. `keys` is the number of keys in the
-    /// scope.
+    /// Turns just-closed keys, which are evicted last, into normal candidates for eviction: those that are old enough, and
+    /// the oldest ones if the scope has too many. Call it before searching `scope`, which has `keys` keys, for a victim.
     pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
         self.unprotect_some_young_keys(scope, keys, usize::MAX, is_linked);
     }
 
-    /// Like [`Order::grow_up`], but ends the youth of at most `most` keys. Returns `false` if more keys may be due.
+    /// Makes up to `most` just-closed keys normal candidates for eviction. Returns `false` if more may be due.
     pub(in crate::store) fn unprotect_some_young_keys(
         &mut self,
         scope: SearchScope,
@@ -200,7 +198,7 @@ impl Order {
         false
     }
 
-    /// Whether a key is young, and so is evicted only if no other key can be.
+    /// Whether a key was just closed or awaits its rename, and so is evicted only if no other key can be.
     pub fn is_young(&self, slot: Slot) -> bool {
         self.young.contains(slot)
     }
@@ -210,8 +208,8 @@ impl Order {
         self.young.is_within_protection_period(slot)
     }
 
-    /// Takes a young key out of the policy, so that searches for a victim do not meet it again until it is used or stops
-    /// being young.
+    /// Takes a just-closed key out of the policy, so that searches for a victim do not meet it again until it is used or
+    /// becomes a normal candidate for eviction.
     pub fn hold_young(&mut self, slot: Slot) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
@@ -259,7 +257,7 @@ impl Order {
         }
     }
 
-    /// Puts a key back into the policy if it was taken out, either for its tenant's reserve or for being young.
+    /// Puts a key back into the policy if it was taken out, either for its tenant's reserve or because it was just closed.
     fn return_to_policy(&mut self, slot: Slot) {
         if let Some(heat) = self.protected.take(slot).or_else(|| self.young.mark_back_in_policy(slot)) {
             self.policy.restore(slot, heat);
@@ -293,14 +291,14 @@ impl Order {
         self.return_to_policy(slot);
     }
 
-    /// Records that a tenant's key was unpinned or its fence has opened, so that victim searches stop skipping its keys.
+    /// Makes victim searches stop skipping a tenant's keys, after a key was unpinned or a removal reopened the tenant.
     pub fn unpinned(&mut self, tenant: u32) {
         self.policy.forget_passed(Some(tenant));
         self.policy.forget_passed(None);
     }
 
-    /// Moves a victim that could not be deleted to the back of its eviction queue and makes it young, so that later
-    /// evictions try other keys first.
+    /// Moves a victim that could not be deleted to the back of its eviction queue and protects it like a just-closed key,
+    /// so that later evictions try other keys first.
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
         self.return_to_policy(slot);
         if self.move_to_back(slot) {
@@ -338,7 +336,7 @@ impl Order {
         has_ended
     }
 
-    /// All slots, coldest first.
+    /// All slots with their ranks, in the order of eviction.
     pub fn all(&self) -> Vec<(Slot, Heat)> {
         self.all_later()()
     }
@@ -351,7 +349,7 @@ impl Order {
         Box::new(move || {
             let mut rest = rest();
             if !young.is_empty() {
-                // Young keys that were taken out of the policy belong at the hot end of their queues. Appending them
+                // Just-closed keys that were taken out of the policy belong at the hot end of their queues. Appending them
                 // achieves that, because the sort by queue is stable.
                 rest.extend(young);
                 rest.sort_by_key(|(_, heat)| heat.queue());

@@ -43,12 +43,12 @@ impl ReserveProtectedKeys {
         self.links.get(slot).is_some()
     }
 
-    /// A tenant's keys, coldest first.
+    /// A tenant's keys that its reserve protects, in the order of their eviction.
     pub(super) fn of_tenant(&self, tenant: u32) -> impl Iterator<Item = Slot> + '_ {
         self.queues.get(&tenant).into_iter().flat_map(|queue| self.links.iter(queue))
     }
 
-    /// All keys, tenant by tenant and coldest first.
+    /// All keys with their ranks, tenant by tenant, and each tenant's in the order of their eviction.
     pub(super) fn all(&self) -> Vec<(Slot, Heat)> {
         let slots = self.queues.values().flat_map(|queue| self.links.iter(queue));
         slots.filter_map(|slot| Some((slot, self.links.get(slot)?.1))).collect()

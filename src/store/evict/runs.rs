@@ -1,15 +1,15 @@
-//! Runs: the keys that one process has used in a row in one tenant. The chain policies evict a run from its end.
+//! Key sequences: the keys that one process used in a row in one tenant. `lru-chain` and `mq-chain` evict the last first.
 //!
 //! An inference engine reads the cached blocks of a prompt in order, and then publishes the remaining blocks in order. A
 //! block is useful only together with the blocks before it, so a prompt is best evicted from its end. In any stretch of a
-//! process's uses, the blocks of each prompt appear in order, whatever the directory layout, the threads and the
-//! concurrent requests. Engines do not mark where a prompt ends, and a run need not know: one run may hold many prompts.
+//! process's uses, the blocks of each prompt appear in order, whatever the directory layout, the threads and the concurrent
+//! requests. Engines do not mark where a prompt ends, and that does no harm: one sequence may hold many prompts.
 //!
-//! A run must end at some point, because each new key is evicted before the run's first key, however old that key is.
-//! Ending a run may split a prompt, whose start is then evicted a little before its rest. To make that rare, a run ends
-//! only when it is too old or too long. Once past a limit, it ends where a new request seems to begin; at twice that
-//! limit, it ends anywhere. A run's age is not a time, but the number of keys that the whole store has placed in the
-//! order since it began.
+//! A sequence must end at some point, because each new key is evicted before its first key, however old that key is. Ending
+//! a sequence may split a prompt, whose start is then evicted a little before its rest. To make that rare, a sequence ends
+//! only when it is too old or too long. Once past a limit, it ends where a new request seems to begin; at twice that limit,
+//! it ends anywhere. Its age is not a time, but the number of keys that the whole store has placed in the order since it
+//! began.
 
 use std::time::Instant;
 
@@ -56,7 +56,7 @@ pub(in crate::store) struct TenantNumberAndSize {
     pub(in crate::store) keys: usize,
 }
 
-/// One use of a key, with the facts that decide which run the use belongs to.
+/// One use of a key, with the facts that decide to which process's sequence of keys the use belongs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct KeyAccess {
     pub(super) by: Use,
@@ -71,7 +71,7 @@ impl KeyAccess {
     }
 }
 
-/// The process and tenant that a run belongs to.
+/// The process and the tenant to which a sequence of keys used in a row belongs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ProcessAndTenant {
     process: u32,
@@ -79,11 +79,11 @@ struct ProcessAndTenant {
 }
 
 struct KeyAccessRun {
-    /// The value of [`AccessRunsByProcess::clock`] when the run began.
+    /// The value of [`AccessRunsByProcess::clock`] when the process used the first key of this sequence.
     began: u64,
     last: KeyAccess,
     keys: HashSet<NodeId>,
-    /// For each queue of the policy, the run's keys in the order in which they entered it. Some may have left it since.
+    /// For each queue of the policy, the sequence's keys in the order in which they entered it. Some may have left since.
     queues: [Vec<NodeId>; MAX_QUEUES as usize],
 }
 
@@ -92,15 +92,15 @@ impl KeyAccessRun {
         KeyAccessRun { began, last: first, keys: HashSet::new(), queues: Default::default() }
     }
 
-    /// Guesses whether a new request begins with `next`. The signs are a pause, a read after a publication (a request
-    /// reads before it publishes), and a read of a key that the run already has (requests share their first keys).
+    /// Guesses whether a new inference request begins with `next`. The signs are a pause, a read after a publication (a
+    /// request reads before it publishes), and a read of a key that the sequence already has (requests share first keys).
     fn suggests_new_request(&self, next: &KeyAccess) -> bool {
         let has_paused = next.by.at.saturating_duration_since(self.last.by.at) > limits::RUN_PAUSE;
         has_paused || !next.publishes && (self.last.publishes || self.keys.contains(&next.id))
     }
 
-    /// Returns whether the run must end before the use `next`, because it is too old or too long. `clock` is the current
-    /// `AccessRunsByProcess::clock`, and `store_keys` is the number of keys in the store.
+    /// Returns whether this sequence of keys must end before the use `next`, because it is too old or too long. `clock` is
+    /// the current `AccessRunsByProcess::clock`, and `store_keys` is the number of keys in the store.
     fn is_too_old_or_long_for(&self, next: &KeyAccess, clock: u64, store_keys: usize) -> bool {
         if next.id == self.last.id && next.publishes {
             // The last key is published again, as when a temporary file is renamed. That is not a new use.
@@ -109,25 +109,25 @@ impl KeyAccessRun {
         let divisor = if self.suggests_new_request(next) { 2 } else { 1 };
         let limit = |keys: usize| (2 * keys / limits::RUN_SHARE).max(limits::SHORTEST_RUN_BOUND) / divisor;
         clock - self.began >= limit(store_keys) as u64
-            // Also limit the run by its tenant's size. A tenant at its quota evicts only its own keys, and if one run
-            // covered them all, the newest would be evicted first.
+            // Also limit the sequence of keys by its tenant's size. A tenant at its quota evicts only its own keys, and if
+            // one sequence covered them all, the newest would be evicted first.
             || self.keys.len() >= limit(next.tenant.keys)
             || self.queues.iter().map(Vec::len).sum::<usize>() >= 2 * limits::RUN_KEYS / divisor
     }
 }
 
-/// The current run of each process in each tenant.
+/// For each process and tenant, the current sequence of keys that the process has used in a row.
 #[derive(Default)]
 pub(super) struct AccessRunsByProcess {
     runs: HashMap<ProcessAndTenant, KeyAccessRun>,
-    /// How many keys have been placed in the eviction order so far. The age of a run is measured by this count.
+    /// How many keys have been placed in the eviction order so far. This count measures the age of a sequence of keys.
     clock: u64,
 }
 
 tables!(AccessRunsByProcess { runs });
 
 impl AccessRunsByProcess {
-    /// Adds a use to its process's run, or begins a new run with it. Returns whether the run already had the key.
+    /// Adds a use to its process's sequence of keys, or begins a new one. Returns whether the sequence already had the key.
     pub(super) fn record_access(&mut self, access: &KeyAccess, store_keys: usize) -> bool {
         let client = access.run_owner();
         if self.runs.len() >= limits::RUNS && !self.runs.contains_key(&client) {
@@ -144,13 +144,13 @@ impl AccessRunsByProcess {
         is_repeat
     }
 
-    /// Counts a use by an unknown process, which ages all runs.
+    /// Counts a use of a key by an unknown process, which makes the key sequences of all processes older.
     pub(super) fn count_access_by_unknown_process(&mut self) {
         self.clock += 1;
     }
 
-    /// Notes that a key has entered a queue of the policy. Call `record` for the key's use first. Returns the key's
-    /// predecessor: of the same run's keys that are still in that queue (`is_in_queue`), the one that entered last.
+    /// Notes that a key has entered a queue of the policy. Call `record_access` first. Returns the key's predecessor: of
+    /// the keys in the same process's sequence that are still in that queue (`is_in_queue`), the one that entered last.
     pub(super) fn enter_queue_and_find_predecessor(
         &mut self,
         access: &KeyAccess,
@@ -175,8 +175,8 @@ mod tests {
     use crate::store::evict::{self, Heat, Order};
 
     const CHAINED: [PolicyName; 2] = [PolicyName::LruChain, PolicyName::MqChain];
-    /// The slots of the keys that fill the store. In a store of this size, a run may end at an age of 64 keys, and must
-    /// end at 128.
+    /// The slots of the keys that fill the store. In a store of this size, a sequence of keys that one process uses in a
+    /// row may end at an age of 64 keys, and must end at 128.
     const OLD_KEYS: Range<Slot> = 10_000..11_024;
 
     /// A store's eviction order, and the thread that uses it. The tests identify a key by its slot number.

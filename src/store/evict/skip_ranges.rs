@@ -42,7 +42,7 @@ impl SkipRange {
     }
 }
 
-/// The skip ranges of one list, at most one for each scope.
+/// The ranges of one list that searches for a victim skip: at most one per tenant, and one for searches of all tenants.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SkipRanges {
     by_scope: HashMap<SearchScope, SkipRange>,
@@ -140,7 +140,7 @@ mod tests {
         assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());
     }
 
-    /// Another tenant's run inserts its slots next to its own, which may be inside this scope's range.
+    /// Another tenant's new keys are inserted next to its earlier ones, which may be inside a skipped range.
     #[test]
     fn a_range_shrinks_past_slots_that_entered_in_its_middle() {
         let mut ranges = SkipRanges::default();

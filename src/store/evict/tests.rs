@@ -62,7 +62,7 @@ fn each_policy_evicts_its_own_victim() {
     }
 }
 
-/// One run fills a cache of three. The test checks the next two victims.
+/// One process fills a cache of three with keys in a row. The test checks the next two victims.
 #[test]
 fn a_run_goes_from_its_end_where_there_are_chains() {
     for (name, victim) in [
@@ -83,7 +83,7 @@ fn a_run_goes_from_its_end_where_there_are_chains() {
     }
 }
 
-/// When a run is read again, its keys move towards the hot end, and its last key is still evicted before its first.
+/// When a sequence of keys is read again, it moves towards the hot end, and its last key is still evicted before its first.
 #[test]
 fn a_run_that_is_read_again_keeps_its_shape() {
     for name in CHAINED {

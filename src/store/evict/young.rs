@@ -18,7 +18,7 @@ use super::{Heat, SearchScope, Slot};
 use crate::config::limits;
 use crate::tables::SplitMap;
 
-/// Why a key is young. Keys of an earlier variant are evicted first.
+/// Why a key is evicted last for now: it was just closed, or has a temporary name. An earlier variant is evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum YoungKeyReason {
     Closed,
@@ -33,9 +33,9 @@ impl YoungKeyReason {
         }
     }
 
-    /// How many of a scope's `keys` may be young. Above that number, a key of this kind stops being young early. A few
-    /// temporary files may always be young: a large one may have evicted nearly all other keys, and still awaits its
-    /// rename.
+    /// How many of a scope's `keys` may be protected as just closed. Above that number, a key of this kind loses its
+    /// protection early. A few temporary files are always protected: a large one may have evicted nearly all other keys,
+    /// and still awaits its rename.
     fn max_young_keys_among(self, keys: u64) -> u64 {
         match self {
             YoungKeyReason::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
@@ -45,7 +45,7 @@ impl YoungKeyReason {
     }
 }
 
-/// A key's position in the queues of young keys: its kind of youth, and a sequence number.
+/// A key's position in the queues of recently closed keys: the reason for its protection, and a sequence number.
 type YoungQueuePosition = (YoungKeyReason, u64);
 
 /// The eviction state of a key written too recently to be a normal victim.
@@ -54,7 +54,7 @@ struct YoungEntry {
     position: YoungQueuePosition,
     tenant: u32,
     since: Instant,
-    /// The key's predecessor in its run.
+    /// The key that the same process used before this one, next to which this key is placed in the eviction order.
     after: Option<NodeId>,
     /// Set while the key is taken out of the eviction policy, so that searches for a victim need not step over it. Holds
     /// the key's rank in the policy, and a sequence number that orders such keys by when they were taken out.
@@ -90,13 +90,13 @@ impl RecentlyClosedKeys {
         self.by_tenant.entry(tenant).or_default().insert(position, slot);
     }
 
-    /// The predecessor of a young key in its run.
+    /// The key that the same process used before this recently closed key.
     pub(super) fn predecessor(&self, slot: Slot) -> Option<NodeId> {
         self.entries.get(&slot)?.after
     }
 
-    /// Makes a key no longer young. If the key had been taken out of the policy, returns what is needed to put it back:
-    /// its rank and its predecessor in its run.
+    /// Ends a recently closed key's protection. If the key had been taken out of the policy, returns what is needed to put
+    /// it back: its rank, and the key that the same process used before it.
     pub(super) fn remove(&mut self, slot: Slot) -> Option<(Heat, Option<NodeId>)> {
         let YoungEntry { position, tenant, after, parked, .. } = self.entries.remove(&slot)?;
         self.all.remove(&position);
@@ -114,18 +114,18 @@ impl RecentlyClosedKeys {
         self.entries.get(&slot).is_some()
     }
 
-    /// Whether a young key is out of the policy.
+    /// Whether a recently closed key has been taken out of the eviction policy, so that searches need not step over it.
     pub(super) fn is_out_of_policy(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.parked.is_some())
     }
 
-    /// Whether a key became young within the last [`limits::YOUNG`]. `contains` can stay true for longer, because old
-    /// entries are dropped only at a close, and before a search for a victim.
+    /// Whether a key was added within the last [`limits::YOUNG`]. `contains` can stay true for longer, because old entries
+    /// are dropped only at a close, and before a search for a victim.
     pub(super) fn is_within_protection_period(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.since.elapsed() <= limits::YOUNG)
     }
 
-    /// Notes that a young key was taken out of the policy.
+    /// Notes that a recently closed key was taken out of the eviction policy, where it had the rank `heat`.
     pub(super) fn mark_out_of_policy(&mut self, slot: Slot, heat: Heat) {
         if let Some(entry) = self.entries.get_mut(&slot) {
             self.last_sequence += 1;
@@ -133,16 +133,15 @@ impl RecentlyClosedKeys {
         }
     }
 
-    /// Notes that a young key returns to the policy; it stays young. Returns its saved rank, or `None` if it was not
-    /// taken out.
+    /// Notes that a key returns to the eviction policy, still protected. Returns its saved rank if it had been taken out.
     pub(super) fn mark_back_in_policy(&mut self, slot: Slot) -> Option<Heat> {
         let (heat, _) = self.entries.get_mut(&slot)?.parked.take()?;
         self.parked -= 1;
         Some(heat)
     }
 
-    /// Returns the next key that should stop being young, with its tenant: one whose time is up, or else the scope's first
-    /// if too many of the scope's keys are young. `keys` is the number of keys in the scope.
+    /// Returns the next key that should become a normal candidate for eviction, with its tenant: one whose time is up, or
+    /// else the scope's first if too many of the scope's keys are protected. `keys` is the number of keys in the scope.
     pub(super) fn next_key_to_unprotect(
         &self,
         scope: SearchScope,
@@ -176,12 +175,12 @@ impl RecentlyClosedKeys {
         scope.map_or(Some(&self.all), |tenant| self.by_tenant.get(&tenant))
     }
 
-    /// The young keys of a scope: the temporary files last, and otherwise the oldest first.
+    /// The recently closed keys of one tenant or of all: the temporary files last, and otherwise the oldest first.
     pub(super) fn in_scope(&self, scope: SearchScope) -> impl Iterator<Item = Slot> + '_ {
         self.queue(scope).into_iter().flat_map(BTreeMap::values).copied()
     }
 
-    /// The young keys that are out of the policy, in the order in which they were taken out.
+    /// The recently closed keys that were taken out of the eviction policy, in the order in which they were taken out.
     pub(super) fn keys_out_of_policy(&self) -> Vec<(Slot, Heat)> {
         if self.parked == 0 {
             return Vec::new();
@@ -192,7 +191,7 @@ impl RecentlyClosedKeys {
         parked.into_iter().map(|(_, slot, heat)| (slot, heat)).collect()
     }
 
-    /// The number of young keys that are out of the policy.
+    /// The number of recently closed keys that were taken out of the eviction policy.
     pub(super) fn count_out_of_policy(&self) -> usize {
         self.parked
     }

@@ -23,11 +23,11 @@ pub(in crate::store) struct LimitState {
     pub(in crate::store) standing: RoomDivisionAmongPuts,
     /// The bytes that the put cannot evict. `None` if the limit is not a quota in bytes, or if nothing is in the put's way.
     pub(in crate::store) tally: Option<UnevictableBytesTally>,
-    /// The writer's reserve. A put that fits into it may exceed this limit.
+    /// The share of the store that is guaranteed to the writing tenant. A put that fits into it may exceed this limit.
     pub(in crate::store) reserve: Option<WriterReserveState>,
 }
 
-/// The writer's reserve, and what is in the put's way within its tenant.
+/// The bytes that are guaranteed to the writing tenant (its reserve), and the tenant's own bytes that the put cannot evict.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct WriterReserveState {
     pub(in crate::store) bytes: u64,
@@ -55,12 +55,13 @@ pub(in crate::store) enum FullLimitRemedy {
 pub(in crate::store) enum EvictionOutcome {
     /// Usage is down to the target.
     Enough,
-    /// Unevictable keys fill the limit, but the put may exceed it: it is within its reserve, or the keys are retained.
+    /// Unevictable keys fill the limit, but the put may exceed it: it is within its tenant's reserve, or the keys are
+    /// pinned only until a deadline.
     MayPass,
     /// The room is taken by values that are waiting, being published or being released, and will be evictable in a moment.
     RoomComes,
     Lacking,
-    /// The keeper's turn has ended first.
+    /// The time slice of the background eviction ended before the target was reached.
     TurnOver,
 }
 
@@ -68,7 +69,7 @@ pub(in crate::store) enum EvictionOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum PutStepAfterEviction {
     LookAgain,
-    /// The put goes on without this limit, and the keeper evicts the rest.
+    /// The put goes on without this limit, and background eviction frees the rest.
     Pass,
     /// The put sleeps until room may have come, and fails at its [`waiting_put_deadline`].
     Sleep,
@@ -83,7 +84,7 @@ pub(in crate::store) struct DiskSpaceSnapshot {
     pub(in crate::store) evictable: u64,
     /// The evicted bytes that the filesystem does not show as free yet.
     pub(in crate::store) coming: u64,
-    /// Whether the allocation would leave less free than the store's floor.
+    /// Whether the allocation would leave less free space than eviction tries to keep on the store's disk.
     pub(in crate::store) passes_floor: bool,
 }
 
@@ -91,13 +92,13 @@ pub(in crate::store) struct DiskSpaceSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum DiskAllocationStep {
     Evict,
-    /// The allocation goes ahead once the coming bytes have made enough room.
+    /// The allocation evicts nothing, and goes ahead once the filesystem has freed enough of the bytes already evicted.
     Await,
     Refuse,
 }
 
 impl DiskSpaceSnapshot {
-    /// An allocation evicts only if that alone can make its room, and fails only if the coming bytes cannot help either.
+    /// An allocation evicts only if that alone can make room, and fails only if even the pending frees cannot help.
     pub(in crate::store) fn next_step(self) -> DiskAllocationStep {
         if self.lacking > self.evictable.saturating_add(self.coming) {
             DiskAllocationStep::Refuse
@@ -126,7 +127,7 @@ impl LimitState {
         amount_still_to_free(self.used, self.level.target, self.adds, self.standing) > 0
     }
 
-    /// The room that a put of `bytes` would still lack if only `obstacle` and the firmer ones were left.
+    /// The room that a put of `bytes` would lack if only the bytes kept for `obstacle` or a stronger reason were left.
     fn missing_bytes(&self, bytes: u64, obstacle: UnevictableReason) -> u64 {
         let Some(tally) = self.tally else { return 0 };
         if self.reserve.is_some_and(|it| it.tally.unevictable(obstacle).saturating_add(bytes) <= it.bytes) {
@@ -176,14 +177,14 @@ pub(in crate::store) fn next_limit_and_remedy(
     rooms.iter().find(|room| room.lacks_room()).map(|room| (room, FullLimitRemedy::Evict))
 }
 
-/// The limit to evict for, after [`next_limit_and_remedy`] has chosen `room`. What a tenant frees for its own quota counts for the
-/// store too, so the first limit that lacks room comes first.
+/// The limit to evict for, after [`next_limit_and_remedy`] has chosen `room`. What a tenant frees for its own quota counts
+/// for the store too, so the first limit that lacks room comes first.
 pub(in crate::store) fn level_to_evict_for(rooms: &[LimitState], room: &LimitState) -> EvictionGoal {
     rooms.iter().find(|room| room.lacks_room()).unwrap_or(room).level
 }
 
 /// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
-/// may also exceed the store's quota within its reserve, and any limit where only retained keys are in its way.
+/// may also exceed the store's quota within its reserve, and any limit where only pins with a deadline are in its way.
 pub(in crate::store) fn after_eviction(limit: CapacityLimit, end: EvictionOutcome) -> PutStepAfterEviction {
     match end {
         _ if limit.is_of_disk() => PutStepAfterEviction::Pass,
@@ -194,8 +195,8 @@ pub(in crate::store) fn after_eviction(limit: CapacityLimit, end: EvictionOutcom
     }
 }
 
-/// Whether a put that sleeps under `limit` waits for the deletion of a victim, or for an earlier put, whose failure
-/// would free room.
+/// Whether a put that sleeps under `limit` waits for a victim's deletion, or for an earlier put that may yet fail and so
+/// free its room.
 pub(in crate::store) fn waits_for_deletion_or_earlier_put(
     limit: CapacityLimit,
     rooms: &[LimitState],
@@ -214,8 +215,8 @@ pub(in crate::store) fn should_requeue_behind_overwrites(
     !has_stepped_back && overwrites.any(|other| other > place)
 }
 
-/// The time at which a sleeping put fails. The timeout restarts whenever this put or an earlier one comes closer to its
-/// room, which happens only a limited number of times. The timeout is longer while the put [`waits_for_deletion_or_earlier_put`].
+/// The time at which a sleeping put fails. The timeout restarts whenever this put or an earlier one comes closer to having
+/// room, which can happen only so often. It is longer while the put [`waits_for_deletion_or_earlier_put`].
 pub(in crate::store) fn waiting_put_deadline(
     first_slept_at: Instant,
     advanced_at: Option<Instant>,
@@ -231,7 +232,7 @@ mod tests {
     use crate::store::index::tenant_entry::Usage;
     use crate::store::index::waiting::{ExactlyCountedLimit, PutQueuePosition, WaitingPutQueue};
 
-    /// The bytes behind each obstacle, firmest first, and then the evictable ones.
+    /// The bytes that are unevictable for each reason, the strongest reason first, and then the evictable bytes.
     type Content = [u64; 7];
 
     /// Every content with fewer than `base` bytes of each kind.

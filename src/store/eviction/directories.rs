@@ -67,13 +67,13 @@ impl NearlyFullLimits {
 }
 
 impl Evicting {
-    /// Reclaims each tenant's empty directories beyond its allowance. Returns whether the turn has ended first.
+    /// Deletes each tenant's empty directories beyond those it may keep. Returns whether the time slice ended first.
     pub(in crate::store) fn reclaim_directories(&self, turn: TimeSlice) -> bool {
         let space = self.quotas.sample_disk(0).ok();
         let lacks_inodes = space.is_some_and(|space| {
             space.available_inodes < 2 * free_inodes_floor(&space) + self.disk.min_free_inodes(&space)
         });
-        // Other programs can leave the store no room at all for a while, and that must not cost a program its fixed directories.
+        // Other programs can fill the disk for a while, and that must not cost a program the directories it relies on.
         let least_disk_bytes = space
             .map_or(u64::MAX, |space| free_floor(&space))
             .min(4 * limits::KEPT_DIRECTORIES as u64 * GRANT_BLOCK_BYTES);

@@ -23,8 +23,8 @@ impl Evicting {
         }
     }
 
-    /// Scans one batch for deadlines, and deletes one batch of expired keys, each for one turn at most. Returns the time
-    /// until there is more to do.
+    /// Scans one batch of keys for times to live, and deletes one batch of expired keys, each for one time slice at most.
+    /// Returns the time until there is more to do.
     pub(in crate::store) fn scan_deadlines_and_delete_expired(&self, turn: TimeSlice) -> Duration {
         if !self.lifetimes.ttls().is_any_ttl_in_use() || !self.settings.evicts {
             return Duration::MAX;
@@ -47,8 +47,8 @@ impl Evicting {
                 let index = self.index.lock();
                 index.linked(*id).is_ok_and(|node| index.is_fence_closed(node.tenant))
             };
-            // Skip a tenant whose fence is closed, since its removal deletes the key. `Busy` only means that the store is
-            // stopping, so it is not logged.
+            // Skip a tenant that a removal has closed, since the removal deletes the key. `Busy` only means that the store
+            // is stopping, so it is not logged.
             if !closed
                 && let Err(e) = self.evict(*id, Reason::Expired)
                 && e.kind() != Kind::Busy

@@ -35,7 +35,7 @@ use crate::sync::{Condvar, Mutex};
 /// Evicts and expires keys.
 pub(crate) struct Evicting {
     relief: Mutex<relief::DiskShortageHistory>,
-    /// The bytes that each tenant's puts have evicted from its reserve for disk space beyond their need (`swap.rs`).
+    /// By tenant, the bytes that its puts evicted from its own reserve beyond their need. Later puts evict so much less.
     swap_credits: Mutex<BytesByTenant>,
     /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
     departed: Condvar,

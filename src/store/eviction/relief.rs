@@ -1,9 +1,9 @@
 //! Stops evicting for disk space when evicting does not help.
 //!
-//! If other programs' use of the disk grows by more than twice the floor during a shortage, they are taking the space
-//! that eviction frees, so eviction pauses. Each time that this recurs, the pause is longer and less growth triggers it.
-//! So a program that takes all the space it can get makes the store evict about three times the floor, instead of every
-//! key.
+//! Eviction keeps some disk space free: the *floor*. If other programs' use of the disk grows by more than twice the floor
+//! during a shortage, they are taking the space that eviction frees, so eviction pauses. Each time that this recurs, the
+//! pause is longer and less growth triggers it. So a program that takes all the space it can get makes the store evict
+//! about three times the floor, instead of every key.
 //!
 //! A value that can never fit must not evict every key either. Its length is unknown until it is closed, so eviction for
 //! growing values stops when the existing keys are down to an eighth of the disk space that other programs do not use. A

@@ -1,4 +1,4 @@
-//! Evicts for every limit, on behalf of the keeper, a command or a writer that lacks room.
+//! Evicts for every limit, on behalf of the background keeper thread, a command or a writer that lacks room.
 //! `victims.rs` chooses each key, and `victim.rs` deletes it.
 //!
 //! # Eviction (docs/reference/capacity.md)
@@ -93,7 +93,7 @@ impl Evicting {
         self.evict_to_level_in_time_slice(level, by, TimeSlice::endless())
     }
 
-    /// Like [`Evicting::evict_to_level`], but stops when the turn is over.
+    /// Like [`Evicting::evict_to_level`], but stops when the time slice `turn` is over.
     pub(super) fn evict_to_level_in_time_slice(
         &self,
         level: EvictionGoal,
@@ -134,7 +134,7 @@ impl Evicting {
                 break EvictionOutcome::Lacking;
             }
             if turn.is_over() {
-                // If every deletion failed, do not ask for another turn, or a broken disk would keep the keeper spinning.
+                // If every deletion failed, ask for no more time, or a broken disk would keep the thread spinning.
                 break if keys == 0 && !victims.stuck.is_empty() {
                     EvictionOutcome::Lacking
                 } else {
@@ -145,7 +145,7 @@ impl Evicting {
         EvictionResult { keys, end, most_left: victims.most }
     }
 
-    /// Evicts the keys that [`Evicting::choose_victims_above_reserves`] has chosen.
+    /// Evicts, for a waiting put, the chosen `keys` that lie beyond their tenants' reserves (guaranteed shares).
     pub(in crate::store) fn evict_chosen_keys_above_reserves(
         &self,
         keys: Vec<NodeId>,

@@ -18,7 +18,7 @@ pub(super) struct OwnReserveEvictionBudget<'a> {
 }
 
 impl<'a> OwnReserveEvictionBudget<'a> {
-    /// `short` is by how much the limit is exceeded, with the value.
+    /// Computes the budget of a put that `adds` this much. `short` is by how much the limit is exceeded, including the put.
     pub(super) fn new(
         evicting: &'a Evicting,
         tenant: u32,
@@ -28,7 +28,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
     ) -> Self {
         let left = match limit {
             _ if limit.amount_in(adds) == 0 => 0,
-            // The search within a tenant has covered its reserve already.
+            // For these limits the ordinary search for a victim stays within the tenant, and already takes reserved keys.
             CapacityLimit::TenantQuota(_) | CapacityLimit::OwnerQuota(_) => 0,
             CapacityLimit::Quota | CapacityLimit::MaxKeys => u64::MAX,
             CapacityLimit::Inodes => adds.keys,
@@ -36,7 +36,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
                 // One more block allows for the growth of the store's own directories.
                 let mut credits = evicting.swap_credits.lock();
                 let needs = adds.bytes + GRANT_BLOCK_BYTES;
-                // A credit is dropped once the disk lacks no more than this put needs.
+                // Bytes that earlier puts evicted in excess are forgotten once the disk lacks no more than this put needs.
                 let credit = credits.remove(&tenant).filter(|_| short > needs).unwrap_or(0);
                 credits.extend((credit > needs).then(|| (tenant, credit - needs)));
                 needs.saturating_sub(credit)
@@ -60,7 +60,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
 }
 
 impl Evicting {
-    /// Drops the swap credit of a deleted tenant, because a new tenant may get its number.
+    /// Forgets the bytes that a deleted tenant's puts evicted beyond their need, because a new tenant may get its number.
     pub(in crate::store) fn forget_tenant(&self, number: u32) {
         self.swap_credits.lock().remove(&number);
     }

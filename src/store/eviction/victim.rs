@@ -1,4 +1,4 @@
-//! Evicts one key: takes a lease without waiting, locks the key, checks it again, deletes its record and node, and reports that.
+//! Evicts one key, unless a removal has closed its tenant: locks it, checks it again, deletes it, and reports that.
 
 use std::sync::atomic::Ordering;
 
@@ -26,7 +26,7 @@ impl Evicting {
         let evicted = self.evict_unless_changed(id, &tenant_epoch, reason);
         self.records.count_deleted_records_still_open(1);
         if evicted.is_err() && tenant_epoch.fence.admits(tenant_epoch.epoch).is_err() {
-            // A removal has closed the tenant's fence and will delete the victim, so do not count a failed eviction.
+            // A removal has closed the tenant and will delete the victim, so do not count a failed eviction.
             return evicted.map(|_| false);
         }
         let of_store = self.counters.get();

@@ -48,7 +48,7 @@ pub(in crate::store) enum EvictionRequester {
 }
 
 impl EvictionRequester {
-    /// An operation of this tenant that publishes nothing yet.
+    /// A requester for a tenant's operation that needs room but publishes nothing yet, such as a write or a create.
     pub(in crate::store) fn writer(tenant: u32, replaces: Option<NodeId>) -> EvictionRequester {
         EvictionRequester::Writer { tenant, replaces, adds: Usage::default(), place: PutQueuePosition::LAST }
     }
@@ -192,7 +192,8 @@ impl<'a> VictimChooser<'a> {
         }
     }
 
-    /// Takes room from later puts, if nothing is being evicted and only the room of other puts is lacking.
+    /// Takes over the space that later puts have freed, if nothing is being evicted and only the space set aside for other
+    /// puts is lacking. Returns whether it got any.
     fn takes_room_of_later_puts(&self, index: &mut Index, lacking: u64) -> bool {
         let limit = self.level.limit;
         let Some(account) = limit.waiting_puts_account() else { return false };
@@ -222,7 +223,7 @@ impl<'a> VictimChooser<'a> {
         }
     }
 
-    /// Looks among the keys that the writer's own reserve protects.
+    /// Looks for a victim among the keys within the writing tenant's own reserve (its guaranteed share of the store).
     fn find_victim_in_reserve(&mut self, index: &mut Index, put: RoomRequest) -> VictimChoice {
         let level = self.level;
         let adds = self.by.usage_to_add();
@@ -348,7 +349,7 @@ impl Evicting {
                 }
                 Search::Again if require_blocking_allowed("a long search").is_err() => break,
                 Search::Again => {}
-                // Another thread may have evicted the surplus meanwhile.
+                // Meanwhile another thread may have evicted the keys that tenants held above their reserves.
                 Search::Nothing if CapacityLimit::Quota.used(&index) != used_before => {
                     return Err(EvictionOutcome::RoomComes);
                 }
@@ -358,7 +359,7 @@ impl Evicting {
         Ok(victims)
     }
 
-    /// Claims a key of [`Evicting::choose_victims_above_reserves`], unless other evictors have taken it or the surplus meanwhile.
+    /// Claims a chosen key for eviction, unless it is gone, is already claimed, or its tenant's reserve now protects it.
     pub(super) fn claim_victim_above_reserve(
         &self,
         id: NodeId,
@@ -403,8 +404,7 @@ impl Evicting {
     }
 
     /// Chooses the next victim. If the limit is a tenant's quota, the victim comes from that tenant. For any other limit,
-    /// tries in order: the tenants that exceed their share of the limit (`payers`), and all keys that no reserve
-    /// protects.
+    /// tries first the tenants that exceed their share of the limit (`payers`), then all keys that no reserve protects.
     fn next_victim(
         &self,
         index: &mut Index,
@@ -413,8 +413,8 @@ impl Evicting {
         payers: &mut Vec<u32>,
         except: VictimSearchExclusions<'_>,
     ) -> Search {
-        // While the limit itself is not exceeded, the keeper is only making room in advance. In that case it spares the
-        // newest value, and for a tenant's own quota also that tenant's reserve and its last key.
+        // While the limit itself is not exceeded, background eviction is only making room in advance. In that case it
+        // spares the newest value, and for a tenant's own quota also that tenant's reserve and its last key.
         let leaving = index.usage_being_evicted(level.limit.tenant());
         let staying =
             level.limit.used_by_published_records(index).saturating_sub(level.limit.amount_in(leaving));

@@ -1,6 +1,6 @@
-//! Background eviction: once a limit's use is above the high watermark, the keeper evicts down to the low one.
+//! Background eviction: once a limit's use is above the high watermark, keys are evicted down to the low one.
 //!
-//! Such an eviction takes as many turns as it needs, and each turn reads the limit's size again.
+//! Such an eviction takes as many time slices of the background thread as it needs. Each reads the limit's size again.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use crate::store::disk::free_space::free_bytes_to_keep_for_growth;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 use crate::store::threads::turn::TimeSlice;
 
-/// The background eviction that the keeper's next round continues.
+/// The background evictions that ran out of time, and that the next round of periodic work continues.
 #[derive(Default)]
 pub(super) struct UnfinishedEvictions {
     /// The most that each unfinished eviction may still free.
@@ -30,8 +30,8 @@ impl Evicting {
         self.evict_in_background(TimeSlice::endless());
     }
 
-    /// One round of background eviction. The tenants' limits share `turn`, and each limit of the store gets another.
-    /// Returns whether work is left.
+    /// One round of background eviction. The tenants' limits share the time slice `turn`, and each limit of the store gets
+    /// a slice of its own. Returns whether work is left.
     pub(in crate::store) fn evict_in_background(&self, turn: TimeSlice) -> bool {
         let mut unfinished = std::mem::take(&mut *self.unfinished.lock());
         let has_skipped_tenants = self.evict_for_tenants(&mut unfinished, turn);
@@ -45,7 +45,7 @@ impl Evicting {
         is_work_left
     }
 
-    /// Evicts for the tenants' limits in rotation. Returns whether the turn has ended before the last of them.
+    /// Evicts for the tenants' limits in rotation. Returns whether the time slice ended before the last of them.
     fn evict_for_tenants(&self, unfinished: &mut UnfinishedEvictions, turn: TimeSlice) -> bool {
         let limits = self.limits_of_tenants();
         unfinished.evictions.retain(|limit, _| limit.tenant().is_none() || limits.contains(limit));

@@ -11,8 +11,7 @@ use crate::store::counters::Counters;
 use crate::store::index::NodeId;
 use crate::sync::Mutex;
 
-/// The state of recent client threads, by thread id. The least recent thread is dropped when the table is
-/// full.
+/// The state of recent client threads, by thread id. The least recent thread is dropped when the table is full.
 pub(in crate::store) struct ClientThreads(Mutex<LruCache<u32, ClientThread>>);
 
 tables!(ClientThreads { 0 });
@@ -54,8 +53,7 @@ impl Default for ClientThreads {
 }
 
 impl ClientThreads {
-    /// Updates the state of a thread. Also returns the state of a thread that was dropped from the table to
-    /// make room.
+    /// Updates the state of a thread. Also returns the state of any thread that was dropped from the table to make room.
     pub(in crate::store) fn update_thread_state<T>(
         &self,
         tid: u32,

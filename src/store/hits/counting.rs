@@ -91,8 +91,7 @@ impl HitCounter {
         }
     }
 
-    /// Counts a miss for the tenant of a directory. A missing name in the root is a tenant, not a key, and is
-    /// not counted.
+    /// Counts a miss for the tenant of a directory. A missing name in the root is a tenant, not a key, and is not counted.
     pub(crate) fn count_miss(&self, dir: NodeId) {
         if let Ok(tenant) = self.index.lock().tenant_of(dir) {
             self.increment(&tenant.home.counters, |c| &c.misses);
@@ -154,8 +153,7 @@ impl HitCounter {
         }
     }
 
-    /// Notes that a thread creates a name, so that its preceding look-up of that name is not counted as a
-    /// miss.
+    /// Notes that a thread creates a name, so that its preceding look-up of that name is not counted as a miss.
     pub(crate) fn cancel_miss_for_created_name(
         &self,
         tid: u32,
@@ -193,8 +191,7 @@ impl HitCounter {
         }
     }
 
-    /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes
-    /// read.
+    /// Records a use of a linked value in the eviction order, and counts a hit. Adds nothing to the tenant's bytes read.
     pub(crate) fn record_use_and_count_hit(&self, id: NodeId, opener: Option<Opener>) {
         if self.record_use_without_hit(id, opener) {
             self.count_hit(id, 0);

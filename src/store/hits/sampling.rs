@@ -11,7 +11,7 @@ use crate::store::report::sizing::estimator::KeyUse;
 use crate::store::report::sizing::miniature::SimulatedByteLimits;
 
 impl HitCounter {
-    /// Records for the estimates that a look-up found no entry `name` in a directory of a tenant.
+    /// Tells the hit-ratio estimator that a look-up found no entry `name` in a directory of a tenant.
     pub(in crate::store) fn sample_miss(
         &self,
         index: IndexLockGuard<'_>,
@@ -25,14 +25,14 @@ impl HitCounter {
         self.sizing.0.lock().record_miss(digest.low());
     }
 
-    /// Records for the estimates that a value was opened for reading.
+    /// Tells the hit-ratio estimator that a value was opened for reading.
     pub(in crate::store) fn sample_hit(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) {
         if let Some(access) = self.access_for_estimator(index, id, digest) {
             self.sizing.0.lock().record_hit(access);
         }
     }
 
-    /// Records for the estimates that a value was published, perhaps in place of another one.
+    /// Tells the hit-ratio estimator that a value was published, perhaps in place of another one.
     pub(in crate::store) fn sample_put(
         &self,
         index: IndexLockGuard<'_>,
@@ -45,7 +45,7 @@ impl HitCounter {
         }
     }
 
-    /// Records for the estimates that a value was renamed from one key to another, perhaps in place of another one.
+    /// Tells the hit-ratio estimator that a value was renamed from one key to another, perhaps in place of another value.
     pub(in crate::store) fn sample_rename(
         &self,
         index: IndexLockGuard<'_>,
@@ -62,8 +62,7 @@ impl HitCounter {
     fn access_for_estimator(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) -> Option<KeyUse> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
-        // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average
-        // usage.
+        // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average usage.
         let quota = &self.settings.quota;
         let store_bytes =
             self.quotas.quota_bytes() / 200 * (u64::from(quota.low_percent) + u64::from(quota.high_percent));
@@ -77,7 +76,7 @@ impl HitCounter {
         })
     }
 
-    /// The estimates of the store and its tenants; or of one tenant alone.
+    /// The hit ratios that other quotas would give: for the store and its tenants, or for the tenant `only` alone.
     pub(crate) fn hit_ratio_estimates(&self, only: Option<&Tenant>) -> SizingReport {
         let index = self.index.lock();
         let store_quota = self.quotas.quota_bytes();

@@ -21,8 +21,7 @@ fn may_precede_in_run(nodes: &NodeTable, tenant: u32, id: NodeId) -> bool {
 }
 
 impl Index {
-    /// Links a pending node under its parent, which must be a linked directory. Returns the node that it replaced, now an
-    /// orphan.
+    /// Links a pending node under its parent, which must be a linked directory. Returns the replaced node, now unlinked.
     pub fn link(&mut self, id: NodeId, blocks: u64, now: Timespec) -> Result<Option<NodeId>> {
         let replaced = self.link_without_eviction_order(id, blocks, now)?;
         self.published(id, None, None);
@@ -38,8 +37,8 @@ impl Index {
         self.unlink(id, now)
     }
 
-    /// Returns the eviction order, together with the closure that its methods take as `is_linked`. The closure calls
-    /// [`may_precede_in_run`] for `tenant`.
+    /// Returns the eviction order, together with the closure that its methods take as `is_linked`. The closure tells
+    /// whether a node is a linked, unpinned key of `tenant` ([`may_precede_in_run`]).
     fn order_and_predecessor_check(
         &mut self,
         tenant: u32,
@@ -113,7 +112,8 @@ impl Index {
             }
             self.newest = Some(id);
             self.schedule_recount_if_overallocated(id, size_bytes.unwrap_or(u64::MAX));
-            // Let up to two keys stop being young at each close, so that they do not pile up while nothing is evicted.
+            // Just-closed keys are evicted last. End that for up to two of them at each close, so that they do not pile up
+            // while nothing is evicted.
             let nodes = &self.nodes;
             self.order.unprotect_some_young_keys(None, u64::MAX, 2, |tenant, id| {
                 may_precede_in_run(nodes, tenant, id)
@@ -121,8 +121,8 @@ impl Index {
         }
     }
 
-    /// Turns young values that are old enough into normal candidates for eviction. Call it before searching `tenant` for
-    /// a victim; `None` means all tenants. Returns `false` if it must be called again.
+    /// Makes the values that were protected after their close, and are now old enough, normal candidates for eviction. Call
+    /// it before searching `tenant` for a victim; `None` means all tenants. Returns `false` if it must be called again.
     pub(super) fn unprotect_due_young_keys(&mut self, tenant: Option<u32>) -> bool {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))

@@ -27,7 +27,7 @@ pub(super) struct TenantSums {
 #[derive(Default)]
 pub(in crate::store) struct RecomputedTotals {
     pub(super) tenants: HashMap<u32, TenantSums>,
-    /// The values in the attached directory.
+    /// The usage of the values that are served from the attached legacy directory.
     pub(super) served: Usage,
     /// The number of nodes that should be in the index's table of names.
     pub(super) named: u64,
@@ -65,7 +65,7 @@ impl RecomputedTotals {
             count(&mut self.served.bytes, bytes);
             count(&mut self.served.keys, 1);
         }
-        // A tenant's directory of pathless keys has no name.
+        // A tenant's directory for the keys that no path can name has no name itself, so it is not in the table of names.
         count(&mut self.named, (is_below_tenant || !node.name.is_empty()).into());
         count(&mut self.in_directories, is_below_tenant.into());
         let Some(dir) = &node.dir else { return };
@@ -79,7 +79,7 @@ impl RecomputedTotals {
     }
 }
 
-/// An audit in progress.
+/// The state of an audit, which recomputes the index's totals from its nodes in batches.
 struct TotalsAuditProgress {
     sums: RecomputedTotals,
     /// The slots that were visited.
@@ -111,12 +111,12 @@ impl NodeTable {
         self.slots.push(node);
     }
 
-    /// Adds nodes in the next slots. Must not be called during an audit.
+    /// Adds nodes in the next slots. Must not be called while an audit is recomputing the totals.
     pub(super) fn append(&mut self, nodes: Vec<Node>) {
         self.slots.append(nodes);
     }
 
-    /// Drops the node in the last slot. Must not be called during an audit.
+    /// Drops the node in the last slot. Must not be called while an audit is recomputing the totals.
     pub(super) fn pop(&mut self) {
         self.slots.pop();
     }
@@ -157,7 +157,7 @@ impl NodeTable {
         }
     }
 
-    /// Begins or continues the audit with up to `most` slots. Returns those slots, and the sums if the audit is complete.
+    /// Adds up to `most` more slots to the recomputed totals. Returns those slots, and the totals if they are complete.
     pub(in crate::store) fn recompute_totals_step(
         &mut self,
         most: usize,

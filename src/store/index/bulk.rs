@@ -294,7 +294,7 @@ impl<'a> BulkLoad<'a> {
         Ok((names, listings))
     }
 
-    /// Whether a value is both among its tenant's pathless keys and at its path.
+    /// Whether a value is listed both at its path and in its tenant's directory for the keys that no path can name.
     fn has_key_twice(&self, listings: &[LoadedDirectoryListing]) -> bool {
         let index = &*self.index;
         let pathless = listings.iter().filter(|(dir, ..)| index.is_pathless_dir(*dir));

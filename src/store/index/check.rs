@@ -15,17 +15,17 @@ use crate::sync::{Condvar, Mutex, MutexGuard};
 
 /// An index with at most this many nodes is checked after every change.
 const MAX_NODES_CHECKED_ON_EVERY_CHANGE: usize = 64;
-/// Sets how often a larger index is checked: with N nodes, once in every N / `NODES_CHECKED_PER_CHANGE` changes. Checking after
-/// every change would make tests with many keys slow.
+/// Sets how often a larger index is checked: with N nodes, once in every N / `NODES_CHECKED_PER_CHANGE` changes. Checking
+/// after every change would make tests with many keys slow.
 const NODES_CHECKED_PER_CHANGE: usize = 4;
 
 /// The index behind its lock. Debug builds check the index's invariants on unlock.
 pub(crate) struct CheckedIndexLock {
     index: Mutex<Index>,
-    /// Spaces out the checks of a large index. Each change adds `NODES_CHECKED_PER_CHANGE`, and the next check is due when the sum
-    /// reaches the number of nodes.
+    /// Spaces out the checks of a large index. Each change adds `NODES_CHECKED_PER_CHANGE`, and the next check is due when
+    /// the sum reaches the number of nodes.
     check_credit: AtomicUsize,
-    /// Held for the whole of `KeyTree::check_index_consistency`, because the table of nodes supports only one audit at a time.
+    /// Held throughout `KeyTree::check_index_consistency`, because only one recomputation of the totals can run at once.
     pub(in crate::store) auditing: Mutex<()>,
     /// The most table accesses that any thread has made between locking and unlocking the index.
     #[cfg(test)]
@@ -80,8 +80,7 @@ impl IndexLockGuard<'_> {
         guard.index.as_mut().is_some_and(|index| !signal.wait_until(index, deadline).timed_out())
     }
 
-    /// Checks the index if it changed and a check is due. Takes no `self`, so that it cannot shadow a method
-    /// of `Index`.
+    /// Checks the index if it changed and a check is due. Takes no `self`, so that it cannot shadow a method of `Index`.
     fn check_invariants_if_due(guard: &mut Self) {
         #[cfg(test)]
         if guard.index.is_some() {

@@ -1,8 +1,8 @@
 //! A compact map from readdir cookies to the entries of a directory.
 //!
-//! A new entry gets a cookie above all others, and only a name that returns reuses a cookie. So cookies are dense, and entries
-//! are kept in short sorted lists, here called runs (unrelated to the runs of eviction). A run stores each cookie as an
-//! offset from its base cookie. An entry costs about six bytes, where a plain map would take 25.
+//! A new entry gets a cookie above all others, and only a name that is created again reuses a cookie. So cookies are dense,
+//! and entries are kept in short sorted lists, called chunks. A chunk stores each cookie as an offset from its base cookie.
+//! An entry costs about six bytes, where a plain map would take 25.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

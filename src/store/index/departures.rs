@@ -1,7 +1,7 @@
-//! The victims that are being deleted.
+//! The victims of eviction that are being deleted.
 //!
 //! A victim counts as usage until its record is deleted. Meanwhile no other evicting thread chooses it, and all such
-//! threads treat its room as about to be freed.
+//! threads treat its space as about to be freed.
 
 use hashbrown::HashMap;
 
@@ -11,7 +11,7 @@ use super::{Index, NodeId};
 
 #[derive(Default)]
 pub(in crate::store) struct VictimsBeingDeleted {
-    /// Each victim, with the queue place of the put that evicts it.
+    /// Each victim, with the position in the queue of waiting puts of the put that evicts it.
     pub(in crate::store) victims: HashMap<NodeId, PutQueuePosition>,
 }
 
@@ -29,7 +29,7 @@ impl Index {
         self.departures.victims.keys().copied().filter(counts)
     }
 
-    /// The usage of [`Index::keys_being_evicted`].
+    /// The bytes and the number of the victims that are being deleted: those of one tenant, or for `None` of all tenants.
     pub(in crate::store) fn usage_being_evicted(&self, tenant: Option<u32>) -> Usage {
         let mut sum = Usage::default();
         for id in self.keys_being_evicted(tenant) {
@@ -38,8 +38,8 @@ impl Index {
         sum
     }
 
-    /// Credits a victim's room to the waiting put that chose the victim. Call it and unlink the victim without releasing
-    /// the index lock in between, so that no other put sees the room as free.
+    /// Credits a victim's space to the waiting put that chose the victim. Call it and unlink the victim without releasing
+    /// the index lock in between, so that no other put sees the space as free.
     pub(in crate::store) fn credit_victims_room_to_waiting_put(&mut self, id: NodeId) {
         let Some(&place) = self.departures.victims.get(&id) else { return };
         let Ok(node) = self.linked(id) else { return };

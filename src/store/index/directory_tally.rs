@@ -52,7 +52,6 @@ pub(in crate::store) struct ReclaimableEmptyDirectory {
 }
 
 impl Index {
-    /// Whether a node is a directory below a tenant.
     fn is_directory_below_tenant(&self, slot: Slot) -> bool {
         self.at(slot).dir.is_some() && self.at(slot).parent != ROOT_SLOT
     }
@@ -94,7 +93,8 @@ impl Index {
         }
     }
 
-    /// Updates the tally after a directory got its first entry or lost its last. Ends a new directory's longer protection.
+    /// Updates the tally after a directory got its first entry or lost its last. Also cuts a new directory's protection
+    /// from being reclaimed down to the usual idle time.
     pub(super) fn update_empty_directory_tally(&mut self, slot: Slot) {
         self.tally_changed_directory(slot, self.at(slot).blocks * 512);
         if let Some(dir) = &mut self.nodes[slot as usize].dir {
@@ -107,8 +107,7 @@ impl Index {
         self.protect_directory_from_reclaim(slot, limits::DIRECTORY_IDLE);
     }
 
-    /// Protects a new, empty directory from being reclaimed before the put that follows. Its first entry ends
-    /// the protection.
+    /// Keeps a new, empty directory from being reclaimed before the put that follows. Its first entry ends that.
     pub(in crate::store) fn protect_new_directory_from_reclaim(&mut self, id: NodeId) {
         if self.dir(id).is_ok_and(|dir| dir.children.is_empty()) {
             self.protect_directory_from_reclaim(id.slot(), limits::NEW_DIRECTORY_IDLE);

@@ -1,9 +1,9 @@
 //! The expiry queue: the keys that have a time to live, ordered by deadline. Other keys cost nothing here.
 //!
 //! For each key the queue keeps two facts from its record: its last change and its own time to live. The deadline is
-//! computed from these and the tenant's current time to live. So a new time to live for a tenant applies to all its keys
-//! at once, and only the queue must be rebuilt. A write through a memory mapping changes a record without the daemon's
-//! knowledge, so the keeper reads a record's times again before deleting it.
+//! computed from these and the tenant's current time to live. So a new time to live for a tenant applies to all its keys at
+//! once, and only the queue must be rebuilt. A write through a memory mapping changes a record without the daemon's
+//! knowledge, so the background keeper thread reads a record's times again before deleting it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub struct Life {
 #[derive(Debug, Default)]
 pub struct Deadlines {
     lives: SplitMap<NodeId, (Life, Timespec)>,
-    /// The keys, ordered by when the keeper must next check them.
+    /// The keys, ordered by when the background keeper thread must next check whether they have expired.
     queue: BTreeSet<(Timespec, NodeId)>,
 }
 
@@ -62,8 +62,7 @@ impl Deadlines {
         self.queue.iter().take_while(|(due_at, _)| *due_at <= now).take(most).map(|(_, id)| *id).collect()
     }
 
-    /// Postpones the keeper's next expiry check of a key to `until`. Does nothing unless the key is queued and due at
-    /// `now`.
+    /// Postpones the next expiry check of a key to `until`. Does nothing unless the key is queued and due at `now`.
     pub(in crate::store) fn postpone(&mut self, id: NodeId, now: Timespec, until: Timespec) {
         if let Some((life, due_at)) = self.lives.get(&id).copied()
             && due_at <= now
@@ -82,7 +81,7 @@ impl Deadlines {
         (!is_queued).then(|| format!("node {} has a time to live but is not in the expiry queue", id.slot()))
     }
 
-    /// Checks that the queue has no further entries.
+    /// Checks that the queue has as many entries as there are keys with a time to live. Returns a sentence if not.
     pub(super) fn check_length(&self) -> Option<String> {
         let lives = self.lives.len();
         let queued = self.queue.len();
@@ -107,8 +106,7 @@ impl Index {
         Some(add_seconds(life.changed, seconds))
     }
 
-    /// Returns when a linked value expires, as of the last read of its record. `None` if it has no time to
-    /// live.
+    /// Returns when a linked value expires, as of the last read of its record. `None` if it has no time to live.
     pub fn deadline(&self, id: NodeId) -> Option<Timespec> {
         self.compute_expiry_deadline(id, self.deadlines.expiry_data_of(id)?)
     }

@@ -9,7 +9,7 @@ use super::tenant_entry::Usage;
 use super::{Index, NodeId, NodeState};
 use crate::config::TenantEviction;
 
-/// The unit of grants. A growing file is granted one extra block, for its record's attributes.
+/// The unit in which space is promised to open files. A growing file gets one extra block, for its record's attributes.
 pub(in crate::store) const GRANT_BLOCK_BYTES: u64 = 4096;
 
 /// Space promised to one file.
@@ -25,12 +25,12 @@ impl Index {
         self.tenant_of(id).is_ok_and(|tenant| tenant.never_evicts())
     }
 
-    /// Whether the node has a grant of at least `size_bytes`.
+    /// Whether at least `size_bytes` of space have been promised to the node's open file.
     pub(in crate::store) fn has_space_grant_of_at_least(&self, id: NodeId, size_bytes: u64) -> bool {
         self.grants.get(&id).is_some_and(|grant| size_bytes <= grant.bytes)
     }
 
-    /// Ends a node's grant, unless it still has a writer.
+    /// Releases the space that was promised to a node's open file, unless the node still has a writer.
     pub(in crate::store) fn end_grant(&mut self, id: NodeId) {
         if !self.grants.is_empty() && !self.get(id).is_ok_and(|node| node.writers > 0) {
             self.grants.remove(&id);
@@ -46,7 +46,7 @@ impl Index {
         })
     }
 
-    /// Returns all usage that counts against the store's quota: records, publications in progress and grants.
+    /// All usage that counts against the store's quota: records, publications in progress, and space promised to files.
     pub(in crate::store) fn usage_against_store_quota(&self) -> Usage {
         let charged = self.charged();
         let granted = self.granted_uncounted_usage();
@@ -56,9 +56,9 @@ impl Index {
         }
     }
 
-    /// Returns the bytes that count against a tenant's quota: records, publications in progress and grants. A staged
-    /// value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old value's size.
-    /// If several staged values will replace the same value, the old size is subtracted only once.
+    /// Returns the bytes that count against a tenant's quota: records, publications in progress, and space promised to open
+    /// files. A staged value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old
+    /// value's size. If several staged values will replace the same value, the old size is subtracted only once.
     pub(in crate::store) fn bytes_against_tenant_quota(&self, number: u32) -> u64 {
         self.bytes_against_quota_in_mode(number, self.tenants[number as usize].evict)
     }
@@ -78,7 +78,7 @@ impl Index {
         uncounted.fold(tenant.charged_bytes() + reserved, u64::saturating_add)
     }
 
-    /// Sums a tenant's grants by the value that each file will replace, or else by the file itself.
+    /// Sums the space promised to a tenant's open files, by the value that each will replace, or else by the file itself.
     pub(in crate::store) fn grants_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {

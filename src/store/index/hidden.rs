@@ -10,23 +10,21 @@ use crate::error::{Error, Kind, Result};
 use crate::os::Timespec;
 
 impl TenantEntry {
-    /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal's
-    /// closed fence admits no new keys, so every key of the old epoch is older than the removal.
+    /// Returns whether an accepted removal hides this tenant's keys. One answer holds for all of them: the removal has
+    /// closed the tenant to new keys, so every key of the old epoch is older than the removal.
     pub(in crate::store) fn is_hidden_by_removal(&self) -> bool {
         self.home.fence.closed_towards().is_some_and(|next| self.home.epoch < next)
     }
 }
 
 impl Index {
-    /// Returns whether a removal has hidden a node. Look-ups miss it, though it stays linked until the
-    /// removal reaches it.
+    /// Returns whether a removal has hidden a node. Look-ups miss it, though it stays linked until the removal reaches it.
     pub(in crate::store) fn is_hidden_by_removal(&self, id: NodeId) -> bool {
         let Some(tenant) = self.tenants.get(self.at(id.slot()).tenant as usize) else { return false };
         id != tenant.node && id != tenant.unspelled && tenant.is_hidden_by_removal()
     }
 
-    /// Returns the visible entries of a linked directory, or `None` if a removal has hidden them. Fails if
-    /// the directory itself is hidden.
+    /// Returns a linked directory's entries, or `None` if a removal has hidden them. Fails if it is hidden itself.
     pub(in crate::store) fn visible_entries(&self, dir: NodeId) -> Result<Option<&Children>> {
         let children = &self.dir(dir)?.children;
         if self.is_hidden_by_removal(dir) {
@@ -132,8 +130,7 @@ impl Index {
         self.hidden.bytes > 0 || self.has_uncounted_trash
     }
 
-    /// Returns the usage that counts against the quota. It excludes hidden values, which are about to be
-    /// deleted.
+    /// Returns the usage that counts against the quota. It excludes the values that removals have hidden and will delete.
     pub fn charged(&self) -> Usage {
         Usage { bytes: self.usage.bytes - self.hidden.bytes, keys: self.usage.keys - self.hidden.keys }
     }

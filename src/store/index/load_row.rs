@@ -8,8 +8,7 @@ use crate::os::{FileHandle, Timespec};
 use crate::store::evict::node_id::NodeId;
 use crate::store::evict::{Heat, Slot};
 
-/// Adds an implied directory to the index: one that has no record and exists only because of the keys below
-/// it.
+/// Adds an implied directory to the index: one that has no record and exists only because of the keys below it.
 pub(in crate::store) fn add_directory_without_record(
     index: &mut Index,
     parent: NodeId,
@@ -32,8 +31,8 @@ pub(in crate::store) fn add_directory_without_record(
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct CompactScannedRecord {
     pub(in crate::store) blocks: u64,
-    /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order
-    /// or, if the record has none, its ctime, which sorts after all positions.
+    /// The sort key for eviction; the lowest is evicted first. It is the record's position in the saved eviction order or,
+    /// if the record has none, its ctime, which sorts after all positions.
     pub(in crate::store) warmth: u64,
     /// The offset of the key in `ScannedRecordBatch::keys`.
     pub(in crate::store) at: u32,
@@ -57,7 +56,7 @@ impl CompactScannedRecord {
         self.marks & mark != 0
     }
 
-    /// The row's key, among the `keys` of its batch.
+    /// Returns the record's key, which is a slice of `keys`, the buffer with all keys of its batch.
     pub(in crate::store) fn key<'a>(&self, keys: &'a [u8]) -> &'a [u8] {
         let at = self.at as usize;
         &keys[at..at + usize::from(self.length)]

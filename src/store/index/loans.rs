@@ -1,4 +1,4 @@
-//! Deleted records that a client may still have open through a descriptor that the daemon lent to it.
+//! Deleted records that a client may still have open through a descriptor that the daemon passed ("lent") to it.
 //!
 //! The daemon sees no close of such a descriptor, which may even date from an earlier daemon. So once a store has lent a
 //! record, every deleted record is listed here until `records/loans.rs` has checked whether its inode still exists. If it
@@ -21,7 +21,7 @@ pub(in crate::store) struct LentDeletedRecord {
 
 #[derive(Default)]
 pub(in crate::store) struct Loans {
-    /// Whether any daemon has lent a record of this store.
+    /// Whether any daemon has ever passed the descriptor of one of this store's records to a client.
     pub(in crate::store) has_lent: bool,
     /// The deleted records that have yet to be checked for whether a client keeps them open.
     pub(in crate::store) deleted: ChunkedVec<LentDeletedRecord>,
@@ -29,7 +29,7 @@ pub(in crate::store) struct Loans {
     pub(in crate::store) removed: ChunkedVec<LentDeletedRecord>,
     /// The deleted records that were found to be still open, by the node that counts their bytes.
     pub(in crate::store) kept_open: HashMap<NodeId, LentDeletedRecord>,
-    /// The records in `kept_open` that the mount has closed since the last poll. Most of them are now gone.
+    /// The records in `kept_open` whose last open through the mount has ended since the last check. Most are now gone.
     pub(in crate::store) closed: HashSet<NodeId>,
 }
 
@@ -51,7 +51,7 @@ impl Index {
         }
     }
 
-    /// Releases a loan's reference to its tenant's number. Call it after taking the loan from `deleted` or `removed`.
+    /// Releases a deleted record's hold on its tenant's number. Call it after taking it from `deleted` or `removed`.
     pub(in crate::store) fn release_loans_tenant_number(&mut self, loan: LentDeletedRecord) {
         self.tenant_numbers.uncount_node(loan.tenant);
     }

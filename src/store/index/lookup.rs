@@ -13,13 +13,13 @@ fn key_gone_error() -> Error {
 }
 
 impl Index {
-    /// Returns the node `id`, whether it is linked, pending or an orphan.
+    /// Returns the node `id`, whether it is linked, still being written, or unlinked but still referenced.
     pub fn get(&self, id: NodeId) -> Result<&Node> {
         let is_it = |node: &&Node| node.state != NodeState::Free && node.generation == id.generation();
         self.nodes.get(id.slot() as usize).filter(is_it).ok_or_else(key_gone_error)
     }
 
-    /// Returns the node `id` mutably, whether it is linked, pending or an orphan.
+    /// Returns the node `id` mutably, whether it is linked, still being written, or unlinked but still referenced.
     pub fn get_mut(&mut self, id: NodeId) -> Result<&mut Node> {
         self.get(id)?;
         Ok(&mut self.nodes[id.slot() as usize])
@@ -31,7 +31,7 @@ impl Index {
         if node.state == NodeState::Linked { Ok(node) } else { Err(key_gone_error()) }
     }
 
-    /// Returns the ID of a node's parent. The parent of an orphan or a pending node may no longer exist.
+    /// Returns the ID of a node's parent. If the node is not linked, that parent may no longer exist.
     pub fn parent_of(&self, node: &Node) -> NodeId {
         NodeId::new(node.parent, node.parent_generation)
     }
@@ -62,7 +62,7 @@ impl Index {
         self.hasher.hash_one((parent, name))
     }
 
-    /// Looks up `name` in the directory at `slot`. Unlike [`Index::child`], it ignores pathless keys.
+    /// Looks up `name` in the directory at `slot`. Unlike [`Index::child`], it ignores keys kept outside the tree.
     pub(in crate::store) fn entry(&self, slot: Slot, name: &[u8]) -> Option<NodeId> {
         let found = self.names.find(self.hash_parent_and_name(slot, name), |&s| {
             self.nodes.parent_and_name_of(s) == (slot, name)
@@ -70,7 +70,7 @@ impl Index {
         found.map(|&s| self.id_of(s))
     }
 
-    /// Follows the path of `key` from its tenant's directory `top`. It ignores pathless keys.
+    /// Follows the path of `key` from its tenant's directory `top`. It ignores the keys that are kept outside the tree.
     pub(in crate::store) fn entry_at_path(&self, top: NodeId, key: &Key) -> Option<NodeId> {
         key.path()?.try_fold(top, |dir, name| self.entry(dir.slot(), name))
     }

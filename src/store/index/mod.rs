@@ -56,8 +56,8 @@ use open_nodes::OpenNodeAccounting;
 use overwritten::OverwrittenNodeRedirects;
 use shadows::AttachedUsage;
 
-/// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the
-/// trash, and a tenant's usage is the sum of its linked nodes and its hidden usage. [`Index::check`] verifies both.
+/// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the trash.
+/// A tenant's usage is the sum of its linked nodes and of what a removal has yet to delete. [`Index::check`] verifies both.
 pub struct Index {
     pub(super) nodes: NodeTable,
     free: ChunkedVec<Slot>,
@@ -70,19 +70,19 @@ pub struct Index {
     pub usage: Usage,
     /// The part of `usage` that removals have hidden and not yet deleted.
     pub hidden: Usage,
-    /// The part of `hidden` that logical removals left in the trash. No tenant is charged for it.
+    /// The bytes of `hidden` that logical removals moved to the trash without deleting them. No tenant is charged for them.
     pub trash_bytes: u64,
-    /// Whether the trash has files from before the start that `trash_bytes` lacks.
+    /// Whether the trash has files from before the daemon's start, whose size is not included in `trash_bytes`.
     pub has_uncounted_trash: bool,
-    /// Bytes promised to publications under way.
+    /// Bytes reserved for values that are being published, and that `usage` does not count yet.
     pub reserved_bytes: u64,
-    /// Keys promised to publications under way.
+    /// The number of keys reserved for values that are being published, and that `usage` does not count yet.
     pub reserved_keys: u64,
     /// Space promised to open files of tenants that never evict.
     pub(super) grants: HashMap<NodeId, grants::FileSpaceGrant>,
     /// The bytes of pinned values, which are exempt from eviction.
     pub pinned_bytes: u64,
-    /// The bytes that pins and reserves protect from eviction by other tenants: the sum of [`TenantEntry::protected_bytes`].
+    /// The bytes that are pinned or within a tenant's guaranteed share: the sum of [`TenantEntry::protected_bytes`].
     pub(in crate::store) protected_bytes: u64,
     /// Eviction order of every linked value and symlink.
     pub order: Order,
@@ -93,12 +93,12 @@ pub struct Index {
     pub(super) directories: HashMap<u32, DirectoryTally>,
     /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
-    /// The pinned keys whose pin has a deadline.
+    /// The keys that are protected from eviction until a deadline, and their deadlines.
     pub(super) retentions: retentions::RetentionDeadlines,
     /// The values whose size on disk must be measured again, because the filesystem may free blocks that it allocated
     /// ahead.
     pub(super) recounts: recounts::BlockRecountSchedule,
-    /// The attached directory's share of the usage.
+    /// The part of the usage that lies in the attached directory, a legacy cache that the store serves in place.
     pub(super) attached: AttachedUsage,
     /// The nodes whose files are open, linked or not.
     pub(super) open: HashMap<NodeId, OpenNodeAccounting>,
@@ -108,7 +108,7 @@ pub struct Index {
     pub(super) unlinked_bytes: u64,
     /// By tenant, the bytes of files that are unlinked but still open, and of files that are being written.
     pub(super) open_bytes: open_nodes::OpenFileBytesByTenant,
-    /// Deleted records that clients may still have open through lent descriptors.
+    /// Deleted records that clients may still have open through descriptors that the daemon passed to them.
     pub(super) loans: loans::Loans,
     /// The hashes of the names that the client library's batched look-ups have missed lately. Like the kernel's negative
     /// entries, they keep a repeated miss from being counted again.
@@ -207,7 +207,7 @@ impl Index {
         self.names.reserve(nodes, |&s| self.hasher.hash_one(self.nodes.parent_and_name_of(s)));
     }
 
-    /// Looks up `name` in `parent`. Also finds the key if its node is among the tenant's pathless keys.
+    /// Looks up `name` in `parent`. Also finds the key if the index keeps it among the tenant's keys that no path can name.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
         self.entry(parent.slot(), name).or_else(|| self.find_pathless_or_path_counterpart(parent, name))
     }
@@ -250,8 +250,7 @@ impl Index {
         Ok(cookie)
     }
 
-    /// Links a pending node like [`Index::link`], but does not add it to the eviction order. Returns the node
-    /// that it replaced.
+    /// Links a pending node like [`Index::link`], but does not add it to the eviction order. Returns the replaced node.
     pub(super) fn link_without_eviction_order(
         &mut self,
         id: NodeId,
@@ -264,7 +263,7 @@ impl Index {
         let slot = id.slot();
         let is_dir = self.nodes[slot as usize].dir.is_some();
         let name = &self.nodes[slot as usize].name;
-        // A directory does not replace a pathless value with the same key: the two are separate records.
+        // A directory does not replace a value with the same key that is kept outside the tree: they are separate records.
         let replaced = if is_dir { self.entry(parent.slot(), name) } else { self.child(parent, name) };
         let is_here = |old: &&Node| self.parent_of(old) == parent;
         let place = replaced.map(|old| self.at(old.slot())).filter(is_here).map(|old| old.cookie);
@@ -351,8 +350,7 @@ impl Index {
         Ok(())
     }
 
-    /// Moves a linked node to another parent and name. A node that had that name becomes an orphan, and is
-    /// returned.
+    /// Moves a linked node to another parent and name. Returns the node that had that name, which is now unlinked.
     pub fn relink(
         &mut self,
         id: NodeId,
@@ -384,8 +382,7 @@ impl Index {
         self.link_without_eviction_order(id, blocks, now)
     }
 
-    /// Links a copy of a linked node under another parent and name. A node that had that name becomes an
-    /// orphan.
+    /// Links a copy of a linked node under another parent and name. A node that had that name is unlinked.
     pub fn link_copy(
         &mut self,
         id: NodeId,
@@ -445,7 +442,7 @@ impl Index {
         }
     }
 
-    /// Turns a pending node into an orphan, so that it is never linked.
+    /// Gives up a node whose value was still being written: it is never linked, and is freed once it has no references.
     pub fn abandon(&mut self, id: NodeId) {
         if let Ok(node) = self.get_mut(id)
             && node.state == NodeState::Pending
@@ -465,7 +462,7 @@ impl Index {
         Ok(())
     }
 
-    /// Drops `n` references to a node, and frees it if it is an unused orphan.
+    /// Drops `n` references to a node, and frees it if it is unlinked and has no references or writers left.
     pub fn release(&mut self, id: NodeId, n: u64) {
         if let Ok(node) = self.get_mut(id) {
             node.refs = node.refs.saturating_sub(u32::try_from(n).unwrap_or(u32::MAX));
@@ -488,8 +485,7 @@ impl Index {
         }
     }
 
-    /// Adds `n`, which may be negative, to a node's count of handles that can edit it in place. Returns the
-    /// new count.
+    /// Adds `n`, which may be negative, to a node's count of handles that can edit it in place. Returns the new count.
     pub fn add_writers(&mut self, id: NodeId, n: i32) -> Result<u32> {
         let node = self.get_mut(id)?;
         node.writers = node.writers.saturating_add_signed(n);

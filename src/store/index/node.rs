@@ -37,7 +37,7 @@ pub enum Source {
     /// In a record of the store.
     #[default]
     Record,
-    /// In the attached directory. The value is copied into a record before it is changed.
+    /// In the attached directory, a legacy cache that is served in place. A change first copies the value into a record.
     Attached,
 }
 
@@ -48,16 +48,16 @@ pub struct Content {
     pub unverified: bool,
     /// The content may change without a request to the daemon, so it has no checksum.
     pub unseen: bool,
-    /// Whether the value is in the store or in the attached directory.
+    /// Whether the value is in a record of the store or in a file of the attached legacy directory.
     pub source: Source,
 }
 
-/// A hash of a file's inode number, length and change time. Any change of the file or of its attributes gives another stamp.
+/// A hash of a file's inode number, length and change time. Any change of the file or its attributes gives another hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) struct FileChangeHash(u32);
 
 impl FileChangeHash {
-    /// The stamp of a node whose file the daemon has not opened yet.
+    /// Stands in for the hash while the daemon has not opened the node's file yet.
     pub(in crate::store) const NONE: FileChangeHash = FileChangeHash(0);
 
     pub(in crate::store) fn of(attr: &Attr) -> FileChangeHash {
@@ -112,11 +112,9 @@ pub struct Directory {
     pub subdirs: u32,
     /// The directory's mode, owner and times.
     pub attr: DirAttr,
-    /// The number of values that are being published into the directory. The directory does not count as empty while this
-    /// is above 0.
+    /// The number of values that are being published into the directory. While it is above 0, the directory is not empty.
     pub(in crate::store) arrivals: u32,
-    /// Whether the directory has a record on disk. An implied directory has none, and exists only through its
-    /// keys.
+    /// Whether the directory has a record on disk. Without one, it exists only through the keys below it.
     pub recorded: bool,
     /// Whether `attr` has timestamps that are not yet written to disk.
     pub dirty: bool,
@@ -191,14 +189,13 @@ pub struct Node {
     pub state: NodeState,
     /// Whether the node is a file, a directory or a symlink.
     pub kind: RecordKind,
-    /// Whether the value is exempt from eviction, by a pin or a retention.
+    /// Whether the value is exempt from eviction, for ever or until a deadline.
     pub pinned: bool,
     /// Flags about the value's content.
     pub content: Content,
     /// The kernel's file handle for the node's record, if known.
     pub handle: FileHandle,
-    /// A hash of the file's inode number, length and change time, taken when the file was last validated as this node's
-    /// record.
+    /// A hash of the file's inode number, length and change time when the file was last validated as this node's record.
     pub(in crate::store) stamp: FileChangeHash,
     /// The 512-byte blocks that usage counts for the node.
     pub blocks: u64,

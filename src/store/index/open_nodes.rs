@@ -24,7 +24,7 @@ pub(in crate::store) struct OpenNodeAccounting {
 pub(in crate::store) struct OpenFileBytesByTenant {
     /// The bytes of files that are deleted but still open. A tenant without such files has no entry.
     pub(in crate::store) unlinked: BytesByTenant,
-    /// The bytes of files that are being written, as of the write watch's last sample.
+    /// The bytes of files that are being written, as last sampled by the thread that watches their growth.
     pub(in crate::store) written: BytesByTenant,
 }
 
@@ -42,18 +42,17 @@ impl Index {
         !self.open.is_empty() && self.open.contains_key(&id)
     }
 
-    /// The nodes whose files are open or lent.
+    /// The nodes whose files are open, through the mount or through a descriptor that was passed to a client.
     pub(in crate::store) fn open_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.open.keys().copied()
     }
 
-    /// How many times a node's file is open. A lent descriptor that keeps a deleted record open counts as one.
+    /// How many times a node's file is open. A descriptor passed to a client counts once if it holds a deleted record.
     pub(in crate::store) fn open_count_of(&self, id: NodeId) -> u32 {
         self.open.get(&id).map_or(0, |opened| opened.files)
     }
 
-    /// Returns the bytes counted for a node that is unlinked but open. The count is updated when the node's last writer
-    /// closes it.
+    /// Returns the bytes counted for a node that is unlinked but open. They are updated when its last writer closes it.
     pub(in crate::store) fn unlinked_bytes_of(&self, id: NodeId) -> u64 {
         self.open.get(&id).map_or(0, |opened| opened.unlinked_bytes)
     }

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use super::NodeId;
 
-/// The pause before the first recount. It doubles with each one, up to [`MAX_RECOUNT_DELAY`].
+/// The pause before a value's blocks are first measured again. It doubles each time, up to [`MAX_RECOUNT_DELAY`].
 const FIRST_RECOUNT_DELAY: Duration = Duration::from_millis(10);
 const MAX_RECOUNT_DELAY: Duration = Duration::from_secs(20);
 /// Recounting a value stops after this many tries, about a quarter of an hour. XFS frees excess blocks after five minutes
 /// by default, so blocks that last longer were allocated on purpose.
 const MAX_RECOUNTS_PER_VALUE: u32 = 56;
 
-/// The schedule of recounts. INVARIANT: `queue` and `waiting` have the same nodes at the same times.
+/// When to measure each value's blocks again. INVARIANT: `queue` and `waiting` have the same nodes at the same times.
 #[derive(Debug, Default)]
 pub(in crate::store) struct BlockRecountSchedule {
     /// The time of each node's next recount, and how many it has had.

@@ -1,5 +1,5 @@
-//! Retentions: the pins that have a deadline. A retained node is pinned like any other, and this table adds when that
-//! ends. Other keys cost nothing here.
+//! Retentions, which protect keys from eviction until a deadline. A retained node is pinned like any other, and this table
+//! adds when the pin ends. Other keys cost nothing here.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use crate::os::access::Credentials;
 use crate::store::evict::Slot;
 use crate::tables::SplitMap;
 
-/// The time at which a retention ends, in seconds since 1970.
+/// The time at which a key's protection from eviction ends, in seconds since 1970.
 pub(crate) type RetentionEndUnixSeconds = u32;
 
-/// The deadlines of the retained keys. INVARIANT: each slot is a linked, pinned key, `queue` has it once, and the usage
-/// sums are those of the slots ([`Index::check_retentions`]).
+/// The keys that are protected from eviction until a deadline. INVARIANT: each slot is a linked, pinned key, `queue` has it
+/// once, and the usage sums are those of the slots ([`Index::check_retentions`]).
 #[derive(Debug, Default)]
 pub(in crate::store) struct RetentionDeadlines {
     until: SplitMap<Slot, RetentionEndUnixSeconds>,
-    /// For some retained keys, a user who is known to have read permission.
+    /// For some of the keys, a user who is known to have read permission.
     readers: SplitMap<Slot, Arc<Credentials>>,
     queue: BTreeSet<(RetentionEndUnixSeconds, Slot)>,
     by_tenant: HashMap<u32, Usage>,
@@ -30,17 +30,17 @@ pub(in crate::store) struct RetentionDeadlines {
 tables!(RetentionDeadlines { until, readers, queue, by_tenant });
 
 impl RetentionDeadlines {
-    /// When a key's retention ends, if it has one.
+    /// When a key's protection from eviction ends, if it is protected until a deadline.
     pub(in crate::store) fn of(&self, slot: Slot) -> Option<RetentionEndUnixSeconds> {
         if self.queue.is_empty() { None } else { self.until.get(&slot).copied() }
     }
 
-    /// The bytes and the number of a tenant's retained keys. For `None`, those of all tenants.
+    /// The bytes and the number of a tenant's keys that are pinned until a deadline. For `None`, those of all tenants.
     pub(in crate::store) fn usage(&self, tenant: Option<u32>) -> Usage {
         tenant.map_or(self.total, |number| self.by_tenant.get(&number).copied().unwrap_or_default())
     }
 
-    /// When the next retention ends.
+    /// The earliest time at which any key's protection from eviction ends.
     pub(in crate::store) fn earliest_deadline(&self) -> Option<RetentionEndUnixSeconds> {
         self.queue.first().map(|(until, _)| *until)
     }
@@ -49,14 +49,14 @@ impl RetentionDeadlines {
         self.by_tenant.remove(&number);
     }
 
-    /// Subtracts `old` from the retained usage of the tenant and of the store, and adds `new`.
+    /// Subtracts `old` from the tenant's and the store's totals of keys that are pinned until a deadline, and adds `new`.
     fn adjust_retained_usage(&mut self, tenant: u32, old: Usage, new: Usage) {
         for sum in [self.by_tenant.entry(tenant).or_default(), &mut self.total] {
             *sum = Usage { bytes: sum.bytes - old.bytes + new.bytes, keys: sum.keys - old.keys + new.keys };
         }
     }
 
-    /// Up to `most` keys whose retentions are over at `now`, earliest first.
+    /// Up to `most` keys whose protection from eviction has ended at `now`, earliest first.
     pub(in crate::store) fn expired_slots(
         &self,
         now: RetentionEndUnixSeconds,
@@ -72,7 +72,7 @@ impl RetentionDeadlines {
         self.queue.insert((until, slot));
     }
 
-    /// Counts a change of a pinned key's size.
+    /// Updates the totals after the size of a pinned key has changed. Does nothing if its pin has no deadline.
     pub(super) fn resize(&mut self, slot: Slot, tenant: u32, old_bytes: u64, new_bytes: u64) {
         if self.of(slot).is_some() {
             self.adjust_retained_usage(
@@ -100,12 +100,12 @@ impl Index {
         self.linked(id).is_ok_and(|node| node.pinned) && self.retentions.of(id.slot()).is_none()
     }
 
-    /// When the retention of a linked node ends, if it has one.
+    /// When a linked node's protection from eviction ends, if it is protected until a deadline.
     pub(in crate::store) fn retained_until(&self, id: NodeId) -> Option<RetentionEndUnixSeconds> {
         self.linked(id).ok().and_then(|_| self.retentions.of(id.slot()))
     }
 
-    /// Moves the deadline of a retained key, which changes no sums. Does nothing for any other node.
+    /// Changes when a key's protection from eviction ends, which changes no sums. Does nothing if it has no deadline.
     pub(in crate::store) fn set_retention_deadline(&mut self, id: NodeId, until: RetentionEndUnixSeconds) {
         if let Some(old) = self.retained_until(id) {
             self.retentions.queue.remove(&(old, id.slot()));
@@ -114,7 +114,7 @@ impl Index {
         }
     }
 
-    /// Sets or forgets the user who is known to have read permission for a retained key.
+    /// Sets or forgets the user who is known to have read permission for a key that is pinned until a deadline.
     pub(in crate::store) fn set_known_reader(&mut self, id: NodeId, who: Option<&Arc<Credentials>>) {
         if self.retained_until(id).is_none() {
             return;
@@ -126,7 +126,7 @@ impl Index {
         }
     }
 
-    /// Returns whether a node is a retained key for which `who` is known to have read permission.
+    /// Returns whether a node is a key that is pinned until a deadline, and that `who` is known to be allowed to read.
     pub(in crate::store) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
         self.retentions.readers.get(&id.slot()).is_some_and(|known| **known == *who)
             && self.linked(id).is_ok()

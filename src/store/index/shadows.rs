@@ -1,9 +1,8 @@
-//! The index's accounting for an attached directory: the values served from it, and its *shadows*. A shadow
-//! is a legacy file that a newer record of its key hides, but that still takes disk space.
+//! The index's accounting for an attached directory, a legacy cache that is served in place: its values, and its *shadows*.
+//! A shadow is an outdated legacy file: a newer record of its key hides it, but it still takes disk space.
 //!
-//! INVARIANT: `served` is the sum over the nodes with [`Source::Attached`], and every shadow is counted in
-//! the usage of its tenant and of the store ([`Index::check`] verifies both). So a key with two copies is
-//! charged for both.
+//! INVARIANT: `served` is the sum over the nodes with [`Source::Attached`], and every shadow is counted in the usage of its
+//! tenant and of the store ([`Index::check`] verifies both). So a key with two copies is charged for both.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +13,12 @@ use crate::store::index::node::Source;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::{Index, NodeId};
 
-/// The usage of an attached directory.
+/// The usage of an attached directory, which is a legacy cache whose files the store serves in place.
 #[derive(Debug, Default)]
 pub(in crate::store) struct AttachedUsage {
     /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
-    /// The outdated legacy files, by tenant number.
+    /// The legacy files that a newer record of their key hides, by tenant number.
     shadows: BTreeMap<u32, OutdatedLegacyFileBytes>,
     /// Nodes whose legacy copy is being replaced by a record. They are not evicted meanwhile.
     transactions: Vec<NodeId>,
@@ -45,7 +44,7 @@ impl AttachedUsage {
         }
     }
 
-    /// The bytes allocated to all outdated legacy files (shadows), and how many keys have such files.
+    /// The bytes allocated to all legacy files that newer records hide, and how many keys have such files.
     pub(in crate::store) fn outdated_file_usage(&self) -> Usage {
         let all = || self.shadows.values();
         Usage { bytes: all().map(|of| of.bytes).sum(), keys: all().map(|of| of.by_key.len() as u64).sum() }
@@ -58,7 +57,7 @@ impl AttachedUsage {
 }
 
 impl Index {
-    /// Whether a linked value is served from the attached directory.
+    /// Whether a linked value is served from a file of the attached legacy directory, and not from a record.
     pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
     }
@@ -93,7 +92,7 @@ impl Index {
     }
 
     /// Call it when a record replaces a value that is served from the attached directory: counts the value's legacy files
-    /// as a shadow from now on. Returns whether the value was attached, and so has legacy files to delete.
+    /// as outdated from now on. Returns whether the value was attached, and so has legacy files to delete.
     pub(in crate::store) fn mark_legacy_files_outdated(&mut self, id: NodeId) -> Result<bool> {
         if !self.unmark_attached(id)? {
             return Ok(false);
@@ -148,7 +147,7 @@ impl Index {
         self.attached.transactions.push(id);
     }
 
-    /// Ends one [`Index::begin_legacy_replacement`] of a node.
+    /// Ends one [`Index::begin_legacy_replacement`] of a node, and with it that call's protection from eviction.
     pub(in crate::store) fn end_legacy_replacement(&mut self, id: NodeId) {
         if let Some(at) = self.attached.transactions.iter().position(|t| *t == id) {
             self.attached.transactions.swap_remove(at);

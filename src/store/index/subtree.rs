@@ -24,7 +24,7 @@ pub(in crate::store) struct EmptyDirectorySnapshot {
 }
 
 impl CheckedIndexLock {
-    /// Fails if a directory rename would affect a pathless key, which the index keeps outside the tree.
+    /// Fails if a directory rename would affect a key that no path can name, which the index keeps outside the tree.
     pub(in crate::store) fn refuse_rename_of_pathless_keys(
         &self,
         number: u32,
@@ -93,16 +93,14 @@ impl Index {
         Ok(nodes)
     }
 
-    /// Returns the keys of those `nodes` that are still linked and have a record. Implied directories have
-    /// none.
+    /// Returns the keys of those `nodes` that are still linked and have a record on disk, which some directories lack.
     pub(in crate::store) fn records_of(&self, nodes: &[NodeId]) -> Result<Vec<(Key, RecordKind)>> {
         let has_record = |node: &Node| node.dir.as_ref().is_none_or(|dir| dir.recorded);
         let recorded = nodes.iter().filter(|id| self.linked(**id).is_ok_and(has_record));
         recorded.map(|id| Ok((self.key_of(id.slot())?, self.at(id.slot()).kind))).collect()
     }
 
-    /// Returns a snapshot of a linked directory, or `None` if it has entries or a value is being published
-    /// into it.
+    /// Returns a snapshot of a linked directory, or `None` if it has entries or a value is being published into it.
     pub(in crate::store) fn snapshot_dir_if_empty(
         &self,
         id: NodeId,
@@ -147,8 +145,8 @@ impl Index {
         }
     }
 
-    /// Charges a node for its surplus record, which is stored under `key`: adds `blocks` to the node's size, and notes
-    /// the record in place of any noted earlier. Returns `false`, and does nothing, if the node is not linked.
+    /// Charges a node for an obsolete record that a directory rename left under `key`: adds `blocks` to the node's size,
+    /// and notes the record in place of any noted earlier. Returns `false`, and does nothing, if the node is not linked.
     pub(in crate::store) fn charge_for_obsolete_record(
         &mut self,
         id: NodeId,

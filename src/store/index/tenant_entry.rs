@@ -13,7 +13,7 @@ pub struct TenantEntry {
     pub home: Arc<TenantEpoch>,
     /// The node of the tenant's directory.
     pub node: NodeId,
-    /// The directory of the tenant's pathless keys, which no path can name.
+    /// The directory that holds the tenant's keys that no path can name, such as `a//b`.
     pub unspelled: NodeId,
     /// The tenant's bytes and keys.
     pub usage: Usage,
@@ -29,14 +29,14 @@ pub struct TenantEntry {
     pub reserve_bytes: u64,
     /// Whether the tenant's keys may be evicted.
     pub evict: TenantEviction,
-    /// Bytes promised to publications under way.
+    /// Bytes reserved for values that are being published, and that `usage` does not count yet.
     pub reserved_bytes: u64,
     /// False once the tenant has been removed by rmdir.
     pub live: bool,
 }
 
 impl TenantEntry {
-    /// Returns the bytes that count against the tenant's quota: its usage without hidden values.
+    /// Returns the bytes that count against the tenant's quota: its usage without the values that a removal has hidden.
     pub fn charged_bytes(&self) -> u64 {
         self.usage.bytes - self.hidden.bytes
     }

@@ -59,14 +59,14 @@ impl Index {
         self.tenant_numbers.removed.push(number);
     }
 
-    /// Frees the numbers of removed tenants that nothing refers to any more, and drops the free entries at the end of the table.
+    /// Frees the numbers of removed tenants that nothing refers to any more, and drops the free entries at the table's end.
     pub(in crate::store) fn drop_removed_tenants(&mut self) {
         let TenantNumberAllocator { nodes, removed, .. } = &mut self.tenant_numbers;
         let is_unused = |number: &mut u32| {
             let TenantEntry { home: tenant_epoch, usage, reserved_bytes, .. } =
                 &self.tenants[*number as usize];
-            // Leases and the tenant's earlier epochs each hold a reference to the fence, so its count shows whether any
-            // remain.
+            // Operations in progress and the tenant's earlier epochs each hold a reference to `fence`, so its reference
+            // count shows whether any remain.
             let is_referenced =
                 Arc::strong_count(tenant_epoch) > 1 || Arc::strong_count(&tenant_epoch.fence) > 1;
             !is_referenced

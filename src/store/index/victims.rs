@@ -10,8 +10,8 @@
 //! it has stepped over and returns [`Search::Again`]. Keys that it found in use move to the back of their queue, since each
 //! would split that range, and only one range is saved.
 //!
-//! A young value may be about to be renamed, so it is evicted only if no other key can be, oldest first
-//! ([`crate::store::evict`]).
+//! A value that was just closed (a "young" one) may be about to be renamed, so it is evicted only if no other key can be,
+//! oldest first ([`crate::store::evict`]).
 
 use super::open_nodes::BytesByTenant;
 use super::retentions::RetentionEndUnixSeconds;
@@ -39,7 +39,7 @@ pub(in crate::store) struct VictimSearchExclusions<'a> {
     pub(in crate::store) skip: &'a [NodeId],
     /// Victims that are chosen but not evicted yet. The search treats them as gone, even when it checks reserves.
     pub(in crate::store) chosen: &'a [NodeId],
-    /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and attached ones on another disk.
+    /// Leaves out the keys whose eviction frees nothing on the store's disk: open ones, and legacy files on another disk.
     pub(in crate::store) frees_disk: bool,
     /// Leaves out the keys that the tenant's reserve protects, even in a search within that one tenant. Keys that occupy
     /// no bytes can still be chosen.
@@ -77,13 +77,13 @@ impl Index {
         }
     }
 
-    /// Returns whether a value has a writer, or is protected by `hold`. Such a value is neither evicted nor expired.
+    /// Returns whether a value has a writer, or is empty and open. Such a value is neither evicted nor expired.
     pub(in crate::store) fn is_written_or_protected(&self, id: NodeId) -> bool {
         self.get(id).is_ok_and(|node| node.writers > 0)
             || (!self.protected_empty_values.is_empty() && self.protected_empty_values.contains_key(&id))
     }
 
-    /// Pins a linked node without an end, or unpins it. Either ends its retention.
+    /// Pins a linked node for ever, or unpins it. Either way, any deadline that its pin had is dropped.
     pub fn set_pinned(&mut self, id: NodeId, pinned: bool) -> Result<()> {
         let node = self.linked(id)?;
         if node.pinned && !pinned {
@@ -97,7 +97,7 @@ impl Index {
         self.set_pin_and_update_totals(id, pinned)
     }
 
-    /// Sets or ends the retention of a linked key. A pin without an end stays as it is.
+    /// Protects a linked key from eviction until `until`, or for `None` ends that protection. A permanent pin stays.
     pub(in crate::store) fn set_retained(
         &mut self,
         id: NodeId,
@@ -298,7 +298,7 @@ impl Index {
         })
     }
 
-    /// Whether a removal has closed the tenant's fence.
+    /// Whether a removal in progress has closed the tenant to changes.
     pub(in crate::store) fn is_fence_closed(&self, number: u32) -> bool {
         self.tenants.get(number as usize).is_some_and(|t| t.home.fence.closed_towards().is_some())
     }

@@ -28,7 +28,7 @@ impl ExactlyCountedLimit {
     }
 }
 
-/// A put's place in the queue. An earlier put has a lower place.
+/// A put's place in the queue of puts that wait for free space. An earlier put has a lower place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) struct PutQueuePosition(u64);
 

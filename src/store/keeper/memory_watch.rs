@@ -1,8 +1,7 @@
 //! Warns when the keys are outgrowing the memory that the daemon may use. The index has a node for every key, and no limit
 //! of the store counts that memory.
 //!
-//! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted
-//! keys.
+//! The manual's 300 bytes for each key are the measured size, plus a margin for the use counts of evicted keys.
 
 use super::BackgroundKeeper;
 use crate::os::memory::{self, MemoryLimit};
@@ -15,7 +14,7 @@ const REMEASURE_KEY_GROWTH_DIVISOR: u64 = 16;
 /// eviction policy's history of evicted keys, and for the peak during a start.
 const SAFE_MEMORY_USE_PERCENT: u64 = 75;
 
-/// When the keeper next measures the daemon's memory.
+/// The number of keys at which the daemon's memory is next measured, to warn if the index is outgrowing it.
 #[derive(Default)]
 pub(super) struct MemoryWatch {
     due_at_keys: u64,

@@ -1,6 +1,6 @@
-//! `BackgroundKeeper` runs the store's periodic work on a thread of its own: eviction, expiry and the other rooms' chores.
+//! `BackgroundKeeper` runs the store's periodic work on a thread of its own: eviction, expiry and other components' tasks.
 //!
-//! It may call `Recovery`, `TenantEditor`, `InheritedOpenFileTracker`, and the lower rooms among its fields.
+//! It may call `Recovery`, `TenantEditor`, `InheritedOpenFileTracker`, and the lower-level components among its fields.
 
 mod memory_watch;
 mod rounds;
@@ -26,8 +26,8 @@ use crate::store::tenants::TenantEditor;
 
 /// Runs the store's periodic work.
 pub(crate) struct BackgroundKeeper {
-    /// The number of rounds that the keeper has begun. The keeper holds the lock during a round, so a test can take it to
-    /// inspect the store between rounds.
+    /// The number of rounds of periodic work that have begun. The background thread holds the lock during a round, so a
+    /// test can take it to inspect the store between rounds.
     #[cfg(test)]
     pub(super) keeper_rounds: crate::sync::Mutex<u64>,
     recovery: Arc<Recovery>,

@@ -15,7 +15,7 @@ use crate::store::threads::turn::TimeSlice;
 use crate::store::threads::worker::start_thread;
 
 impl BackgroundKeeper {
-    /// Starts the keeper's thread, which ends when the store is closed.
+    /// Starts the background thread for eviction, expiry and other periodic work. It ends when the store is closed.
     pub(crate) fn start_keeper(self: &Arc<Self>) -> Result<()> {
         self.quotas.warn_of_small_disk();
         self.quotas.warn_of_small_quota();
@@ -68,14 +68,14 @@ impl BackgroundKeeper {
         start_thread("fencefs-keeper", run)
     }
 
-    /// Deletes the files created in advance and wakes the keeper, for a test that waits until the mount is idle.
+    /// Deletes the files created in advance and wakes the background thread, for a test that waits until the mount is idle.
     #[cfg(feature = "failpoints")]
     pub(crate) fn drop_precreated_files_and_wake(&self) {
         self.disk.delete_idle_precreated_files(true);
         self.quotas.wake_keeper();
     }
 
-    /// Periodically starts a thread that proves the ownership of idle tenants' records, so that their next removal is quick.
+    /// Periodically starts a thread that verifies that idle tenants' records are their own, so their next removal is quick.
     pub(in crate::store) fn verify_idle_tenants_when_due(self: &Arc<Self>) {
         self.removing.ownership_proof_task().start_if_due(limits::LOOK_THROUGH_INTERVAL, || {
             let mut due = self.records.tenant_epochs_in(&Scope::Global);

@@ -1,5 +1,5 @@
-//! `KeyLifetimes` owns the state of expiry and of retentions. It knows when a key expires and until when it is retained,
-//! but deletes nothing.
+//! `KeyLifetimes` knows when a key expires, and until when it is retained (protected from eviction). It owns the state of
+//! both, but deletes nothing.
 //!
 //! It may call `SpaceMeter`, `Quotas` and `Records`.
 
@@ -21,10 +21,10 @@ use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::report::events::StoreEventChannels;
 
-/// Keeps each key's time to live and retention.
+/// Keeps each key's time to live, and the deadline until which the key is protected from eviction (its retention).
 pub(crate) struct KeyLifetimes {
     ttls: ttl::TtlTrackingState,
-    /// Whether some record may have a retention.
+    /// Whether some record may have a retention, a deadline until which it is protected from eviction.
     has_had_retentions: AtomicBool,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,

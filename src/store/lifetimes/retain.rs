@@ -1,4 +1,4 @@
-//! Gives a value a retention, or ends it. `retention.rs` has the limit, and the format on the disk.
+//! Protects a value from eviction until a deadline, or ends that. `retention.rs` has the limit, and the format on the disk.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::store::index::retentions::RetentionEndUnixSeconds;
 use crate::store::index::tenant_entry::Usage;
 
 impl KeyLifetimes {
-    /// Retains a linked value for at least `seconds`, or ends its retention for 0. The caller holds the key's lock.
+    /// Protects a linked value from eviction for at least `seconds`, or ends that for 0. The caller holds the key's lock.
     pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
         let changed = match seconds {
             0 => self.end_retention(id, file),
@@ -27,7 +27,7 @@ impl KeyLifetimes {
         if self.refresh_deadline_and_check_expired(id, file, &attr)? {
             return Err(Error::no_key());
         }
-        // The index comes first, so that checking the room and taking it are one step.
+        // Update the index before the record, so that the tenant's limit is checked and used up under one lock.
         let mut index = self.index.lock();
         let old = index.retained_until(id);
         let tenant = index.linked(id)?.tenant;
@@ -53,8 +53,8 @@ impl KeyLifetimes {
         }
     }
 
-    /// Like [`KeyLifetimes::retain_record`] for a value that is retained already, and returns false for any other. The new
-    /// attribute is as long as the old one, so the record needs no more room.
+    /// Extends a value's protection from eviction to at least `seconds` from now. Returns false if it has no such deadline
+    /// yet. The new attribute is as long as the old one, so the record needs no more room.
     pub(in crate::store) fn prolong_existing_retention(
         &self,
         id: NodeId,
@@ -73,7 +73,8 @@ impl KeyLifetimes {
         Ok(true)
     }
 
-    /// Like [`KeyLifetimes::retain_record`] for a staged or unlinked file. A staged value is retained at its publication, if there is room.
+    /// Stores in a staged or unlinked file that it is to be protected from eviction for `seconds`, or for 0 removes that. A
+    /// staged value gets the protection at its publication, if its tenant's limit allows.
     pub(crate) fn set_retention_of_staged_or_unlinked(&self, file: &File, seconds: u64) -> Result<()> {
         if seconds == 0 {
             return self.write_retention_end(file, None);
@@ -82,7 +83,7 @@ impl KeyLifetimes {
         self.write_retention_end(file, self.read_retention_end(file)?.max(Some(retention_end_after(seconds))))
     }
 
-    /// Remembers that `who` may read a retained value. `None` forgets the reader, for when the value's permissions change.
+    /// Remembers that `who` may read a value that is pinned until a deadline. Pass `None` when its permissions change.
     pub(crate) fn set_known_reader(&self, id: NodeId, who: Option<&Arc<Credentials>>) {
         if self.has_had_retentions() {
             self.index.lock().set_known_reader(id, who);
@@ -98,12 +99,12 @@ impl KeyLifetimes {
         index.is_known_reader(id, who) && !index.is_hidden_by_removal(id)
     }
 
-    /// The seconds that the retention of a linked value has left, if it has one.
+    /// For how many more seconds a linked value is protected from eviction, if its protection has a deadline.
     pub(crate) fn retention_seconds_left(&self, id: NodeId) -> Option<u32> {
         self.index.lock().retained_until(id).and_then(seconds_left)
     }
 
-    /// Like [`KeyLifetimes::retention_seconds_left`], for a staged or unlinked file.
+    /// For how many more seconds a staged or unlinked file is to be protected from eviction, according to its attribute.
     pub(crate) fn retention_left_of_staged_or_unlinked(&self, file: &File) -> Result<Option<u32>> {
         Ok(self.read_retention_end(file)?.and_then(seconds_left))
     }

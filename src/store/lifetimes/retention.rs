@@ -1,11 +1,11 @@
-//! Retentions: pins that end by themselves. This file limits them, stores their deadlines, and ends those that are due.
+//! Retentions: pins against eviction that end at a deadline. This file limits them, stores the deadlines, and ends them.
 //!
 //! The deadline is an extended attribute of the record, and the record's pin flag stays clear. So a release that knows no
 //! retentions sees an ordinary key. A retention that is over is ended in the index alone, and its attribute is ignored from
 //! then on. Records are checked for the attribute only if a mark on the data directory says that some may have it.
 //!
 //! The limit is checked and the node is pinned without releasing the index lock in between. A staged value gets only the
-//! attribute, and is checked when it is published. The keeper unpins the due nodes in batches.
+//! attribute, and is checked when it is published. A background thread unpins the due nodes in batches.
 
 use std::fs::File;
 use std::sync::atomic::Ordering;
@@ -25,16 +25,16 @@ use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 use crate::store::quotas::pins::CountedPins;
 use crate::store::threads::turn::TimeSlice;
 
-/// The attribute of a record that holds the end of its retention, in decimal seconds since 1970.
+/// The attribute of a record that holds when its protection from eviction ends, in decimal seconds since 1970.
 pub(crate) const RETENTION_END_XATTR: &str = "user.fencefs.until";
-/// The attribute of the data directory that says that some record may have a retention.
+/// The attribute of the data directory that says that some record may be protected from eviction until a deadline.
 pub(super) const STORE_HAS_RETENTIONS_XATTR: &str = "user.fencefs.retentions";
-/// The share of the store that retentions may fill together with pins and reserves. The rest is for new values.
+/// The share of the store that keys pinned until a deadline may fill, with other pins and reserves. The rest is for puts.
 const MAX_RETAINED_PERCENT_OF_STORE: u8 = 90;
-/// Retentions stay this many percentage points below the low watermark, so that the keeper does not evict every new value.
+/// Keys pinned until a deadline stay this many points below the low watermark, or eviction would take every new value.
 const LOW_WATERMARK_MARGIN_PERCENT: u8 = 5;
 
-/// The seconds by which a test has put the retentions' clock forward.
+/// The seconds by which a test has advanced the clock that ends the keys' timed protection from eviction.
 #[cfg(test)]
 pub(in crate::store) static SKIPPED_SECONDS: std::sync::atomic::AtomicU32 =
     std::sync::atomic::AtomicU32::new(0);
@@ -47,18 +47,18 @@ pub(in crate::store) fn now() -> RetentionEndUnixSeconds {
     seconds.clamp(0, RetentionEndUnixSeconds::MAX.into()) as RetentionEndUnixSeconds
 }
 
-/// The end of a retention that begins now. It is rounded up, so that the retention lasts at least `seconds`.
+/// The deadline of a protection from eviction that begins now. It is rounded up, so that it lasts at least `seconds`.
 pub(in crate::store) fn retention_end_after(seconds: u64) -> RetentionEndUnixSeconds {
     RetentionEndUnixSeconds::try_from(seconds)
         .map_or(RetentionEndUnixSeconds::MAX, |seconds| now().saturating_add(seconds).saturating_add(1))
 }
 
-/// The whole seconds that a retention has left, and at least one. `None` if it is over.
+/// The whole seconds left until a protection from eviction ends at `until`, and at least one. `None` if it is over.
 pub(in crate::store) fn seconds_left(until: RetentionEndUnixSeconds) -> Option<u32> {
     until.checked_sub(now().saturating_add(1)).map(|seconds| seconds.max(1))
 }
 
-/// The end of a file's retention, unless that has passed.
+/// Reads from a file's attribute when its protection from eviction ends. `None` if it has none, or that has passed.
 pub(in crate::store) fn unexpired_retention_end(file: &File) -> Result<Option<RetentionEndUnixSeconds>> {
     let text = os::xattr_get(file, RETENTION_END_XATTR, 64)?;
     Ok(text
@@ -67,17 +67,17 @@ pub(in crate::store) fn unexpired_retention_end(file: &File) -> Result<Option<Re
 }
 
 impl KeyLifetimes {
-    /// Returns whether the store has ever had a retention.
+    /// Returns whether any key of the store has ever been protected from eviction until a deadline.
     pub(in crate::store) fn has_had_retentions(&self) -> bool {
         self.has_had_retentions.load(Ordering::Relaxed)
     }
 
-    /// Durably marks the store before its first retention. Without the mark, the next start would ignore all retentions.
+    /// Durably marks the store before a key is first pinned until a deadline. Otherwise the next start would ignore that.
     pub(in crate::store) fn mark_store_as_having_retentions(&self) -> Result<()> {
         self.set_data_dir_flag_once(STORE_HAS_RETENTIONS_XATTR, &self.has_had_retentions)
     }
 
-    /// Reads the end of a file's retention. `None` if the file has no retention, or if it has ended.
+    /// Reads when a file's protection from eviction ends. `None` if the file has no such deadline, or it has passed.
     pub(in crate::store) fn read_retention_end(
         &self,
         file: &File,
@@ -85,7 +85,7 @@ impl KeyLifetimes {
         if self.has_had_retentions() { unexpired_retention_end(file) } else { Ok(None) }
     }
 
-    /// Writes or removes the end of a file's retention.
+    /// Writes the attribute that says when a file's protection from eviction ends, or for `None` removes it.
     pub(in crate::store) fn write_retention_end(
         &self,
         file: &File,
@@ -104,7 +104,7 @@ impl KeyLifetimes {
         }
     }
 
-    /// Fails, and counts the refusal, if tenant `number` has no room to retain `more`.
+    /// Fails, and counts the refusal, if pinning `more` until a deadline would exceed the limits of tenant `number`.
     pub(in crate::store) fn require_room_to_retain(
         &self,
         index: &mut Index,
@@ -112,7 +112,7 @@ impl KeyLifetimes {
         more: Usage,
     ) -> Result<()> {
         let own = &index.tenants[number as usize];
-        // A tenant that never evicts has its whole quota reserved, so its retentions take nothing more from other tenants.
+        // A tenant that never evicts has its whole quota reserved, so its pins take nothing more from other tenants.
         if own.never_evicts() {
             return Ok(());
         }
@@ -133,7 +133,7 @@ impl KeyLifetimes {
         Err(Error::new(Kind::TenantQuota, sentence))
     }
 
-    /// A tenant's limits for a new retention: the most pinned and retained bytes, and the most retained keys.
+    /// A tenant's limits for pinning a key until a deadline: the most bytes in all pins, and the most keys in timed pins.
     fn retention_limits(&self, index: &Index, own: &TenantEntry) -> Usage {
         let smaller = |a, b| {
             self.quotas.eviction_goal_of(index, a).size.min(self.quotas.eviction_goal_of(index, b).size)
@@ -166,7 +166,7 @@ impl KeyLifetimes {
         }
     }
 
-    /// Ends the retentions that are over, for one turn. Returns the time until there is more to do.
+    /// Unpins the keys whose protection from eviction is over, for one time slice. Returns the time until more is due.
     pub(in crate::store) fn end_due_retentions(&self, turn: TimeSlice) -> Duration {
         if !self.has_had_retentions() {
             return Duration::MAX;
@@ -181,19 +181,19 @@ impl KeyLifetimes {
         time_between(from, Timespec { sec: until.into(), nsec: 0 })
     }
 
-    /// Ends one batch of the retentions that are over, without a call to the disk. Returns whether more may be due.
+    /// Unpins one batch of keys whose protection has ended, without a call to the disk. Returns whether more may be due.
     fn end_batch_of_retentions(&self) -> bool {
         let mut index = self.index.lock();
         let due = index.retentions.expired_slots(now(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
         ended.retain(|id| index.set_retained(*id, None).is_ok());
         IndexLockGuard::unlock_fair(index);
-        // Pinned keys are not in the expiry queue, so the keeper must read these keys' TTL deadlines again.
+        // Pinned keys are not in the expiry queue, so the background thread must read these keys' TTL deadlines again.
         self.ttls().queue_keys_for_deadline_read(&ended);
         ended.len() == limits::EXPIRED_AT_ONCE
     }
 
-    /// Ends the retention of a key that has grown in place to `bytes`, if its tenant has no room to retain the growth.
+    /// Ends a key's timed protection from eviction if it has grown in place to `bytes`, beyond its tenant's limit for that.
     pub(in crate::store) fn end_retention_if_growth_over_limit(
         &self,
         id: NodeId,
@@ -210,7 +210,7 @@ impl KeyLifetimes {
         self.end_retention(id, file)
     }
 
-    /// Ends the retention of a linked key before its time.
+    /// Ends a linked key's protection from eviction before its deadline, in the record and in the index.
     pub(in crate::store) fn end_retention(&self, id: NodeId, file: &File) -> Result<()> {
         self.write_retention_end(file, None)?;
         self.index.lock().set_retained(id, None)
@@ -218,7 +218,7 @@ impl KeyLifetimes {
 }
 
 impl EvictionGoal {
-    /// Returns whether only retained keys are in the way of a put that `adds` this usage and must still free `lacking`.
+    /// Returns whether only keys pinned until a deadline block a put that `adds` this usage and must still free `lacking`.
     pub(in crate::store) fn is_blocked_only_by_retained_keys(
         &self,
         index: &Index,
@@ -228,7 +228,7 @@ impl EvictionGoal {
         self.amount_to_free_beyond_retained(index, lacking, adds) == 0
     }
 
-    /// How much a put that `adds` this usage and lacks `lacking` must free until only retained keys are in its way.
+    /// How much a put that `adds` this usage and lacks `lacking` must free until only keys with a timed pin are in its way.
     pub(in crate::store) fn amount_to_free_beyond_retained(
         &self,
         index: &Index,
@@ -243,7 +243,7 @@ impl EvictionGoal {
 }
 
 impl Index {
-    /// How much of a limit the retained keys use. A put may exceed the limit by that much, rather than fail.
+    /// How much of a limit the keys pinned until a deadline use. A put may exceed the limit by that much, rather than fail.
     pub(in crate::store) fn retained_amount_under_limit(&self, limit: CapacityLimit) -> u64 {
         let tenant = limit.tenant().and_then(|number| self.tenants.get(number as usize));
         if tenant.is_some_and(TenantEntry::never_evicts) {

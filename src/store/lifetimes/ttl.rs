@@ -1,12 +1,12 @@
-//! Time to live (TTL): an expired key is a miss from its deadline on, and the keeper deletes it soon after.
+//! Time to live (TTL): an expired key is a miss from its deadline on, and the background keeper thread deletes it soon.
 //!
 //! The TTL counts from the last change of content. A tenant's TTL is an extended attribute of its directory, and a key's
 //! own TTL is an extended attribute of its record. Records are checked for that attribute only if a mark on the data
 //! directory says that some record may have it. Values in an attached legacy directory never expire, since they are
 //! another program's files.
 //!
-//! Opening a record, or reading its attributes, enters its deadline in the index. The keeper finds the other deadlines in a
-//! *round*: a scan of the index in batches, after a start and after a tenant's TTL has changed.
+//! Opening a record, or reading its attributes, enters its deadline in the index. That thread finds the other deadlines by
+//! scanning the index in batches, after a start and after a tenant's TTL has changed.
 //!
 //! # Time to live (docs/reference/capacity.md)
 //!
@@ -52,17 +52,17 @@ pub(in crate::store) struct TtlTrackingState {
     /// Whether any key or tenant has had a TTL. While it is false, all checks for expiry are skipped.
     used: AtomicBool,
     round: Mutex<DeadlineScanProgress>,
-    /// The keys whose retention has ended, and whose deadline the keeper has yet to read.
+    /// The keys whose timed pin has ended, and whose TTL deadline the background thread has yet to read from their records.
     unread: Mutex<Vec<NodeId>>,
 }
 
 tables!(TtlTrackingState { unread });
 
-/// The progress of the keeper's scan for deadlines.
+/// The progress of the background scan that reads the keys' expiry deadlines into the index.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct DeadlineScanProgress {
     number: u64,
-    /// The next slot to scan; `Slot::MAX` once the round is complete.
+    /// The next slot of the index to scan; `Slot::MAX` once the scan is complete.
     at: Slot,
 }
 
@@ -88,7 +88,7 @@ impl TtlTrackingState {
         self.used.store(true, Ordering::Relaxed);
     }
 
-    /// Makes the keeper scan all keys again for their deadlines.
+    /// Makes the background thread scan all keys again for their expiry deadlines.
     pub(in crate::store) fn restart_deadline_scan(&self) {
         let mut round = self.round.lock();
         *round = DeadlineScanProgress { number: round.number + 1, at: 0 };
@@ -100,7 +100,7 @@ impl TtlTrackingState {
         }
     }
 
-    /// Returns whether the keeper has yet to read some keys' deadlines into the index.
+    /// Returns whether the background thread has yet to read some keys' expiry deadlines into the index.
     pub(in crate::store) fn has_unread_deadlines(&self) -> bool {
         if !self.is_any_ttl_in_use() {
             return false;
@@ -194,7 +194,7 @@ impl KeyLifetimes {
         self.expiry_deadline(id).map(|deadline| time_between(Timespec::now(), deadline))
     }
 
-    /// Returns whether a value has expired. It stays in the index, as a miss, until the keeper deletes it.
+    /// Returns whether a value has expired. It stays in the index, as a miss, until the background thread deletes it.
     pub(crate) fn has_expired(&self, id: NodeId) -> bool {
         self.ttls.is_any_ttl_in_use() && self.index.lock().has_expired(id, Timespec::now())
     }
@@ -205,7 +205,7 @@ impl KeyLifetimes {
             return;
         }
         if self.ttls.has_unread_deadlines() {
-            // The keeper's scan may not have read these keys' deadlines yet, so read them now. A key whose record cannot
+            // The background scan may not have read these keys' deadlines yet, so read them now. A key whose record cannot
             // be read stays in the listing.
             for entry in entries.iter().filter(|e| e.kind != RecordKind::Directory) {
                 self.read_deadline(entry.node);
@@ -221,7 +221,7 @@ impl KeyLifetimes {
     /// Sets the TTL of a staged or unlinked file. Returns whether it had one.
     pub(crate) fn set_ttl_of_staged_or_unlinked(&self, file: &File, seconds: Option<u64>) -> Result<bool> {
         if seconds.is_some() {
-            // Without the mark, the next start would ignore the keys' own TTLs.
+            // Mark the data directory first. Without that mark, the next start would ignore the keys' own TTLs.
             self.set_data_dir_flag_once(STORE_HAS_PER_KEY_TTLS_XATTR, &self.ttls.own)?;
             self.ttls.used.store(true, Ordering::Relaxed);
         }
@@ -250,7 +250,7 @@ impl KeyLifetimes {
         }
     }
 
-    /// Reads the deadlines of keys whose retention has ended, for one turn. Returns whether some may be left.
+    /// Reads the TTL deadlines of keys whose timed pin has ended, for one time slice. Returns whether some may be left.
     pub(super) fn read_unread_deadlines(&self, turn: TimeSlice) -> bool {
         loop {
             let Some(id) = self.ttls.unread.lock().pop() else { return false };
@@ -270,7 +270,7 @@ impl KeyLifetimes {
         }
     }
 
-    /// Reads the deadlines of the next batch of keys in the keeper's scan. Returns whether batches remain.
+    /// Reads the expiry deadlines of the next batch of keys in the background scan. Returns whether batches remain.
     pub(in crate::store) fn scan_for_deadlines(&self, turn: TimeSlice) -> bool {
         let round = *self.ttls.round.lock();
         if round.at == Slot::MAX {

@@ -36,13 +36,13 @@ use crate::store::report::errors::About;
 /// A lack of room for open files. A tenant *pays* for a shortage by having its writes refused or discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum OpenFileSpaceShortage {
-    /// Open files exceed the store's quota, or will cause evictions for the disk. It is paid by the tenants whose open
-    /// files exceed their own quota.
+    /// Open files exceed the store's quota, or will cause evictions for the disk. Writes are refused for the tenants whose
+    /// open files exceed their own quota.
     AboveQuota,
-    /// The open files of all other tenants exceed the store's quota. It is paid by those who hold more than their reserve.
+    /// Even without the tenants above their quotas, open files exceed the store's. Tenants above their reserve are refused.
     StoreQuota,
-    /// The disk will have no room for a put within a reserve. It is paid by the tenants with large open files beyond
-    /// their own reserve.
+    /// The disk will have no room for a put within a tenant's reserve. Writes are refused for the tenants with large open
+    /// files beyond their own reserve.
     Reserves,
 }
 
@@ -86,7 +86,7 @@ pub(in crate::store) struct OpenFileSpaceSnapshot {
     quota_bytes: u64,
     /// `None` if the disk could not be measured.
     space: Option<FsSpace>,
-    /// The free space that the high watermark keeps above the floor.
+    /// The extra free disk space that background eviction keeps because it starts at the high watermark, not at 100 %.
     watermark_bytes: u64,
     /// What eviction can free on the disk for growing files.
     evictable_bytes: u64,
@@ -118,7 +118,8 @@ impl OpenFileSpaceSnapshot {
             || self.tenants.get(&tenant).is_some_and(|own| own.written_bytes > own.quota_bytes)
     }
 
-    /// Returns whether the keeper is about to evict for disk space. The floor counts twice, as a margin for fast writers.
+    /// Returns whether background eviction is about to start for disk space. The space that it keeps free counts twice, as
+    /// a margin for fast writers.
     pub(in crate::store) fn is_disk_short(&self) -> bool {
         self.space.is_some_and(|space| {
             let kept_free =
@@ -127,12 +128,12 @@ impl OpenFileSpaceSnapshot {
         })
     }
 
-    /// Returns whether any tenant pays for a shortage.
+    /// Returns whether any tenant's writes are refused because space for open files is short.
     pub(in crate::store) fn is_any_tenant_refused(&self) -> bool {
         self.tenants.keys().any(|&tenant| self.first_shortage_refusing_tenant(tenant).is_some())
     }
 
-    /// The first shortage that a tenant pays for.
+    /// The first shortage of space for open files because of which the tenant's writes are refused.
     pub(in crate::store) fn first_shortage_refusing_tenant(
         &self,
         tenant: u32,
@@ -140,13 +141,13 @@ impl OpenFileSpaceSnapshot {
         OpenFileSpaceShortage::ALL.into_iter().find(|shortage| self.is_tenant_refused_for(tenant, *shortage))
     }
 
-    /// Returns whether there is this shortage, and the tenant pays for it.
+    /// Returns whether there is this shortage, and the tenant's writes are refused because of it.
     pub(super) fn is_tenant_refused_for(&self, tenant: u32, shortage: OpenFileSpaceShortage) -> bool {
         let own = self.tenants.get(&tenant).copied().unwrap_or_default();
         let is_store_short = self.open_bytes() > self.quota_bytes;
         match shortage {
             OpenFileSpaceShortage::AboveQuota => {
-                // A store as large as its disk always lacks disk space, so writes up to the floor's size are exempt.
+                // A store as large as its disk always lacks space, so writes up to the size of the free margin are exempt.
                 let passing = self.space.map_or(0, |space| free_floor(&space)).min(own.written_bytes);
                 own.is_above_quota() && is_store_short
                     || own.open_bytes() - passing > own.quota_bytes && self.is_disk_short()
@@ -178,7 +179,7 @@ impl OpenFileSpaceSnapshot {
 }
 
 impl SpaceMeter {
-    /// The tenants' holdings, given the bytes of their files being written and the disk's free space.
+    /// A snapshot of each tenant's open files, given the bytes of its files being written and the disk's free space.
     pub(in crate::store) fn snapshot_open_file_space(
         &self,
         written: &BytesByTenant,
@@ -216,7 +217,7 @@ impl SpaceMeter {
         }
     }
 
-    /// The holdings as they would be if a tenant's file allocated another `bytes`.
+    /// A snapshot of the tenants' open files, as they would be if a file of `tenant` allocated another `bytes`.
     pub(in crate::store) fn snapshot_with_extra_bytes(
         &self,
         tenant: u32,
@@ -230,7 +231,7 @@ impl SpaceMeter {
         self.snapshot_open_file_space(&written, self.disk.measure_space_without_blocking().map(after))
     }
 
-    /// The error for a tenant that pays for a shortage. The status shows it too, since no listing shows open files.
+    /// The error for a write that is refused for a shortage. The status shows it too, since no listing shows open files.
     pub(in crate::store) fn report_shortage_refusal(
         &self,
         holdings: &OpenFileSpaceSnapshot,
@@ -259,7 +260,7 @@ impl SpaceMeter {
         Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
     }
 
-    /// Refuses a tenant's new value if deleted files alone cause a shortage that it pays for.
+    /// Refuses a tenant's new value if deleted but open files alone cause a shortage for which its writes are refused.
     pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: u32) -> Result<()> {
         let index = self.index.lock();
         if index.unlinked_bytes <= self.quotas.quota_bytes()

@@ -70,7 +70,7 @@ impl SpaceMeter {
         let mut index = self.index.lock();
         let Ok(&Node { tenant, blocks, .. }) = index.linked(id) else { return };
         if index.is_never_evicted(id) {
-            // The edit allocates these blocks again when it ends, so a grant keeps other writes from taking them.
+            // The edit allocates these blocks again when it ends, so promise them to the file, or others could take them.
             let grant = index.grants.entry(id).or_insert(FileSpaceGrant { tenant, bytes: 0 });
             grant.bytes = grant.bytes.max(blocks * 512);
         }
@@ -86,8 +86,7 @@ impl SpaceMeter {
         }
     }
 
-    /// Measures again the values whose scheduled recount is due, for one turn. Returns the time until the next recount
-    /// is due.
+    /// Measures the values whose disk usage is due for a recheck, for one time slice. Returns the time until the next.
     pub(in crate::store) fn recount_due(&self, turn: TimeSlice) -> Duration {
         let now = Instant::now();
         loop {

@@ -10,7 +10,7 @@ use crate::store::index::NodeId;
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::open_writes::{FileSizeSample, StagedState, ValueBeingWritten};
 
-/// The facts from which `verdict` decides whether a value that is staged or edited in place may grow.
+/// The facts that decide whether a value that is staged or edited in place may grow.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct FileGrowthFacts {
     pub(in crate::store) tenant: u32,
@@ -21,7 +21,7 @@ pub(in crate::store) struct FileGrowthFacts {
     /// The tenant's quota, if the value is published and would be evicted for exceeding that quota.
     pub(in crate::store) tenant_quota_bytes: Option<u64>,
     pub(in crate::store) is_edited: bool,
-    /// The value's tenant never evicts, and a grant covers the value's whole length.
+    /// The value's tenant never evicts, and space has been promised for the value's whole length.
     pub(in crate::store) is_granted: bool,
     /// The value is pinned, and at this size would exceed its tenant's limit on pins.
     pub(in crate::store) is_above_pin_limit: bool,
@@ -65,14 +65,14 @@ pub(in crate::store) fn sum_bytes_by_tenant<'a>(
 }
 
 impl SpaceMeter {
-    /// Makes the write watch sample a published value that is being edited through `file`, until `OpenWriteTable::forget_edited`.
+    /// Has the size of a published value sampled while it is edited through `file`, until `OpenWriteTable::forget_edited`.
     pub(in crate::store) fn start_sampling_edited_value(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);
         self.wake_write_watch();
     }
 
-    /// Wakes the write watch. If it was idle, also wakes the keeper, which polls more often while values are being
-    /// written.
+    /// Wakes the thread that samples the sizes of written files. If it was idle, also wakes the background eviction thread,
+    /// which polls more often while values are being written.
     pub(in crate::store) fn wake_write_watch(&self) {
         if self.writes.wake_write_watch() {
             self.quotas.wake_keeper();

@@ -1,4 +1,4 @@
-//! The tally of the bytes that eviction cannot take, and the sums of room that follow from it.
+//! Sums up the bytes that eviction cannot free, and computes from them how much space a value can get.
 
 use std::cell::LazyCell;
 use std::collections::HashSet;
@@ -9,10 +9,10 @@ use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::{Index, NodeId};
 use crate::store::quotas::limit::CapacityLimit;
 
-/// Why eviction cannot take some bytes, from the firmest reason to the weakest.
+/// Why eviction cannot free some bytes, from the most lasting ("firmest") reason to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::store) enum UnevictableReason {
-    /// Pins, retentions, other tenants' reserves, and the value that the writer replaces.
+    /// Pins with or without a deadline, other tenants' reserves, and the value that the writer replaces.
     Protected,
     /// Values in use, space that is granted to open files, and the keys of a tenant that never evicts.
     InUse,
@@ -43,16 +43,16 @@ impl UnevictableReason {
 pub(in crate::store) struct UnevictableBytesTally {
     /// The bytes of the pins without an end.
     pinned: u64,
-    /// The bytes of retained keys. A put may exceed the quota by this much.
+    /// The bytes of the keys that are pinned until a deadline. A put may exceed the quota by this much.
     pub(in crate::store) retained: u64,
-    /// What the reserves of other tenants protect beside their pins and retentions.
+    /// The bytes that the reserves of other tenants protect from eviction, beyond those tenants' pinned bytes.
     reserves: u64,
-    /// For each obstacle, the further bytes that a put cannot evict because of that obstacle or a firmer one.
+    /// For each [`UnevictableReason`], the further bytes that a put cannot evict for that reason or a stronger one.
     in_the_way: [u64; UnevictableReason::FIRMEST_FIRST.len()],
 }
 
 impl UnevictableBytesTally {
-    /// The tally from the index's totals alone, without a put's obstacles. Without a `writer`, all reserves count.
+    /// Counts only pins and reserves, which the index's totals give. Without a `writer`, all tenants' reserves count.
     pub(in crate::store) fn from_totals(
         index: &Index,
         limit: CapacityLimit,
@@ -78,8 +78,8 @@ impl UnevictableBytesTally {
         }
     }
 
-    /// Adds a put's obstacles; `unevictable` gives all bytes that stay because of an obstacle or a firmer one. Once that
-    /// sum is at most `harmless_bytes`, it is reused for the firmer obstacles, since some are slow to count.
+    /// Adds the bytes that one put cannot evict; `unevictable` gives all that stay for a reason or a stronger one. Once
+    /// that sum is at most `harmless_bytes`, it is reused for the stronger reasons, since some are slow to count.
     pub(in crate::store) fn with_obstacles(
         mut self,
         harmless_bytes: u64,
@@ -100,7 +100,7 @@ impl UnevictableBytesTally {
         self.pinned + self.reserves
     }
 
-    /// The bytes that stay because of `obstacle` or a firmer one.
+    /// The bytes that eviction cannot free, for the reason `obstacle` or a stronger one.
     pub(in crate::store) fn unevictable(&self, obstacle: UnevictableReason) -> u64 {
         (self.pins_and_reserves() + self.retained).saturating_add(self.in_the_way[obstacle as usize])
     }
@@ -114,7 +114,7 @@ pub(in crate::store) struct RoomRequest {
 }
 
 impl SpaceMeter {
-    /// The tally of a quota for `put`. The put fits beside `harmless_bytes`, so sums up to that may be inexact.
+    /// The bytes under a quota that `put` cannot evict. It fits beside `harmless_bytes`, so smaller sums may be inexact.
     pub(in crate::store) fn tally_unevictable_bytes(
         &self,
         index: &Index,
@@ -139,7 +139,7 @@ impl SpaceMeter {
         in_reserves.fold(self.quotas.quota_bytes().saturating_sub(pinned(CapacityLimit::Quota)), u64::max)
     }
 
-    /// The bytes under a quota that eviction cannot take for `put`, because of `obstacle` or a firmer one.
+    /// The bytes under a quota that eviction cannot free for `put`, for the reason `obstacle` or a stronger one.
     fn unevictable_bytes(
         &self,
         index: &Index,
@@ -166,7 +166,7 @@ impl SpaceMeter {
         bytes
     }
 
-    /// The bytes of evictable values that are granted to the files which overwrite them. Evicting them frees
+    /// The bytes of evictable values whose space is already promised to the files that overwrite them. Evicting them frees
     /// nothing of the tenant's quota.
     fn bytes_granted_to_overwrites(
         &self,
@@ -181,8 +181,8 @@ impl SpaceMeter {
         grants.map(|(id, bytes)| bytes.min(index.counted_bytes(id))).sum()
     }
 
-    /// Returns whether eviction can take `bytes` of the store for `put` without meeting any obstacle.
-    /// The writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
+    /// Returns whether eviction can free `bytes` for `put` from keys that nothing protects, not even for a moment. The
+    /// writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
     pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: RoomRequest, bytes: u64) -> bool {
         let unevictable = self.unevictable_by_tenant(index, put, UnevictableReason::Surplus);
         let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);
@@ -285,8 +285,8 @@ impl Index {
         self.charged().bytes.saturating_sub(kept_bytes)
     }
 
-    /// The largest size to which this value could grow with the help of eviction: the store's quota, minus the bytes of
-    /// other values that cannot be evicted and are not retained. `None` if the node is not linked.
+    /// The largest size to which this value could grow with the help of eviction: the store's quota, minus other values'
+    /// permanent pins and other tenants' reserves. `None` if the node is not linked.
     pub(in crate::store) fn max_size_reachable_by_eviction(
         &self,
         id: NodeId,

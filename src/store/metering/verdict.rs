@@ -1,4 +1,4 @@
-//! Decides whether a file that is being written may go on growing. `space/growth.rs` and the write watch gather the facts, and act.
+//! Decides whether a file that is being written may go on growing. `space/growth.rs` and `write_watch` act on the result.
 //!
 //! # Values that grow in place (docs/reference/capacity.md)
 //!
@@ -28,7 +28,7 @@ use super::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
 use super::samples::FileGrowthFacts;
 use crate::config::limits;
 
-/// The largest file that a stand-in store accepts: enough for an inference engine's settings file, but not for its values.
+/// The largest file that the fallback store accepts: enough for an inference engine's settings file, but not for values.
 pub(in crate::store) const MAX_STAND_IN_FILE_BYTES: u64 = 16 << 10;
 
 /// The occasion on which a growing file is checked.
@@ -36,11 +36,11 @@ pub(in crate::store) const MAX_STAND_IN_FILE_BYTES: u64 = 16 << 10;
 pub(in crate::store) enum GrowthCheckOccasion<'a> {
     /// Before a write that reaches the daemon.
     Write,
-    /// Before fallocate(2). The holdings include what it would take.
+    /// Before fallocate(2). The snapshot of the tenants' open files includes the space that the call would take.
     Allocation(&'a OpenFileSpaceSnapshot),
-    /// At a sample of the write watch, which sees what passthrough has written.
+    /// At a periodic sample of the file's size, which sees what passthrough has written.
     Sample(UnseenWriteFailureRisk),
-    /// When the write watch picks files to discard for a shortage. Usage does not count the file's `uncounted_bytes`.
+    /// When files are picked to be discarded for a shortage of space. Usage does not count the file's `uncounted_bytes`.
     Shortage { holdings: &'a OpenFileSpaceSnapshot, shortage: OpenFileSpaceShortage, uncounted_bytes: u64 },
     /// At a close of an edit in place.
     Close,
@@ -80,7 +80,7 @@ pub(in crate::store) enum GrowthRefusalCause {
     Shortage(OpenFileSpaceShortage),
 }
 
-/// The rules of "Writes in progress" and "When the disk is full" in docs/capacity.md.
+/// Decides whether a file may grow, by the rules of "Writes in progress" and "When the disk is full" in docs/capacity.md.
 pub(in crate::store) fn decide_whether_file_may_grow(
     file: &FileGrowthFacts,
     moment: GrowthCheckOccasion<'_>,

@@ -1,4 +1,4 @@
-//! The table of the values that are being written. The module `writing` fills it, and `space` reads it.
+//! The table of the values that are being written. `writing` fills it, and `metering` and `write_watch` read it.
 
 mod growth_history;
 mod staged_state;

@@ -1,5 +1,5 @@
-//! The shared state of a value that is being written, in staging or in place. The write watch may mark the value as
-//! failed and truncate it, or a publication may claim it.
+//! The shared state of a value that is being written, in staging or in place. The thread that samples file sizes (the write
+//! watch) may mark the value as failed and truncate it, or a publication may claim it.
 //!
 //! INVARIANT: only one of the two succeeds, so no value is truncated while it is being published.
 
@@ -19,7 +19,7 @@ const FLAG_DATA_LOST: u8 = 1;
 const FLAG_CLAIMED_FOR_PUBLICATION: u8 = 2;
 const FLAG_BEING_TRUNCATED: u8 = 4;
 const FLAG_PUBLISHED: u8 = 8;
-/// The write watch did not truncate the failed value, for example because a descriptor could still read it.
+/// The value has failed but its file was not truncated, for example because a descriptor could still read it.
 const FLAG_TRUNCATION_SKIPPED: u8 = 16;
 
 /// Tracks whether a value that is being written has lost data. No lock in it is held for long, so other threads can
@@ -192,7 +192,7 @@ impl StagedState {
             && self.unseen_since.get().is_some_and(|&since| headroom.was_nearly_full_since(since))
     }
 
-    /// Records a sample of the write watch.
+    /// Adds a periodic measurement of the file's size to the value's history of growth.
     pub(in crate::store) fn note_sample(&self, found: FileSizeSample) {
         let has_failed = self.has_failed();
         self.history.lock().add_sample(found, has_failed);
@@ -207,7 +207,7 @@ impl StagedState {
         self.marks.load(Ordering::Acquire) & FLAG_BEING_TRUNCATED != 0
     }
 
-    /// Returns whether a call of [`StagedState::fail_and_truncate_unless_claimed`] has skipped the truncation, because `may_truncate` returned false.
+    /// Returns whether the failed value's file was left untruncated, for example because a descriptor could read it.
     pub(in crate::store) fn was_truncation_skipped(&self) -> bool {
         self.marks.load(Ordering::Acquire) & FLAG_TRUNCATION_SKIPPED != 0
     }
@@ -255,7 +255,7 @@ impl StagedState {
     }
 }
 
-/// A publication's claim on a staged value, which keeps the write watch from truncating it. Dropping the claim
+/// A publication's claim on a staged value, which keeps the value from being discarded and truncated. Dropping the claim
 /// without calling [`PublicationClaim::mark_published`] returns the value to the ordinary staged state.
 pub(in crate::store) struct PublicationClaim {
     state: Arc<StagedState>,
@@ -298,8 +298,7 @@ mod tests {
         assert!(!state.mark_failed_unless_claimed());
     }
 
-    /// Races a publication against the write watch truncating the value, which must be published whole or not
-    /// at all.
+    /// Races a publication against a thread that truncates the value, which must be published whole or not at all.
     fn publication_beside_the_watch(claim: fn(&Arc<StagedState>) -> Option<PublicationClaim>) {
         let state = Arc::new(StagedState::default());
         let file = Arc::new(tempfile::tempfile().unwrap());

@@ -14,7 +14,7 @@ use crate::store::index::NodeId;
 use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
-/// How long the watch sleeps while nothing is written: the next writer wakes it.
+/// How long the thread that samples file sizes sleeps while nothing is written: the next writer wakes it.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 /// A callback by which the mount disables the open descriptors of a discarded value. It gets the value's node and state,
@@ -76,17 +76,17 @@ pub(in crate::store) struct InPlaceEdit {
     pub(in crate::store) is_closing: bool,
 }
 
-/// The table of the values that are being written, and the timing of the write watch that samples them.
+/// The table of the values that are being written, and the timing of the thread that samples their sizes (the write watch).
 pub(crate) struct OpenWriteTable {
     written: Mutex<StagedAndEditedEntries>,
-    /// Held by each round of the write watch, from its samples to its decision. If rounds overlapped, the slower round
+    /// Held by each round of sampling file sizes, from its samples to its decision. If rounds overlapped, the slower round
     /// would record outdated sizes, and the oldest value would then seem to have grown most.
     pub(in crate::store) round: Mutex<()>,
     /// Counts of the edits in place that have begun, indexed by the node's slot modulo 256.
     edits: [AtomicU64; 256],
     staged_bytes: AtomicU64,
-    /// Values are being written, or recently were. The watch and the keeper then poll often, so a new writer
-    /// need not wake them.
+    /// Values are being written, or recently were. The threads that sample file sizes and evict then poll often, so a new
+    /// writer need not wake them.
     sampling: AtomicBool,
     /// The values being written are near the quota, so the next sample comes sooner.
     is_near_quota: AtomicBool,
@@ -114,7 +114,7 @@ impl OpenWriteTable {
         *self.cut_off.lock() = Some(cut_off);
     }
 
-    /// Calls the mount's [`DisableDescriptorsCallback`].
+    /// Has the mount disable a discarded value's open descriptors. Returns whether the file may be truncated now.
     pub(in crate::store) fn disable_descriptors(
         &self,
         id: NodeId,
@@ -191,7 +191,7 @@ impl OpenWriteTable {
         written.edited.get(&id).filter(|e| e.state.has_failed()).map(|e| e.state.failure_error().kind())
     }
 
-    /// Marks a value that is edited in place as failed, so that the write watch evicts and truncates it.
+    /// Marks a value that is edited in place as failed, so that it is evicted and truncated at the next sample of its size.
     pub(in crate::store) fn fail_edit(&self, id: NodeId) {
         if let Some(edited) = self.written.lock().edited.get(&id) {
             edited.state.mark_failed();
@@ -303,7 +303,7 @@ impl OpenWriteTable {
         self.sampling.load(Ordering::Acquire)
     }
 
-    /// Wakes the write watch. Returns whether it was idle.
+    /// Wakes the thread that samples the sizes of written files. Returns whether it was idle.
     pub(in crate::store) fn wake_write_watch(&self) -> bool {
         let was_at_rest = !self.sampling.swap(true, Ordering::SeqCst);
         if was_at_rest {
@@ -312,8 +312,8 @@ impl OpenWriteTable {
         was_at_rest
     }
 
-    /// Marks the write watch as idle if nothing is being written, so that the next writer wakes it. Returns
-    /// whether it is idle.
+    /// Marks the thread that samples file sizes as idle if nothing is being written, so that the next writer wakes it.
+    /// Returns whether it is idle.
     pub(in crate::store) fn mark_watch_idle_if_no_writes(&self) -> bool {
         stall!("watch.rest");
         self.sampling.store(false, Ordering::SeqCst);
@@ -326,7 +326,7 @@ impl OpenWriteTable {
         rests
     }
 
-    /// Runs the write watch's loop: calls `sample` whenever one is due, until it returns false or
+    /// Runs the loop of the thread that samples file sizes: calls `sample` whenever one is due, until it returns false or
     /// [`OpenWriteTable::stop_sampling_loop`] is called.
     pub(in crate::store) fn run_sampling_loop(&self, mut sample: impl FnMut() -> bool) {
         let mut idle_samples = 0;
@@ -342,8 +342,7 @@ impl OpenWriteTable {
                 false if sampling => limits::STAGED_POLL,
                 false => IDLE_SLEEP,
             };
-            // Sleep for a multiple of the last sample's duration, so that many writers cannot make the watch
-            // use a whole processor.
+            // Sleep for a multiple of the last sample's duration, so that sampling never uses a whole processor.
             if !self.signal.wait(wait.max(took * limits::LOOKS_REST)) {
                 return;
             }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::sync::Mutex;
 
-/// How long a learned size applies. The filesystem's quota may be raised or freed up, so the store then grows again.
+/// How long the store stays at the size at which a filesystem quota refused it. That quota may be raised or freed up.
 const LEARNED_SIZE_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Each learned size in bytes and the time when it expires, by tenant number. `None` stands for the whole store.

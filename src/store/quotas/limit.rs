@@ -1,6 +1,6 @@
-//! The limits of a store. A limit only says how much is used and how much is allowed; `eviction/victims.rs` decides what is evicted.
+//! The limits of a store. A limit only says how much is used and allowed; `eviction/victims.rs` decides what is evicted.
 //!
-//! The disk is treated as one more quota. Its size is what the store holds there, plus the free space, less the floor.
+//! The disk is one more quota. Its size is what the store holds there, plus the free space, less a margin that stays free.
 //!
 //! # The disk (docs/reference/capacity.md)
 //!
@@ -49,7 +49,7 @@ impl CapacityLimit {
     }
 
     /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the limit is
-    /// set below the disk's real capacity, by the size of the floor.
+    /// set below the disk's real capacity, by the margin that eviction keeps free.
     pub(in crate::store) fn is_of_disk(self) -> bool {
         matches!(self, CapacityLimit::DiskBytes | CapacityLimit::Inodes | CapacityLimit::OwnerQuota(_))
     }
@@ -113,8 +113,8 @@ impl CapacityLimit {
         }
     }
 
-    /// [`CapacityLimit::used_by_published_records`] plus reservations and grants. The disk's limits leave those out, because the disk's free space
-    /// already accounts for the values being written.
+    /// [`CapacityLimit::used_by_published_records`] plus the space promised to publications and open files. The disk's
+    /// limits leave that out, because the disk's free space already accounts for the values being written.
     pub(in crate::store) fn used(self, index: &Index) -> u64 {
         match self {
             CapacityLimit::TenantQuota(number) if (number as usize) < index.tenants.len() => {
@@ -155,8 +155,8 @@ impl EvictionGoal {
         self.limit.used(index).saturating_sub(self.target)
     }
 
-    /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must
-    /// be evicted now. The keeper evicts any remainder later.
+    /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must be
+    /// evicted now. Background eviction frees any remainder later.
     pub(in crate::store) fn with_target_leaving_room(
         self,
         index: &Index,
@@ -234,8 +234,7 @@ impl Quotas {
         .map(|limit| self.eviction_goal_of(index, limit))
     }
 
-    /// The usage above which the keeper starts to evict for a limit. For a tenant that never evicts, this is its whole
-    /// quota.
+    /// The usage above which background eviction starts for a limit. For a tenant that never evicts, it is the whole quota.
     pub(in crate::store) fn high_watermark(&self, index: &Index, level: EvictionGoal) -> u64 {
         let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
         let kept =
@@ -243,7 +242,7 @@ impl Quotas {
         percent(level.size, self.settings.quota.high_percent).max(kept)
     }
 
-    /// Returns whether any limit that applies to a tenant is above its high watermark, so that the keeper should evict.
+    /// Returns whether any limit that applies to a tenant is above its high watermark, so that background eviction is due.
     pub(in crate::store) fn is_above_high_watermark(&self, index: &Index, tenant: u32) -> bool {
         self.eviction_goals_for_tenant(index, tenant)
             .into_iter()

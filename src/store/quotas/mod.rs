@@ -1,4 +1,4 @@
-//! `Quotas` owns the store's limits, and the signal that wakes the keeper. It compares the usage with each limit.
+//! `Quotas` owns the store's limits, and the signal that wakes background eviction. It compares the usage with each limit.
 //!
 //! It may call `Records`.
 
@@ -81,12 +81,12 @@ impl Quotas {
         )
     }
 
-    /// The signal that the keeper waits on between its rounds.
+    /// The signal that the background keeper thread waits on between its rounds of eviction and expiry.
     pub(super) fn keeper_signal(&self) -> &Arc<WakeSignal> {
         &self.keeper
     }
 
-    /// Starts the keeper's next round now.
+    /// Wakes the background keeper thread, so that its next round of eviction and expiry starts now.
     pub(super) fn wake_keeper(&self) {
         self.keeper.wake();
     }

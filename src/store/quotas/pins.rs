@@ -84,7 +84,7 @@ use crate::store::index::{Index, NodeId};
 /// What counts against the limit on pins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum CountedPins {
-    /// Only the pins without an end. Writes are checked in this way, because a retention must never make a write fail.
+    /// Only the pins without a deadline. Writes are checked in this way, because a timed pin must never make a write fail.
     Pins,
     PinsAndRetentions,
 }
@@ -163,8 +163,8 @@ impl Quotas {
         Ok(())
     }
 
-    /// Fails if growing a pinned value to `bytes` would exceed its tenant's limit for pins. Does no I/O, so an error
-    /// always means that the limit would be exceeded. A retained value may grow, and loses its retention instead.
+    /// Fails if growing a pinned value to `bytes` would exceed its tenant's limit for pins. Does no I/O, so an error always
+    /// means just that. A value that is pinned only until a deadline may grow, and loses that pin instead.
     pub(in crate::store) fn check_pin_limit_for_growth(
         &self,
         id: NodeId,

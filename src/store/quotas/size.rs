@@ -130,7 +130,7 @@ impl Quotas {
     pub(in crate::store) fn follow_disk_size(&self) {
         let total = self.disk.data_dir().space().map_or(0, |space| space.total_bytes);
         let mut sizes = self.sizes.lock();
-        // The size of a ZFS dataset varies with its pool's use, and each change of the quota restarts the estimates.
+        // A ZFS dataset's size varies with its pool's use, and each change of the quota resets the hit-ratio estimates.
         if total > 0 && total.abs_diff(sizes.disk_bytes) > sizes.disk_bytes / 100 {
             sizes.disk_bytes = total;
         }

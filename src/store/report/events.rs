@@ -32,8 +32,8 @@ pub enum Event {
         /// The subscriber drops this once it has invalidated its caches.
         forgotten: mpsc::Sender<()>,
     },
-    /// The mount must invalidate the kernel's cached entry for a name: either a key will now expire before that entry
-    /// times out, or an idle empty directory is to be reclaimed.
+    /// The mount must invalidate the kernel's cached entry for a name: either a key will now expire before that entry times
+    /// out, or an idle empty directory is to be deleted.
     Ages {
         /// The directory of the entry.
         parent: NodeId,
@@ -42,7 +42,7 @@ pub enum Event {
         /// The node that the entry names.
         node: NodeId,
     },
-    /// A fence opened: operations that failed with [`crate::Kind::Busy`] can be retried.
+    /// A tenant accepts changes again, as after a removal, so calls that failed with [`crate::Kind::Busy`] can be retried.
     Opened,
 }
 
@@ -76,8 +76,7 @@ pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
 pub(crate) struct StoreEventChannels {
     subscriber: Mutex<Option<mpsc::Sender<Event>>>,
     feed: Mutex<Option<FeedSink>>,
-    /// Whether `feed` is set. While nobody reads the feed, an eviction only loads this flag and takes no lock for
-    /// it.
+    /// Whether `feed` is set. While nobody reads `.fencefs/events`, an eviction only loads this flag and takes no lock.
     has_feed: AtomicBool,
 }
 
@@ -100,8 +99,8 @@ impl StoreEventChannels {
         self.send(Event::Gone { parent, name: name.into(), node });
     }
 
-    /// Builds the feed event for the eviction of a node, to pass to [`StoreEventChannels::publish`]. Call it while the node is
-    /// still linked. `None` if nobody reads the feed.
+    /// Builds the entry of `.fencefs/events` for the eviction of a node, to pass to [`StoreEventChannels::publish`]. Call
+    /// it while the node is still linked. `None` if nobody reads that file.
     pub(in crate::store) fn build_eviction_event(
         &self,
         index: &Index,
@@ -134,14 +133,14 @@ impl StoreEventChannels {
         }
     }
 
-    /// Sets the receiver of the event feed; `None` stops the feed.
+    /// Sets the callback that receives the events for `.fencefs/events`; `None` stops them.
     pub(crate) fn set_feed(&self, sink: Option<FeedSink>) {
         let mut feed = self.feed.lock();
         self.has_feed.store(sink.is_some(), Ordering::Relaxed);
         *feed = sink;
     }
 
-    /// Adds an event to the feed, if it has a reader.
+    /// Passes an event to the readers of `.fencefs/events`, if there are any.
     pub(crate) fn publish_event(&self, event: FeedEvent) {
         self.publish(Some(event));
     }

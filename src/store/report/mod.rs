@@ -1,4 +1,4 @@
-//! What the rooms report to the layers above the store: errors, events, and the estimates of hit ratios.
+//! What the store's components report to the layers above it: errors, events, and the estimates of hit ratios.
 
 pub(crate) mod errors;
 pub(crate) mod events;

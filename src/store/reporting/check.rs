@@ -38,8 +38,8 @@ impl IndexDiskMismatches {
 }
 
 impl StatusReporter {
-    /// Compares every record's counted size with its file, corrects it, and returns a message for each kind of mismatch. Other
-    /// operations go on meanwhile. Values that are being written, or that are in an attached directory, are left out.
+    /// Compares each record's counted size with its file, corrects it, and returns a message for each kind of mismatch.
+    /// Other operations go on meanwhile. Values that are being written, or are in an attached directory, are left out.
     ///
     /// # Errors
     /// If the disk has failed or cannot read a record. That says nothing about the accounting.

@@ -1,7 +1,7 @@
-//! `StatusReporter` gathers the store's status from the other rooms, and compares the index with the disk. It owns no
+//! `StatusReporter` gathers the store's status from other components, and compares the index with the disk. It has no
 //! state.
 //!
-//! It may call `Recovery`, `DiskCheck`, `WriteWatch`, and the lower rooms among its fields.
+//! It may call `Recovery`, `DiskCheck`, `WriteWatch`, and the lower-level components among its fields.
 
 mod check;
 pub(crate) mod served;

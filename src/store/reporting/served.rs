@@ -1,7 +1,7 @@
 //! The share of its clients' uses that the store served: hits / (hits + puts).
 //!
-//! Look-ups of missing keys are left out, because their number depends on the engine and the model: vLLM looks up the recurrent
-//! state of every block, and puts only that of a prompt's last.
+//! Look-ups of missing keys are left out, because their number depends on the engine and the model: vLLM looks up the
+//! recurrent state of every block, and puts only that of a prompt's last block.
 //!
 //! - Writing a temporary file and renaming it counts as one put.
 //! - A `touch` of a key is neither a hit nor a put.
@@ -41,7 +41,8 @@ impl Served {
 }
 
 impl StatusReporter {
-    /// The `served` report for a status and its tenants' `counts`. `is_of_tenant` says that the status is one tenant's.
+    /// Builds the hit ratios, hits / (hits + puts), from a status and its tenants' `counts`. `is_of_tenant` says that the
+    /// status is one tenant's.
     pub(crate) fn hit_ratio_report(
         &self,
         status: &StoreStatus,

@@ -44,7 +44,7 @@ pub struct TenantStatus {
 /// would break programs that build or destructure it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TenantCounts {
-    /// The tenant's epoch is that of a removal, and not the baseline that it began with.
+    /// Whether a removal has ever been applied to the tenant, so that its epoch is no longer the one that it began with.
     pub(crate) was_cleared: bool,
     /// Values opened for reading since the store was opened.
     pub(crate) hits: u64,
@@ -57,7 +57,7 @@ pub(crate) struct TenantCounts {
     pub(crate) directory_bytes: u64,
     /// Allocated bytes of its files being written, and of its deleted files that are still open.
     pub(crate) open_bytes: u64,
-    /// Allocated bytes of its values that have a retention.
+    /// Allocated bytes of the tenant's values that are protected from eviction until a deadline.
     pub(crate) retained_bytes: u64,
     /// Keys evicted since the store was opened.
     pub(crate) evicted_keys: u64,
@@ -127,7 +127,7 @@ pub struct StoreStatus {
     pub tenants: Vec<TenantStatus>,
 }
 
-/// The state of a stand-in whose store is being opened.
+/// The state that the status shows while a fallback store serves because the real store is still being opened.
 pub(crate) const STATE_OPENING: &str = "opening";
 /// The state of a store whose disk has failed.
 pub(crate) const STATE_DISK_FAILED: &str = "disk_failed";
@@ -251,8 +251,8 @@ impl StatusReporter {
         self.errors.unapplied_limits_reason(&Tenant::new(line.name.as_bytes()).ok()?)
     }
 
-    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
-    /// mount is a view, and the whole store otherwise.
+    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the mount shows
+    /// only one tenant (`is_view`), and the whole store otherwise.
     pub(crate) fn statfs_figures(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
         let index = self.index.lock();

@@ -26,7 +26,7 @@ fn free_bytes_needed_for_write(bytes: u64) -> u64 {
 impl Capacity {
     /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
     /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
-    /// room for two of the average size, and leaves the rest of the shortage to the keeper.
+    /// room for two of the average size, and leaves the rest of the shortage to background eviction.
     pub(in crate::store) fn evict_before_create_if_disk_low(&self, by: EvictionRequester) -> Result<()> {
         self.keep_min_free_inodes(by)?;
         if !self.disk.free_space_samples().is_nearly_full() {
@@ -77,8 +77,8 @@ impl Capacity {
         )
     }
 
-    /// Evicts before a write that could fill the disk, so that a writer who is faster than the keeper does
-    /// not lose a value that fits. A tenant whose open files cause the shortage gets no room.
+    /// Evicts before a write that could fill the disk, so that a writer who is faster than background eviction does not
+    /// lose a value that fits. Nothing is evicted for a tenant whose open files cause the shortage.
     pub(crate) fn make_room_to_write(&self, tenant: u32, bytes: u64) {
         if !self.could_fill_disk(bytes)
             || self
@@ -103,8 +103,8 @@ impl Capacity {
         }
     }
 
-    /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot.
-    /// The keeper alone cannot keep them free, because it evicts neither pinned keys nor open files.
+    /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot. Background
+    /// eviction alone cannot keep them free, because it evicts neither pinned keys nor open files.
     fn keep_min_free_inodes(&self, by: EvictionRequester) -> Result<()> {
         if !self.disk.is_at_min_free_inodes() {
             return Ok(());
@@ -232,7 +232,7 @@ impl Capacity {
         self.index.lock().evictable_disk_bytes()
     }
 
-    /// Evicts until `room` bytes are free above the floor, but at most `most` bytes. Returns the number of keys.
+    /// Evicts until `room` bytes are free beyond the disk's usual margin, but at most `most` bytes. Returns the key count.
     fn evict_from_disk(
         &self,
         room: u64,
@@ -275,8 +275,8 @@ impl Capacity {
         run()
     }
 
-    /// Like [`Capacity::run_with_evict_and_retry`], runs a step and evicts if the disk has no room for it. Set `may_free` if the step
-    /// may free space, as O_TRUNC does: it may then also use the spare blocks that the store keeps for a full disk.
+    /// Like [`Capacity::run_with_evict_and_retry`], runs a step and evicts if the disk has no room for it. Set `may_free`
+    /// if the step may free space, as O_TRUNC does: it may then use the spare blocks that are kept for a full disk.
     pub(in crate::store) fn run_replacement_with_evict_and_retry<T>(
         &self,
         tenant: u32,

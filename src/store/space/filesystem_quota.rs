@@ -26,7 +26,7 @@ use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
-/// Each refusal evicts 1/20 of the stored bytes, the same share as the floor of a full disk.
+/// Each write that a filesystem quota refuses evicts 1/20 of the stored bytes, the share that is kept free on a full disk.
 const EVICTED_BYTES_DIVISOR: u64 = 20;
 
 impl Capacity {
@@ -64,7 +64,7 @@ impl Capacity {
         done
     }
 
-    /// Takes the limit's current use as its learned size, so that the keeper evicts before the filesystem refuses again.
+    /// Caps the limit near its current use, so that background eviction starts before the filesystem refuses a write again.
     fn learn_filesystem_quota_from_usage(&self, limit: CapacityLimit) {
         let stored = limit.used(&self.index.lock());
         // Allow for the files being written. The size is never below the stored bytes, so no writer shrinks the cache.

@@ -116,7 +116,7 @@ impl Capacity {
         LimitState { level, used, adds: limit.amount_in(adds), standing, tally, reserve }
     }
 
-    /// Returns whether a remedy cannot help. The check never blocks, so a close may run it on any thread.
+    /// Returns whether a put must fail whatever `remedy` frees. It never blocks, so a close may call it on any thread.
     fn is_sure_to_fail(
         &self,
         room: &LimitState,

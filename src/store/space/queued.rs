@@ -56,7 +56,7 @@ impl<'a> PutQueueEntry<'a> {
         }
     }
 
-    /// Leaves the queue if the put [`leave_queue_if_stepping_back`] under `limit`. Returns whether it has.
+    /// Leaves the queue, once, if a later overwrite waits under `limit` and should go first. Returns whether it left.
     pub(super) fn leave_queue_if_stepping_back(&mut self, limit: CapacityLimit) -> bool {
         let place = self.queue_position();
         let mut index = self.index.lock();

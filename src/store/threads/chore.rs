@@ -18,12 +18,12 @@ struct LastRun {
 }
 
 impl OccasionalBackgroundTask {
-    /// Creates a chore whose first run is due at once.
+    /// Creates a task whose first execution is due at once.
     pub(in crate::store) fn new(thread_name: &'static str) -> Self {
         OccasionalBackgroundTask { thread_name, last: Mutex::default() }
     }
 
-    /// Creates a chore whose first run is due after one interval.
+    /// Creates a task whose first execution is due after one interval.
     pub(in crate::store) fn new_due_after_one_interval(thread_name: &'static str) -> Self {
         OccasionalBackgroundTask {
             thread_name,
@@ -31,7 +31,7 @@ impl OccasionalBackgroundTask {
         }
     }
 
-    /// Starts the work that `prepare` returns, unless the last run is under way or began less than `interval` ago.
+    /// Starts the work that `prepare` returns, unless the last execution is under way or began less than `interval` ago.
     pub(in crate::store) fn start_if_due<Work: FnOnce() + Send + 'static>(
         &self,
         interval: Duration,
@@ -52,7 +52,7 @@ impl OccasionalBackgroundTask {
         }
     }
 
-    /// Waits for the run that is under way.
+    /// Waits for the execution that is under way, if any.
     pub(in crate::store) fn join(&self) {
         let thread = self.last.lock().thread.take();
         if thread.is_some_and(|thread| thread.join().is_err()) {

@@ -1,11 +1,11 @@
-//! The time that one chore of the keeper gets before the next one runs.
+//! The time that one task of the background keeper thread, such as eviction or expiry, gets before the next one runs.
 
 use std::time::{Duration, Instant};
 
-/// The length of a turn. The keeper has few chores, so each comes round again well within two seconds.
+/// How long one periodic background task runs at a time. There are few, so each runs again well within two seconds.
 const TIME_SLICE_LENGTH: Duration = Duration::from_millis(100);
 
-/// The time slice of one chore of the keeper. The chore handles at least one key, and checks the time after each key.
+/// The time that one periodic background task may take. The task handles at least one key, and checks the time after each.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct TimeSlice {
     length: Duration,
@@ -17,7 +17,7 @@ impl TimeSlice {
         TimeSlice::of(TIME_SLICE_LENGTH)
     }
 
-    /// A turn without a time limit, for a caller that has no other chore to run.
+    /// A time slice that never ends, for a caller that has no other task to run.
     pub(in crate::store) fn endless() -> TimeSlice {
         TimeSlice::of(Duration::MAX)
     }
@@ -26,7 +26,7 @@ impl TimeSlice {
         TimeSlice { length, begun: Instant::now() }
     }
 
-    /// Begins another turn of the same length.
+    /// Begins another time slice of the same length.
     pub(in crate::store) fn restart(self) -> TimeSlice {
         TimeSlice::of(self.length)
     }

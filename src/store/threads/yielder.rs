@@ -1,5 +1,4 @@
-//! Lets long background work yield the processor to other threads, and still progress on a machine that is
-//! always busy.
+//! Lets long background work yield the processor to other threads, and still progress on a machine that is always busy.
 
 use std::cell::Cell;
 use std::time::Instant;

@@ -9,8 +9,7 @@ use crate::key::Tenant;
 use crate::store::index::{NodeId, ROOT};
 
 impl KeyTree {
-    /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the
-    /// default tenant.
+    /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the default tenant.
     pub(crate) fn longest_name(&self, dir: NodeId) -> usize {
         let index = self.index.lock();
         match index.tenant_of(dir) {

@@ -56,8 +56,7 @@ pub(in crate::store) fn attr_of_dir(dir: &DirAttr, blocks: u64) -> Attr {
 }
 
 impl KeyTree {
-    /// The attributes of a linked node, or of a deleted directory that is still open. `None` if the node is
-    /// gone or has expired.
+    /// The attributes of a linked node, or of a deleted directory that is still open. `None` if it is gone or has expired.
     pub(crate) fn attr(&self, id: NodeId) -> Result<Option<NodeAttr>> {
         {
             let index = self.index.lock();
@@ -133,8 +132,7 @@ impl KeyTree {
         let node = index.get(id).ok().filter(|n| n.state == crate::store::index::NodeState::Orphan)?;
         let is_alike =
             |next: &NodeId| index.at(next.slot()).kind == node.kind && !index.is_hidden_by_removal(*next);
-        // Prefer the value that overwrote this one: clients see it as the same file, even if it has since been
-        // renamed.
+        // Prefer the value that overwrote this one: clients see it as the same file, even if it has since been renamed.
         let overwrite = index.overwritten.replacement_of(id).filter(|now| index.linked(*now).is_ok());
         overwrite.or_else(|| index.child(index.parent_of(node), &node.name)).filter(is_alike)
     }
@@ -165,7 +163,7 @@ impl KeyTree {
         self.index.lock().end_open_value_protection(id);
     }
 
-    /// Returns whether a node still has its name.
+    /// Returns whether a node has a name: it is linked and no removal hides it, or it is staged under a directory.
     pub(crate) fn is_named(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok_and(|n| match n.state {
@@ -223,8 +221,7 @@ impl KeyTree {
         self.index.lock().retain(id)
     }
 
-    /// Adds so many references to a node that it is never freed. Used when the kernel's real count is
-    /// unknown.
+    /// Adds so many references to a node that it is never freed. Used when the kernel's real count is unknown.
     pub(crate) fn add_permanent_references(&self, id: NodeId) -> Result<()> {
         let mut index = self.index.lock();
         let node = index.get_mut(id)?;
@@ -290,8 +287,8 @@ impl KeyTree {
         Ok(self.index.lock().tenants[tenant_epoch.number as usize].unspelled)
     }
 
-    /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the
-    /// directory of pathless keys, where it is the tenant's directory.
+    /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory that
+    /// holds the keys which no path can name, where it is the tenant's directory.
     pub(crate) fn access_controlling_directory(&self, dir: NodeId) -> NodeId {
         let index = self.index.lock();
         let tenant = index.tenant_of(dir).ok().filter(|t| t.unspelled == dir);
@@ -309,8 +306,7 @@ impl KeyTree {
         index.get(id).is_ok() && index.is_hidden_by_removal(id)
     }
 
-    /// Checks the index's totals and links, and returns a sentence for each inconsistency. Other operations go
-    /// on meanwhile.
+    /// Checks the index's totals and links while other operations go on. Returns a sentence for each inconsistency.
     pub(crate) fn check_index_consistency(&self) -> Vec<String> {
         let _alone = self.index.auditing.lock();
         let mut found = Vec::new();

@@ -8,7 +8,8 @@ use crate::store::index::NodeId;
 use crate::store::records::tenant_limits::TenantLimits;
 
 impl KeyTree {
-    /// The epoch number that programs see for a tenant. It includes the ledger's baseline, unlike the number on the disk.
+    /// The epoch that programs see for a tenant. Unlike the epoch on the disk, it is never below the minimum that the
+    /// ledger keeps for the names of deleted tenants.
     pub(crate) fn shown_epoch(&self, tenant_epoch: &TenantEpoch) -> Epoch {
         self.root.storage.epoch_shown_to_programs(&tenant_epoch.tenant, tenant_epoch.epoch)
     }
@@ -23,7 +24,7 @@ impl KeyTree {
         Err(Error::new(Kind::Stale, why))
     }
 
-    /// Returns whether the fence of a node's tenant refuses changes for now.
+    /// Returns whether a node's tenant refuses changes for now with `Busy`, as it does during a removal.
     pub(crate) fn is_fenced(&self, id: NodeId) -> bool {
         self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| {
             tenant_epoch.fence.enter(tenant_epoch.epoch).is_err_and(|e| e.kind() == Kind::Busy)

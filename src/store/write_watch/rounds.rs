@@ -59,8 +59,8 @@ use crate::store::open_writes::DisableDescriptorsCallback;
 use crate::store::threads::worker::start_thread;
 
 impl WriteWatch {
-    /// Starts the write watch, which runs until the store is closed. It does not share the keeper's thread, because
-    /// a round of evictions can take long and writers could fill the disk meanwhile.
+    /// Starts the thread that samples the sizes of written files, until the store is closed. It is not the thread of
+    /// background eviction, because a round of evictions can take long and writers could fill the disk meanwhile.
     pub(in crate::store) fn start_watch(self: &Arc<Self>) -> Result<()> {
         let watch = Arc::downgrade(self);
         let writes = Arc::clone(&self.writes);
@@ -71,13 +71,12 @@ impl WriteWatch {
         start_thread("fencefs-watch", run)
     }
 
-    /// Registers `cut_off`, which stops the mount's descriptors of a discarded value. The watch calls it at every sample.
+    /// Registers `cut_off`, which disables the mount's open descriptors of a discarded value. It is called at every sample.
     pub(crate) fn set_disable_descriptors_callback(&self, cut_off: DisableDescriptorsCallback) {
         self.writes.set_disable_descriptors_callback(cut_off);
     }
 
-    /// Runs one round of the write watch: measures the values being written, and discards those that cannot
-    /// be kept.
+    /// Runs one round of sampling: measures the values being written, and discards those that cannot be kept.
     pub(crate) fn sample_writes(self: &Arc<Self>) {
         let round = self.writes.round.lock();
         let quota = self.quotas.quota_bytes();
@@ -157,8 +156,8 @@ impl WriteWatch {
         refused
     }
 
-    /// Gets the verdict on a sample, and returns whether the file must be truncated. That is also true for a value that has
-    /// failed earlier, and for a survivor that no descriptor can read.
+    /// Returns whether a sampled file must be truncated: if it may not go on growing, if it has failed earlier, or if it
+    /// was opened under an earlier daemon and no descriptor can read it.
     fn must_discard(&self, sample: &WrittenFileSizeSample, is_disk_full: bool) -> bool {
         let WrittenFileSizeSample { state, size_bytes, growth, .. } = sample;
         let risk = UnseenWriteFailureRisk {

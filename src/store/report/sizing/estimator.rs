@@ -113,7 +113,7 @@ impl HitRatioEstimator {
         }
     }
 
-    /// Records a put. An overwrite (`replaces`) is a miss at every simulated size, since a larger store would not have avoided it.
+    /// Records a put. An overwrite (`replaces`) is a miss at every simulated size, since no larger store would avoid it.
     pub(in crate::store) fn put(&mut self, access: KeyUse, replaces: bool) {
         self.record_put(access, replaces, ValueNamingOperation::Written);
     }
