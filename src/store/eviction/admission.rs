@@ -148,20 +148,20 @@ impl LimitState {
 
 /// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
 pub(in crate::store) fn next_limit_and_remedy(
-    rooms: &[LimitState],
+    states: &[LimitState],
     bytes: u64,
     has_reserve: bool,
 ) -> Option<(&LimitState, FullLimitRemedy)> {
     for obstacle in UnevictableReason::FIRMEST_FIRST {
-        let mut blocked = rooms.iter().filter(|room| room.missing_bytes(bytes, obstacle) > 0);
-        let room = match obstacle {
+        let mut blocked = states.iter().filter(|state| state.missing_bytes(bytes, obstacle) > 0);
+        let state = match obstacle {
             // A value that is too large for both quotas gets the store's error.
             UnevictableReason::Protected => {
-                blocked.min_by_key(|room| room.level.limit != CapacityLimit::Quota)
+                blocked.min_by_key(|state| state.level.limit != CapacityLimit::Quota)
             }
             _ => blocked.next(),
         };
-        let Some(room) = room else { continue };
+        let Some(state) = state else { continue };
         let remedy = match obstacle {
             UnevictableReason::Protected | UnevictableReason::InUse => FullLimitRemedy::Refuse,
             UnevictableReason::KeptDirectories => FullLimitRemedy::ReclaimDirectories { may_evict: false },
@@ -169,18 +169,18 @@ pub(in crate::store) fn next_limit_and_remedy(
             UnevictableReason::Directories => FullLimitRemedy::ReclaimDirectories { may_evict: !has_reserve },
             UnevictableReason::Passing => FullLimitRemedy::Wait,
             UnevictableReason::Surplus => {
-                FullLimitRemedy::TakeSurplus { bytes: room.missing_bytes(bytes, obstacle) }
+                FullLimitRemedy::TakeSurplus { bytes: state.missing_bytes(bytes, obstacle) }
             }
         };
-        return Some((room, remedy));
+        return Some((state, remedy));
     }
-    rooms.iter().find(|room| room.lacks_room()).map(|room| (room, FullLimitRemedy::Evict))
+    states.iter().find(|state| state.lacks_room()).map(|state| (state, FullLimitRemedy::Evict))
 }
 
-/// The limit to evict for, after [`next_limit_and_remedy`] has chosen `room`. What a tenant frees for its own quota counts
+/// The limit to evict for, after [`next_limit_and_remedy`] has chosen `state`. What a tenant frees for its own quota counts
 /// for the store too, so the first limit that lacks room comes first.
-pub(in crate::store) fn level_to_evict_for(rooms: &[LimitState], room: &LimitState) -> EvictionGoal {
-    rooms.iter().find(|room| room.lacks_room()).unwrap_or(room).level
+pub(in crate::store) fn level_to_evict_for(states: &[LimitState], state: &LimitState) -> EvictionGoal {
+    states.iter().find(|state| state.lacks_room()).unwrap_or(state).level
 }
 
 /// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
@@ -199,10 +199,10 @@ pub(in crate::store) fn after_eviction(limit: CapacityLimit, end: EvictionOutcom
 /// free its room.
 pub(in crate::store) fn waits_for_deletion_or_earlier_put(
     limit: CapacityLimit,
-    rooms: &[LimitState],
+    states: &[LimitState],
     is_deleting: bool,
 ) -> bool {
-    is_deleting || rooms.iter().any(|room| room.level.limit == limit && room.standing.ahead > 0)
+    is_deleting || states.iter().any(|state| state.level.limit == limit && state.standing.ahead > 0)
 }
 
 /// Whether a put that is about to be refused goes to the end of the queue instead, once. A later overwrite protects its old

@@ -38,7 +38,7 @@ pub(in crate::store) struct DiskShortageHistory {
     /// the store's.
     written_bytes: u64,
     /// Whether the status has already reported that the values being written do not fit.
-    is_misfit_reported: bool,
+    is_too_large_reported: bool,
 }
 
 /// One measurement of who uses the disk.
@@ -111,16 +111,16 @@ impl Evicting {
     pub(in crate::store) fn cap_level_to_useful_eviction(
         &self,
         level: EvictionGoal,
-        room: DiskEvictionPurpose,
+        purpose: DiskEvictionPurpose,
     ) -> EvictionGoal {
         let used = level.limit.used(&self.index.lock());
         let most = match level.limit {
-            CapacityLimit::DiskBytes if used > level.target => self.max_bytes_worth_evicting(room),
+            CapacityLimit::DiskBytes if used > level.target => self.max_bytes_worth_evicting(purpose),
             // On XFS, a disk filled by another program also runs out of inodes. If evicting cannot relieve the disk, do
             // not evict for inodes either.
             CapacityLimit::Inodes
                 if self.disk.free_space_samples().is_nearly_full()
-                    && self.max_bytes_worth_evicting(room) == 0 =>
+                    && self.max_bytes_worth_evicting(purpose) == 0 =>
             {
                 0
             }
@@ -130,7 +130,7 @@ impl Evicting {
     }
 
     /// The most bytes that are worth evicting now, for a disk that is short of space.
-    fn max_bytes_worth_evicting(&self, room: DiskEvictionPurpose) -> u64 {
+    fn max_bytes_worth_evicting(&self, purpose: DiskEvictionPurpose) -> u64 {
         let own = || {
             let written = self.meter.uncounted_bytes_being_written();
             let index = self.index.lock();
@@ -166,21 +166,21 @@ impl Evicting {
         // Estimate other programs' use without the blocks of discarded values, which may not be freed yet but are the
         // store's.
         let known_others = relief.others_bytes.max(others.saturating_sub(relief.written_bytes));
-        let stays = match room {
+        let stays = match purpose {
             DiskEvictionPurpose::Writing => {
                 space.total_bytes.saturating_sub(known_others).min(in_quota) / limits::DISK_PART
             }
             DiskEvictionPurpose::Allocation => 0,
         };
         let is_futile = relief.futile_rounds > times;
-        let is_misfit = used <= stays && space.available_bytes < limits::FULL_DISK_BYTES && written > 0;
-        let reports_misfit = is_misfit && !is_futile && !relief.is_misfit_reported;
-        relief.is_misfit_reported |= reports_misfit;
+        let is_too_large = used <= stays && space.available_bytes < limits::FULL_DISK_BYTES && written > 0;
+        let reports_too_large = is_too_large && !is_futile && !relief.is_too_large_reported;
+        relief.is_too_large_reported |= reports_too_large;
         drop(relief);
-        if is_futile || reports_misfit {
+        if is_futile || reports_too_large {
             let sentence =
                 if is_futile { OTHER_PROGRAM_FILLS_DISK_MESSAGE } else { WRITES_TOO_LARGE_MESSAGE };
-            if reports_misfit || times == 0 {
+            if reports_too_large || times == 0 {
                 log::warn!("{sentence}");
             }
             self.errors.note_error(sentence.to_owned());

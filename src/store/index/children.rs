@@ -24,7 +24,7 @@ struct ChildEntry {
 #[derive(Debug, Default)]
 pub struct Children {
     /// Short sorted lists by base cookie, all but the last.
-    runs: BTreeMap<u64, Vec<ChildEntry>>,
+    chunks: BTreeMap<u64, Vec<ChildEntry>>,
     /// The list with the highest base cookie. Most directories have no other, and so need no memory for the map.
     last: (u64, Vec<ChildEntry>),
     len: usize,
@@ -47,7 +47,7 @@ impl Children {
     ) -> impl DoubleEndedIterator<Item = (u64, &[ChildEntry])> {
         let last =
             (!self.last.1.is_empty() && bases.contains(&self.last.0)).then(|| (self.last.0, &*self.last.1));
-        self.runs.range(bases).map(|(base, run)| (*base, &**run)).chain(last)
+        self.chunks.range(bases).map(|(base, chunk)| (*base, &**chunk)).chain(last)
     }
 
     /// The list in which a cookie is or would be.
@@ -55,22 +55,22 @@ impl Children {
         if !self.last.1.is_empty() && cookie >= self.last.0 {
             return Some((self.last.0, &mut self.last.1));
         }
-        self.runs.range_mut(..=cookie).next_back().map(|(base, run)| (*base, run))
+        self.chunks.range_mut(..=cookie).next_back().map(|(base, chunk)| (*base, chunk))
     }
 
-    fn add_chunk(&mut self, mut run: (u64, Vec<ChildEntry>)) {
-        if self.last.1.is_empty() || run.0 > self.last.0 {
-            std::mem::swap(&mut self.last, &mut run);
+    fn add_chunk(&mut self, mut chunk: (u64, Vec<ChildEntry>)) {
+        if self.last.1.is_empty() || chunk.0 > self.last.0 {
+            std::mem::swap(&mut self.last, &mut chunk);
         }
-        if !run.1.is_empty() {
-            self.runs.insert(run.0, run.1);
+        if !chunk.1.is_empty() {
+            self.chunks.insert(chunk.0, chunk.1);
         }
     }
 
     fn take_chunk(&mut self, base: u64) -> Vec<ChildEntry> {
         match base == self.last.0 {
-            true => std::mem::replace(&mut self.last, self.runs.pop_last().unwrap_or_default()).1,
-            false => self.runs.remove(&base).unwrap_or_default(),
+            true => std::mem::replace(&mut self.last, self.chunks.pop_last().unwrap_or_default()).1,
+            false => self.chunks.remove(&base).unwrap_or_default(),
         }
     }
 
@@ -82,23 +82,23 @@ impl Children {
             self.last.1.push(ChildEntry { offset, slot });
         } else {
             // A directory that has filled one list will probably fill the next.
-            let mut run = Vec::with_capacity(if self.last.1.len() >= MAX_ENTRIES_PER_CHUNK {
+            let mut chunk = Vec::with_capacity(if self.last.1.len() >= MAX_ENTRIES_PER_CHUNK {
                 MAX_ENTRIES_PER_CHUNK
             } else {
                 1
             });
-            run.push(ChildEntry { offset: 0, slot });
-            self.add_chunk((cookie, run));
+            chunk.push(ChildEntry { offset: 0, slot });
+            self.add_chunk((cookie, chunk));
         }
         self.len += 1;
     }
 
     /// Inserts an entry at a free cookie anywhere in the order.
     pub(super) fn insert(&mut self, cookie: u64, slot: Slot) {
-        if let Some((base, run)) = self.chunk_for_cookie_mut(cookie)
+        if let Some((base, chunk)) = self.chunk_for_cookie_mut(cookie)
             && let Ok(offset) = u16::try_from(cookie - base)
         {
-            run.insert(run.partition_point(|e| e.offset < offset), ChildEntry { offset, slot });
+            chunk.insert(chunk.partition_point(|e| e.offset < offset), ChildEntry { offset, slot });
         } else {
             self.add_chunk((cookie, vec![ChildEntry { offset: 0, slot }]));
         }
@@ -107,14 +107,14 @@ impl Children {
 
     /// Removes the entry of a cookie, if it is there.
     pub(super) fn remove(&mut self, cookie: u64) {
-        let Some((base, run)) = self.chunk_for_cookie_mut(cookie) else { return };
-        let Ok(at) = run.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)) else { return };
-        run.remove(at);
-        if run.is_empty() {
+        let Some((base, chunk)) = self.chunk_for_cookie_mut(cookie) else { return };
+        let Ok(at) = chunk.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)) else { return };
+        chunk.remove(at);
+        if chunk.is_empty() {
             self.take_chunk(base);
-        } else if run.len() <= MAX_ENTRIES_PER_CHUNK / 4 {
-            if run.capacity() > 4 * run.len() {
-                run.shrink_to(2 * run.len());
+        } else if chunk.len() <= MAX_ENTRIES_PER_CHUNK / 4 {
+            if chunk.capacity() > 4 * chunk.len() {
+                chunk.shrink_to(2 * chunk.len());
             }
             self.merge_with_next_chunk_if_short(base);
             let before = base.checked_sub(1).and_then(|end| self.chunks_with_base_in(0..=end).next_back());
@@ -128,35 +128,35 @@ impl Children {
 
     /// Merges the list with this base cookie and the next list, if both are short.
     fn merge_with_next_chunk_if_short(&mut self, base: u64) {
-        let mut runs = self.chunks_with_base_in(base..=u64::MAX);
-        let (Some((_, run)), Some((next, others))) = (runs.next(), runs.next()) else { return };
-        drop(runs);
+        let mut chunks = self.chunks_with_base_in(base..=u64::MAX);
+        let (Some((_, chunk)), Some((next, others))) = (chunks.next(), chunks.next()) else { return };
+        drop(chunks);
         let fits = |last: &ChildEntry| u16::try_from(next - base + u64::from(last.offset)).is_ok();
-        if run.len() + others.len() <= MAX_ENTRIES_PER_CHUNK / 2 && others.last().is_some_and(fits) {
+        if chunk.len() + others.len() <= MAX_ENTRIES_PER_CHUNK / 2 && others.last().is_some_and(fits) {
             let moved = self.take_chunk(next).into_iter();
-            if let Some((_, run)) = self.chunk_for_cookie_mut(base) {
-                run.extend(moved.map(|e| ChildEntry { offset: (next - base) as u16 + e.offset, ..e }));
+            if let Some((_, chunk)) = self.chunk_for_cookie_mut(base) {
+                chunk.extend(moved.map(|e| ChildEntry { offset: (next - base) as u16 + e.offset, ..e }));
             }
         }
     }
 
     /// The slot of the entry with this cookie.
     pub(super) fn get(&self, cookie: u64) -> Option<Slot> {
-        let (base, run) = self.chunks_with_base_in(0..=cookie).next_back()?;
-        run.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)).ok().map(|at| run[at].slot)
+        let (base, chunk) = self.chunks_with_base_in(0..=cookie).next_back()?;
+        chunk.binary_search_by_key(&(cookie - base), |e| u64::from(e.offset)).ok().map(|at| chunk[at].slot)
     }
 
     /// Returns the slots of all entries, in cookie order.
     pub fn slots(&self) -> impl Iterator<Item = Slot> {
-        self.chunks_with_base_in(0..=u64::MAX).flat_map(|(_, run)| run).map(|e| e.slot)
+        self.chunks_with_base_in(0..=u64::MAX).flat_map(|(_, chunk)| chunk).map(|e| e.slot)
     }
 
     /// Returns the cookies and slots of the entries after `cookie`, in order.
     pub fn behind(&self, cookie: u64) -> impl Iterator<Item = (u64, Slot)> {
         let start = self.chunks_with_base_in(0..=cookie).next_back().map_or(0, |(base, _)| base);
-        self.chunks_with_base_in(start..=u64::MAX).flat_map(move |(base, run)| {
-            let from = run.partition_point(|e| base + u64::from(e.offset) <= cookie);
-            run[from..].iter().map(move |e| (base + u64::from(e.offset), e.slot))
+        self.chunks_with_base_in(start..=u64::MAX).flat_map(move |(base, chunk)| {
+            let from = chunk.partition_point(|e| base + u64::from(e.offset) <= cookie);
+            chunk[from..].iter().map(move |e| (base + u64::from(e.offset), e.slot))
         })
     }
 }
@@ -213,8 +213,8 @@ mod tests {
         (0..256_000_u32).for_each(|n| children.push(u64::from(n) + 3, n));
         (0..256_000_u32).filter(|n| n % 256 != 5).for_each(|n| children.remove(u64::from(n) + 3));
         assert_eq!(children.slots().count(), 1000);
-        assert!(children.runs.len() < 32, "{}", children.runs.len());
-        let room: usize = children.runs.values().chain([&children.last.1]).map(Vec::capacity).sum();
+        assert!(children.chunks.len() < 32, "{}", children.chunks.len());
+        let room: usize = children.chunks.values().chain([&children.last.1]).map(Vec::capacity).sum();
         assert!(room <= 4 * 1000, "{room}");
     }
 }

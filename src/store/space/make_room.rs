@@ -29,26 +29,26 @@ impl Capacity {
         let mut queued = PutQueueEntry::not_yet_queued(&self.index, put, adds);
         loop {
             let mut index = self.index.lock();
-            let room_under = |level: &EvictionGoal| {
+            let state_under = |level: &EvictionGoal| {
                 self.limit_state_for_put(&index, *level, put, adds, queued.queue_position())
             };
-            let rooms = Vec::from_iter(levels.iter().flatten().map(room_under));
+            let states = Vec::from_iter(levels.iter().flatten().map(state_under));
             let has_reserve = index.tenants[put.tenant as usize].reserve_bytes > 0;
-            let Some((room, remedy)) = next_limit_and_remedy(&rooms, adds.bytes, has_reserve) else {
+            let Some((state, remedy)) = next_limit_and_remedy(&states, adds.bytes, has_reserve) else {
                 queued.leave_queue_as_admitted(&mut index);
                 return Ok(admit(&mut index));
             };
-            queued.record_shortfall_in_queue(&mut index, &rooms);
+            queued.record_shortfall_in_queue(&mut index, &states);
             drop(index);
-            if self.is_sure_to_fail(room, remedy, put, adds) {
-                return Err(self.no_room_error(room.level));
+            if self.is_sure_to_fail(state, remedy, put, adds) {
+                return Err(self.no_room_error(state.level));
             }
             require_blocking_allowed("eviction")?;
-            let place = queued.join(&rooms);
-            let (level, end) = match self.prepare_eviction(room, remedy, put, place) {
-                Some(end) => (room.level, end),
+            let place = queued.join(&states);
+            let (level, end) = match self.prepare_eviction(state, remedy, put, place) {
+                Some(end) => (state.level, end),
                 None => {
-                    let level = level_to_evict_for(&rooms, room);
+                    let level = level_to_evict_for(&states, state);
                     let by =
                         EvictionRequester::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
                     (
@@ -69,7 +69,7 @@ impl Capacity {
                     levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
                     self.quotas.wake_keeper();
                 }
-                PutStepAfterEviction::Sleep if queued.wait_for_room(level.limit, &rooms) => {}
+                PutStepAfterEviction::Sleep if queued.wait_for_room(level.limit, &states) => {}
                 PutStepAfterEviction::Refuse if queued.leave_queue_if_stepping_back(level.limit) => {}
                 PutStepAfterEviction::Sleep | PutStepAfterEviction::Refuse => {
                     return Err(self.no_room_error(level));
@@ -119,20 +119,20 @@ impl Capacity {
     /// Returns whether a put must fail whatever `remedy` frees. It never blocks, so a close may call it on any thread.
     fn is_sure_to_fail(
         &self,
-        room: &LimitState,
+        state: &LimitState,
         remedy: FullLimitRemedy,
         put: RoomRequest,
         adds: Usage,
     ) -> bool {
         match remedy {
             FullLimitRemedy::Evict => {
-                room.level.limit == CapacityLimit::MaxKeys
-                    && self.evicting.must_fail_for_max_keys(room.level, put, adds)
+                state.level.limit == CapacityLimit::MaxKeys
+                    && self.evicting.must_fail_for_max_keys(state.level, put, adds)
             }
             FullLimitRemedy::TakeSurplus { bytes } => {
-                self.evicting.choose_victims_above_reserves(put, bytes, room.used)
+                self.evicting.choose_victims_above_reserves(put, bytes, state.used)
                     == Err(EvictionOutcome::Lacking)
-                    && self.evicting.tenant_with_most_empty_directories(room.level.limit).is_none()
+                    && self.evicting.tenant_with_most_empty_directories(state.level.limit).is_none()
             }
             FullLimitRemedy::Wait | FullLimitRemedy::ReclaimDirectories { .. } => false,
             FullLimitRemedy::Refuse => true,
@@ -142,15 +142,15 @@ impl Capacity {
     /// Carries out the part of a remedy that precedes an ordinary eviction. Returns `None` if that eviction should follow.
     fn prepare_eviction(
         &self,
-        room: &LimitState,
+        state: &LimitState,
         remedy: FullLimitRemedy,
         put: RoomRequest,
         place: PutQueuePosition,
     ) -> Option<EvictionOutcome> {
-        let reclaim = || self.evicting.reclaim_directories_for_room(room.level.limit);
+        let reclaim = || self.evicting.reclaim_directories_for_room(state.level.limit);
         match remedy {
             FullLimitRemedy::TakeSurplus { bytes } => {
-                match self.evicting.choose_victims_above_reserves(put, bytes, room.used) {
+                match self.evicting.choose_victims_above_reserves(put, bytes, state.used) {
                     Err(EvictionOutcome::Lacking) if reclaim() => Some(EvictionOutcome::Enough),
                     victims => victims
                         .map(|victims| self.evicting.evict_chosen_keys_above_reserves(victims, place))

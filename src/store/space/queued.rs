@@ -32,21 +32,21 @@ impl<'a> PutQueueEntry<'a> {
         self.place.unwrap_or(PutQueuePosition::LAST)
     }
 
-    /// Joins the queue, unless the put is in it already. `rooms` are the limits as the put last saw them.
-    pub(super) fn join(&mut self, rooms: &[LimitState]) -> PutQueuePosition {
+    /// Joins the queue, unless the put is in it already. `states` are the limits as the put last saw them.
+    pub(super) fn join(&mut self, states: &[LimitState]) -> PutQueuePosition {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
             let place = index.waiting.join(self.put.tenant, self.adds, self.put.replaces.is_some());
-            record_shortfalls(&mut index, place, rooms);
+            record_shortfalls(&mut index, place, states);
             place
         })
     }
 
-    /// Records in the queue what the put lacks. `index` must have stayed locked since `rooms` were read.
-    pub(super) fn record_shortfall_in_queue(&self, index: &mut IndexLockGuard<'_>, rooms: &[LimitState]) {
+    /// Records in the queue what the put lacks. `index` must have stayed locked since `states` were read.
+    pub(super) fn record_shortfall_in_queue(&self, index: &mut IndexLockGuard<'_>, states: &[LimitState]) {
         if let Some(place) = self.place {
             index.waiting.mark_room_checked(place);
-            record_shortfalls(index, place, rooms);
+            record_shortfalls(index, place, states);
         }
     }
 
@@ -74,14 +74,14 @@ impl<'a> PutQueueEntry<'a> {
     }
 
     /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping if that
-    /// deadline has passed. `rooms` are the limits as the put last saw them.
-    pub(super) fn wait_for_room(&mut self, limit: CapacityLimit, rooms: &[LimitState]) -> bool {
+    /// deadline has passed. `states` are the limits as the put last saw them.
+    pub(super) fn wait_for_room(&mut self, limit: CapacityLimit, states: &[LimitState]) -> bool {
         stall!("reserve.pause");
         let place = self.queue_position();
         let first_slept_at = *self.first_slept_at.get_or_insert_with(Instant::now);
         let mut index = self.index.lock();
         let is_deleting = index.keys_being_evicted(limit.tenant()).next().is_some();
-        let awaits_another = waits_for_deletion_or_earlier_put(limit, rooms, is_deleting);
+        let awaits_another = waits_for_deletion_or_earlier_put(limit, states, is_deleting);
         let deadline =
             waiting_put_deadline(first_slept_at, index.waiting.last_progress_time(place), awaits_another);
         if Instant::now() >= deadline {
@@ -102,10 +102,10 @@ impl Drop for PutQueueEntry<'_> {
     }
 }
 
-fn record_shortfalls(index: &mut Index, place: PutQueuePosition, rooms: &[LimitState]) {
-    for room in rooms.iter().filter(|room| room.lacks_room()) {
-        if let Some(account) = room.level.limit.waiting_puts_account() {
-            index.waiting.record_room_needed(place, account, room.used, room.level.target);
+fn record_shortfalls(index: &mut Index, place: PutQueuePosition, states: &[LimitState]) {
+    for state in states.iter().filter(|state| state.lacks_room()) {
+        if let Some(account) = state.level.limit.waiting_puts_account() {
+            index.waiting.record_room_needed(place, account, state.used, state.level.target);
         }
     }
 }

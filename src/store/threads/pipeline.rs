@@ -34,21 +34,21 @@ pub(in crate::store) fn run_parallel_in_order<J: Send, T: Send>(
             std::thread::Builder::new().name("fencefs-walk".into()).spawn_scoped(scope, run).ok()?;
             Some((give, results))
         };
-        let lanes: Vec<_> = (0..threads).filter_map(spawn).collect();
+        let workers: Vec<_> = (0..threads).filter_map(spawn).collect();
         let lost = || Error::new(Kind::Invalid, "a thread of fencefs panicked; please report this bug");
-        let result_of = |job: usize| lanes[job % lanes.len()].1.recv().map_err(|_| lost())?;
+        let result_of = |job: usize| workers[job % workers.len()].1.recv().map_err(|_| lost())?;
         let mut given = 0;
         let mut taken = 0;
         while let Some(job) = next_job()? {
-            if lanes.is_empty() {
+            if workers.is_empty() {
                 take(work(job)?)?;
                 continue;
             }
-            if given - taken == MAX_JOBS_QUEUED_PER_THREAD * lanes.len() {
+            if given - taken == MAX_JOBS_QUEUED_PER_THREAD * workers.len() {
                 take(result_of(taken)?)?;
                 taken += 1;
             }
-            lanes[given % lanes.len()].0.send(job).map_err(|_| lost())?;
+            workers[given % workers.len()].0.send(job).map_err(|_| lost())?;
             given += 1;
         }
         (taken..given).try_for_each(|job| take(result_of(job)?))
