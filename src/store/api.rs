@@ -1,4 +1,4 @@
-//! [`Store`], the facade of the engine. It builds the rooms, hands them out, and forwards the exported calls.
+//! [`Store`], the facade of the engine. It builds the components, hands them out, and forwards the exported calls.
 
 use std::fs::File;
 use std::path::Path;
@@ -132,8 +132,8 @@ impl Drop for Store {
 }
 
 impl Store {
-    /// Opens and recovers a store. Tenants covered by the `pending` removals are not scanned, and their fences stay
-    /// closed until [`Store::open_scope`]. `progress` is called with a phase and a count.
+    /// Opens and recovers a store. The tenants in the scope of a `pending` removal are not scanned, and stay closed to
+    /// clients until [`Store::open_scope`]. `progress` is called with a phase and a count.
     pub fn open(
         root: StoreRoot,
         settings: &StoreSettings,
@@ -156,7 +156,7 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let (base, opening) = mark_open_and_build_components(root, settings, pending)?;
-        // Each room is given only rooms that were built before it.
+        // Each component is given only components that were built before it.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
@@ -302,7 +302,7 @@ impl Store {
     }
 }
 
-/// The parts of the store, for the code of this crate.
+/// Accessors for the store's components, for the code of this crate.
 impl Store {
     pub(crate) fn records(&self) -> &Arc<Records> {
         &self.records
@@ -448,7 +448,7 @@ impl Store {
     }
 }
 
-/// The exported calls. Each forwards to one room or part.
+/// The exported calls. Each forwards to one of the store's components.
 impl Store {
     /// The store's directory.
     pub fn path(&self) -> &Path {
@@ -460,7 +460,7 @@ impl Store {
         self.disk.may_be_on_stacked_filesystem()
     }
 
-    /// The store's persistent identity, and its markers of applied removals.
+    /// The store's file of its persistent identity and of the removals that it has applied.
     pub fn storage(&self) -> &Arc<StorageFile> {
         &self.root.storage
     }
@@ -491,7 +491,7 @@ impl Store {
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
     /// wait until the removal ends. Nothing is deleted yet.
     ///
-    /// The keys are hidden by closing their tenants' fences (`Index::is_hidden_by_removal`), so the call cannot fail.
+    /// The keys are hidden by a flag on each tenant (`Index::is_hidden_by_removal`), so the call cannot fail.
     /// It visits every key of the scope, unless the kernel can drop all its cached names at once.
     pub fn accept_removal(&self, removal: &Removal) {
         self.removing.accept_removal(removal)
@@ -523,8 +523,8 @@ impl Store {
         self.removing.open_scope(scope, generation)
     }
 
-    /// Records in the status that an attempt at a removal failed. The scope counts as closed until the
-    /// removal succeeds, even if the attempt failed before it closed the fence.
+    /// Records in the status that an attempt at a removal failed. The scope counts as closed until the removal succeeds,
+    /// even if the attempt failed before it closed the scope to clients.
     pub fn note_removal_failed(&self, scope: &Scope, generation: Generation, error: &Error) {
         self.removing.note_removal_failed(scope, generation, error)
     }
@@ -544,8 +544,8 @@ impl Store {
         self.removing.deleted_record_count(scope, generation)
     }
 
-    /// Deletes the files in the trash, and returns whether there were any. Logical removals and interrupted removals
-    /// leave such files. The trash of an unfinished removal is skipped, because that removal deletes its own trash.
+    /// Deletes the files in the trash, and returns whether there were any. Removals that were interrupted, or that only
+    /// hide their keys, leave such files. The trash of an unfinished removal is skipped, because that removal deletes it.
     pub fn collect_trash(&self) -> Result<bool> {
         self.removing.collect_trash()
     }
@@ -584,8 +584,7 @@ impl Store {
         self.capacity.require_edited_value_within_quota(id)
     }
 
-    /// Returns whether a node's tenant never evicts, so that [`Store::grant`] must be called before its file
-    /// grows.
+    /// Returns whether a node's tenant never evicts, so that [`Store::grant`] must reserve space before its file grows.
     pub fn needs_grant(&self, id: NodeId) -> bool {
         self.capacity.needs_grant(id)
     }
@@ -600,8 +599,8 @@ impl Store {
         self.capacity.grant_space_up_to_offset(id, file, end)
     }
 
-    /// Calls `truncate` to set the length of a file that is open for writing, and adjusts the file's grant of
-    /// space, if it needs one.
+    /// Calls `truncate` to set the length of a file that is open for writing. In a tenant that never evicts, also adjusts
+    /// the space that is reserved for the file.
     pub fn resize(
         &self,
         id: NodeId,
@@ -643,7 +642,7 @@ impl Store {
         self.lifetimes.time_until_expiry(id)
     }
 
-    /// Returns whether a linked value has expired. Lookups miss such a value until the keeper deletes it.
+    /// Returns whether a linked value has expired. Lookups miss such a value until a background thread deletes it.
     pub fn has_expired(&self, id: NodeId) -> bool {
         self.lifetimes.has_expired(id)
     }
@@ -665,7 +664,7 @@ impl Store {
         self.records.find_key(tenant, key)
     }
 
-    /// Returns whether a linked value is served from the attached directory.
+    /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
     pub fn is_attached(&self, id: NodeId) -> bool {
         self.records.is_attached(id)
     }
@@ -690,17 +689,17 @@ impl Store {
         self.records.is_tenant_dir(id)
     }
 
-    /// The current epoch of a tenant, with its directory and fence.
+    /// The current epoch of a tenant, with its directory and the fence that blocks changes during a removal.
     pub fn home(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
         self.records.tenant_epoch(tenant)
     }
 
-    /// The current epoch of the tenant that a node belongs to, with its directory and fence.
+    /// The current epoch of a node's tenant, with its directory and the fence that blocks changes during a removal.
     pub fn home_of(&self, id: NodeId) -> Result<Arc<TenantEpoch>> {
         self.records.tenant_epoch_of(id)
     }
 
-    /// Returns whether a linked node has a pin without an end.
+    /// Returns whether a linked node is pinned against eviction with no deadline.
     pub fn is_pinned(&self, id: NodeId) -> bool {
         self.records.is_pinned(id)
     }
@@ -716,8 +715,8 @@ impl Store {
         self.horizon.predicts_sync_before_publishing(created)
     }
 
-    /// Makes all changes so far durable and advances the horizon, for an fsync of a directory. Callers that
-    /// arrive during a sync share the next one.
+    /// Syncs the store's filesystem and records the time of that sync, for an fsync of a directory. Callers that arrive
+    /// during a sync share the next one.
     pub fn sync_names(&self) -> Result<()> {
         self.horizon.sync_filesystem_and_advance()
     }
@@ -874,13 +873,13 @@ impl Store {
         self.tree.parent_and_name_of_key(tenant, key)
     }
 
-    /// The directory node that holds a tenant's pathless keys, which no path can name.
+    /// The directory node that holds those keys of a tenant that no path can name.
     pub fn unspelled(&self, tenant: &Tenant) -> Result<NodeId> {
         self.tree.pathless_keys_directory(tenant)
     }
 
-    /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the
-    /// directory of pathless keys, where it is the tenant's directory.
+    /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory of the
+    /// keys that no path can name, where it is the tenant's directory.
     pub fn governing(&self, dir: NodeId) -> NodeId {
         self.tree.access_controlling_directory(dir)
     }
@@ -946,8 +945,8 @@ impl Store {
         self.reader.is_change_likely_to_block(id)
     }
 
-    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a
-    /// writer, to copy it out of the attached directory.
+    /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to copy
+    /// it out of the attached legacy directory.
     pub fn prepares_first(&self, id: NodeId, writes: bool) -> bool {
         self.reader.must_read_whole_value_before_open(id, writes)
     }
@@ -1002,7 +1001,7 @@ impl Store {
         self.attributes.open_attribute_file(id)
     }
 
-    /// Pins a linked value without an end, or ends its pin and its retention, durably.
+    /// Durably pins a linked value against eviction with no deadline, or ends both its pin and any timed protection.
     pub fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
         self.attributes.set_pinned(id, pinned)
     }
@@ -1067,8 +1066,8 @@ impl Store {
         self.editor.flag_unlinked_value_as_edited(file)
     }
 
-    /// Begins an edit of an unlinked value, under the write watch like any other. End it with
-    /// [`Store::end_edit`].
+    /// Begins an edit in place of an unlinked value, whose growth is then watched like that of any edited value. End it
+    /// with [`Store::end_edit`].
     pub fn begin_nameless_edit(&self, id: NodeId, file: &Arc<File>) -> Result<()> {
         self.editor.begin_edit_of_unlinked_value(id, file)
     }
@@ -1076,8 +1075,8 @@ impl Store {
     /// Runs fallocate(2) on a value that is staged or edited in place, and evicts if the disk is short of
     /// space.
     ///
-    /// One call can take any amount of space, faster than the write watch could react. So the calls run one
-    /// at a time, and each first checks the quotas against all open files.
+    /// One call can take any amount of space, faster than the periodic check of open files' sizes could react. So the calls
+    /// run one at a time, and each first checks the quotas against all open files.
     pub fn allocate(
         self: &Arc<Self>,
         id: NodeId,
@@ -1230,8 +1229,8 @@ impl Store {
         self.reporter.status()
     }
 
-    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the
-    /// mount is a view, and the whole store otherwise.
+    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the mount shows
+    /// only that tenant (`is_view`), and the whole store otherwise.
     pub fn space_report(&self, at: NodeId, is_view: bool) -> SpaceReport {
         self.reporter.statfs_figures(at, is_view)
     }

@@ -1,4 +1,4 @@
-//! The lowest parts of a store. None of them calls a room.
+//! The lowest parts of a store, such as the disk and the index. All components share them, and they call no component.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 
-/// The parts from which each room's constructor takes those that it uses. This struct exists only while the store is built.
+/// The shared parts from which each component's constructor takes those that it uses. Exists only while the store is built.
 pub(super) struct SharedStoreComponents {
     pub(super) disk: Arc<Disk>,
     pub(super) horizon: Arc<SyncHorizon>,

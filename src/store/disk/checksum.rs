@@ -78,30 +78,30 @@ struct RunningChecksumState {
 
 impl std::fmt::Debug for StreamingChecksum {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let passed = self.0.lock();
-        write!(f, "Passing({} bytes, in order: {})", passed.bytes, !passed.is_invalid)
+        let state = self.0.lock();
+        write!(f, "Passing({} bytes, in order: {})", state.bytes, !state.is_invalid)
     }
 }
 
 impl StreamingChecksum {
     /// Adds bytes that are about to be written at `offset`. A write out of sequence invalidates the checksum.
     pub fn passed(&self, offset: u64, bytes: &[u8]) {
-        let mut passed = self.0.lock();
-        if !passed.is_invalid && offset == passed.bytes {
-            passed.hasher.update(bytes);
-            passed.bytes += bytes.len() as u64;
+        let mut state = self.0.lock();
+        if !state.is_invalid && offset == state.bytes {
+            state.hasher.update(bytes);
+            state.bytes += bytes.len() as u64;
         } else {
-            passed.is_invalid = true;
+            state.is_invalid = true;
         }
     }
 
     /// Notes that the value was truncated or extended to `size_bytes`.
     pub fn cut(&self, size_bytes: u64) {
-        let mut passed = self.0.lock();
+        let mut state = self.0.lock();
         if size_bytes == 0 {
-            *passed = RunningChecksumState::default();
-        } else if size_bytes != passed.bytes {
-            passed.is_invalid = true;
+            *state = RunningChecksumState::default();
+        } else if size_bytes != state.bytes {
+            state.is_invalid = true;
         }
     }
 
@@ -113,8 +113,8 @@ impl StreamingChecksum {
 
     /// The checksum, if exactly `size_bytes` were written in sequence.
     pub fn sum(&self, size_bytes: u64) -> Option<u64> {
-        let passed = self.0.lock();
-        (!passed.is_invalid && passed.bytes == size_bytes).then(|| passed.hasher.digest())
+        let state = self.0.lock();
+        (!state.is_invalid && state.bytes == size_bytes).then(|| state.hasher.digest())
     }
 }
 

@@ -88,7 +88,7 @@ impl Disk {
     }
 
     /// Brings the free space up to date after the filesystem has refused an allocation. btrfs shows neither recent
-    /// allocations nor recent deletions until it has synced. Returns `false` if the free space was exact.
+    /// allocations nor recent deletions until it has synced. Returns `false` if this filesystem needs no such update.
     pub(in crate::store) fn sync_to_refresh_free_space(&self) -> Result<bool> {
         if !self.frees_blocks_late() {
             return Ok(false);
@@ -136,8 +136,8 @@ impl Disk {
         self.measure_space_syncing_if_low(0)
     }
 
-    /// Measures the free space that the store may use. If that may be less than the floor plus `margin`, and the
-    /// filesystem shows deletions and writes late (btrfs), may sync the filesystem and measure again.
+    /// Measures the free space that the store may use. If that may be less than `margin` above what eviction keeps free,
+    /// and the filesystem shows deletions and writes late (btrfs), may sync the filesystem and measure again.
     pub(in crate::store) fn measure_space_syncing_if_low(&self, margin: u64) -> Result<FsSpace> {
         let sample = || self.usable_space().inspect(|space| self.headroom.record_sample(space));
         let space = sample()?;

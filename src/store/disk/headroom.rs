@@ -49,7 +49,7 @@ impl FreeSpaceSampleState {
         self.is_nearly_full.load(Ordering::SeqCst)
     }
 
-    /// Returns a token for the present moment, if the last sample found ample free space.
+    /// Returns a token for a later `was_nearly_full_since`, if the last sample found ample free space.
     pub(in crate::store) fn token_if_space_is_ample(&self) -> Option<AmpleFreeSpaceToken> {
         let now = AmpleFreeSpaceToken(self.shortages.load(Ordering::SeqCst));
         (self.is_ample.load(Ordering::SeqCst) && !self.has_hidden_quota()).then_some(now)

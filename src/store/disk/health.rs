@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 /// Identifies a value by its node's ID. Unlike an inode number, the ID is not reused for the next file.
 pub(in crate::store) type ValueId = u64;
 
-/// The writes that a writeback error may have affected: those since the horizon, to files created before `until`.
+/// The writes that a writeback error may have affected: those since the last good sync, to files created before `until`.
 #[derive(Debug, Default)]
 struct WritebackLossWindow {
     /// When the disk worked again; `None` until it does.
@@ -41,12 +41,12 @@ pub(crate) struct DiskFailure {
     pub(crate) since_ms: u64,
 }
 
-/// The drive that an in-memory stand-in replaces. The drive may be sound, if the store cannot serve for another reason.
+/// The drive that an in-memory fallback store replaces. It may be sound, if its store cannot serve for another reason.
 #[derive(Debug)]
 pub(crate) struct MissingDrive {
     /// Where the drive should be mounted.
     pub(crate) path: String,
-    /// Whether the real store has served this mount before, so that the stand-in knows the epochs of the store's tenants.
+    /// Whether the real store has served this mount before, so that the fallback store knows its tenants' epochs.
     pub(crate) knows_epochs: bool,
     failure: Mutex<(StandInCause, DiskFailure)>,
 }
@@ -107,9 +107,9 @@ tables!(DiskHealthState { damaged });
 #[derive(Default)]
 pub(in crate::store) struct DiskHealth {
     state: Mutex<DiskHealthState>,
-    /// Set if this store is the stand-in for a store that is being opened (`store/stand_in/`).
+    /// Set if this is the fallback store that serves while the real store is being opened (`store/stand_in/`).
     pub(in crate::store) opening: OnceLock<StoreBeingOpened>,
-    /// Set if the store stands in for a drive that cannot serve.
+    /// Set if this is the fallback store that serves in place of an unusable drive.
     pub(in crate::store) missing_drive: OnceLock<MissingDrive>,
     is_failed: AtomicBool,
     has_loss: AtomicBool,
@@ -126,7 +126,7 @@ impl DiskHealth {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
-    /// If this store stands in for one being opened, lists a key that is about to change in the file `superseded`.
+    /// In the fallback for a store that is being opened, notes in that store's file `superseded` that a key will change.
     pub(in crate::store) fn list_key_as_superseded(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         self.opening.get().map_or(Ok(()), |store| store.list_key_as_superseded(tenant, key))
     }

@@ -1,4 +1,4 @@
-//! The horizon: the time up to which all published values are known to be on the disk.
+//! The sync horizon: the time before which all published values are known to be on the disk.
 //!
 //! With `--durability rename`, closing a file does not wait for the disk. After a power loss a recent value may
 //! therefore be partial or stale, although its file has the right length and looks intact. So while values are
@@ -33,21 +33,20 @@ use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::sync::Mutex;
 
-/// The attribute of the data directory that holds the horizon (seconds and nanoseconds), followed by an id that
+/// The data directory's attribute that holds the time of the last sync (seconds and nanoseconds), followed by an id that
 /// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
 const HORIZON_XATTR: &str = "user.fencefs.horizon";
 /// Replaces the page cache's id in [`HORIZON_XATTR`] after a writeback error. Older versions take it for a power loss.
 const WRITEBACK_ERROR_CACHE_ID: &str = "write-error";
-/// A horizon in the infinite future, which covers all values. Used by a store that syncs every value before
-/// publishing it.
+/// A time of the last sync that lies in the infinite future, so that all values count as durable. It is stored by a daemon
+/// that syncs every value before publishing it.
 const HORIZON_COVERING_ALL_VALUES: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
 
 #[derive(Debug, Clone, Copy)]
 struct HorizonTimes {
-    /// The horizon that is stored on the disk. `None` in a new store, and in one written by a version without
-    /// a horizon.
+    /// The time of the last sync, as stored on the disk. `None` in a new store, or if an old version stored none.
     noted: Option<Timespec>,
-    /// While a sync is running, the horizon that will be stored when it finishes. At other times, equal to `noted`.
+    /// While a sync is running, the time that will be stored when it finishes. At other times, equal to `noted`.
     next: Timespec,
 }
 
@@ -56,11 +55,11 @@ pub(crate) struct SyncHorizon {
     times: Mutex<HorizonTimes>,
     /// The latest creation time of a value that was published. A sync covers it even if the clock is now earlier.
     newest: Mutex<Timespec>,
-    /// Set only if this start follows a power loss: the horizon that was stored at the time. Files created since
-    /// that horizon may be torn (only partly on the disk).
+    /// Set only if this start follows a power loss: the time of the last sync before it. Files created since that time may
+    /// be torn (only partly on the disk).
     torn_from: Option<Timespec>,
     /// The store was copied from elsewhere. The birth times of its files only tell when they were copied, so their
-    /// modification times are compared with the horizon instead.
+    /// modification times are compared with the last sync's time instead.
     is_copy: bool,
     /// The last daemon met a writeback error, and ended before it had deleted the values that may be damaged.
     follows_write_error: bool,
@@ -90,7 +89,7 @@ fn parse_horizon_xattr(text: &[u8]) -> Option<(Timespec, &str)> {
 }
 
 impl SyncHorizon {
-    /// Reads the stored horizon and detects whether the page cache was lost since. `unclean` means that the
+    /// Reads the stored time of the last sync, and detects whether the page cache was lost since. `unclean` means that the
     /// last daemon did not stop cleanly.
     pub(in crate::store) fn load_from_disk(disk: &Arc<Disk>, unclean: bool) -> Result<SyncHorizon> {
         let data: &Dir = disk.data_dir();
@@ -99,7 +98,7 @@ impl SyncHorizon {
         let mut is_copy = false;
         let mut is_cut_off = false;
         if let Some((at, then)) = noted {
-            // If the data directory was created later than the horizon stored on it, the store must have been copied.
+            // If the data directory was created after the sync time that is stored on it, the store must have been copied.
             // A time in the future says only that the clock was set back.
             let born = os::born(data)?;
             is_copy = at != HORIZON_COVERING_ALL_VALUES && born > at && born <= Timespec::now();
@@ -134,7 +133,7 @@ impl SyncHorizon {
         })
     }
 
-    /// Notes that a value is edited in place, so that the next periodic sync takes place and finds a writeback error.
+    /// Notes that a value is edited in place, so that the next periodic sync is not skipped and finds any writeback error.
     pub(in crate::store) fn note_edit(&self) {
         self.behind.store(true, Ordering::Relaxed);
     }
@@ -154,13 +153,12 @@ impl SyncHorizon {
         self.follows_write_error
     }
 
-    /// Returns whether a file was created before the stored horizon, so that a start after a power loss would trust
-    /// it.
+    /// Returns whether a file was created before the last sync, so that a start after a power loss would trust it.
     pub(in crate::store) fn covers_file_creation(&self, file: &File) -> bool {
         os::born(file).is_ok_and(|born| self.covers_time(born))
     }
 
-    /// Returns whether a time is before the stored horizon.
+    /// Returns whether `time` is before the stored time of the last sync.
     pub(in crate::store) fn covers_time(&self, time: Timespec) -> bool {
         self.times.lock().noted.is_some_and(|at| time < at)
     }
@@ -175,18 +173,18 @@ impl SyncHorizon {
         *self.last_success.lock()
     }
 
-    /// Stores the horizon that fits this daemon's durability mode. Called once the store is recovered.
+    /// After recovery, stores the time before which values are durable. It is infinite if this daemon syncs each put.
     pub(in crate::store) fn store_for_durability_mode(&self, was_unclean: bool) -> Result<()> {
         let noted = self.times.lock().noted;
         match noted {
-            // This daemon does not sync each put, but the stored horizon is missing or says that all values are on the
-            // disk. Durably store the present time before the first put, so that the horizon does not cover new files.
+            // This daemon does not sync each put, but the stored sync time is missing or says that all values are on the
+            // disk. Durably store the present time before the first put, so that new files do not count as durable.
             None | Some(HORIZON_COVERING_ALL_VALUES) if !self.disk.is_durable() => {
                 self.store_horizon_durably(Timespec::now())
             }
             Some(at) if !self.disk.is_durable() => self.write_horizon(at),
-            // This daemon syncs each put, but the last daemon may have left unsynced values in the page cache. Sync
-            // those values before storing a horizon that says that all values are on the disk.
+            // This daemon syncs each put, but the last daemon may have left unsynced values in the page cache. Sync those
+            // values before storing a sync time that says that all values are on the disk.
             _ if was_unclean && noted != Some(HORIZON_COVERING_ALL_VALUES) => {
                 self.sync_filesystem_and_advance()
             }
@@ -213,8 +211,8 @@ impl SyncHorizon {
         Ok(self.follows_write_error && born()?.max(attr.mtime) >= from && !is_marked_synced(file)?)
     }
 
-    /// Returns whether a writeback error may have damaged a published value. For a value that has changed since the
-    /// horizon this asks the kernel, which may know of an error that no sync has reported yet.
+    /// Returns whether a writeback error may have damaged a published value. For a value that has changed since the last
+    /// sync this asks the kernel, which may know of an error that no sync has reported yet.
     pub(in crate::store) fn may_be_damaged_asking_kernel(
         &self,
         value: ValueId,
@@ -296,8 +294,8 @@ impl SyncHorizon {
         created < self.times.lock().next
     }
 
-    /// Syncs the filesystem and advances the horizon to now. Callers that arrive during a sync share the next
-    /// one. Fails after a writeback error, until the values that may be damaged are deleted.
+    /// Syncs the filesystem and stores the time of that sync. Callers that arrive during a sync share the next one. Fails
+    /// after a writeback error, until the values that may be damaged are deleted.
     pub(crate) fn sync_filesystem_and_advance(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
         let mut last_success = self.last_success.lock();
@@ -314,8 +312,8 @@ impl SyncHorizon {
         self.times.lock().noted.is_some_and(|at| at != HORIZON_COVERING_ALL_VALUES && at.sec > soon)
     }
 
-    /// Moves a horizon that is ahead of the clock back to the present. Between two syncs it calls `flag` with the present
-    /// time. `flag` must mark as synced the values that were created after that time and before the old horizon.
+    /// Replaces a stored sync time that is ahead of the clock by the present. Between two syncs it calls `flag` with the
+    /// present time. `flag` must mark as synced the values that were created between that time and the old sync time.
     pub(in crate::store) fn move_back_to_present(
         &self,
         flag: impl FnOnce(Timespec) -> Result<()>,
@@ -331,14 +329,14 @@ impl SyncHorizon {
         self.sync_and_store_horizon(&mut self.last_success.lock(), self.next_horizon())
     }
 
-    /// The clock's time, or a later time if that is needed to cover all values published since [`SyncHorizon::move_back_to_present`].
+    /// The time to store for the next sync: now, or later if a published value's creation time is ahead of the clock.
     fn next_horizon(&self) -> Timespec {
         let newest = *self.newest.lock();
         let now = Timespec::now();
         if newest < now { now } else { Timespec { sec: newest.sec.saturating_add(1), nsec: 0 } }
     }
 
-    /// Syncs the filesystem, and then stores the horizon `at`. The caller holds `last_success`.
+    /// Syncs the filesystem, then stores that values from before `at` are durable. The caller holds `last_success`.
     fn sync_and_store_horizon(&self, last_success: &mut u64, at: Timespec) -> Result<()> {
         if self.disk.health().has_unresolved_writeback_loss() {
             self.store_write_error();
@@ -347,9 +345,9 @@ impl SyncHorizon {
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let next = if self.disk.is_durable() { HORIZON_COVERING_ALL_VALUES } else { at };
         self.behind.store(false, Ordering::Relaxed);
-        // Set `next`, the coming horizon, before syncing. It will also cover files that are still open and get more data after
-        // this sync, so a publication syncs any file created before `next` by itself.
-        // If the horizon is moving back, the old and later time stays in force until the new one is stored.
+        // Set `next`, the coming sync time, before syncing. It will also cover files that are still open and get more data
+        // after this sync, so a publication syncs any file created before `next` by itself. If the sync time is moving
+        // back, the old and later time stays in force until the new one is stored.
         let mut times = self.times.lock();
         times.next = times.next.max(next);
         drop(times);

@@ -14,7 +14,7 @@ impl Disk {
         Ok(self.quarantine.entries()?.len() >= limits::QUARANTINED_RECORDS)
     }
 
-    /// Moves an entry of `dir` to the quarantine. On a full disk, the quarantine grows into the spare blocks.
+    /// Moves an entry of `dir` to the quarantine. On a full disk, first releases the blocks that are kept spare for this.
     pub(in crate::store) fn move_to_quarantine(
         &self,
         dir: &Dir,

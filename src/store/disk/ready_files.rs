@@ -1,5 +1,5 @@
-//! *Ready files* are empty files that the daemon creates in staging in advance, while a client writes its value. The create
-//! of the next temporary file then need not wait for the store's filesystem.
+//! Empty files that the daemon precreates in the staging directory while a client writes its value. The create of the next
+//! temporary file then need not wait for the store's filesystem.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use super::Disk;
 use crate::os::Timespec;
 
-/// The most ready files that exist at once: enough for several concurrent writers.
+/// The most precreated empty files that exist at once: enough for several concurrent writers.
 const MAX_PRECREATED_FILES: usize = 8;
-/// The ready files are deleted once no client has created a temporary file for this long.
+/// The precreated empty files are deleted once no client has created a temporary file for this long.
 const PRECREATED_FILES_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An empty file that was created in staging in advance, for a client's next temporary file.
@@ -24,7 +24,7 @@ pub(in crate::store) struct PrecreatedStagingFile {
 pub(super) struct PrecreatedStagingFilePool {
     /// The mode of the last temporary file that a client created, and the time of that create.
     wanted: Option<(u32, Instant)>,
-    /// How many more ready files may be made. Each create by a client allows one more.
+    /// How many more empty files may be precreated. Each create by a client allows one more.
     to_make: usize,
     /// The files that wait to be used, oldest first.
     files: std::collections::VecDeque<PrecreatedStagingFile>,
@@ -33,7 +33,7 @@ pub(super) struct PrecreatedStagingFilePool {
 tables!(PrecreatedStagingFilePool { files });
 
 impl Disk {
-    /// Takes the oldest ready file, unless it has another mode or `is_outdated`. Later ready files get this mode.
+    /// Takes the oldest precreated file, unless it has another mode or `is_outdated`. Files precreated later get this mode.
     pub(in crate::store) fn take_precreated_file(
         &self,
         mode: u32,
@@ -51,7 +51,7 @@ impl Disk {
         None
     }
 
-    /// Makes a ready file, at most one for each recent create. A failure is left for the next create to report.
+    /// Precreates an empty file, at most one for each create by a client. A failure is left for the next create to report.
     pub(in crate::store) fn precreate_staging_file(&self) {
         let mut ready = self.ready.lock();
         let is_due = ready.to_make > 0 && ready.files.len() < MAX_PRECREATED_FILES;
@@ -65,7 +65,7 @@ impl Disk {
         }
     }
 
-    /// Deletes the ready files if no temporary file was created lately, or if the store `is_closing`.
+    /// Deletes the precreated empty files if no client has created a temporary file lately, or if the store `is_closing`.
     pub(in crate::store) fn delete_idle_precreated_files(&self, is_closing: bool) {
         let mut ready = self.ready.lock();
         ready.wanted.take_if(|(_, at)| is_closing || at.elapsed() >= PRECREATED_FILES_IDLE_TIMEOUT);

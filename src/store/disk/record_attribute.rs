@@ -12,8 +12,8 @@ impl Disk {
         self.write_attribute(file, record::XATTR, &rec.encode()?, XattrMode::Set)
     }
 
-    /// Rewrites the flags or the length in a record's metadata. The change needs no more space and should succeed
-    /// on a full disk, so it may use the spare blocks.
+    /// Rewrites the flags or the length in a record's metadata. The change needs no more space and should succeed on a full
+    /// disk, so it may release the disk blocks that the store keeps spare.
     pub(in crate::store) fn update_record_xattr(&self, file: &File, rec: &Record) -> Result<()> {
         self.spare.release_and_retry_if_disk_full(|| self.write_record_xattr(file, rec))
     }

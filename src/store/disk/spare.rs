@@ -18,7 +18,7 @@ const SPARE_FILE_BYTES: u64 = 2 << 20;
 /// The size of the spare file on ext4, which is enough for the directory of a full quarantine.
 const EXT4_SPARE_FILE_BYTES: u64 = 128 << 10;
 
-/// The spare blocks of one store.
+/// A few disk blocks that a store keeps allocated, and releases for an operation that must succeed on a full disk.
 #[derive(Debug, Default, Clone)]
 pub(in crate::store) struct SpareDiskBlocks(Option<Arc<Mutex<SpareFile>>>);
 

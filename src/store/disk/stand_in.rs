@@ -1,4 +1,4 @@
-//! Tells whether this store stands in for another one, and why.
+//! Tells whether this is a stand-in, the in-memory fallback store that serves while the real store cannot, and why.
 
 use std::path::Path;
 
@@ -11,23 +11,23 @@ impl Disk {
         self.health().is_stand_in()
     }
 
-    /// Why this store stands in for another, if it does.
+    /// Why this store serves as the fallback for the real store; `None` if it is the real store.
     pub(crate) fn stand_in_cause(&self) -> Option<StandInCause> {
         let opening = self.path_of_store_being_opened().map(|_| StandInCause::Opening);
         self.missing_drive().map(MissingDrive::cause).or(opening)
     }
 
-    /// Makes this store the stand-in for a drive.
+    /// Marks this store as the fallback that serves in place of an unusable drive.
     pub(crate) fn stand_in_for(&self, drive: MissingDrive) {
         self.health().missing_drive.get_or_init(|| drive);
     }
 
-    /// The drive that this store stands in for, if it does.
+    /// The unusable drive that this fallback store replaces, if any.
     pub(crate) fn missing_drive(&self) -> Option<&MissingDrive> {
         self.health().missing_drive.get()
     }
 
-    /// The store that is being opened, if this one stands in for it.
+    /// The path of the real store, if this is the fallback store that serves while the real one is being opened.
     pub(crate) fn path_of_store_being_opened(&self) -> Option<&Path> {
         self.health().opening.get().map(|store| &*store.path)
     }

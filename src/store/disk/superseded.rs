@@ -1,4 +1,4 @@
-//! The file `superseded`, in which a stand-in lists the keys that it has written or unlinked.
+//! The file `superseded`, in which the fallback store lists the keys that it writes or unlinks while the real store opens.
 //!
 //! The file lies in the real store, so that the next daemon to open that store deletes its older values of those keys.
 
@@ -22,7 +22,7 @@ const MAX_SUPERSEDED_KEYS_PER_TENANT: usize = 4096;
 
 pub(in crate::store) type KeysByTenant = BTreeMap<Tenant, HashSet<Key>>;
 
-/// A store that another process is opening, as its stand-in sees it.
+/// A store that another process is opening, as seen by the fallback store that serves meanwhile.
 #[derive(Debug)]
 pub(in crate::store) struct StoreBeingOpened {
     pub(in crate::store) path: PathBuf,
@@ -30,7 +30,7 @@ pub(in crate::store) struct StoreBeingOpened {
     pub(in crate::store) layout: Option<(Shards, Applied)>,
     /// The store also serves a Mooncake directory, whose values have no records.
     pub(in crate::store) has_attached: bool,
-    /// Held while the stand-in creates its own copy of one of the store's directories.
+    /// Held while the fallback store creates its own copy of one of the real store's directories.
     pub(in crate::store) learning: Mutex<()>,
     listed: Mutex<KeysByTenant>,
 }

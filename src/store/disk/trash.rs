@@ -36,24 +36,24 @@ impl TrashedEpochDir {
     }
 }
 
-/// Lists the epoch directories in the trash. Calls `stranger` with the path of every other entry.
+/// Lists the epoch directories in the trash. Calls `report_foreign` with the path of every other entry.
 pub(in crate::store) fn list_trashed_epoch_dirs(
     trash: &Dir,
-    stranger: &mut dyn FnMut(String),
+    report_foreign: &mut dyn FnMut(String),
 ) -> Result<Vec<TrashedEpochDir>> {
     let shown = format!("{}/{}", layout::DATA, layout::TRASH);
     let mut found = Vec::new();
     for entry in trash.entries()? {
         let generation = layout::parse_epoch(&entry.name).filter(|_| entry.kind == EntryType::Dir);
         let Some(generation) = generation.map(|e| Generation(e.0)) else {
-            stranger(format!("{shown}/{}", entry.name.escape_ascii()));
+            report_foreign(format!("{shown}/{}", entry.name.escape_ascii()));
             continue;
         };
         let Some(dir) = trash.open_dir_if_any(&entry.name)? else { continue };
         for entry in dir.entries()? {
             match TrashedEpochDir::parse(generation, &entry.name) {
                 Some(trashed) if entry.kind == EntryType::Dir => found.push(trashed),
-                _ => stranger(format!("{shown}/{generation}/{}", entry.name.escape_ascii())),
+                _ => report_foreign(format!("{shown}/{generation}/{}", entry.name.escape_ascii())),
             }
         }
     }

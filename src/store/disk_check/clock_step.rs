@@ -1,7 +1,7 @@
 //! Keeps synced values trusted after the clock was set back.
 //!
 //! Such a value's creation time lies in the future, so it looks like a value that is written later and not synced yet. So
-//! each such value gets the `synced` flag in its record, before the horizon is moved back to the present.
+//! each such value gets the `synced` flag in its record, before the last sync's time is moved back to the present.
 //!
 //! # A clock that is set back (docs/reference/operations.md)
 //!
@@ -19,12 +19,12 @@ use crate::store::NodeId;
 use crate::store::index::NodeState;
 
 impl DiskCheck {
-    /// Returns whether [`DiskCheck::move_horizon_back_to_clock`] has work to do.
+    /// Returns whether the clock was set back behind the last sync's time, and that time can be corrected now.
     pub(in crate::store) fn is_horizon_ahead_of_clock(&self) -> bool {
         self.root.notes_syncs && self.horizon.is_ahead_of_clock() && !self.disk.is_disk_failed()
     }
 
-    /// Moves the time up to which values count as durable back to the present. It opens every value, beside the requests.
+    /// Moves the time before which values count as durable back to the present. Opens every value, while requests go on.
     pub(in crate::store) fn move_horizon_back_to_clock(&self) -> Result<()> {
         self.horizon.move_back_to_present(|now| {
             for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {

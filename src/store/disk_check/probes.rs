@@ -73,7 +73,7 @@ impl DiskCheck {
                     log::info!("the clock was set back, and each put is synced until the next attempt: {e}");
                 }
                 failed_checks = if health.is_failed() { failed_checks + 1 } else { 0 };
-                // An error that has passed by the second check is not worth emptying the kernel's cache.
+                // A disk error that is gone by the second check is not worth emptying the kernel's cache for.
                 if failed_checks == 2 {
                     disk_check.invalidate_values_in_kernel_cache();
                 }
@@ -210,7 +210,7 @@ impl DiskCheck {
         })
     }
 
-    /// The disk's health for the status. A stand-in reports its missing drive as the disk's failure.
+    /// The disk's health for the status. A fallback store reports the drive that it replaces as a failed disk.
     pub(crate) fn disk_status(&self) -> DiskStatus {
         let status = self.disk.health().status();
         let failure = self.disk.missing_drive().map(|drive| drive.failure()).or(status.failure);

@@ -1,4 +1,4 @@
-//! Evidence of which records belong to a tenant, so that a proof of ownership need not read every record.
+//! Checksums over the records known to belong to a tenant, so that a proof of ownership need not read every record.
 //!
 //! Records whose digests share their first 16 bits form a *group*, which lies in one shard. Each group has a
 //! sum over the names and inodes of the records that this daemon has written or validated. If a listing gives
@@ -25,7 +25,7 @@ pub struct Evidence {
 
 #[derive(Debug, Default)]
 struct ProvenRecordHashSums {
-    /// The sum of each group that has records.
+    /// For each group of records (same first 16 bits of the digest), the sum of the hashes of their names and inodes.
     sums: HashMap<u16, u64>,
     /// For each shard, its directory's ctime (in nanoseconds) as of the last listing that found only proven records.
     /// While the ctime stays the same, the shard need not be listed again.
@@ -50,34 +50,34 @@ impl ProvenRecordHashSums {
     }
 }
 
-/// The result of comparing a shard's listing with the evidence.
+/// The result of comparing a shard's listing with the checksums over the records known to be the tenant's.
 #[derive(Debug)]
 pub(in crate::store) struct ShardListingComparison {
     shards: Shards,
     number: u16,
-    /// The sum of each of the shard's groups, computed from the listing.
+    /// The checksum of each group of records (same digest prefix) in the shard, computed from the listing.
     sums: Vec<u64>,
-    /// For each group, whether its listed sum matches the evidence.
+    /// For each group of records, whether the listing's checksum equals that of the records known to be the tenant's.
     are_known: Vec<bool>,
     /// The shard has an entry that cannot be a record, judging by its name or type.
     has_others: bool,
 }
 
 impl ShardListingComparison {
-    /// Returns an entry's group, as an index within the shard, and its digest. `None` if it cannot be a
-    /// record of this shard.
+    /// Returns the index within the shard of an entry's group of records (same digest prefix), and the entry's digest.
+    /// `None` if the entry cannot be a record of this shard.
     fn group_of(&self, entry: &DirEntry) -> Option<(usize, Digest)> {
         let digest = Digest::parse(&entry.name).filter(|_| entry.kind == EntryType::File)?;
         let is_here = self.shards.of(digest) == self.number;
         is_here.then(|| (usize::from(group_of(digest)) % self.sums.len(), digest))
     }
 
-    /// Returns whether the shard holds exactly the proven records.
+    /// Returns whether the shard holds exactly the records that are already proven to be the tenant's.
     pub(in crate::store) fn has_exactly_proven_records(&self) -> bool {
         !self.has_others && self.are_known.iter().all(|known| *known)
     }
 
-    /// Returns whether the evidence proves `entry`, so that it need not be read.
+    /// Returns whether the checksums prove that `entry` is the tenant's record, so that it need not be read.
     pub(in crate::store) fn is_entry_proven(&self, entry: &DirEntry) -> bool {
         self.group_of(entry).is_some_and(|(group, _)| self.are_known[group])
     }
@@ -101,14 +101,14 @@ fn group_of(digest: Digest) -> u16 {
     (digest.to_u128() >> 112) as u16
 }
 
-/// Hashes a record's name and inode into its term of the group's sum.
+/// Hashes a record's name and inode. The sum of these hashes is the checksum of a group of records.
 fn hash_digest_and_inode(digest: Digest, inode: u64) -> u64 {
     let mixed = |n: u64| (n ^ (n >> 32)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     mixed(mixed(mixed(digest.low()) ^ digest.high()) ^ inode)
 }
 
 impl Evidence {
-    /// Creates empty evidence, which proves no record.
+    /// Creates empty ownership checksums, which prove no record to be the tenant's yet.
     pub(in crate::store) fn new(shards: Shards) -> Evidence {
         Evidence { shards, known: Mutex::default() }
     }
@@ -122,24 +122,24 @@ impl Evidence {
         known.in_use = true;
     }
 
-    /// Adds a record that this daemon has written or validated.
+    /// Adds a record that this daemon has written or validated to the checksums of the tenant's own records.
     pub(in crate::store) fn add_record(&self, digest: Digest, inode: u64) {
         self.update_group_sum(digest, |sum| sum.wrapping_add(hash_digest_and_inode(digest, inode)));
     }
 
-    /// Subtracts a record that was unlinked or moved away.
+    /// Takes a record that was unlinked or moved away out of the checksums of the tenant's own records.
     pub(in crate::store) fn subtract_record(&self, digest: Digest, inode: u64) {
         self.update_group_sum(digest, |sum| sum.wrapping_sub(hash_digest_and_inode(digest, inode)));
     }
 
-    /// The numbers of the groups in `shard`. A group is the records whose digests share their first 16 bits; the evidence keeps
-    /// one sum for each.
+    /// The numbers of the groups in `shard`. A group is the records whose digests share their first 16 bits, and has one
+    /// checksum.
     fn groups_in_shard(&self, shard: u16) -> impl Iterator<Item = u16> + use<> {
         let count = 1 << 16 >> self.shards.bits();
         (0..count).map(move |n| (u32::from(shard) * count + n) as u16)
     }
 
-    /// Returns the sum over all proven records of a shard.
+    /// Returns the checksum over all records of a shard that are proven to be the tenant's.
     pub(in crate::store) fn shard_sum(&self, shard: u16) -> u64 {
         let known = self.known.lock();
         self.groups_in_shard(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
@@ -150,7 +150,7 @@ impl Evidence {
         self.known.lock().unchanged_since.get(&shard) == Some(&nanoseconds(changed))
     }
 
-    /// Compares a shard's listing with the evidence, group by group.
+    /// Compares a shard's listing with the checksums of the tenant's known records, for each group of records.
     pub(in crate::store) fn compare_with_listing(
         &self,
         shard: u16,
@@ -216,9 +216,9 @@ impl Evidence {
         }
     }
 
-    /// Returns whether now is a good time to list the shards and update the evidence: many records have changed since
-    /// the last such verification, but none since the previous call, so the tenant seems idle. Returning `true` resets
-    /// the change count, so the caller must then verify the shards.
+    /// Returns whether now is a good time to list the shards and update the ownership checksums: many records have changed
+    /// since the last such verification, but none since the previous call, so the tenant seems idle. Returning `true`
+    /// resets the change count, so the caller must then verify the shards.
     pub(in crate::store) fn take_verification_due(&self) -> bool {
         let mut known = self.known.lock();
         let is_at_rest = !std::mem::replace(&mut known.in_use, false);
@@ -229,12 +229,12 @@ impl Evidence {
         is_due
     }
 
-    /// Makes a verification due, because the shards have not been compared with the evidence since the daemon started.
+    /// Makes a verification due, because this daemon has not yet compared the shards with the ownership checksums.
     pub(in crate::store) fn mark_unverified(&self) {
         self.known.lock().changes = usize::MAX;
     }
 
-    /// Appends the group sums to `bytes`, for the evidence file.
+    /// Appends the checksum of each group of records to `bytes`, to be saved at a clean stop.
     pub(in crate::store) fn encode(&self, bytes: &mut Vec<u8>) {
         let known = self.known.lock();
         bytes.extend_from_slice(&(known.sums.len() as u32).to_le_bytes());
@@ -244,7 +244,7 @@ impl Evidence {
         }
     }
 
-    /// Replaces the group sums with those loaded from the evidence file.
+    /// Replaces the checksum of each group of records by the one that the last clean stop saved.
     pub(in crate::store) fn replace_group_sums(&self, sums: HashMap<u16, u64>) {
         self.known.lock().sums = sums;
     }
@@ -300,7 +300,7 @@ mod tests {
         }
     }
 
-    /// A change by another program invalidates the evidence of one group only, however many records the shard has.
+    /// A change by another program invalidates the checksum of one group only, however many records the shard has.
     #[test]
     fn what_others_have_changed_has_no_more_than_its_own_group_looked_into() {
         let evidence = Evidence::new(Shards::FEW);

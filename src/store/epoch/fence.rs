@@ -20,7 +20,7 @@ struct FenceState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FenceOpenState {
     Open,
-    /// Closed briefly by `Fence::hold`, not by a removal.
+    /// Closed briefly by `Fence::hold`, so that no mutation runs, and not by a removal.
     Paused,
     /// Closed by a removal, which will open it under this epoch.
     Closed(Epoch),
@@ -71,8 +71,8 @@ impl Fence {
         }
     }
 
-    /// Takes a lease for a new mutation under `epoch`. Fails with [`Kind::Busy`] while the fence is not open,
-    /// and with [`Kind::Stale`] if the epoch has changed.
+    /// Admits a new mutation under `epoch`, and returns the lease that a removal waits for. Fails with [`Kind::Busy`] while
+    /// the fence is not open, and with [`Kind::Stale`] if the epoch has changed.
     pub fn enter(self: &Arc<Self>, epoch: Epoch) -> Result<Lease> {
         let mut state = self.state.lock();
         if state.gate != FenceOpenState::Open {
@@ -85,8 +85,8 @@ impl Fence {
         Ok(Lease(Arc::clone(self)))
     }
 
-    /// Takes a lease to commit a write that began earlier under `epoch`. Fails with [`Kind::Stale`] as soon
-    /// as a removal has closed the fence, which cancels such writes.
+    /// Admits the commit of a write that began earlier under `epoch`, and returns the lease that a removal waits for. Fails
+    /// with [`Kind::Stale`] as soon as a removal has closed the fence, which cancels such writes.
     pub fn commit(self: &Arc<Self>, epoch: Epoch) -> Result<Lease> {
         self.admits(epoch)?;
         self.enter(epoch)
@@ -103,8 +103,8 @@ impl Fence {
         }
     }
 
-    /// Closes the fence for a removal that leads to the epoch `next`. If it is already closed, the later
-    /// epoch wins. New leases are refused, but those in progress are not awaited.
+    /// Closes the fence for a removal that leads to the epoch `next`. If it is already closed, the later epoch wins. New
+    /// mutations are refused, but those in progress are not awaited.
     pub fn close(&self, next: Epoch) {
         let mut state = self.state.lock();
         state.gate = match state.gate {
@@ -113,7 +113,7 @@ impl Fence {
         };
     }
 
-    /// Waits for every lease in progress.
+    /// Waits until every mutation in progress has dropped its lease.
     pub fn drain(&self) {
         crate::at_once::assert_off_event_loop("waiting for leases");
         let mut state = self.state.lock();
@@ -122,8 +122,8 @@ impl Fence {
         }
     }
 
-    /// Closes the fence briefly, without a removal, and waits for the leases in progress. Fails with
-    /// [`Kind::Busy`] if it is not open.
+    /// Blocks new mutations briefly, without a removal, and waits for those in progress. Fails with [`Kind::Busy`] if the
+    /// fence is not open.
     pub fn hold(&self) -> Result<()> {
         let mut state = self.state.lock();
         if state.gate != FenceOpenState::Open {
@@ -135,7 +135,7 @@ impl Fence {
         Ok(())
     }
 
-    /// Ends [`Fence::hold`], unless a removal has closed the fence meanwhile.
+    /// Admits mutations again after [`Fence::hold`], unless a removal has closed the fence meanwhile.
     pub fn unhold(&self) {
         let mut state = self.state.lock();
         if state.gate == FenceOpenState::Paused {

@@ -21,11 +21,11 @@ pub struct TenantEpoch {
     pub tenant: Tenant,
     /// The tenant's position in `Index::tenants`.
     pub number: u32,
-    /// The epoch of `dir`.
+    /// The tenant's epoch that this describes. It is the name of the directory `dir`.
     pub epoch: Epoch,
-    /// `data/t/<tenant>`.
+    /// The tenant's directory in the store, `data/t/<tenant>`.
     pub top: Below,
-    /// `data/t/<tenant>/<epoch>`.
+    /// The directory of this epoch, which holds the shards: `data/t/<tenant>/<epoch>`.
     pub dir: Below,
     /// How records are spread over the shards of `dir`.
     pub shards: Shards,
@@ -35,7 +35,7 @@ pub struct TenantEpoch {
     pub durable_shards: Mutex<HashSet<u16>>,
     /// The tenant's counters, shared by all its epochs.
     pub counters: Arc<Counters>,
-    /// The evidence of which records in `dir` are proven to be the tenant's.
+    /// Checksums over the records in `dir` that are proven to be the tenant's, so that a removal need not open them.
     pub known: Arc<Evidence>,
     /// The records that a directory rename has yet to move to their new keys.
     pub relocation: Relocation,

@@ -1,5 +1,5 @@
-//! A tenant's state under one epoch: its directories, its fence, the evidence of its ownership, and a directory rename
-//! that is under way.
+//! A tenant's state under one epoch: its directories, the fence that blocks its mutations during a removal, the checksums
+//! over its proven records, and a directory rename that is under way.
 
 pub(super) mod evidence;
 pub mod fence;

@@ -23,11 +23,11 @@ pub struct Relocation(Mutex<Option<DirectoryRenamePlan>>);
 #[derive(Debug)]
 pub(in crate::store) struct DirectoryRenamePlan {
     rename: DirectoryRename,
-    /// The remaining moves, each with its records. The first is the *current* move.
+    /// The rename's remaining steps (moves), each with the records that it must move. The first is the *current* move.
     moves: Vec<(Move, RecordsToMove)>,
     /// How many records the rename gives a longer key. Each may need one more block.
     lengthened: u64,
-    /// The obsolete records that the current move will overwrite, by the digest of the key whose record replaces each.
+    /// The obsolete records that the rename's current step will overwrite, by the digest of the key that replaces each.
     surplus: BTreeMap<Digest, ObsoleteRecordAtRenameTarget>,
 }
 
@@ -104,18 +104,18 @@ impl Relocation {
         self.0.lock().is_some()
     }
 
-    /// Counts the record renames left in all moves. `None` if no directory rename is in progress.
+    /// Counts the record files that all remaining steps of a directory rename must move. `None` if none is in progress.
     pub(in crate::store) fn record_moves_left(&self) -> Option<usize> {
         Some(self.0.lock().as_ref()?.moves.iter().map(|(_, followers)| followers.len()).sum())
     }
 
-    /// Returns an upper bound on the records that have yet to get a longer key.
+    /// Returns an upper bound on the records that a directory rename has yet to move to a longer key.
     pub(in crate::store) fn records_yet_to_get_longer_key(&self) -> u64 {
         let left = self.record_moves_left().unwrap_or(0) as u64;
         self.0.lock().as_ref().map_or(0, |plan| plan.lengthened.min(left))
     }
 
-    /// Returns the move in progress, if a directory rename is unfinished.
+    /// Returns the current step of an unfinished directory rename, which takes records from one path to another.
     pub(in crate::store) fn current_move(&self) -> Option<Move> {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
@@ -129,7 +129,7 @@ impl Relocation {
         is_done.then(|| DirectoryRename { moves_done: rename.moves_done + 1, ..rename.clone() })
     }
 
-    /// Begins the next move, or ends the rename after the last.
+    /// Begins the next step of a directory rename, or ends the rename after the last.
     pub(in crate::store) fn advance_to_next_move(&self) {
         match &mut *self.0.lock() {
             Some(DirectoryRenamePlan { rename, moves, .. }) if moves.len() > 1 => {
@@ -188,8 +188,8 @@ impl Relocation {
         }
     }
 
-    /// Sets or clears the note of a key's surplus record. The note is set only if the current step of the directory
-    /// rename has yet to move the key's real record, which will then overwrite the surplus one.
+    /// Sets or clears the note that an obsolete record lies at a key's new path. The note is set only if the current step
+    /// of the directory rename has yet to move the key's real record, which will then overwrite the obsolete one.
     pub(in crate::store) fn set_obsolete_record(
         &self,
         digest: Digest,
@@ -202,7 +202,7 @@ impl Relocation {
         }
     }
 
-    /// Returns a key's surplus record, if the key's own record has not replaced it yet.
+    /// Returns the obsolete record at a key's new path, if a directory rename has yet to move the key's record over it.
     pub(in crate::store) fn obsolete_record(&self, digest: Digest) -> Option<ObsoleteRecordAtRenameTarget> {
         self.0.lock().as_ref()?.surplus.get(&digest).cloned()
     }

@@ -1,6 +1,6 @@
 //! `Lifecycle` takes the steps of a start and of a stop, in their order. It owns no state.
 //!
-//! It may call `Recovery`, `DiskCheck`, `TenantEditor`, and the lower rooms among its fields.
+//! It may call `Recovery`, `DiskCheck`, `TenantEditor`, and the lower components among its fields.
 
 pub(super) mod opening;
 mod running;

@@ -1,4 +1,4 @@
-//! The first steps of a start, which come before the store's rooms are built.
+//! The first steps of a start, which come before the store's components are built.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(in crate::store) struct StartupDiskFindings {
     pub(in crate::store) attached: Option<AttachedMooncakeDir>,
     /// When the checkpoint was written.
     pub(in crate::store) stopped_at: Timespec,
-    /// The mark of a clean stop.
+    /// What the last daemon recorded if it stopped cleanly. It identifies the valid checkpoint.
     pub(in crate::store) stop: Option<CleanStopMark>,
     /// Whether the filesystem lets the store write before anything is evicted.
     pub(in crate::store) has_room: bool,
@@ -35,7 +35,7 @@ pub(in crate::store) struct StartupDiskFindings {
     pub(in crate::store) disk_bytes: u64,
 }
 
-/// Marks the store as open, and builds its lowest parts.
+/// Marks the store as open on disk, and builds the parts that all its components share, such as the disk and the index.
 pub(in crate::store) fn mark_open_and_build_components(
     root: StoreRoot,
     settings: &StoreSettings,
@@ -49,7 +49,7 @@ pub(in crate::store) fn mark_open_and_build_components(
     let stop = if has_room {
         root.spare.release_and_retry_if_disk_full(|| take_clean_stop_mark(&data))?
     } else {
-        // There is no room to remove the mark yet, so delete the checkpoint before eviction makes it outdated.
+        // There is no room to remove the clean-stop attribute yet, so delete the checkpoint before eviction outdates it.
         root.dir.unlink(layout::CHECKPOINT)?;
         root.dir.sync()?;
         None

@@ -8,7 +8,7 @@ use crate::store::root::store_root::NO_ROOM_TO_START_MESSAGE;
 use crate::store::threads::turn::TimeSlice;
 
 impl Lifecycle {
-    /// Recovers the store whose parts were just built, and starts its threads, except the keeper.
+    /// Recovers the store whose parts were just built, and starts its threads, except the one for eviction and expiry.
     pub(in crate::store) fn start(
         &self,
         stop: Option<CleanStopMark>,
@@ -73,7 +73,7 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Stops the periodic threads: the keeper, the write watch and the check of the disk.
+    /// Stops the periodic threads: those that evict and expire keys, watch the size of open files, and check the disk.
     pub(crate) fn stop_periodic_threads(&self) {
         self.quotas.keeper_signal().stop();
         self.writes.stop_sampling_loop();

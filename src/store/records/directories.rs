@@ -27,7 +27,7 @@ impl Drop for DirectoryRemovalGuard<'_> {
 }
 
 impl Records {
-    /// Keeps the parent directory of a pending node from being removed until the guard is dropped.
+    /// Keeps the parent directory of a value that is not yet published from being removed, until the guard is dropped.
     pub(in crate::store) fn protect_parent_from_rmdir(
         &self,
         pending: NodeId,

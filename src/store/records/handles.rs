@@ -5,8 +5,8 @@
 //! record's metadata can cost another disk read, since a long key puts it into a block of its own. So the metadata
 //! is read only if the file has changed since the daemon last wrote or validated it ([`FileChangeHash`]).
 //!
-//! The kernel may read the metadata's block anyway, to look for an ACL. The kernel does so if the value's
-//! mode has group permissions, and the value is either being lent or not owned by root. Formatting with
+//! The kernel may read the metadata's block anyway, to look for an ACL. It does so if the value's mode has group
+//! permissions, and the value is either opened to pass its descriptor to a client or not owned by root. Formatting with
 //! `mkfs.ext4 -I 512` makes the inodes large enough to avoid the extra block.
 
 use std::fs::File;

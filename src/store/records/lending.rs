@@ -1,4 +1,4 @@
-//! Prepares the store for lending descriptors of its records to clients.
+//! Prepares the store for passing ("lending") open descriptors of its records to clients.
 
 use super::Records;
 use crate::error::{Error, Kind, Result};
@@ -6,11 +6,11 @@ use crate::key::Tenant;
 use crate::os::lending::LendingNamespace;
 use crate::os::{self, Handles, XattrMode};
 
-/// The attribute of the data directory that says that a record may have been lent.
+/// The data directory's attribute that says that a descriptor of some record may have been passed to a client.
 const LENT_XATTR: &str = "user.fencefs.lent";
 
 impl Records {
-    /// Creates the mount through which records are lent to clients, and returns an opener for file handles on that mount.
+    /// Creates the private read-only mount for the descriptors passed to clients, and returns its file handle opener.
     pub(crate) fn create_lending_mount(&self, users: &LendingNamespace) -> Result<Handles> {
         let why =
             "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
@@ -19,7 +19,7 @@ impl Records {
         os::lending::require_owner_cannot_lease(&handles, self.disk.staging()).map(|()| handles)
     }
 
-    /// Marks the store as one that lends, for this daemon and all later ones. Call it before the first loan.
+    /// Records, for this and all later daemons, that descriptors are passed to clients. Call it before passing the first.
     pub(crate) fn mark_store_as_lending(&self) -> Result<()> {
         if !self.may_have_lent_descriptors() {
             // No descriptor outlives a power loss, so the mark needs no sync.
@@ -29,19 +29,19 @@ impl Records {
         Ok(())
     }
 
-    /// Reads, at a start, whether an earlier daemon has marked the store as one that lends descriptors.
+    /// Reads, at a start, whether an earlier daemon may have passed descriptors of records to clients.
     pub(in crate::store) fn load_lending_mark(&self) -> Result<()> {
         let has_lent = os::xattr_get(self.disk.data_dir(), LENT_XATTR, 8)?.is_some();
         self.index.lock().loans.has_lent = has_lent;
         Ok(())
     }
 
-    /// Whether a client may hold a lent descriptor of any record.
+    /// Whether this or an earlier daemon may have passed a descriptor of any record to a client.
     pub(crate) fn may_have_lent_descriptors(&self) -> bool {
         self.index.lock().loans.has_lent
     }
 
-    /// The bytes of deleted records that are open only through lent descriptors: of one tenant, or for `None` of all.
+    /// The bytes of deleted records that only descriptors passed to clients keep open: of one tenant, or for `None` of all.
     pub(crate) fn deleted_but_lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
         let kept_open = self.deleted_records_still_open().into_iter();
         kept_open

@@ -1,5 +1,5 @@
-//! Finds out which deleted records are still open through lent descriptors (`index/loans.rs`). A deleted file can be found
-//! by its file handle until its last descriptor of any kind is closed.
+//! Finds out which deleted records are still open through descriptors that were passed to clients (`index/loans.rs`). A
+//! deleted file can be found by its file handle until its last descriptor of any kind is closed.
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};
@@ -13,7 +13,7 @@ impl Records {
         self.probe_deleted_records_batch(most, false);
     }
 
-    /// Like [`Records::count_deleted_records_still_open`], until the turn is over. Returns `true` if the turn ended before the list did.
+    /// Like [`Records::count_deleted_records_still_open`], for one time slice. Returns `true` if the time ran out first.
     pub(in crate::store) fn count_deleted_open_in_time_slice(&self, turn: TimeSlice) -> bool {
         while self.probe_deleted_records_batch(1, false) {
             if turn.is_over() {

@@ -101,7 +101,7 @@ impl Records {
         self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
     }
 
-    /// Returns whether a linked node has a pin without an end.
+    /// Returns whether a linked node is pinned against eviction with no deadline.
     pub(crate) fn is_pinned(&self, id: NodeId) -> bool {
         self.index.lock().is_pinned_for_ever(id)
     }
@@ -139,13 +139,13 @@ impl Records {
         Ok(Arc::clone(&index.tenant_of(id)?.home))
     }
 
-    /// Returns whether a linked value is served from the attached directory.
+    /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
     pub(crate) fn is_attached(&self, id: NodeId) -> bool {
         self.attached().is_some() && self.index.lock().is_attached(id)
     }
 
-    /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store
-    /// rather than in the attached directory.
+    /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store rather than in
+    /// the attached legacy directory.
     pub(in crate::store) fn has_record(&self, old: Option<NodeId>) -> bool {
         old.is_some_and(|id| !self.is_attached(id))
     }

@@ -62,7 +62,7 @@ pub(crate) struct Records {
 tables!(Records { keys, shards, attached } except { disk, horizon, index, errors, _root });
 
 impl Records {
-    /// Creates the room. `stopped_at` is the time at which the checkpoint was written.
+    /// Creates the component. `stopped_at` is the time at which the last daemon wrote the checkpoint.
     pub(super) fn new(
         base: &SharedStoreComponents,
         stopped_at: Timespec,

@@ -36,14 +36,13 @@ pub(in crate::store) struct RecordMoveOutcome {
 }
 
 impl Records {
-    /// Writes the new key into a record's metadata, then renames its file. Does nothing for a directory without a
-    /// record. `follows` means that the record is moved as part of a directory rename, which syncs all its records
-    /// together later.
+    /// Writes the new key into a record's metadata, then renames its file. Does nothing for a directory without a record.
+    /// `in_dir_rename` means that the move is part of a directory rename, which syncs all its records together later.
     pub(in crate::store) fn move_record(
         &self,
         tenant_epoch: &TenantEpoch,
         change: KeyChange<'_>,
-        follows: bool,
+        in_dir_rename: bool,
     ) -> Result<RecordMoveOutcome> {
         let KeyChange { id, old, new, target } = change;
         let (file, before, mut record) = match self.open_record(tenant_epoch, old, false)? {
@@ -118,7 +117,7 @@ impl Records {
         // directory, or if storing the old key took an extra block. In other cases leave it: that saves a write, and
         // keeps st_blocks from changing in a rename to a shorter name.
         let is_inside =
-            follows && tenant_epoch.relocation.current_move().is_some_and(|current| current.from != old.key);
+            in_dir_rename && tenant_epoch.relocation.current_move().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
             match self.disk.remove_old_key_from_record(&file, &record) {
                 Some(left) => blocks = left,
@@ -130,7 +129,7 @@ impl Records {
         }
         let synced = (|| {
             step!("rename.moved");
-            if self.disk.is_durable() && !follows {
+            if self.disk.is_durable() && !in_dir_rename {
                 os::sync_file(&file)?;
                 to.sync()?;
                 from.sync()?;

@@ -28,7 +28,7 @@ impl From<(File, Attr)> for OpenValue {
 }
 
 impl Records {
-    /// Opens the value of a locked key, from its record or from the attached directory. `None` if it is gone.
+    /// Opens the value of a locked key, from its record or from the attached legacy directory. `None` if it is gone.
     pub(in crate::store) fn open_linked(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
         if self.is_attached(locked.id) {
             return self.open_attached(locked);

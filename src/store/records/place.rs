@@ -19,7 +19,7 @@ pub(in crate::store) struct SourceFile<'a> {
     pub(in crate::store) dir: &'a Dir,
     pub(in crate::store) name: &'a str,
     pub(in crate::store) inode: u64,
-    /// The digest that the file has now, unless it is in staging.
+    /// The key digest that names the file before the rename; `None` if the file is in the staging directory.
     pub(in crate::store) digest: Option<Digest>,
 }
 

@@ -13,7 +13,7 @@ use crate::store::epoch::home::TenantEpoch;
 /// The attribute that is set on a quarantined record to name the tenant that it belonged to.
 pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";
 
-/// What becomes of a record for which the quarantine has no room.
+/// What becomes of an invalid record when the quarantine is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum FullQuarantineAction {
     Delete,

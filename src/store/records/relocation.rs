@@ -73,7 +73,7 @@ impl Records {
         index.set_blocks(id, own).and(deleted.outcome)
     }
 
-    /// Locks a key whose record's attributes are about to change, and deletes its surplus record.
+    /// Locks a key whose record's attributes are about to change, and deletes any outdated copy left by a directory rename.
     pub(in crate::store) fn lock_key_to_change(&self, id: NodeId) -> Result<Option<LockedKey<'_>>> {
         let Some(locked) = self.lock_key(id)? else { return Ok(None) };
         self.delete_rename_leftover_record(&locked.tenant_epoch, &locked.place)?;
@@ -84,7 +84,7 @@ impl Records {
     /// whether they have.
     pub(in crate::store) fn end_rename_step_if_complete(&self, tenant_epoch: &TenantEpoch) -> Result<bool> {
         let Some(rename) = tenant_epoch.relocation.rename_with_current_step_done() else { return Ok(false) };
-        // Take a lease, so that the rename attribute cannot be written after a removal has cleared the epoch
+        // Enter the tenant's fence, so that the rename attribute cannot be written after a removal has cleared the epoch
         // directory.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         if self.disk.is_durable() {

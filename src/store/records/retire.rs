@@ -1,5 +1,5 @@
-//! Retiring: deleting a key's files in the attached legacy directory, once the key has a newer record or is
-//! removed. Each file is validated just before it is unlinked.
+//! Deletes ("retires") a key's files in the attached legacy directory, once the key has a newer record or is removed. Each
+//! file is validated just before it is unlinked.
 //!
 //! A *shadow* is a legacy file that is hidden by a record of the same key. So that no crash brings an older value
 //! back, a new record is made visible before its shadow is deleted, and deleting a key deletes the shadow before
@@ -109,8 +109,8 @@ impl Records {
         self.delete_attached(tenant, key).and_then(|applied| applied.outcome)
     }
 
-    /// Unlinks every file of a key in the attached directory. An error in [`AppliedDiskChange::outcome`] means that the files
-    /// are gone but a later step, such as the sync, failed.
+    /// Unlinks every file of a key in the attached legacy directory. An error in [`AppliedDiskChange::outcome`] means that
+    /// the files are gone but a later step, such as the sync, failed.
     fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<AppliedDiskChange> {
         let Some(attached) = self.attached() else { return Ok(AppliedDiskChange::DONE) };
         let mut files = Vec::new();
@@ -183,7 +183,7 @@ impl Records {
         }
     }
 
-    /// Begins a batch of evictions on this thread, unless one is already open.
+    /// Begins to batch this thread's deletions of evicted values from legacy buckets (files of many values).
     pub(in crate::store) fn begin_legacy_eviction_batch(&self) -> LegacyBucketEvictionBatch<'_> {
         let attached = self.attached().filter(|attached| attached.deferred.begin_eviction_batch());
         LegacyBucketEvictionBatch(attached.map(|attached| (&*self.errors, attached)))

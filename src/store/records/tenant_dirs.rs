@@ -34,8 +34,8 @@ impl Records {
         Ok(top)
     }
 
-    /// Recreates a tenant's epoch directory, empty, after another program has deleted it. The caller holds a
-    /// lease, so no removal runs meanwhile.
+    /// Recreates a tenant's epoch directory, empty, after another program has deleted it. The caller has entered the
+    /// tenant's fence, which keeps removals from running meanwhile.
     pub(super) fn recreate_epoch_dir(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
         let top = self.ensure_tenant_dir(tenant_epoch)?;
         let epoch = tenant_epoch.epoch.to_string();

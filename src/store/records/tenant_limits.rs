@@ -37,7 +37,7 @@ impl TenantLimits {
         }
     }
 
-    /// These limits, overridden by the declared ones.
+    /// Returns these limits with each one replaced that the mount's configuration declares for the tenant.
     pub(in crate::store) fn overridden_by(self, declared: &DeclaredSettings) -> TenantLimits {
         TenantLimits {
             quota_bytes: declared.quota_bytes.unwrap_or(self.quota_bytes),
@@ -55,7 +55,7 @@ impl TenantLimits {
         }
     }
 
-    /// Checks these limits as the successors of `old`, for a tenant that has `pinned` and `used` bytes.
+    /// Checks that a tenant with `pinned` and `used` bytes may change its limits from `old` to these.
     pub(in crate::store) fn check_change(
         &self,
         tenant: &Tenant,

@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 /// A start logs at most this many rejected entries individually. The rest are only counted.
 const MOST_LOGGED_REJECTIONS: u64 = 100;
 
-/// The result of scanning the attached directory, not yet in the index.
+/// The result of scanning the attached Mooncake directory, before it is loaded into the index.
 #[derive(Default)]
 pub(in crate::store) struct AttachedScanResult {
     batches: BTreeMap<Tenant, ScannedRecordBatch>,
@@ -34,7 +34,7 @@ pub(in crate::store) struct AttachedScanResult {
     stale: BTreeSet<(Tenant, Key)>,
     /// Legacy files hidden by another legacy file of the same key.
     duplicates: Vec<LegacyFile>,
-    /// Outdated values that must be deleted from their buckets, each identified by the offset of its key in the bucket.
+    /// Outdated values to delete from Mooncake's buckets (files of many values), each given by its key's offset there.
     packed: BTreeMap<Pack, BTreeSet<u64>>,
 }
 
@@ -55,8 +55,8 @@ struct AttachedDirScanner<'a> {
 }
 
 impl Recovery {
-    /// Scans the attached directory and deletes the files whose keys have a newer record. Runs after the
-    /// store's own scan.
+    /// Scans the attached Mooncake directory and deletes the files whose keys have a newer record in the store. Runs after
+    /// the store's own scan.
     pub(in crate::store) fn scan_attached(
         &self,
         saved_rank: &(dyn Fn(Digest) -> SavedEvictionRank + Sync),
@@ -168,7 +168,7 @@ impl Recovery {
         self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
     }
 
-    /// Returns the status of the attached directory, if there is one.
+    /// Returns the status of the Mooncake directory that is served in place, if there is one.
     pub(in crate::store) fn attached_status(&self) -> Option<AttachedStatus> {
         let attached = self.records.attached()?;
         let index = self.index.lock();

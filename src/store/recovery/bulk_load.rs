@@ -35,7 +35,7 @@ fn ctime_rank(attr: &Attr) -> u64 {
     sec.saturating_mul(1_000_000_000).saturating_add(attr.ctime.nsec.into()).max(NO_RANK.into())
 }
 
-/// A valid record found by a scan of the store or the attached directory.
+/// A valid record found by a scan of the store or of the attached Mooncake directory.
 #[derive(Debug)]
 pub(in crate::store) struct ScannedRecord<'a> {
     pub(in crate::store) key: &'a Key,
@@ -43,10 +43,10 @@ pub(in crate::store) struct ScannedRecord<'a> {
     pub(in crate::store) pinned: bool,
     /// The content must be checked against its checksum before its first use.
     pub(in crate::store) unverified: bool,
-    /// The record is in the attached directory.
+    /// The record is a file of the attached Mooncake directory, not of the store.
     pub(in crate::store) attached: bool,
     pub(in crate::store) attr: &'a Attr,
-    /// The record's file handle. It is read only if the store has lent descriptors, to track records after their deletion.
+    /// The file handle, to track the record after its deletion. Read only if descriptors were ever passed to clients.
     pub(in crate::store) handle: FileHandle,
     /// The record's position in the saved eviction order.
     pub(in crate::store) saved_rank: SavedEvictionRank,
@@ -112,7 +112,7 @@ impl ScannedRecordBatch {
         Ok(())
     }
 
-    /// Sorts the batch's values and their keys, so that the next victim is the last. Call it after the last `push`.
+    /// Sorts the batch's values and their keys, so that the first to be evicted comes last. Call it after the last `push`.
     pub(in crate::store) fn sort_for_eviction_order(&mut self) {
         self.values.sort_unstable_by_key(|row| Reverse((row.warmth, row.at)));
         let mut keys = Vec::with_capacity(self.keys.len());
@@ -172,7 +172,7 @@ fn link_directories(index: &mut Index, batches: &mut [ScannedRecordBatch]) -> Re
     batches.iter_mut().try_for_each(|batch| link_parents(index, batch, &step))
 }
 
-/// Links the missing parents of a batch's values, and notes each value's parent in its row.
+/// Adds the missing parent directories of a batch's values to the index, and notes each value's parent in the batch.
 fn link_parents(index: &mut Index, batch: &mut ScannedRecordBatch, step: &LongStep) -> Result<()> {
     let ScannedRecordBatch { tenant_epoch, keys, values, .. } = batch;
     let mut last_path: &[u8] = &[];

@@ -1,4 +1,4 @@
-//! Saves each tenant's ownership evidence at a clean stop, and loads it at the next start.
+//! Saves each tenant's ownership checksums, which spare a removal from opening every record, from a stop to the next start.
 
 use hashbrown::HashMap;
 
@@ -13,8 +13,8 @@ use crate::store::root::root_file::write_root_file;
 /// The first bytes of the file.
 const MAGIC: &[u8; 16] = b"FENCEFS-PROVEN1\n";
 
-/// Parses the evidence file. Returns, for each tenant and epoch, the evidence sum of each group of records. Returns
-/// `None` if the file is truncated or has another format.
+/// Parses the file of ownership checksums. Returns, for each tenant and epoch, the checksum of each group of records.
+/// Returns `None` if the file is truncated or has another format.
 fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
     let mut rest = bytes.strip_prefix(MAGIC)?;
     let mut found = HashMap::new();
@@ -29,8 +29,8 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
 }
 
 impl Recovery {
-    /// Saves every tenant's ownership evidence. A start that loads the checkpoint reads no records, so it could not
-    /// rebuild the evidence itself.
+    /// Saves every tenant's checksums over the records that are known to be its own. A start that loads the checkpoint
+    /// reads no records, so it could not compute them itself.
     pub(in crate::store) fn save_ownership_evidence(&self) -> Result<()> {
         let mut bytes = MAGIC.to_vec();
         for tenant_epoch in self.records.tenant_epochs_in(&Scope::Global) {
@@ -43,8 +43,8 @@ impl Recovery {
         write_root_file(&self.root.dir, layout::PROVEN, &bytes, true)
     }
 
-    /// Loads the ownership evidence of the last stop. Without it, a tenant's next removal must read all its
-    /// records.
+    /// Loads the checksums over each tenant's known records that the last stop saved. Without them, a tenant's next removal
+    /// must read all its records to prove that they are the tenant's.
     pub(in crate::store) fn load_ownership_evidence(&self) {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());

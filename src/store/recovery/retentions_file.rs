@@ -1,5 +1,5 @@
-//! The file `retentions`, which goes with the checkpoint and names its retained keys. The checkpoint lists these keys as not
-//! pinned, since a release that knows no retentions would keep them for ever.
+//! The file `retentions`, which goes with the checkpoint and names the keys that are protected from eviction until a
+//! deadline. The checkpoint lists them as not pinned, since a release without such deadlines would keep them for ever.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -12,7 +12,7 @@ use crate::store::root::root_file::{read_root_file, write_root_file};
 
 const MAGIC: &[u8; 16] = b"FENCEFS-RETAIN1\n";
 
-/// The number of an entry in the checkpoint, and the end of its retention.
+/// The number of an entry in the checkpoint, and the time until which its key is protected from eviction.
 pub(super) type RetainedEntry = (u32, RetentionEndUnixSeconds);
 
 fn encode(stop: u128, entries: &[RetainedEntry]) -> Vec<u8> {
@@ -23,7 +23,7 @@ fn encode(stop: u128, entries: &[RetainedEntry]) -> Vec<u8> {
     bytes
 }
 
-/// Returns `None` if the file is damaged, or of another stop.
+/// Parses the file `retentions`. Returns `None` if it is damaged, or was written by a stop with an ID other than `stop`.
 fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
     let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| **sum == xxh3_64(body).to_le_bytes())?;
     let mut rest = body.strip_prefix(MAGIC)?.strip_prefix(&stop.to_le_bytes())?;
@@ -37,13 +37,13 @@ fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
     Some(entries)
 }
 
-/// Saves the retentions of the checkpoint that the stop `stop` writes.
+/// Saves until when keys are protected from eviction, for the checkpoint of the clean stop with the ID `stop`.
 pub(super) fn write(root: &Dir, stop: u128, entries: &[RetainedEntry], is_durable: bool) -> Result<()> {
     write_root_file(root, layout::RETAINED_KEYS_FILE, &encode(stop, entries), is_durable)
 }
 
-/// Reads the retentions of the checkpoint of `stop`. Fails if they are unknown, so that the start scans the
-/// records for them.
+/// Reads until when keys are protected from eviction, for the checkpoint of the stop with the ID `stop`. Fails if that is
+/// unknown, so that the start scans the records for these deadlines.
 pub(super) fn read(root: &Dir, stop: u128) -> Result<Vec<RetainedEntry>> {
     let bytes = read_root_file(root, layout::RETAINED_KEYS_FILE, "its retentions")?.unwrap_or_default();
     let why = "its retentions are missing or damaged, as after a stop of an earlier release";

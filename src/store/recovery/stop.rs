@@ -1,4 +1,4 @@
-//! Saves the index at a clean stop or a hand-over: directory times, the eviction order and the checkpoint.
+//! Saves directory times, the eviction order and the checkpoint at a clean stop or a hand-over to the next daemon.
 //!
 //! Clients wait through a hand-over's stop, so whatever can be done earlier is done while the daemon still serves
 //! ([`Recovery::prepare_hand_over`]).
@@ -52,12 +52,12 @@ struct CheckpointPlan {
     trash_bytes: Option<u64>,
 }
 
-/// The entries of some keys, for the checkpoint and for the file `order`.
+/// The encoded entries of some keys, for the checkpoint and for the file of the saved eviction order.
 #[derive(Default)]
 struct EncodedCheckpointChunk {
     checkpoint: Vec<u8>,
     order: Vec<u8>,
-    /// The retained keys, numbered from the first of these keys.
+    /// The keys that are protected from eviction until a deadline, each by its position in this chunk.
     retained: Vec<RetainedEntry>,
     keys: usize,
 }
@@ -82,7 +82,7 @@ impl Recovery {
         self.write_unsaved_directory_times()?;
         step!("checkpoint.begin");
         let live = self.records.tenant_epochs_in(&Scope::Global);
-        // Block new mutations, and wait for those in progress. A fence that a removal has closed blocks them already.
+        // Block new changes, and wait for those in progress. In a tenant that is being removed they are blocked already.
         let fenced = live.iter().map(|tenant| &tenant.fence).try_for_each(|fence| match fence.hold() {
             Err(_) if fence.closed_towards().is_some() => {
                 fence.drain();
@@ -106,7 +106,7 @@ impl Recovery {
                 return if with_order { self.write_order() } else { Ok(()) };
             }
             Err(e) => {
-                // The order is much smaller, and may still fit on the disk.
+                // The file of the eviction order is much smaller than the checkpoint, and may still fit on the disk.
                 if with_order && let Err(e) = self.write_order() {
                     log::warn!("cannot write the eviction order: {e}");
                 }
@@ -143,7 +143,7 @@ impl Recovery {
         let times = self.index.lock().dir(id).map(|d| (d.attr.atime, d.attr.mtime));
         let Ok((atime, mtime)) = times else { return Ok(()) };
         match self.set_times_on_disk(id, os::SetTime::At(atime), os::SetTime::At(mtime)) {
-            // The directory is gone, or a removal has closed the tenant's fence and will delete it.
+            // The directory is gone, or a removal has closed its tenant and will delete it.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) || self.index.lock().dir(id).is_err() => {
                 return Ok(());
             }
@@ -162,8 +162,8 @@ impl Recovery {
         self.records.tenant_epoch_of(dir)?.top.with(|top| os::set_times(top, atime, mtime))
     }
 
-    /// Writes the checkpoint and, in the same pass over the keys, the file `order`. The index stays locked, since no client
-    /// is left.
+    /// Writes the checkpoint and, in the same pass over the keys, the file of the eviction order. The index stays locked,
+    /// since no client is left.
     ///
     /// # Errors
     /// [`Kind::Busy`], with the reason, if the index may differ from the disk.
@@ -180,7 +180,7 @@ impl Recovery {
         let mut index = self.index.lock();
         let plan = self.plan_checkpoint(&index, live, edits)?;
         let mut order = with_order.then(|| order_file::create_order_file(&self.root.dir)).transpose()?;
-        // Do not sync at a hand-over: a torn checkpoint fails its checksum, and the next daemon deletes it within seconds.
+        // Skip the sync if the next daemon follows at once: it soon deletes the file, and a torn one fails its checksum.
         let mut file = RootFileReplacement::create(&self.root.dir, layout::CHECKPOINT, !hands_over)?;
         let step = LongStep::begin(LongStepKind::SavingCheckpoint);
         let mut sum = RunningChecksum::default();
@@ -291,7 +291,7 @@ impl CheckpointPlan {
                 "a renamed directory has yet to replace the record of its target",
             ));
         }
-        // The number of shards shows the next start if the epoch directory was emptied or swapped.
+        // The number of shards lets the next start notice if the epoch directory was emptied or swapped.
         let shards = home.dir.entries()?.len() as u32;
         let keys = usage.keys - hidden.keys;
         let bytes = usage.bytes - hidden.bytes;

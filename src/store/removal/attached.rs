@@ -1,9 +1,8 @@
-//! Removes a scope's files from the attached directory: exactly those whose embedded key belongs to the
-//! scope.
+//! Removes a scope's files from the attached legacy directory: exactly those whose embedded key belongs to the scope.
 //!
-//! Legacy files have no epoch and cannot be moved to the store's trash. So even a logical removal, which otherwise
-//! leaves deleting for later, unlinks them before it writes its marker. Nothing writes to the attached directory
-//! meanwhile. After a crash, the next start repeats the removal.
+//! Legacy files have no epoch and cannot be moved to the store's trash. So even a logical removal, which otherwise leaves
+//! deleting for later, unlinks them before it is recorded as applied. Nothing writes to the attached directory meanwhile.
+//! After a crash, the next start repeats the removal.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +14,7 @@ use crate::scope::{Mode, Scope};
 use crate::store::mooncake::entry::{Rejected, TreeEntry};
 
 impl Removing {
-    /// Fails if the attached directory has an entry of unknown ownership, which might belong to `tenant`.
+    /// Fails if the attached legacy directory has an entry of unknown ownership, which might belong to `tenant`.
     pub(super) fn require_known_attached_ownership(&self, tenant: &Tenant) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         let visit = |entry| match entry {
@@ -40,7 +39,7 @@ impl Removing {
         attached.fail_if_unclearable_values_remain(attached.tree.list_unserved_packs_and_dirs()?)
     }
 
-    /// Deletes the scope's values from the attached directory. Safe to repeat.
+    /// Deletes the values of a removal's scope from the attached legacy directory. Safe to repeat.
     pub(super) fn delete_attached_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
@@ -64,8 +63,8 @@ impl Removing {
         attached.delete_scope_from_buckets(scope).map_err(|e| e.context(attached.tree.path().display()))
     }
 
-    /// Walks the attached directory again to check that none of the scope's values remain, and recounts the
-    /// rejected entries.
+    /// Walks the attached legacy directory again to check that none of the removed values remain, and recounts the entries
+    /// that are not valid records.
     pub(super) fn verify_attached_values_removed(&self, removal: &Pending) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         if removal.mode == Mode::Physical {
@@ -92,7 +91,7 @@ impl Removing {
         Ok(())
     }
 
-    /// Makes the deletions in the attached directory durable.
+    /// Makes the deletions in the attached legacy directory durable.
     pub(super) fn sync_attached(&self) -> Result<()> {
         let Some(attached) = self.records.attached() else { return Ok(()) };
         attached.tree.fsdir().sync_filesystem().map_err(|e| e.context(attached.tree.path().display()))

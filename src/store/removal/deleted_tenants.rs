@@ -1,7 +1,7 @@
 //! Takes the tenants that the store no longer has out of its ledger. `ledger/baseline.rs` has the rules.
 //!
-//! A start refuses an epoch directory, live or in the trash, that is newer than its tenant's marker. So a marker is dropped
-//! only once the tenant's directories are durably gone.
+//! A start refuses an epoch directory, live or in the trash, that is newer than the last removal that the ledger records as
+//! applied to its tenant. So a tenant's row is dropped only once its directories are durably gone.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +14,16 @@ use crate::os::Dir;
 use crate::scope::Scope;
 use crate::store::StoreRoot;
 
-/// Who raises a store's baseline.
+/// Who raises a store's baseline: the least epoch of a tenant, which replaces the ledger's rows of deleted tenants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EpochBaselineAuthority {
     ThisStore,
-    /// The store's fleet, or the store that it stands in for.
+    /// The store's fleet or, if this is a fallback store, the real store.
     Another,
 }
 
 impl Removing {
-    /// Drops the ledger's rows of deleted tenants, except the most recent ones and those that the baseline does not cover.
+    /// Drops the ledger's rows of deleted tenants, except the newest and those above the least epoch that replaces them.
     pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: EpochBaselineAuthority) -> Result<()> {
         let storage = &self.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;
@@ -72,7 +72,7 @@ impl Removing {
 }
 
 impl StoreRoot {
-    /// The tenants that have a directory.
+    /// The tenants that have a directory in the store.
     pub(crate) fn tenants_on_disk(&self) -> Result<BTreeSet<Tenant>> {
         self.open_or_create_data_dir()?
             .open_dir_if_any(layout::TENANTS)?

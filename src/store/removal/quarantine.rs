@@ -19,21 +19,21 @@ struct QuarantineEntry {
     /// Its path below the store.
     path: String,
     /// The tenant in whose directory it was found.
-    visible_entries: Tenant,
+    found_under: Tenant,
     /// The tenant whose record it is proven to be.
     owner: Option<Tenant>,
 }
 
-/// Parses a quarantined file's name, `<tenant>.<digest>.<n>` or `<tenant>.stranger.<n>`. Returns the tenant
-/// in whose directory it was found, and whether it is a stranger.
+/// Parses a quarantined file's name, `<tenant>.<digest>.<n>` or `<tenant>.stranger.<n>`. Returns the tenant in whose
+/// directory it was found, and whether it is a foreign file (the second form) rather than a record.
 fn parse_quarantined_name(name: &[u8]) -> Option<(Tenant, bool)> {
     let mut parts = name.rsplitn(3, |b| *b == b'.');
     let _serial = parts.next()?;
     let digest = parts.next()?;
     let tenant = parts.next()?;
-    let is_stranger = digest == b"stranger";
-    let tenant = Tenant::new(tenant).ok().filter(|_| is_stranger || Digest::parse(digest).is_some())?;
-    Some((tenant, is_stranger))
+    let is_foreign = digest == b"stranger";
+    let tenant = Tenant::new(tenant).ok().filter(|_| is_foreign || Digest::parse(digest).is_some())?;
+    Some((tenant, is_foreign))
 }
 
 /// Returns the tenant that a quarantined file belongs to: the one in its record metadata, or else the one that was
@@ -47,9 +47,9 @@ impl Removing {
     fn list_quarantine(&self) -> Result<Vec<QuarantineEntry>> {
         let mut found = Vec::new();
         for entry in self.disk.quarantine().entries()? {
-            let Some((visible_entries, is_stranger)) = parse_quarantined_name(&entry.name) else { continue };
+            let Some((found_under, is_foreign)) = parse_quarantined_name(&entry.name) else { continue };
             let path = format!("{}/{}/{}", layout::DATA, layout::QUARANTINE, entry.name.escape_ascii());
-            let owner = if is_stranger || entry.kind != EntryType::File {
+            let owner = if is_foreign || entry.kind != EntryType::File {
                 None
             } else {
                 let opened =
@@ -57,7 +57,7 @@ impl Removing {
                 let Some(file) = opened else { continue };
                 owner_of_quarantined(&file)
             };
-            found.push(QuarantineEntry { name: entry.name, path, visible_entries, owner });
+            found.push(QuarantineEntry { name: entry.name, path, found_under, owner });
         }
         Ok(found)
     }
@@ -65,7 +65,7 @@ impl Removing {
     /// Deletes the scope's quarantined records. Foreign files, and records of unknown ownership, are kept and
     /// reported.
     pub(super) fn delete_quarantined(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
-        for QuarantineEntry { name, path, visible_entries, owner } in self.list_quarantine()? {
+        for QuarantineEntry { name, path, found_under, owner } in self.list_quarantine()? {
             match owner {
                 Some(owner) if scope.includes_tenant(&owner) => {
                     step!("removal.aside");
@@ -74,8 +74,8 @@ impl Removing {
                         self.counters.get().removed_records.fetch_add(1, Ordering::Relaxed);
                     }
                 }
-                None if scope.includes_tenant(&visible_entries) => {
-                    self.report_kept_file_of_unknown_owner(&path, &visible_entries)
+                None if scope.includes_tenant(&found_under) => {
+                    self.report_kept_file_of_unknown_owner(&path, &found_under)
                 }
                 _ => {}
             }
@@ -83,11 +83,11 @@ impl Removing {
         Ok(())
     }
 
-    /// Counts the files that no removal deletes: quarantined files of unknown ownership, and rejected attached entries.
+    /// Counts the files that no removal deletes: quarantined ones of unknown owner, and invalid legacy files.
     pub(crate) fn count_files_no_removal_deletes(&self) -> Result<Leftovers> {
         let mut left = Leftovers::default();
         for file in self.list_quarantine()?.into_iter().filter(|file| file.owner.is_none()) {
-            *left.quarantined.entry(file.visible_entries.to_string()).or_default() += 1;
+            *left.quarantined.entry(file.found_under.to_string()).or_default() += 1;
         }
         left.attached = self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed));
         Ok(left)

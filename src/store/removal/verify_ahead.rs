@@ -7,7 +7,7 @@ use crate::os::Dir;
 use crate::store::epoch::evidence::Evidence;
 use crate::store::epoch::home::TenantEpoch;
 
-/// A visitor that only updates the evidence, and changes nothing on disk.
+/// A visitor that only updates the checksums over a tenant's proven records, and changes nothing on disk.
 struct EvidenceUpdateVisitor<'a>(&'a Evidence);
 
 impl Visitor for EvidenceUpdateVisitor<'_> {
@@ -17,7 +17,7 @@ impl Visitor for EvidenceUpdateVisitor<'_> {
 }
 
 impl Removing {
-    /// Updates a tenant's evidence from the shards that have changed since they were last listed.
+    /// Updates the checksums over a tenant's proven records, from the shards that have changed since they were last listed.
     pub(in crate::store) fn refresh_ownership_evidence(&self, tenant_epoch: &TenantEpoch) {
         let walkers = self.walkers().with_max_threads(1);
         let verify = |dir: &Dir| {

@@ -27,7 +27,7 @@ pub(super) fn missing_ledger_error(path: &Path) -> Error {
     )
 }
 
-/// Opens a store's ledger, or creates the ledger of a new store. An existing file must have passed `ledger::summarise_without_copy`.
+/// Opens a store's ledger, or creates one for a new store. An existing file must have passed `summarise_without_copy`.
 pub(super) fn open_ledger(root: &Dir, path: &Path, storage_id: Uuid) -> Result<Arc<Database>> {
     match root.open_file(layout::LEDGER, false)? {
         Some(found) => disable_copy_on_write(root, &found),

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use crate::error::{Error, Result};
 use crate::os::{self, Dir, RenameHow};
 
-/// Pieces are collected up to this size before they are written.
+/// Writes to the file are buffered up to this size.
 const BUFFER_BYTES: usize = 64 << 10;
 /// A durable file is synced each time it has grown by this much, so that no one sync takes long.
 const BYTES_BETWEEN_SYNCS: usize = 256 << 20;

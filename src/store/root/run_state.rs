@@ -1,4 +1,4 @@
-//! How this run of the store began, and whether its stop may write a checkpoint.
+//! How this daemon recovered the store at its start, and whether its stop may write a checkpoint.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use crate::os::{self, Dir, XattrMode};
 /// the store open. After an unclean stop, it stays set until every record with a checksum has been verified.
 pub(in crate::store) const UNCLEAN_XATTR: &str = "user.fencefs.unclean";
 
-/// How this start recovered the store, and the state of the files that the next start reads.
+/// How this daemon recovered the store at its start, and whether its stop may write a checkpoint.
 pub(crate) struct StartupRecoveryState {
     pub(in crate::store) unclean: bool,
     pub(in crate::store) follows_crash: bool,
@@ -34,7 +34,7 @@ impl StartupRecoveryState {
         })
     }
 
-    /// Marks the store on disk as open.
+    /// Durably sets the attribute by which the next start can tell that this daemon did not stop cleanly.
     pub(in crate::store) fn mark_open(&self, data: &Dir) -> Result<()> {
         if self.unclean {
             return Ok(());
@@ -67,7 +67,7 @@ impl StartupRecoveryState {
         self.follows_crash
     }
 
-    /// The time since the store was recovered.
+    /// The time since this daemon finished recovering the store; zero until then.
     pub(crate) fn uptime(&self) -> Duration {
         self.ready_at.get().map_or(Duration::ZERO, Instant::elapsed)
     }

@@ -93,7 +93,7 @@ impl StoreRoot {
         StoreRoot::lock_directory(path, check_removals)
     }
 
-    /// Like [`StoreRoot::lock`], for a stand-in's directory, which exists already and has no canonical path.
+    /// Like [`StoreRoot::lock`], for the in-memory fallback store, whose directory exists and has no canonical path.
     pub(crate) fn lock_stand_in_directory(path: PathBuf) -> Result<StoreRoot> {
         StoreRoot::lock_directory(path, refuse_unknown_removals)
     }

@@ -1,4 +1,4 @@
-//! Checks the real store's permissions for a user who has worked in the stand-in.
+//! Checks the real store's permissions for a user who has worked in the stand-in, the temporary fallback store.
 
 use super::StandInTransfer;
 use crate::error::Result;

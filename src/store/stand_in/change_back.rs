@@ -1,4 +1,4 @@
-//! The *change back*: once the real store is open, it takes over what programs have created in its stand-in.
+//! The change back from the fallback store: once the real store is open, it takes over what programs have created there.
 //!
 //! Clients wait meanwhile, so each step has a limit for each tenant. Whatever is not copied counts as evicted.
 
@@ -11,8 +11,8 @@ use crate::store::disk::superseded;
 use crate::store::root::root_file::read_root_file;
 
 impl StandInTransfer {
-    /// Carries a stand-in's state into this store. `last` is the outline of the store that served before it.
-    /// If the stand-in is lost, the values that it has superseded are still dropped.
+    /// Copies the state of the fallback store `stand_in` into this store. `last` describes the directories of the store
+    /// that served before. If the fallback store is lost, the keys that were changed in it still lose their old values.
     pub(crate) fn take_over_from_stand_in(
         &self,
         stand_in: Option<&StandInTransfer>,

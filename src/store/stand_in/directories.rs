@@ -1,4 +1,4 @@
-//! The change back for tenants and directories: copies them from the stand-in, since programs go on using them.
+//! Copies tenants and directories from the fallback store to the real one, since programs go on using them.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -9,24 +9,24 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::{NodeId, ROOT};
 
-/// The most records that are written for one tenant's directories: those of an outline, and as many new ones.
+/// The most directory records that one tenant gets from the fallback store: as many as it began with, and as many new ones.
 const MAX_DIRECTORY_RECORDS_PER_TENANT: usize = 2 * limits::KEPT_DIRECTORIES;
 
-/// Maps a stand-in's directory to the real store's node, if its whole path has the same permissions in both. Whatever the
-/// kernel has allowed in such a directory, it would also have allowed in the real store.
+/// Maps a directory's node in the fallback store to its node in the real store, if its whole path has the same permissions
+/// in both. Whatever the kernel has allowed in such a directory, it would also have allowed in the real store.
 pub(in crate::store) type SamePermissionDirectoryMap = HashMap<NodeId, NodeId>;
 
 struct DirectoryCopier<'a> {
     stand_in: &'a StandInTransfer,
     store: &'a StandInTransfer,
-    /// The store is on a new drive, and has no settings of its own.
+    /// The real store is on a new drive, and has no settings of its own.
     is_blank: bool,
     alike: SamePermissionDirectoryMap,
-    /// How many more records the current tenant may get.
+    /// How many more directory records may be written for the tenant that is being copied.
     records_left: usize,
 }
 
-/// Gives the store the stand-in's tenants and directories, and the changes to their settings.
+/// Copies the fallback store's tenants and directories, and the changes to their settings, into the real `store`.
 pub(super) fn copy_directories_from_stand_in(
     stand_in: &StandInTransfer,
     store: &StandInTransfer,
@@ -51,11 +51,11 @@ pub(super) fn copy_directories_from_stand_in(
 }
 
 impl DirectoryCopier<'_> {
-    /// Copies one tenant's directories to the store, breadth first. Goes on after an error, and returns the first one.
+    /// Copies one tenant's directories to the real store, breadth first. Goes on after an error, and returns the first one.
     fn copy_tenant_directories(&mut self, top: NodeId) -> Result<()> {
         self.records_left = MAX_DIRECTORY_RECORDS_PER_TENANT;
         let mut outcome = Ok(());
-        // Each entry is a stand-in's directory and the store's node for its parent. Implied directories come last.
+        // Each entry pairs a fallback store's directory with its parent in the real store. Those without records come last.
         let mut recorded = VecDeque::from([(top, ROOT)]);
         let mut implied = VecDeque::new();
         for _ in 0..limits::STAND_IN_DIRECTORIES {
@@ -88,7 +88,7 @@ impl DirectoryCopier<'_> {
         outcome
     }
 
-    /// Finds or creates, in the store's directory `parent`, the counterpart of the stand-in's directory `id`.
+    /// Finds or creates, in the real store's directory `parent`, the counterpart of the fallback store's directory `id`.
     fn find_or_make_store_directory(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
         let name = self.stand_in.tree.parent_and_name(id)?.1;
         if let Some(stored) =
@@ -118,7 +118,7 @@ impl DirectoryCopier<'_> {
         Ok(())
     }
 
-    /// Fails unless the user who made the directory `id` in the stand-in may also make it in the store's `parent`.
+    /// Fails unless the user who made the fallback store's directory `id` may also make it in the real store's `parent`.
     fn require_creator_may_mkdir(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
         let above = self.stand_in.tree.parent(id)?;
         let attr = self.stand_in.index.lock().dir(above)?.attr;
@@ -130,7 +130,7 @@ impl DirectoryCopier<'_> {
         Err(Error::new(Kind::AccessDenied, format!("user {} may not make it in the store", owner.uid)))
     }
 
-    /// Applies a directory's changed permissions and limits to the store, if the store's still equal the stand-in's origin.
+    /// Copies a directory's changed permissions and limits to the real store, if that still has the initial ones.
     fn apply_changed_settings_to_store(&self, id: NodeId, stored_id: NodeId) -> Result<()> {
         let now = self.stand_in.read_directory_settings(id, None, true)?;
         if self.is_blank {
@@ -138,7 +138,7 @@ impl DirectoryCopier<'_> {
         }
         let stored = self.store.read_directory_settings(stored_id, None, true)?;
         let Some(origin) = self.stand_in.initial_settings(id) else {
-            // A stand-in cannot see the store's implied directories, so the owner may have created this one again there.
+            // The fallback store cannot see directories without a record, so the owner may have made this one again there.
             let is_made_anew = id != ROOT
                 && self.store.records.is_directory_without_record(stored_id)
                 && !self.stand_in.records.is_directory_without_record(id);
@@ -173,7 +173,7 @@ impl DirectoryCopier<'_> {
         Ok(())
     }
 
-    /// Makes a tenant's pending removal recreate the stand-in's directories, since they may be newer than the request.
+    /// Makes a tenant's pending removal recreate the fallback store's directories, which may be newer than the request.
     fn keep_directories_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
@@ -184,7 +184,7 @@ impl DirectoryCopier<'_> {
                 continue;
             }
             pending.extend(self.stand_in.index.subdirectories(id));
-            // An implied directory may be a program's working directory, so keep it while plenty of records are left.
+            // A directory without a record may be a program's working directory, so keep it unless the budget is low.
             if self.stand_in.records.is_directory_without_record(id)
                 && self.records_left <= limits::KEPT_DIRECTORIES
             {

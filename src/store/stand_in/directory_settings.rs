@@ -91,7 +91,7 @@ impl Directory {
         self.owner() == other.owner() && self.attributes == other.attributes
     }
 
-    /// Resets a tenant's note that all its directories are open to its group, since the stand-in saw only some of them.
+    /// Resets a tenant's note that all its directories are open to its group, since the fallback store saw only some.
     pub(in crate::store) fn with_group_access_note_reset(mut self) -> Directory {
         if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES_XATTR) {
             *state = b"new".into();

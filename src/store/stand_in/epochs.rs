@@ -1,4 +1,4 @@
-//! Keeps a tenant's epoch from falling when a stand-in or a new drive takes the store's place.
+//! Keeps a tenant's epoch from falling when the temporary fallback store or a new drive takes the store's place.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::store::{Removal, StoreRoot};
 const LEDGER_READ_TRIES: usize = 3;
 
 impl StandInTransfer {
-    /// Carries out in this stand-in the removals that it has not seen. They delete its values, and keep its directories.
-    /// The stand-in has already been told of every removal up to the generation `heard`.
+    /// Carries out in this fallback store the real store's removals that it has not seen. They delete its values, and keep
+    /// its directories. It has already been told of every removal up to the generation `heard`.
     pub(crate) fn apply_unseen_removals(
         &self,
         removed: &Applied,
@@ -25,7 +25,7 @@ impl StandInTransfer {
         heard: Generation,
     ) -> Result<()> {
         let mut removals = removed.scopes();
-        // A higher baseline may stand for a removal that is no longer listed.
+        // A raised baseline (a tenant's least epoch) may stand for a removal that the ledger no longer lists.
         let own = self.root.storage().baseline();
         for tenant in self.records.tenant_names() {
             let generation = baseline.of(&tenant);

@@ -1,4 +1,4 @@
-//! The change back for files. A write to a stand-in counts as an eviction of the stored value, followed by a put.
+//! Copies files from the fallback store to the real one. Each counts as an eviction of the stored value, followed by a put.
 
 use std::fs::File;
 use std::io::Write;
@@ -16,11 +16,11 @@ use crate::store::index::{NodeId, NodeState};
 use crate::store::lifetimes::ttl::own_ttl;
 use crate::store::metering::verdict::MAX_STAND_IN_FILE_BYTES;
 
-/// The most files that are copied from a stand-in. Each tenant that has written gets an equal share.
+/// The most files copied from the fallback store to the real one. Each tenant that has written gets an equal share.
 const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
 
 impl StandInTransfer {
-    /// Evicts the files written to this stand-in without the drive, whose names were not checked against the store.
+    /// Evicts what was written to this fallback store while the drive was missing, since the real store could not check it.
     pub(in crate::store) fn evict_files_written_without_drive(
         &self,
         opening: &StoreBeingOpened,
@@ -35,7 +35,7 @@ impl StandInTransfer {
         Ok(())
     }
 
-    /// Evicts the stored values of the keys that a stand-in has written or unlinked.
+    /// Evicts the real store's values of the keys that were written or unlinked in the fallback store.
     pub(in crate::store) fn evict_keys_changed_in_stand_in(&self, written: &KeysByTenant) -> Result<()> {
         let mut has_dropped = false;
         for (tenant, keys) in written {
@@ -54,7 +54,7 @@ impl StandInTransfer {
         if has_dropped { self.horizon.sync_filesystem_and_advance() } else { Ok(()) }
     }
 
-    /// Copies the stand-in's files with the `written` keys into this store. A file that cannot be copied counts as evicted.
+    /// Copies the `written` keys from the fallback store into this store. A file that cannot be copied counts as evicted.
     pub(in crate::store) fn copy_files_from_stand_in(
         &self,
         stand_in: &StandInTransfer,
@@ -96,7 +96,7 @@ impl StandInTransfer {
         }
         let value = stand_in.reader.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
         let attr = value.attr;
-        // A file with holes can be longer than the stand-in's limit.
+        // A file with holes can be longer than the fallback store's limit on file sizes.
         if attr.size_bytes > MAX_STAND_IN_FILE_BYTES {
             return Err(file_too_large_error());
         }
@@ -122,7 +122,7 @@ impl StandInTransfer {
     }
 }
 
-/// Copies a file's extended attributes, unless they are larger than a stand-in's file may be.
+/// Copies a file's extended attributes. Fails if they are larger than a file in the fallback store may be.
 fn copy_small_attributes(from: &File, to: &File) -> Result<()> {
     let mut bytes = 0;
     for name in os::xattr_list(from)? {

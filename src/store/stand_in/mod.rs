@@ -1,10 +1,10 @@
-//! A *stand-in* is a temporary store that serves the mount while the real store is being opened, or its drive is missing.
+//! A *stand-in* is a temporary fallback store that serves while the real store is being opened, or its drive is missing.
 //!
 //! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
 //! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
 //!
-//! `StandInTransfer` owns no state. It may call `DiskCheck`, `NamespaceEditor`, `TenantEditor`, and the lower rooms among its
-//! fields. It also reads the other store through that store's `StandInTransfer`.
+//! `StandInTransfer` owns no state. It may call `DiskCheck`, `NamespaceEditor`, `TenantEditor`, and the lower components
+//! among its fields. It also reads the other store through that store's `StandInTransfer`.
 
 pub(in crate::store) mod access;
 mod change_back;
@@ -40,7 +40,7 @@ use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
-/// Carries directories, files and epochs between a store and its stand-in.
+/// Carries directories, files and epochs between the real store and the fallback store that serves while it cannot.
 pub(crate) struct StandInTransfer {
     disk_check: Arc<DiskCheck>,
     namespace: Arc<NamespaceEditor>,
@@ -94,8 +94,8 @@ impl StandInTransfer {
         }
     }
 
-    /// Makes this store the stand-in for the one at `path`, which another process is opening. That store has
-    /// applied or accepted the removals in its `ledger`.
+    /// Makes this the fallback store for the one at `path`, which another process is opening. That store has applied or
+    /// accepted the removals in its `ledger`.
     pub(crate) fn become_stand_in_for_opening_store(
         &self,
         path: &Path,

@@ -1,7 +1,7 @@
-//! A stand-in's first directories, and the settings with which each began: its *origin*.
+//! The first directories of a fallback store (stand-in), and the settings with which each began: its *origin*.
 //!
-//! The change back applies a changed setting only if the real store's directory still equals the origin, since only then
-//! has the kernel checked the change against the true owner. A directory that a program made or moved has no origin.
+//! The real store later takes a changed setting over only if its own directory still equals the origin, since only then has
+//! the kernel checked the change against the true owner. A directory that a program made or moved has no origin.
 
 use std::os::fd::{AsFd, BorrowedFd};
 
@@ -16,12 +16,12 @@ use crate::os::{self, XattrMode};
 use crate::scope::Generation;
 use crate::store::index::{NodeId, ROOT};
 
-/// The attribute of a stand-in's directory that has its first key and settings, as JSON.
+/// The attribute of a directory in the fallback store that holds the key and the settings with which it began, as JSON.
 const INITIAL_SETTINGS_XATTR: &str = "user.fencefs.origin";
 
 impl StandInTransfer {
-    /// Gives this stand-in the outline's tenants that it lacks. If the stand-in `is_new`, the root and the default tenant
-    /// also get the outline's settings.
+    /// Creates the tenants that this fallback store lacks, from `outline`, a summary of the real store's directories. If
+    /// this store `is_new`, its root and its default tenant also get the summary's settings.
     pub(crate) fn create_tenants_from_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
         self.apply_unseen_removals(&outline.known_removals(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
@@ -29,7 +29,7 @@ impl StandInTransfer {
             match (self.node_of_path(path), directory.limits()) {
                 (None, _) => self.create_directory_from_outline(path, directory)?,
                 (Some(id), _) if is_new => self.apply_directory_settings(id, directory)?,
-                // Without the drive, the stand-in may not have known that this tenant never evicts.
+                // While the drive was missing, the fallback store may not have known that this tenant never evicts.
                 (Some(id), Some(limits))
                     if limits.evict == TenantEviction::Never && !self.index.lock().is_never_evicted(id) =>
                 {
@@ -45,7 +45,7 @@ impl StandInTransfer {
         Ok(())
     }
 
-    /// Gives this stand-in the whole outline. This happens only once, so that a deleted directory does not come back.
+    /// Creates the real store's directories in `outline` in this fallback store, only once, so deleted ones stay deleted.
     pub(crate) fn create_all_from_outline_once(&self, outline: &Outline, is_new: bool) -> Result<()> {
         if self.root.dir.stat(layout::STAND_IN_DIRECTORY_HINT_FILE)?.is_some() {
             return Ok(());
@@ -64,7 +64,7 @@ impl StandInTransfer {
         self.save_initial_settings(self.make_directory_with_settings(parent, &name, directory)?)
     }
 
-    /// Makes a directory's present settings its origin.
+    /// Saves a directory's present settings as its initial ones, to tell later whether a program has changed them.
     pub(in crate::store) fn save_initial_settings(&self, id: NodeId) -> Result<()> {
         let origin = (self.key_below_tenant(id)?, self.read_directory_settings(id, None, true)?);
         let text = serde_json::to_vec(&origin).unwrap_or_default();

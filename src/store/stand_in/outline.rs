@@ -1,6 +1,6 @@
 //! The *outline* of a store: its tenants and their upper directories, with their owners, modes, ACLs and limits.
 //!
-//! A stand-in, or a store on a new drive, begins with the last store's outline, so that programs still find their paths.
+//! A fallback store, or a store on a new drive, begins with the last store's outline, so that programs find their paths.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
@@ -22,10 +22,10 @@ use crate::store::index::{NodeId, ROOT};
 use crate::store::root::root_file::{read_root_file, write_root_file};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-/// The most directories below the tenants that an outline holds. Clients wait while a stand-in makes them.
+/// The most directories below the tenants that are recreated in a fallback store. Clients wait while they are made.
 const MAX_OUTLINE_DIRECTORIES: usize = 4096;
 
-/// A store's outline. Daemons of different releases exchange it as JSON, so do not rename the fields.
+/// A summary of a store's tenants and upper directories. Releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Outline {
@@ -34,9 +34,9 @@ pub(crate) struct Outline {
     directories: BTreeMap<String, Directory>,
     /// The generation of each tenant's latest removal, recently deleted tenants included. The global scope's name is empty.
     removals: BTreeMap<String, u64>,
-    /// The ledger's baseline, which replaces the removals of tenants that were deleted longer ago.
+    /// The ledger's least epoch for tenants, which replaces the removals of tenants that were deleted longer ago.
     baseline: Baseline,
-    /// The store's quota with the `--size` that it overrides. It lasts only as long as the mount.
+    /// The quota set at run time, with the `--size` that it overrides. It lasts only as long as the mount.
     mount_quota: String,
 }
 
@@ -56,7 +56,7 @@ impl Outline {
 
     /// The removals that the store had applied or accepted.
     pub(crate) fn known_removals(&self) -> Applied {
-        // An outline of version 0.6 has only the epochs of its tenants.
+        // Version 0.6 did not save `removals`, only each tenant's epoch.
         let of_tenants = self.directories.iter().filter_map(|(path, directory)| {
             Some((
                 decode(path.strip_prefix('/')?.as_bytes())?,
@@ -92,12 +92,12 @@ impl Outline {
         }
     }
 
-    /// Whether the outline is of another store than this one, as after a drive's replacement.
+    /// Whether this summary of directories was made by a store other than `root`, as after a drive's replacement.
     pub(crate) fn is_of_another_store(&self, root: &StoreRoot) -> bool {
         !self.is_empty() && self.storage_id != root.storage_id().to_string()
     }
 
-    /// Parses an outline, ignoring trailing bytes left from a longer one. Incomplete JSON gives an empty outline.
+    /// Parses the JSON form, ignoring trailing bytes left from a longer text. Incomplete JSON gives an empty result.
     pub(crate) fn parse(text: &[u8]) -> Outline {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
@@ -107,15 +107,15 @@ impl Outline {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// The outline that a store's last daemon has left on the disk, for a stand-in at the next boot.
+    /// Reads the summary of directories that a store's last daemon saved, for the fallback store at the next boot.
     pub(crate) fn read_saved_in_store(store: &Path) -> Outline {
         let text = Dir::open_root(store)
             .and_then(|root| read_root_file(&root, layout::STAND_IN_DIRECTORY_HINT_FILE, "the outline"));
         Outline { mount_quota: String::new(), ..Outline::parse(&text.ok().flatten().unwrap_or_default()) }
     }
 
-    /// Updates this outline from the tenants of a store that another process has locked. A tenant keeps its directories
-    /// unless a removal has cleared it since. Returns `None` if the store is new or is not the outline's own.
+    /// Updates this summary of directories from the tenants of a store that another process has locked. A tenant keeps its
+    /// directories unless a removal has cleared it since. `None` if the store is new, or is not the one summarized.
     pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<Outline>> {
         let tenants = match Dir::open_root(&store.join(layout::DATA).join(layout::TENANTS)) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
@@ -152,8 +152,8 @@ impl Outline {
 }
 
 impl StandInTransfer {
-    /// The store's outline, with the directories nearest to the top. Implied directories are left out, as after a crash.
-    /// Without `reads_disk`, or if a read fails, attributes come from the `last` outline.
+    /// Summarizes the store's tenants and upper directories, from which a fallback store can start. Directories without a
+    /// record are left out. Without `reads_disk`, or if a read fails, attributes come from the `last` summary.
     pub(crate) fn build_directory_outline(&self, last: &Outline, reads_disk: bool) -> Outline {
         let mut outline = Outline { storage_id: self.root.storage_id().to_string(), ..Outline::default() };
         outline.note_removals(
@@ -161,7 +161,7 @@ impl StandInTransfer {
         );
         outline.note_removals(self.root.storage().applied().scopes());
         outline.note_removals(self.root.storage().removals_before_joining().scopes());
-        // Read the baseline last: it is raised before removals are dropped from the ledger, so none can be missed.
+        // Read the tenants' least epoch last: it is raised before removals leave the ledger, so none can be missed.
         outline.note_baseline(&self.root.storage().baseline());
         outline.mount_quota =
             self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
@@ -190,11 +190,11 @@ impl StandInTransfer {
         outline
     }
 
-    /// Saves the outline in the store. `None` deletes it, for a daemon that will not keep it up to date.
+    /// Saves the summary of the store's directories in the store. `None` deletes it, for a daemon that will not update it.
     pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
         self.disk_check.require_store_files_exist()?;
-        // A removal may have run since the outline was made. The lock orders this write with `prune_removed_from_saved_outline`.
+        // A removal may have run meanwhile. The lock orders this write with `prune_removed_from_saved_outline`.
         let _order = self.removing.lock_tenants();
         match outline.map(|outline| self.outline_without_removed_directories(outline)) {
             Some(outline) => write_root_file(
@@ -207,7 +207,7 @@ impl StandInTransfer {
         }
     }
 
-    /// Takes the directories that removals have deleted out of the saved outline.
+    /// Takes the directories that removals have deleted out of the store's saved summary of its directories.
     pub(crate) fn prune_removed_from_saved_outline(&self) -> Result<()> {
         // Wait for a write that began before the removal.
         drop(self.removing.lock_tenants());
@@ -219,7 +219,7 @@ impl StandInTransfer {
         self.save_outline(Some(&saved)).or_else(|_| self.save_outline(None))
     }
 
-    /// An outline without the directories of the tenants that were cleared since it was made.
+    /// Copies a summary of directories, without those of the tenants that a removal has cleared since it was made.
     fn outline_without_removed_directories(&self, outline: &Outline) -> Outline {
         let is_removed = |path: &str| {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
@@ -239,7 +239,7 @@ impl StandInTransfer {
     }
 
     /// Makes the tenants and directories of the `last` store, which this one replaces. If this store `is_blank`, the
-    /// directories that it already has get the outline's settings too.
+    /// directories that it already has get that store's settings too.
     pub(in crate::store) fn recreate_replaced_stores_directories(&self, last: &Outline, is_blank: bool) {
         for (path, directory) in last.directories() {
             let made = match (self.node_of_path(path), self.parent_and_name_of_path(path)) {
@@ -255,12 +255,12 @@ impl StandInTransfer {
         }
     }
 
-    /// The node that has an outline's path.
+    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`Outline`].
     pub(in crate::store) fn node_of_path(&self, path: &str) -> Option<NodeId> {
         path.split('/').skip(1).try_fold(ROOT, |dir, name| self.records.child(dir, &decode(name.as_bytes())?))
     }
 
-    /// The parent and the name of an outline's path, if the parent exists.
+    /// The parent's node and the decoded last name of a percent-encoded path from the root, if the parent exists.
     pub(in crate::store) fn parent_and_name_of_path(&self, path: &str) -> Option<(NodeId, Vec<u8>)> {
         let (above, name) = path.rsplit_once('/')?;
         let parent = self.node_of_path(above)?;

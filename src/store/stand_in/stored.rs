@@ -1,4 +1,4 @@
-//! What a stand-in reads from the store that is being opened.
+//! What the fallback store (stand-in) reads from the real store while that is being opened.
 //!
 //! A record's path follows from its key, so the stand-in can find a single record without the store's index. It copies each
 //! directory from the store at its first use, so that the kernel checks the true permissions.
@@ -19,7 +19,7 @@ use crate::store::index::{NodeId, ROOT};
 use crate::store::lifetimes::retention::unexpired_retention_end;
 
 impl StandInTransfer {
-    /// Makes a directory that this stand-in lacks, if the store has its record.
+    /// Makes a directory that this fallback store lacks, if the real store has its record.
     pub(crate) fn make_directory_if_in_real_store(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         let is_missing = || self.records.child(parent, name).is_none();
         let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
@@ -68,7 +68,7 @@ impl StandInTransfer {
                 return Ok(false);
             };
             let record = read_record_attribute(&file)?.and_then(|packed| Record::decode(&packed).ok());
-            // The change back evicts a value only for another value.
+            // When the real store takes over, it evicts a value only for another value, and never a protected one.
             if kind == RecordKind::Directory
                 || record.is_some_and(|record| record.pinned)
                 || unexpired_retention_end(&file)?.is_some()
@@ -84,10 +84,10 @@ impl StandInTransfer {
         judge().unwrap_or_else(|e| e.is_of_disk())
     }
 
-    /// Notes the unlink of a name that this stand-in lacks, if the store may have it.
+    /// Notes the unlink of a name that this fallback store lacks, so that the real store deletes its value, if it has one.
     pub(crate) fn note_unlink_of_real_store_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
         let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
-        // The temporary names of refused puts would fill the list, and Mooncake's keys have no such names.
+        // Skip the temporary names of refused puts: they would fill the list of superseded keys, and Mooncake has none.
         let may_be_attached = opening.has_attached && !is_temporary_name(name);
         if !may_be_attached && self.open_real_store_record(dir, name, RecordKind::File)?.is_none() {
             return Ok(());
@@ -96,7 +96,7 @@ impl StandInTransfer {
         opening.list_key_as_superseded(&self.records.tenant_epoch_of(dir)?.tenant, &key)
     }
 
-    /// Whether a directory and its ancestors have the real store's permissions. Those made without the drive may not.
+    /// Whether a directory and its ancestors have the real store's permissions. Those made during a drive outage may not.
     fn has_real_stores_permissions(&self, mut dir: NodeId) -> Result<bool> {
         while dir != ROOT {
             let (parent, name) = self.tree.parent_and_name(dir)?;

@@ -1,4 +1,4 @@
-//! Counts the adopted survivors until they are closed, and stops those that outgrow the quota.
+//! Counts the files opened under an earlier daemon until they are closed, and stops those that outgrow the quota.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,18 +12,18 @@ use crate::key::{RecordKind, Tenant};
 use crate::os;
 use crate::store::index::{NodeId, ROOT};
 
-/// The kernel's inodes through which programs have a file open.
+/// The FUSE inodes through which programs have a file of the store open.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Holders {
     pub(super) known: BTreeSet<Holder>,
-    /// Whether the file may also be open through unknown inodes, which cannot be revoked.
+    /// Whether the file may also be open through unknown FUSE inodes, whose descriptors the daemon cannot disable.
     pub(super) has_unknown: bool,
     /// Whether the mount has seen the file opened for reading.
     pub(super) can_read: bool,
 }
 
 impl Holders {
-    /// A set of one holder. `None` stands for a holder that the mount could not name.
+    /// A set of one FUSE inode through which a file is open. `None` stands for an inode that the mount could not name.
     pub(super) fn single(holder: Option<Holder>) -> Holders {
         Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none(), can_read: false }
     }
@@ -35,7 +35,7 @@ impl Holders {
     }
 }
 
-/// A file that is open from before this daemon's start.
+/// A file that a program opened under an earlier daemon and still has open.
 #[derive(Debug)]
 pub(in crate::store) struct InheritedOpenFile {
     pub(super) file: Arc<File>,
@@ -48,7 +48,7 @@ pub(in crate::store) struct InheritedOpenFile {
     is_frozen: AtomicBool,
 }
 
-/// How programs have a survivor open.
+/// The access mode of the descriptors of a file that was opened under an earlier daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SurvivorOpenMode {
     Read,
@@ -69,7 +69,7 @@ impl InheritedOpenFileTracker {
         self.mount.lock().clone()
     }
 
-    /// Whether a node is a survivor whose content nobody can ever read.
+    /// Whether a node is a file opened under an earlier daemon whose content no descriptor can ever read.
     pub(in crate::store) fn is_unreadable(&self, id: NodeId) -> bool {
         self.by_node.lock().get(&id).is_some_and(|survivor| survivor.is_unreadable.load(Ordering::SeqCst))
     }
@@ -79,7 +79,7 @@ impl InheritedOpenFileTracker {
         *self.mount.lock() = Some(mount);
     }
 
-    /// The files of one tenant's survivors, or of all.
+    /// The files that are still open from an earlier daemon: those of one tenant, or for `None` of all.
     pub(crate) fn files_of(&self, tenant: Option<&Tenant>) -> Vec<(NodeId, Arc<File>)> {
         let is_of = |id, tenant: &Tenant| {
             self.index.lock().tenant_of(id).is_ok_and(|entry| entry.home.tenant == *tenant)
@@ -88,12 +88,12 @@ impl InheritedOpenFileTracker {
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
     }
 
-    /// Adopts a survivor that is the record of the linked node `id`, and is only read.
+    /// Starts tracking the record of the linked node `id`, which programs opened read-only under an earlier daemon.
     pub(super) fn adopt_read_only_record(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
         self.add_survivor(id, Arc::new(file), holders, SurvivorOpenMode::Read)
     }
 
-    /// Resumes the edit of the linked node `id`. Returns `false` if its record can no longer be edited.
+    /// Resumes an earlier daemon's edit in place of the linked node `id`. Returns `false` if it can no longer be edited.
     pub(super) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
         self.index.lock().add_writers(id, 1)?;
@@ -103,7 +103,7 @@ impl InheritedOpenFileTracker {
         self.add_survivor(id, file, holders.clone(), SurvivorOpenMode::ReadWrite).map(|()| true)
     }
 
-    /// Adopts a survivor that is not the record of any key. `tenant` is its tenant's number, if that is known.
+    /// Starts tracking an inherited open file that is no key's record. `tenant` is its tenant's number, if that is known.
     pub(super) fn adopt_unlinked(
         &self,
         tenant: Option<u32>,
@@ -155,8 +155,8 @@ impl InheritedOpenFileTracker {
         Ok(())
     }
 
-    /// Releases the survivors that programs have closed, and counts the space of read-only survivors that were unlinked.
-    /// Does the same for lent records.
+    /// Stops tracking the inherited open files that programs have closed, and counts the space of read-only ones that were
+    /// unlinked. Does the same for deleted records whose descriptors were passed to clients.
     pub(in crate::store) fn release_closed_and_count_unlinked(&self) {
         for (id, survivor) in self.all() {
             // Lock the key, so that no other thread of the daemon opens the file during the check.
@@ -170,7 +170,7 @@ impl InheritedOpenFileTracker {
                 self.index.lock().set_unlinked_bytes(id, bytes);
             }
         }
-        // This comes last, because the daemon's own descriptor of a survivor would make a lent record seem still open.
+        // This comes last: the daemon's own descriptor of an inherited file would make it seem that a client has it open.
         self.records.poll_deleted_lent_records();
     }
 
@@ -186,7 +186,7 @@ impl InheritedOpenFileTracker {
         index.release(id, 1);
     }
 
-    /// Begins to stop the descriptors of a discarded survivor. Returns whether its file may be truncated now.
+    /// Begins to disable programs' descriptors of a discarded inherited file. Returns whether it may be truncated now.
     pub(in crate::store) fn disable_descriptors_of_discarded(
         &self,
         id: NodeId,

@@ -33,14 +33,14 @@ pub(crate) trait Descriptors: Send + Sync {
     /// The files that are open with passthrough.
     fn open_files(&self) -> Vec<OpenFile>;
 
-    /// A node's inode. `None` if the connection ends with this daemon.
+    /// The FUSE inode of a node. `None` if the FUSE connection ends with this daemon.
     fn holder(&self, id: NodeId) -> Option<Holder>;
 
     /// Makes every read and write through these inodes fail, and then calls `done`.
     fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>);
 }
 
-/// The tenant and holder of a readable staged file, as stored in its attribute. Daemons up to 0.4 store neither.
+/// The attribute of a staged file that is open for reading: its tenant and FUSE inode. Daemons up to 0.4 store neither.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct ReadableStagedFileXattr {
     /// A hash of the tenant's name, since a long name would cost the attribute a block of its own.
@@ -53,7 +53,7 @@ impl ReadableStagedFileXattr {
         xxh3_64(tenant.as_str().as_bytes())
     }
 
-    /// Returns `None` only if the file is known not to be marked as readable.
+    /// Reads the attribute from a staged file. Returns `None` only if the file is known not to have it.
     pub(in crate::store) fn read(file: &File) -> Option<ReadableStagedFileXattr> {
         let bytes = os::xattr_get(file, STAGED_OPEN_FOR_READING_XATTR, 64).unwrap_or(Some(Vec::new()))?;
         let mut numbers = bytes.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
@@ -71,12 +71,12 @@ impl ReadableStagedFileXattr {
     }
 }
 
-/// Marks a file as readable by a lock, if its label could not be written. The kernel keeps the lock after the daemon ends.
+/// Marks a staged file as open for reading by a lock, if the attribute for that failed. The lock outlasts the daemon.
 fn mark_readable_with_file_lock(file: &File) -> Result<()> {
     os::lock_range(file, RangeLock::Alone, 0, 1).map(drop)
 }
 
-/// Whether an earlier daemon has marked the file with [`mark_readable_with_file_lock`].
+/// Whether an earlier daemon has marked a staged file as open for reading, with [`mark_readable_with_file_lock`].
 pub(super) fn has_readable_marker_lock(file: &File) -> bool {
     os::lock_range(file, RangeLock::Shared, 0, 1).is_ok_and(|was_free| !was_free)
 }

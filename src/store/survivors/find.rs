@@ -1,4 +1,4 @@
-//! Finds the files that were open when the last daemon ended, and has the store adopt those that still are (`adopted.rs`).
+//! Finds the files that were open when the last daemon ended, and starts tracking those that still are (`adopted.rs`).
 //!
 //! There are three sources: the file `open-files`, the leftovers in staging, and the edits that a scan meets.
 
@@ -29,18 +29,18 @@ pub(in crate::store) struct InterruptedEdit {
     pub(in crate::store) has_grown: bool,
 }
 
-/// The files that may still be open, by inode number. Each is open for reading only.
+/// The files that programs may still have open from an earlier daemon, by inode number. Each is opened here read-only.
 #[derive(Default)]
 pub(in crate::store) struct PossiblyOpenFiles {
     files: HashMap<u64, (File, Holders)>,
-    /// The deleted records that clients still had open through lent descriptors.
+    /// The deleted records that clients still had open through descriptors that the daemon had passed to them.
     lent: Vec<LentDeletedRecord>,
     /// The ID of the clean stop that wrote the list of open files, if all of that list could be used.
     pub(in crate::store) stop: Option<u128>,
 }
 
 impl PossiblyOpenFiles {
-    /// Adds a file, unless it is a candidate already.
+    /// Adds a file, unless one with the same inode number is listed already.
     fn add(&mut self, file: File, holders: Holders) -> Result<()> {
         self.files.entry(os::stat(&file)?.ino).or_insert((file, holders));
         Ok(())
@@ -48,13 +48,13 @@ impl PossiblyOpenFiles {
 }
 
 impl InheritedOpenFileTracker {
-    /// Opens the listed files that are still open, or whose edit is unfinished. `stop` is the ID in the mark of the last stop.
+    /// Opens the files in the last daemon's list that are still open or being edited. `stop` is the last clean stop's ID.
     pub(in crate::store) fn reopen_files_from_saved_list(&self, stop: Option<u128>) -> PossiblyOpenFiles {
         let list = self.read_open_list();
         // A release that keeps no list may have run since the list was written, and opened its files through other inodes.
         let is_current = if list.stop.is_some() { list.stop == stop } else { self.run_state.follows_crash() };
         let mut found = PossiblyOpenFiles { stop: list.stop, ..PossiblyOpenFiles::default() };
-        // Clients keep at least half of the daemon's descriptors.
+        // Use at most half of the daemon's descriptor limit for these files, to leave the rest for clients.
         let most = rustix::process::getrlimit(Resource::Nofile)
             .current
             .map_or(usize::MAX, |limit| limit as usize / 2);
@@ -114,8 +114,8 @@ impl InheritedOpenFileTracker {
         found.add(file, holders)
     }
 
-    /// Adds the interrupted edits that a scan has found to the candidates, if they are still being written. A value that
-    /// has outgrown the quota meanwhile is evicted at once, so that it displaces no other key.
+    /// Adds the interrupted edits that a scan has found to the possibly open files, if they are still being written. A
+    /// value that has outgrown the quota meanwhile is evicted at once, so that it displaces no other key.
     pub(in crate::store) fn collect_interrupted_edits(
         &self,
         edits: Vec<InterruptedEdit>,
@@ -146,7 +146,7 @@ impl InheritedOpenFileTracker {
         Ok(())
     }
 
-    /// Adopts the files that are still open, and finishes the edits of the others.
+    /// Starts tracking the files that are still open from an earlier daemon, and finishes the edits of the others.
     pub(in crate::store) fn adopt_open_files_and_finish_edits(&self, found: PossiblyOpenFiles) {
         if found.files.is_empty() && found.lent.is_empty() {
             return;
@@ -168,7 +168,7 @@ impl InheritedOpenFileTracker {
         self.release_closed_and_count_unlinked();
     }
 
-    /// Adds the last daemon's loans to the index. A lent record that is also a survivor shares its node, so it counts once.
+    /// Tracks the deleted records that clients still have open. One that is tracked already keeps its node, to count once.
     fn adopt_loans(&self, loans: Vec<LentDeletedRecord>) {
         let mut nodes = HashMap::new();
         for (id, survivor) in self.all() {

@@ -24,18 +24,18 @@ use crate::sync::Mutex;
 
 /// The time between two polls of the mount's open files. A file is listed once two polls in a row have seen it.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// After a poll, the next one waits at least this many times the poll's duration. That matters with very many open files.
+/// After a poll of the open files, the next waits at least this many times its duration. That matters with very many files.
 const POLL_REST_FACTOR: u32 = 20;
 
-/// The content of the file, which is JSON.
+/// The JSON content of the file `open-files`, which tells the next daemon what programs have open.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OpenList {
     /// The handle of the data directory. In a copy of the store it differs, and the other handles are invalid.
     data: Vec<u8>,
-    /// The ID of the stop that wrote the list.
+    /// The ID of the clean stop that wrote the list; `None` if a running daemon wrote it.
     pub(super) stop: Option<u128>,
     pub(super) files: Vec<(Vec<u8>, Holders)>,
-    /// The deleted records that are still open through lent descriptors: each one's short handle and its tenant's name.
+    /// The deleted records that clients keep open through passed descriptors: each one's file handle and its tenant's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) lent: BTreeSet<(Vec<u8>, String)>,
 }
@@ -86,7 +86,7 @@ impl OpenFilePollState {
 }
 
 impl InheritedOpenFileTracker {
-    /// Reads the list that the last daemon left. An unusable one counts as empty.
+    /// Reads the list of open files that the last daemon left. An unusable one counts as empty.
     pub(super) fn read_open_list(&self) -> OpenList {
         let file = self.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();
         let list = file.and_then(|file| serde_json::from_slice::<OpenList>(&os::read_all(&file).ok()?).ok());
@@ -94,7 +94,7 @@ impl InheritedOpenFileTracker {
         list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
     }
 
-    /// Remembers what the mount has open, before it drops its tables.
+    /// Remembers which files the mount has open, before the mount ends and drops its tables of them.
     pub(crate) fn snapshot_open_files_at_mount_end(&self) {
         *self.listing.at_end.lock() = Some(self.open_in_mount());
     }
@@ -128,7 +128,7 @@ impl InheritedOpenFileTracker {
         });
     }
 
-    /// Releases the survivors that were closed, and lists the files that stay open.
+    /// Stops tracking the inherited files that were closed, and saves the list of open files for the next daemon.
     pub(in crate::store) fn poll_open_files(&self) {
         // This is slow only once, after a large removal, so it is not timed: it must not lengthen the pause between polls.
         self.records.count_removed_records_still_open();
@@ -144,7 +144,7 @@ impl InheritedOpenFileTracker {
         }
         match self.write_open_list(&list) {
             Ok(()) => last.written = Some(list),
-            // The list of the last daemon lacks this daemon's holders, so the next one must not trust it.
+            // The last daemon's list lacks this daemon's FUSE inodes, so delete it: the next daemon must not trust it.
             Err(_)
                 if last.written.is_none() && self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).is_ok() =>
             {
@@ -154,14 +154,14 @@ impl InheritedOpenFileTracker {
         }
     }
 
-    /// Ends the polls: waits for the one that is under way, and releases the survivors that were closed.
+    /// Ends the polls of open files: waits for the one under way, and stops tracking the inherited files that were closed.
     pub(in crate::store) fn end_polls(&self) {
         self.listing.last.lock().is_final = true;
         self.listing.chore.join();
         self.release_closed_and_count_unlinked();
     }
 
-    /// Writes the list for the clean stop with this ID. Returns the edited values that the next start will find in it.
+    /// Saves the list of open files for the clean stop with this ID. Returns the values being edited that it names.
     pub(in crate::store) fn save_open_files_at_stop(&self, stop: u128) -> HashSet<NodeId> {
         let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> =
@@ -178,7 +178,7 @@ impl InheritedOpenFileTracker {
         edits.iter().filter(is_found).map(|edit| edit.id).collect()
     }
 
-    /// Lists these files and the survivors. Also returns the nodes of those among `open` that are listed.
+    /// Lists the `open` files and those inherited from an earlier daemon. Also returns the listed nodes among `open`.
     fn build_open_file_list<'a>(
         &self,
         open: impl Iterator<Item = &'a OpenInMount>,
@@ -187,7 +187,7 @@ impl InheritedOpenFileTracker {
         let mut files = BTreeMap::<_, Holders>::new();
         let mut listed = HashSet::new();
         for OpenInMount { id, file, holders } in open {
-            // An attached file may be on another filesystem, where a handle means something else.
+            // A file of the legacy directory may be on another filesystem, where a handle means something else.
             let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.device);
             let Some(handle) = self.records.long_handle_of(&**file).filter(|_| is_own) else {
                 continue;

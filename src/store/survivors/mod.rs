@@ -1,13 +1,13 @@
 //! Survivors: files that programs opened under an earlier daemon and still have open. With passthrough their reads and writes
 //! go on without a daemon.
 //!
-//! A start gives each survivor a node (`find.rs`), so that it counts for its tenant like any other open file. The write
-//! watch samples a survivor that is written as an edit in place. Two things differ. The store must ask the disk's filesystem whether
-//! the file is still open. And it can stop the descriptors only by revoking them, or else by making the file immutable, which only
-//! ext4 applies to descriptors that are open already.
+//! A start gives each such file a node (`find.rs`), so that it counts for its tenant like any other open file. If it is
+//! written, its size is watched like that of an edit in place. Two things differ. The store must ask the disk's filesystem
+//! whether the file is still open. And it can stop the descriptors only by revoking them, or else by making the file
+//! immutable, which only ext4 applies to descriptors that are open already.
 //!
-//! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `Capacity`, and the lower
-//! rooms among its fields.
+//! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `Capacity`, and
+//! the lower components among its fields.
 //!
 //! # Files that stay open (docs/reference/operations.md)
 //!
@@ -71,7 +71,7 @@ use crate::store::root::store_root::StoreRoot;
 use crate::store::space::Capacity;
 use crate::sync::Mutex;
 
-/// Finds, counts and lists the open files that outlive a daemon. It ends their edits and closes, as the mount would.
+/// Finds, counts and lists the open files that outlive a daemon. Once one is closed, it cleans up as the mount would.
 pub(crate) struct InheritedOpenFileTracker {
     by_node: Mutex<HashMap<NodeId, Arc<adopted::InheritedOpenFile>>>,
     mount: Mutex<Option<Arc<dyn descriptors::Descriptors>>>,
