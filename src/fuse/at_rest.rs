@@ -1,8 +1,8 @@
 //! Lets a test wait until the mount is at rest, by reading an extended attribute. Only builds with fail points have this.
 //!
-//! Whoever queues work wakes a thread, and the kernel queues a RELEASE before close(2) returns. So no work is
-//! left at a moment when all threads sleep, except for work that waits for a time. Of that, deferred files and
-//! the next rounds of the write watch and the keeper are brought forward. Deadlines and the pauses before retries are left alone.
+//! Whoever queues work wakes a thread, and the kernel queues a RELEASE before close(2) returns. So no work is left when all
+//! threads sleep, except for timed work. Of that, deferred publishing, the sampling of written files and background
+//! eviction are run early. Deadlines and the pauses before retries are left alone.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -20,13 +20,13 @@ use crate::workers::Workers;
 /// Reading this attribute blocks until the mount is at rest. Every inode has it, and its value is empty.
 pub(super) const WAIT_FOR_IDLE_XATTR: &str = "user.fencefs.at_rest";
 
-/// Another attribute of every inode. Its value is the number of rows in each of the daemon's tables, as JSON.
+/// An extended attribute of every inode, for tests. Its value is the number of rows in each daemon table, as JSON.
 pub(super) const TABLE_ROW_COUNTS_XATTR: &str = "user.fencefs.tables";
 
 const REST_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(1);
-/// The write watch takes one step with a discarded value in each round: it refuses its writes, revokes its descriptors,
-/// truncates it, and counts it anew.
+/// The thread that samples written files takes one step with a discarded value in each round: it refuses its writes,
+/// revokes its descriptors, truncates it, and counts it anew.
 const WRITE_WATCH_ROUNDS_TO_AWAIT: usize = 4;
 const IDLE_WAITER_THREAD_NAME: &str = "fencefs-at-rest";
 /// The periodic threads, which never come to rest. Their names are cut to 15 bytes, as in /proc.
@@ -42,8 +42,8 @@ const PERIODIC_THREADS: [&str; 10] = [
     "fencefs-heard",
     "fencefs-replace",
 ];
-/// Threads that end with their work, and may sleep in the middle of it. The kernel cuts names to 15 bytes,
-/// so an attempt at a removal has the name of the agent, and is not among them.
+/// Threads that end with their work, and may sleep in the middle of it. `fencefs-removal` is not listed, because the kernel
+/// cuts names to 15 bytes, which gives the permanent thread `fencefs-removals` the same name.
 const TEMPORARY_THREADS: [&str; 5] =
     ["fencefs-backing", "fencefs-misses", "fencefs-inherit", "fencefs-trash", "fencefs-walk"];
 

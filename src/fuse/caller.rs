@@ -65,7 +65,7 @@ pub(crate) struct CallerProcessCache {
 
 tables!(CallerProcessCache { threads, writers });
 
-/// At most this many `statm` files stay open, and at most one for every `FD_LIMIT_PER_OPEN_STATM_FILE` descriptors of the limit.
+/// The most `/proc/TID/statm` files that stay open. A low descriptor limit lowers this further.
 const MAX_OPEN_STATM_FILES: u64 = 128;
 const FD_LIMIT_PER_OPEN_STATM_FILE: u64 = 256;
 
@@ -114,7 +114,7 @@ impl CallerProcessCache {
         self.verified_thread(who).info.process
     }
 
-    /// The caller's process and thread, for the eviction order. `None` if the caller is outside the daemon's PID namespace.
+    /// The caller's process and thread, by which eviction groups keys. `None` if it is outside the daemon's PID namespace.
     pub(crate) fn opener_for_eviction_order(&self, who: Caller) -> Option<Opener> {
         (who.tid != 0).then(|| Opener::thread_of(self.unverified_process(who).pid, who.tid))
     }
@@ -133,7 +133,7 @@ impl CallerProcessCache {
         })
     }
 
-    /// The state of a caller that closes a written file. Its `statm` stays open for its next close.
+    /// Reads whether a caller that closes a written file is exiting or killed. Its `statm` stays open for its next close.
     pub(crate) fn closing_process_state(&self, who: Caller) -> ClosingThread {
         let read = |statm: OpenStatmFile| Some((statm.closing_thread_state()?, statm));
         let kept = self.writers.lock().pop(&who.tid);

@@ -19,7 +19,7 @@ pub fn ioctl(bytes: &[u8]) {
     crate::control::load_ioctls::parses(bytes);
 }
 
-/// Fuzzes the parsers of what a daemon gets at a takeover: the connection's description and the last daemon's journal.
+/// Fuzzes the parsers of what a daemon gets at a takeover: the connection's description and the list of inode numbers.
 pub fn handed(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Ok(handed) = text.parse::<ConnectionInfo>() {

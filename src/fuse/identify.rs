@@ -66,7 +66,7 @@ impl Caller {
         Caller { uid, gid, ids: CallerIdMapping::OfHost, ..self }
     }
 
-    /// Like `with_host_ids`, and also finds the caller's container. Never call it for a close: see [`ContainerMountNamespace::of`].
+    /// Adds the caller's host ids and its container. Never call it for a close: see [`ContainerMountNamespace::of`].
     pub(in crate::fuse) fn with_host_ids_and_container(self) -> Caller {
         let CallerIdMapping::Withheld { connection } = self.ids else { return self };
         let ids = ContainerMountNamespace::of(self.tid).map_or(CallerIdMapping::OfHost, |container| {

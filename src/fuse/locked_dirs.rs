@@ -48,14 +48,14 @@ pub(super) struct DirectoryLockingRequest {
 }
 
 pub(super) enum RequestHoldCause {
-    /// A removal has closed the fence of this directory's tenant.
+    /// A removal is under way, and blocks changes in this directory's tenant.
     Fence(INodeNo),
     Backlog(NameChangePrework),
 }
 
 pub(super) enum EstaleRetryStage {
     Sent(RequestHoldCause),
-    /// The request got ESTALE because of a hand-over, and its retry will wait at the gate.
+    /// The request got ESTALE because the mount is being handed to another daemon. Its retry will wait for that.
     SentFromGate,
     /// The retry has waited for all of `--fence-wait`.
     TimedOut,
@@ -123,7 +123,7 @@ impl DirectoryLockRetryTracker {
         timed_out.contains_key(&dir)
     }
 
-    /// Whether a retry is about to walk to a directory, whose attributes the kernel must therefore not cache.
+    /// Whether a call's retry after ESTALE is about to walk to `dir`, whose attributes the kernel must then not cache.
     pub(super) fn expects_retry_in(&self, inodes: &InodeNumberMap, dir: NodeId) -> bool {
         let is_sent = |retry: &LockingRequestRetry| {
             retry.stage.is_awaiting_first_request() && retry.locked.dirs[0] == inodes.number(dir)

@@ -1,7 +1,7 @@
 //! The mount: close-to-open semantics over the store, and the virtual files.
 //!
-//! `mount/dispatch.rs` hands each request to a *room*: a folder with one type, whose fields list all that it can reach.
-//! A room calls only the shared tables and lower rooms. `mount/fs.rs` builds them in that order.
+//! `mount/dispatch.rs` hands each request to a *component*: a folder with one type, whose fields list all that it can
+//! reach. A component calls only the shared tables and lower components. `mount/fs.rs` builds them in that order.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 

@@ -19,7 +19,7 @@ use crate::key::Tenant;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Builds a filesystem that is not mounted, and whose keeper is stopped.
+/// Builds a filesystem that is not mounted, and whose periodic background threads are stopped.
 pub(super) fn quiet() -> (TempDir, Arc<TestFs>) {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
     let path = dir.path().join("store");
@@ -55,7 +55,7 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     assert_eq!(answers.recv_timeout(LONG).unwrap(), "cold");
 }
 
-/// Each handler must call `screen`. The stand-in's table is exhaustive, so it then has a row for every request.
+/// Each handler must call a `screen` method, so that a stand-in store's exhaustive table has a rule for every request.
 #[test]
 fn every_handler_that_answers_screens_its_request() {
     let handlers = include_str!("mount/dispatch.rs").split("\n    fn ");

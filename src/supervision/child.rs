@@ -29,12 +29,12 @@ pub(super) enum DaemonReport {
     Ended(Option<ExitStatus>),
 }
 
-/// A running daemon or interim daemon.
+/// A child process of the supervisor: the store's daemon, or the interim daemon that serves while the store opens.
 pub(super) struct DaemonChild {
     pub(super) process: OtherProcess,
     socket: UnixStream,
     pub(super) live_since: Option<Instant>,
-    /// Why the daemon serves a stand-in, if it has reported that.
+    /// Why the daemon serves a stand-in store in place of the real one, if it has reported that.
     pub(super) stand_in_cause: Option<StandInCause>,
     /// The error with which the daemon's start has failed, or the reason for which the supervisor has killed it.
     pub(super) refusal: Option<String>,
@@ -88,7 +88,7 @@ impl DaemonChild {
         }
     }
 
-    /// Kills the daemon. If it `may_be_stuck` on a drive, it counts as gone after [`KILL_WAIT`], as it can run no code.
+    /// Kills the daemon. If it `may_be_stuck` on a drive, it counts as gone after [`KILL_WAIT`] even if it has not exited.
     pub(super) fn kill(&mut self, why: String, may_be_stuck: bool) {
         self.refusal.get_or_insert(why);
         self.is_killed = true;

@@ -86,7 +86,7 @@ fn can_be_replaced(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may
     true
 }
 
-/// Waits for the daemon's death and aborts its connection. Returns whether the guard must log that the daemon was killed or has crashed.
+/// Waits for the daemon's death and aborts its connection. Returns whether to log that the daemon was killed or crashed.
 pub(crate) fn abort_connection_on_daemon_death(
     daemon: u32,
     supervisor: Option<u32>,

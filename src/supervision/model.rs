@@ -37,12 +37,12 @@ const GIVE_BACK: &str = "a daemon that dies on probation gives the mount back";
 const NO_KILL: &str = "a daemon that waits for the disk or for its turn is not killed";
 
 const RELOADS: u8 = 2;
-/// How often a daemon or a trial may fail in one history. That is enough to give up a connection.
+/// How often a daemon or a new program's self-check may fail in one history. That is enough to give up a connection.
 const FAILURES: u8 = 4;
 const FEW_FAILURES: u8 = 1;
 
-/// The options of reload `number`. Those of the mount have the number 0.
-/// In a mount that `has_stand_in`, the reload takes `--max-wait` away, as a downgrade does.
+/// The options of reload `number`, where 0 stands for the original mount. If the mount `has_stand_in` (a fallback store), a
+/// reload takes `--max-wait` away, as a downgrade does.
 fn options(number: u8, has_stand_in: bool, has_probation: bool) -> SupervisedMountOptions {
     let max_wait = (has_stand_in && number == 0).then_some(Duration::ZERO);
     let probation = has_probation.then_some(Duration::ZERO);
@@ -106,7 +106,7 @@ struct World {
     /// An administrator has sent SIGUSR1 without a request.
     was_signalled: bool,
     has_trial: bool,
-    /// A mount or a passed trial lets the next daemon apply the tenants file.
+    /// The next daemon may apply the tenants file, since the mount is new or a reload's self-check has passed.
     may_apply_tenants: bool,
     failures: u8,
     failed_starts: u8,
@@ -149,7 +149,7 @@ enum Move {
     Succeed(Successor),
 }
 
-/// A bug that the test plants in the supervisor, by changing the input or the output of [`State::step`].
+/// A bug that the test plants in the supervisor, by changing the input or the output of [`SupervisorState::step`].
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
     /// The supervisor overlooks a successor's claim.
@@ -408,7 +408,7 @@ impl World {
                 self.is_unseen = true;
             }
             SupervisorAction::Exit(exit) => {
-                // `Over` and `NotMounted` abort the connection. `GivenBack` and `TakenOver` leave it to another supervisor.
+                // `Unmounted` and `NotMounted` abort the connection. The other two leave it to another supervisor.
                 let is_right = match exit {
                     SupervisorExitReason::Unmounted { unmounts } => {
                         let is_asked = self.is_unmounted || unmounts && self.was_stopped && !self.has_heir;
@@ -459,7 +459,7 @@ impl Model for Supervision {
         if world.has_exited || world.broken.is_some() {
             return;
         }
-        // With a stand-in, a history has either many failures or other commands, which keeps the states few.
+        // With a stand-in store, a history has either many failures or other commands, which keeps the states few.
         let has_commands = world.reloads > 0 || world.successor != Successor::Absent;
         if world.has_stand_in && has_commands && world.failures > FEW_FAILURES {
             return;

@@ -1,4 +1,4 @@
-//! The command's side of a reload: it asks the daemon to reload in place or the supervisor for a new daemon, and waits for the result.
+//! The command's side of a reload: asks the daemon to reload in place, or the supervisor for a new daemon, and waits.
 //!
 //! # The steps of a hand-over (docs/reference/operations.md)
 //!
@@ -66,7 +66,7 @@ use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
 
 /// How long the old daemon may make no progress towards its exit. The time for the new program's self-check counts too.
 const RELEASE_WAIT: Duration = Duration::from_secs(90);
-/// The daemons that a reload may need: the new one, and two attempts with the old options.
+/// How many daemon starts a reload may need: one with the new options, and two more attempts with the old ones.
 const DAEMON_STARTS_PER_RELOAD: usize = 3;
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 

@@ -62,7 +62,7 @@ impl RunningDaemon {
         aborted.map_err(|e| Error::os("cannot abort the FUSE connection", e))
     }
 
-    /// Keeps other processes from taking this daemon's mount over. Returns the claim on its supervisor, if it has one.
+    /// Keeps other processes from taking this daemon's mount over. Returns the lock that makes its supervisor stand by.
     fn claim_mount_for_takeover(&self) -> Result<Option<OldSupervisorClaim>> {
         let predecessor = self
             .supervisor
@@ -91,7 +91,7 @@ impl RunningDaemon {
 
     /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
     fn is_gone_or_has_released_mount(&self) -> bool {
-        // Read the journal before `is_gone` waits, since the daemon sends two more notifications after ending it.
+        // Read the inode journal's end mark before `is_gone` waits, since the daemon sends two notifications after it.
         let has_ended_journal = Connection::is_let_go(&self.journal);
         self.is_gone() || has_ended_journal
     }
@@ -156,7 +156,7 @@ pub(crate) fn find_supervised_daemon(
 ) -> Result<Option<RunningDaemon>> {
     let ours = mountinfo::read_topmost_at(&mountpoint)?.filter(|mount| mount.is_mount_of_store(&store));
     let Some(number) = ours.map(|mount| mount.device.1) else { return Ok(None) };
-    // Any user can fake a command line. And the kernel reuses an unmounted connection's number while that daemon still closes its store.
+    // Any user can fake a command line. And a connection's number is reused while its old daemon still closes its store.
     let is_ours =
         |pid| process::is_of_root(pid) && command_line(pid).get(2).is_some_and(|word| *word == store);
     let has_interim = other_process::pids().any(|pid| {
@@ -231,7 +231,7 @@ fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: OnProgress) -> Resu
     Ok(true)
 }
 
-/// The pidfds of the daemon with this ID and of its supervisor, as far as they live.
+/// Opens pidfds of the daemon with this pid and of its supervisor, leaving out those that have exited.
 pub(crate) fn pidfds_of_daemon_and_supervisor(daemon: u32) -> Vec<OtherProcess> {
     let supervisor = connection_passed_to(daemon).and_then(|handed| supervisor_of(daemon, &handed));
     OtherProcess::open(daemon).into_iter().chain(supervisor).collect()

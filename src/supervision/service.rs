@@ -30,11 +30,11 @@ pub(super) fn command_without_manager_env(program: &Path) -> Command {
     command
 }
 
-/// The service manager, if one started this process.
+/// Sends sd_notify messages to the service manager, if one started this process.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceNotifier {
     socket: Option<(UnixDatagram, SocketAddr)>,
-    /// The suffix of each status line while a stand-in serves. It is empty otherwise.
+    /// The suffix of each status line while a stand-in store serves in place of the real one. It is empty otherwise.
     stand_in: Mutex<String>,
 }
 
@@ -86,7 +86,7 @@ impl ServiceNotifier {
         self.send(&self.status_line(sentence));
     }
 
-    /// Has the next status lines say why a stand-in serves, if one does.
+    /// Has the next status lines say why a stand-in store serves in place of the real one. `None` removes that remark.
     pub(super) fn note_stand_in(&self, cause: Option<StandInCause>) {
         let why = cause.map(|cause| match cause {
             StandInCause::Opening => "while the store is being opened",

@@ -1,10 +1,10 @@
-//! The rule for what serves a mount: while the store cannot, a stand-in does, as far as the options allow it.
+//! Decides what serves a mount: while the real store cannot, a temporary *stand-in* store does, if the options allow it.
 //!
-//! The supervisor, its daemons and their trials all ask [`choose_store_or_stand_in`].
+//! The supervisor, its daemons and a new program's self-check all ask [`choose_store_or_stand_in`].
 
 use std::time::Duration;
 
-/// The time until a drive is tried again that passes its checks, but whose store did not open.
+/// The pause before the next attempt to use a drive that passes its checks, but whose store did not open.
 pub(crate) const DRIVE_RETRY_PAUSE: Duration = Duration::from_secs(60);
 
 /// What answers the mount's requests.
@@ -15,14 +15,14 @@ pub(crate) enum StoreOrStandIn {
     StandIn,
 }
 
-/// The facts about a mount that decide whether the store or a stand-in serves.
+/// The facts about a mount that decide whether the real store or a temporary stand-in store serves it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct StandInConditions {
     /// The mount has `--serve-without-drive`, and `--require-drive` names a drive.
     pub(crate) may_lack_drive: bool,
     /// The mount has `--max-wait`.
     pub(crate) bounds_wait: bool,
-    /// A stand-in would have neither an outline nor a tenants file, so the tenants' volumes would fail.
+    /// A stand-in store would know no tenants, from a saved list or a tenants file, so the tenants' volumes would fail.
     pub(crate) lacks_tenants: bool,
     pub(crate) occasion: DaemonStartReason,
 }
@@ -39,14 +39,14 @@ pub(crate) enum DaemonStartReason {
     NewMount,
     /// A reload or take-over of a store that works. If it fails, the store goes on with the old options.
     Reload,
-    /// The last daemon has died, or has served a stand-in.
+    /// The last daemon has died, or has served a stand-in store in place of the real one.
     #[default]
     Restart,
 }
 
 impl DaemonStartReason {
-    /// `has_served` says that a store or a stand-in has served the mount. `is_requested` says that somebody has asked for
-    /// this daemon in place of one that served the store.
+    /// Says why a daemon starts. `has_served` means that some daemon has served the mount before. `is_requested` means that
+    /// somebody has asked for this daemon in place of one that served the real store.
     pub(crate) fn of_daemon(has_served: bool, is_requested: bool) -> DaemonStartReason {
         match (has_served, is_requested) {
             (false, _) => DaemonStartReason::NewMount,
@@ -55,7 +55,7 @@ impl DaemonStartReason {
         }
     }
 
-    /// The occasion of the daemon that a reload is about to start. If a stand-in serves now, that counts as a restart.
+    /// Why a reload's daemon starts. If a stand-in store serves in place of the real one now, that counts as a restart.
     pub(crate) fn of_reload(has_stand_in: bool) -> DaemonStartReason {
         DaemonStartReason::of_daemon(true, !has_stand_in)
     }
@@ -74,7 +74,7 @@ pub(crate) enum StoreObstacle {
     Refused,
 }
 
-/// Decides what serves while the store has an obstacle.
+/// Decides whether a temporary stand-in store serves the mount while `obstacle` keeps the real store from serving.
 pub(crate) fn choose_store_or_stand_in(
     situation: StandInConditions,
     obstacle: StoreObstacle,

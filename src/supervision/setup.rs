@@ -34,9 +34,9 @@ pub(crate) struct SupervisorSetup<'a> {
 
 /// Passes a mount's progress and readiness on to those who wait for it, such as the mount command and systemd.
 pub(crate) trait Audience {
-    /// A long step of a daemon has reached `count`.
+    /// Reports that a daemon's long-running `phase`, such as recovery, has processed `count` items so far.
     fn progress(&self, phase: &str, count: u64);
-    /// A daemon has begun to serve.
+    /// Reports that a daemon has begun to serve the mount.
     fn live(&self, mountpoint: &Path) -> Result<()>;
 }
 

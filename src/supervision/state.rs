@@ -1,4 +1,4 @@
-//! What a supervisor decides. [`SupervisorState::step`] makes no system call and reads no clock, so `model.rs` can try it in every order.
+//! A supervisor's decisions. [`SupervisorState::step`] makes no system call and reads no clock, so `model.rs` can check it.
 //!
 //! A daemon that dies is replaced, after a pause that grows with the deaths in a row. If no daemon will start, programs'
 //! calls fail. A serving daemon is asked to release the mount only after the new program has passed its self-check.
@@ -23,16 +23,16 @@ const FIRST_RESTART_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(10);
 /// If a daemon has served for this long, its death counts as the first in a row again.
 const DEATHS_RESET_AFTER: Duration = Duration::from_secs(60);
-/// How long a drive stays unused after its second outage in a row. Each further one doubles it, as a return costs a scan.
+/// How long a drive stays unused after its second outage in a row. Each further one doubles it, as reuse costs a scan.
 const FIRST_OUTAGE_PAUSE: Duration = Duration::from_secs(5);
 const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
 /// If a daemon has served for this long, the drive's next outage counts as the first in a row again.
 const OUTAGES_RESET_AFTER: Duration = Duration::from_secs(3600);
-/// After this many failed starts in a row, programs' calls fail instead of waiting. The second start uses our own program.
+/// After this many failed starts in a row, programs' calls fail. The second start uses the supervisor's own executable.
 const FAILED_STARTS_BEFORE_CALLS_FAIL: u32 = 2;
 /// This many more starts may fail if the daemon was killed, as for lack of memory, or had a reload's new options.
 const MAX_EXCUSED_FAILED_STARTS: u32 = 2;
-/// How often a supervisor without a daemon looks at the mount and at its offer.
+/// How often a supervisor without a daemon checks whether the mount still exists, or another supervisor is taking it over.
 pub(super) const POLL_INTERVAL_WITHOUT_DAEMON: Duration = Duration::from_millis(100);
 
 /// The options of a mount or of a reload.
@@ -78,11 +78,11 @@ pub(super) enum SupervisorEvent {
     Released,
     /// The daemon says why its drive cannot serve.
     Outage(String),
-    /// The time of [`SupervisorAction::SetAlarm`] has passed. The connection `is_free` unless it has ended or another supervisor claims it.
+    /// The interim daemon's start is due. The connection `is_free` unless it has ended or another supervisor claims it.
     Alarm {
         is_free: bool,
     },
-    /// The interim daemon has begun to serve. `has_lost_mountpoint` means the same as in [`SupervisorEvent::Ready`].
+    /// The interim daemon, which bridges the store's opening, serves. See [`SupervisorEvent::Ready`] for the field.
     InterimReady {
         has_lost_mountpoint: bool,
     },
@@ -100,7 +100,7 @@ pub(super) enum SupervisorEvent {
     },
     /// The daemon is gone.
     Ended(DaemonEnd),
-    /// The supervisor has no daemon, and has polled the state of the mount, the offer and the mailbox.
+    /// The supervisor has no daemon, and has checked the mount, other supervisors' claims to it, and the pending reload.
     Polled(PolledMountState),
 }
 
@@ -119,7 +119,7 @@ pub(super) struct DaemonEnd {
     pub(super) cause: String,
 }
 
-/// What a supervisor without a daemon finds when it polls the mount, the offer and the mailbox.
+/// What a supervisor without a daemon finds when it checks the mount, other supervisors' claims and the pending reload.
 pub(super) struct PolledMountState {
     /// Another supervisor is taking the mount over, or has taken it and still runs.
     pub(super) is_claimed: bool,
@@ -145,9 +145,9 @@ pub(super) enum SupervisorAction {
     GiveTurn,
     SetAlarm(Duration),
     StartInterim(DaemonStartPlan),
-    /// Attaches the mount at its mountpoint while the interim daemon serves it, and reports that it is live.
+    /// Attaches the mount at its mountpoint and reports it live, while an interim daemon serves until the store is open.
     AnnounceInterim,
-    /// Asks the interim daemon to release the connection.
+    /// Asks the interim daemon, which has served while the store was opened, to release the connection.
     DismissInterim,
     /// Attaches the mount at its mountpoint, and reports to the mount command and the service manager that it is live.
     Announce,
@@ -192,7 +192,7 @@ pub(super) struct DaemonStartPlan {
     pub(super) applies_tenants: bool,
     /// The installed program has failed to start, so the supervisor's own is used, which has served before.
     pub(super) is_own_program: bool,
-    /// Set if the daemon is to serve a stand-in, without a look at the drive.
+    /// Set if the drive has failed, so that the daemon is to serve a stand-in store without touching the drive.
     pub(super) outage: Option<DriveOutage>,
 }
 
@@ -215,7 +215,7 @@ pub(super) enum DaemonPhase {
     #[default]
     Starting,
     Serving,
-    /// The daemon is gone, and the next look decides what follows.
+    /// The daemon is gone, and the next poll of the mount's state decides what follows.
     Ended(DaemonEnd),
     /// The daemon is gone, and another supervisor is starting its own.
     StandingBy(DaemonEnd),
@@ -241,7 +241,7 @@ pub(super) enum InterimDaemonPhase {
     Starting,
     Serving,
     Leaving,
-    /// The interim daemon could not start, so calls wait for the store's daemon.
+    /// The interim daemon, which was to serve until the store is open, could not start. So calls wait for the store.
     Impossible,
 }
 
@@ -273,7 +273,7 @@ pub(super) struct SupervisorState {
     pub(super) phase: DaemonPhase,
     pub(super) turn: DaemonConnectionAccess,
     pub(super) interim: InterimDaemonPhase,
-    /// Why the next daemon serves a stand-in.
+    /// The drive's failure because of which the next daemon is to serve a stand-in store, if there is one.
     pub(super) outage: Option<DriveOutage>,
     /// The options in force.
     pub(super) options: SupervisedMountOptions,
@@ -290,7 +290,7 @@ pub(super) struct SupervisorState {
     pub(super) is_trying: bool,
     /// The next daemon was asked for, and does not just replace one that died or failed.
     pub(super) is_next_requested: bool,
-    /// The pause that follows the drive's next outage.
+    /// How long the drive will stay unused after its next outage.
     pub(super) outage_pause: Duration,
     /// The number of daemons in a row that have died or failed to start.
     pub(super) deaths: u32,
@@ -301,7 +301,7 @@ pub(super) struct SupervisorState {
 }
 
 impl SupervisorState {
-    /// The first state and actions. `has_served` says that the mount is taken over from a daemon that has released it.
+    /// Returns the initial state and actions. `has_served` says that the mount is taken over from an earlier daemon.
     pub(super) fn begin(
         options: SupervisedMountOptions,
         has_served: bool,
@@ -418,7 +418,7 @@ impl SupervisorState {
         }
     }
 
-    /// Takes the next step in passing the connection between the daemon and the interim daemon.
+    /// Takes the next step in passing the FUSE connection between the store's daemon and the temporary interim daemon.
     fn advance_connection_transfer(&mut self) -> Option<SupervisorAction> {
         let is_unserved = self.turn == DaemonConnectionAccess::Without
             && !self.is_stopping
@@ -451,7 +451,7 @@ impl SupervisorState {
             return Vec::new();
         }
         self.interim = InterimDaemonPhase::Starting;
-        // The tenants file of a reload counts only once its daemon has applied it.
+        // A reload's new tenants file counts only once the store's daemon has applied it, so the interim daemon must not.
         let start = DaemonStartPlan {
             options: self.next_options().clone(),
             applies_tenants: !self.has_served,
@@ -479,7 +479,7 @@ impl SupervisorState {
         self.failed_starts >= FAILED_STARTS_BEFORE_CALLS_FAIL + self.excused_starts
     }
 
-    /// Whether so many starts have failed that the connection is ended. If allowed, two stand-ins are tried first.
+    /// Whether so many starts have failed that the connection is ended. If allowed, two fallback stores are tried first.
     fn has_given_up_on_connection(&self) -> bool {
         let of_stand_ins = if self.options.allows_stand_in_for(StoreObstacle::Refused) {
             FAILED_STARTS_BEFORE_CALLS_FAIL
@@ -498,7 +498,7 @@ impl SupervisorState {
         match &self.reload {
             // A signal during the pause ends the pause, since it suggests that somebody has mended the fault.
             _ if self.phase == DaemonPhase::Pausing => vec![SupervisorAction::Wait(Duration::ZERO)],
-            // Requests that come during a trial share its result.
+            // Requests that come during the new program's self-check share its result.
             _ if replace(&mut self.is_trying, true) => Vec::new(),
             ReloadProgress::Proposed(options) => vec![SupervisorAction::TryOut(options.clone())],
             _ => vec![SupervisorAction::TryOut(self.options.clone())],

@@ -24,12 +24,12 @@ pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Resu
     let failed = |e: rustix::io::Errno| Error::os("cannot receive the FUSE connection on stdin", e);
     let kept = rustix::io::fcntl_dupfd_cloexec(std::io::stdin(), 3).map_err(failed)?;
     rustix::stdio::dup2_stdin(dev_null()?).map_err(failed)?;
-    // A supervisor's first daemon starts before its mount appears. A later one finds the live mount, or the dead one that it replaces.
+    // A supervisor's first daemon starts before its mount appears. A later one finds it live, or a dead one to replace.
     let is_mounted = mountinfo::fencefs_at(mountpoint)?.is_some();
     Ok(handed.take_over_at_mountpoint(kept, Some(mountpoint))?.with_existing_mount(is_mounted))
 }
 
-/// A file that the supervisor of this daemon keeps in memory. An older supervisor may not have it.
+/// Opens the memfd called `name` that this daemon's supervisor keeps. An older supervisor may not have it.
 pub(crate) fn supervisor_memfd(name: &str) -> Option<File> {
     memory::open_memfd_of_process(std::os::unix::process::parent_id(), name)
 }
@@ -65,7 +65,7 @@ pub(crate) fn release_mount_for_next_daemon() -> Result<()> {
         .map_err(|e| Error::os("cannot release the mount", e))
 }
 
-/// Ends an interim daemon when its supervisor dies, since no store would follow it.
+/// Makes this interim daemon, which only serves until the store's daemon is ready, exit when its supervisor dies.
 pub(crate) fn exit_when_supervisor_dies() -> Result<()> {
     let watched = open_supervisor_pidfd()?;
     spawn("fencefs-parent", move || {
@@ -74,8 +74,8 @@ pub(crate) fn exit_when_supervisor_dies() -> Result<()> {
     })
 }
 
-/// Says, in the log and in the status, when the supervisor of this daemon dies. On probation the daemon ends instead, since the
-/// old supervisor then starts one of its own.
+/// Starts a thread that reports the supervisor's death in the log and in the status. During a take-over's probation the
+/// daemon exits instead, since the old supervisor then starts one of its own.
 pub(crate) fn watch_supervisor(store: &Arc<Store>, place: &MountPaths, probation: Probation) -> Result<()> {
     let watched = open_supervisor_pidfd()?;
     let store = Arc::downgrade(store);

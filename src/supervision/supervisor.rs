@@ -42,7 +42,7 @@ use crate::os::other_process::describe_exit;
 use crate::store::StandInCause;
 use crate::sync::spawn;
 
-/// How long an interim daemon may take to start, or to release the connection.
+/// How long an interim daemon, which serves until the store is open, may take to start or to release the connection.
 const INTERIM_DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What other threads tell the supervisor.
@@ -67,14 +67,14 @@ struct Supervisor<'a> {
     mailbox: ReloadMailbox,
     offer: TakeoverOffer,
     stopping: File,
-    /// Our claim on the supervisor from which the mount was taken over. That supervisor watches whether the claim lasts.
+    /// The lock that tells the previous supervisor that we have taken its mount over. It watches whether the lock lasts.
     predecessor: Option<OldSupervisorClaim>,
     give_back: MountGiveBack,
-    /// The stand-in that has served last, unless the store has served since. It is kept for the next daemon.
+    /// The directory of the last stand-in (fallback) store, kept for the next daemon. `None` once the real store serves.
     stand_in: Option<StandInDir>,
     /// The store has served this mount, and its drive has not been away since.
     continues_mount: bool,
-    /// The claim on the store, which keeps other mounts from it.
+    /// The lock that keeps other mounts from opening the store, even between two daemons.
     store_claim: Option<File>,
     watchdog: Arc<Watchdog>,
     tell: Sender<SupervisorInput>,
@@ -343,7 +343,7 @@ impl Supervisor<'_> {
         Ok(SupervisorEvent::Stop { has_heir: may_return || self.is_claimed_by_successor()? })
     }
 
-    /// Whether a successor claims the mount. None can while an interim daemon runs, since we then lock the offer ourselves.
+    /// Whether another supervisor is taking the mount over. While an interim daemon runs, we hold that lock ourselves.
     fn is_claimed_by_successor(&self) -> Result<bool> {
         Ok(self.interim.is_none() && self.offer.is_claimed()?)
     }
@@ -392,7 +392,7 @@ impl Supervisor<'_> {
     fn poll_mount_state(&self) -> Result<PolledMountState> {
         let is_listed = mountinfo::read()?.iter().any(|mount| self.setup.place.is_mount_to_replace(mount));
         Ok(PolledMountState {
-            // A successor confirms before it releases its claim, so the claim is read first.
+            // A new supervisor confirms its take-over before it unlocks its claim, so the claim is read first.
             is_claimed: self.is_claimed_by_successor()?,
             has_recalled: self.give_back.has_asked_predecessor(),
             is_taken: self.offer.has_successor_served()?,
@@ -464,7 +464,7 @@ impl Supervisor<'_> {
                 }
             }
             SupervisorAction::LetDriveGo(cause) => {
-                // The interim daemon writes to the drive too.
+                // The interim daemon, which serves while the store opens, writes to the drive too.
                 if let Some(interim) = &mut self.interim {
                     interim.kill(cause.clone(), true);
                 }
@@ -480,7 +480,7 @@ impl Supervisor<'_> {
             SupervisorAction::RestartWatchdog => self.watchdog.note_progress(),
             SupervisorAction::Resume => {
                 log::warn!("another supervisor failed to take the mount over, so this one keeps it");
-                // Skip one incarnation number, since the failed successor may have given it to its own daemon.
+                // Skip one daemon sequence number, since the failed supervisor may have given it to its own daemon.
                 self.connection.hand();
             }
             SupervisorAction::Reconnect if !self.connection.is_unseen() => self.replace_fuse_connection()?,
@@ -598,7 +598,7 @@ impl Supervisor<'_> {
         let is_again = self.attach_mount()?;
         let has_store = self.stand_in.is_none();
         self.store_claim = has_store.then(|| claim::claim_store(self.connection.number())).transpose()?;
-        // A daemon up to version 0.7 names no cause.
+        // A daemon up to version 0.7 does not say why it serves a stand-in store.
         let cause =
             self.daemon.as_ref().and_then(|daemon| daemon.stand_in_cause).unwrap_or(StandInCause::Drive);
         self.setup.service.note_stand_in((!has_store).then_some(cause));
@@ -694,7 +694,7 @@ impl Supervisor<'_> {
     }
 }
 
-/// Idles until this process is stopped or the successor ends. If that gives the mount back, executes `mount` again.
+/// Idles until this process is stopped or the next supervisor ends. If that gives the mount back, executes `mount` again.
 fn idle_while_successor_runs(
     setup: &SupervisorSetup<'_>,
     offer: &TakeoverOffer,

@@ -13,7 +13,7 @@ use super::service::ServiceNotifier;
 use crate::error::Result;
 use crate::sync::spawn;
 
-/// The longest pause between two checks for a frozen daemon. The next constant limits the pause between two probe requests.
+/// The longest pause between two checks for a frozen daemon.
 const MAX_FREEZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 

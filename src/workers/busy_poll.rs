@@ -11,11 +11,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// How long the loop spins, which is enough for a client to wake and send its next request.
 const SPIN_TIME: Duration = Duration::from_micros(50);
-/// A spin that finds no request adds to the debt, and one that finds one takes off. About three in four must succeed.
+/// What a spin that finds no request adds to the penalty that stops spinning. About three spins in four must succeed.
 const DEBT_PER_FAILED_SPIN: u32 = 32;
 const CREDIT_PER_SUCCESSFUL_SPIN: u32 = 12;
-/// At this debt, spins are skipped, and each skipped spin takes one off. So a slow client, or one that waits for the loop's
-/// own processor, costs only one spin in [`DEBT_PER_FAILED_SPIN`] requests.
+/// At this penalty for fruitless spins, spins are skipped, and each skipped spin takes one off. So a slow client, or one
+/// that waits for the loop's own processor, costs only one spin in [`DEBT_PER_FAILED_SPIN`] requests.
 const DEBT_TO_SKIP_SPINS: u32 = 128;
 
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct BusyPoll {
 }
 
 impl BusyPoll {
-    /// Returns when a request has come, the window is over, or spinning does not pay.
+    /// Polls `device` until a request has come or [`SPIN_TIME`] is over. Returns at once if recent spins were in vain.
     pub(super) fn spin(&self, device: &OwnedFd) {
         self.spin_until(|| has_unread_request(device));
     }
@@ -35,7 +35,7 @@ impl BusyPoll {
             return self.debt.store(debt - 1, Ordering::Relaxed);
         }
         if has_come() {
-            // A request that was already queued does not show whether spinning pays, so the debt stays.
+            // A request that was already queued does not show whether spinning pays, so the penalty stays as it is.
             return;
         }
         let end = Instant::now() + SPIN_TIME;

@@ -27,9 +27,9 @@
 //! - `fencefs-forget`: Makes the system calls for a thread that invalidates. Each invalidating thread has one
 //!   such helper. An invalidation can stay blocked even after SIGKILL. These threads have their own table of
 //!   descriptors, so that a dead daemon's descriptors still close.
-//! - `fencefs-removals`: Is the agent, which carries out removals.
-//! - `fencefs-keeper`: Evicts in the background, deletes expired keys and ends retentions. It also moves the
-//!   records of a renamed directory.
+//! - `fencefs-removals`: Carries out removals.
+//! - `fencefs-keeper`: Evicts in the background, deletes expired keys and ends keys' timed protection from eviction.
+//!   It also moves the records of a renamed directory.
 //! - `fencefs-watch`: Samples the size of the files that are being written. It runs at nice -10 where that is
 //!   permitted. The later a sample comes, the more of the disk a runaway writer fills.
 //! - `fencefs-horizon`: Syncs the store's filesystem periodically, and records the time of the sync. It also
@@ -46,7 +46,7 @@
 //! - In a fleet, `fencefs-lease` renews the store's lease in etcd, and `fencefs-replaced` logs this host's
 //!   absent stores after a start.
 //! - `fencefs-drive` checks whether the drive has failed, hangs or has come back.
-//! - `fencefs-outline` saves the tenants and upper directories for a stand-in.
+//! - `fencefs-outline` saves the tenants and upper directories for a stand-in, the fallback store for a failed drive.
 //! - `fencefs-observe` carries out a fleet's removals in a stand-in.
 //! - `fencefs-held` ends the requests that a stand-in holds for programs which were killed.
 //! - With `--supervise`, the thread `fencefs-parent` notices when the supervisor dies.
@@ -117,12 +117,12 @@ use shares::TenantConcurrency;
 use standby::{EventLoopStandby, RequestBacklogChecker};
 use timer::Timer;
 
-/// The most threads that rerun requests after a removal has opened their fence. Thousands may wake at once.
+/// The most threads that rerun requests which have waited for their tenant's removal. Thousands may wake at once.
 const MAX_FENCE_RETRY_THREADS: usize = 2;
-/// A change that takes longer than this has probably waited for the disk. It is a few times the time of a cached change.
+/// A change to the store that takes longer has probably waited for the disk. It is a few times a cached change's time.
 pub(crate) const SLOW_CHANGE_THRESHOLD: Duration = Duration::from_micros(250);
 
-/// Where a request runs or waits when the event loop cannot finish it. At rest this has two threads: the timer and one worker.
+/// The pools and queues for requests that the event loop cannot finish. When idle, only the timer and one worker run.
 pub(crate) struct Workers {
     timer: Arc<Timer>,
     depth: TenantConcurrency,
@@ -131,7 +131,7 @@ pub(crate) struct Workers {
     waiters: Pool,
     fences: ParkedJobQueue,
     pace: Arc<Pace>,
-    /// Its reference count, less one, is the number of slow changes under way.
+    /// Its reference count, less one, is the number of slow changes to the store that are under way.
     slow_changes: Arc<()>,
     awake: Arc<CpuWakeKeeper>,
     keep_awake: CpusKeptAwake,
@@ -166,7 +166,7 @@ impl Workers {
         })
     }
 
-    /// Runs a change that may wait for the disk, or for room.
+    /// Runs a job on the pool that changes the store, and so may wait for the disk or for free space.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
         self.run_as(PoolJobKind::Change, job);
     }
@@ -185,7 +185,7 @@ impl Workers {
         &self.write_budget
     }
 
-    /// Whether so many changes are running that giving each writer a second thread and buffer would exceed the [`TenantConcurrency`].
+    /// Whether so many changes to the store run that a second thread and buffer per writer would exceed the tenant's limit.
     pub(crate) fn has_many_running_changes(&self) -> bool {
         self.pool.running(PoolJobKind::Change) > self.depth.buffers / 2
     }
@@ -199,7 +199,7 @@ impl Workers {
         );
     }
 
-    /// The queue of the requests that wait for a removal to open their tenant's fence.
+    /// The queue of the requests that wait until a removal lets their tenant be changed again.
     pub(crate) fn fence_wait_queue(&self) -> &ParkedJobQueue {
         &self.fences
     }
@@ -209,12 +209,12 @@ impl Workers {
         &self.pace
     }
 
-    /// Whether the event loop may run a change itself: recent ones were quick, and no slow one can be holding a lock.
+    /// Whether an event loop may change the store itself: recent changes were quick, and no slow one can be holding a lock.
     pub(crate) fn may_change_on_event_loop(&self) -> bool {
         self.pace.is_quick() && Arc::strong_count(&self.slow_changes) == 1
     }
 
-    /// Keeps changes off the event loop until the result is dropped.
+    /// Makes event loops hand all changes of the store to the pool, until the result is dropped.
     pub(crate) fn begin_slow_change(&self) -> Arc<()> {
         Arc::clone(&self.slow_changes)
     }
@@ -238,7 +238,7 @@ impl Workers {
         }
     }
 
-    /// Called by an event loop after a request. Returns when it should read the next one. `may_follow`: one is likely soon.
+    /// Called by an event loop after a request. Returns when it should read the next, which is likely soon if `may_follow`.
     pub(crate) fn end_request(&self, may_follow: bool) {
         if self.standby.end_request() {
             return self.standby.stand_by(|| self.start_backlog_checks());
@@ -285,12 +285,12 @@ impl Workers {
         self.awake.request_count()
     }
 
-    /// Waits at most `wait` for the jobs that were given to the main pool until now.
+    /// Waits at most `wait` for the jobs that were submitted to the main pool before this call.
     pub(crate) fn wait_for_main_pool_jobs(&self, wait: Duration) {
         self.pool.wait_for_submitted_jobs(wait);
     }
 
-    /// Like [`Workers::wait_for_main_pool_jobs`], but first waits for the jobs of [`Workers::run_job_that_waits_for_request`], which may add more.
+    /// Waits for the jobs of [`Workers::run_job_that_waits_for_request`], then for the main pool, to which they may add.
     pub(crate) fn wait_for_submitted_jobs(&self, wait: Duration) {
         self.waiters.wait_for_submitted_jobs(wait);
         self.pool.wait_for_submitted_jobs(wait);

@@ -1,4 +1,4 @@
-//! Requests that wait without holding a thread: for a fence to open, or for a line on a control file.
+//! Requests that wait without holding a thread (*parked* jobs): for a removal to end, or for a line on a control file.
 //!
 //! A parked job is run again whenever something has changed, and a last time at its deadline. Each run starts afresh,
 //! because the file that it concerns may be gone by then. The jobs have a pool of their own, so that thousands of them can
@@ -43,13 +43,13 @@ struct SharedParkedJobs {
 
 tables!(SharedParkedJobs { state, pool } except { timer });
 
-/// A queue of parked jobs.
+/// A queue of jobs that wait without holding a thread, and are retried after each reported change and at their deadline.
 pub(crate) struct ParkedJobQueue(Arc<SharedParkedJobs>);
 
 tables!(ParkedJobQueue { 0 });
 
 impl ParkedJobQueue {
-    /// The timer wakes jobs up; up to `threads` threads of this name run them.
+    /// Creates a queue whose jobs `timer` wakes up. They run on up to `threads` threads called `name`.
     pub(crate) fn new(name: &str, threads: usize, timer: &Arc<Timer>) -> ParkedJobQueue {
         ParkedJobQueue(Arc::new(SharedParkedJobs {
             state: Mutex::default(),
@@ -59,8 +59,8 @@ impl ParkedJobQueue {
         }))
     }
 
-    /// The number of changes so far. Read it before an attempt, and pass it to [`ParkedJobQueue::park`] if the attempt fails, so
-    /// that no change in between is missed.
+    /// The number of calls of [`ParkedJobQueue::notify_change`] so far. Read it before an attempt, and pass it to
+    /// [`ParkedJobQueue::park`] if the attempt fails, so that no change in between is missed.
     pub(crate) fn change_count(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
@@ -73,7 +73,7 @@ impl ParkedJobQueue {
         self.0.set_alarm(&mut state);
     }
 
-    /// Parks a job whose attempt has failed. `seen` is the result of [`ParkedJobQueue::change_count`] from before that attempt.
+    /// Queues a failed job for a retry. `seen` is [`ParkedJobQueue::change_count`] from before the failed attempt.
     pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
         let context = RequestContext::current();
         let timed = move |is_last| {

@@ -16,7 +16,7 @@ const IDLE_THREAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
-/// The kinds of job. A pool limits the running jobs (*places*) of each kind separately, so no kind queues behind another.
+/// The kinds of job. A pool limits the running jobs of each kind separately, so no kind queues behind another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PoolJobKind {
     /// A look-up, a listing, an open for reading or a short buffered read.
@@ -25,8 +25,8 @@ pub(crate) enum PoolJobKind {
     Load,
     /// A change of a name. The kernel locks its directory meanwhile, so the look-ups there wait for it.
     Name,
-    /// Work that frees room or makes a value evictable, and never waits for room: a deletion, or the end of a write.
-    /// Jobs of the other kinds may hold all their places while they wait for it.
+    /// Work that frees space or makes a value evictable, and never waits for space: a deletion, or the end of a write. Jobs
+    /// of the other kinds may occupy all their threads while they wait for it.
     Free,
     /// Everything else, such as a write, a close or an eviction.
     Change,
@@ -52,7 +52,7 @@ tables!(SharedPool { state });
 
 #[derive(Default)]
 struct PoolState {
-    /// The jobs that their tenant's share has admitted, and that wait for a thread.
+    /// The jobs that fit into their tenant's share of the pool, and that wait for a thread.
     waiting: VecDeque<QueuedJob>,
     /// The tenants' shares of the running jobs, for each kind of [`PoolJobKind`].
     shares: Vec<FairJobSlots<QueuedJob>>,
@@ -80,7 +80,7 @@ thread_local! {
 }
 
 impl Pool {
-    /// A pool that keeps one thread, so that its jobs never run on the caller's.
+    /// Creates a pool that always keeps one thread, so that its jobs never run on the caller's thread.
     pub(crate) fn start(name: &str, most: usize) -> Result<Pool> {
         let mut pool = Pool::on_demand(name, most);
         pool.has_resident = true;
@@ -89,7 +89,7 @@ impl Pool {
         Ok(pool)
     }
 
-    /// A pool without a thread at rest. If it cannot start one, the caller of [`Pool::run`] runs the job.
+    /// Creates a pool that has no thread while idle. If it cannot start one, the caller of [`Pool::run`] runs the job.
     pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
         let state = PoolState {
             shares: [most; PoolJobKind::Change as usize + 1].map(FairJobSlots::new).into(),
@@ -128,7 +128,7 @@ impl Pool {
         job: impl FnOnce() + Send + 'static,
     ) {
         let mut state = self.shared.state.lock();
-        // A job that a job of this pool submits gets the same number, so that `settle` waits for both.
+        // A job that another job of this pool submits gets that job's number, so `wait_for_submitted_jobs` waits for both.
         let above = CURRENT_JOB
             .get()
             .filter(|(pool, _)| *pool == Arc::as_ptr(&self.shared))

@@ -16,7 +16,7 @@ enum ThreadActivity {
 }
 
 impl ProcThread {
-    /// A daemon that is neither root nor dumpable cannot open its own `syscall`. `wchan` then names the kernel function that it sleeps in.
+    /// Reads the thread's `syscall` file. A daemon that is neither root nor dumpable cannot, and reads `wchan` instead.
     fn activity(&self) -> Option<ThreadActivity> {
         let text =
             read_to_string(self.0.join("syscall")).or_else(|_| read_to_string(self.0.join("wchan"))).ok()?;
@@ -34,7 +34,7 @@ impl ProcThread {
         self.0.file_name()?.to_str()?.parse().ok()
     }
 
-    /// Also true of a thread that an event loop has just started: it has the loop's name until it first runs.
+    /// Whether the thread has an event loop's name. A thread that a loop has just started has it too, until it first runs.
     fn is_event_loop(&self) -> bool {
         read_to_string(self.0.join("comm")).is_ok_and(|name| name.starts_with(EVENT_LOOP_THREAD_PREFIX))
     }

@@ -1,12 +1,12 @@
 //! Shares threads and buffers among tenants.
 //!
-//! A running job takes a *place*. A tenant that is alone gets the *depth*, enough places to keep the drive busy. A thread
-//! that waits for the disk cannot be taken back, so twice that many places exist, for tenants that come later. A tenant
-//! gets another place while it has fewer than are free. Busy tenants thus end with equal shares, and leave one share free.
+//! A running job takes a *slot*. A tenant that is alone gets the *depth*, enough slots to keep the drive busy. A thread
+//! that waits for the disk cannot be taken back, so twice that many slots exist, for tenants that come later. A tenant gets
+//! another slot while it has fewer than are free. Busy tenants thus end with equal shares, and leave one share free.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// The depth allows one transfer buffer for each so many bytes of the daemon's memory limit.
+/// A tenant may use one transfer buffer for each so many bytes of the daemon's memory limit.
 const MEMORY_LIMIT_PER_BUFFER: u64 = 64 << 20;
 
 /// How many threads and buffers one tenant may use at once on this host.
@@ -34,12 +34,12 @@ impl TenantConcurrency {
     }
 }
 
-/// Returns whether a tenant that has `own` of the `taken` places gets another.
+/// Whether a tenant that has `own` of the `taken` job slots gets another. A tenant that is alone gets `depth` slots.
 pub(crate) fn may_tenant_take_slot(depth: usize, own: usize, taken: usize) -> bool {
     own + taken < 2 * depth
 }
 
-/// The places for one kind of job, and the jobs that wait for one.
+/// Shares the slots for running one kind of job among the tenants, and queues the jobs that wait for a slot.
 pub(super) struct FairJobSlots<Job> {
     depth: usize,
     taken: usize,
@@ -49,7 +49,7 @@ pub(super) struct FairJobSlots<Job> {
 
 struct TenantJobSlots<Job> {
     taken: usize,
-    /// The jobs without a place, with the numbers of their arrival.
+    /// The jobs that wait for a slot, each with its sequence number of arrival.
     held: VecDeque<(u64, Job)>,
 }
 
@@ -62,7 +62,7 @@ impl<Job> FairJobSlots<Job> {
         self.taken
     }
 
-    /// Returns the job if it gets a place now, and otherwise holds it.
+    /// Returns the job if it gets a slot to run now, and otherwise queues it.
     pub(super) fn admit_or_queue(&mut self, tenant: Option<u32>, job: Job) -> Option<Job> {
         let share =
             self.tenants.entry(tenant).or_insert_with(|| TenantJobSlots { taken: 0, held: VecDeque::new() });
@@ -76,7 +76,7 @@ impl<Job> FairJobSlots<Job> {
         Some(job)
     }
 
-    /// Frees a tenant's place. Returns the job that gets it: the oldest held job of the tenant with the fewest places.
+    /// Frees a tenant's slot. Returns the job that gets it: the oldest queued job of the tenant with the fewest slots.
     pub(super) fn release_and_admit_next(&mut self, tenant: Option<u32>) -> Option<Job> {
         let share = self.tenants.get_mut(&tenant)?;
         share.taken -= 1;

@@ -19,17 +19,17 @@ use parking_lot::{Condvar, Mutex};
 use super::proc_task::{self, ProcThread};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// The time until the next check, after one that found requests queued.
+/// The time until the next check for a backlog of requests, after a check that found one.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
-/// The checks end after this many in a row have seen no request.
+/// The periodic checks for a backlog of requests end after this many in a row have seen no request.
 const IDLE_CHECKS_BEFORE_STOP: u32 = 20;
-/// A loop stands by at this score. A request adds 1 to it if most loops are idle, and else takes off `SURPLUS_PENALTY_WHEN_BUSY`.
+/// An event loop goes to sleep at this score. Each request adds 1 if most loops are idle, and else lowers the score.
 const SURPLUS_SCORE_TO_STAND_BY: u32 = 32;
 const SURPLUS_PENALTY_WHEN_BUSY: u32 = 4;
 
-/// Decides which event loops of a mount sleep. A request takes the lock only to restart the checks or to stand by.
+/// Decides which event loops of a mount sleep. A request takes the lock only to restart the backlog checks or to sleep.
 pub(crate) struct EventLoopStandby {
-    /// This many loops never stand by.
+    /// This many event loops never go to sleep.
     least_active: usize,
     counts: LoopCounts,
     surplus: SurplusLoopScore,
@@ -42,9 +42,9 @@ tables!(EventLoopStandby { state });
 
 #[derive(Default)]
 struct SleepingLoops {
-    /// The thread ids of the loops that stand by, in the order in which they fell asleep.
+    /// The thread ids of the sleeping event loops, in the order in which they fell asleep.
     sleeping: Vec<u32>,
-    /// The number of [`AllLoopsAwakeGuard`]s. No loop stands by while there is one.
+    /// The number of [`AllLoopsAwakeGuard`]s. No event loop goes to sleep while there is one.
     recalls: usize,
     are_checks_running: bool,
 }
@@ -52,7 +52,7 @@ struct SleepingLoops {
 tables!(SleepingLoops { sleeping });
 
 impl SleepingLoops {
-    /// Marks the checks as running. Returns whether they were not, so that the caller must start them.
+    /// Marks the periodic backlog checks as running. Returns whether they were not, so that the caller must start them.
     fn claim_start_of_checks(&mut self) -> bool {
         !std::mem::replace(&mut self.are_checks_running, true)
     }
@@ -60,7 +60,7 @@ impl SleepingLoops {
 
 #[derive(Default)]
 struct LoopCounts {
-    /// The loops that do not stand by. A loop counts from its first request on.
+    /// The event loops that read requests and are not asleep. A loop counts from its first request on.
     active: AtomicUsize,
     /// The active loops that are handling a request.
     busy: AtomicUsize,
@@ -80,7 +80,7 @@ impl LoopCounts {
         self.busy.fetch_add(1, SeqCst);
     }
 
-    /// Returns how many loops were busy, including the caller.
+    /// Counts the end of a request. Returns how many event loops were busy, including the caller.
     fn end_request(&self) -> usize {
         self.ended_requests.fetch_add(1, Relaxed);
         self.busy.fetch_sub(1, SeqCst)
@@ -112,7 +112,7 @@ fn are_most_busy(busy_loops: usize, active_loops: usize) -> bool {
 struct SurplusLoopScore(AtomicU32);
 
 impl SurplusLoopScore {
-    /// Scores a request that has ended. Returns whether the score has reached [`SURPLUS_SCORE_TO_STAND_BY`], and then restarts it.
+    /// Scores a request that has ended. At [`SURPLUS_SCORE_TO_STAND_BY`], resets the score and returns `true`.
     fn score_request(&self, were_most_busy: bool) -> bool {
         let before = self.0.load(Relaxed);
         let score =
@@ -126,7 +126,7 @@ impl SurplusLoopScore {
     }
 }
 
-/// Set when the checks end although a loop stands by. It spares all other requests the lock.
+/// Set if the backlog checks end while an event loop sleeps, so that the next request restarts them. Others need no lock.
 #[derive(Default)]
 struct RestartChecksFlag(AtomicBool);
 
@@ -154,7 +154,7 @@ impl Drop for AllLoopsAwakeGuard {
     }
 }
 
-/// Wakes all loops for good when a loop's thread ends. That means that the connection has ended, which each must read.
+/// Wakes all event loops for good when one loop's thread ends. The connection has ended then, which each loop must see.
 struct LoopExitGuard(Weak<EventLoopStandby>);
 
 impl Drop for LoopExitGuard {
@@ -195,7 +195,7 @@ impl EventLoopStandby {
         });
     }
 
-    /// Notes that the calling loop has finished its request. Returns whether that loop should stand by.
+    /// Notes that the calling event loop has finished its request. Returns whether that loop is surplus and should sleep.
     pub(super) fn end_request(&self) -> bool {
         let busy_loops = self.counts.end_request();
         let active_loops = self.counts.active();
@@ -205,7 +205,7 @@ impl EventLoopStandby {
         self.surplus.score_request(are_most_busy(busy_loops, active_loops))
     }
 
-    /// Puts the calling loop to sleep until it is woken, unless it is needed. Calls `start_checks` first if none run.
+    /// Puts the calling event loop to sleep, unless it is needed. Calls `start_checks` first if no backlog checks run.
     pub(super) fn stand_by(&self, start_checks: impl FnOnce()) {
         let own_id = proc_task::own_thread_id();
         let mut state = self.state.lock();
@@ -238,7 +238,7 @@ impl EventLoopStandby {
         AllLoopsAwakeGuard(self)
     }
 
-    /// Ends the checks, unless a request has begun while a loop stands by. Returns whether they have ended.
+    /// Ends the backlog checks, unless a request has begun while an event loop sleeps. Returns whether they have ended.
     fn try_end_checks(&self, state: &mut SleepingLoops) -> bool {
         let has_sleeping_loop = !state.sleeping.is_empty();
         // The flag is set before the count is read, so a new request either sees the flag or is counted here.
@@ -252,7 +252,7 @@ impl EventLoopStandby {
         self.counts.has_one_active()
     }
 
-    /// Whether this event loop stands by, and so has no request.
+    /// Whether this event loop was put to sleep as surplus, and so has no request.
     pub(crate) fn is_standing_by(&self, event_loop: &ProcThread) -> bool {
         event_loop.id().is_some_and(|id| self.state.lock().sleeping.contains(&id))
     }
@@ -266,7 +266,7 @@ pub(super) struct RequestBacklogChecker {
     was_behind: bool,
 }
 
-/// What the checks so far have seen of the requests.
+/// What the periodic backlog checks have seen of the event loops' progress so far.
 struct RequestProgress {
     ended_requests: u64,
     /// When a check last found that a request had ended, or that no loop was busy.
@@ -341,7 +341,7 @@ mod tests {
 
     use super::*;
 
-    /// Makes two loops: the caller, and a thread that stands by. The thread ends once it is woken and the sender is dropped.
+    /// Makes two event loops: the caller, and a sleeping thread, which ends once it is woken and the sender is dropped.
     fn one_standing_by() -> (Arc<EventLoopStandby>, JoinHandle<()>, mpsc::Sender<()>) {
         let standby = Arc::new(EventLoopStandby::new(1));
         standby.begin_request();

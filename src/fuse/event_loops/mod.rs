@@ -1,6 +1,5 @@
 //! `EventLoops` starts one more event loop whenever all of them wait for the disk.
-//! It owns the descriptors of the added loops.
-//! It calls no other room.
+//! It owns the descriptors of the added loops, and calls no other component.
 //!
 //! An event loop serves one request after another, and most requests touch the disk. A hung loop could keep the mount from
 //! answering even from memory. So a timer checks each second whether a loop is free. If none is, and no request was served
@@ -31,7 +30,7 @@ const MAX_ADDED_LOOPS: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EventLoopCounts {
     pub(super) all: usize,
-    /// This many loops always read requests. The others may wait in standby (`workers/standby.rs`).
+    /// This many loops always read requests. The others may sleep until they are needed (`workers/standby.rs`).
     pub(super) least: usize,
 }
 

@@ -1,15 +1,15 @@
-//! Decides which open files a hand-over waits for, and for how long it closes the gate meanwhile.
+//! Decides which open files a hand-over waits for, and for how long it blocks new opens meanwhile.
 //!
-//! Each file gets the same time to be closed, counted from its open or from the start of the hand-over. The gate closes in
-//! *turns*, so that no open waits long. After a turn that has failed, it stays open until the files that outlasted the turn
-//! are closed or overdue. Slow writers can overlap without end, so the last turn lasts until no file is awaited.
+//! Each file gets the same time to be closed, from its open or the start of the hand-over. Opens are blocked in short
+//! periods, so that none waits long. After a period that has failed, they are allowed until the files that outlasted it are
+//! closed or overdue. Slow writers can overlap without end, so the last period lasts until no file is awaited.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The length of the first turn, which suffices for quick puts. A file that never closes delays opens only this long.
+/// How long a hand-over first blocks opens. It suffices for quick puts, and is all that a file that never closes costs.
 const FIRST_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(250);
-/// The length of each further turn, except the last.
+/// The length of each further period in which a hand-over blocks opens, except the last.
 const LATER_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(1250);
 
 /// Identifies something that is open, and that no other daemon can serve.
@@ -19,31 +19,31 @@ pub(super) enum DaemonBoundOpenId {
     Value(u64),
     /// A file in `.fencefs`, by the number of its handle.
     Virtual(u64),
-    /// The sockets that are being bound for the client library.
+    /// The sockets that are being bound to pass descriptors to the client library.
     Channels,
 }
 
 /// The open files, each with the thread that opened it, or 0 if that is unknown.
 pub(super) type OpenerThreadByFile = HashMap<DaemonBoundOpenId, u32>;
 
-/// One period in which the gate is closed.
+/// One period in which a hand-over blocks new opens, so that the open files can drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OpenBlockingPeriod {
-    /// Until this time, the gate admits opens that an awaited file's close may depend on. It must stop before the turn
-    /// ends, because a thread that always opens its next file before closing the last one would never be done.
+    /// Until this time, opens are still admitted if an awaited file's close may depend on them. That must stop before the
+    /// period ends, because a thread that always opens its next file before closing the last one would never be done.
     pub(super) admits_until: Instant,
     pub(super) until: Instant,
 }
 
-/// The deadlines of one hand-over.
+/// The deadlines until which one hand-over waits for open files to be closed.
 pub(super) struct DrainDeadlines {
     /// How long each file is awaited.
     wait: Duration,
-    /// When the last turn begins.
-    last_turn_at: Instant,
+    /// When the last period of blocked opens begins, which lasts until no file is awaited.
+    last_period_at: Instant,
     /// After this time no file is awaited, however recently it was opened.
     end: Instant,
-    has_had_turn: bool,
+    has_had_period: bool,
     deadlines: HashMap<DaemonBoundOpenId, Instant>,
 }
 
@@ -51,9 +51,9 @@ impl DrainDeadlines {
     pub(super) fn begin(wait: Duration, now: Instant) -> DrainDeadlines {
         DrainDeadlines {
             wait,
-            last_turn_at: now + 2 * wait,
+            last_period_at: now + 2 * wait,
             end: now + 4 * wait,
-            has_had_turn: false,
+            has_had_period: false,
             deadlines: HashMap::new(),
         }
     }
@@ -71,15 +71,15 @@ impl DrainDeadlines {
     }
 
     pub(super) fn is_last_blocking_period_due(&self, now: Instant) -> bool {
-        now >= self.last_turn_at
+        now >= self.last_period_at
     }
 
     pub(super) fn next_blocking_period(&mut self, now: Instant) -> OpenBlockingPeriod {
         if self.is_last_blocking_period_due(now) {
             return OpenBlockingPeriod { admits_until: now + self.wait / 3, until: self.end };
         }
-        let length = if self.has_had_turn { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_OPEN_BLOCKING_PERIOD };
-        self.has_had_turn = true;
+        let length = if self.has_had_period { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_OPEN_BLOCKING_PERIOD };
+        self.has_had_period = true;
         OpenBlockingPeriod { admits_until: now + length / 3, until: now + length }
     }
 }
@@ -121,9 +121,9 @@ mod tests {
         let mut drain = DrainDeadlines::begin(WAIT, begun);
         assert_eq!(drain.next_blocking_period(begun).until, begun + FIRST_OPEN_BLOCKING_PERIOD);
         let late = begun + 2 * WAIT - Duration::from_millis(1);
-        let turn = drain.next_blocking_period(late);
-        assert_eq!(turn.until, late + LATER_OPEN_BLOCKING_PERIOD);
-        let last = drain.next_blocking_period(turn.until);
+        let period = drain.next_blocking_period(late);
+        assert_eq!(period.until, late + LATER_OPEN_BLOCKING_PERIOD);
+        let last = drain.next_blocking_period(period.until);
         assert!(last.admits_until + WAIT < last.until);
     }
 }

@@ -1,13 +1,12 @@
-//! `HandOver` lets go of a connection that another daemon is to take over, so that no request is lost between
-//! them.
-//! It opens and closes the gate, and owns no other state.
-//! It may call the rooms `EventLoops`, `RecordLender` and `VirtualFiles`.
+//! `HandOver` lets go of a connection that another daemon is to take over, so that no request is lost between them.
+//! It blocks and allows new opens, and owns no other state.
+//! It may call the components `EventLoops`, `RecordLender` and `VirtualFiles`.
 //!
 //! First the *gate* is closed (`takeover/gate.rs`): new opens are held until each file that only this daemon can serve is
 //! closed or overdue (`drain.rs`). Then the event loops' descriptor is replaced by a socket, from which each loop reads a
-//! message that makes it *rest* (stop reading). A loop that is blocked in the kernel is woken by a statx first. A thread
-//! forwards late replies from the socket to the kernel. At last the kernel is told to resend all unanswered requests, for
-//! the next daemon. Before Linux 6.9 it cannot, so the held opens get ESTALE and their retries reach that daemon.
+//! message that makes it pause. A loop that is blocked in the kernel is woken by a statx first. A thread forwards late
+//! replies from the socket to the kernel. At last the kernel is told to resend all unanswered requests, for the next
+//! daemon. Before Linux 6.9 it cannot, so the held opens get ESTALE and their retries reach that daemon.
 //!
 //! INVARIANT: no step waits for anything that may depend on a request which is held at the gate, or left unread.
 
@@ -49,20 +48,20 @@ use crate::store::recovery::Recovery;
 use crate::sync::spawn;
 use crate::workers::Workers;
 
-/// How long a daemon serves at least before it lets go.
+/// How long a daemon serves at least before it hands its connection to the next one.
 const MIN_UPTIME_BEFORE_HAND_OVER: Duration = Duration::from_millis(500);
 /// How long to wait for each open file that the next daemon cannot serve.
 const OPEN_FILE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// `OPEN_FILE_DRAIN_TIMEOUT` for an interim daemon. It is shorter, since no stored key can be read until that daemon has left.
+/// The wait for open files in a daemon that only bridges the store's opening. It is short, since no key is readable yet.
 const INTERIM_DAEMON_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the awaited files are checked while the gate is open. The gate stays open at least this long.
+/// How often a hand-over checks the awaited files while it allows opens. It allows them for at least this long.
 const POLL_WHILE_OPENS_ALLOWED: Duration = Duration::from_millis(50);
-/// How often the awaited files are checked while the gate is closed.
+/// How often a hand-over checks the awaited files while it blocks new opens.
 const POLL_WHILE_OPENS_BLOCKED: Duration = Duration::from_millis(1);
-/// How long invalidations get once the event loops rest. One that takes longer may need a lock that is held for an unread
-/// request, and the next daemon has the kernel forget every entry anyway.
+/// How long a hand-over waits for invalidations once the event loops have paused. A slower one may need a lock that is held
+/// for an unread request, and the next daemon has the kernel forget every entry anyway.
 const INVALIDATION_WAIT: Duration = Duration::from_millis(50);
-/// How long to wait for running jobs to finish, and for the event loops to rest.
+/// How long a hand-over waits for running jobs to finish, and for the event loops to pause.
 const JOBS_AND_LOOPS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the hand-over waits for the kernel to drop its unused entries.
 const DROP_UNUSED_ENTRIES_TIMEOUT: Duration = Duration::from_secs(20);
@@ -140,7 +139,7 @@ impl ConnectionReleasePlan {
         self.expire_cache_and_resend()
     }
 
-    /// Closes the gate in turns, until the event loops rest for good. After an error the gate is open.
+    /// Blocks new opens for one period after another, until the event loops have paused for good. An error allows opens.
     fn drain_until_event_loops_park(
         &self,
         hand_over: &Arc<HandOver>,
@@ -157,30 +156,30 @@ impl ConnectionReleasePlan {
             hand_over.gate.open();
             done?;
             hand_over.wait_for_files_with_opens_allowed(left, &mut drain);
-            // Sync now, while the gate is open. Otherwise calls would wait while the daemon's stop syncs these writes.
+            // Sync now, while opens are allowed. Otherwise calls would wait while the daemon's stop syncs these writes.
             if let Err(e) = hand_over.horizon.sync_filesystem_and_advance() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }
     }
 
-    /// Returns whether the event loops have come to rest for good within one turn.
+    /// Blocks new opens for one period. Returns whether the files were closed and the event loops paused within it.
     fn block_opens_and_try_to_park_loops(
         &self,
         hand_over: &Arc<HandOver>,
         root: &Arc<OwnedFd>,
         drain: &mut DrainDeadlines,
     ) -> Result<bool> {
-        let turn = drain.next_blocking_period(Instant::now());
-        while hand_over.wait_for_files_with_opens_blocked(turn, drain) {
-            // The pool may be opening files that have passed the gate.
+        let period = drain.next_blocking_period(Instant::now());
+        while hand_over.wait_for_files_with_opens_blocked(period, drain) {
+            // The pool may still be opening files that were admitted before opens were blocked.
             hand_over.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
             if hand_over.files_to_wait_for(drain).is_empty()
                 && self.park_loops_and_forward_replies(hand_over, root, drain)?
             {
                 return Ok(true);
             }
-            if Instant::now() >= turn.until {
+            if Instant::now() >= period.until {
                 break;
             }
         }
@@ -202,8 +201,8 @@ impl ConnectionReleasePlan {
         hand_over.workers.wait_for_main_pool_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
     }
 
-    /// Makes all event loops rest, and forwards their last replies. Returns `false`, with the loops back at work, if they
-    /// do not all come to rest or if a file was opened at the last moment.
+    /// Pauses all event loops, and forwards their last replies. Returns `false`, with the loops back at work, if they do
+    /// not all pause or if a file was opened at the last moment.
     fn park_loops_and_forward_replies(
         &self,
         hand_over: &Arc<HandOver>,
@@ -286,7 +285,7 @@ fn log_abandoned_files(open: &[String], wait: Duration) {
     );
 }
 
-/// A fake FORGET of the inode [`PARK_EVENT_LOOP_INODE`], which needs no reply. It sets only the header's length, opcode and inode.
+/// Builds a fake FORGET of [`PARK_EVENT_LOOP_INODE`], which pauses the event loop that reads it and needs no reply.
 fn fake_forget_to_park_loop() -> [u8; 48] {
     let mut message = [0; 48];
     message[..4].copy_from_slice(&48_u32.to_ne_bytes());
@@ -307,7 +306,7 @@ fn forward_replies_to_kernel(answers: &UnixDatagram, kernel: &OwnedFd) {
     }
 }
 
-/// Waits for the open files, and passes the waiting requests on.
+/// Prepares the connection for the next daemon: waits for open files to be closed, and passes waiting requests on.
 pub(super) struct HandOver {
     event_loops: Arc<EventLoops>,
     lender: Arc<RecordLender>,
@@ -383,19 +382,19 @@ impl HandOver {
         drain.files_within_deadline(open, Instant::now())
     }
 
-    /// Waits with the gate closed until no file is awaited. Returns `false` if the turn ends first.
+    /// Waits, with new opens blocked, until no file is awaited. Returns `false` if the blocking period ends first.
     fn wait_for_files_with_opens_blocked(
         &self,
-        turn: OpenBlockingPeriod,
+        period: OpenBlockingPeriod,
         drain: &mut DrainDeadlines,
     ) -> bool {
         loop {
             let awaited = self.files_to_wait_for(drain);
             let now = Instant::now();
-            if awaited.is_empty() || now >= turn.until {
+            if awaited.is_empty() || now >= period.until {
                 return awaited.is_empty();
             }
-            if now < turn.admits_until {
+            if now < period.admits_until {
                 self.serve_held_opens_that_block_closes(&awaited);
             }
             std::thread::sleep(POLL_WHILE_OPENS_BLOCKED);
@@ -412,7 +411,7 @@ impl HandOver {
         });
     }
 
-    /// Waits with the gate open until none of `files` is awaited, or the last turn is due.
+    /// Waits, with opens allowed, until none of `files` is awaited, or the last period of blocked opens is due.
     fn wait_for_files_with_opens_allowed(&self, mut files: OpenerThreadByFile, drain: &mut DrainDeadlines) {
         loop {
             std::thread::sleep(POLL_WHILE_OPENS_ALLOWED);

@@ -3,10 +3,10 @@
 //! A connection may outlive its daemon (`fuse/takeover/`). A number that the kernel got from an earlier daemon must never
 //! be mistaken for one of this daemon's, so each number contains its daemon's *incarnation*.
 //!
-//! Seven bits tell 128 daemons apart, which make one *lap*. The kernel can keep a number for longer, as it does for a bind mount.
-//! So a later lap also flips the highest bits of a node's slot and of its generation, which a store does not reach. With 16 million
-//! keys, the slots of 256 laps are all different. After that, two numbers meet only if a slot is also reused a certain, large number
-//! of times.
+//! Seven bits tell 128 daemons apart, which make one *lap*. The kernel can keep a number for longer, as it does for a bind
+//! mount. So a later lap also flips the highest bits of a node's slot and of its generation, which a store does not reach.
+//! With 16 million keys, the slots of 256 laps are all different. After that, two numbers meet only if a slot is also
+//! reused a certain, large number of times.
 
 use crate::error::{Error, Kind};
 
@@ -15,7 +15,7 @@ pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
 /// The position of the daemon's number. The bits below it hold a node's slot and generation, or a count of handles.
 const DAEMON_NUMBER_SHIFT: u32 = 56;
 const DAEMON_NUMBER_MASK: u64 = Incarnation::LAST.0 << DAEMON_NUMBER_SHIFT;
-/// The highest bits that a lap flips. Only a node's number has bits of its own there.
+/// The highest bits that are flipped each time the 7-bit daemon number wraps around. Only node numbers use these bits.
 const WRAPAROUND_BITS_MASK: u64 = 0x7f << 48;
 
 /// The sequence number of a daemon among those that have served one connection. The first is 0.
@@ -23,31 +23,31 @@ const WRAPAROUND_BITS_MASK: u64 = 0x7f << 48;
 pub struct Incarnation(pub(in crate::fuse) u64);
 
 impl Incarnation {
-    /// The last incarnation of the first lap. A supervisor up to version 0.4 can start no later one.
+    /// The last daemon number before the first wraparound. A supervisor up to version 0.4 can start no later daemon.
     pub const LAST: Incarnation = Incarnation(0x7f);
 
-    /// The incarnation with this number in the first lap. `None` if the number is too large.
+    /// The daemon with this sequence number. `None` if the number does not fit into 7 bits.
     pub fn new(number: u8) -> Option<Self> {
         (u64::from(number) <= Self::LAST.0).then_some(Incarnation(number.into()))
     }
 
-    /// The incarnation's number within its lap.
+    /// The daemon's sequence number modulo 128, which is the part that its inode numbers carry.
     pub fn number(self) -> u8 {
         (self.0 & Self::LAST.0) as u8
     }
 
-    /// The next incarnation in the first lap. `None` after the last.
+    /// The next daemon's sequence number. `None` if that would not fit into 7 bits.
     pub fn next(self) -> Option<Self> {
         Some(self.following()).filter(|next| next.is_before_first_wraparound())
     }
 
-    /// The next incarnation, which may begin a new lap.
+    /// The next daemon's sequence number, even if its low 7 bits wrap around.
     pub(in crate::fuse) fn following(self) -> Self {
         Incarnation(self.0.wrapping_add(1))
     }
 
-    /// An incarnation for an interim daemon, where `self` is the next regular one. Other supervisors count only regular
-    /// daemons, so this reuses a past number, in a `random` lap whose slots are as far as possible from the regular ones.
+    /// The number for a temporary daemon that serves until daemon `self` is ready. Other supervisors do not count it, so it
+    /// reuses past low 7 bits, with `random` high bits that keep its inode numbers far from the regular daemons'.
     pub(in crate::fuse) fn for_interim_daemon(self, random: u16) -> Self {
         let passed = self.0.saturating_sub(2);
         let lap = u64::from(random >> 1) << 8 | 0xff;
@@ -58,24 +58,24 @@ impl Incarnation {
         self.0 <= Self::LAST.0
     }
 
-    /// The bits that this incarnation flips in every number. The lap's bits are reversed, to start at each field's top.
+    /// The bits that this daemon flips in each inode number or handle. The wraparound count is reversed, to flip high bits.
     fn xor_mask(self) -> u64 {
         let lap = u64::from(((self.0 >> 7) as u32).reverse_bits());
         u64::from(self.number()) << DAEMON_NUMBER_SHIFT | lap >> 9 << 32 | lap
     }
 
-    /// Adds this daemon's mark to a number that is about to go to the kernel.
+    /// Mixes this daemon's sequence number into an inode number or handle that is about to go to the kernel.
     pub(in crate::fuse) fn tag_number_for_kernel(self, number: u64) -> u64 {
         debug_assert!(number & DAEMON_NUMBER_MASK == 0, "{number:#x} has no room for the daemon's number");
         number ^ self.xor_mask()
     }
 
-    /// Removes this daemon's mark from a handle, a cookie or a virtual inode. `None` if an earlier daemon gave the number.
+    /// Removes this daemon's tag from a handle, readdir cookie or virtual inode. `None` if an earlier daemon issued it.
     pub(in crate::fuse) fn untag_own_number(self, number: u64) -> Option<u64> {
         self.untag_node_number(number).filter(|number| number & WRAPAROUND_BITS_MASK == 0)
     }
 
-    /// Like [`Incarnation::untag_own_number`], for a node. A number of another lap may give a slot far beyond those in use.
+    /// Removes this daemon's tag from a node's number. One from 128 daemons earlier may pass, with a slot far beyond use.
     pub(in crate::fuse) fn untag_node_number(self, number: u64) -> Option<u64> {
         Some(number ^ self.xor_mask()).filter(|number| number & DAEMON_NUMBER_MASK == 0)
     }
@@ -86,7 +86,7 @@ pub(in crate::fuse) fn earlier_daemon_error() -> Error {
     Error::new(Kind::Stale, "the file was opened before the daemon restarted (open it again)")
 }
 
-/// A FORGET of this inode number tells an event loop to rest during a hand-over. No real inode has it.
+/// A FORGET of this inode number tells an event loop to stop reading during a hand-over. No real inode has it.
 pub(in crate::fuse) const PARK_EVENT_LOOP_INODE: u64 = u64::MAX;
 
 #[cfg(test)]

@@ -49,7 +49,7 @@ impl fmt::Debug for MissingDirectoryCreator {
 pub(super) enum InheritedDirectoryState {
     Pending,
     Adopted(NodeId),
-    /// The directory was adopted and then deleted. This daemon still knows the number, and the next will not.
+    /// The directory was found in the store and later deleted. This daemon still knows the number, and the next will not.
     Deleted(NodeId),
     Struck,
 }
@@ -75,7 +75,7 @@ struct InheritedDirectoryStates {
     by_position: Vec<InheritedDirectoryState>,
     adopted: SplitMap<NodeId, JournalEntryIndex>,
     pending: usize,
-    /// Struck numbers that the journal still lists.
+    /// Inode numbers that have become invalid, but that the journal for the next daemon still lists.
     unwritten: Vec<u64>,
 }
 
@@ -90,20 +90,20 @@ pub(in crate::fuse) struct InheritedInodes {
     top: NodeId,
     pub(super) places: JournalDirectoryIndex,
     states: RwLock<InheritedDirectoryStates>,
-    /// If this is set, a directory that the store lacks stays pending, and is passed on to the next daemon.
+    /// If this is set, a directory that the store lacks stays unresolved, and its number is passed on to the next daemon.
     make_missing: Option<MissingDirectoryCreator>,
     files: HashMap<u64, NodeId>,
     /// The open files that the store lacks. They are passed on to the next daemon if `make_missing` is set.
     pub(super) missing_files: Vec<(u64, JournalParentAndName<'static>)>,
     /// The targets of renames that a crash interrupted, where only the next daemon's store can tell whether they happened.
     pub(super) undecided_moves: Vec<(u64, JournalParentAndName<'static>)>,
-    /// The incarnation that marked the earlier daemon's readdir cookies. `None` unless that daemon handed over cleanly.
+    /// Which daemon tagged the kernel's readdir cookies. `None` unless the last daemon handed over cleanly.
     pub(in crate::fuse) cookies: Option<Incarnation>,
     /// Free names that directories were moved away from. The kernel may have missed the last move.
     pub(in crate::fuse) vacated: Vec<(NodeId, Box<[u8]>)>,
-    /// The thread and the flags of each open that the earlier daemon sent into a retry.
+    /// The thread and the flags of each open that the earlier daemon answered with ESTALE, so that the kernel retries it.
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,
-    /// Who searched each directory. A stand-in passes this on, since only the real store knows the true permissions.
+    /// Which users searched each directory. A stand-in store passes this on, since only the real one knows the permissions.
     pub(super) searches: LookupUsersByDirectory,
     pub(super) puts: UnfinishedPuts,
 }
@@ -122,7 +122,7 @@ fn find_node_at_journal_place(
     path_to(places, place)?.iter().try_fold(top, |dir, name| records.child(dir, name))
 }
 
-/// The names that lead from the root of the mount to a place.
+/// The names that lead from the root of the mount to an entry, given as its parent's inode number and its encoded name.
 fn path_to(places: &JournalDirectoryIndex, (mut parent, word): (u64, &str)) -> Option<Vec<Vec<u8>>> {
     let mut words = vec![word];
     while parent != ROOT.0 {
@@ -136,7 +136,7 @@ fn path_to(places: &JournalDirectoryIndex, (mut parent, word): (u64, &str)) -> O
 }
 
 impl InheritedInodes {
-    /// Reads `text`, an earlier daemon's journal of a mount whose root is `top`.
+    /// Reads `text`, an earlier daemon's list of the inode numbers that the kernel has. `top` is the root of the mount.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(in crate::fuse) fn from_journal_text(
         store: &crate::store::Store,
@@ -214,7 +214,7 @@ impl InheritedInodes {
         known
     }
 
-    /// The directories that a stand-in let some user search, although the store's permissions deny that to the user.
+    /// The directories that a user could search under the fallback store, although the real store's permissions deny it.
     fn directories_searched_without_permission(&self, searches: &LookupUsersByDirectory) -> HashSet<u64> {
         let stored = |number| {
             if number == ROOT.0 {
@@ -252,7 +252,7 @@ impl InheritedInodes {
         self.states.read().by_position[at as usize]
     }
 
-    /// Finds the nodes of a pending directory and of its ancestors. No other function adopts a directory.
+    /// Finds the nodes of an inherited directory and of its ancestors. No other function ties an old number to a node.
     fn resolve_directory_and_ancestors(
         &self,
         at: JournalEntryIndex,
@@ -288,7 +288,7 @@ impl InheritedInodes {
         above
     }
 
-    /// Asks the store for a pending directory whose parent is known.
+    /// Looks up in the store an inherited directory that is still unresolved, and whose parent is known.
     fn find_in_store(
         &self,
         parent: NodeId,
@@ -316,7 +316,7 @@ impl InheritedInodes {
         find().map_or(missing, InheritedDirectoryState::Adopted)
     }
 
-    /// Adopts or strikes a pending directory, unless another thread has done so. Returns its state afterwards.
+    /// Ties an unresolved directory to its node or invalidates it, unless another thread was first. Returns its state.
     fn record_resolved_state(
         &self,
         at: JournalEntryIndex,
@@ -375,7 +375,7 @@ impl InheritedInodes {
             .is_some_and(|at| self.state(at) == InheritedDirectoryState::Pending)
     }
 
-    /// The inode number that a directory has inherited, if any.
+    /// The inode number that an earlier daemon gave this directory, if any.
     pub(in crate::fuse) fn inherited_number_of(&self, id: NodeId) -> Option<u64> {
         if self.has_unresolved_directories() && self.records.is_directory(id) {
             self.resolve_entry_with_path_of(id);
@@ -411,33 +411,33 @@ impl InheritedInodes {
         (0..self.places.end()).filter(|at| self.places.is_current(*at)).map(|at| self.places.number(at))
     }
 
-    /// How many directories are not struck.
+    /// How many inherited directory numbers are still valid, resolved or not.
     pub(super) fn valid_directory_count(&self) -> usize {
         let states = self.states.read();
         states.pending + states.adopted.len()
     }
 
-    /// Whether the journal lists a node by an inherited number.
+    /// Whether the inode journal lists a node under the number that an earlier daemon gave it.
     pub(super) fn is_listed_by_inherited_number(&self, id: NodeId) -> bool {
         let at = self.inherited_number_of(id).and_then(|number| self.places.find_by_inode_number(number));
         at.is_some_and(|at| self.state(at) == InheritedDirectoryState::Adopted(id))
     }
 
-    /// Notes that an adopted directory is deleted. Returns whether the journal listed it by its inherited number until now.
+    /// Notes that an inherited directory is deleted. Returns whether the journal listed it by its old number until now.
     pub(super) fn note_deleted(&self, id: NodeId) -> bool {
         let Some(at) = self.position_of(id) else { return false };
         let state = &mut self.states.write().by_position[at as usize];
         std::mem::replace(state, InheritedDirectoryState::Deleted(id)) == InheritedDirectoryState::Adopted(id)
     }
 
-    /// Strikes a number if it is still pending.
+    /// Invalidates an inherited inode number, unless it has been resolved to a node already.
     pub(in crate::fuse) fn invalidate_if_unresolved(&self, number: u64) {
         if let Some(at) = self.places.find_by_inode_number(number) {
             self.record_resolved_state(at, InheritedDirectoryState::Struck);
         }
     }
 
-    /// Strikes the inherited directory with this parent and name, unless the store still has it there.
+    /// Invalidates the number of the inherited directory with this parent and name, unless the store still has it there.
     pub(super) fn invalidate_name_unless_in_store(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.find_by_parent_and_name((parent, &encode(name))) {
             self.resolve_directory_and_ancestors(at, DirectoryResolveCause::Check);
@@ -445,14 +445,14 @@ impl InheritedInodes {
         }
     }
 
-    /// Strikes the pending directories whose parent's number `is_parent` accepts. Their descendants then fail to resolve.
+    /// Invalidates the unresolved directories whose parent's number `is_parent` accepts, and thus their descendants.
     pub(super) fn invalidate_unresolved_children(&self, is_parent: impl Fn(u64) -> bool) {
         for at in (0..self.places.end()).filter(|at| is_parent(self.places.parent_and_name(*at).0)) {
             self.record_resolved_state(at, InheritedDirectoryState::Struck);
         }
     }
 
-    /// The numbers that were struck since the last call.
+    /// Takes the inherited inode numbers that were invalidated since the last call.
     pub(super) fn take_invalidated_numbers(&self) -> Vec<u64> {
         std::mem::take(&mut self.states.write().unwritten)
     }
@@ -467,7 +467,7 @@ impl InheritedInodes {
         self.missing_files.iter().find(|(missing, _)| *missing == number).map(|(_, place)| place.parent)
     }
 
-    /// The files that were open when the earlier daemon let go, by their numbers.
+    /// The files that were open when the earlier daemon released the mount, with their inode numbers.
     pub(super) fn open_files(&self) -> impl Iterator<Item = (u64, NodeId)> {
         self.files.iter().map(|(number, id)| (*number, *id))
     }

@@ -32,27 +32,27 @@ use crate::store::{NOWHERE, NodeId, UserAndGroups};
 
 /// The file begins with the offset of its text. So one small write replaces the text atomically.
 const TEXT_OFFSET_HEADER_BYTES: u64 = 8;
-/// Where the text begins at the earliest. Before it are the notes of `takeover/backing_notes.rs` and the page of `postponed.rs`.
+/// The lowest offset of the journal's lines. Before it are the list of backing files and the page of postponed lines.
 const MIN_TEXT_OFFSET: u64 = postponed::PAGE_END;
-/// A rewrite begins when the journal has this many lines more than twice its valid ones.
+/// The journal is compacted when it has this many lines more than twice its valid ones.
 const EXCESS_LINES_BEFORE_REWRITE: usize = 4096;
-/// The lines that one step of a rewrite repeats. Look-ups wait meanwhile.
+/// How many valid lines one step of the journal's compaction writes again. Look-ups wait meanwhile.
 const LINES_PER_REWRITE_STEP: usize = 256;
 /// Most lines are shorter than this.
 const USUAL_LINE_BYTES: usize = 128;
 
-/// The journal's file, and the state of its text.
+/// The in-memory file that tells the next daemon which inode numbers the kernel has, and the state of its text.
 #[derive(Debug)]
 pub(super) struct Journal {
     file: File,
     length: u64,
     lines: usize,
     postponed: PostponedJournalLines,
-    /// The directories that this daemon has added to the inherited ones.
+    /// The listed directories whose inode numbers this daemon gave out, as opposed to an earlier daemon.
     directories: BTreeSet<NodeId>,
     /// The nodes that the kernel may have cached. `None` if the kernel supports the FUSE epoch, and so needs no list.
     cached: Option<BTreeSet<NodeId>>,
-    /// How many directories are being renamed. No line is repeated meanwhile, since it might name the old place.
+    /// How many directories are being renamed. Compaction pauses meanwhile, since it might write a directory's old path.
     moving: usize,
     pub(super) searches: LookupUsersByDirectory,
     rewrite: Option<JournalRewriteProgress>,
@@ -62,17 +62,17 @@ pub(super) struct Journal {
 
 tables!(Journal { directories, cached, searches });
 
-/// The progress of a rewrite.
+/// The progress of a compaction, which appends all valid lines again in steps, and then drops the text before them.
 #[derive(Debug, Clone, Copy)]
 struct JournalRewriteProgress {
     /// The offset of the new text. The old text stays valid until the new one is complete.
     begin: u64,
-    /// The next inherited directory to repeat. These come first, so the oldest stay in front.
+    /// The next inherited directory whose line is written again. These come first, so the oldest stay in front.
     inherited: JournalEntryIndex,
-    /// The last directory, and the last node of `Journal::cached`, whose line was repeated.
+    /// The last directory, and the last node of `Journal::cached`, whose line was written again.
     directory: NodeId,
     cached: NodeId,
-    /// The sequence number of the last unfinished put whose line was repeated.
+    /// The sequence number of the last unfinished put whose line was written again.
     put: u64,
 }
 
@@ -90,7 +90,7 @@ fn text_of(lines: &[InodeJournalLine<'_>]) -> String {
     text
 }
 
-/// Reads the journal that an earlier daemon has left, including its postponed lines.
+/// Reads the inode journal that an earlier daemon has left, including the lines that it had buffered and not appended.
 pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
     Ok(read_text_tail(file, u64::MAX)? + &postponed::read_earlier_daemons_unwritten_lines(file)?)
 }
@@ -100,8 +100,8 @@ pub(in crate::fuse) fn has_clean_hand_over_line(file: &File) -> bool {
     read_text_tail(file, 128).is_ok_and(|text| lines::readdir_cookie_incarnation(&text).is_some())
 }
 
-/// Erases what is between the head and [`MIN_TEXT_OFFSET`], where a daemon up to version 0.7 had its text.
-/// That includes the page of postponed lines, so this must come before the first request.
+/// Erases what is between the header and [`MIN_TEXT_OFFSET`], where a daemon up to version 0.7 had its text. That includes
+/// the page of buffered lines, so this must come before the first request.
 pub(in crate::fuse) fn erase_before_text(file: &File) -> std::io::Result<()> {
     erase(file, TEXT_OFFSET_HEADER_BYTES..MIN_TEXT_OFFSET)
 }
@@ -152,7 +152,7 @@ impl Journal {
         self.append(&text_of(lines));
     }
 
-    /// Notes changes of the unfinished puts.
+    /// Writes lines about puts whose temporary file is not renamed yet. They are buffered in a shared page if they fit.
     pub(super) fn write_unfinished_put_lines(&mut self, lines: &[InodeJournalLine<'_>]) {
         if self.has_ended {
             return;
@@ -198,7 +198,7 @@ impl InodeNumberMap {
         self.place_of(id, true).map(|place| InodeJournalLine::At(self.number(id).0, place))
     }
 
-    /// Writes the lines of the inherited directories at `positions` again, as part of a rewrite.
+    /// Writes the lines of the inherited directories at `positions` again, as part of the journal's compaction.
     fn rewrite_inherited_directory_lines(
         &self,
         journal: &mut Journal,
@@ -225,7 +225,7 @@ impl InodeNumberMap {
         journal.write(&others);
     }
 
-    /// Begins a rewrite, or takes its next step.
+    /// Begins or continues the journal's compaction, which appends the valid lines again and then drops the old text.
     fn advance_journal_rewrite(&self, journal: &mut Journal) {
         let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
             journal.lines = 0;
@@ -275,7 +275,7 @@ impl InodeNumberMap {
         }
     }
 
-    /// Takes one step of a rewrite, if most lines are outdated. Every function that outdates a line must call this.
+    /// Takes one step in compacting the journal, if most lines are outdated. Whatever outdates a line must call this.
     pub(super) fn compact_journal_if_outdated(&self, journal: &mut Journal) {
         let inherited = self.inherited.valid_directory_count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
@@ -312,10 +312,10 @@ impl InodeNumberMap {
         }
     }
 
-    /// Notes the inherited directories that were struck.
+    /// Writes to the journal which inherited directory numbers have become invalid.
     pub(in crate::fuse) fn journal_invalidated_directories(&self) {
         let Some(mut journal) = self.lock_journal().filter(|journal| !journal.has_ended) else { return };
-        // A rewrite takes several steps for each 256 lines here, so that it catches up with them.
+        // Write a quarter of a compaction step's lines at a time, so that the compaction catches up with them.
         for numbers in self.inherited.take_invalidated_numbers().chunks(LINES_PER_REWRITE_STEP / 4) {
             journal.write(&numbers.iter().copied().map(InodeJournalLine::Gone).collect::<Vec<_>>());
             self.compact_journal_if_outdated(&mut journal);
@@ -340,7 +340,7 @@ impl InodeNumberMap {
         }
     }
 
-    /// Notes that a stand-in is about to look up a name in `dir` for a user.
+    /// Writes to the journal that a user searches `dir` in a stand-in store, so that the real store can check it later.
     pub(in crate::fuse) fn journal_stand_in_directory_search(&self, dir: NodeId, user: UserAndGroups) {
         let Some(mut journal) = self.lock_journal() else { return };
         let line = journal.searches.add(self.number(dir).0, user);
@@ -419,7 +419,7 @@ impl InodeNumberMap {
         })
     }
 
-    /// Writes the line `meanwhile` for a listed directory, runs `change`, and then writes the directory's new place.
+    /// Runs `change`, which moves a directory. If the journal lists it, writes `meanwhile` before and its new path after.
     fn journal_around_directory_move(
         &self,
         id: NodeId,

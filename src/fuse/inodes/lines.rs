@@ -29,7 +29,7 @@ impl JournalParentAndName<'_> {
     }
 }
 
-/// The start of the journal's last line after a clean hand-over. The incarnation that marked the readdir cookies follows.
+/// The start of the journal's last line after a clean hand-over. The daemon number in the readdir cookies follows.
 const CLEAN_HAND_OVER_PREFIX: &str = "in order, listings ";
 
 /// The journal's last line at a clean hand-over.
@@ -37,7 +37,7 @@ pub(super) fn clean_hand_over_line(cookies: Incarnation) -> String {
     format!("{CLEAN_HAND_OVER_PREFIX}{}\n", cookies.0)
 }
 
-/// The incarnation that marked the readdir cookies. `None` unless the journal ends with the line of a clean hand-over.
+/// The daemon number with which readdir cookies are tagged. `None` unless the journal ends with a clean hand-over.
 pub(super) fn readdir_cookie_incarnation(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
     last.strip_prefix(CLEAN_HAND_OVER_PREFIX)?.parse().ok().map(Incarnation)
@@ -46,9 +46,9 @@ pub(super) fn readdir_cookie_incarnation(text: &str) -> Option<Incarnation> {
 /// One line of the journal. A later line about the same inode number overrides an earlier one.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum InodeJournalLine<'a> {
-    /// The inode is at this place, and replaces any inode that was there before.
+    /// The inode has this parent and name, and replaces any inode that was there before.
     At(u64, JournalParentAndName<'a>),
-    /// The directory is about to move to this place. After a crash, it has moved if its old name is free.
+    /// The directory is about to move to this parent and name. After a crash, it has moved if its old name is free.
     Moving(u64, JournalParentAndName<'a>),
     /// The inode number is no longer valid.
     Gone(u64),
@@ -56,13 +56,13 @@ pub(super) enum InodeJournalLine<'a> {
     Cached(u64),
     /// A thread's open with these flags was answered with ESTALE.
     Refused { tid: u32, flags: i32 },
-    /// A stand-in has let this user look up a name in the directory.
+    /// While a stand-in store served in place of the real one, this user has looked up a name in the directory.
     Searched(u64, UserAndGroups),
     /// The state of a put through a temporary file. `None` says that it has ended.
     Put(HashedKeyPath, Option<UnfinishedPutState>),
-    /// A directory is about to be renamed, so its puts may be under either path.
+    /// A directory is about to be renamed, so the unfinished puts below it may be under either path.
     PutsMoving(DirectoryMove),
-    /// That rename has ended, and the puts are listed under their true path.
+    /// A directory's rename has ended, and the unfinished puts below it are listed under their true path.
     PutsSettled(DirectoryMove),
 }
 

@@ -37,14 +37,14 @@ pub(super) struct InodeNumberMap {
     records: Arc<Records>,
     top: NodeId,
     incarnation: Incarnation,
-    /// The highest slot that the kernel has got from this daemon. A higher one is a number of an earlier lap.
+    /// The highest index slot in an inode number from this daemon. A higher one comes from 128 or more daemons ago.
     highest_slot: AtomicU32,
     /// The daemon whose readdir cookies are still valid.
     cookies: Incarnation,
     inherited: InheritedInodes,
     /// The journal for the next daemon. `None` if no other daemon can take the connection over.
     journal: Option<Mutex<Journal>>,
-    /// The unfinished puts. This lock is taken after that of the journal, and before that of the store's index.
+    /// The puts whose temporary file is not renamed yet. Lock this after the journal, and before the store's index.
     puts: Mutex<UnfinishedPutsAndRenames>,
     /// Whether the journal lists every inode. If it does not, a lookup need not take the journal's lock.
     journals_all: AtomicBool,
@@ -55,7 +55,7 @@ pub(super) struct InodeNumberMap {
 tables!(InodeNumberMap { inherited, journal, puts } except { tree, removing, records });
 
 impl InodeNumberMap {
-    /// The inode numbers of a connection that ends with this daemon, and so has no journal.
+    /// Creates the map for a connection that ends with this daemon, and so records no numbers for a successor.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
         InodeNumberMap {
@@ -75,7 +75,7 @@ impl InodeNumberMap {
         }
     }
 
-    /// The inode numbers of a supervised connection. Reads the last daemon's journal from `file`, and continues it.
+    /// Creates the map for a supervised connection. Reads the last daemon's inode numbers from `file`, and appends its own.
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn from_previous_daemons_journal(
         store: &crate::store::Store,
@@ -88,7 +88,7 @@ impl InodeNumberMap {
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
         let mut inherited = InheritedInodes::from_journal_text(store, top, &text, make_missing);
         drop(text);
-        // An interim daemon lists nothing, so a listing that has begun goes on under the next daemon.
+        // The daemon that serves while the store opens lists nothing, so a begun listing goes on under the next daemon.
         let keeps_cookies = store.tree().are_old_readdir_cookies_valid()
             || store.disk().path_of_store_being_opened().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
@@ -135,7 +135,7 @@ impl InodeNumberMap {
         &self.inherited
     }
 
-    /// Resolves the inherited directory that had this name, if any. Call this before a request uses the name.
+    /// Gives the directory of this name its earlier daemon's inode number, if any. Call it before a request uses the name.
     pub(super) fn resolve_inherited_directory_name(&self, dir: NodeId, name: &[u8]) {
         if self.inherited.has_unresolved_directories() {
             self.inherited.resolve_directory_by_name(self.number(dir).0, name);
@@ -143,7 +143,7 @@ impl InodeNumberMap {
         }
     }
 
-    /// Strikes the pending directories that a removal has taken from these tenants.
+    /// Invalidates the earlier daemons' numbers of unresolved directories that a removal has deleted from these tenants.
     pub(super) fn invalidate_inherited_of_removed_tenants(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_unresolved_directories() {
             let emptied = tenants.filter(|dir| !self.removing.will_restore_directories_at(*dir));
@@ -153,7 +153,7 @@ impl InodeNumberMap {
         self.journal_invalidated_directories();
     }
 
-    /// The daemon whose readdir cookies are valid in a directory.
+    /// The sequence number of the daemon whose readdir cookies are valid in a directory.
     pub(super) fn readdir_cookie_incarnation(&self, dir: NodeId) -> Incarnation {
         if dir == ROOT { self.incarnation } else { self.cookies }
     }
@@ -191,7 +191,7 @@ impl InodeNumberMap {
         own.or_else(|| self.inherited.directory_for_request(ino.0)).unwrap_or(NOWHERE)
     }
 
-    /// The number without this daemon's mark, if it is a virtual file's.
+    /// If `ino` belongs to a file in `.fencefs`, returns it without the bits that identify this daemon.
     pub(super) fn untagged_virtual_file_number(&self, ino: INodeNo) -> Option<u64> {
         self.incarnation.untag_own_number(ino.0).filter(|number| number & VIRTUAL_BIT != 0)
     }

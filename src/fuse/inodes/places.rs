@@ -1,4 +1,4 @@
-//! The text of a journal, indexed by number and by place.
+//! An earlier daemon's journal of inode numbers, indexed by number and by *place*, which is a parent and a name.
 //!
 //! Clients wait while this index is built. So it allocates nothing for a line, and asks neither the store
 //! nor the kernel.
@@ -49,14 +49,14 @@ impl JournalDirectoryEntry {
     }
 }
 
-/// What a journal says besides the places of directories.
+/// What an earlier daemon's inode journal says besides the parents and names of directories.
 #[derive(Default)]
 pub(super) struct JournalFactsBesidesPlaces<'a> {
     /// The files that were open.
     pub(super) files: HashMap<u64, JournalParentAndName<'a>>,
     /// The targets of the renames that the journal shows as begun but not ended.
     pub(super) moving: HashMap<u64, JournalParentAndName<'a>>,
-    /// The entries with the old places of renamed directories.
+    /// The entries with the old parents and names of renamed directories.
     pub(super) origins: Vec<JournalEntryIndex>,
     pub(super) refused_opens: Vec<(u32, i32)>,
     pub(super) searches: LookupUsersByDirectory,
@@ -100,7 +100,7 @@ impl JournalDirectoryIndex {
         (places, notes)
     }
 
-    /// Applies a line that gives no directory's place, and that follows the entries before `end`.
+    /// Applies a journal line that gives no directory's parent and name. It came after the entries before `end`.
     fn apply_non_directory_line<'a>(
         &mut self,
         line: InodeJournalLine<'a>,
@@ -130,7 +130,7 @@ impl JournalDirectoryIndex {
         }
     }
 
-    /// Gives a number a new place.
+    /// Gives the directory with this inode number a new parent and name.
     pub(super) fn set_parent_and_name(&mut self, number: u64, place: &JournalParentAndName<'_>) {
         self.push(&InodeJournalLine::At(number, place.clone()).to_string(), number, place);
         self.add_to_hash_tables(self.end() - 1..self.end());
@@ -150,7 +150,7 @@ impl JournalDirectoryIndex {
         self.by_place.push(self.hasher.hash_one((place.parent, &*place.word)));
     }
 
-    /// Links new entries into both hash tables. Each outdates the previous entry with the same number or the same place.
+    /// Links new entries into both hash tables. Each outdates the last entry with its inode number, or its parent and name.
     fn add_to_hash_tables(&mut self, new: Range<JournalEntryIndex>) {
         self.by_number.link_into_buckets(new.clone());
         self.by_place.link_into_buckets(new.clone());
@@ -167,7 +167,7 @@ impl JournalDirectoryIndex {
         }
     }
 
-    /// The entries of a number, the newest first.
+    /// The journal's entries with this inode number, the newest first.
     fn entries_with_number(&self, number: u64) -> impl Iterator<Item = JournalEntryIndex> {
         self.by_number.with_hash(self.hasher.hash_one(number)).filter(move |at| self.number(*at) == number)
     }
@@ -295,7 +295,7 @@ mod tests {
     fn the_last_word_counts() {
         assert_eq!(current("d 5 1 a\nx 5\n"), "");
         assert_eq!(current("d 5 1 a\nx 5\nd 5 1 b\n"), "d 5 1 b\n");
-        // A directory that is made again displaces the old number, also if that is struck only later.
+        // A directory that is made again displaces the old number, also if that is invalidated only later.
         assert_eq!(current("d 5 1 a\nd 6 1 a\n"), "d 6 1 a\n");
         assert_eq!(current("d 5 1 a\nd 6 1 a\nx 5\n"), "d 6 1 a\n");
         assert_eq!(current("d 5 1 a\nm 5 1 b\nd 5 1 b\nd 6 1 a\n"), "d 5 1 b\nd 6 1 a\n");

@@ -11,13 +11,13 @@ use crate::os::shared_words::SharedAtomicMapping;
 
 const WORD_BYTES: usize = size_of::<u64>();
 const PAGE_BYTES: usize = 4096;
-/// Where the page begins and ends in the journal's file.
+/// The offset, in the inode journal's file, of the page that buffers lines which are not appended yet.
 pub(in crate::fuse) const PAGE_START: u64 = PAGE_END - PAGE_BYTES as u64;
 pub(super) const PAGE_END: u64 = 8 << 20;
 /// How many bytes of lines fit in the page, after its offset and length.
 const MAX_POSTPONED_TEXT_BYTES: usize = PAGE_BYTES - 2 * WORD_BYTES;
 
-/// The lines of this daemon that are not written yet.
+/// The inode journal's lines that are buffered in a mapped page, until the next write appends them to the file.
 #[derive(Debug)]
 pub(super) struct PostponedJournalLines {
     text: String,

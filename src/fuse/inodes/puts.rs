@@ -1,4 +1,4 @@
-//! Changes the list of unfinished puts, and the journal with it.
+//! Updates the list of puts whose temporary file is not renamed yet, and the journal that passes it to the next daemon.
 //!
 //! The store renames a directory without the list's lock. So each use of the list first reads the current paths of the
 //! directories that are being renamed, and moves their puts to those paths.
@@ -19,7 +19,7 @@ use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
 use crate::store::tree::KeyTree;
 
-/// The list, and the directories that are being renamed, each with the path under which its puts are listed.
+/// The unfinished puts, and the directories that are being renamed, each with the path under which its puts are listed.
 #[derive(Debug, Default)]
 pub(super) struct UnfinishedPutsAndRenames {
     pub(super) list: UnfinishedPuts,
@@ -51,7 +51,7 @@ struct LockedUnfinishedPuts<'a> {
 }
 
 impl LockedUnfinishedPuts<'_> {
-    /// The path of a directory, or `None` if it is gone. Also updates the list for renames up to that same moment.
+    /// The hashed path of a directory, or `None` if it is gone. Also moves the listed puts of directories renamed by now.
     fn path_of(&mut self, dir: NodeId) -> Option<HashedKeyPath> {
         let moving = self.puts.moving.iter().map(|(id, _)| *id);
         let mut paths = paths_of(self.tree, moving.chain([dir])).into_iter();
@@ -116,8 +116,8 @@ impl InodeNumberMap {
         }
     }
 
-    /// Locks the list, and returns an entry's name in it. The path is read first, since all puts would otherwise
-    /// queue behind one that waits for the store's index.
+    /// Locks the list of unfinished puts, and returns an entry's hashed path. The path is read first, since all puts would
+    /// otherwise queue behind one that waits for the store's index.
     fn lock_puts_and_hash_path(&self, at: &EntryName) -> Option<(LockedUnfinishedPuts<'_>, HashedKeyPath)> {
         let ended_moves = self.ended_moves.load(Ordering::Acquire);
         let name = paths_of(&self.tree, [at.dir].into_iter()).pop()??.join(&at.name);

@@ -1,7 +1,7 @@
-//! Who has looked up names in each directory of a stand-in.
+//! Which users have looked up names in each directory of a stand-in, the fallback store that serves for the real one.
 //!
-//! A stand-in's directory may admit a user whom the store's directory of that path does not. That user may still hold what
-//! it found there, so the store's daemon adopts no inode below such a directory.
+//! A stand-in's directory may admit a user whom the real directory of that path does not. That user may still hold what it
+//! found there, so the real store's daemon invalidates all inherited inode numbers below such a directory.
 
 use std::collections::HashMap;
 

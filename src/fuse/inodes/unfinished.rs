@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use super::put_name::HashedKeyPath;
 
-/// Beyond this many puts, the oldest is forgotten. A dropped file's put stays listed until its name is used again.
+/// Beyond this many unfinished puts, the oldest is forgotten. A deleted file stays listed until its name is used again.
 const MAX_TRACKED_PUTS: usize = 65_536;
 /// The most path components of all listed names together. Only very deep directories reach this bound.
 const MAX_TOTAL_PATH_COMPONENTS: usize = 16 * MAX_TRACKED_PUTS;
@@ -24,7 +24,7 @@ pub(in crate::fuse) enum TempFileDataLoss {
     Certain,
 }
 
-/// The state of an unfinished put.
+/// The state of a put whose temporary file is not renamed or unlinked yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::fuse) struct UnfinishedPutState {
     pub(in crate::fuse) loss: TempFileDataLoss,
@@ -68,7 +68,7 @@ impl UnfinishedPutState {
         UnfinishedPutState { was_closed: true, ..self }
     }
 
-    /// The state after a writer has lost its open file.
+    /// The state after a writer's open file has become unusable, so that some of its writes may have failed.
     pub(in crate::fuse) fn after_writer_lost_its_file(self) -> UnfinishedPutState {
         UnfinishedPutState { loss: self.loss.max(TempFileDataLoss::Possible), ..self }
     }

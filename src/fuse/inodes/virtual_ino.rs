@@ -20,7 +20,7 @@ pub(crate) enum VirtualFile {
     ByKey = 5,
     Fleet = 6,
     Events = 7,
-    /// The listening socket of a lending channel (`loads/channels.rs`). Its `scope` only tells it from other sockets.
+    /// The socket on which a client receives descriptors (`loads/channels.rs`). Its `scope` only tells sockets apart.
     Socket = 8,
 }
 
@@ -39,7 +39,7 @@ pub(crate) const NAMES: [(&[u8], VirtualFile); 7] = [
 pub(crate) struct VirtualIno {
     pub(crate) what: VirtualFile,
     pub(crate) scope: u32,
-    /// Tells apart the inodes of one control file. It is less than `INODES_PER_CONTROL_FILE` (`virtual_files/twins.rs`).
+    /// Tells apart the inodes of one control file, one for each concurrent writer. It is below `INODES_PER_CONTROL_FILE`.
     pub(crate) twin: u16,
 }
 
@@ -64,12 +64,12 @@ impl VirtualIno {
         VirtualIno { what, scope: (number >> 8) as u32, twin: twin as u16 }
     }
 
-    /// The number of the file, which its twins share.
+    /// The inode number that programs see. It is the same for all the inodes that a control file has for its writers.
     pub(crate) fn number_shared_by_aliases(self) -> u64 {
         VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
     }
 
-    /// The number of this twin. It takes the free bits on both sides of the scope.
+    /// The number that is unique to this one of a control file's inodes. `twin` fills the free bits around `scope`.
     fn number_of_this_alias(self) -> u64 {
         let twin = u64::from(self.twin);
         self.number_shared_by_aliases() | twin >> 4 << 40 | (twin & 0xf) << 4
@@ -106,7 +106,7 @@ impl InodeNumberMap {
         INodeNo(self.incarnation().tag_number_for_kernel(v.number_of_this_alias()))
     }
 
-    /// The scope number of a directory: 0 for the root of the mount.
+    /// The value of [`VirtualIno::scope`] for a directory's `.fencefs`: its index slot, or 0 for the root of the mount.
     pub(crate) fn tenant_slot_of_directory(&self, dir: NodeId) -> u32 {
         if dir == self.mount_root_node() { 0 } else { dir.slot() }
     }

@@ -36,7 +36,7 @@ use crate::os::notify;
 use crate::scope::Scope;
 use crate::store::{NodeId, ROOT};
 
-/// Registers the callbacks that the store runs when it accepts a removal, and when it reopens the removed tenants.
+/// Registers the callbacks that the store runs when it accepts a removal, and when the tenants accept changes again.
 pub(in crate::fuse) fn register_removal_callbacks(cache: &Arc<KernelCache>) {
     let accepted = Arc::downgrade(cache);
     let opened = Arc::downgrade(cache);

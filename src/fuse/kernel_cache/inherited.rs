@@ -21,12 +21,12 @@ use crate::os::notify;
 use crate::sync::spawn;
 
 const DIRECTORIES_PER_BATCH: usize = 1024;
-/// An inode's number is struck only if the kernel still lacks the inode after this time. A client thread that had no
-/// processor may apply the last daemon's answer late.
+/// An inherited inode number is invalidated only if the kernel still lacks the inode after this time. A client thread that
+/// had no processor may apply the last daemon's answer late.
 const ABSENT_INODE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const INVALIDATION_PASS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How many directories are invalidated and adopted before the first request.
+/// How many directories of earlier daemons are invalidated and tied to their nodes before the first request.
 fn directory_count_invalidated_at_start() -> usize {
     fail::fail_point!("inherit.lazily", |_| 0);
     4096
@@ -39,7 +39,7 @@ pub(in crate::fuse) fn start_invalidating_inherited(
     let mut first: Vec<u64> = cache.inodes.inherited().directory_numbers().collect();
     let rest = first.split_off(directory_count_invalidated_at_start().min(first.len()));
     cache.invalidate_first_inherited_directories(&invalidator, first);
-    // An interim daemon leaves the rest to the next one, and the processors to the opening of the store.
+    // A daemon that only serves until the store is open leaves the rest to the next one, to spare the processors.
     if rest.is_empty() || cache.disk.path_of_store_being_opened().is_some() {
         return Ok(());
     }
@@ -90,7 +90,7 @@ impl KernelCache {
         self.inodes.journal_invalidated_directories();
     }
 
-    /// Invalidates and adopts those of the directories that the kernel has cached. Returns the numbers of the others.
+    /// Invalidates the inherited directories that the kernel has cached, and ties them to nodes. Returns the other numbers.
     fn invalidate_and_adopt_cached_directories(
         &self,
         invalidator: &Invalidator,

@@ -31,7 +31,7 @@ pub(in crate::fuse) enum Invalidation {
     Inode { ino: INodeNo },
     /// Invalidates nothing. Its sender is dropped once all earlier invalidations are done.
     Settled { _tell: mpsc::Sender<()> },
-    /// Invalidates nothing. The job runs once all earlier invalidations of its lane are done.
+    /// Invalidates nothing. The job runs once all earlier invalidations in its tenant's queue are done.
     Then(Job),
 }
 

@@ -1,7 +1,7 @@
-//! A queue of invalidations with one lane for each tenant.
+//! One queue of kernel cache invalidations for each tenant.
 //!
-//! An invalidation can wait long for a directory's lock in the kernel. Lanes keep their order and run on separate threads, so only
-//! that directory's tenant waits behind it.
+//! An invalidation can wait long for a directory's lock in the kernel. The queues keep their order and run on separate
+//! threads, so only that directory's tenant waits behind it.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -15,17 +15,17 @@ use crate::error::Result;
 use crate::os::device::Number;
 use crate::workers::pool::Pool;
 
-/// Most lanes that run at once.
+/// The most tenants whose invalidation queues are worked off at once, each by one thread.
 const MAX_CONCURRENT_LANES: usize = 32;
 
 /// The most entries that are sent as one batch. Batching pays because each hand-off wakes two threads.
 const MAX_ENTRIES_PER_BATCH: usize = 16;
 
-/// Identifies a lane by its tenant's number. `None` is the lane for inodes of no tenant.
+/// Identifies an invalidation queue by its tenant's number. `None` is the queue for inodes of no tenant.
 pub(super) type TenantQueueId = Option<u32>;
 
 pub(super) struct TenantInvalidationQueues {
-    /// The queued invalidations of each lane. A lane is in this map while a thread drains it, or is about to.
+    /// Each tenant's queued invalidations. A queue is in this map while a thread drains it, or is about to.
     waiting: Mutex<HashMap<TenantQueueId, VecDeque<Invalidation>>>,
     run: Box<dyn Fn(Invalidation) + Send + Sync>,
     pool: Pool,
@@ -33,7 +33,7 @@ pub(super) struct TenantInvalidationQueues {
 
 tables!(TenantInvalidationQueues { waiting, pool });
 
-/// Starts a queue whose invalidations go to a connection.
+/// Starts the tenants' invalidation queues for a FUSE connection, with threads called `name`.
 pub(super) fn start(
     name: &str,
     notifier: Notifier,
@@ -61,21 +61,21 @@ impl TenantInvalidationQueues {
         Ok(Arc::new(TenantInvalidationQueues { waiting: Mutex::default(), run: Box::new(run), pool }))
     }
 
-    pub(super) fn push(self: &Arc<Self>, lane: TenantQueueId, invalidation: Invalidation) {
+    pub(super) fn push(self: &Arc<Self>, queue_id: TenantQueueId, invalidation: Invalidation) {
         let mut waiting = self.waiting.lock();
         if let Invalidation::Settled { _tell: tell } = &invalidation {
-            // `Settled` must wait for every lane, so each busy lane gets a copy.
+            // `Settled` must wait for every tenant's queue, so each busy queue gets a copy.
             return waiting
                 .values_mut()
-                .for_each(|lane| lane.push_back(Invalidation::Settled { _tell: tell.clone() }));
+                .for_each(|queued| queued.push_back(Invalidation::Settled { _tell: tell.clone() }));
         }
         drop(waiting);
-        self.add(lane, |queued| queued.push_back(invalidation));
+        self.add(queue_id, |queued| queued.push_back(invalidation));
     }
 
-    /// Queues an invalidation ahead of all others in its lane.
-    pub(super) fn push_front(self: &Arc<Self>, lane: TenantQueueId, invalidation: Invalidation) {
-        self.add(lane, |queued| queued.push_front(invalidation));
+    /// Queues an invalidation ahead of all others of its tenant.
+    pub(super) fn push_front(self: &Arc<Self>, queue_id: TenantQueueId, invalidation: Invalidation) {
+        self.add(queue_id, |queued| queued.push_front(invalidation));
     }
 
     /// Whether any invalidation is queued or under way.
@@ -83,36 +83,36 @@ impl TenantInvalidationQueues {
         !self.waiting.lock().is_empty()
     }
 
-    /// Takes the first `count` invalidations out of a lane that has more than `limit`.
+    /// Takes the first `count` invalidations out of a tenant's queue, if that has more than `limit`.
     pub(super) fn take_front_if_over_limit(
         &self,
-        lane: TenantQueueId,
+        queue_id: TenantQueueId,
         limit: usize,
         count: usize,
     ) -> Vec<Invalidation> {
         let mut waiting = self.waiting.lock();
-        let queued = waiting.get_mut(&lane).filter(|queued| queued.len() > limit.max(count));
+        let queued = waiting.get_mut(&queue_id).filter(|queued| queued.len() > limit.max(count));
         queued.map(|queued| queued.drain(..count).collect()).unwrap_or_default()
     }
 
-    fn add(self: &Arc<Self>, lane: TenantQueueId, add: impl FnOnce(&mut VecDeque<Invalidation>)) {
+    fn add(self: &Arc<Self>, queue_id: TenantQueueId, add: impl FnOnce(&mut VecDeque<Invalidation>)) {
         let mut waiting = self.waiting.lock();
-        match waiting.entry(lane) {
+        match waiting.entry(queue_id) {
             Entry::Occupied(busy) => add(busy.into_mut()),
             Entry::Vacant(idle) => {
                 add(idle.insert(VecDeque::new()));
                 drop(waiting);
-                let lanes = Arc::clone(self);
+                let queues = Arc::clone(self);
                 self.pool
-                    .run(move || std::iter::from_fn(|| lanes.pop_merging_entries(lane)).for_each(&lanes.run));
+                    .run(move || std::iter::from_fn(|| queues.pop_merging_entries(queue_id)).for_each(&queues.run));
             }
         }
     }
 
-    /// Takes a lane's next invalidation, merging adjacent entries that have no job. An empty lane is removed.
-    fn pop_merging_entries(&self, lane: TenantQueueId) -> Option<Invalidation> {
+    /// Takes a tenant's next invalidation, merging adjacent entries that have no follow-up job. An empty queue is removed.
+    fn pop_merging_entries(&self, queue_id: TenantQueueId) -> Option<Invalidation> {
         let mut waiting = self.waiting.lock();
-        let queued = waiting.get_mut(&lane)?;
+        let queued = waiting.get_mut(&queue_id)?;
         let mut entries = Vec::new();
         while entries.len() < MAX_ENTRIES_PER_BATCH
             && let Some(Invalidation::Entry { parent, name, then: None }) = queued.front_mut()
@@ -122,7 +122,7 @@ impl TenantInvalidationQueues {
         }
         let next = if entries.is_empty() { queued.pop_front() } else { Some(Invalidation::Entries(entries)) };
         if next.is_none() {
-            waiting.remove(&lane);
+            waiting.remove(&queue_id);
         }
         next
     }

@@ -60,7 +60,7 @@ impl KernelCache {
         if self.listed.lock().get(&dir).is_some_and(Option::is_some) {
             return;
         }
-        // A change from here on deletes this note, and the listing then does not count as the first.
+        // A change of the directory from here on removes it from `listed`, so this listing does not count as the first.
         self.note_listing_cached(dir);
         if may_be_cached {
             self.drop_first_page_of_listing(self.inodes.number(dir));

@@ -37,22 +37,22 @@ use crate::tables::SplitMap;
 const SAMPLE_ONE_IN: u64 = 16;
 /// This many missing names are allowed however small the store is. The kernel frees them within 10 ms.
 const MIN_NEGATIVE_ENTRY_LIMIT: u64 = 8192;
-/// After this time the next drop may begin, even if the kernel has not ended the last one.
+/// After this time the kernel may be asked again to drop its unused entries, even if it has not finished the last time.
 const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(600);
-/// The least time between two drops, since one tenant's misses cost every tenant its cached names.
-/// A longer one would let a storm of misses leave more than the kernel frees within 20 ms.
+/// The least time between two drops of all unused entries, since one tenant's misses cost every tenant its cached names. A
+/// longer one would let a storm of misses leave more than the kernel frees within 20 ms.
 const PAUSE_BETWEEN_DROPS: Duration = Duration::from_millis(250);
 
-/// The missing names that the kernel may remember.
+/// Estimates, from a sample, how many negative entries the kernel has cached.
 #[derive(Default)]
 pub(super) struct NegativeEntryTracker {
     hasher: DefaultHashBuilder,
-    /// The hashes of the sampled names, since the last drop.
+    /// The hashes of the sampled missing names, since the kernel last dropped its unused entries.
     sample: Arc<Mutex<SplitMap<u64, ()>>>,
     /// The mountpoint, and the number of the connection.
     mount: OnceLock<(PathBuf, u32)>,
     is_dropping: Arc<AtomicBool>,
-    /// When the last drop has ended.
+    /// When the kernel last finished dropping its unused entries.
     dropped_at: Arc<Mutex<Option<Instant>>>,
 }
 

@@ -126,7 +126,7 @@ pub(super) struct KernelCache {
     maps_uncached: AtomicBool,
     /// Set while a hand-over waits for closes.
     is_catching_up_paused: AtomicBool,
-    /// Each request that waits for a fence holds a clone of this.
+    /// Each request that waits for a removal to end holds a clone of this, so its reference count counts them.
     fenced_requests: Arc<()>,
     /// The invalidations that removals could not wait for, each with the directory of a tenant in its scope.
     overdue: Mutex<Vec<(NodeId, mpsc::Receiver<()>)>>,
@@ -240,8 +240,8 @@ impl KernelCache {
         }
     }
 
-    /// Runs `then`, the answer to a writer's close or to its batch of links, once the kernel has forgotten the entries `linked`. It waits for
-    /// other entries too if the tenant's invalidations have fallen behind.
+    /// Runs `then`, the answer to a writer's close or to its batch of links, once the kernel has forgotten the entries
+    /// `linked`. It waits for other entries too if the tenant's invalidations have fallen behind.
     ///
     /// Each invalidation needs its directory's lock in the kernel, and gets it no more often than any one writer. So the
     /// writers must wait at a point where they hold no lock, or the queue would grow for as long as they write.
@@ -310,7 +310,7 @@ impl KernelCache {
         receiver.recv_timeout(wait) != Err(mpsc::RecvTimeoutError::Timeout)
     }
 
-    /// Whether a removal has closed the fence of a node's tenant.
+    /// Whether a removal is under way in a node's tenant, and blocks changes there.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
         self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_fence_closed(&tenant_epoch))
     }
@@ -354,8 +354,8 @@ impl KernelCache {
         self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(parent), name, then });
     }
 
-    /// A job that tells the store if the kernel has dropped a directory that it got from an earlier daemon. FORGET cannot tell, since
-    /// that daemon's count of references is unknown.
+    /// A job that tells the store if the kernel has dropped a directory that it got from an earlier daemon. FORGET cannot
+    /// tell, since that daemon's count of references is unknown.
     fn job_to_detect_dropped_inherited_dir(&self, id: NodeId, number: u64) -> Option<Job> {
         let device = self.device()?;
         let tree = Arc::clone(&self.tree);
@@ -389,7 +389,7 @@ impl KernelCache {
         self.replaced.lock().contains(&id)
     }
 
-    /// Call this after lowering a node's lookup count. If the kernel has dropped the inode, the notes about it are deleted.
+    /// Call this after lowering a node's lookup count. If the kernel has dropped the inode, this deletes its cache state.
     pub(super) fn drop_notes_if_inode_forgotten(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().inherited_number_of(id) {

@@ -22,14 +22,14 @@ use crate::store::{NodeId, ROOT};
 use crate::sync::Mutex;
 use crate::workers::pool::Job;
 
-/// How long one entry may take before its directory counts as locked, if a request waits for a fence.
+/// How long one entry's invalidation may take before its directory counts as locked by a call that awaits the removal.
 const ONE_ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
 /// If no pruned node is released for this long, a removal takes the remaining nodes to be in use.
 const PRUNED_NODE_FORGET_TIMEOUT: Duration = Duration::from_millis(2);
 
 const NODES_PER_PRUNE_BATCH: usize = 4096;
 
-/// How long a removal waits for all its entries.
+/// How long a removal waits for the kernel to invalidate all of the removed entries.
 fn all_entries_invalidation_timeout() -> Duration {
     fail::fail_point!("removal.patient", |_| Duration::from_secs(3600));
     Duration::from_secs(1)
@@ -124,8 +124,8 @@ impl KernelCache {
         forgotten
     }
 
-    /// Waits until all senders of `forgotten` are gone, and returns whether they are. A slow entry ends the wait if
-    /// a request waits for a fence, since that request may hold the entry's lock.
+    /// Waits until all senders of `forgotten` are gone, and returns whether they are. A slow invalidation ends the wait if
+    /// some request waits for a removal, since that request may hold the lock of the entry's directory.
     fn wait_until_forgotten(&self, forgotten: &Receiver<()>) -> bool {
         let deadline = Instant::now() + all_entries_invalidation_timeout();
         let may_be_locked = || Arc::strong_count(&self.fenced_requests) > 1;
@@ -143,7 +143,7 @@ impl KernelCache {
         }
     }
 
-    /// Waits for the invalidations that removals could not wait for, in the tenants whose fences have reopened since.
+    /// Waits for the invalidations that removals could not wait for, in the tenants that accept changes again by now.
     pub(super) fn await_invalidations_left_by_removals(&self) {
         let mut overdue = self.overdue.lock();
         let opened: Vec<_> = overdue.extract_if(.., |(tenant, _)| !self.is_being_removed(*tenant)).collect();
@@ -153,12 +153,12 @@ impl KernelCache {
         }
     }
 
-    /// Counts a request as waiting for a fence, until the result is dropped.
+    /// Counts a request as waiting for a removal to end, until the result is dropped.
     pub(in crate::fuse) fn count_request_held_at_fence(&self) -> Arc<()> {
         Arc::clone(&self.fenced_requests)
     }
 
-    /// Drops this cache's notes about deleted nodes.
+    /// Forgets what is known about the kernel's cached listings, entries and pages of deleted nodes.
     pub(in crate::fuse) fn drop_state_of_deleted_nodes(&self, gone: &[NodeId]) {
         for id in gone {
             self.replaced.lock().remove(id);

@@ -1,6 +1,6 @@
-//! Passes the store's events on: deleted entries, shortened times to live, emptied tenants and reopened fences.
+//! Passes the store's events on: deleted entries, shortened times to live, emptied tenants and ended removals.
 //!
-//! The listening thread must not wait for a kernel lock, whose holder may itself be waiting for a fence to open. So
+//! The listening thread must not wait for a kernel lock, whose holder may itself be waiting for a removal to end. So
 //! invalidations that need such a lock go to other threads.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::sync::{Mutex, spawn};
 use crate::workers::Workers;
 use crate::workers::pool::Pool;
 
-/// Starts the thread that hands the store's events to the kernel.
+/// Starts the thread that turns the store's events, such as evictions, into invalidations of the kernel's cache.
 pub(in crate::fuse) fn start_forwarding_store_events(
     cache: &Arc<KernelCache>,
     workers: &Arc<Workers>,

@@ -1,6 +1,5 @@
 //! `LookupCounter` counts the kernel's references to nodes.
-//! The counts are in the store's index.
-//! It calls no other room.
+//! The counts are in the store's index. It calls no other component.
 //!
 //! The kernel gives its references back with FORGET.
 
@@ -18,7 +17,7 @@ use crate::store::NodeId;
 use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
-/// The largest BATCH_FORGET that an event loop handles itself. When the kernel drops its cache, one can have a million nodes.
+/// The largest BATCH_FORGET that an event loop handles itself. One can have a million nodes if the kernel drops its cache.
 const MAX_EVENT_LOOP_BATCH_FORGET: usize = 4096;
 
 /// Raises a node's lookup count for each reply that names the node, and lowers it at FORGET.

@@ -1,11 +1,11 @@
-//! `impl Filesystem`: each request is handed to the room that serves it.
+//! `impl Filesystem`: each request is handed to the component that serves it.
 //!
 //! # Rules for handlers
 //!
 //! - A handler gets the filesystem only from `Dispatcher::begin_timed_request`. That function returns a guard, which counts
 //!   the request as being handled. If the request hangs, the daemon sees this count and wakes another event
 //!   loop.
-//! - A handler screens its request before it changes or answers anything, so that a stand-in can hold or refuse it.
+//! - A handler screens its request before it changes or answers anything, so that a fallback store can hold or refuse it.
 //! - The event loop never invalidates a directory entry. An invalidation takes the directory's lock in the
 //!   kernel, and the holder of that lock may be waiting for the event loop. A request that needs an
 //!   invalidation therefore queues it together with its reply (`run_after_entry_invalidated`). The event loop may
@@ -106,7 +106,7 @@ impl RequestGuard<'_> {
         }
     }
 
-    /// The caller of a request that is never part of a retry.
+    /// The caller of a request that is never part of the kernel's retry after ESTALE.
     fn caller_outside_retry(&self, req: &Request) -> Caller {
         self.tickets.match_request_to_retry(
             self.count_request_and_get_caller(req),
@@ -115,7 +115,7 @@ impl RequestGuard<'_> {
         )
     }
 
-    /// The caller of a request about `ino`, which may be part of a retry.
+    /// The caller of a request about `ino`, which may be part of the kernel's retry after ESTALE.
     fn caller_of_possible_retry(&self, req: &Request, call: RetriedCallKind, ino: INodeNo) -> Caller {
         self.tickets.match_request_to_retry(
             self.count_request_and_get_caller(req),
@@ -148,7 +148,7 @@ impl RequestGuard<'_> {
         }
     }
 
-    /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, unless a stand-in holds or refuses it.
+    /// Calls `serve` for a LOOKUP of `name` in `ino`, or a GETATTR of `ino`, unless a fallback store holds or refuses it.
     fn screen_for_stand_in_and_serve<R: Send + 'static>(
         &self,
         who: Caller,
@@ -163,7 +163,7 @@ impl RequestGuard<'_> {
         screen.screen_path_walk(who, ino, name, reply, fail, move |reply| serve(&resolver, reply));
     }
 
-    /// MKDIR, MKNOD or SYMLINK.
+    /// Serves MKDIR, MKNOD or SYMLINK.
     fn make_entry(
         &self,
         locked: DirectoryLockingRequest,
@@ -188,7 +188,7 @@ impl RequestGuard<'_> {
         );
     }
 
-    /// UNLINK or RMDIR.
+    /// Serves UNLINK or RMDIR.
     fn remove_entry(
         &self,
         req: &Request,
@@ -224,7 +224,7 @@ macro_rules! known {
     };
 }
 
-/// In a stand-in, returns from a handler whose request must wait or fail (`control/stand_in.rs`).
+/// While a stand-in store serves in place of the real one, returns from a handler whose request must wait or fail.
 macro_rules! screen {
     ($fs:ident, $req:ident, $reply:ident, $asked:expr, $about:expr) => {
         let screened = match &$fs.stand_in {
@@ -509,7 +509,7 @@ impl Filesystem for Dispatcher {
             );
         }
         if who.arrival != RouteToInode::First {
-            // A retry skips the gate, because only this daemon has the state that its first attempt prepared.
+            // A retry does not wait for a hand-over, because only this daemon has the state from its first attempt.
             return fs.opener.open(who, ino, flags, reply);
         }
         fs.gate.admit_or_hold_open(who, HeldRequestKind::Open, reply, ReplyOpen::error, move |reply| {
@@ -654,7 +654,7 @@ impl Filesystem for Dispatcher {
                     None => (WriteDataOrigin::Cached, flags.0),
                 };
                 fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
-                // Prepare here, since an uncached writer sends no GETXATTR. Another loop takes its next request.
+                // Create the next put's file here: an uncached writer sends no GETXATTR. Another loop serves it meanwhile.
                 if offset == 0 && !fs.opens.is_passthrough() {
                     fs.publisher.precreate_next_staging_file();
                 }

@@ -1,6 +1,6 @@
-//! `Fs` builds the parts and the rooms, lowest first, and keeps them for the dispatcher.
+//! `Fs` builds the shared tables and the components, lowest first, and keeps them for the dispatcher.
 //!
-//! This module is private, so no room can name `Fs`.
+//! This module is private, so no component can name `Fs`.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -39,14 +39,14 @@ use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
 use crate::workers::Workers;
 
-/// The filesystem, shared by the event loops. The rooms are dropped from the highest down, and the store last.
+/// The filesystem, shared by the event loops. Its components are dropped from the highest down, and the store last.
 pub(in crate::fuse) struct Fs {
     pub(crate) idmap: IdmappedMountSupport,
     /// Whether the kernel has sent INIT.
     pub(crate) is_greeted: AtomicBool,
     pub(crate) hand_over: Arc<HandOver>,
     pub(crate) event_loops: Arc<EventLoops>,
-    /// `None` unless this daemon serves a stand-in.
+    /// Holds or refuses requests while a stand-in store serves in place of the real one. Otherwise it is `None`.
     pub(crate) stand_in: Option<Arc<StandInScreen>>,
     pub(crate) opener: Arc<FileOpener>,
     pub(crate) resolver: Arc<NameResolver>,
@@ -81,7 +81,7 @@ tables!(Fs {
 });
 
 impl Fs {
-    /// Builds all rooms. No kernel is connected yet.
+    /// Builds all components of the filesystem. No kernel is connected yet.
     pub(in crate::fuse) fn new(
         removals: Arc<Removals>,
         settings: &MountSettings,

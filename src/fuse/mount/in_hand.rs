@@ -1,7 +1,7 @@
 //! A handler's only way to the filesystem.
 //!
-//! Any request can block its event loop for as long as the disk hangs. A standby loop is woken only if that request is
-//! counted as running (`workers/standby.rs`). So [`Dispatcher`] lends the filesystem only with a guard that counts it.
+//! Any request can block its event loop for as long as the disk hangs. A sleeping loop is woken only if that request is
+//! counted as running (`workers/standby.rs`). So [`Dispatcher`] gives out the filesystem only with a guard that counts it.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock, Weak};
@@ -16,7 +16,7 @@ use crate::workers::request::{CurrentRequestGuard, Request, RequestContext};
 /// What the event loops call. `dispatch.rs` has its handlers.
 pub(super) struct Dispatcher(Arc<Fs>);
 
-/// A guard that lends the filesystem to a handler, and counts its request as running until it is dropped.
+/// A guard that gives a handler access to the filesystem, and counts its request as running until it is dropped.
 pub(super) struct RequestGuard<'a> {
     fs: &'a Arc<Fs>,
     context: Option<CurrentRequestGuard>,

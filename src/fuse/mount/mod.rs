@@ -1,4 +1,4 @@
-//! Starts a mount, runs its session, and ends it without hanging. This folder lies above all rooms, and alone knows `Fs`.
+//! Starts a mount, runs its session, and ends it without hanging. This folder builds all components, and alone knows `Fs`.
 
 mod dispatch;
 mod fs;
@@ -38,7 +38,7 @@ use crate::sync::{Condvar, Mutex};
 use fs::Fs;
 use in_hand::Dispatcher;
 
-/// Lets the rooms' tests name the private `Fs`.
+/// Lets the tests of other modules name the private `Fs`.
 #[cfg(test)]
 pub(super) type TestFs = Fs;
 
@@ -197,7 +197,7 @@ impl Mount {
         self.fs.publisher.set_defers_temp_files(defers);
     }
 
-    /// Turns lending on, or notes for the status why it is off. Called before [`Mount::run`].
+    /// Starts passing records' descriptors to clients, or notes for the status why it cannot. Called before [`Mount::run`].
     pub(crate) fn set_lending(&self, users: Result<LendingNamespace>) {
         let refusal =
             users.and_then(|users| self.fs.lender.start_lending(&users)).err().map(|e| e.to_string());
@@ -256,7 +256,7 @@ impl Mount {
         let journal = takeover.as_ref().map(Takeover::journal_file).transpose()?;
         let notes = takeover.as_ref().map(Takeover::journal_file).transpose()?;
         let was_served = takeover.as_ref().is_some_and(Takeover::had_earlier_daemon);
-        // The journal's inode identifies the connection. Both live equally long, and the kernel reuses connection numbers.
+        // The inode of the supervisor's journal file identifies the connection, whose own number the kernel may reuse.
         let identity = journal.as_ref().map(|journal| os::stat(journal).map(|attr| attr.ino)).transpose()?;
         let inodes = match takeover.as_mut().zip(journal) {
             Some((takeover, journal)) => InodeNumberMap::from_previous_daemons_journal(

@@ -34,7 +34,7 @@ impl NodeView {
             }
             return self.attr_of_pending_write(id, &own);
         }
-        // The end of a removal may bring directories back. Check this first, since the fence may open at any moment.
+        // The end of a removal may bring directories back. Check this first, since the removal may end at any moment.
         let may_change = self.cache.is_being_removed(id);
         if let Some(attr) = self.tree.attr(id)? {
             let ttl = if may_change { ZERO_TTL } else { self.cache_ttl(id) };
@@ -71,15 +71,15 @@ impl NodeView {
         })
     }
 
-    /// The open overwrite that shares the inode of an empty value. The inode must keep that writer's length in the kernel: a shorter one
-    /// would drop the pages that it has changed through a map.
+    /// The open overwrite that shares the inode of an empty value. The inode must keep that writer's length in the kernel:
+    /// a shorter one would drop the pages that it has changed through mmap.
     fn overwrite_sharing_empty_inode(&self, id: NodeId, size_bytes: u64) -> Option<Arc<PendingWrite>> {
         (size_bytes == 0 && self.cache.supports_direct_io_mmap())
             .then(|| self.writes.overwrites_of(id, |w| w.uses_old_values_inode() && w.is_open()).pop())?
     }
 
-    /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller. They keep the length
-    /// that the inode's readers or an overwriter's map depend on.
+    /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller. They keep
+    /// the length that the inode's readers or an overwriter's mmap depend on.
     pub(crate) fn attr_keeping_length_of_open_inode(
         &self,
         id: NodeId,
@@ -174,7 +174,7 @@ impl NodeView {
         attr
     }
 
-    /// The attributes of the value in an open inode's file, with the length of its span if it has one.
+    /// The attributes of an open inode's value. If the value is only a part of its file, the length is that of the part.
     pub(crate) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
         let file = open.file.file_after_write_unless_on_event_loop()?;
         let Some(span) = open.span else { return os::stat(&**file) };
@@ -189,7 +189,7 @@ impl NodeView {
         }
     }
 
-    /// The record that an attached value was copied into since its open. Readers switch to it, so they see edits in place.
+    /// The record into which a Mooncake value was copied since its open. Readers switch to it, so they see edits in place.
     pub(crate) fn record_copied_from_attached_value<'a>(
         &self,
         open: &'a OpenInode,
@@ -204,7 +204,7 @@ impl NodeView {
         Ok(open.moved.get())
     }
 
-    /// Invalidates the inode of a value that was changed through the inode that it has replaced.
+    /// Invalidates the new inode of an overwritten key, after its writer has changed the value through the old inode.
     pub(crate) fn invalidate_new_inode(&self, writing: &PendingWrite) {
         self.cache.invalidate_attributes(writing.node);
         // Do not wait for this invalidation: the kernel holds the writer's inode lock, which an earlier one may need.

@@ -1,6 +1,5 @@
 //! `NodeView` resolves a node for one caller: which file the caller means by it, and that file's attributes.
-//! It owns no state.
-//! It may call the room `LookupCounter`.
+//! It owns no state, and may call the component `LookupCounter`.
 
 mod attr;
 mod statfs;

@@ -1,4 +1,4 @@
-//! STATFS: the room that is left.
+//! STATFS: the space that is left.
 //!
 //! # What df shows (docs/reference/capacity.md)
 //!

@@ -1,7 +1,8 @@
 //! Which file a caller means by an inode, and the other files that count as the same one.
 //!
-//! A key and the values that are staged under its name act as one file, as on ext4. A publication merges the key's attributes into its
-//! value (`store/writing/inherit.rs`). Until then, and if the key is evicted first, each file needs its own copy of a change.
+//! A key and the values staged under its name act as one file, as on ext4. Publishing merges the key's attributes into its
+//! value (`store/writing/inherit.rs`). Until then, and if the key is evicted first, each file needs its own copy of a
+//! change.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(crate) enum RequestTargetFile {
 }
 
 impl RequestTargetFile {
-    /// The subject's file, or `None` if the store must be asked for it.
+    /// The open file that the request applies to, or `None` if the store must be asked for it.
     pub(crate) fn file(self) -> Option<Arc<File>> {
         match self {
             RequestTargetFile::Staged(writing) => Some(Arc::clone(writing.file.file_without_waiting())),
@@ -39,7 +40,7 @@ impl RequestTargetFile {
         }
     }
 
-    /// Changes the attribute `name` of the subject's file. Returns `None` if the store must be asked for that file.
+    /// Changes the extended attribute `name` of this file. Returns `None` if the store must be asked for the file.
     ///
     /// A publication replaces the attributes that are not marked as the writer's own. So none may run between
     /// the change and the mark.
@@ -85,7 +86,7 @@ impl NodeView {
     pub(crate) fn target_file_for_caller(&self, who: Caller, id: NodeId) -> RequestTargetFile {
         let unlinked = || match self.opens.open_inode_of(id) {
             _ if self.tree.is_named(id) => None,
-            // The mount must never change an attached file, even after it has lost its name.
+            // The mount must never change an attached Mooncake file, even after it has lost its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.file_without_waiting())),
             None => self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file),
         };
@@ -95,7 +96,7 @@ impl NodeView {
             .unwrap_or(RequestTargetFile::Key)
     }
 
-    /// The subject of a change. Fails if a removal has taken the staged or unlinked file.
+    /// The file that the caller's change of an inode applies to. Fails if a removal has taken the staged or unlinked file.
     pub(crate) fn target_file_to_change(&self, who: Caller, id: NodeId) -> Result<RequestTargetFile> {
         let subject = self.target_file_for_caller(who, id);
         match (&subject, self.opens.open_inode_of(id)) {

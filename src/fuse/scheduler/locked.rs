@@ -20,33 +20,33 @@ use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::store::{NOWHERE, NameChangePrework, ROOT};
 use crate::workers::pool::PoolJobKind;
 
-/// The timeout of a wait for a backlog, which in effect has none because each of its steps makes progress.
+/// The timeout of a mkdir's or rename's wait for preparatory work. It is endless in effect, as each step makes progress.
 const BACKLOG_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl RequestScheduler {
-    /// Runs a request as [`RequestScheduler::schedule`] does, and waits for its fence and its `backlog` without the kernel's locks if it can.
+    /// Like [`Self::schedule`], but tries to wait for a removal or the preparatory `backlog` without the kernel's locks.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
-    pub(crate) fn schedule_under_dir_lock<Room: Scheduled, R: Send + 'static, T>(
+    pub(crate) fn schedule_under_dir_lock<Component: Scheduled, R: Send + 'static, T>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         locked: DirectoryLockingRequest,
         backlog: Option<NameChangePrework>,
         plan: SchedulingPlan,
         reply: R,
-        run: impl Run<Room, R, T>,
-        answer: impl Finish<Room, R, T>,
+        run: impl Run<Component, R, T>,
+        answer: impl Finish<Component, R, T>,
     ) {
         let [dir, _] = locked.dirs;
         let stage =
             self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
-        // A call that the previous daemon sent ESTALE looks new but has no retry left. It may queue for one fence wait.
+        // A call that got ESTALE from the previous daemon looks new but has no retry left. It may queue for `--fence-wait`.
         let may_be_inherited = self.inodes.follows_another_daemon()
             && self.locked.age() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
         let is_retry = stage.is_some();
         if may_retry && let Some(backlog) = backlog {
             return answer(
-                room,
+                component,
                 reply,
                 Err(self.request_retry_to_unlock_dirs(
                     locked,
@@ -57,36 +57,36 @@ impl RequestScheduler {
         let waits = plan.waits
             && !matches!(stage, Some(EstaleRetryStage::TimedOut))
             && !self.locked.has_recent_timeout_in(dir);
-        let answer = move |room: &Arc<Room>, reply: R, done: Result<T>| match done {
+        let answer = move |component: &Arc<Component>, reply: R, done: Result<T>| match done {
             // If a removal has overtaken the request, the ESTALE for that spends the call's one retry too.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
-                let stale = room.scheduler().request_retry_to_unlock_dirs(
+                let stale = component.scheduler().request_retry_to_unlock_dirs(
                     locked,
                     EstaleRetryStage::Sent(RequestHoldCause::Fence(dir)),
                 );
-                answer(room, reply, Err(stale));
+                answer(component, reply, Err(stale));
             }
             Err(e) if e.kind() == Kind::Stale && is_retry => {
-                answer(room, reply, Err(Error::new(Kind::Busy, "another removal has overtaken the call")));
+                answer(component, reply, Err(Error::new(Kind::Busy, "another removal has overtaken the call")));
             }
             done => {
                 if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
-                    let scheduler = room.scheduler();
+                    let scheduler = component.scheduler();
                     scheduler
                         .locked
                         .fail_waits_in_directory_until(dir, Instant::now() + scheduler.settings.fence_wait);
                 }
-                answer(room, reply, done);
+                answer(component, reply, done);
             }
         };
         let plan = SchedulingPlan { waits: waits && !may_retry, ..plan };
-        let Some(backlog) = backlog else { return self.schedule(room, plan, reply, run, answer) };
-        self.park_until_obstacle_clears(room, RequestHoldCause::Backlog(backlog), move |room, _| {
-            room.scheduler().schedule(room, plan, reply, run, answer)
+        let Some(backlog) = backlog else { return self.schedule(component, plan, reply, run, answer) };
+        self.park_until_obstacle_clears(component, RequestHoldCause::Backlog(backlog), move |component, _| {
+            component.scheduler().schedule(component, plan, reply, run, answer)
         });
     }
 
-    /// Lets a CREATE through the gate of a hand-over, or has it wait there, without its directory's lock if it can.
+    /// Serves a CREATE, or has it wait while a hand-over blocks opens, without its directory's lock if it can.
     pub(crate) fn pass_create_through_hand_over_gate(
         &self,
         locked: DirectoryLockingRequest,
@@ -94,12 +94,12 @@ impl RequestScheduler {
         create: impl FnOnce(ReplyCreate) + Send + 'static,
     ) {
         if !locked.may_retry {
-            // The gate refuses a request with ESTALE, which works only if the kernel can retry the call.
+            // A hand-over refuses a held request with ESTALE, which works only if the kernel can retry the call.
             return create(reply);
         }
         let opener = Caller { call: locked.call, ..locked.who };
         // To wait unlocked, the retry needs a thread id to be recognised by, and must send a request before it takes the
-        // lock. A call that has reached a stand-in may have used its retry on the way there.
+        // lock. A call that has reached a fallback store's daemon may have used its retry on the way there.
         let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
         if !self.gate.is_closed() || !can_wait_unlocked {
             return self.gate.admit_or_hold_open(
@@ -110,7 +110,7 @@ impl RequestScheduler {
                 create,
             );
         }
-        // The next daemon inherits the ticket, if the retry arrives after the hand-over.
+        // Record the expected retry, so that the next daemon learns of it if it arrives after the hand-over.
         self.tickets.request_retry(opener, NOWHERE);
         reply.error(errno(&self.request_retry_to_unlock_dirs(locked, EstaleRetryStage::SentFromGate)));
     }
@@ -125,58 +125,58 @@ impl RequestScheduler {
         Error::new(Kind::Stale, "the call waits without its directory's lock")
     }
 
-    /// Runs a LOOKUP in `parent`, or a GETATTR. If it is the first request of a retry, it waits until the obstacle is gone.
-    pub(crate) fn run_walk_after_retry_obstacle<Room: Scheduled>(
+    /// Runs a LOOKUP in `parent`, or a GETATTR. If it begins an ESTALE retry, it first waits for what blocked the call.
+    pub(crate) fn run_walk_after_retry_obstacle<Component: Scheduled>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         tid: u32,
         parent: Option<INodeNo>,
-        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+        then: impl FnOnce(&Arc<Component>) + Send + 'static,
     ) {
         let sent = self.locked.with_retries(|retries| {
             retries.get(&tid)?.stage.is_awaiting_first_request().then(|| retries.remove(&tid))?
         });
-        let Some(LockingRequestRetry { locked, stage, .. }) = sent else { return then(room) };
-        let walk_on = move |room: &Arc<Room>, stage| {
-            let scheduler = room.scheduler();
+        let Some(LockingRequestRetry { locked, stage, .. }) = sent else { return then(component) };
+        let walk_on = move |component: &Arc<Component>, stage| {
+            let scheduler = component.scheduler();
             scheduler.locked.expect_retry(locked, stage);
             if let call @ RetriedCallKind::Open(_) = locked.call {
-                // The ticket tells an OPEN that the call has no retry left.
+                // Record the retry, so that the OPEN that follows knows that the call has no retry left.
                 scheduler.tickets.request_retry(Caller { call, ..locked.who }, NOWHERE);
             }
-            then(room);
+            then(component);
         };
         let is_unlocked = parent.is_none_or(|dir| !locked.dirs.contains(&dir));
         match stage {
             EstaleRetryStage::Sent(obstacle) if is_unlocked => {
-                self.park_until_obstacle_clears(room, obstacle, walk_on)
+                self.park_until_obstacle_clears(component, obstacle, walk_on)
             }
             EstaleRetryStage::SentFromGate if is_unlocked => {
-                let room = Arc::clone(room);
+                let component = Arc::clone(component);
                 let opener = Caller { call: locked.call, ..locked.who };
                 self.gate
-                    .admit_or_hold_create_retry(opener, move || walk_on(&room, EstaleRetryStage::Walking));
+                    .admit_or_hold_create_retry(opener, move || walk_on(&component, EstaleRetryStage::Walking));
             }
-            _ => walk_on(room, EstaleRetryStage::Walking),
+            _ => walk_on(component, EstaleRetryStage::Walking),
         }
     }
 
-    /// Parks `then` until a fence opens or `--fence-wait` is over, or until a backlog is worked off. A hand-over waits for neither.
-    fn park_until_obstacle_clears<Room: Scheduled>(
+    /// Runs `then` when a removal ends or `--fence-wait` is over, or when preparatory work is done. It delays no hand-over.
+    fn park_until_obstacle_clears<Component: Scheduled>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         mut obstacle: RequestHoldCause,
-        then: impl FnOnce(&Arc<Room>, EstaleRetryStage) + Send + 'static,
+        then: impl FnOnce(&Arc<Component>, EstaleRetryStage) + Send + 'static,
     ) {
         let wait = if matches!(obstacle, RequestHoldCause::Fence(_)) {
             self.settings.fence_wait
         } else {
             BACKLOG_WAIT
         };
-        let room = Arc::clone(room);
+        let component = Arc::clone(component);
         let mut then = Some(then);
         let attempt = move |is_last: bool| {
-            let scheduler = room.scheduler();
+            let scheduler = component.scheduler();
             let is_cleared = match &mut obstacle {
                 RequestHoldCause::Fence(dir) => {
                     !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.tree.is_fenced(dir))
@@ -188,15 +188,15 @@ impl RequestScheduler {
                 }
             };
             let stage = if is_cleared { EstaleRetryStage::Walking } else { EstaleRetryStage::TimedOut };
-            then.take_if(|_| is_cleared || is_last).map(|then| then(&room, stage)).is_some()
+            then.take_if(|_| is_cleared || is_last).map(|then| then(&component, stage)).is_some()
         };
         let fences = self.workers.fence_wait_queue();
-        // Passing an outdated count of fence changes makes the first attempt run at once.
+        // Passing an outdated change count makes the first attempt run at once.
         fences.park(fences.change_count().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
     }
 
     /// Plans a request for which the kernel has locked `dirs`. A request that holds the root's lock would block every
-    /// tenant, so it never waits for a fence. It runs on the pool, since making or removing a tenant syncs.
+    /// tenant, so it never waits for a removal. It runs on the pool, since making or removing a tenant syncs.
     pub(crate) fn plan_under_dir_lock(
         &self,
         DirectoryLockingRequest { dirs, .. }: DirectoryLockingRequest,

@@ -1,6 +1,6 @@
-//! `RequestScheduler` decides when and on which thread the work of a higher room runs.
-//! It is the only room that changes `DirectoryLockRetryTracker`.
-//! It may call the rooms `RetryTickets`, `ValuePublisher` and `NodeView`.
+//! `RequestScheduler` decides when and on which thread the work of a higher component runs.
+//! It is the only component that changes `DirectoryLockRetryTracker`.
+//! It may call the components `RetryTickets`, `ValuePublisher` and `NodeView`.
 
 mod locked;
 mod pending_close;
@@ -26,7 +26,7 @@ use crate::store::records::Records;
 use crate::store::tree::KeyTree;
 use crate::workers::Workers;
 
-/// Runs a request after the closes, writes and fences that it must wait for.
+/// Runs a request after the closes, writes and removals that it must wait for.
 pub(super) struct RequestScheduler {
     is_stand_in: bool,
     tickets: Arc<RetryTickets>,

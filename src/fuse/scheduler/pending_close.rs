@@ -1,7 +1,7 @@
 //! Waiting for a last close that may be on its way.
 //!
-//! The kernel sends the last RELEASE after close(2) has returned. A value that no FLUSH has published (one that is empty, or that a
-//! child of its opener wrote) is published then, and a request that names the key in between waits for that.
+//! The kernel sends the last RELEASE after close(2) has returned. A value that no FLUSH has published (one that is empty,
+//! or that a child of its opener wrote) is published then, and a request that names the key in between waits for that.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const FIRST_LAST_CLOSE_WAIT: Duration = Duration::from_millis(1);
 const MOST_LAST_CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 impl RequestScheduler {
-    /// Like [`Self::closing_writes_of_key`], plus the node's own write if an early-answered WRITE has not reached its file yet.
+    /// The writes that a request about a node must await: those being closed, and its own if a WRITE is still in flight.
     pub(crate) fn writes_to_await(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let own = self.opens.open_inode_of(id).and_then(|open| open.writing.clone());
         let mut closing = self.closing_writes_of_key(id);
@@ -50,7 +50,7 @@ impl RequestScheduler {
         closing.filter(|other| other.node != writing.node).collect()
     }
 
-    /// The writes that may be closing under a name, or in the directory of that name. They would block its removal.
+    /// The writes that may be closing under a name, or in the directory of that name. They would block an unlink or rmdir.
     pub(super) fn closing_writes_at_or_directly_in(
         &self,
         dir: NodeId,
@@ -65,25 +65,25 @@ impl RequestScheduler {
     }
 
     /// Runs `then` at once, or when the last closes that may be on their way have ended.
-    pub(crate) fn run_after_last_closes<Room: Scheduled>(
+    pub(crate) fn run_after_last_closes<Component: Scheduled>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         mut closing: Vec<Arc<PendingWrite>>,
-        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+        then: impl FnOnce(&Arc<Component>) + Send + 'static,
     ) {
         if closing.is_empty() {
-            return then(room);
+            return then(component);
         }
-        let room = Arc::clone(room);
+        let component = Arc::clone(component);
         self.workers.run_job_that_waits_for_request(move || {
             for writing in &closing {
                 writing.await_answered_writes();
             }
             closing.retain(|writing| writing.may_be_closing() || !writing.is_staged());
-            let scheduler = room.scheduler();
+            let scheduler = component.scheduler();
             scheduler.wait_for_close(&closing);
-            let room = Arc::clone(&room);
-            scheduler.workers.run_as(PoolJobKind::Lookup, move || then(&room));
+            let component = Arc::clone(&component);
+            scheduler.workers.run_as(PoolJobKind::Lookup, move || then(&component));
         });
     }
 
@@ -115,25 +115,25 @@ impl RequestScheduler {
         }
     }
 
-    /// The write of a handle, if an early-answered WRITE has not reached its file yet.
+    /// The pending write of a handle, if a WRITE that was answered early has not reached its file yet.
     pub(crate) fn unfinished_write_behind(&self, fh: FileHandle) -> Option<Arc<PendingWrite>> {
         self.opens.handle(fh.0)?.pending_write().filter(|writing| writing.file.has_write_in_flight()).cloned()
     }
 
-    /// Runs a request about a handle once its answered writes have ended. The event loop does not wait for that.
-    pub(crate) fn run_after_write_behind<Room: Send + Sync + 'static>(
+    /// Runs a request about a handle once its already answered WRITEs have reached the file. The event loop does not wait.
+    pub(crate) fn run_after_write_behind<Component: Send + Sync + 'static>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         fh: FileHandle,
-        then: impl FnOnce(&Arc<Room>) + Send + 'static,
+        then: impl FnOnce(&Arc<Component>) + Send + 'static,
     ) {
-        let Some(writing) = self.unfinished_write_behind(fh) else { return then(room) };
-        let room = Arc::clone(room);
+        let Some(writing) = self.unfinished_write_behind(fh) else { return then(component) };
+        let component = Arc::clone(component);
         // `PoolJobKind::Free` fits, since the request may be a RELEASE, and the awaited write needs no more space.
         self.workers.run_as(PoolJobKind::Free, move || {
             writing.await_answered_writes();
             drop(writing);
-            then(&room);
+            then(&component);
         });
     }
 }

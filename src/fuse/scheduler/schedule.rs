@@ -1,4 +1,4 @@
-//! How a request is run: on the event loop or on the pool, after the closes that it depends on, and again while a fence refuses it.
+//! Runs a request on the event loop or the pool, after the closes that it depends on, and again while a removal blocks it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ pub(crate) struct SchedulingPlan {
     pub(crate) on: RunOn,
     /// The kind of work that the request counts as on the pool.
     pub(crate) work: PoolJobKind,
-    /// Whether the request waits for a closed fence. It must not while the kernel holds the root directory's lock for it.
+    /// Whether the request waits for a removal that blocks it. It must not while the kernel holds the root's lock for it.
     pub(crate) waits: bool,
     /// The writes whose last close may be on its way, and must end first.
     pub(crate) after: Vec<Arc<PendingWrite>>,
@@ -46,18 +46,18 @@ impl SchedulingPlan {
     }
 }
 
-/// A room whose requests are scheduled. Their closures borrow it, so a request that stays on its event loop clones no `Arc`.
+/// A component whose requests are scheduled. Their closures borrow it, so a request on its event loop clones no `Arc`.
 pub(crate) trait Scheduled: Send + Sync + 'static {
     fn scheduler(&self) -> &RequestScheduler;
 }
 
 /// One attempt at a request. It borrows the reply, through which an open registers its backing file.
-pub(crate) trait Run<Room, R, T>: Fn(&Arc<Room>, &R) -> Result<T> + Send + 'static {}
-impl<Room, R, T, F: Fn(&Arc<Room>, &R) -> Result<T> + Send + 'static> Run<Room, R, T> for F {}
+pub(crate) trait Run<Component, R, T>: Fn(&Arc<Component>, &R) -> Result<T> + Send + 'static {}
+impl<Component, R, T, F: Fn(&Arc<Component>, &R) -> Result<T> + Send + 'static> Run<Component, R, T> for F {}
 
 /// Sends the result of the last attempt.
-pub(crate) trait Finish<Room, R, T>: FnOnce(&Arc<Room>, R, Result<T>) + Send + 'static {}
-impl<Room, R, T, F: FnOnce(&Arc<Room>, R, Result<T>) + Send + 'static> Finish<Room, R, T> for F {}
+pub(crate) trait Finish<Component, R, T>: FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static {}
+impl<Component, R, T, F: FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static> Finish<Component, R, T> for F {}
 
 /// How often a request that loses races is tried: a tenth of a second in all.
 const MOST_RACE_TRIES: u32 = 128;
@@ -79,30 +79,30 @@ pub(crate) fn retry_on_lost_race<T>(attempt: impl Fn() -> Result<T>) -> Result<T
 }
 
 impl RequestScheduler {
-    /// Runs a request by its plan. A request that a fence refuses ([`Kind::Busy`]) runs again whenever a fence opens, and a
-    /// last time when `--fence-wait` is over.
-    pub(crate) fn schedule<Room: Scheduled, R: Send + 'static, T>(
+    /// Runs a request by its plan. A request that a removal blocks ([`Kind::Busy`]) runs again whenever a removal ends, and
+    /// a last time when `--fence-wait` is over.
+    pub(crate) fn schedule<Component: Scheduled, R: Send + 'static, T>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         SchedulingPlan { on, work, waits, after }: SchedulingPlan,
         reply: R,
-        run: impl Run<Room, R, T>,
-        finish: impl Finish<Room, R, T>,
+        run: impl Run<Component, R, T>,
+        finish: impl Finish<Component, R, T>,
     ) {
         if !after.is_empty() {
             let plan = SchedulingPlan { on, work, waits, after: Vec::new() };
-            return self.run_after_last_closes(room, after, move |room| {
-                room.scheduler().schedule(room, plan, reply, run, finish)
+            return self.run_after_last_closes(component, after, move |component| {
+                component.scheduler().schedule(component, plan, reply, run, finish)
             });
         }
-        // Replacing or deleting an attached value syncs its bucket.
+        // Replacing or deleting a value of an attached Mooncake directory syncs the file that holds it.
         let may_sync = self.publisher.always_syncs() || self.store_settings.attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
         let seen = self.workers.fence_wait_queue().change_count();
         let done = match on {
-            RunOn::LoopIfCached => Some(at_once(|| run(room, &reply))),
+            RunOn::LoopIfCached => Some(at_once(|| run(component, &reply))),
             RunOn::Loop if self.workers.may_change_on_event_loop() => {
-                Some(self.workers.disk_wait_history().of(|| run_without_slow_work(|| run(room, &reply))))
+                Some(self.workers.disk_wait_history().of(|| run_without_slow_work(|| run(component, &reply))))
             }
             RunOn::Loop | RunOn::Pool => None,
         };
@@ -111,10 +111,10 @@ impl RequestScheduler {
             None => false,
             Some(Err(e)) if e.kind() == Kind::WouldWait || e.is_repeatable() => false,
             Some(Err(e)) if waits && e.kind() == Kind::Busy => true,
-            Some(done) => return finish(room, reply, done),
+            Some(done) => return finish(component, reply, done),
         };
         let deadline = Instant::now() + if waits { self.settings.fence_wait } else { Duration::ZERO };
-        let own = Arc::clone(room);
+        let own = Arc::clone(component);
         let mut unanswered = Some((reply, finish));
         let mut attempt: ParkedJob = Box::new(move |is_last| {
             let Some((reply, finish)) = unanswered.take() else { return true };
@@ -127,11 +127,11 @@ impl RequestScheduler {
         if is_fenced {
             return self.wait_for_fence(seen, deadline, attempt);
         }
-        let room = Arc::clone(room);
+        let component = Arc::clone(component);
         let slow = is_slow.then(|| self.workers.begin_slow_change());
         self.workers.run_as(work, move || {
             let _slow = slow;
-            let scheduler = room.scheduler();
+            let scheduler = component.scheduler();
             let seen = scheduler.workers.fence_wait_queue().change_count();
             let is_done = if on == RunOn::Loop {
                 scheduler.workers.disk_wait_history().of(|| attempt(!waits))
@@ -144,7 +144,7 @@ impl RequestScheduler {
         });
     }
 
-    /// Parks a request that a fence has refused. The kernel may hold a directory's lock for it meanwhile.
+    /// Queues a request that a removal has blocked, for retries. The kernel may hold a directory's lock for it meanwhile.
     fn wait_for_fence(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
         let fenced = self.cache.count_request_held_at_fence();
         let counted = move |is_last| {
@@ -155,19 +155,19 @@ impl RequestScheduler {
     }
 
     /// Runs a request once, on the pool.
-    pub(crate) fn run_on_pool<Room: Send + Sync + 'static, T>(
+    pub(crate) fn run_on_pool<Component: Send + Sync + 'static, T>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         work: PoolJobKind,
         reply: impl Answer<T>,
-        run: impl FnOnce(&Arc<Room>) -> Result<T> + Send + 'static,
+        run: impl FnOnce(&Arc<Component>) -> Result<T> + Send + 'static,
     ) {
-        let room = Arc::clone(room);
-        self.workers.run_as(work, move || reply.answer(run(&room)));
+        let component = Arc::clone(component);
+        self.workers.run_as(work, move || reply.answer(run(&component)));
     }
 }
 
-/// The [`Finish`] of a request whose result is its answer.
-pub(crate) fn reply_with_result<Room, T>(_: &Arc<Room>, reply: impl Answer<T>, result: Result<T>) {
+/// Sends a request's result as its reply. It is the usual last argument of [`RequestScheduler::schedule`].
+pub(crate) fn reply_with_result<Component, T>(_: &Arc<Component>, reply: impl Answer<T>, result: Result<T>) {
     reply.answer(result);
 }

@@ -12,39 +12,39 @@ use crate::store::NodeId;
 impl RequestScheduler {
     /// Runs a request about an inode, which may lose its key to a close that the request waits for.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
-    pub(crate) fn schedule_on_node<Room: Scheduled, R: Send + 'static, T>(
+    pub(crate) fn schedule_on_node<Component: Scheduled, R: Send + 'static, T>(
         &self,
-        room: &Arc<Room>,
+        component: &Arc<Component>,
         who: Caller,
         id: NodeId,
         mut plan: SchedulingPlan,
         reply: R,
-        run: impl Run<Room, R, T>,
-        finish: impl Finish<Room, R, T>,
+        run: impl Run<Component, R, T>,
+        finish: impl Finish<Component, R, T>,
     ) {
         let is_kept = move |scheduler: &Self| {
             scheduler.opens.open_inode_of(id).is_some()
                 || scheduler.retries.valid_value_kept_open(who, id).is_some()
         };
         // If the inode has just lost its key but its file is still open, a second run applies the request to that file.
-        let run = move |room: &Arc<Room>, reply: &R| {
-            let scheduler = room.scheduler();
-            run(room, reply).or_else(|e| {
+        let run = move |component: &Arc<Component>, reply: &R| {
+            let scheduler = component.scheduler();
+            run(component, reply).or_else(|e| {
                 if scheduler.view.is_lost_key_error(id, &e) && is_kept(scheduler) {
-                    run(room, reply)
+                    run(component, reply)
                 } else {
                     Err(e)
                 }
             })
         };
         plan.after.extend(self.writes_to_await(id));
-        self.schedule(room, plan, reply, run, move |room, reply, done| {
-            let scheduler = room.scheduler();
-            finish(room, reply, done.map_err(|e| scheduler.tickets.error_for_replaced_inode(who, id, e)));
+        self.schedule(component, plan, reply, run, move |component, reply, done| {
+            let scheduler = component.scheduler();
+            finish(component, reply, done.map_err(|e| scheduler.tickets.error_for_replaced_inode(who, id, e)));
         });
     }
 
-    /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock in the kernel. The
+    /// Runs `then` once the kernel has forgotten an entry, or after `wait`: for a request that holds its inode's lock. The
     /// invalidation takes the directory's lock, which an unlink or a rename may hold while it waits for that inode.
     pub(crate) fn run_after_invalidation_or_timeout(
         &self,

@@ -1,6 +1,6 @@
-//! `StandInScreen` applies the stand-in's table (`control/stand_in.rs`) to the kernel's requests.
+//! `StandInScreen` applies the rules in `control/stand_in.rs` to requests, while a *stand-in* replaces the real store.
 //! It owns the names of recent creates, and the threads that it has sent into a retry.
-//! It may call the room `AccessControl`.
+//! It may call the component `AccessControl`.
 //!
 //! The kernel may cache nothing of a stand-in, so each path walk reaches the daemon. A call that must wait does so in
 //! the first request of its walk. It holds no directory's lock there, behind which gets would queue.
@@ -50,7 +50,7 @@ enum ScreeningVerdict {
     Fail(Errno),
 }
 
-/// Holds or refuses what a stand-in cannot answer. No other mount has one.
+/// Holds or refuses the requests that a stand-in, the fallback for the real store, cannot answer. Other mounts have none.
 pub(super) struct StandInScreen {
     /// The names of recently created files, including those whose write has failed.
     created: Mutex<LruCache<CreatedName, ()>>,
@@ -161,7 +161,7 @@ impl StandInScreen {
         }
     }
 
-    /// The entry of this name, if its put was refused: the stand-in saw a CREATE for it, but has no such file.
+    /// The entry of this name, if its put was refused: the fallback store saw a CREATE for it, but has no such file.
     fn entry_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Option<EntryName> {
         let at = self.access.resolve_name_to_change(who, name).ok()?.at;
         let was_created = self.created.lock().contains(&(at.dir, at.name.clone()));
@@ -169,7 +169,7 @@ impl StandInScreen {
             .then_some(at)
     }
 
-    /// If a put was refused under this name, has the store drop the key's older value. This syncs a file, so it must
+    /// If a put was refused under this name, has the real store drop the key's older value. This syncs a file, so it must
     /// not run on an event loop.
     pub(super) fn drop_old_value_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
         self.entry_of_refused_put(who, name)

@@ -1,4 +1,4 @@
-//! Classifies the file or name in a request, so that the stand-in's table (`control/stand_in.rs`) can treat the request.
+//! Classifies the file or name in a request, so that the rules for a fallback store (`control/stand_in.rs`) can be applied.
 
 use fuser::INodeNo;
 
@@ -63,8 +63,8 @@ impl StandInScreen {
         }
     }
 
-    /// Whether the store may have an entry of this name that the caller must not replace. During a scan this reads the
-    /// drive, also on the event loop. Another loop takes over if the read is slow.
+    /// Whether the real store may have an entry of this name that the caller must not replace. While that store is being
+    /// opened, this reads the drive, also on the event loop. Another loop takes over if the read is slow.
     fn may_be_irreplaceable_in_store(
         &self,
         who: Caller,
@@ -76,7 +76,7 @@ impl StandInScreen {
             .real_store_may_forbid_replacing(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
-    /// Whether the store could have a key of this name. The stand-in itself has all tenants and all of `.fencefs`.
+    /// Whether the real store could have a key of this name. The fallback store itself has all tenants and `.fencefs`.
     fn may_be_key_in_store(&self, name: &ParentInodeAndName) -> bool {
         match self.inodes.classify_number(name.parent) {
             NodeOrVirtualInode::Node(dir) => dir != ROOT && !self.inodes.is_reserved_name(dir, &name.name),
@@ -102,7 +102,7 @@ impl StandInScreen {
     }
 }
 
-/// The subject for a file or directory that exists in the stand-in.
+/// Classifies a file or directory that exists in the fallback store, for the rules that hold or refuse requests.
 fn subject_of(is_directory: bool, never_evicts: bool) -> RequestTargetKind {
     match (is_directory, never_evicts) {
         (true, true) => RequestTargetKind::UnevictableDirectory,

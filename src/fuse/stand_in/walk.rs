@@ -1,7 +1,7 @@
-//! The requests of a path walk in a stand-in: LOOKUP and GETATTR.
+//! Screens the requests of a path walk, LOOKUP and GETATTR, while a stand-in store serves in place of the real one.
 //!
-//! The kernel sends no UNLINK for a name that its LOOKUP has missed. So during a scan, the daemon reads from /proc
-//! what the caller walks the path for, and judges that request instead.
+//! The kernel sends no UNLINK for a name that its LOOKUP has missed. So while the real store is being opened, the daemon
+//! reads from /proc what the caller walks the path for, and judges that request instead.
 
 use std::sync::Arc;
 
@@ -42,7 +42,7 @@ impl StandInScreen {
         });
     }
 
-    /// Gives the stand-in the directory of this name, if the store has one or a program still uses one.
+    /// Creates the directory of this name in the fallback store, if the real store has one or a program still uses one.
     fn mirror_directory_for_lookup(&self, who: Caller, name: &ParentInodeAndName) {
         let Ok(dir) = self.inodes.node(name.parent) else { return };
         self.note_granted_dir_search(who, dir);
@@ -52,7 +52,7 @@ impl StandInScreen {
         }
     }
 
-    /// Notes that a stand-in's directory has admitted this caller, since the store's directory may be stricter.
+    /// Notes that the fallback store has let this caller search `dir`, since the real store's directory may be stricter.
     fn note_granted_dir_search(&self, who: Caller, dir: NodeId) {
         let settings = &self.settings;
         // With these options, the stored owners and modes do not decide.
@@ -61,7 +61,7 @@ impl StandInScreen {
         }
         let credentials = who.credentials();
         let user = UserAndGroups::of(&credentials);
-        // Skip callers with a capability, which also works in the store. One whom the mode denies must have one.
+        // Skip callers with a capability, which the real store honours too. One whom the mode denies must have one.
         if !credentials.can_bypass_search_permission() && self.stand_in_state.may_search(&user, dir) {
             self.inodes.journal_stand_in_directory_search(dir, user);
         }

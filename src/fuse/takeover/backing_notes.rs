@@ -1,10 +1,10 @@
-//! The numbers of the files that are registered for passthrough, noted for the next daemon.
+//! A table of the backing IDs of the files that are registered for passthrough, kept for the next daemon.
 //!
-//! The kernel keeps a registered file until somebody releases its number, and cannot list the numbers. It gives them out
-//! upwards, and begins again at 1 after the highest (`idr_alloc_cyclic`).
+//! The kernel keeps a registered file until somebody releases its ID, and cannot list the IDs. It gives them out upwards,
+//! and begins again at 1 after the highest (`idr_alloc_cyclic`).
 //!
-//! The notes lie in the journal's file, before its text, so they work under the supervisor of any release. A daemon up to
-//! version 0.7 notes nothing, and erases all that is before its text.
+//! The table lies in the inode journal's file, before its text, so it works under the supervisor of any release. A daemon
+//! up to version 0.7 keeps no table, and erases all that is before its text.
 
 use std::fs::File;
 use std::sync::atomic::AtomicU64;
@@ -16,33 +16,32 @@ use crate::error::{Error, Result};
 use crate::fuse::inodes::{journal, postponed};
 use crate::os::shared_words::SharedAtomicMapping;
 
-/// The highest number that the kernel gives.
 const HIGHEST_BACKING_ID: u32 = i32::MAX as u32;
 
-/// The index of the word that says whether the notes are complete. Word 0 is the journal's head.
+/// The index of the word that says whether the table lists all backing IDs. Word 0 is the inode journal's header.
 const COMPLETENESS_WORD_INDEX: usize = 1;
-/// The value of that word if the notes are complete. No journal text of an older daemon can look like it.
+/// Marks the table of backing IDs as complete. No journal text that an older daemon left there can look like it.
 const NOTES_COMPLETE_MAGIC: u64 = 0xffba_c41d_0000_0001;
-/// The word with the number that was registered last.
+/// The index of the table's word with the backing ID that was registered last.
 const LAST_ID_WORD_INDEX: usize = 2;
-/// The word with the count of the slots that were ever used.
+/// The index of the table's word with the count of the slots that were ever used.
 const USED_SLOTS_WORD_INDEX: usize = 3;
 const FIRST_SLOT: usize = 4;
 
-/// After a daemon that kept no notes, at least this many numbers are tried, since the numbers may have just wrapped.
+/// After a daemon that recorded no backing IDs, at least this many are released, since the IDs may have just wrapped.
 const LEAST_IDS_TRIED_WITHOUT_NOTES: u32 = 1 << 16;
 
-/// How many steps lead upwards from one number to another.
+/// How many steps lead upwards from one backing ID to another, wrapping around after the highest.
 pub(super) fn wrapping_id_distance(from: u32, to: u32) -> u32 {
     (i64::from(to) - i64::from(from)).rem_euclid(HIGHEST_BACKING_ID.into()) as u32
 }
 
-/// The number that is `steps` before another.
+/// The backing ID that is `steps` before `number`, wrapping around below 1.
 pub(super) fn id_steps_before(number: u32, steps: u32) -> u32 {
     wrapping_id_distance(steps + 1, number) + 1
 }
 
-/// The numbers from `oldest` upwards to `newest`, any of which may be registered.
+/// The backing IDs from `oldest` upwards to `newest`, any of which may belong to a registered passthrough file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BackingIdRange {
     pub(super) oldest: u32,
@@ -50,9 +49,9 @@ pub(super) struct BackingIdRange {
 }
 
 impl BackingIdRange {
-    /// A value of `newest` which says that the range reaches up to the next daemon's first number.
+    /// A value of `newest` which says that the range reaches up to the next daemon's first backing ID.
     const OPEN_ENDED: u32 = u32::MAX;
-    /// The note that stands for all files of a daemon that kept no notes.
+    /// The range that stands for all passthrough files of an older daemon, which did not record its backing IDs.
     const UNKNOWN: BackingIdRange = BackingIdRange { oldest: 0, newest: BackingIdRange::OPEN_ENDED };
 
     /// Decodes a slot's word. `None` for 0, which marks a free slot.
@@ -68,7 +67,7 @@ impl BackingIdRange {
         wrapping_id_distance(self.oldest, self.newest) + 1
     }
 
-    /// Gives an open-ended note its end, for a daemon whose own numbers begin at `first`.
+    /// Ends an open-ended range just before `first`, which is the first backing ID of this daemon.
     fn with_open_end_before(self, first: u32) -> BackingIdRange {
         match self {
             BackingIdRange::UNKNOWN => BackingIdRange {
@@ -86,17 +85,17 @@ impl BackingIdRange {
     }
 }
 
-/// A note, and the index of its word in the shared mapping.
+/// A range of backing IDs, and the index of the word that stores it in the shared table.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct BackingIdSlot {
     at: usize,
     pub(super) note: BackingIdRange,
 }
 
-/// The notes of one connection.
+/// The backing IDs that are registered on one connection, in memory that its successive daemons share.
 ///
-/// INVARIANT: each registered number is in a note at every moment. The last daemon may still be releasing its files, so
-/// no daemon reuses a slot that it has inherited, and a slot changes only if it holds the expected note.
+/// INVARIANT: each registered ID is in a slot's range at every moment. The last daemon may still be releasing its files, so
+/// no daemon reuses a slot that it has inherited, and a slot changes only if it holds the expected range.
 #[derive(Debug)]
 pub(super) struct SharedBackingIdTable {
     shared: SharedAtomicMapping,
@@ -107,7 +106,7 @@ pub(super) struct SharedBackingIdTable {
 tables!(SharedBackingIdTable { free, inherited });
 
 impl SharedBackingIdTable {
-    /// Opens the notes in the journal's file. This daemon must have rewritten the journal's text already.
+    /// Maps the table from the inode journal's `file`. This daemon must have rewritten the journal's text already.
     pub(super) fn open(file: &File, was_served: bool) -> Result<SharedBackingIdTable> {
         let shared = SharedAtomicMapping::map(file, postponed::PAGE_START)?;
         let words = shared.words();
@@ -136,12 +135,12 @@ impl SharedBackingIdTable {
         &self.shared.words()[at]
     }
 
-    /// A number that was registered lately, or 0.
+    /// A backing ID that was registered lately, or 0.
     pub(super) fn last_registered_id(&self) -> u32 {
         self.word(LAST_ID_WORD_INDEX).load(SeqCst) as u32
     }
 
-    /// Notes that a file is about to get a number. If no slot is left, the next daemon tries all numbers.
+    /// Reserves a slot for a file that is about to get a backing ID. If none is left, the next daemon tries all IDs.
     pub(super) fn reserve_slot(&self) -> Option<BackingIdSlot> {
         let reused = self.free.lock().pop();
         let at = reused
@@ -158,7 +157,7 @@ impl SharedBackingIdTable {
         Some(BackingIdSlot { at, note })
     }
 
-    /// Notes the number that the file has got.
+    /// Stores in a reserved slot the backing ID that the kernel has given its file.
     pub(super) fn record_id(&self, slot: &mut BackingIdSlot, number: u32) {
         self.replace_range(slot, BackingIdRange { oldest: number, newest: number });
         self.word(LAST_ID_WORD_INDEX).store(number.into(), SeqCst);

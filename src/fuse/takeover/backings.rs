@@ -23,10 +23,10 @@ use crate::os::backing::Registrar;
 use crate::os::device::close_backing;
 use crate::sync::spawn;
 
-/// A guessed number is not released if it is up to this far beyond this daemon's last one, since it may be its own by then.
+/// A guessed backing ID is not released if it is up to this far beyond this daemon's last, since it may soon be its own.
 const OWN_ID_SAFETY_MARGIN: u32 = 1 << 20;
 
-/// The registered files of a connection that another daemon may take over.
+/// Records a connection's passthrough backing files, so that a daemon that takes it over can release them.
 #[derive(Debug)]
 pub(in crate::fuse) struct BackingFileRegistry {
     notes: SharedBackingIdTable,
@@ -36,7 +36,7 @@ pub(in crate::fuse) struct BackingFileRegistry {
 
 tables!(BackingFileRegistry { notes });
 
-/// A registered file, which is released when this is dropped.
+/// A backing file that is registered with the kernel for passthrough, and is released when this is dropped.
 pub(in crate::fuse) struct RegisteredBackingFile {
     /// `None` only during the drop.
     id: Option<BackingId>,
@@ -44,7 +44,7 @@ pub(in crate::fuse) struct RegisteredBackingFile {
 }
 
 impl RegisteredBackingFile {
-    /// Registers a file, and notes it in `backings`.
+    /// Registers a file with the kernel for passthrough, and records its backing ID in `backings` for the next daemon.
     pub(in crate::fuse) fn register(
         backings: Option<&Arc<BackingFileRegistry>>,
         reply: &impl Registrar,
@@ -77,7 +77,7 @@ impl Drop for RegisteredBackingFile {
 }
 
 impl BackingFileRegistry {
-    /// Opens the notes in the `journal` of a connection. `was_served` says whether it has had another daemon.
+    /// Opens the table of backing IDs in the `journal` file. `was_served` says whether the connection had another daemon.
     pub(in crate::fuse) fn open(
         journal: &File,
         was_served: bool,
@@ -89,7 +89,7 @@ impl BackingFileRegistry {
         })
     }
 
-    /// Releases one of this daemon's files. After a failure its note stays for the next daemon.
+    /// Releases one of this daemon's backing files. After a failure its ID stays recorded, for the next daemon to release.
     fn release(&self, number: u32, slot: BackingIdSlot) {
         match self.device.upgrade().map(|device| close_backing(device.as_fd(), number)) {
             Some(Ok(())) => self.notes.free_own_slot(slot),
@@ -98,7 +98,7 @@ impl BackingFileRegistry {
         }
     }
 
-    /// Runs [`passthrough::try_file`] so that a crash leaves nothing behind, and returns this daemon's first number.
+    /// Tests passthrough by registering `file`, so that a crash leaks nothing. Returns this daemon's first backing ID.
     pub(in crate::fuse) fn probe_passthrough(&self, connection: impl AsFd, file: &File) -> Result<u32> {
         let slot = self.notes.reserve_slot();
         let tried = passthrough::try_register_backing_file(connection, file);
@@ -109,8 +109,8 @@ impl BackingFileRegistry {
         tried
     }
 
-    /// Releases the files of earlier daemons on a thread, since freeing their blocks may wait for the disk. Files that
-    /// programs have open stay usable. `first` is the first number of this daemon.
+    /// Releases the backing files of earlier daemons on a thread, since freeing their blocks may wait for the disk. Files
+    /// that programs have open stay usable. `first` is the first backing ID of this daemon.
     pub(in crate::fuse) fn release_inherited(self: &Arc<Self>, first: u32) -> Result<()> {
         let slots = self.notes.take_inherited(first);
         if slots.is_empty() {
@@ -136,14 +136,14 @@ impl BackingFileRegistry {
     }
 }
 
-/// Calls `release` for the numbers of an inherited note, the newest first, until it returns `None`.
+/// Calls `release` for the backing IDs in an earlier daemon's range, the newest first, until it returns `None`.
 fn release_ids_in_range(
     notes: &SharedBackingIdTable,
     mut slot: BackingIdSlot,
     first: u32,
     release: &mut impl FnMut(u32) -> Option<()>,
 ) -> Option<()> {
-    // A note of one number is safe to release, since the kernel reuses no registered number. A range may include our own.
+    // A single ID is safe to release, since the kernel reuses no registered ID. A longer range may include our own.
     let is_exact = slot.note.count() == 1;
     let may_be_own = |number| {
         wrapping_id_distance(first, number)
@@ -178,7 +178,7 @@ mod tests {
         slot
     }
 
-    /// The numbers that a new daemon tries, `most` at most. Its own go from `first` to `last`.
+    /// The backing IDs that a new daemon tries to release, `most` at most. Its own go from `first` to `last`.
     fn tried(file: &File, first: u32, last: u32, most: usize) -> Vec<u32> {
         let notes = SharedBackingIdTable::open(file, true).unwrap();
         notes.free_own_slot(register(&notes, last));

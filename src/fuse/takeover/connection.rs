@@ -129,7 +129,7 @@ impl Connection {
         Some(self.info_for(incarnation))
     }
 
-    /// Like [`Connection::hand`], if an interim daemon may serve first. The result is never the first incarnation.
+    /// Like [`Connection::hand`], but never numbers the daemon 0, since a temporary daemon may serve before it.
     pub(crate) fn info_for_daemon_after_interim(&mut self) -> Option<ConnectionInfo> {
         let mut handed = self.hand()?;
         if handed.incarnation == Incarnation::default() {
@@ -139,7 +139,7 @@ impl Connection {
         Some(handed)
     }
 
-    /// Describes the connection for an interim daemon.
+    /// Describes the connection for an interim daemon, which serves only until the store's daemon is ready.
     pub(crate) fn info_for_interim_daemon(&self) -> ConnectionInfo {
         self.info_for(self.next.for_interim_daemon(uuid::Uuid::new_v4().as_u128() as u16))
     }
@@ -177,7 +177,7 @@ impl Connection {
         Connection::is_let_go(&self.known)
     }
 
-    /// Like [`Connection::was_let_go`], for the connection that has this journal.
+    /// Whether the daemon has released its connection in a clean hand-over, as the last line of its inode journal says.
     pub(crate) fn is_let_go(known: &File) -> bool {
         journal::has_clean_hand_over_line(known)
     }

@@ -1,4 +1,4 @@
-//! The gate, at which new opens wait during a hand-over, and where the event loops rest at its end.
+//! The *gate*, at which new opens wait while the mount is handed to another daemon, and where the event loops then pause.
 //!
 //! The kernel locks a directory for a CREATE, and an open file may need that lock before it is closed: for a rename, or for
 //! an invalidation that its close waits for. So a CREATE is sent into the kernel's retry where that is possible, and the
@@ -14,7 +14,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::writes::ticket::RetriedCallKind;
 
-/// The kind of a request that waits at the gate.
+/// The kind of a request that waits while a hand-over blocks new opens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::fuse) enum HeldRequestKind {
     /// An OPEN or a TMPFILE, for which the kernel holds no lock.
@@ -32,11 +32,11 @@ struct HeldOpen {
     finish: Box<dyn FnOnce(bool) + Send>,
 }
 
-/// Whether opens are answered, and how many event loops rest.
+/// Holds new opens back while the mount is handed to another daemon, and pauses the event loops at the end of that.
 #[derive(Default)]
 pub(in crate::fuse) struct HandOverGate {
     closed: AtomicBool,
-    /// The held opens. `None` while the gate is open.
+    /// The opens that wait for the hand-over. `None` while opens are allowed.
     held: Mutex<Option<Vec<HeldOpen>>>,
     resting: Mutex<PausedEventLoops>,
     changed: Condvar,
@@ -47,7 +47,7 @@ tables!(HandOverGate { held });
 #[derive(Default)]
 struct PausedEventLoops {
     loops: usize,
-    /// How many times the resting loops were woken. A change of this count ends their rest.
+    /// How many times the paused loops were resumed. A change of this count ends their pause.
     woken: u64,
 }
 
@@ -96,7 +96,7 @@ impl HandOverGate {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Opens the gate, and serves the requests that it held.
+    /// Allows opens again, and serves the requests that were held back.
     pub(crate) fn open(&self) {
         self.closed.store(false, Ordering::Release);
         let held = self.held.lock().take();
@@ -105,7 +105,7 @@ impl HandOverGate {
         }
     }
 
-    /// Serves the held requests that `is_chosen` accepts, by their thread and kind. The gate stays closed.
+    /// Serves the held requests that `is_chosen` accepts, by their thread and kind. Other opens stay blocked.
     pub(crate) fn serve_chosen_held_requests(&self, is_chosen: impl Fn(u32, HeldRequestKind) -> bool) {
         for open in self.take_held_requests(|open| is_chosen(open.who.tid, open.waiter)) {
             (open.finish)(true);
@@ -145,13 +145,13 @@ impl HandOverGate {
         self.changed.wait_while(&mut resting, |resting| resting.woken == before);
     }
 
-    /// Waits at most `wait` until `loops` event loops rest. Returns whether they do.
+    /// Waits at most `wait` until `loops` event loops have paused. Returns whether they have.
     pub(crate) fn wait_for_paused_loops(&self, loops: usize, wait: Duration) -> bool {
         let mut resting = self.resting.lock();
         !self.changed.wait_while_for(&mut resting, |r| r.loops < loops, wait).timed_out()
     }
 
-    /// Sends the resting loops back to work.
+    /// Sends the paused event loops back to work.
     pub(crate) fn resume_event_loops(&self) {
         let mut resting = self.resting.lock();
         resting.loops = 0;

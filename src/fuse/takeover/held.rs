@@ -1,4 +1,4 @@
-//! Requests that a stand-in leaves unanswered for the daemon that is opening the store.
+//! Requests that a temporary stand-in store cannot answer, and leaves for the daemon that is opening the real store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ struct HeldQueue {
 
 tables!(HeldQueue { requests });
 
-/// The requests that a stand-in keeps waiting.
+/// The requests that a temporary stand-in store leaves unanswered until the real store's daemon takes over.
 #[derive(Default)]
 pub(in crate::fuse) struct HeldRequests(Arc<Mutex<HeldQueue>>);
 

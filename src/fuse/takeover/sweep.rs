@@ -1,8 +1,8 @@
-//! Makes a kernel without the epoch (before Linux 6.16) forget what earlier daemons told it.
+//! Makes a kernel without the FUSE epoch (before Linux 6.16) forget what earlier daemons told it.
 //!
-//! Reconfiguring the filesystem drops every entry that no process uses, negative ones too. Entries that are in use stay, so every inode
-//! in the journal loses its attributes. The kernel then asks before it shows or opens such a file, gets ESTALE, and looks the name up
-//! again. Neither step takes a directory's lock or detaches a working directory or a bind mount.
+//! Reconfiguring the filesystem drops every unused entry, negative ones too. Entries in use stay, so every inode that those
+//! daemons listed loses its attributes. The kernel then asks before it shows or opens such a file, gets ESTALE, and looks
+//! the name up again. Neither step takes a directory's lock or detaches a working directory or a bind mount.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -21,7 +21,7 @@ const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay until the attributes are dropped again, since a client thread may apply the last daemon's answer late.
 const SECOND_INVALIDATION_DELAY: Duration = Duration::from_secs(1);
 
-/// Sweeps the kernel's cache of the mount at `mountpoint`. `inodes` are all numbers that the kernel may have.
+/// Drops the mount's unused entries and the attributes of `inodes`, which are all numbers that the kernel may have.
 pub(super) fn sweep_kernel_cache(
     device: &OwnedFd,
     mountpoint: &Path,

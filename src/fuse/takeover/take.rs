@@ -88,7 +88,7 @@ impl ConnectionInfo {
         self.take_over_at_mountpoint(kept, None)
     }
 
-    /// Like [`ConnectionInfo::take`]. With a `mountpoint` it also works before Linux 6.16, by sweeping the kernel's cache.
+    /// Like [`ConnectionInfo::take`]. With a `mountpoint` it also works before Linux 6.16, by invalidating inode by inode.
     pub(crate) fn take_over_at_mountpoint(
         self,
         kept: OwnedFd,
@@ -200,7 +200,7 @@ impl Takeover {
         Some(InitFlags::from_bits_retain(u64::from(high_flags) << 32).contains(InitFlags::FUSE_ALLOW_IDMAP))
     }
 
-    /// Duplicates the descriptor of the journal's file.
+    /// Duplicates the descriptor of the file in which each daemon lists the kernel's inode numbers for the next.
     pub(in crate::fuse) fn journal_file(&self) -> Result<File> {
         self.known
             .try_clone()

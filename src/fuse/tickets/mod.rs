@@ -1,6 +1,6 @@
-//! `RetryTickets` issues and ends the tickets of threads whose request was answered with ESTALE.
-//! It owns their timer, and is the only room that adds or drops a ticket in `EstaleRetryTable`.
-//! It may call the rooms `ValuePublisher`, `NodeView` and `LookupCounter`.
+//! `RetryTickets` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE.
+//! It owns their timer, and is the only component that adds or drops a ticket in `EstaleRetryTable`.
+//! It may call the components `ValuePublisher`, `NodeView` and `LookupCounter`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,15 +64,15 @@ impl RetryTickets {
         })
     }
 
-    /// Whether the caller's call may have used its one retry.
+    /// Whether the caller's system call got ESTALE before, and so may have used the kernel's one retry.
     pub(super) fn has_ticket(&self, who: Caller) -> bool {
         self.retries.with_callers_retry(who, |_| Some(())).is_some()
     }
 
-    /// Returns the caller with `call` and `arrival` set. Drops the thread's ticket if this request is not its retry.
+    /// Sets the caller's `call` and `arrival`. Forgets the thread's expected ESTALE retry if this is another call.
     pub(super) fn match_request_to_retry(&self, who: Caller, call: RetriedCallKind, id: NodeId) -> Caller {
         let mut ticket = self.retries.with_callers_retry(who, |retry| Some(retry.ticket.clone()));
-        // Callers in a foreign PID namespace share one ticket, and must not end each other's.
+        // Callers in a foreign PID namespace all have thread id 0, and must not cancel each other's expected retry.
         if ticket
             .take_if(|t| {
                 who.tid != 0 && !t.matches_request(call, id, self.view.current_or_last_name(id).as_ref())
@@ -88,7 +88,7 @@ impl RetryTickets {
         }
     }
 
-    /// Records a LOOKUP in the caller's ticket. Returns the call that is being retried, if the LOOKUP is part of a retry.
+    /// Records a LOOKUP by a thread that got ESTALE. Returns the call that is being retried, if the LOOKUP is part of it.
     pub(super) fn begin_retry_lookup(
         &self,
         who: Caller,
@@ -121,12 +121,12 @@ impl RetryTickets {
         }));
     }
 
-    /// Issues a ticket, and returns the ESTALE that makes the kernel walk the path again.
+    /// Notes that the caller is going to retry, and returns the ESTALE that makes the kernel walk the path again.
     pub(super) fn request_retry(self: &Arc<Self>, who: Caller, id: NodeId) -> Error {
         self.request_retry_with_opened_file(who, id, None)
     }
 
-    /// Issues a ticket whose second lookup leads to `reserved`.
+    /// Like [`Self::request_retry`], but keeps the already opened file `reserved` for the retry's lookup and OPEN.
     pub(super) fn request_retry_with_opened_file(
         self: &Arc<Self>,
         who: Caller,
@@ -141,7 +141,7 @@ impl RetryTickets {
         Error::stale_inode()
     }
 
-    /// Issues tickets for the opens that the previous daemon answered with ESTALE when it handed the mount over.
+    /// Expects the retries of the opens that the previous daemon answered with ESTALE when it handed the mount over.
     pub(super) fn adopt_previous_daemons_retries(self: &Arc<Self>) {
         for (tid, flags) in &self.inodes.inherited().refused_opens {
             self.issue_ticket(
@@ -157,7 +157,7 @@ impl RetryTickets {
         self.start_expiry_timer();
     }
 
-    /// Ends the ticket of a call that has its final answer.
+    /// Stops tracking the ESTALE retry of a call that has its final answer.
     pub(super) fn end_retry(&self, who: Caller) {
         if who.arrival != RouteToInode::First {
             self.drop_ticket(who);
@@ -192,7 +192,7 @@ impl RetryTickets {
         }
     }
 
-    /// Drops all tickets, when the mount ends.
+    /// Forgets all expected ESTALE retries and undoes their reserved opens, when the mount ends.
     pub(super) fn end_retries(&self) {
         self.drop_expired_tickets(Instant::now() + RETRY_TICKET_LIFETIME);
     }
@@ -201,7 +201,7 @@ impl RetryTickets {
         self.retries.take_expired(due).into_iter().for_each(|retry| self.undo_reserved_open(retry.reserved));
     }
 
-    /// Sets the timer that drops expired tickets, unless it is set already or there are no tickets.
+    /// Sets the timer that forgets ESTALE retries which never came, unless it is set already or none is expected.
     fn start_expiry_timer(self: &Arc<Self>) {
         if self.retries.is_empty() || self.is_timer_set.swap(true, Ordering::SeqCst) {
             return;
