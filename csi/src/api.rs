@@ -1,4 +1,4 @@
-//! The Kubernetes API, as far as shared claims need it. Every call blocks its thread, and reads the current state, not a cache.
+//! The Kubernetes API, as far as claims that span nodes need it. Every call blocks its thread, and uses no cache.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -45,7 +45,7 @@ pub(crate) trait Object:
 impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static> Object for K {}
 
 impl Kubernetes {
-    /// Without a `kubeconfig` it uses the pod's service account. `~/.kube/config` is never read: it may name another cluster.
+    /// Uses `kubeconfig` or the pod's service account, but never `~/.kube/config`, which may name another cluster.
     pub(crate) fn connect(kubeconfig: Option<&Path>, runtime: Handle) -> Result<Self> {
         let connect = async {
             let config = match kubeconfig {

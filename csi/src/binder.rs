@@ -22,7 +22,7 @@ use crate::objects::{BoundClaim, SharedClaimVolume};
 use crate::parameters::SHARED_PARAMETER;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The least time between two rounds. It lets the mirrors see the writes of the last round.
+/// The least time between two passes over the claims. It lets the watches see the writes of the last pass.
 const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// A lasting warning is reported again after this time, since Kubernetes keeps an event for an hour.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(30 * 60);
@@ -30,7 +30,7 @@ const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 const WANTS_VOLUME_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
 /// The old way to name a claim's class. Kubernetes still prefers it to `storageClassName`.
 const LEGACY_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-/// The nodes' provisioners add this finalizer. The binder removes it, since no such provisioner may be running any more.
+/// The nodes' provisioners add this finalizer. `bind-claims` removes it, since no such provisioner may be running any more.
 const NODE_PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 pub(crate) struct SharedClaimBinder {
@@ -48,12 +48,12 @@ pub(crate) struct SharedClaimBinder {
 impl SharedClaimBinder {
     pub(crate) fn start(api: Kubernetes, driver_name: String) -> Result<Self> {
         let changed = Arc::new(WakeSignal::default());
-        let bell = Arc::clone(&changed);
+        let signal = Arc::clone(&changed);
         let source = MirrorSource {
             api: api.clone(),
             longest_pause: RETRY_INTERVAL,
             consequence: "new shared claims may stay Pending (retrying)",
-            on_change: Arc::new(move || bell.notify()),
+            on_change: Arc::new(move || signal.notify()),
         };
         Ok(Self {
             api,
@@ -103,8 +103,8 @@ impl SharedClaimBinder {
         Err(refusal)
     }
 
-    /// Warns of a volume that ignores its class's `allowedTopologies`, as those of a node's provisioner and of
-    /// 0.6.0 do. The volume stays as it is, since its pods may already run elsewhere.
+    /// Warns of a volume that ignores its class's `allowedTopologies`, as those do that a node's provisioner or fencefs
+    /// 0.6.0 has created. The volume stays as it is, since its pods may already run elsewhere.
     fn warn_if_topologies_ignored(&mut self, volume: &SharedClaimVolume) -> Result<()> {
         let class = self.classes.get(&(String::new(), volume.class.clone()));
         let is_confined = class.is_some_and(|class| new_volume::node_affinity(&class).is_some());

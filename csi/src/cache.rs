@@ -44,7 +44,7 @@ impl Tenant {
 pub(crate) struct StoreStatus {
     #[serde(default)]
     state: String,
-    /// Set while a stand-in serves in place of the store, whatever the cause.
+    /// Set while the daemon serves a fallback store in place of the real one, whatever the cause.
     missing_drive: Option<String>,
     stand_in_cause: Option<String>,
     pub(crate) quota_bytes: u64,
@@ -59,7 +59,7 @@ impl StoreStatus {
         (self.state == "disk_failed").then(|| format!("{what}: see `fencefs status`"))
     }
 
-    /// Why a stand-in serves in place of the store. `None` if none does, or if the store is merely being opened.
+    /// Why a fallback store is served in place of the real one. `None` if none is, or if the store is merely being opened.
     fn stand_in_reason(&self) -> Option<&'static str> {
         self.missing_drive.as_ref()?;
         Some(match self.stand_in_cause.as_deref() {
@@ -86,7 +86,7 @@ impl OpenedCacheMount {
         Self::open_allowing_stand_in(path)?.wait_for_store()
     }
 
-    /// Waits for a store that is being opened, and reads its status, since the stand-in's sizes are not the store's.
+    /// Waits for a store that is being opened, and reads its status again, since until then it describes a fallback store.
     pub(crate) fn wait_for_store(mut self) -> Result<Self> {
         if self.status.state == "opening" {
             self.status = send_control_command(&self.root, "status")?.reply()?;
@@ -94,7 +94,7 @@ impl OpenedCacheMount {
         Ok(self)
     }
 
-    /// Opens the mount, even if a stand-in serves it.
+    /// Opens the mount, even if the daemon serves a fallback store because the real one is not available.
     pub(crate) fn open_allowing_stand_in(path: &Path) -> Result<Self> {
         let at = path.display();
         let absent = || {
@@ -117,7 +117,7 @@ impl OpenedCacheMount {
         self.status.tenants.iter().find(|tenant| tenant.name == id.as_str())
     }
 
-    /// The tenants of claims, sorted.
+    /// The tenants that stand for PersistentVolumeClaims, sorted by name.
     pub(crate) fn claim_tenants(&self) -> impl Iterator<Item = (VolumeId, &Tenant)> {
         self.status.tenants.iter().filter_map(|tenant| Some((VolumeId::parse_claim(&tenant.name)?, tenant)))
     }

@@ -187,8 +187,8 @@ struct Serve {
     node_root: PathBuf,
 }
 
-/// Parses the arguments, or instead the words of `FENCEFS_CSI_COMMAND` if that is set. If the chart cannot tell an image's
-/// version, it passes newer commands this way, beside arguments with which version 0.5.0 does nothing.
+/// Parses the arguments, or instead the words of `FENCEFS_CSI_COMMAND` if that is set. If the Helm chart cannot tell an
+/// image's version, it passes newer commands this way, together with arguments that make version 0.5.0 do nothing.
 fn parse_command_line() -> CommandLine {
     match std::env::var("FENCEFS_CSI_COMMAND") {
         Ok(words) => CommandLine::parse_from(["fencefs-csi"].into_iter().chain(words.split_whitespace())),
@@ -273,7 +273,7 @@ fn run_until_signal(runtime: Runtime) -> Result<()> {
     stopped
 }
 
-/// Leaves the runtime to the end of the process. Other threads wait on its timers, which panic after a shutdown.
+/// Keeps the runtime until the process ends. Other threads wait on its timers, which would panic after a shutdown.
 fn leak_runtime(runtime: Runtime) {
     std::mem::forget(runtime);
 }

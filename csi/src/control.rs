@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 use crate::error::{Result, os_error};
 
-/// One command and its replies. Short-lived, because an open control file delays a hand-over.
+/// One command and its replies. Drop it soon, since an open control file delays the mount's hand-over to a new daemon.
 pub(crate) struct ControlExchange<'a> {
     command: &'a str,
     replies: BufReader<File>,

@@ -174,7 +174,7 @@ impl SizeRange {
         }
     }
 
-    /// The required size, or without one the largest possible. A shared claim is not bound by this node's store, since others may be larger.
+    /// The required size, or else the largest possible. A claim that spans nodes may exceed this node's `store` quota.
     fn choose_quota_bytes(&self, parameters: &VolumeParameters, store: u64) -> Result<u64> {
         let reserve = parameters.reserve_bytes.unwrap_or(0);
         let quota = if self.least == 0 { self.most.min(store) } else { self.least };

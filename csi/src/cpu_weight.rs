@@ -18,19 +18,19 @@ const WEIGHT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A pod's cgroup is three levels below kubelet's cgroupRoot.
 const MAX_CGROUP_SEARCH_DEPTH: usize = 6;
 const CGROUPS: &str = "sys/fs/cgroup";
-/// kubelet makes a link here to each container's log, NAMESPACE_POD_UID/CONTAINER/N.log. The logs themselves are not mounted.
+/// kubelet links each container's log, NAMESPACE_POD_UID/CONTAINER/N.log, here. The logs themselves are not mounted.
 const CONTAINER_LOG_LINKS_DIR: &str = "var/log/containers";
-/// The directory of the logs themselves, which the manifests of 0.7.0 mount instead of `CONTAINER_LOG_LINKS_DIR`.
+/// The directory of the pods' logs. The manifests of fencefs 0.7.0 mount it instead of `CONTAINER_LOG_LINKS_DIR`.
 const POD_LOGS: &str = "var/log/pods";
 const DAEMON_CONTAINER: &str = "fencefs";
 
-/// Keeps the weight of one pod, for the manifests of 0.6.0.
+/// Keeps raising one pod's CPU weight to that of a request of `millicores`. The manifests of fencefs 0.6.0 use this.
 pub(crate) fn maintain_pod_weight(cgroups: &Path, pod_uid: &str, millicores: u64) -> ! {
     let pod = find_pod_cgroup(cgroups, pod_uid);
     repeat_and_log_failures(|| vec![pod.clone().and_then(|pod| raise_weight(&pod, millicores))])
 }
 
-/// Keeps the weight of the daemon's pods, of which a rollout runs two. `node` stands for the node's root.
+/// Keeps raising the CPU weight of the daemon's pods, of which a rollout runs two. `node` is the path of the node's root.
 pub(crate) fn maintain_daemon_pod_weights(node: &Path, namespace: &str, millicores: u64) -> ! {
     let mut known = HashMap::new();
     repeat_and_log_failures(|| match find_daemon_pod_cgroups(node, namespace, &mut known) {

@@ -1,4 +1,4 @@
-//! Blank drives: formatting them once, and finding the filesystem again. The work is done by the node's `wipefs`, `mkfs.ext4` and `mdadm`.
+//! Formats blank drives once, and finds the filesystem again. The node's `wipefs`, `mkfs.ext4` and `mdadm` do the work.
 //!
 //! Only a device without any signature is ever formatted. One with our label is used as it is, and any other is refused.
 
@@ -72,7 +72,7 @@ impl Device {
         }
     }
 
-    /// Whether the device has our signature of that type. `false` means that it is blank and unused, and anything else is an error.
+    /// Whether the device has our signature of type `kind`. `false` if it is blank and unused. Anything else is an error.
     fn has_our_signature(&self, kind: &str) -> Result<bool> {
         let at = self.path.display();
         let listed = run_node_program("wipefs", &["--no-act", "--json"], [self])?;

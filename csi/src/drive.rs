@@ -28,10 +28,10 @@ const DAEMON_WAIT: Duration = Duration::from_secs(1);
 
 /// Succeeds once a drive is mounted at `directory`. With `devices`, it mounts them there, and formats them if they are blank.
 ///
-/// A mountpoint on the drive would vanish with it. So it can be in `mount_parent`, where the drive is then bound too.
+/// The fencefs mountpoint would vanish with the drive, so it may be in `mount_parent`. The drive is bound there too.
 pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
     enter_node_mount_namespace()?;
-    let _turn = mount_parent.map(lock_mount_parent).transpose()?;
+    let _lock = mount_parent.map(lock_mount_parent).transpose()?;
     let prepared = ensure_mounted(directory, devices);
     let Some(bound) = mount_parent.map(|parent| parent.join(DRIVE_DIR_NAME)) else { return prepared };
     let failed = |e| os_error(format!("cannot mount the drive at {}", bound.display()), e);
@@ -99,7 +99,7 @@ fn mount(device: &Device, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes the store and its mountpoint once the daemon has ended, and makes `devices` blank again. Other files stay, with their drive.
+/// Deletes the store and its mountpoint after the daemon's exit, and then wipes `devices` unless they hold other files.
 pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
     enter_node_mount_namespace()?;
     let at = directory.display();

@@ -17,7 +17,7 @@ pub(crate) struct Driver {
     pub(crate) mountpoint: PathBuf,
     pub(crate) max_inline_bytes: u64,
     pub(crate) locks: VolumeLocks,
-    /// Ring it to have the shared claims checked now, rather than after the interval.
+    /// Notify it to have the shared claims checked now, rather than after the interval.
     pub(crate) shared_claims_due: WakeSignal,
 }
 
@@ -63,21 +63,21 @@ impl Drop for VolumeGuard<'_> {
 /// Wakes a background thread.
 #[derive(Default)]
 pub(crate) struct WakeSignal {
-    has_rung: Mutex<bool>,
+    is_notified: Mutex<bool>,
     changed: Condvar,
 }
 
 impl WakeSignal {
     pub(crate) fn notify(&self) {
-        *self.has_rung.lock() = true;
+        *self.is_notified.lock() = true;
         self.changed.notify_one();
     }
 
-    /// Waits at most `most` for a ring. Returns at once if the bell has rung since the last call.
+    /// Waits at most `most` for a notification. Returns at once if one has come since the last call.
     pub(crate) fn wait(&self, most: Duration) {
-        let mut has_rung = self.has_rung.lock();
-        self.changed.wait_while_for(&mut has_rung, |has_rung| !*has_rung, most);
-        *has_rung = false;
+        let mut is_notified = self.is_notified.lock();
+        self.changed.wait_while_for(&mut is_notified, |is_notified| !*is_notified, most);
+        *is_notified = false;
     }
 }
 

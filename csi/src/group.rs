@@ -1,8 +1,8 @@
 //! A pod's `fsGroup`. kubelet leaves it to the driver, which opens every directory of the volume to the group. Keys keep their
 //! group and mode, so that a pod's start does not write to millions of files.
 //!
-//! The mount keeps new directories open to the group, and records in an attribute (`all`) that every directory is. So the
-//! driver walks a volume only for another group, or after a program has taken the group's access to a directory away.
+//! The mount keeps new directories open to the group, and an attribute's value `all` records that every directory is. So
+//! the driver walks a volume only for another group, or after a program has taken the group's access to a directory away.
 
 use std::os::fd::OwnedFd;
 
@@ -22,7 +22,7 @@ pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Re
     if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES_XATTR, &mut state).is_ok() && state == *b"all" {
         return Ok(());
     }
-    // A daemon up to 0.4.0 does not have the attribute, so each start walks.
+    // A daemon up to 0.4.0 does not have the attribute, so the tree is walked at each start of a pod.
     let note = |state: &[u8]| rustix::fs::fsetxattr(top, GROUP_DIRECTORIES_XATTR, state, XattrFlags::empty());
     let is_noted = note(b"new").is_ok();
     if let Err(e) = grant_below(top, group) {
@@ -46,7 +46,7 @@ fn grant_one(directory: &OwnedFd, group: u32) -> rustix::io::Result<()> {
     Ok(())
 }
 
-/// Walks by descriptor and follows no link, since a pod controls the names. It holds one listing for each level.
+/// Gives the group every directory below `top`. It walks by descriptor and follows no link, since a pod controls the names.
 fn grant_below(top: &OwnedFd, group: u32) -> rustix::io::Result<()> {
     let mut listings = vec![Dir::read_from(top)?];
     let mut result = Ok(());

@@ -1,8 +1,8 @@
 //! A Container Storage Interface driver for one node: each volume is a tenant of the node's fencefs mount.
 //!
-//! The driver keeps no database. Volumes are read from the mount and publications from the kernel's mount table, so it can be
-//! killed at any point and a repeated call finishes the work. It uses only the mount's public interface. A shared claim is a tenant of
-//! the same name on each node that has served it.
+//! The driver keeps no database. It reads volumes from the mount, and where they are published from the kernel's mount
+//! table, so it can be killed at any point and a repeated call finishes the work. It uses only the mount's public
+//! interface. A shared claim is a tenant of the same name on each node that has served it.
 //!
 //! | modules | job (each row imports only from rows below) |
 //! |---|---|

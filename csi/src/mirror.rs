@@ -17,7 +17,7 @@ use crate::objects::{BoundClaim, NamespacedName, SharedClaimVolume, name_of};
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How mirrors reach the API, and the callback that they run after each change.
+/// What an `ObjectMirror` needs to watch the Kubernetes API, and the callback that it runs after each change.
 #[derive(Clone)]
 pub(crate) struct MirrorSource {
     pub(crate) api: Kubernetes,
@@ -28,11 +28,11 @@ pub(crate) struct MirrorSource {
     pub(crate) on_change: Arc<dyn Fn() + Send + Sync>,
 }
 
-/// The copy may be out of date by any time. It holds `None` until the first list is complete.
+/// A local copy of all Kubernetes objects of one kind, which may lag by any time. `None` until the first list is complete.
 pub(crate) struct ObjectMirror<T>(Mutex<Option<HashMap<NamespacedName, Arc<T>>>>);
 
 impl<T: Send + Sync + 'static> ObjectMirror<T> {
-    /// Mirrors what `keep` makes of each object, for the life of the process.
+    /// Starts a thread that keeps a copy of what `keep` returns for each object, for the life of the process.
     pub(crate) fn start<K: Object>(source: &MirrorSource, keep: fn(K) -> Option<T>) -> Result<Arc<Self>> {
         let mirror = Arc::new(Self(Mutex::new(None)));
         let follower = Arc::clone(&mirror);
@@ -98,7 +98,7 @@ impl<T: Send + Sync + 'static> ObjectMirror<T> {
 }
 
 impl ObjectMirror<BoundClaim> {
-    /// `None` unless the volume and its claim are bound to each other.
+    /// The claim of a volume. `None` unless the two are bound to each other.
     pub(crate) fn claim_of(&self, volume: &SharedClaimVolume) -> Option<Arc<BoundClaim>> {
         let claim = volume.claim.clone()?;
         self.get(&(claim.namespace?, claim.name?)).filter(|claim| claim.volume == volume.name)

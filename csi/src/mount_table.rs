@@ -90,7 +90,7 @@ impl MountTable {
         of_store.filter_map(|mount| Some((mount, mount.directory.as_ref()?.split_once('/')?.0)))
     }
 
-    /// The topmost mounts that `live` supersedes.
+    /// The topmost dead mounts of the store that `live` now serves, left from earlier FUSE connections.
     pub(crate) fn superseded_by(&self, live: &Mount) -> impl Iterator<Item = &Mount> {
         self.0.iter().filter(|mount| mount.is_superseded_by(live) && !self.is_covered(mount))
     }
@@ -116,7 +116,7 @@ impl MountTableWatcher {
     }
 }
 
-/// A mountpoint as the table spells it. Does not touch the last component, which may be a dead mount.
+/// Resolves a path as the mount table spells it. It does not touch the last component, which may be a dead mount.
 pub(crate) fn resolve_parent_directory(path: &Path) -> Result<PathBuf> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(path.to_owned()) };
     match parent.canonicalize() {

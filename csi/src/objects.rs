@@ -1,4 +1,4 @@
-//! What the driver keeps of PersistentVolumes and claims.
+//! The few fields of PersistentVolumes and claims that the driver keeps in memory.
 
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -35,7 +35,7 @@ pub(crate) struct SharedClaimVolume {
 }
 
 impl SharedClaimVolume {
-    /// `None` for any other kind of volume.
+    /// Returns `None` unless `volume` belongs to a shared claim, which has a tenant on each node that serves it.
     pub(crate) fn of(volume: PersistentVolume) -> Option<Self> {
         let metadata = volume.metadata;
         let spec = volume.spec?;

@@ -10,7 +10,7 @@ use crate::ttl;
 /// The prefix of the keys that Kubernetes adds on its own.
 pub(crate) const KUBERNETES_PREFIX: &str = "csi.storage.k8s.io/";
 
-/// The parameter that makes a class's claims shared.
+/// The StorageClass parameter that lets its claims be used on many nodes, each of which has its own tenant.
 pub(crate) const SHARED_PARAMETER: &str = "shared";
 
 const CLAIM_PARAMETER_NAMES: [&str; 7] = ["uid", "gid", "mode", "ttl", "reserve", "evict", SHARED_PARAMETER];
@@ -33,7 +33,7 @@ impl VolumeParameters {
         Self::parse(given, &CLAIM_PARAMETER_NAMES)
     }
 
-    /// Reads back [`VolumeParameters::attributes`]. Others add attributes to a PersistentVolume too, so unknown ones are skipped.
+    /// Parses a PersistentVolume's attributes. Other programs add attributes too, so unknown ones are skipped.
     pub(crate) fn of_volume(attributes: &HashMap<String, String>) -> Result<Self> {
         let known = [&CLAIM_PARAMETER_NAMES[..], &["size"]].concat();
         let mut attributes = attributes.clone();
@@ -88,7 +88,7 @@ impl VolumeParameters {
         Ok(parsed)
     }
 
-    /// Checks the form of `ttl` where no daemon can be asked.
+    /// Checks the syntax of `ttl`, for callers that have no daemon to parse it.
     pub(crate) fn check_ttl(&self) -> Result<()> {
         match &self.ttl {
             Some(ttl) if !ttl::is_valid(ttl) => Err(Status::invalid_argument(format!(
@@ -98,7 +98,7 @@ impl VolumeParameters {
         }
     }
 
-    /// By default only the owner has access, and the group if one is named.
+    /// The mode of the tenant's directory. By default only the owner has access, and the group if one is named.
     pub(crate) fn mode(&self) -> u32 {
         self.mode.unwrap_or(if self.gid.is_some() { 0o2770 } else { 0o700 })
     }

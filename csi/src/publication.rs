@@ -1,7 +1,7 @@
 //! The settings that the driver needs to create a published volume again after the store was lost.
 //!
-//! kubelet sends a volume's settings only when it publishes. For a pod that keeps running, the driver notes them in an extended
-//! attribute of the target's parent, which kubelet deletes with the pod.
+//! kubelet sends a volume's settings only when it publishes. For a pod that keeps running, the driver saves them in an
+//! extended attribute of the target's parent, which kubelet deletes with the pod.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -37,7 +37,7 @@ impl PublishedVolumeSettings {
         Self { attributes: context, group }
     }
 
-    /// Creates the volume's tenant if it is missing or unfinished. A lost cache is an empty cache.
+    /// Creates the volume's tenant if it is missing or unfinished. A volume whose store was lost thus starts again, empty.
     pub(crate) fn ensure_tenant(
         &self,
         driver: &Driver,
@@ -89,7 +89,7 @@ impl PublishedVolumeSettings {
         self.group.map_or(Ok(()), |gid| group::grant_group_access(id, &cache.open_tenant_directory(id)?, gid))
     }
 
-    /// Saves these settings on the parent of `target`. A failure is only logged, since it costs only a later repair.
+    /// Saves these settings on the parent of `target`. A failure is only logged, as only a later remount needs them.
     pub(crate) fn save_in_parent_xattr(&self, id: &VolumeId, target: &Path) {
         let noted = serde_json::to_vec(self).map_err(std::io::Error::from).and_then(|note| {
             Ok(rustix::fs::setxattr(parent(target), xattr_name(id), &note, XattrFlags::empty())?)

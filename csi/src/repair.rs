@@ -1,5 +1,5 @@
-//! Follows the mount table, and rebinds published volumes after the store was mounted anew. The old bind mounts are dead, and kubelet
-//! does not publish twice.
+//! Follows the mount table, and rebinds published volumes after the store was mounted anew. The old bind mounts are dead,
+//! and kubelet does not publish twice.
 //!
 //! For each volume, one dead mount stays below the new one until the pod ends. With passthrough, files that were
 //! open for reading stay readable. Other open files and working directories stay dead.

@@ -19,7 +19,7 @@ use crate::mount_table::MountTable;
 use crate::objects::{BoundClaim, SharedClaimVolume};
 use crate::volume_id::VolumeId;
 
-/// How soon the driver looks again while the mount or the first list is missing, as just after its start.
+/// How soon the driver checks again while the mount, or the first list from Kubernetes, is missing, as after its start.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const FAILURE_LOG_MESSAGE: &str = "cannot bring a shared claim up to date, so its values stay (retrying)";
 
@@ -119,7 +119,7 @@ impl ClusterView {
         if quota.is_some_and(|quota| quota < size) {
             OpenedCacheMount::open(&driver.mountpoint)?.set_quota(&volume.id, size)?;
         }
-        // The binder has usually recorded the size already, but a cluster need not run one.
+        // `fencefs-csi bind-claims` has usually recorded the size already, but a cluster need not run it.
         claim.map_or(Ok(()), |claim| self.api.grow_claim_status_and_volume(volume, &claim))
     }
 }
@@ -134,8 +134,8 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
         .collect())
 }
 
-/// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. A mirror may lag, so only a new list decides.
-/// It is read under the volumes' locks, so no pod can have used a volume that was created after the list.
+/// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. The watched copy may lag, so a new list
+/// decides. It is read under the volumes' locks, so no pod can have used a volume that was created after the list.
 fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Result<Vec<Result<()>>> {
     let locked: Vec<_> = ids.iter().filter_map(|id| Some((*id, driver.locks.try_lock(id).ok()?))).collect();
     let table = MountTable::read()?;

@@ -12,7 +12,7 @@ use crate::error::{Result, os_error};
 use crate::mount_table::{Mount, MountTable};
 use crate::volume_id::VolumeId;
 
-/// The mounts whose volume is set to keep its directories, by mount ID and volume.
+/// The `subPath` mounts whose volume has been set to keep its directories at a removal, by mount ID and volume.
 #[derive(Default)]
 pub(crate) struct ProtectedSubPathMounts(HashSet<(String, String)>);
 

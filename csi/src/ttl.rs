@@ -1,4 +1,4 @@
-//! Reads a time to live as the daemon does, for the binder, which has no daemon to ask.
+//! Parses a time to live as the daemon does, for `fencefs-csi bind-claims`, which has no daemon to ask.
 //!
 //! `container-tests/test_parsers.py` tests both programs against one table.
 
@@ -38,7 +38,7 @@ fn nanoseconds_of_unit(unit: &str) -> Option<u64> {
     })
 }
 
-/// `number` times `unit`, rounded down. The smallest unit has no fractions.
+/// The decimal `number` times `unit` nanoseconds, rounded down. A number of nanoseconds may have no fraction.
 fn multiply_decimal_by_unit(number: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').filter(|_| unit > 1).unwrap_or((number, "0"));
     let digits = u32::try_from(fraction.len()).ok().filter(|digits| *digits <= MAX_FRACTION_DIGITS)?;

@@ -1,4 +1,4 @@
-//! `by-key`: a tenant's keys under percent-encoded names, including its pathless keys.
+//! The directory `by-key`, which has a tenant's keys under percent-encoded names, even keys that no path can name.
 //!
 //! An entry here is a second name of an ordinary node. The kernel may not cache it, so deleting a key invalidates only the
 //! ordinary name. Creating or unlinking a key here also invalidates its ordinary path, if it has one. The request never
@@ -69,7 +69,7 @@ use crate::store::NodeId;
 /// longer name would end the listing.
 const MAX_LISTED_NAME_BYTES: usize = 3944;
 
-/// The name under which a key is listed, unless that is too long.
+/// The percent-encoded name under which `by-key` lists a key, unless that name is too long.
 pub(crate) fn encoded_name_if_listable(key: &[u8]) -> Option<Cow<'_, [u8]>> {
     Some(percent::encode_entry(key).into_bytes())
         .filter(|name| name.len() <= MAX_LISTED_NAME_BYTES)
@@ -96,7 +96,7 @@ impl AccessControl {
         })
     }
 
-    /// Like `named`, for the changes that are not permitted in `by-key`.
+    /// Resolves the name that a request changes, for changes that are not permitted in the `by-key` directory.
     pub(crate) fn resolve_name_refusing_by_key(
         &self,
         ParentInodeAndName { parent, name }: &ParentInodeAndName,
@@ -180,7 +180,7 @@ impl AccessControl {
         reply::attr_with_current_times(self.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 
-    /// The directory of the tenant's pathless keys.
+    /// The node of the internal directory that holds those keys of the tenant that no path can name.
     pub(crate) fn pathless_keys_directory(&self, v: VirtualIno) -> Result<NodeId> {
         self.tree.pathless_keys_directory(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
     }

@@ -1,6 +1,6 @@
 //! Keeps the directories of a tenant open to its group, whatever the umask of the program that makes them.
 //!
-//! The Kubernetes driver gives every directory of a volume to a pod's `fsGroup`. This setting saves it from doing so twice.
+//! The CSI driver gives every directory of a volume to a pod's `fsGroup`. With this setting it need do that only once.
 //!
 //! # Directories for a tenant's group (docs/reference/files.md)
 //!
@@ -20,9 +20,9 @@ use crate::format::layout::GROUP_DIRECTORIES_XATTR;
 use crate::store::{NodeId, ROOT, SetAttr};
 
 const SETTING_OFF: &[u8] = b"off";
-/// New directories are opened to the group.
+/// The setting by which a tenant's new directories get `g+rwx`.
 const SETTING_NEW_DIRECTORIES: &[u8] = b"new";
-/// Like [`SETTING_NEW_DIRECTORIES`], and the existing directories are open to the group too. Closing one sets the attribute back to [`SETTING_NEW_DIRECTORIES`].
+/// Like [`SETTING_NEW_DIRECTORIES`], and records that the tenant's existing directories all have `g+rwx` too.
 const SETTING_ALL_DIRECTORIES: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
 const GROUP_SHARED_MODE_BITS: u32 = libc::S_ISGID | libc::S_IRWXG;
@@ -47,7 +47,7 @@ impl AccessControl {
         self.attributes.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES_XATTR, kept)
     }
 
-    /// The mode bits that a new directory in `parent` gets in addition to `mode`, which includes the inherited set-group-id bit.
+    /// The bits that a new directory gets so that its group can use it. `mode` includes the inherited set-group-id bit.
     pub(super) fn extra_mode_bits_for_new_directory(&self, parent: NodeId, mode: u32) -> Result<u32> {
         let may_lack = mode & libc::S_ISGID != 0
             && mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS
@@ -59,7 +59,7 @@ impl AccessControl {
         })
     }
 
-    /// Downgrades [`SETTING_ALL_DIRECTORIES`] to [`SETTING_NEW_DIRECTORIES`] before a chmod or chown takes a directory away from its group.
+    /// Lowers `group_directories` from `all` to `new` before a chmod or chown takes a directory away from its group.
     pub(crate) fn downgrade_group_setting_for_setattr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS);
         if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {

@@ -1,8 +1,5 @@
-//! `AccessControl` finds the entry and the tenant that a request names, and checks the permissions that the
-//! kernel has not.
-//! It also gives new files their owner.
-//! It owns no state.
-//! It may call the room `NodeView`.
+//! `AccessControl` finds the entry and the tenant that a request names, and checks the permissions that the kernel has not.
+//! It also gives new files their owner. It owns no state, and may call the component `NodeView`.
 
 pub(super) mod batch_caller;
 pub(super) mod by_key;

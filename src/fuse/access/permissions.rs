@@ -1,6 +1,6 @@
 //! Permissions that the kernel has not checked, and the permissions of new files.
 //!
-//! ACLs are kept as attributes of the record, since a directory's record is a file and could not hold a default ACL of its own.
+//! ACLs are kept as attributes of the record, since a directory's record is a file and cannot hold a default ACL.
 
 use std::fs::File;
 use std::sync::Arc;

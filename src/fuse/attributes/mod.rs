@@ -1,6 +1,5 @@
-//! `AttributeEditor` changes the length, owner, mode and times of a node, and serves its extended attributes.
-//! It owns no state.
-//! It may call the rooms `VirtualFiles`, `RequestScheduler`, `RetryTickets`, `AccessControl` and `NodeView`.
+//! `AttributeEditor` changes the length, owner, mode and times of a node, and serves its extended attributes. It owns no
+//! state, and may call the components `VirtualFiles`, `RequestScheduler`, `RetryTickets`, `AccessControl` and `NodeView`.
 
 mod retain;
 pub(super) mod setattr;
@@ -31,7 +30,7 @@ use crate::store::space::Capacity;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
-/// Serves SETATTR, the extended attributes and retentions.
+/// Serves SETATTR, the extended attributes, and requests to pin keys until a deadline.
 pub(super) struct AttributeEditor {
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,

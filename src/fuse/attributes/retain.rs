@@ -15,7 +15,7 @@ use crate::store::NodeId;
 use crate::store::lifetimes::retention::RETENTION_END_XATTR;
 
 impl AttributeEditor {
-    /// The seconds that a file's retention has left, if it has one.
+    /// For how many more seconds a file is protected from eviction, if it has such a deadline.
     pub(super) fn retention_seconds_left(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
         let key = self.view.current_node_after_overwrites(who, id);
         let file = self.view.target_file_for_caller(who, key).file();
@@ -25,7 +25,7 @@ impl AttributeEditor {
         )
     }
 
-    /// Retains a file for `seconds`. 0 ends its retention.
+    /// Protects a file from eviction for `seconds`. 0 ends that protection.
     pub(super) fn set_retention(&self, who: Caller, id: NodeId, seconds: u64) -> Result<()> {
         self.view
             .target_file_to_change(who, id)?
@@ -43,7 +43,7 @@ impl AttributeEditor {
         self.copy_xattr_to_staged_values(who, id, RETENTION_END_XATTR, until.as_deref())
     }
 
-    /// `FENCEFS_IOC_RETAIN` on the directory `by_key`. Returns the argument with the results.
+    /// Serves `FENCEFS_IOC_RETAIN`, which pins many keys until a deadline. Returns the argument with each key's errno.
     pub(crate) fn retain_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
         let batch = RetainBatch::parse(argument)?;
         // Engines make this call too often to read /proc's mount table each time.
@@ -67,7 +67,7 @@ impl AttributeEditor {
         })))
     }
 
-    /// Retains one key of a batch. The caller needs the same permissions as for setting the attribute.
+    /// Pins one key of a batch for `seconds`. The caller needs the same permissions as for setting `user.fencefs.retain`.
     fn retain_key(&self, caller: &BatchIoctlCaller, key: &[u8], seconds: u32) -> Result<()> {
         let who = caller.who;
         let id = self.access.look_up_key_checking_search(caller, key)?;
@@ -80,7 +80,7 @@ impl AttributeEditor {
         }
         require_permissions(&caller.credentials, WRITE, &attr, self.access.access_acl(who, id)?)?;
         self.apply_to_current_value_of_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
-        // This call only caches that the caller may read the key. If it fails, the next touch checks the record instead.
+        // This call only caches that the caller may read the key. If it fails, the next request reads the record instead.
         if seconds > 0
             && let Err(e) = self.try_prolong_existing_retention(caller, id, 0)
         {
@@ -89,8 +89,8 @@ impl AttributeEditor {
         Ok(())
     }
 
-    /// The fast path for a key that is retained already, as most keys of a chat's next turn are. Returns `false` if the
-    /// slow path is needed, for example because a value that is staged under the key's name needs the deadline too.
+    /// The fast path for a key that is already pinned until a deadline, as most keys of an ongoing chat are. Returns
+    /// `false` if the slow path is needed, as when a value that is staged under the key's name needs the deadline too.
     fn try_prolong_existing_retention(
         &self,
         caller: &BatchIoctlCaller,
@@ -106,7 +106,7 @@ impl AttributeEditor {
             {
                 return self.access.check_permission_with_attr(&caller.credentials, id, file, attr, WRITE);
             }
-            // The client also touches these keys. Caching its read permission saves reading their records again for that.
+            // The client will also mark these keys as used. Caching its read permission saves a read of each record.
             self.lifetimes.set_known_reader(id, Some(&caller.credentials));
             Ok(())
         };

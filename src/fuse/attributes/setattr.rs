@@ -71,8 +71,8 @@ impl AttributeEditor {
             NodeOrVirtualInode::Virtual(_) => return reply.error(Errno::EPERM),
         };
         let run = move |editor: &Arc<Self>, _: &_| {
-            // An mtime in the past may expire the key at once. The call must still succeed, so keep attributes to reply
-            // with.
+            // An mtime in the past may expire the key at once. The call must still succeed, so keep attributes for the
+            // reply.
             let before = if set.mtime == SetTime::Keep { None } else { editor.view.attr_of(id, who).ok() };
             size.map_or(Ok(()), |size| editor.resize_and_clear_set_id_bits(who, id, fh, size))?;
             editor.apply_to_current_value_of_key(who, id, |id| {
@@ -128,8 +128,8 @@ impl AttributeEditor {
         );
     }
 
-    /// The key of a changed inode, if the kernel's entry for it may lead to another inode that lacks the change. That is so if the inode
-    /// was overwritten. It is also so for the permissions of a new value, until its close has invalidated the old value's entry.
+    /// The key of a changed inode, if the kernel's entry may lead to another inode that lacks the change. That is so if the
+    /// inode was overwritten, and for a new value's permissions until its close has invalidated the old entry.
     fn key_with_stale_kernel_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
         self.tree.overwritten_by(id).or_else(|| {
             let writing = self.opens.open_inode_of(id)?.writing.clone()?;
@@ -212,7 +212,7 @@ impl AttributeEditor {
         };
         self.access.downgrade_group_setting_for_setattr(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
-            // The disk clears set-id bits by root's rules. Set-group-id must also go if the caller is not in the group.
+            // The store's filesystem clears set-id bits as for root. Set-group-id must also go for a non-member.
             let attr = self.view.attr_of(id, who)?.attr;
             let mode = u32::from(attr.perm);
             let is_taken = attr.kind == FileType::RegularFile

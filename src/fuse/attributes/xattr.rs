@@ -53,7 +53,7 @@ const RETAIN_XATTR: &str = "user.fencefs.retain";
 const ACL_ACCESS: &str = "system.posix_acl_access";
 const ACL_DEFAULT: &str = "system.posix_acl_default";
 
-/// Classifies an attribute for `control/stand_in.rs`, which says what a stand-in does with each kind.
+/// Classifies an attribute by its name. The kind decides how it is served from the fallback store (`control/stand_in.rs`).
 pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> XattrKind {
     match name.to_str().unwrap_or_default() {
         CLIENT_PIN_XATTR => XattrKind::Pin,
@@ -284,7 +284,7 @@ impl AttributeEditor {
         }
     }
 
-    /// Runs `change` on a key's record while a lease keeps removals waiting. `None` if the node has no record.
+    /// Runs `change` on a key's record, and makes removals in its tenant wait meanwhile. `None` if the node has no record.
     fn change_record_under_lease<T>(
         &self,
         id: NodeId,

@@ -1,6 +1,5 @@
-//! `FileCloser` decides what a close does with a written file.
-//! It owns no state.
-//! It may call the rooms `RequestScheduler` and `ValuePublisher`.
+//! `FileCloser` decides what a close does with a written file. It owns no state, and may call the components
+//! `RequestScheduler` and `ValuePublisher`.
 //!
 //! The kernel sends FLUSH for each close(2), and RELEASE after the last one.
 
@@ -32,7 +31,7 @@ use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 use crate::workers::pool::PoolJobKind;
 
-/// Serves the closes of the values' descriptors.
+/// Serves FLUSH and RELEASE for the files of values.
 pub(super) struct FileCloser {
     scheduler: Arc<RequestScheduler>,
     publisher: Arc<ValuePublisher>,
@@ -89,7 +88,7 @@ impl FileCloser {
         }
         let handle = match self.opens.require_handle(fh) {
             Ok(handle) => handle,
-            // What was written for an earlier daemon was not published, and its writer must know.
+            // A file that was opened under an earlier daemon was never published, and its writer must learn that.
             Err(e) => return reply.answer(if e.kind() == Kind::Stale { Err(e) } else { Ok(()) }),
         };
         if let Err(e) = handle.check_not_cancelled_by_removal() {
@@ -278,7 +277,7 @@ impl FileCloser {
         });
     }
 
-    /// Ends a handle, and then tells `done` which entry the kernel must forget.
+    /// Closes a handle, and then calls `done` with the directory entry that the kernel must forget, if any.
     pub(super) fn release_handle(
         self: &Arc<Self>,
         number: u64,

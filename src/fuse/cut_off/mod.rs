@@ -1,7 +1,6 @@
-//! `DescriptorRevoker` stops the descriptors of a value that the write watch has discarded, if one of them
-//! can read it.
-//! It owns the aliases, and the route to the daemon's own mount.
-//! It may call the rooms `NodeView` and `LookupCounter`.
+//! `DescriptorRevoker` stops the descriptors of a value that was discarded for its growth, if one of them can read it. It
+//! owns the aliases (see below), and the path of the daemon's own mount. It may call the components `NodeView` and
+//! `LookupCounter`.
 //!
 //! With passthrough the kernel reads and writes without asking the daemon. Both ways to stop that need a system call on the
 //! inode, in the daemon's own mount. The call uses an *alias*: a random name in `.fencefs` that exists for that call.
@@ -43,9 +42,9 @@ use crate::workers::pool::Pool;
 
 /// The attribute that the kernel asks for before a write.
 pub(super) const CAPABILITY_XATTR: &str = "security.capability";
-/// How many inodes are cut off at once. Each needs a thread, which waits for the inode's current write.
+/// How many inodes have their descriptors revoked at once. Each needs a thread, which waits for the inode's current write.
 const MAX_CONCURRENT_REVOCATIONS: usize = 16;
-/// The pause after an attempt that failed.
+/// The pause after a failed attempt to revoke an inode's descriptors.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +53,7 @@ enum DescriptorDisablingMethod {
     Revoke,
 }
 
-/// The inode that an alias names, and what the system call on the alias does to that inode.
+/// The inode for which a temporary name in `.fencefs` stands, and what the system call on that name does to it.
 #[derive(Debug, Clone, Copy)]
 enum AliasTarget {
     Node(NodeId, DescriptorDisablingMethod),
@@ -62,7 +61,7 @@ enum AliasTarget {
     Earlier(INodeNo),
 }
 
-/// The aliases that exist, and the threads that make the system calls on them.
+/// The temporary names in `.fencefs` by which the daemon reaches an inode, and the threads that make system calls on them.
 struct InodeAliasTable {
     by_name: Mutex<HashMap<Box<[u8]>, AliasTarget>>,
     pool: Pool,
@@ -81,7 +80,7 @@ impl Default for InodeAliasTable {
     }
 }
 
-/// Lets the store list and cut off the descriptors of this mount. `connection` identifies a connection that outlives its daemons.
+/// Lets the store list and revoke this mount's descriptors. `connection` names a FUSE connection that outlives its daemons.
 pub(super) fn register_revoker_with_store(
     revoker: &Arc<DescriptorRevoker>,
     mountpoint: &Path,
@@ -154,7 +153,7 @@ struct OwnMountPathAndDevice {
     device: Arc<OwnedFd>,
 }
 
-/// Cuts descriptors off, by calls on the daemon's own mount.
+/// Makes the open descriptors of a discarded value fail, by system calls on the daemon's own mount.
 pub(super) struct DescriptorRevoker {
     aliases: InodeAliasTable,
     view: Arc<NodeView>,
@@ -189,7 +188,7 @@ impl DescriptorRevoker {
         })
     }
 
-    /// Begins to cut off a discarded value's descriptors. Returns whether its file may be truncated now.
+    /// Begins to disable a discarded value's descriptors. Returns whether its file may be truncated now.
     fn begin_revoking(
         self: &Arc<Self>,
         id: NodeId,
@@ -256,7 +255,7 @@ impl DescriptorRevoker {
             }
         });
         self.aliases.by_name.lock().remove(name.as_bytes());
-        // A look-up that fails makes the kernel drop the alias.
+        // Look the temporary name up once more. That fails now, which makes the kernel drop its entry.
         drop(call_in_isolated_thread(route, None, || rustix::fs::lstat(&path).map(drop)));
         called
     }
@@ -272,7 +271,7 @@ impl DescriptorRevoker {
         call_in_isolated_thread(&route, Some(Number::of(kept)), || call(&route.directory))
     }
 
-    /// The attributes and the generation that answer the LOOKUP of a name in `.fencefs`, if that is an alias.
+    /// The attributes and the generation for a LOOKUP in `.fencefs`, if the name is a temporary alias of an inode.
     pub(super) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
         let target = *self.aliases.by_name.lock().get(name)?;
         let (id, means) = match target {

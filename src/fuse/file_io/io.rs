@@ -48,7 +48,7 @@ use crate::store::space::growth::Allocation;
 
 const WHOLE_FILE_RANGE: Range<u64> = 0..u64::MAX;
 
-/// The file that a handle reads. `span` is the value's range in it, for an attached value that shares its file.
+/// The file that a handle reads. `span` is the value's range in it, if it is an attached file with several values.
 struct ReadSource {
     file: Arc<File>,
     span: Option<Span>,
@@ -65,7 +65,7 @@ impl ReadSource {
 }
 
 impl FileIo {
-    /// Returns what a handle reads, after any early-answered write that overlaps `range`.
+    /// Returns the file that a handle reads, once any acknowledged write that overlaps `range` has reached it.
     fn source_after_overlapping_write(&self, handle: &Handle, range: &Range<u64>) -> Result<ReadSource> {
         let own = handle.file.file_after_overlapping_write(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
@@ -120,15 +120,15 @@ impl FileIo {
         handle: &Handle,
         data: T,
     ) -> Result<T> {
-        // Checked after the read, since the write watch marks a value as discarded before it truncates the file.
+        // Checked after the read, since a value that grows too much is marked as discarded before it is truncated.
         handle.require_no_lost_data()?;
         self.check_edit_fits_quota(handle)?;
         self.counters.get().read_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         Ok(data)
     }
 
-    /// WRITE, where the kernel does not write by itself. An append goes to the file's true end: the kernel's offset may be out of date,
-    /// because the reply to another process's create resets the length. If this calls `answer_early`, an error only fails the value.
+    /// Serves a WRITE. An append goes to the file's true end, since another process's CREATE may have reset the length in
+    /// the kernel. Once this has called `answer_early`, an error only marks the staged value as failed.
     pub(super) fn write(
         &self,
         request: WriteRequest,
@@ -159,7 +159,7 @@ impl FileIo {
         }
         let range = at..at.saturating_add(data.len() as u64);
         let behind = self.begin_write_behind(&handle, request, range).inspect(|_| answer_early());
-        // A read that overlaps an answered write waits for that by itself.
+        // A read that overlaps an acknowledged write waits for it anyway, so the lock on the cached pages can be dropped.
         let tracked = tracked.filter(|_| behind.is_none());
         let write =
             if request.bypasses_page_cache(data.len()) { direct::write_all_at } else { File::write_all_at };

@@ -1,6 +1,5 @@
-//! `FileIo` reads, writes and syncs open files, where the kernel does not do so by itself.
-//! It owns no state.
-//! It may call the rooms `RequestScheduler`, `ValuePublisher` and `NodeView`.
+//! `FileIo` reads, writes and syncs open files, where the kernel does not do so by itself. It owns no state, and may call
+//! the components `RequestScheduler`, `ValuePublisher` and `NodeView`.
 
 mod io;
 mod read_ahead;

@@ -69,7 +69,7 @@ fn is_absent_from_page_cache(open: &OpenInode) -> bool {
 }
 
 impl FileIo {
-    /// Whether nobody is writing the value of a handle, through any inode. NIXL loads through handles that could write.
+    /// Whether nobody is writing a handle's value, through any inode. NIXL's O_RDWR handles count only once they write.
     fn has_no_writers(&self, handle: &Handle) -> bool {
         let open = &handle.open;
         let is_edited =
@@ -78,7 +78,8 @@ impl FileIo {
         handle.writing.is_none() && open.backing.is_none() && !is_written()
     }
 
-    /// Whether a handle's cache fills can be read with O_DIRECT: the value is cold, unwritten, and has no tracked pages.
+    /// Whether READs that fill the kernel's cache can use O_DIRECT: the record is not in the store's page cache, nobody
+    /// writes it, and none of its pages is tracked in `MappedPages`.
     pub(super) fn can_fill_cache_with_direct_io(&self, handle: &Handle) -> bool {
         let uses = &handle.open.uses;
         !handle.open.has_writers()
@@ -87,7 +88,7 @@ impl FileIo {
             && uses.cached_pages.lock().is_none()
     }
 
-    /// Finds the parts for a request, and has the pool read the parts that follow them.
+    /// Finds the read-ahead parts that cover a request, and has the thread pool read the parts that follow them.
     pub(super) fn claim_parts_and_read_ahead(
         self: &Arc<Self>,
         handle: &Arc<Handle>,
@@ -142,7 +143,7 @@ impl FileIo {
         TenantReadAheadLimits { depth: self.workers.tenant_concurrency().buffers, has_neighbour }
     }
 
-    /// Notes an O_DIRECT read from a file's start. If the read loads the file, the later files of its batch are read ahead.
+    /// Notes an O_DIRECT read from a file's start. If it loads the file, those that the thread opened next are read ahead.
     pub(super) fn read_batch_ahead(
         self: &Arc<Self>,
         handle: &Handle,
@@ -171,7 +172,7 @@ impl FileIo {
         });
     }
 
-    /// Reads a file of a batch ahead, if it is fit for that. Returns `false` if its tenant has no room for the parts yet.
+    /// Reads a whole file ahead, if it is short and unwritten. Returns `false` if that would exceed its tenant's limit.
     fn read_member_ahead(self: &Arc<Self>, member: ReadAheadBatchMember) -> bool {
         let Some(handle) = self.opens.handle(member.handle) else { return true };
         let reader = self.sample_value_version(&handle, ReadStreamId::Direct(member.handle));
@@ -202,7 +203,7 @@ impl FileIo {
         });
     }
 
-    /// Reads a part, or waits for the thread that does.
+    /// Reads one read-ahead part from the disk, or waits for the thread that is reading it.
     fn read_or_await_part<'a>(&self, handle: &Handle, part: &'a ReadAheadPart) -> Option<&'a [u8]> {
         let read = || {
             let data = self.read_from_disk(handle, &part.range).ok();
@@ -212,7 +213,7 @@ impl FileIo {
         part.data.get_or_init(read).as_deref()
     }
 
-    /// A request's bytes from its parts. If a part has failed, just those bytes are read, since they may be undamaged.
+    /// Assembles a READ's bytes from read-ahead parts. If one has failed, reads just those bytes, which may be undamaged.
     pub(super) fn read_parts<'a>(
         &self,
         handle: &Handle,

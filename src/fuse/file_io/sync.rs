@@ -12,11 +12,11 @@ use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::writes::state::{WriteEvent, WriteState};
 
-/// How long an FSYNC that has published waits for the kernel to forget the old entry. The close waits if that takes longer.
+/// How long an FSYNC that publishes waits for the kernel to forget the old entry. The close waits for the rest.
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl FileIo {
-    /// Syncs an open file beside the event loop, and tells `reply` how that went.
+    /// Syncs an open file on the thread pool, and calls `reply` with the result.
     pub(crate) fn fsync<Reply>(self: &Arc<Self>, fh: FileHandle, data_only: bool, reply: Reply)
     where
         Reply: FnOnce(Result<()>) + Send + 'static,

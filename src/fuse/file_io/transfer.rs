@@ -27,14 +27,14 @@ use crate::fuse::reply::{Answer, errno};
 use crate::os::direct::WriteBuffer;
 use crate::workers::pool::PoolJobKind;
 
-/// The longest read that the event loop copies itself. Read-ahead sends many longer ones at once, and every other request would queue behind them.
+/// The longest read that the event loop copies itself. Longer ones come many at once, and would delay other requests.
 const MAX_EVENT_LOOP_READ_BYTES: u32 = 64 << 10;
 
-/// The longest read that the event loop answers from read-ahead parts, which takes one copy instead of two.
+/// The longest read that the event loop answers from data that was read ahead, which takes one copy instead of two.
 const MAX_EVENT_LOOP_READ_AHEAD_BYTES: u32 = 2 * MAX_EVENT_LOOP_READ_BYTES;
 
-/// How long an event loop waits until the budget has room for a write's buffer. It then does the write itself, without a
-/// copy. A write that may evict must not run on the loop, so it gets a buffer beyond the budget.
+/// How long an event loop waits for memory to buffer a write for the pool. It then does the write itself, without a copy. A
+/// write that may evict must not run on the loop, so it gets a buffer beyond the memory budget.
 const WRITE_BUFFER_BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl FileIo {
@@ -119,7 +119,7 @@ impl FileIo {
     }
 
     pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
-        // A grant may evict, and so may a write on a full disk or under a quota of the filesystem.
+        // Reserving space for a write may evict, and so may a write on a full disk or under a quota of the filesystem.
         let needs_grant = || {
             self.opens
                 .require_handle(request.fh)

@@ -18,7 +18,7 @@ use crate::fuse::open_files::value_file::WriteBehindGuard;
 use crate::fuse::writes::state::WriteState;
 
 impl FileIo {
-    /// Begins a write that is answered early, if that is safe and gains time. The write ends with the guard.
+    /// Begins a write that is acknowledged before the disk has it, if that is safe and faster. It ends with the guard.
     pub(super) fn begin_write_behind<'a>(
         &self,
         handle: &'a Handle,

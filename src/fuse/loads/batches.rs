@@ -1,7 +1,7 @@
-//! The ioctls on a directory that look up many of its keys, and that lend their records.
+//! The ioctls on a directory that look up many of its keys, and that pass descriptors of their records to the client.
 //!
-//! They serve only the plain case: a published value that nobody writes. For any other name the answer is EAGAIN, and the client
-//! uses the name's path, which also gives it the exact error.
+//! They serve only the plain case: a published value that nobody writes. For any other name the answer is EAGAIN, and the
+//! client uses the name's path, which also gives it the exact error.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::workers::pool::PoolJobKind;
 const DISK_BOUND_OPEN_THRESHOLD: Duration = Duration::from_micros(80);
 
 impl RecordLender {
-    /// `FENCEFS_IOC_LOOK_UP`.
+    /// Serves `FENCEFS_IOC_LOOK_UP`, which tells for each of many names in a directory whether it has a value.
     pub(crate) fn serve_batch_lookup_ioctl(
         &self,
         who: Caller,
@@ -43,8 +43,8 @@ impl RecordLender {
         Ok(batch.encode_reply(&results))
     }
 
-    /// Serves `FENCEFS_IOC_BORROW`. Records are lent in the request's order, which the eviction policy learns. To keep that
-    /// order, lending stops at the first name that the client must open by its path.
+    /// Serves `FENCEFS_IOC_BORROW`, which sends the client a descriptor for each name's record. The eviction policy learns
+    /// the order of those opens, so this stops at the first name that the client must open by its path.
     pub(crate) fn serve_borrow_ioctl(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
         let through = self.record_opener_if_may_borrow(who, ino)?;
@@ -79,7 +79,7 @@ impl RecordLender {
         self.channels.send(number, &files).map(|()| batch.encode_reply(&results))
     }
 
-    /// Brings what the opens of these names need into memory on other threads, so that their reads of the disk overlap.
+    /// Has other threads bring these names' records into memory, so that the disk reads for their opens overlap.
     fn prefetch_for_opens(&self, dir: NodeId, names: &[Box<[u8]>], through: &Arc<Handles>) {
         for id in names.iter().filter_map(|name| self.records.child(dir, name)) {
             let reader = Arc::clone(&self.reader);
@@ -110,7 +110,7 @@ impl RecordLender {
         self.reader.value_in(dir, name)
     }
 
-    /// Turns the outcome for a name into its errno, and counts a miss.
+    /// Turns the result of a name's lookup into the ioctl's errno: ENOENT for a miss, which is counted, and else EAGAIN.
     fn errno_counting_miss<T>(
         &self,
         dir: NodeId,

@@ -1,7 +1,7 @@
-//! Channels: the sockets through which lent descriptors reach clients that have nothing but a directory of the mount.
+//! Channels are the sockets that carry records' descriptors to clients, which need nothing but a directory of the mount.
 //!
-//! For `FENCEFS_IOC_CONNECT` a thread binds a socket in `.fencefs`, named by a random number, and answers with that number. The first
-//! client to connect gets one end of a socket pair, on which it cannot send. The listener and the connection refer to the mount, so both
+//! For `FENCEFS_IOC_CONNECT` a thread binds a socket in `.fencefs`, and answers with its name, a random number. The first
+//! client to connect gets the receiving end of a socket pair. The listener and the connection refer to the mount, so both
 //! are closed then, or after a second without a client. A channel ends with its daemon, and the client connects again.
 
 use std::fs::File;
@@ -29,21 +29,21 @@ use crate::os::{Handles, process};
 use crate::store::refused_loans::DescriptorLoanRefusal;
 use crate::sync::{Mutex, spawn};
 
-/// How long a listener waits for its client.
+/// How long a listening socket waits for the client that has asked for it.
 const CONNECT_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
-/// The most channels of one tenant, and how many of them may be waiting for their clients.
+/// The most sockets for passing descriptors that one tenant may have, and how many of them may be awaiting their clients.
 const MAX_CHANNELS_PER_TENANT: usize = 256;
 const MAX_UNCONNECTED_CHANNELS_PER_TENANT: usize = 16;
-/// The most descriptors in a tenant's unread messages. The kernel counts them for the daemon's user, whose other processes cannot send
-/// descriptors once that count exceeds their limit on open files.
+/// The most descriptors that a tenant's clients may have left unread in their sockets. The kernel counts them for the
+/// daemon's user, whose other processes cannot send descriptors once that count exceeds their limit on open files.
 const MAX_UNREAD_DESCRIPTORS_PER_TENANT: usize = 512;
 
-/// The channels of the mount, and the means to open records for lending.
+/// The sockets through which clients receive descriptors of records, and the means to open those records.
 #[derive(Default)]
 pub(super) struct LendingChannels {
-    /// Opens records through the lending mount. It is set only if lending is on.
+    /// Opens records through the private read-only mount for clients' descriptors. Set only if clients may get descriptors.
     handles: OnceLock<Arc<Handles>>,
-    /// Each channel's tenant and stage, by its number.
+    /// Each socket's tenant and setup stage, by the channel's number.
     all: Mutex<HashMap<u64, (u32, ChannelSetupStage)>>,
     /// Makes the count of unread descriptors and the send one step. It is taken before `all`.
     sending: Mutex<()>,
@@ -61,7 +61,7 @@ enum ChannelSetupStage {
     Open(Arc<LendingChannel>),
 }
 
-/// The daemon's end of a socket pair.
+/// The daemon's end of a socket pair through which one client receives descriptors of records.
 pub(super) struct LendingChannel {
     socket: OwnedFd,
     /// The number of descriptors in the last message, until that is known to be read.
@@ -122,7 +122,7 @@ impl LendingChannels {
         Ok(())
     }
 
-    /// The unread descriptors of the tenant that has the channel `number`.
+    /// How many descriptors are sent but unread, over all sockets of the tenant that owns the channel `number`.
     fn unread_descriptors_of_tenant(&self, number: u64) -> usize {
         let all = self.all.lock();
         let tenant = all.get(&number).map(|(tenant, _)| *tenant);
@@ -133,7 +133,7 @@ impl LendingChannels {
         unread.sum()
     }
 
-    /// Takes a number for a new channel, if the limits allow one.
+    /// Picks a random number for a client's new socket, unless the tenant or the daemon has too many sockets.
     fn reserve_channel_number(&self, tenant: u32) -> Result<u64> {
         let mut all = self.all.lock();
         all.retain(|_, (_, stage)| !matches!(stage, ChannelSetupStage::Open(channel) if channel.is_closed()));
@@ -150,7 +150,7 @@ impl LendingChannels {
         Ok(high ^ low)
     }
 
-    /// Moves a channel to its next stage, or ends it.
+    /// Records how far a client's socket is set up, or with `None` forgets the socket.
     fn set_stage(&self, number: u64, stage: Option<ChannelSetupStage>) {
         let mut all = self.all.lock();
         let tenant = all.remove(&number).map(|(tenant, _)| tenant);
@@ -159,7 +159,7 @@ impl LendingChannels {
 }
 
 impl RecordLender {
-    /// Turns lending on, unless the store's mount cannot be made safe for it.
+    /// Lets clients receive descriptors of records. Fails if no safe read-only mount of the store can be made for that.
     pub(crate) fn start_lending(&self, users: &LendingNamespace) -> Result<()> {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
@@ -169,7 +169,7 @@ impl RecordLender {
             .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
-    /// The means to open records for lending, if the caller may borrow. A refusal is counted for the tenant of `ino`.
+    /// The means to open records for a client, if the caller may receive descriptors. A refusal counts for `ino`'s tenant.
     pub(super) fn record_opener_if_may_borrow(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
@@ -180,7 +180,7 @@ impl RecordLender {
         Ok(handles)
     }
 
-    /// `FENCEFS_IOC_CONNECT`. The channel is listed before the gate is checked, so that a hand-over either waits for it or refuses it.
+    /// Serves `FENCEFS_IOC_CONNECT`. It lists the socket first, so that a daemon hand-over waits for it or refuses it.
     pub(crate) fn serve_connect_ioctl(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let tenant_epoch = self
             .record_opener_if_may_borrow(who, ino)
@@ -240,7 +240,7 @@ impl RecordLender {
         send(&connection, &[theirs.as_fd()])
     }
 
-    /// The attributes of the socket with this name in `.fencefs`: for its LOOKUP, or with `is_made` for the MKNOD of its bind(2).
+    /// The attributes of a client's socket in `.fencefs`: for its LOOKUP, or with `is_made` for the MKNOD of its bind(2).
     pub(crate) fn channel_socket_attr(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
         let number = u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()?;
         match (&mut self.channels.all.lock().get_mut(&number)?.1, is_made) {
@@ -251,7 +251,7 @@ impl RecordLender {
         Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
     }
 
-    /// Whether a socket is being bound. That takes requests which only this daemon can answer.
+    /// Whether a client's socket is being bound in `.fencefs`. That causes FUSE requests which only this daemon can answer.
     pub(crate) fn is_binding_socket(&self) -> bool {
         self.channels
             .all

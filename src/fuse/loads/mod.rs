@@ -1,7 +1,6 @@
-//! `RecordLender` looks up many keys in one request, and lends their records.
-//! It owns the sockets that carry the descriptors to clients.
-//! It may call the rooms `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `AccessControl` and
-//! `NodeView`.
+//! `RecordLender` looks up many keys in one request, and passes read-only descriptors of their records to the client. It
+//! owns the sockets that carry those descriptors. It may call the components `DescriptorRevoker`, `VirtualFiles`,
+//! `RequestScheduler`, `AccessControl` and `NodeView`.
 //!
 //! A client can thus load all the values of a prompt without a FUSE request for each key.
 

@@ -79,7 +79,7 @@ impl DirectoryEditor {
             .map_err(|_| Error::new(Kind::Stale, "it was removed as soon as it was made"))
     }
 
-    /// Locks names, and waits for the publications that have begun under them. Afterwards only `own` can be published there.
+    /// Locks names, and waits for publications that have begun under them. Afterwards only `own` can be published there.
     pub(super) fn lock_names_and_await_publications<'a>(
         &'a self,
         names: &'a [&'a EntryName],
@@ -93,7 +93,7 @@ impl DirectoryEditor {
         guard
     }
 
-    /// UNLINK. What is being written under the name is discarded with it. A staged value exists only for callers that see it.
+    /// Serves UNLINK, and discards what is staged under the name. A name with only hidden staged values gives ENOENT.
     pub(crate) fn unlink(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
         let ResolvedEntryName { at, by_key } = self.access.resolve_name_to_change(who, name)?;
         let names = [&at];

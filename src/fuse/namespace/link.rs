@@ -1,4 +1,4 @@
-//! LINK: gives an unnamed file its name, and so publishes it.
+//! Serves LINK, which gives an O_TMPFILE file its name, and so publishes it.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ impl DirectoryEditor {
             .then_some(writing)
     }
 
-    /// LINK. There are no hard links, so only an unnamed file can be linked.
+    /// Serves LINK. There are no hard links, so only an O_TMPFILE file can be linked.
     pub(crate) fn link(
         self: &Arc<Self>,
         locked: DirectoryLockingRequest,
@@ -34,14 +34,14 @@ impl DirectoryEditor {
         let who = locked.who;
         let id = self.inodes.node_or_nowhere(ino);
         let Some(writing) = self.unlinked_tmpfile_write(id) else {
-            // A link into another directory stands for a copy, which programs make on EXDEV. Within one directory they expect no
-            // EXDEV, and fall back on EPERM (docs/clients.md names them).
+            // Programs copy the file when a link into another directory gives EXDEV. Within one directory they expect no
+            // EXDEV, and copy on EPERM (docs/clients.md names them).
             return reply.error(match (self.inodes.node(ino), self.inodes.node(new.parent)) {
                 (Ok(id), Ok(dir)) if !self.tree.is_entry_of(id, dir) => fuser::Errno::EXDEV,
                 _ => fuser::Errno::EPERM,
             });
         };
-        // A link never waits for a removal under the directory's lock, since the removal has cancelled the file.
+        // A link never waits for a removal while the directory is locked, since the removal has cancelled its file.
         let plan = SchedulingPlan { on: RunOn::Pool, ..self.scheduler.plan_change_of_names(locked, &[&new]) };
         let run = move |editor: &Arc<Self>, _: &_| {
             editor.link_unnamed(who, &writing, &editor.access.resolve_name_refusing_by_key(&new)?)?;

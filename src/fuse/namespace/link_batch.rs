@@ -1,4 +1,4 @@
-//! The ioctl that links a batch of unnamed files, in order.
+//! The ioctl that links a batch of O_TMPFILE files, in order.
 //!
 //! The kernel checks no permission for it. So each file is linked only in the directory of its TMPFILE, for which the kernel has
 //! checked the permission, and only for the process that made it.
@@ -24,7 +24,7 @@ use crate::sync::Mutex;
 use crate::workers::SLOW_CHANGE_THRESHOLD;
 use crate::workers::pool::PoolJobKind;
 
-/// One call of the ioctl.
+/// One call of `FENCEFS_IOC_LINK`, which gives names to many O_TMPFILE files.
 struct BatchLinkIoctlCall {
     who: Caller,
     process: Process,
@@ -33,7 +33,7 @@ struct BatchLinkIoctlCall {
     dir: NodeId,
     batch: LinkBatch,
     longest_name: usize,
-    /// The errno of each link that was tried, or 0. A call that has waited for a fence continues after these.
+    /// The errno of each link that was tried, or 0. A call that had to wait for a removal continues after these.
     errors: Mutex<Vec<i32>>,
 }
 
@@ -42,7 +42,7 @@ fn not_callers_tmpfile_error() -> Error {
 }
 
 impl DirectoryEditor {
-    /// `FENCEFS_IOC_LINK` on the open file `fh`.
+    /// Serves `FENCEFS_IOC_LINK` on the open file `fh`, which links a batch of O_TMPFILE files.
     pub(crate) fn link_batch(
         self: &Arc<Self>,
         who: Caller,
@@ -103,7 +103,7 @@ impl DirectoryEditor {
         })
     }
 
-    /// Links the files that have no result yet. Fails only if the request must run again, after a fence or a lost race.
+    /// Links the files that have no result yet. Fails only if the request must run again, after a removal or a lost race.
     fn link_remaining_files(self: &Arc<Self>, call: &Arc<BatchLinkIoctlCall>) -> Result<()> {
         let done = call.errors.lock().len();
         let pace = Pace::new(SLOW_CHANGE_THRESHOLD);
@@ -147,7 +147,7 @@ impl DirectoryEditor {
         self.link_unnamed(call.who, &writing, &EntryName::new(call.dir, &*link.name))
     }
 
-    /// The unnamed file of a link, if the caller may give it that name.
+    /// The O_TMPFILE file that one link of the batch names, if the caller may give it that name.
     fn file_to_link(
         &self,
         call: &BatchLinkIoctlCall,

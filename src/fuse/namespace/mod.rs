@@ -1,6 +1,5 @@
-//! `DirectoryEditor` makes, links, renames and removes the entries of directories.
-//! It owns no state.
-//! It may call the rooms `RequestScheduler`, `ValuePublisher`, `AccessControl` and `NodeView`.
+//! `DirectoryEditor` makes, links, renames and removes the entries of directories. It owns no state, and may call the
+//! components `RequestScheduler`, `ValuePublisher`, `AccessControl` and `NodeView`.
 
 pub(super) mod dirs;
 mod link;

@@ -1,4 +1,4 @@
-//! RENAME. The values that are being written under a name go where it goes, and are discarded when it is replaced.
+//! Serves RENAME. Values that are being written under a name move with it, and are discarded when it is replaced.
 //!
 //! # Renaming a file (docs/reference/files.md)
 //!
@@ -99,7 +99,7 @@ impl DirectoryEditor {
             .collect())
     }
 
-    /// Runs after a RENAME is answered. The kernel forgets the `moved` entries, and a `deferred` value gets its last close.
+    /// After a RENAME is answered, invalidates the `moved` entries and ends the postponed RELEASE of a temporary file.
     pub(crate) fn finish_rename_after_reply(
         &self,
         moved: Vec<Invalidation>,
@@ -123,7 +123,7 @@ impl DirectoryEditor {
         let mut source = self.records.child(from.dir, &from.name);
         let target = self.records.child(to.dir, &to.name);
         if source.is_some() {
-            // A removal has taken the caller's closed temporary file, so the name belongs to the newer value.
+            // If a removal has cancelled the caller's closed temporary file, the name belongs to the newer value.
             own.take_if(|own| {
                 own.state(WriteState::is_closed_awaiting_rename)
                     && own.tenant_epoch.fence.admits(own.tenant_epoch.epoch).is_err()
@@ -172,7 +172,7 @@ impl DirectoryEditor {
         if !is_directory {
             self.update_unfinished_puts_after_rename(change);
         }
-        // Another process has published a value under the old name, which the caller's own replaces.
+        // If another process had published a value under the old name, the caller's staged value now replaces it.
         own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
         self.cache.invalidate_listing(from.dir);
         self.cache.invalidate_listing(to.dir);
@@ -206,7 +206,7 @@ impl DirectoryEditor {
         writing: &Arc<PendingWrite>,
         change: EntryRename,
     ) -> Result<()> {
-        // Check the fence first, so that a refusal leaves everything unchanged.
+        // Check first that no removal has cancelled or blocks the write, so that a refusal leaves everything unchanged.
         drop(writing.tenant_epoch.fence.commit(writing.tenant_epoch.epoch)?);
         if change.how == RenameHow::Exchange {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));

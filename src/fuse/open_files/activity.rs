@@ -26,7 +26,6 @@ impl RecentTenantActivity {
         }
     }
 
-    /// Whether another tenant is active.
     pub(crate) fn is_other_tenant_active(&self, tenant: u32, now: Instant) -> bool {
         self.0.lock().iter().flatten().any(|it| it.tenant != tenant && now < it.at + TENANT_ACTIVE_PERIOD)
     }

@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use parking_lot::Mutex;
 
-/// An open file's place in the batch of its thread.
+/// An O_DIRECT file among those that one thread has opened in a row. The order is by tenant, thread and time of opening.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReadAheadBatchMember {
     pub(super) tenant: u32,

@@ -15,7 +15,7 @@ use rustix::param::page_size;
 
 use crate::sync::Mutex;
 
-/// How much memory the copies may take. The most recently used pages are tracked.
+/// The most memory for copies of mapped pages. Beyond it, the least recently used pages are forgotten.
 const MAX_PAGE_COPY_BYTES: usize = 64 << 20;
 
 /// Where the data of a WRITE comes from.
@@ -38,7 +38,7 @@ struct InodePageId {
     number: u64,
 }
 
-/// Pages that the kernel may have cached while their file was written, with a copy of each that an uncached write has changed since.
+/// Pages that the kernel may have cached while their file was written. Each that an uncached write changes is copied first.
 pub(crate) struct MappedPages {
     pages: Mutex<LruCache<InodePageId, Option<Vec<u8>>>>,
     inodes: AtomicU64,
@@ -67,7 +67,7 @@ fn read_page(file: &File, page: &InodePageId) -> std::io::Result<Vec<u8>> {
 }
 
 impl MappedPages {
-    /// Records a READ that fills the page cache. Its `data` is copied at once if writes to the file can bypass [`MappedPages::record_write_and_merge_bytes`].
+    /// Records a READ that fills the page cache. The caller passes `data` to be copied if writes can bypass the daemon.
     pub(crate) fn note_cache_filling_read(
         &self,
         tracked: &mut TrackedInodeId,
@@ -84,7 +84,7 @@ impl MappedPages {
         }
     }
 
-    /// Records a WRITE that is about to happen, and returns the bytes to write for it.
+    /// Records a WRITE before it happens, and returns the bytes to write. A write-back keeps only what the map has changed.
     pub(crate) fn record_write_and_merge_bytes<'a>(
         &self,
         tracked: TrackedInodeId,

@@ -1,5 +1,5 @@
-//! `OpenFileTable` owns what is open: inodes, handles, and the parts that were read ahead. The files that are being
-//! written, and those that are kept open for a retry, are here too. Nothing here calls a room.
+//! `OpenFileTable` owns what is open: inodes, handles, and the data that was read ahead. This folder also has the files
+//! that are being written, and those that are kept open until the kernel retries an open. It calls no other component.
 
 mod activity;
 pub(super) mod batch;

@@ -13,7 +13,7 @@ pub(crate) struct OpenedFile {
     pub(crate) attr: FileAttr,
     pub(crate) fh: FileHandle,
     pub(crate) flags: FopenFlags,
-    /// How long the kernel may cache the entry of a CREATE. Usually not at all, since the caller decides whether a staged value is found.
+    /// How long the kernel may cache a CREATE's entry. Usually zero, since only some callers may find a staged file.
     pub(crate) ttl: Duration,
     pub(crate) handle: Arc<Handle>,
 }
@@ -24,7 +24,7 @@ impl OpenedFile {
         self.handle.open.node
     }
 
-    /// Marks an overwrite on its own inode as known to the kernel.
+    /// Records that the kernel now uses the new inode that was reserved for this overwrite.
     pub(crate) fn mark_overwrite_known_to_kernel(self) -> OpenedFile {
         self.handle.writing.as_ref().map(|writing| writing.apply_event(WriteEvent::Claimed));
         self

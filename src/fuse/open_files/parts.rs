@@ -1,7 +1,7 @@
 //! The parts of values that the daemon reads ahead, and the limits on them.
 //!
-//! A part is read by the first thread that comes to it, so no request waits for a job that has not begun.
-//! Nothing waits for room either: a request that gets no parts reads only what it asks for.
+//! A part is read by the first thread that comes to it, so no request waits for a job that has not begun. Nothing waits for
+//! a free slot either: a request that gets no parts reads only what it asks for.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -14,16 +14,16 @@ use crate::os::direct::AlignedBuffer;
 use crate::store::NodeId;
 use crate::workers::shares::may_tenant_take_slot;
 
-/// The length of a part, which is that of the kernel's longest READ.
+/// Values are read ahead in parts of this length, which is that of the kernel's longest READ.
 pub(crate) const READ_AHEAD_PART_BYTES: u64 = 1 << 20;
-/// The most parts that one reader has at a time.
+/// The most read-ahead parts that one reader has at a time.
 pub(crate) const MAX_PARTS_PER_READER: usize = 8;
 /// A tenant's limit on read-ahead while another tenant is active. More would delay that tenant at the CPU and the drive.
 const READ_AHEAD_BYTES_UNDER_CONTENTION: u64 = 8 * READ_AHEAD_PART_BYTES;
-/// How long a part is kept after its reader's last request.
+/// How long a part that was read ahead is kept after its reader's last request.
 pub(super) const IDLE_PART_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The sequence of READ requests that a part serves.
+/// Identifies the sequence of READ requests for which data is read ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadStreamId {
     /// The requests of the O_DIRECT handle with this number.
@@ -32,7 +32,7 @@ pub(crate) enum ReadStreamId {
     Cache(NodeId),
 }
 
-/// A stream, with the size and times of its value. Parts that were read before these changed match no request.
+/// A sequence of READ requests, with the size and times of its value. Data read ahead before these changed is never served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VersionedReadStream {
     pub(crate) stream: ReadStreamId,
@@ -43,10 +43,10 @@ pub(crate) struct VersionedReadStream {
     pub(crate) was_edited: bool,
 }
 
-/// The limits on the parts that a tenant may have.
+/// The limits on how much may be read ahead for a tenant.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TenantReadAheadLimits {
-    /// The tenant gets its share of this many parts.
+    /// The number of read-ahead parts that a tenant gets if it is alone. It gets fewer while other tenants hold parts.
     pub(crate) depth: usize,
     pub(crate) has_neighbour: bool,
 }
@@ -69,7 +69,7 @@ struct ReadAheadPartEntry {
 /// The parts that one READ request needs, and those that it causes to be read ahead.
 #[derive(Default)]
 pub(crate) struct ClaimedReadAheadParts {
-    /// The parts that have the request's bytes, or none if there is no room for them.
+    /// The parts that cover the request's bytes. Empty if the tenant's limit does not allow them all.
     pub(crate) needed: Vec<Arc<ReadAheadPart>>,
     /// New parts that follow the needed ones, and that other threads are to read.
     pub(crate) ahead: Vec<Arc<ReadAheadPart>>,
@@ -92,7 +92,7 @@ pub(crate) fn overlap(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
 }
 
 impl ReadAheadParts {
-    /// Finds the parts for a request, which must lie within the value. It adds parts within the allowance.
+    /// Finds the read-ahead parts for a request, which must lie within the value. Adds missing ones within `allowed`.
     pub(crate) fn find_or_add_for_request(
         &self,
         reader: VersionedReadStream,
@@ -110,7 +110,7 @@ impl ReadAheadParts {
         let mut claim = ClaimedReadAheadParts::default();
         let mut next = request.start;
         while next < request.end {
-            // The limit beside a neighbour does not apply to the request's own bytes, which must be read in any case.
+            // The requested bytes must be read anyway, so they are exempt from the limit under contention.
             let own = TenantReadAheadLimits { has_neighbour: false, ..allowed };
             let found = table.find(reader, next).or_else(|| table.add(reader, next, own, now));
             let Some(at) = found else { return ClaimedReadAheadParts::default() };
@@ -119,7 +119,7 @@ impl ReadAheadParts {
             entry.is_spent |= request.end >= next;
             claim.needed.push(Arc::clone(&entry.part));
         }
-        // The window grows with what the reader has asked for.
+        // The more of the value the reader has consumed, the further the daemon reads ahead.
         let end = reader.size_bytes.min(request.end.saturating_mul(MAX_PARTS_PER_READER as u64));
         for start in (next..end).step_by(READ_AHEAD_PART_BYTES as usize).take(MAX_PARTS_PER_READER - 1) {
             if table.find(reader, start).is_none() {
@@ -132,7 +132,7 @@ impl ReadAheadParts {
         claim
     }
 
-    /// Adds the parts of a whole value that has had no request yet. Returns `None` unless the allowance has room for all.
+    /// Adds read-ahead parts for a whole value that has had no READ yet. `None` if they would exceed `allowed`.
     pub(crate) fn add_all_of_value(
         &self,
         reader: VersionedReadStream,
@@ -166,7 +166,7 @@ impl ReadAheadParts {
 }
 
 impl ReadAheadPartTable {
-    /// Drops spent and expired parts. A part stays, and counts against the limits, while a thread or a request uses it.
+    /// Drops consumed and expired parts. A part stays, and counts against the limits, while a thread or a request uses it.
     fn drop_spent_and_expired(&mut self, now: Instant) {
         let is_wanted =
             |entry: &ReadAheadPartEntry| !entry.is_spent && now < entry.last_request + IDLE_PART_LIFETIME;
@@ -177,7 +177,7 @@ impl ReadAheadPartTable {
         self.0.iter().position(|entry| entry.reader == reader && entry.part.range.contains(&start))
     }
 
-    /// Adds a part, unless the tenant has used up its allowance.
+    /// Adds a part and returns its position, unless the tenant has reached its read-ahead limits.
     fn add(
         &mut self,
         reader: VersionedReadStream,

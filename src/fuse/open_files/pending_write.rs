@@ -23,7 +23,7 @@ use crate::store::open_writes::StagedState;
 use crate::store::{NodeId, Staged, StreamingChecksum};
 use crate::sync::Mutex;
 
-/// How long a process may wait for a processor between its FLUSH and the RELEASE.
+/// The longest expected time from a file's last FLUSH to its RELEASE. The closing process may wait that long for a CPU.
 const FLUSH_TO_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) type PendingWriteTable = WriteTable<PendingWrite>;
@@ -45,9 +45,9 @@ pub(crate) struct PendingWrite {
     pub(crate) begun: Timespec,
     pub(crate) checksum: Option<Arc<StreamingChecksum>>,
     flushed_at: Mutex<Instant>,
-    /// The writer has been counted out of the list of unfinished puts (`publisher/lost_parts.rs`).
+    /// This write was removed from the list of values that their threads are still writing (`publisher/lost_parts.rs`).
     has_left_put: AtomicBool,
-    /// Set once an opener may be writing without a descriptor, so that no FLUSH would report its death.
+    /// Watches for the opener's exit if it may be writing only through an io_uring, where no FLUSH reports its death.
     opener_exit: OnceLock<Option<ExitWatch>>,
 }
 
@@ -157,7 +157,7 @@ impl PendingWrite {
         self.state(|write| write.inode.overwritten_node().is_none())
     }
 
-    /// Returns `true` only the first time. That caller must count the writer out of the list of unfinished puts.
+    /// Returns `true` only the first time. That caller must remove this write from the list of unfinished puts.
     pub(crate) fn claim_removal_from_unfinished_puts(&self) -> bool {
         !self.has_left_put.swap(true, Ordering::Relaxed)
     }
@@ -172,7 +172,7 @@ impl PendingWrite {
         Some(self.staged.lock()).filter(|staged| !staged.is_published()).map(|mut staged| change(&mut staged))
     }
 
-    /// Waits until the file has all writes that were answered, or the value has failed.
+    /// Waits until every WRITE that the daemon has acknowledged is in the file, or the value has failed.
     pub(crate) fn await_answered_writes(&self) {
         self.file.file_after_write_blocking();
     }
@@ -227,7 +227,7 @@ impl PendingWrite {
         }
     }
 
-    /// Records the caller as a reader if an opener started it with the file's name. This can block on the caller's other threads.
+    /// Lets the caller read the file if an opener started it with the file's name. May block on the caller's threads.
     pub(crate) fn admit_reader_named_in_command_line(&self, who: Caller) {
         if self.state(|write| write.intent == FirstOpenIntent::Exclusive)
             && process::was_given(who.tid, &self.target_name().name)
@@ -237,7 +237,7 @@ impl PendingWrite {
         }
     }
 
-    /// Notes if the caller is trying to unlink a pool file that is hidden from it. The kernel sends no UNLINK after a miss.
+    /// Notes if the caller is unlinking an engine's cache pool that is hidden from it. No UNLINK follows a failed lookup.
     pub(crate) fn note_unlink_of_hidden_pool_file(&self, who: Caller) {
         // A daemon that may not trace the caller assumes an unlink, so that the engine that replaces the pool can start.
         if self.state(rules::is_presized_read_write_file)
@@ -253,8 +253,8 @@ impl PendingWrite {
         openers.iter().filter_map(|opener| process::is_running(opener.pid)).max()
     }
 
-    /// Whether the file is a journal whose openers are all exiting. Their file locks may be released before their closes
-    /// arrive, and the next process that takes the lock looks for the journal.
+    /// Whether the file looks like a database's journal, and its openers are all exiting. Their file locks may be released
+    /// before their closes arrive, and the next process that takes the lock looks for the journal.
     pub(crate) fn is_journal_with_exiting_openers(&self) -> bool {
         self.state(|write| write.intent == FirstOpenIntent::Journal && write.is_staged())
             && self.is_any_opener_running() == Some(false)
@@ -284,7 +284,7 @@ impl PendingWrite {
         self.opener_exit.get_or_init(|| ExitWatch::of(opener));
     }
 
-    /// Counts a handle out at its RELEASE. `attr` has the file's attributes if the value is still staged.
+    /// Reports a handle's RELEASE to the write's state. `attr` has the file's attributes if the value is still staged.
     pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> WriteAction {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
@@ -297,7 +297,7 @@ impl PendingWrite {
         }))
     }
 
-    /// Counts out a handle whose open was never answered to the kernel.
+    /// Releases a handle whose open was never answered to the kernel.
     pub(crate) fn undo_open(&self, opened_by: u32) -> WriteAction {
         self.apply_event(WriteEvent::Released(ReleaseFacts {
             opened_by,
@@ -326,7 +326,7 @@ impl PendingWrite {
             && self.apply_event(WriteEvent::SharedWith(who.tid)) != WriteAction::Refuse
     }
 
-    /// Adds a handle. Once the last close has begun, the open must be repeated on the key.
+    /// Adds a handle for one more open of this value. If the last close has begun, this fails and the open starts over.
     pub(crate) fn add_joining_handle(&self, who: Caller, flags: OpenFileFlags) -> Result<()> {
         if self.try_share_with_truncating_open(who, flags) {
             return Ok(());

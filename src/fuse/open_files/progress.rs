@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use super::parts::{IDLE_PART_LIFETIME, READ_AHEAD_PART_BYTES};
 
-/// The kernel fills its cache with several requests at once, and the event loops can swap those.
+/// How far out of order a sequential reader's READs may arrive. The kernel sends several at once, to different threads.
 const MOST_REORDERED_BYTES: u64 = 4 * READ_AHEAD_PART_BYTES;
 /// The kernel asks for this much by itself when a program reads only a header, or touches one mapped page.
 const HEADER_ONLY_READ_BYTES: u64 = 256 << 10;
@@ -16,19 +16,19 @@ const SHORT_DIRECT_READ_BYTES: u64 = READ_AHEAD_PART_BYTES / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadPattern {
-    /// The request does not continue a read from the value's start.
+    /// The request does not continue a sequential read that began at the value's start.
     Random,
-    /// The request continues such a read, but the reader has asked for too little, or too slowly, for read-ahead.
+    /// The request continues a sequential read, but the reader has asked for too little, or too slowly, for read-ahead.
     InOrder,
     Load,
 }
 
-/// Where a reader's requests come from.
+/// Whether a reader's requests come from O_DIRECT calls, or fill the kernel's page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadOrigin {
     Direct,
     Cache,
-    /// A page cache that reads a whole part for one fault in a map.
+    /// The requests fill a page cache whose widened read-ahead window reads 1 MiB for one page fault.
     WideCache,
 }
 
@@ -51,23 +51,23 @@ impl SequentialReadDetector {
         now: Instant,
     ) -> ReadPattern {
         let fills_cache = origin != ReadOrigin::Direct;
-        let mut run = self.0.lock();
+        let mut progress = self.0.lock();
         if request.start == 0 {
-            *run = SequentialRun::default();
+            *progress = SequentialRun::default();
         }
         let bytes = request.end - request.start;
-        let slack = if fills_cache { run.reached.max(2 * bytes).min(MOST_REORDERED_BYTES) } else { 0 };
-        if request.start.abs_diff(run.reached) > slack {
+        let slack = if fills_cache { progress.reached.max(2 * bytes).min(MOST_REORDERED_BYTES) } else { 0 };
+        if request.start.abs_diff(progress.reached) > slack {
             return ReadPattern::Random;
         }
-        run.reached = request.end;
-        run.has_paused |= run.last_request.replace(now).is_some_and(|last| now >= last + IDLE_PART_LIFETIME);
+        progress.reached = request.end;
+        progress.has_paused |= progress.last_request.replace(now).is_some_and(|last| now >= last + IDLE_PART_LIFETIME);
         let is_long = match origin {
             ReadOrigin::Direct => bytes > SHORT_DIRECT_READ_BYTES,
             ReadOrigin::Cache => request.end > HEADER_ONLY_READ_BYTES,
             ReadOrigin::WideCache => request.end > READ_AHEAD_PART_BYTES,
         };
-        if is_long && !run.has_paused { ReadPattern::Load } else { ReadPattern::InOrder }
+        if is_long && !progress.has_paused { ReadPattern::Load } else { ReadPattern::InOrder }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The tickets of threads whose request was answered with ESTALE (`writes::ticket`), and the files kept open for them.
+//! Remembers each thread whose request was answered with ESTALE (`writes::ticket`), and keeps files open for its retry.
 //!
 //! The kernel retries a call once, and a busy key is replaced faster than that. So the value that the second lookup finds
 //! is kept open for the thread, and serves its request even if it has lost its key by then. The key had that value during
@@ -22,10 +22,10 @@ use crate::store::epoch::home::TenantEpoch;
 use crate::store::{self, NodeId};
 use crate::sync::Mutex;
 
-/// How long a ticket lasts if its thread sends nothing that ends it.
+/// How long the daemon expects a thread's retry after ESTALE, unless another request of that thread ends the wait.
 pub(crate) const RETRY_TICKET_LIFETIME: Duration = Duration::from_secs(5);
 
-/// The pending retries, by thread id.
+/// The retries after ESTALE that the daemon expects from the kernel, by thread id.
 #[derive(Default)]
 pub(crate) struct EstaleRetryTable {
     threads: Mutex<HashMap<u32, ThreadEstaleRetry>>,
@@ -33,11 +33,11 @@ pub(crate) struct EstaleRetryTable {
 
 tables!(EstaleRetryTable { threads });
 
-/// One thread's ticket, and what is kept for it.
+/// One thread's expected retry after ESTALE, and the files that are kept open for it.
 pub(crate) struct ThreadEstaleRetry {
     pub(crate) ticket: EstaleRetryTicket,
     until: Instant,
-    /// An overwrite that is open on its own inode before the kernel knows of it.
+    /// An overwrite that was opened on a new inode in advance. The retry's lookup leads the kernel to that inode.
     pub(crate) reserved: Option<OpenedFile>,
     pub(crate) kept_open: Option<ValueKeptOpenForRetry>,
 }
@@ -83,7 +83,7 @@ impl EstaleRetryTable {
         self.value_kept_open(who, id).filter(|kept_open| !kept_open.is_removed() && is_sound(kept_open))
     }
 
-    /// The overwrite that is reserved for the caller's retry. If it was discarded since, the caller opens a replaced key.
+    /// The overwrite that was opened in advance for the caller's retry. It may have been discarded since.
     pub(crate) fn reserved_overwrite(&self, who: Caller) -> Option<Arc<PendingWrite>> {
         self.with_callers_retry(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
     }
@@ -95,7 +95,7 @@ impl EstaleRetryTable {
         pending.filter_map(|(tid, retry)| Some((*tid, retry.ticket.flags_of_open_in_path_walk()?))).collect()
     }
 
-    /// Takes the open that was reserved for the caller, if `id` is its inode.
+    /// Takes the overwrite that was opened in advance for the caller's retry, if `id` is its inode.
     pub(crate) fn take_reserved_open(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
         self.with_callers_retry(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))
     }
@@ -109,7 +109,7 @@ impl EstaleRetryTable {
         self.threads.lock().values_mut().for_each(|retry| retry.kept_open = None);
     }
 
-    /// Gives a thread a ticket. Returns the open that was reserved for its earlier ticket, which the caller must undo.
+    /// Expects a retry from a thread. Returns any file opened for its earlier retry, which the caller must close.
     pub(crate) fn insert(
         &self,
         tid: u32,
@@ -126,13 +126,13 @@ impl EstaleRetryTable {
         earlier?.reserved
     }
 
-    /// Drops a thread's ticket. Returns the open that was reserved for it.
+    /// Stops expecting a retry from a thread. Returns the file that was opened in advance for that retry, if any.
     pub(crate) fn remove(&self, tid: u32) -> Option<OpenedFile> {
         let retry = self.threads.lock().remove(&tid);
         retry?.reserved
     }
 
-    /// Removes and returns the tickets that expire by `due`.
+    /// Removes and returns the expected retries that expire by `due`.
     pub(crate) fn take_expired(&self, due: Instant) -> Vec<ThreadEstaleRetry> {
         self.threads.lock().extract_if(|_, retry| retry.until <= due).map(|(_, retry)| retry).collect()
     }

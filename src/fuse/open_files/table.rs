@@ -46,7 +46,7 @@ pub(crate) struct OpenInode {
     pub(crate) file: ValueFile,
     /// The value's range in `file`, if the file holds more than this value. Such an inode never uses passthrough.
     pub(crate) span: Option<Span>,
-    /// The record in the store into which an attached value was copied after the inode was opened.
+    /// The store's own record of the value, if it was copied from an attached directory after the inode was opened.
     pub(crate) moved: OnceLock<Arc<File>>,
     pub(crate) backing: Option<RegisteredBackingFile>,
     /// The write that created this inode, if the inode has been open ever since.
@@ -74,12 +74,12 @@ pub(crate) struct InodeUsage {
     pub(crate) is_cold: OnceLock<bool>,
 }
 
-/// The progress of cutting an inode's descriptors off from a discarded value (`cut_off/`).
+/// How far the daemon has come in revoking an inode's descriptors after its value was discarded (`cut_off/`).
 #[derive(Default)]
 pub(crate) struct RevocationProgress {
     /// The inode has had a handle that can read.
     pub(crate) is_readable: AtomicBool,
-    /// The value's state, once the write watch has discarded it.
+    /// The value's state, set once the thread that watches the growth of written files has discarded the value.
     pub(crate) cause: OnceLock<Arc<StagedState>>,
     pub(crate) are_writes_refused: AtomicBool,
     /// No read succeeds any more, so the file may be truncated.
@@ -94,7 +94,7 @@ impl OpenInode {
         self.writing.as_ref().filter(|w| w.is_staged())
     }
 
-    /// Fails if a removal has taken the inode's value, or is about to.
+    /// Fails if a removal has deleted the inode's value, or is about to.
     pub(crate) fn check_not_taken_by_removal(&self) -> Result<()> {
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
@@ -178,7 +178,7 @@ impl Handle {
         self.file.file_after_write_unless_on_event_loop()
     }
 
-    /// The handle's entry in its opener's read-ahead batch. `number` is the handle's own number.
+    /// The handle's place among the O_DIRECT files that its thread has opened. `number` is the handle's own number.
     pub(crate) fn read_ahead_batch_member(&self, number: u64) -> ReadAheadBatchMember {
         ReadAheadBatchMember { tenant: self.open.tenant_epoch.number, thread: self.opened_by, handle: number }
     }
@@ -244,7 +244,7 @@ struct OpenInodeAndHandleMaps {
 
 tables!(OpenInodeAndHandleMaps { nodes, handles, clients });
 
-/// Set in the number of a handle that was opened with FOPEN_NOFLUSH, which kernels before Linux 5.16 ignore. A later daemon sees it too.
+/// Marks the number of a handle with FOPEN_NOFLUSH, which Linux ignores before 5.16. A later daemon can read the mark too.
 pub(crate) const NO_FLUSH_BIT: u64 = 1 << 55;
 
 /// The open inodes and handles of the mount, and their read-ahead state.
@@ -256,7 +256,7 @@ pub(crate) struct OpenFileTable {
     pub(crate) mapped: MappedPages,
     pub(crate) parts: ReadAheadParts,
     pub(crate) unread: UnreadDirectIoFiles,
-    /// The kernel reads 1 MiB for a fault in a map (`read_window.rs`).
+    /// Whether the kernel's read-ahead window was widened, so that it reads 1 MiB for a page fault (`read_window.rs`).
     pub(in crate::fuse) has_wide_window: AtomicBool,
     pub(in crate::fuse) activity: RecentTenantActivity,
     /// Whether new opens may use passthrough.

@@ -1,4 +1,4 @@
-//! A value's file, whose users first wait for any early-answered write that affects them (`file_io/write_behind.rs`).
+//! A value's file. Its users first wait for any write that was acknowledged early (`file_io/write_behind.rs`).
 
 use std::fs::File;
 use std::ops::Range;
@@ -11,11 +11,11 @@ use crate::at_once::may_wait;
 use crate::error::Result;
 use crate::os::{self, Attr};
 
-/// The file of a value. Its clones wait for the same writes.
+/// The file of a value. All clones wait for the same write, if one was acknowledged before it reached the file.
 #[derive(Clone)]
 pub(crate) struct ValueFile {
     file: Arc<File>,
-    /// `None` for a file whose writes are never answered early.
+    /// `None` for a file whose writes are never acknowledged before they reach it.
     behind: Option<Arc<WriteBehindTracker>>,
 }
 
@@ -29,7 +29,7 @@ struct WriteBehindTracker {
 /// The bytes that a write changes, with the hole that it leaves after the file's old end.
 type ChangedByteRange = Range<u64>;
 
-/// A write that is answered already. It ends when this is dropped.
+/// A write that was acknowledged to the kernel and is still under way. Dropping this marks it as done.
 pub(crate) struct WriteBehindGuard<'a>(&'a WriteBehindTracker);
 
 impl Drop for WriteBehindGuard<'_> {
@@ -48,17 +48,17 @@ impl From<Arc<File>> for ValueFile {
 }
 
 impl ValueFile {
-    /// The file of a staged value, whose writes may be answered early.
+    /// The file of a staged value, whose writes may be acknowledged to the kernel before they reach the file.
     pub(super) fn staged(file: Arc<File>) -> ValueFile {
         ValueFile { file, behind: Some(Arc::default()) }
     }
 
-    /// Wraps another descriptor of the same value, which waits for the same writes.
+    /// Wraps another descriptor of the same value. Its users wait for the same write-behind as this one's.
     pub(crate) fn with_other_descriptor(&self, file: Arc<File>) -> ValueFile {
         ValueFile { file, behind: self.behind.clone() }
     }
 
-    /// Begins a write that will be answered early. Returns `None` if one is under way already, or the file allows none.
+    /// Begins a write that is acknowledged before it is done. `None` if one is under way already, or the file allows none.
     pub(crate) fn begin_write_behind(&self, written: Range<u64>) -> Option<WriteBehindGuard<'_>> {
         let behind = self.behind.as_deref()?;
         let size_bytes = os::stat(&*self.file).ok()?.size_bytes;
@@ -70,18 +70,18 @@ impl ValueFile {
         Some(WriteBehindGuard(behind))
     }
 
-    /// Whether a write was answered but has not reached the file yet.
+    /// Whether a write was acknowledged to the kernel but has not reached the file yet.
     pub(crate) fn has_write_in_flight(&self) -> bool {
         self.has_matching_write_in_flight(|_| true)
     }
 
-    /// Returns the file once it has all answered writes. This blocks even on the event loop.
+    /// Returns the file once it has all writes that were acknowledged to the kernel. This blocks even on the event loop.
     pub(crate) fn file_after_write_blocking(&self) -> &Arc<File> {
         self.wait_for_matching_write(|_| true);
         &self.file
     }
 
-    /// Like [`Self::file_after_write_blocking`], but fails instead of blocking the event loop, so that the request is repeated on the pool.
+    /// Returns the file once it has all acknowledged writes. Rather than block the event loop, it fails for a retry.
     pub(crate) fn file_after_write_unless_on_event_loop(&self) -> Result<&Arc<File>> {
         self.file_after_matching_write(|_| true)
     }
@@ -91,7 +91,7 @@ impl ValueFile {
         self.file_after_matching_write(|change| !overlap(change, range).is_empty())
     }
 
-    /// Returns the file's attributes without waiting. Only the length takes an unfinished answered write into account.
+    /// Returns the file's attributes without waiting. Only the length reflects an acknowledged write that is under way.
     pub(crate) fn attr_without_waiting(&self) -> Result<Attr> {
         let written_end = self.behind.as_ref().and_then(|behind| Some(behind.change.lock().as_ref()?.end));
         let attr = os::stat(&*self.file)?;
@@ -115,7 +115,7 @@ impl ValueFile {
         self.behind.as_ref().is_some_and(|behind| behind.change.lock().as_ref().is_some_and(matters))
     }
 
-    /// Waits for the write that is answered now. A later one began after the caller's request, which need not see it.
+    /// Waits for the write-behind that is under way now. The caller's request need not see one that begins later.
     fn wait_for_matching_write(&self, matters: impl Fn(&ChangedByteRange) -> bool) {
         let Some(behind) = &self.behind else { return };
         let mut change = behind.change.lock();

@@ -162,7 +162,7 @@ impl FileOpener {
         written: &[Arc<PendingWrite>],
         verdicts: &[(NodeId, StagedOpenVerdict)],
     ) -> Option<Arc<OpenInode>> {
-        // An overwrite on a shared inode is not open as its own node, and is joined through that inode.
+        // An overwrite that uses the old value's inode has no open inode of its own, so it is not joined here.
         let own =
             PendingWriteTable::pick_overwrite_to_join(op.who, op.flags, written).map(|writing| writing.node);
         first_with_verdict(verdicts, StagedOpenVerdict::Join)
@@ -261,7 +261,7 @@ impl FileOpener {
     }
 }
 
-/// What the CREATE may do with each write that is creating the key. Another thread's separate put is left out.
+/// Decides how a CREATE treats each write that is creating the key. Skips those that its thread may not share.
 fn create_verdict_per_write(
     op: OpenRequest,
     written: &[Arc<PendingWrite>],

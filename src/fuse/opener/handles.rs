@@ -148,7 +148,7 @@ impl FileOpener {
         let opener = processes.verified_process(op.who);
         let writing =
             self.writes.begin(staged, WriteState::new(name, inode, opener, op.who.tid, op.flags), processes);
-        // A scanner may look the name up before it opens the file, so every new file is marked once a scanner is known.
+        // A virus scanner may look a name up before it opens the file, so once one is known, every new file is marked.
         if self.has_scanner.load(Ordering::Relaxed) {
             writing.apply_event(WriteEvent::Scanned);
         }
@@ -231,7 +231,7 @@ impl FileOpener {
             opened_by,
             progress,
         });
-        // Set before `cache_flags` runs, so that either `cut_off/` knows of this reader or its reads go through the daemon.
+        // Set before `cache_flags` runs, so that a revocation either knows of this reader or sees its READs.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // An O_TMPFILE file needs no FLUSH, since no close publishes it.
         let is_unnamed = !self.publisher.always_syncs()
@@ -282,7 +282,7 @@ impl FileOpener {
         // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
         let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
         open.staged_write().is_some_and(|writing| any_length || !writing.integrity.allows_passthrough())
-            // A published value that is opened with O_RDWR may only be read, as NIXL does, and keeps passthrough.
+            // A published value that is opened with O_RDWR keeps passthrough, since programs such as NIXL only read it.
             || any_length && !flags.reads()
             // The daemon must see a write with O_DSYNC, since its sync publishes the value and is noted in the record.
             || flags.has(libc::O_DSYNC)
@@ -298,7 +298,7 @@ impl FileOpener {
         let writes_cached = only_makes && !self.has_uncached_writes.load(Ordering::Relaxed);
         // The value's writer may still be writing through the inode of the value that this one has replaced.
         let is_written = || open.has_writers() || self.writes.is_open(open.node);
-        // The kernel may have been told the length of the key's newer value for an inode that has lost its key.
+        // If the inode has lost its key, the kernel may have been given the length of the key's newer value for it.
         let may_mislead = || is_written() && !writes_cached || !self.tree.is_named(open.node);
         self.cache.was_opened_for_overwrite(open.node)
             || self.cache.supports_direct_io_mmap() && may_mislead()

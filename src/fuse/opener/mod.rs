@@ -1,6 +1,6 @@
 //! `FileOpener` decides which value an open or a create gets, and makes its handle.
 //! It owns the backing ids, and the options that say how the kernel uses a handle.
-//! It may call the rooms `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `RetryTickets`,
+//! It may call the components `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `RetryTickets`,
 //! `ValuePublisher`, `AccessControl`, `NodeView` and `LookupCounter`.
 
 mod create;
@@ -54,7 +54,7 @@ pub(super) struct FileOpener {
     has_native_direct_io: AtomicBool,
     /// Whether the mount has `--uncached-writes`.
     has_uncached_writes: AtomicBool,
-    /// An on-access scanner has opened a file that was being written.
+    /// An on-access virus scanner has opened a file that was being written.
     has_scanner: AtomicBool,
     attribute_editor: Arc<AttributeEditor>,
     virtual_files: Arc<VirtualFiles>,

@@ -73,7 +73,7 @@ impl FileOpener {
         let on = match () {
             () if self.reader.must_read_whole_value_before_open(id, changes) => RunOn::Pool,
             () if !changes => RunOn::LoopIfCached,
-            // A retried overwrite may wait for readers.
+            // An overwrite that the kernel retries after ESTALE may wait for the old value's readers.
             () if flags.truncates() && who.arrival == RouteToInode::Found
                 || self.reader.is_change_likely_to_block(id) =>
             {
@@ -140,7 +140,7 @@ impl FileOpener {
         Ok(opened)
     }
 
-    /// Ends the caller's retry, or asks for one with ESTALE. A file opened on another inode than `id` awaits that retry.
+    /// Ends the caller's retry, or asks for one with ESTALE. A file opened on an inode other than `id` is kept for it.
     pub(super) fn end_or_request_estale_retry(
         self: &Arc<Self>,
         who: Caller,
@@ -222,7 +222,7 @@ impl FileOpener {
         if may_reopen { Err(Error::stale_inode()) } else { self.open_for_in_place_edit(op, id) }
     }
 
-    /// What the caller may be writing through a descriptor of this inode, if an open by name would not write that.
+    /// What the caller may be writing through a descriptor of this inode. A reopen (`/dev/fd/N`) must write that too.
     fn target_of_descriptor_reopen(&self, op: OpenRequest, open: &OpenInode) -> Option<ReopenTarget> {
         if op.who.tid == 0
             || !op.flags.writes()
@@ -320,7 +320,7 @@ impl FileOpener {
         Ok(())
     }
 
-    /// OPEN of a staged value's own inode. The value may be published or discarded at any moment.
+    /// Serves an OPEN of a staged value's own inode. The value may be published or discarded at any moment.
     fn open_staged(&self, op: OpenRequest, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         stall!("open.unfinished");
         let writing = open.writing.as_ref().ok_or_else(Error::lost_race)?;
@@ -410,8 +410,8 @@ impl FileOpener {
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
 
-    /// Opens a value to edit it in place, also one that has lost its key since the caller found or opened it. O_TRUNC comes here only
-    /// through a descriptor.
+    /// Opens a value to edit it in place, even if it has lost its key since the caller found or opened it. An open with
+    /// O_TRUNC comes here only if it reopens a descriptor (`/dev/fd/N`).
     fn open_for_in_place_edit(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let reads = op.flags.is_read_write() && !op.flags.truncates();
@@ -434,7 +434,7 @@ impl FileOpener {
             if op.flags.truncates() {
                 os::truncate(&*file, 0)?;
             }
-            // The file's holes can be filled through a map without the daemon seeing it, so their space is granted now.
+            // A map can fill the file's holes without the daemon seeing it, so their space is reserved now.
             self.capacity.grant_space_up_to_offset(id, &file, 0)?;
             set_id::clear_set_id_bits(who, &file)?;
             self.opens.check_descriptor_limit(who, &file)?;

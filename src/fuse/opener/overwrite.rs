@@ -97,7 +97,7 @@ use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::{NodeId, Owner, Staged};
 
-/// The longest wait between an overwrite and the readers of a shared inode. A busy host may not schedule them for long.
+/// How long an overwrite and the readers of the same inode wait for each other. A busy host may be slow to run them.
 const SHARED_INODE_READERS_TIMEOUT: Duration = Duration::from_secs(1);
 const READERS_POLL: Duration = Duration::from_micros(200);
 
@@ -141,7 +141,7 @@ impl FileOpener {
         Ok(next)
     }
 
-    /// Serves O_TRUNC of an existing key. A caller that `may_reopen` one of its descriptors is always retried.
+    /// Serves O_TRUNC of an existing key. If the caller may be reopening a descriptor, ESTALE and the retry will tell.
     pub(super) fn open_truncating_existing_key(
         &self,
         op: OpenRequest,
@@ -197,7 +197,7 @@ impl FileOpener {
         }
     }
 
-    /// Whether another thread has an overwrite of `old` that this open would share if it began again.
+    /// Whether another thread has an overwrite of `old` that this open would share if it were attempted again.
     fn has_shareable_overwrite(&self, op: OpenRequest, old: &OpenValue) -> bool {
         let shares = |other: &Arc<PendingWrite>| {
             !other.is_for_new_key()
@@ -243,7 +243,7 @@ impl FileOpener {
             .then_some(overwrites)
     }
 
-    /// Answers a reader's OPEN with ESTALE, for a new lookup, once these overwrites have ended or after [`SHARED_INODE_READERS_TIMEOUT`].
+    /// Answers a reader's OPEN with ESTALE, which causes a new lookup, once these overwrites have ended or after a timeout.
     pub(super) fn reply_estale_after_overwrites(
         self: &Arc<Self>,
         overwrites: Vec<Arc<PendingWrite>>,

@@ -1,8 +1,8 @@
-//! Opens that fanotify(7) makes for an on-access scanner.
+//! Serves the opens that fanotify(7) makes for an on-access virus scanner.
 //!
-//! The kernel opens a file for the scanner by its inode, whenever the scanner reads the event, and does not retry. The file may be
-//! unpublished or long gone by then. An error would deny the call that caused the event, and some scanners exit at it. So an open that
-//! would fail is granted if it is a scanner's. Only root can be such a scanner.
+//! The kernel opens a file for the scanner by its inode, whenever the scanner reads the event, and does not retry. The file
+//! may be unpublished or long gone by then. An error would deny the call that caused the event, and some scanners exit at
+//! it. So an open that would fail is granted if it is a scanner's. Only root can be such a scanner.
 //!
 //! # Virus scanners (docs/reference/operations.md)
 //!
@@ -34,7 +34,7 @@ use crate::os::calling_thread;
 use crate::store::NodeId;
 
 impl FileOpener {
-    /// Answers an OPEN of `id` with the error `e`, unless it is a scanner's.
+    /// Answers an OPEN of `id` with the error `e`, unless fanotify makes the open for a virus scanner.
     pub(crate) fn refuse_open_unless_scanner(
         self: &Arc<Self>,
         who: Caller,
@@ -55,7 +55,7 @@ impl FileOpener {
         });
     }
 
-    /// Gives a scanner the content of an inode that is already open. For any other inode, the handle's reads fail.
+    /// Gives a virus scanner the content of an inode that is already open. For any other inode, the handle's reads fail.
     fn open_for_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
         self.tickets.end_retry(who);
         let opened = self.publisher.count_inode_open(id, None).and_then(|open| {

@@ -146,7 +146,7 @@ fn in_no_order_is_an_open_inode_told_its_successors_length() {
     });
 }
 
-/// The open has spent its retry on a key that was unlinked, and finds the key created again.
+/// The open has used its one retry after ESTALE on a key that was unlinked, and finds the key created again.
 #[test]
 fn an_overwrite_that_cannot_get_its_own_inode_cuts_no_reader_off() {
     let (_dir, fs) = quiet();

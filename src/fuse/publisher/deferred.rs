@@ -1,7 +1,7 @@
 //! `--defer-temp-files`: a closed temporary file waits in staging, so that its rename publishes it in one step.
 //!
-//! To every other request such a value counts as published: a request that names it publishes it first (`scheduler/pending_close.rs`). So do
-//! the timer and the end of the mount.
+//! To every other request such a value counts as published: a request that names it publishes it first
+//! (`scheduler/pending_close.rs`). So do the timer and the end of the mount.
 //!
 //! # Temporary files (docs/reference/writing.md)
 //!
@@ -35,10 +35,10 @@ use crate::workers::pool::PoolJobKind;
 
 /// How long a closed temporary file waits for its rename, at least. It waits at most twice as long.
 const TEMP_FILE_RENAME_TIMEOUT: Duration = Duration::from_millis(50);
-/// The most values that wait at once. Each keeps a descriptor open.
+/// The most closed temporary files that wait for their rename at once. Each keeps a descriptor open.
 const MAX_DEFERRED_VALUES: usize = 256;
 
-/// The values whose publication is deferred.
+/// The closed temporary files that stay staged until their rename publishes them.
 #[derive(Default)]
 pub(super) struct DeferredPublications {
     is_enabled: AtomicBool,
@@ -101,7 +101,7 @@ impl ValuePublisher {
         Ok(true)
     }
 
-    /// Whether neither a key nor another staged value has a write's name.
+    /// Whether no published key and no other staged value has the name that `writing` will be published under.
     fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.target_name();
         self.writes.staged_writes_at(at.dir, Some(&at.name)).len() == 1
@@ -126,7 +126,7 @@ impl ValuePublisher {
         pause
     }
 
-    /// Keeps the handle of a deferred value whose last RELEASE has come.
+    /// Keeps the last handle of a closed temporary file until its rename, or a timeout, publishes the file.
     pub(crate) fn keep_released_deferred_handle(
         self: &Arc<Self>,
         writing: &Arc<PendingWrite>,
@@ -139,7 +139,7 @@ impl ValuePublisher {
         self.finish_release_of_deferred(writing);
     }
 
-    /// Takes the caller's deferred value under a rename's source name out of `closing`, which the rename waits for.
+    /// Takes the caller's closed temporary file at a rename's source out of `closing`, the writes that the rename awaits.
     pub(crate) fn take_deferred_rename_source(
         &self,
         closing: &mut Vec<Arc<PendingWrite>>,
@@ -155,7 +155,7 @@ impl ValuePublisher {
         closing.iter().position(is_renamed).map(|at| closing.swap_remove(at))
     }
 
-    /// Publishes the deferred values among `writes` under their temporary names. Not for the event loop.
+    /// Publishes those `writes` that await their rename, under their temporary names. Must not run on the event loop.
     pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
         for writing in writes {
             if writing.state(WriteState::is_closed_awaiting_rename) {
@@ -165,12 +165,12 @@ impl ValuePublisher {
         }
     }
 
-    /// Publishes every deferred value. Not for the event loop.
+    /// Publishes every closed temporary file that awaits its rename. Must not run on the event loop.
     pub(crate) fn publish_all_deferred(self: &Arc<Self>) {
         self.publish_deferred(&self.deferred.older_than(Duration::ZERO));
     }
 
-    /// Does the work of a deferred value's RELEASE, once the value is published or discarded.
+    /// Does the postponed work of a temporary file's RELEASE, once the file is published or discarded.
     pub(crate) fn finish_release_of_deferred(self: &Arc<Self>, writing: &PendingWrite) {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
         let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
@@ -199,7 +199,7 @@ impl ValuePublisher {
         self.deferred.is_enabled.load(Ordering::Relaxed)
     }
 
-    /// Serves FSYNCDIR: publishes the deferred values and syncs all names. Not for the event loop.
+    /// Serves FSYNCDIR: publishes the closed temporary files and syncs the store's filesystem. Not for the event loop.
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.publish_all_deferred();
         self.horizon.sync_filesystem_and_advance()

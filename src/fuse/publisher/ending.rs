@@ -16,7 +16,7 @@ use crate::store::SetAttr;
 use crate::store::attributes::change::have_same_attributes;
 
 impl ValuePublisher {
-    /// The work of a RELEASE that ends a write or an edit in place. No caller can be told of an error any more, so it is logged.
+    /// Does the work of a RELEASE that ends a write or an edit in place. Errors are logged, since no program can get them.
     pub(crate) fn finish_write_at_release(&self, handle: &Handle, action: WriteAction) -> StaleEntry {
         let Some(writing) = &handle.writing else {
             if let Err(e) = self.editor.end_edit(handle.open.node, handle.file.file_after_write_blocking())
@@ -39,7 +39,7 @@ impl ValuePublisher {
             self.cache.run_after_entry_invalidated(stale, || ());
         }
         if handle.is_overwriting_through_old_inode() {
-            // Leave the old inode before it loses its key, or the next open by path would be taken for a reopen of it.
+            // End the open of the old inode before it loses its key, or the next open by path would be taken for a reopen.
             self.end_inode_open(&handle.open);
         }
         if action == WriteAction::Discard {
@@ -76,7 +76,7 @@ impl ValuePublisher {
     /// Discards an empty overwrite of an equal empty value and copies only its times, so that the key keeps its inode and
     /// its file locks. If that inode was unlinked meanwhile, the name may be another lock file's, and is left alone.
     ///
-    /// Returns the inode's own value if a killed creator has left that staged, and it is to be published now.
+    /// Returns the write that created the inode, if its killed writer left it staged and it must be published now.
     fn discard_empty_overwrite_keeping_inode(
         &self,
         handle: &Handle,

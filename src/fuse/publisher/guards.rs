@@ -1,4 +1,4 @@
-//! The counts of an inode's opens. A guard returns its count when it is dropped, unless a handle has taken the count over.
+//! Counts an inode's opens. Dropping a guard ends its open, unless a handle has taken that open over.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use crate::store::NodeId;
 /// One counted open of an inode, which ends when this is dropped.
 #[must_use]
 pub(crate) struct InodeOpenCountGuard<'a> {
-    /// `None` once a handle has the count.
+    /// `None` once a handle has taken the open over.
     publisher: Option<&'a ValuePublisher>,
     open: Arc<OpenInode>,
 }
 
 impl InodeOpenCountGuard<'_> {
-    /// Passes the count to a handle, whose RELEASE returns it.
+    /// Hands the counted open over to a handle, whose RELEASE ends it.
     pub(crate) fn pass_count_to_handle(mut self) -> Arc<OpenInode> {
         self.publisher = None;
         Arc::clone(&self.open)

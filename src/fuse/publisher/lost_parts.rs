@@ -1,4 +1,4 @@
-//! Refuses the rename of a temporary file that lacks a part which fencefs has dropped.
+//! Refuses the rename of a temporary file that is written in several opens, if fencefs has dropped an earlier part.
 //!
 //! # A put in several opens (docs/reference/writing.md)
 //!
@@ -44,14 +44,14 @@ impl ValuePublisher {
         }
     }
 
-    /// Notes that an open has made a new file.
+    /// Notes that an open has created a file. If it is a temporary file, its state is tracked until its rename.
     pub(crate) fn note_put_created(&self, at: &EntryName, flags: OpenFileFlags) {
         self.update_unfinished_put(at, |before| Some(UnfinishedPutState::after_create(before, flags.0)));
     }
 
-    /// Notes that a close is about to succeed. An overwrite has replaced whatever the file lacked.
+    /// Notes that a temporary file's close is about to succeed. After an overwrite, the file lacks no earlier data.
     pub(crate) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
-        // Counting a deferred file's writer out in this same change saves most puts a line in the journal.
+        // Recording the last close in this same update saves most puts a line in the journal that the next daemon reads.
         let has_left = writing.state(WriteState::is_closed_awaiting_rename)
             && writing.claim_removal_from_unfinished_puts();
         let change = |put: UnfinishedPutState| {
@@ -65,7 +65,7 @@ impl ValuePublisher {
         self.update_unfinished_put(&writing.target_name(), |put| put.map(change));
     }
 
-    /// Notes the last close of a value that was being written.
+    /// Notes the last close of a newly created temporary file, so that it no longer counts as having a writer.
     pub(super) fn note_put_last_close(&self, writing: &PendingWrite) {
         if writing.is_for_new_key() && writing.claim_removal_from_unfinished_puts() {
             self.update_unfinished_put(&writing.target_name(), |put| {
@@ -74,7 +74,7 @@ impl ValuePublisher {
         }
     }
 
-    /// Notes an open or a close of a published file that is edited in place.
+    /// Applies `change` to the tracked state of a published temporary file, at an open or close that edits it in place.
     pub(crate) fn note_put_edited_in_place(
         &self,
         id: NodeId,
@@ -85,18 +85,18 @@ impl ValuePublisher {
         }
     }
 
-    /// Notes that a rename or a link has given a file this name.
+    /// Notes that a rename or a link has given a file this name. If the name is a temporary one, the file counts as whole.
     pub(crate) fn note_put_given_name(&self, to: &EntryName) {
         self.update_unfinished_put(to, |_| Some(UnfinishedPutState::WHOLE_AND_CLOSED));
     }
 
-    /// Notes that a program has renamed or unlinked the file of this name.
+    /// Stops tracking the temporary file of this name, because a program has renamed or unlinked it.
     pub(crate) fn note_put_renamed_or_unlinked(&self, at: &EntryName) {
         self.update_unfinished_put(at, |_| None);
     }
 
-    /// Deletes the temporary file `at` and fails, if it lacks a part. The caller has locked the name. `own` is the staged
-    /// value that the rename would publish.
+    /// Deletes the temporary file `at` and fails, if data from an earlier open of it was lost. The caller has locked the
+    /// name. `own` is the staged value that the rename would publish.
     pub(crate) fn delete_and_refuse_incomplete_temp_file(
         &self,
         at: &EntryName,

@@ -1,6 +1,5 @@
-//! `ValuePublisher` publishes or discards written files, and ends the opens of an inode.
-//! It owns the list of deferred temporary files.
-//! It calls no other room.
+//! `ValuePublisher` publishes or discards written files, and ends the opens of an inode. It owns the list of closed
+//! temporary files that wait for their rename. It calls no other component of `fuse/`.
 
 mod deferred;
 mod ending;

@@ -1,4 +1,4 @@
-//! Publishes or discards a staged value, at a rename, at the sync of a new key, or at the close that `writes::state` picks.
+//! Publishes or discards a staged value: at a rename, at the sync of a new key, or at the close that `writes::state` picks.
 
 use std::sync::atomic::Ordering;
 

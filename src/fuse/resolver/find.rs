@@ -1,5 +1,5 @@
-//! The ioctl on `by-key` that finds keys without counting hits or misses. A look-up cannot serve a client that only wants to touch
-//! keys: the daemon does not learn its purpose, and counts a missing name as a miss.
+//! The ioctl on the `by-key` directory that finds keys without counting hits or misses. A LOOKUP cannot serve a client that
+//! only wants to mark keys as used: the daemon does not learn its purpose, and counts a missing name as a miss.
 
 use super::NameResolver;
 use crate::control::find_ioctl::FindBatch;
@@ -12,7 +12,7 @@ use crate::fuse::scheduler::schedule::retry_on_lost_race;
 use crate::os::access::READ;
 
 impl NameResolver {
-    /// `FENCEFS_IOC_FIND` on the directory `by_key`. Returns the argument with the results.
+    /// Serves `FENCEFS_IOC_FIND`, which tells which of many keys have a value. Returns the argument with the results.
     pub(crate) fn find_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
         let batch = FindBatch::parse(argument)?;
         let tenant = self.access.tenant_of_virtual_inode(by_key)?.ok_or_else(Error::no_key)?;

@@ -87,8 +87,7 @@ impl NameResolver {
         if unseen.is_empty() {
             return look(self);
         }
-        // A new file is hidden from this caller. Check /proc for two exceptions: it was started to read the file, or
-        // unlinks it.
+        // A new file is hidden from this caller. Ask /proc whether it was started to read that file, or is unlinking it.
         let resolver = Arc::clone(self);
         self.workers.run_job_that_waits_for_request(move || {
             for writing in unseen {
@@ -115,7 +114,7 @@ impl NameResolver {
         let mut child = self.records.child(dir, name);
         while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
             match self.view.count_lookup_and_get_attr(who, id) {
-                // Do not cache this path of a pathless key, since its unlink invalidates only its name in `by-key`.
+                // The key is listed only in `by-key`. Its unlink would not invalidate this path, so do not cache it.
                 Ok(found) if !self.tree.is_entry_of(id, dir) => return Ok(found.with_ttl_capped(ZERO_TTL)),
                 Ok(found) => return Ok(found.with_ttl_capped(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
@@ -124,7 +123,7 @@ impl NameResolver {
             }
         }
         let ttl = ttl.min(ttl_if_kernel_can_invalidate(FuseKernelFeature::MissInvalidation));
-        // An expired key stays until the keeper deletes it. Its changes invalidate no negative entry, so cache none.
+        // An expired key stays until the daemon deletes it. Its changes invalidate no negative entry, so cache none.
         Ok(TimedAttr {
             attr: negative_entry_attr(),
             ttl: if self.tree.is_absent_rather_than_hidden(dir, name) { ttl } else { ZERO_TTL },
@@ -179,7 +178,7 @@ impl NameResolver {
         Ok(seen)
     }
 
-    /// Opens the value that a retry's lookup found, unless it is attached (a copy will replace it) or not verified yet.
+    /// Opens the value that a retry's lookup found, unless it is in an attached directory or has not been verified yet.
     fn keep_value_open_for_retry(
         &self,
         who: Caller,
@@ -284,8 +283,8 @@ impl NameResolver {
         );
     }
 
-    /// The attributes of a file that was opened when an earlier daemon served. Before Linux 6.16 a path may still lead to its inode, so
-    /// a failure starts a retry.
+    /// The attributes of a file that was opened under an earlier daemon. Before Linux 6.16 a path may still lead to its
+    /// inode, so a failure gives ESTALE, which makes the kernel look the path up again.
     pub(crate) fn attr_of_earlier_daemons_open_file(
         self: &Arc<Self>,
         who: Caller,

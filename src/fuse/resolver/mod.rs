@@ -1,7 +1,6 @@
-//! `NameResolver` answers look-ups, listings and GETATTR.
-//! It owns no state.
-//! It may call the rooms `RecordLender`, `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`,
-//! `RetryTickets`, `AccessControl`, `NodeView` and `LookupCounter`.
+//! `NameResolver` answers look-ups, listings and GETATTR. It owns no state, and may call the components `RecordLender`,
+//! `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `RetryTickets`, `AccessControl`, `NodeView` and
+//! `LookupCounter`.
 
 mod find;
 mod lookup;

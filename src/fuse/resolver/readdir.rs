@@ -33,7 +33,7 @@ use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
 use crate::workers::pool::PoolJobKind;
 
-/// Most entries that one listing request gathers.
+/// The most entries that a listing takes from the index at a time.
 const MOST_ENTRIES_PER_READDIR: usize = 128;
 
 /// The reply to READDIR, or to READDIRPLUS, which looks each entry up.
@@ -60,14 +60,14 @@ struct ReaddirReplyBuffer {
     at: u64,
     /// The cookie of each entry, and the length of its name.
     entries: Vec<(u64, usize)>,
-    /// The daemon whose mark the kernel gets on the cookies.
-    marker: Incarnation,
+    /// The daemon's sequence number on the FUSE connection, with which the cookies are tagged for the kernel.
+    incarnation: Incarnation,
 }
 
 impl ReaddirReplyBuffer {
     /// Adds an entry. Returns `true`, without adding it, if the reply is full.
     fn add_entry_or_report_full(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
-        let offset = if cookie < FIRST_COOKIE { cookie } else { self.marker.tag_number_for_kernel(cookie) };
+        let offset = if cookie < FIRST_COOKIE { cookie } else { self.incarnation.tag_number_for_kernel(cookie) };
         let is_full = match &mut self.reply {
             ReaddirReply::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
             ReaddirReply::Plus(reply) => {
@@ -89,16 +89,16 @@ struct UnpublishedDirEntry {
 }
 
 impl NameResolver {
-    /// READDIR and READDIRPLUS. They first wait for the last closes of written files that may be pending in the directory.
+    /// Serves READDIR and READDIRPLUS. They first wait for any pending last closes of files written in the directory.
     pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
         let dir = self.inodes.node(ino).ok();
         self.scheduler.run_after_last_closes(
             self,
             dir.map(|dir| self.scheduler.closing_writes_at_name(dir, None)).unwrap_or_default(),
             move |resolver| {
-                // These cases leave the event loop. READDIRPLUS may wait for the disk, and a listing's start or an
-                // unpublished file for an invalidation. Expired keys, and names too long for `by-key`, are skipped in any
-                // number.
+                // Slow listings leave the event loop. READDIRPLUS may wait for the disk. A listing's start, or an
+                // unpublished file, may wait for an invalidation. And any number of expired keys or overlong `by-key` names
+                // may be skipped.
                 let is_slow = matches!(reply, ReaddirReply::Plus(_))
                     || offset == 0
                     || resolver.tree.may_any_key_expire()
@@ -111,10 +111,10 @@ impl NameResolver {
         );
     }
 
-    /// Fills and sends a reply. The last one completes the kernel's cache (`kernel_cache/listings.rs`).
+    /// Fills and sends one reply of a listing. The final, empty reply may make the kernel cache the whole listing.
     fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
         let mut page =
-            ReaddirReplyBuffer { reply, at: offset, entries: Vec::new(), marker: Incarnation::default() };
+            ReaddirReplyBuffer { reply, at: offset, entries: Vec::new(), incarnation: Incarnation::default() };
         let listed = self.fill_listing(who, ino, offset, &mut page);
         let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(ino) else {
             return page.reply.send(listed);
@@ -170,7 +170,7 @@ impl NameResolver {
                 return Ok(());
             }
         };
-        // The root's cookies die with their daemon, since tenants are listed in the order in which each start finds them.
+        // The root's cookies are invalid under the next daemon, since each start may find the tenants in another order.
         let cookies = self.inodes.readdir_cookie_incarnation(dir);
         let by_key = self.inodes.untagged_virtual_file_number(ino).is_some();
         let mut at = if offset < FIRST_COOKIE {
@@ -179,7 +179,7 @@ impl NameResolver {
             cookies.untag_own_number(offset).ok_or_else(earlier_daemon_error)?
         };
         reply.at = at;
-        reply.marker = cookies;
+        reply.incarnation = cookies;
         for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
             let bare = FileAttr { ino, kind: FileType::Directory, ..negative_entry_attr() };
             if at < cookie && reply.add_entry_or_report_full(cookie, name, &bare, ZERO_TTL) {
@@ -198,7 +198,7 @@ impl NameResolver {
                 ReaddirReply::Plain(_) => {
                     return reply.add_entry_or_report_full(cookie, &shown, &bare, ZERO_TTL);
                 }
-                // A failed disk causes misses only for a time. The kernel caches the listing, so keep the entry.
+                // While the disk has failed, lookups miss. The kernel may cache the listing for longer, so keep the entry.
                 ReaddirReply::Plus(_) if self.disk.is_disk_failed() => {
                     self.attr_for_unreadable_entry(node, bare)
                 }
@@ -225,7 +225,7 @@ impl NameResolver {
             let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), MOST_ENTRIES_PER_READDIR)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
-                    // An early entry with the same cookie was published just now, and is added below.
+                    // An unpublished entry with the same cookie was published just now, and is added below.
                     if entry.cookie < cookie
                         && add(entry.cookie, entry.node, FileType::RegularFile, &entry.name)
                     {

@@ -30,7 +30,7 @@ use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::os::calling_thread;
 
-/// The longest pause between two checks of a waiting write. A hand-over keeps its gate closed for longer.
+/// The longest pause between two checks of a write that waits for a removal. It is short enough to notice a hand-over.
 const MOST_REMOVAL_POLL_PAUSE: Duration = Duration::from_millis(100);
 
 type CommandsDoneCallback = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
@@ -88,7 +88,7 @@ impl VirtualFiles {
         (running.finish)(self, done);
     }
 
-    /// Ends a wait, or parks it until the next check.
+    /// Checks on a command that waits for a removal. Continues its batch if the wait is over, or else checks later.
     fn poll_removal_wait(self: &Arc<Self>, mut running: RunningCommandBatch, wait: Arc<RemovalWait>) {
         if let Some(outcome) = wait.outcome().or_else(|| self.check_signal_or_hand_over(running.who, &wait)) {
             let files = Arc::clone(self);

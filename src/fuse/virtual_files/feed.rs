@@ -1,7 +1,7 @@
 //! `.fencefs/events`: a JSON line for each eviction, expiry and removal, from the open on.
 //!
-//! While the file has a reader, the store queues its events without waiting, and a thread copies each to the readers who may list
-//! its key. A read that finds nothing is parked. FUSE interrupts are off on this mount, so a parked read checks its caller for signals.
+//! While the file has a reader, the store queues its events without waiting, and a thread copies each to the readers who
+//! may list its key. A read that finds nothing is parked. It polls its caller for signals, since FUSE interrupts are off.
 //!
 //! # The event feed (docs/reference/control-file.md)
 //!
@@ -45,9 +45,9 @@ use crate::sync::spawn;
 
 /// The most events that are queued for the feed's thread. Further events are dropped, for all readers.
 const MOST_QUEUED_EVENTS: usize = 16_384;
-/// Most readers that one user has on one feed.
+/// How often one user may have the same `.fencefs/events` open at once.
 const MOST_READERS_PER_USER: usize = 64;
-/// How often a parked read looks for a signal.
+/// How often a read that waits for an event checks whether its caller has a signal.
 const SIGNAL_POLL: Duration = Duration::from_millis(250);
 
 /// Bounds the queue between the store and the feed's thread.
@@ -67,7 +67,7 @@ impl EventQueueCounts {
 }
 
 impl VirtualFiles {
-    /// Adds a reader, and returns its handle. The first one starts the feed.
+    /// Adds a reader of `.fencefs/events`, and returns its handle. The first reader starts the thread that copies events.
     pub(super) fn open_feed(self: &Arc<Self>, who: Caller, tenant: Option<Tenant>) -> Result<u64> {
         let who = who.credentials();
         let handle = self.streams.new_handle();

@@ -1,6 +1,5 @@
-//! `VirtualFiles` serves the files in `.fencefs`.
-//! It owns their open streams, and the readers of the event feed.
-//! It may call the rooms `AccessControl` and `NodeView`.
+//! `VirtualFiles` serves the files in `.fencefs`. It owns their open streams, and the readers of the event feed. It may
+//! call the components `AccessControl` and `NodeView`.
 //!
 //! The files are control, status, metrics, requests, fleet, events, and by-key.
 //!
@@ -313,7 +312,7 @@ impl VirtualFiles {
         });
     }
 
-    /// POLL of a virtual file. It runs the caller's unfinished line, whose error appears only among the replies.
+    /// Serves POLL. It first runs the caller's command line that lacks a newline, whose error appears only as a reply.
     pub(super) fn poll_virtual(
         self: &Arc<Self>,
         who: Caller,
@@ -353,7 +352,7 @@ impl VirtualFiles {
         });
     }
 
-    /// RELEASE of a virtual file. The unfinished lines are run now, since no writer can complete them any more.
+    /// Serves RELEASE. Command lines that lack their newline are run now, since no writer can complete them any more.
     pub(super) fn release_virtual(self: &Arc<Self>, v: VirtualIno, fh: FileHandle, reply: ReplyEmpty) {
         self.close_feed(fh.0);
         for begun in self.streams.close(fh.0) {
@@ -366,7 +365,7 @@ impl VirtualFiles {
         reply.ok();
     }
 
-    /// Runs the caller's unfinished line as it stands, if there is one, and then calls `then` with the result.
+    /// Runs the caller's command line that has no newline yet, if there is one, and then calls `then` with the result.
     fn run_unfinished_line_then(
         self: &Arc<Self>,
         who: Caller,
@@ -377,7 +376,7 @@ impl VirtualFiles {
         let Some(begun) = self.streams.take_unfinished_line(fh.0, who) else { return then(self, Ok(())) };
         let files = Arc::clone(self);
         self.workers.run(move || {
-            // Use the container that was found at the write, since it cannot be looked up during a close.
+            // Use the writer's container as it was found at the write, since it cannot be looked up during a close.
             files.run_lines(
                 v,
                 fh,
@@ -448,7 +447,7 @@ impl VirtualFiles {
         Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_virtual_inode(v)? })
     }
 
-    /// The handles of the open files, each with the thread that opened it.
+    /// The handles of the open files in `.fencefs`, each with the thread that opened it.
     pub(super) fn handles_with_opener_threads(&self) -> Vec<(u64, u32)> {
         self.streams.handles_with_opener_threads()
     }

@@ -61,7 +61,7 @@ use crate::workers::parked::ParkedJobQueue;
 use crate::workers::pool::Pool;
 use crate::workers::timer::Timer;
 
-/// A user at one control file. A container's root at a tenant's file thus gets other replies than the host's root.
+/// A user together with one control file. Replies are kept per pair, so a container's root does not get the host root's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ControlFileUser {
     pub(super) uid: u32,
@@ -69,10 +69,9 @@ pub(super) struct ControlFileUser {
     pub(super) file: u64,
 }
 
-/// For how many askers the latest replies are kept.
+/// For how many pairs of user and control file the latest replies are kept.
 const MOST_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
-/// How long one read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reading
-/// program.
+/// How long a read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reader.
 const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Text that was written to a control file and has not run yet.
@@ -80,7 +79,7 @@ const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct PendingCommandText {
     /// The caller that wrote the last part of the text.
     pub(super) who: Caller,
-    /// Whether some of the text comes from a confined root, which has only the rights of the tenant's owner.
+    /// Whether some of the text comes from root without CAP_SYS_ADMIN, who gets only the rights of the tenant's owner.
     pub(super) is_confined: bool,
     pub(super) text: Vec<u8>,
 }
@@ -113,7 +112,7 @@ impl OpenVirtualFile {
 struct OpenVirtualFileTables {
     next: u64,
     streams: HashMap<u64, OpenVirtualFile>,
-    /// The replies to each asker's latest write.
+    /// The replies to each user's latest write, for each control file.
     latest: LruCache<ControlFileUser, UnreadReplies>,
 }
 
@@ -126,7 +125,7 @@ pub(super) struct OpenVirtualFiles {
     pub(super) reads: ParkedJobQueue,
     /// Writes that wait for a removal.
     pub(super) waits: ParkedJobQueue,
-    /// The threads on which those writes ask the ledger.
+    /// The threads on which writes that wait for a removal query the ledger.
     pub(super) questions: Pool,
     pub(super) twins: Mutex<ControlFileWriterInodes>,
     /// The readers of the event feed. They do not count as open files, so no hand-over waits for them.
@@ -308,7 +307,7 @@ impl OpenVirtualFiles {
         self.reads.park(seen, Instant::now() + BLOCKING_READ_TIMEOUT, Box::new(attempt));
     }
 
-    /// Adds a command's replies to its open file, and keeps them as the asker's latest.
+    /// Adds a command's replies to its open file, and keeps them as that user's latest.
     pub(super) fn add_replies(&self, handle: u64, asker: ControlFileUser, replies: UnreadReplies) {
         let mut tables = self.tables.lock();
         let mut polled = None;
@@ -388,7 +387,7 @@ impl VirtualFiles {
         }
     }
 
-    /// Sends the second reply to a removal. It lacks the member `quarantined` if that cannot be learnt.
+    /// Sends the reply that reports a removal's result. It lacks the member `quarantined` if that cannot be learnt.
     fn send_removal_result(&self, request: &crate::ledger::Request) {
         let mut done = self.removals.done_here(request);
         match crate::control::leftovers::leftover_files_reply_members(&self.removals, request, None) {
@@ -399,7 +398,7 @@ impl VirtualFiles {
     }
 }
 
-/// Adds a line to the streams that wait for a removal whenever an attempt ends, in the order of the ends.
+/// Arranges that whenever an attempt at a removal ends, the control files that wait for it get a reply, in that order.
 pub(in crate::fuse) fn subscribe_to_removal_results(files: &Arc<VirtualFiles>) {
     let weak = Arc::downgrade(files);
     let timer = Arc::downgrade(files.workers.timer());

@@ -14,14 +14,14 @@ use lru::LruCache;
 /// How many inodes one control file can have in the kernel.
 pub(super) const INODES_PER_CONTROL_FILE: u16 = 1 << 12;
 const MOST_REMEMBERED_RETRY_THREADS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
-/// The kernel repeats an open only once, and a hand-over uses that up. So for this long after a hand-over,
-/// every look-up gets a twin, and no open needs to be sent back.
+/// The kernel retries an open only once, and a hand-over to a new daemon uses that retry up. So for this long afterwards,
+/// every look-up of a control file gets an extra inode, and no open needs ESTALE.
 const ALWAYS_TWIN_AFTER_HAND_OVER: Duration = Duration::from_secs(5);
 
 pub(super) struct ControlFileWriterInodes {
-    /// The file and the twin of each handle that is open for writing.
+    /// For each handle that is open for writing: its control file, and the index of its inode among that file's inodes.
     writers: HashMap<u64, (u64, u16)>,
-    /// The threads whose open was sent back for another look-up.
+    /// The threads whose open got ESTALE, so that they look the control file up again.
     sent_back: LruCache<u32, ()>,
     last: u16,
     settles_at: Instant,
@@ -40,7 +40,7 @@ impl ControlFileWriterInodes {
         }
     }
 
-    /// Chooses the twin for a thread's look-up. Twins rotate, since earlier callers may be about to open theirs.
+    /// Chooses a control file's inode for a look-up. Inodes rotate, since earlier callers may be about to open theirs.
     pub(super) fn choose_inode_for_lookup(&mut self, thread: u32, file: u64) -> u16 {
         let written: HashSet<u16> =
             self.writers.values().filter(|(of, _)| *of == file).map(|(_, twin)| *twin).collect();

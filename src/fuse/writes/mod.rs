@@ -1,6 +1,6 @@
 //! The state of files that are being written, and the decisions about them. Nothing here touches a file or /proc.
 //!
-//! A room gathers the facts of a request, asks here, and acts on the answer.
+//! A request's handler gathers the facts, asks this module for a decision, and carries that decision out.
 
 #[cfg(test)]
 mod model;

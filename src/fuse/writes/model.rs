@@ -1,4 +1,4 @@
-//! (tests) The real state machine, rules and tickets against a model of the kernel, in every order.
+//! (tests) Checks the real state machine, rules and retry tickets against a model of the kernel, in every order of events.
 //!
 //! Three processes or threads run short programs on two keys. The kernel has cached entries that are invalidated late, a CREATE that fills a negative
 //! entry in place, one retry a call, a FLUSH for each close and a late RELEASE. An eviction, a removal and a kill can come at any moment.
@@ -24,7 +24,7 @@ use crate::store::NodeId;
 
 const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
 const APPEND: i32 = O_WRONLY | O_CREAT | O_APPEND;
-/// A put whose writes add up in a shared file.
+/// The open flags of a writer that adds its part to a file that several threads write.
 const PART: i32 = PUT | O_APPEND;
 const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
 /// The length of one write. It exceeds a pid file's, so an overwrite gets its own inode with and without passthrough.
@@ -68,7 +68,7 @@ struct Scenario {
     keys: [bool; 2],
     programs: [&'static [Syscall]; 3],
     events: &'static [Move],
-    /// Whether the daemon sees writes, in a scenario where that matters.
+    /// Whether the mount uses passthrough, which hides writes from the daemon. `None` if the scenario holds either way.
     passthrough: Option<bool>,
 }
 
@@ -174,7 +174,7 @@ struct Node {
     key: usize,
     /// One letter a write: `o` for an old value, else the number of the process.
     data: String,
-    /// A bit for each process whose attribute the value has. `own_marks` has the bits that the value's own writer has set.
+    /// A bit for each process that has set an attribute on the value. `own_marks` has those set by the value's own writer.
     marks: u8,
     own_marks: u8,
     write: Option<WriteState>,
@@ -259,10 +259,10 @@ fn id(node: usize) -> NodeId {
     NodeId(node as u64)
 }
 
-/// A world, and the fault that its daemon has.
+/// A state of the model, and the fault that is planted in its daemon.
 struct Machine(World, Option<Fault>);
 
-/// The daemon: what the rooms do around the real decisions.
+/// The model of the daemon: what its request handlers do around the real decisions.
 impl Machine {
     fn has(&self, fault: Fault) -> bool {
         self.1 == Some(fault)
@@ -789,7 +789,7 @@ impl Machine {
     }
 }
 
-/// The kernel.
+/// The model of the kernel.
 impl Machine {
     /// Sends the next request of an open(2). Returns the outcome after the last request.
     fn walk(&mut self, who: usize, key: usize, flags: OpenFileFlags) -> Option<Outcome> {

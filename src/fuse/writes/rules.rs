@@ -89,7 +89,7 @@ use crate::store::NodeId;
 
 /// The greatest length of a value that may be a pid file: enough for a process id, a host name and a time.
 pub(crate) const MOST_PID_FILE_BYTES: u64 = 512;
-/// The least length of a pool. A lock file that is sized for a shared map is shorter.
+/// The least length of a pool file, in which an engine keeps its whole cache. A memory-mapped lock file is shorter.
 const LEAST_POOL_FILE_BYTES: u64 = 1 << 20;
 
 /// How a calling process is related to the processes that opened a written file.
@@ -124,7 +124,7 @@ pub(crate) enum StagedFileVisibility {
     Readable,
 }
 
-/// How much a caller sees of an unpublished new file. The rules are under "Who sees a new file" above.
+/// How much a caller sees of an unpublished new file. The module's comment has the rules.
 pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bool) -> StagedFileVisibility {
     match who {
         RelationToWriter::Opener | RelationToWriter::GivenName => StagedFileVisibility::Readable,
@@ -133,7 +133,7 @@ pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bo
             StagedFileVisibility::Readable
         }
         RelationToWriter::Descendant if write.is_read_write && is_empty => StagedFileVisibility::Readable,
-        // A scanner looks the name up while the creator waits for it with the directory locked. A miss needs that lock.
+        // A virus scanner looks the name up while the creator waits for it and holds the lock that a miss would need.
         _ if (write.intent == FirstOpenIntent::Exclusive || write.is_scanned) && is_empty => {
             StagedFileVisibility::NameOnly
         }
@@ -141,13 +141,13 @@ pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bo
     }
 }
 
-/// Whether a staged file is a pool: it is open for reading, and was given a large length ahead of its data.
+/// Whether a staged file is an engine's cache pool: it is open for reading too, and was given a large length in advance.
 pub(crate) fn is_presized_read_write_file(write: &WriteState) -> bool {
     write.is_read_write && write.sized_bytes >= LEAST_POOL_FILE_BYTES
 }
 
 /// Whether a staged file makes a create with O_EXCL fail. Even a hidden file does, since it may be a lock with content, as
-/// git's are. The exception is a hidden pool that the next engine has tried to unlink.
+/// git's are. The exception is an engine's hidden cache file (a pool) that the engine's successor has tried to unlink.
 pub(crate) fn fails_exclusive_create(write: &WriteState, seen: StagedFileVisibility) -> bool {
     seen != StagedFileVisibility::Hidden || !write.is_unlink_attempted
 }
@@ -199,7 +199,7 @@ pub(crate) struct OpenFacts {
 /// A yes-or-no rule about an open of a file that is being written.
 pub(crate) type StagedOpenPredicate = fn(&WriteState, OpenFacts) -> bool;
 
-/// Whether an open is an O_TRUNC by an opener's thread, while another of its threads may be writing the value.
+/// Whether a process that has the file open opens it again with O_TRUNC, while another of its threads may be writing it.
 fn is_other_threads_put(write: &WriteState, OpenFacts { flags, process, thread, .. }: OpenFacts) -> bool {
     let is_alone = thread == write.thread && !write.is_shared_by_threads;
     flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
@@ -212,7 +212,7 @@ pub(crate) fn truncating_thread_joins_write(write: &WriteState, open: OpenFacts)
 }
 
 /// Whether another thread's O_TRUNC of a new key begins a separate value. It does not if the file is open for reading too,
-/// or a shell has moved its descriptor, since such a file is opened again on purpose.
+/// or a shell has duplicated and closed its descriptor, since such a file is opened again on purpose.
 pub(crate) fn truncating_thread_starts_new_value(write: &WriteState, open: OpenFacts) -> bool {
     let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
     let is_put = write.intent == FirstOpenIntent::Plain
@@ -223,8 +223,8 @@ pub(crate) fn truncating_thread_starts_new_value(write: &WriteState, open: OpenF
     is_put && is_other_threads_put(write, open) && !truncating_thread_joins_write(write, open)
 }
 
-/// Decides an OPEN of a staged file's inode. The OPEN does not prove that the caller's lookup found the file, since CREATE
-/// fills a negative entry in place while other path walks pass it. A retry tells such a walk from a reopened descriptor.
+/// Decides an OPEN of a staged file's inode. The OPEN does not prove that the caller may see the file, since CREATE fills a
+/// negative entry while other path walks pass it. A retry after ESTALE tells such a walk from a reopened descriptor.
 pub(crate) fn decide_open_of_staged_file(
     write: &WriteState,
     flags: OpenFileFlags,
@@ -259,8 +259,8 @@ pub(crate) fn decide_open_of_staged_file(
     }
 }
 
-/// Whether `process` may link a file by an ioctl on a descriptor whose own file has this `origin`. Processes in a foreign PID namespace
-/// cannot be told apart, so there the user and the directory decide.
+/// Whether `process` may link an O_TMPFILE file by the batch ioctl. It must have made the file, with the same user and
+/// directory (`origin`) as the ioctl's own file. In a foreign PID namespace, only the user and the directory decide.
 pub(crate) fn may_link_in_batch(write: &WriteState, origin: Option<TmpfileOrigin>, process: Process) -> bool {
     origin.is_some() && write.origin == origin && write.openers.first().is_some_and(|maker| maker.is(process))
 }
@@ -272,8 +272,8 @@ pub(crate) fn may_read_unlinked(arrival: RouteToInode, is_whole: bool) -> bool {
         || arrival != RouteToInode::First && is_whole
 }
 
-/// Whether a reader of a replaced inode that nobody has open gets the key's present value. Such a reader has no retry left
-/// and no file kept open for it: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
+/// Whether a reader of a replaced inode that nobody has open gets the key's present value. The kernel will not retry such
+/// an open again: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
 pub(crate) fn reader_gets_replacement_value(arrival: RouteToInode) -> bool {
     matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::AfterMiss)
 }
@@ -296,8 +296,8 @@ pub(crate) fn is_reached_by_reopening_old_inode(write: &WriteState) -> bool {
         && (write.phase != WritePhase::Discarded || write.truncation != TruncationTarget::OfNothing)
 }
 
-/// Whether a rename publishes an overwrite of its source, since the new name would get the old bytes otherwise. `is_lock_file`: both
-/// values are empty, and the inode must keep its locks. A caller that cannot be told from the writer needs a sync as evidence.
+/// Whether a rename first publishes an overwrite of its source, so that the new name does not get the old bytes. The caller
+/// must be the writer, or be unidentified after a sync. A lock file, whose values are both empty, must keep its inode.
 pub(crate) fn rename_publishes_overwrite(
     write: &WriteState,
     who: RelationToWriter,
@@ -317,14 +317,14 @@ pub(crate) fn is_empty_write_dropped_for(write: &WriteState, value: NodeId) -> b
     }
 }
 
-/// Whether a reader's open should wait for an overwrite. The kernel gives a shared inode the overwrite's length, at which the reader's
-/// map, sendfile(2) and copy_file_range(2) would end. Callers in a foreign PID namespace always share it, and may be the writer.
+/// Whether a reader's open should wait for an overwrite on the same inode, whose length would cut the reader's map,
+/// sendfile(2) and copy_file_range(2) short. A caller in a foreign PID namespace may be the writer, so never waits.
 pub(crate) fn reader_must_wait_for_overwrite(write: &WriteState, thread: u32, arrival: RouteToInode) -> bool {
     let is_another = thread != write.thread && thread != 0 && write.thread != 0;
     write.uses_old_values_inode() && write.is_staged() && is_another && arrival == RouteToInode::First
 }
 
-/// Whether a writer on a shared inode could map the old value. With passthrough, a map shows the backing file.
+/// Whether an overwriter that shares the old inode could map the old value. With passthrough, a map shows the backing file.
 pub(crate) fn writer_could_mmap_old_value(
     flags: OpenFileFlags,
     is_passed_through: bool,
@@ -372,7 +372,7 @@ pub(crate) enum OverwriteInodeChoice {
     ShareInodeAfterReaders,
 }
 
-/// Chooses an overwrite's inode. The kernel empties an inode at O_TRUNC, so only a possible lock file is shared by choice.
+/// Chooses an overwrite's inode. The kernel empties an inode at O_TRUNC, so the old one is preferred only for lock files.
 pub(crate) fn choose_overwrite_inode(facts: OverwriteOpenFacts) -> OverwriteInodeChoice {
     let OverwriteOpenFacts {
         flags,

@@ -1,4 +1,4 @@
-//! The state of one written file, and [`WriteState::apply_event`], the only function that changes it. ARCHITECTURE.md has the diagram.
+//! The state of one written file. Only [`WriteState::apply_event`] changes it. ARCHITECTURE.md has the diagram.
 //!
 //! The kernel closes the descriptors of a killed process like any others, so the requests do not show that
 //! the value is incomplete. But the closing thread still exists during its FLUSH, and its exit code in
@@ -90,7 +90,7 @@ pub(crate) struct WriteState {
     pub(super) sized_bytes: u64,
     /// A process from which the file is hidden has tried to unlink its name.
     pub(super) is_unlink_attempted: bool,
-    /// An on-access scanner has opened the file, or is expected to.
+    /// An on-access virus scanner has opened the file, or is expected to.
     pub(super) is_scanned: bool,
     /// The file was synced while it stayed staged, so its publication must sync too.
     pub(crate) is_synced: bool,
@@ -128,7 +128,7 @@ pub(crate) enum WritePhase {
     Reserved,
     /// Opened with O_TMPFILE. Only a link publishes the file.
     Unnamed,
-    /// A link is publishing the file, and counts as one of its handles meanwhile.
+    /// A link(2) is publishing the O_TMPFILE file, and counts as one of its handles meanwhile.
     Linking,
     Staged,
     /// A temporary file that a close would have published. It stays staged for its rename.
@@ -147,11 +147,11 @@ pub(crate) struct TmpfileOrigin {
 /// The kernel inode that the file is written through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum WrittenInode {
-    /// A new inode for a new key. The kernel has no entry at the path of a key that is created in `by-key`.
+    /// A new inode for a new key. If the key is created in the `by-key` directory, the kernel has no entry at its path.
     Created { by_key: bool },
     /// A new inode for an overwrite of `old`.
     Own { old: NodeId },
-    /// The inode of the overwritten value, which keeps its locks.
+    /// The overwrite uses the inode of the old value, so that the inode's file locks stay valid.
     Shared { old: NodeId },
 }
 
@@ -164,7 +164,7 @@ impl WrittenInode {
     }
 }
 
-/// Which value the writer's truncation applies to. An empty close replaces only that value.
+/// Which value the writer's truncation applies to. If the file is closed empty, it replaces only that value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum TruncationTarget {
     /// The key was absent or empty at the open.
@@ -178,9 +178,9 @@ pub(crate) enum TruncationTarget {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum FirstOpenIntent {
     Plain,
-    /// O_EXCL: a temporary file or a lock. With O_TMPFILE, a file that cannot be linked.
+    /// O_EXCL, which suggests a temporary file or a lock file. With O_TMPFILE, the file cannot be linked.
     Exclusive,
-    /// O_RDWR without O_TRUNC, O_EXCL or O_DIRECT: a database or its journal. Engines put values with O_RDWR|O_DIRECT.
+    /// O_RDWR without O_TRUNC, O_EXCL or O_DIRECT, which suggests a database or its journal. LLM engines add O_DIRECT.
     Journal,
 }
 
@@ -198,7 +198,7 @@ enum SharingWithOtherProcess {
     Alone,
     /// Another process opened the file with O_TRUNC, possibly to lock it.
     AsLockFile,
-    /// Such a process has closed the file while it was empty, as `: > key` does.
+    /// Another process that opened the file with O_TRUNC has closed it while it was empty, as `: > key` does.
     Touched,
     /// Another process opened the file without O_TRUNC.
     Joined,
@@ -213,7 +213,7 @@ struct PossibleRedirectingShell {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct WriterKill {
     content: SizeAndMtimeSample,
-    /// Only processes that are not known to have written were stopped, and by TERM, INT or HUP.
+    /// Only helper processes were killed: they neither opened the file nor were seen to write, and got TERM, INT or HUP.
     is_of_helpers: bool,
 }
 
@@ -259,22 +259,22 @@ pub(crate) enum WriteEvent {
     LinkBegun(EntryName),
     /// The link has succeeded or failed.
     LinkEnded,
-    /// The open that the file was reserved for has arrived.
+    /// The kernel has retried the open for which the file was staged in advance.
     Claimed,
     /// The file's name and flags mark it as a temporary file.
     Temporary,
-    /// One more open for writing.
+    /// A process has opened the file for writing, and shares its staged value.
     Joined(Process, OpenFileFlags),
-    /// One more open, with O_TRUNC, by another thread of an opener that found the file empty.
+    /// Another thread of an opener, with this id, has opened the still empty file with O_TRUNC and shares its value.
     SharedWith(u32),
-    /// Another writer has closed an empty value of its own on this file's inode, and leaves the key to this one.
+    /// Another writer has closed its own empty value on this file's inode. That value is dropped in favour of this one.
     Touched,
     Truncated(TruncationTarget),
     /// The writer has set this length, with ftruncate or fallocate.
     Sized(u64),
     /// A process from which the file is hidden has tried to unlink its name.
     UnlinkAttempted,
-    /// An on-access scanner has opened the file, or is expected to.
+    /// An on-access virus scanner has opened the file, or is expected to.
     Scanned,
     /// More than one staged value is written through the file's inode.
     Crowded,
@@ -419,7 +419,7 @@ impl WriteState {
         self.is_staged() && self.is_mapped && self.is_crowded
     }
 
-    /// Never true of a process in a foreign PID namespace, since those cannot be told apart.
+    /// Whether `process` has opened the file. Never true in a foreign PID namespace, whose processes cannot be told apart.
     pub(crate) fn is_opener(&self, process: Process) -> bool {
         process != Process::UNKNOWN && process.is_among(&self.openers)
     }
@@ -480,7 +480,7 @@ impl WriteState {
             WriteEvent::Renamed(name) => self.name = name,
             WriteEvent::Deferred if !self.may_await_rename() => return WriteAction::Refuse,
             WriteEvent::Deferred => self.phase = WritePhase::Deferred,
-            // The deferred close would have published the value, so any later FLUSH does, whatever has happened since.
+            // The first close would have published the value but for the expected rename, so any later FLUSH publishes it.
             WriteEvent::Flushed(_) if self.is_closed_awaiting_rename() => return WriteAction::Publish,
             WriteEvent::Flushed(flush) if self.is_staged() => return self.flush(flush),
             WriteEvent::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
@@ -563,12 +563,12 @@ impl WriteState {
         WriteAction::Nothing
     }
 
-    /// Whether the closer is a command with the file as a shell redirection, stopped by a signal as `tail -f` normally is.
+    /// Whether the closing process writes the file as a shell redirection, and was stopped as `tail -f` normally is.
     fn is_stopped_redirection(&self, flush: &FlushFacts) -> bool {
         let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
         let is_another_program = command.name != shell.program.name;
         let has_execed = match flush.process.is(shell.process) {
-            // A new name alone proves no exec: a program can rename itself.
+            // A new program name alone does not prove an exec, since a program can rename itself.
             true => shell.program.is_fork || shell.program.has_file_as_output && is_another_program,
             false => is_another_program,
         };

@@ -1,4 +1,4 @@
-//! The one owner of every [`WriteState`]: their states, their names, and the locks on names.
+//! Owns the [`WriteState`] of every file that is being written, finds those files by name, and locks names.
 //!
 //! A create, an unlink or a rename changes the key and then the writes under its name, and no publication may come in between. The
 //! kernel's lock on the directory keeps out neither a close nor a request through `by-key`, so the table locks names itself.
@@ -31,7 +31,7 @@ struct WriteTableMaps<F> {
     by_name: BTreeMap<EntryName, Vec<NodeId>>,
     /// For each overwritten node, the nodes of its overwrites. They stay listed until their `F` is dropped.
     by_old: BTreeMap<NodeId, Vec<NodeId>>,
-    /// Locked names, each with the write that the lock's holder publishes itself.
+    /// The locked names. Each maps to the write, if any, that the lock's holder may publish under it meanwhile.
     locked: HashMap<EntryName, Option<NodeId>>,
 }
 
@@ -78,7 +78,7 @@ impl<F> WriteTable<F> {
         self.inner.lock().writes.insert(node, WriteTableRow { write, file: Arc::downgrade(file) });
     }
 
-    /// Makes a write visible, so that it follows its name through renames and unlinks.
+    /// Lets a write be found by its name, so that renames and unlinks of that name apply to it.
     pub(crate) fn index_by_name(&self, node: NodeId) {
         let WriteTableMaps { writes, by_name, by_old, .. } = &mut *self.inner.lock();
         let write = &writes[&node].write;

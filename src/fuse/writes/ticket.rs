@@ -1,4 +1,4 @@
-//! Which requests belong to the retry of a system call.
+//! Decides which requests belong to the kernel's retry of a system call that got ESTALE.
 //!
 //! After ESTALE, the kernel walks the path again, once for each system call. No request says which call it is part of, and
 //! some calls (fstat) are not retried. So the daemon keeps a *ticket* for the thread, and drops it at the first request
@@ -7,7 +7,7 @@
 use super::{EntryName, OpenFileFlags};
 use crate::store::{NOWHERE, NodeId};
 
-/// The kind of a request, other than LOOKUP.
+/// The kind of a request that may be part of a retry after ESTALE. LOOKUP is handled separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum RetriedCallKind {
     Open(OpenFileFlags),
@@ -21,19 +21,19 @@ pub(crate) enum RetriedCallKind {
 /// How a request has reached its inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum RouteToInode {
-    /// The request is not part of a retry.
+    /// The request is not part of a retry after ESTALE.
     First,
-    /// Retried without a lookup, so the call names a descriptor (`/dev/fd/N`).
+    /// The kernel has retried the call after ESTALE without a lookup, so the call names a descriptor (`/dev/fd/N`).
     ByDescriptor,
-    /// Retried, and the lookup has led to this inode.
+    /// The kernel has retried the call after ESTALE, and the retry's lookup has led to this inode.
     Found,
-    /// Retried, and the lookup has found nothing. A CREATE has filled the negative entry since.
+    /// The lookup of the retry after ESTALE has found nothing, but a CREATE has filled the negative entry since.
     AfterMiss,
-    /// Retried after lookups that have led elsewhere.
+    /// The kernel has retried the call after ESTALE, and the retry's lookups have led elsewhere.
     AfterLookup,
 }
 
-/// How far the second path walk has come.
+/// How far the kernel has come in walking the path again after ESTALE.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RetryWalkProgress {
     NotStarted,
@@ -75,7 +75,8 @@ impl EstaleRetryTicket {
         inode: NodeId,
         name: Option<&EntryName>,
     ) -> bool {
-        // A refused `Inspect` may have been this call's permission check. The retry then passes the same name, or none.
+        // An `Inspect` that got ESTALE may have been this call's permission check. The retry then looks up its name, or
+        // none.
         let was_its_walk = self.call == RetriedCallKind::Inspect
             && (self.has_passed_name || self.walk == RetryWalkProgress::NotStarted);
         let is_destination = match &self.walk {
@@ -92,7 +93,7 @@ impl EstaleRetryTicket {
         }
     }
 
-    /// How a request that the ticket covers has reached `inode`.
+    /// How a request that is part of this retry has reached `inode`.
     pub(crate) fn route_to_inode(&self, inode: NodeId) -> RouteToInode {
         match self.walk {
             RetryWalkProgress::NotStarted if inode == self.inode => RouteToInode::ByDescriptor,
@@ -103,7 +104,7 @@ impl EstaleRetryTicket {
         }
     }
 
-    /// The flags of the call, if it is an open whose second walk has not ended.
+    /// The flags of the retried call, if it is an open whose new path walk has not ended.
     pub(crate) fn flags_of_open_in_path_walk(&self) -> Option<OpenFileFlags> {
         match (self.call, &self.walk) {
             (RetriedCallKind::Open(flags), RetryWalkProgress::NotStarted | RetryWalkProgress::UnderWay) => {
