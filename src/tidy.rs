@@ -180,7 +180,7 @@ fn the_store_has_its_methods_in_one_file() {
         let extends_store = |line: &str| line.trim_start().starts_with("impl") && line.ends_with("Store {");
         let is_inherent = |line: &str| has_word(line, "Store") && !line.contains(" for ");
         let found = code(text).find(|(_, line)| extends_store(line) && is_inherent(line)).map(|(n, _)| n);
-        assert_eq!(found, None, "src/{path}: give these methods to the room that has their state");
+        assert_eq!(found, None, "src/{path}: give these methods to the component that has their state");
     }
 }
 

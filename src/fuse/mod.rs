@@ -26,7 +26,7 @@ mod lookup_counts;
 #[allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the mount hands the store's parts to the rooms"
+    reason = "the mount hands the store's parts to the components"
 )]
 mod mount;
 mod namespace;

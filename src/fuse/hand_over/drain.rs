@@ -78,7 +78,8 @@ impl DrainDeadlines {
         if self.is_last_blocking_period_due(now) {
             return OpenBlockingPeriod { admits_until: now + self.wait / 3, until: self.end };
         }
-        let length = if self.has_had_period { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_OPEN_BLOCKING_PERIOD };
+        let length =
+            if self.has_had_period { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_OPEN_BLOCKING_PERIOD };
         self.has_had_period = true;
         OpenBlockingPeriod { admits_until: now + length / 3, until: now + length }
     }

@@ -103,8 +103,9 @@ impl TenantInvalidationQueues {
                 add(idle.insert(VecDeque::new()));
                 drop(waiting);
                 let queues = Arc::clone(self);
-                self.pool
-                    .run(move || std::iter::from_fn(|| queues.pop_merging_entries(queue_id)).for_each(&queues.run));
+                self.pool.run(move || {
+                    std::iter::from_fn(|| queues.pop_merging_entries(queue_id)).for_each(&queues.run)
+                });
             }
         }
     }

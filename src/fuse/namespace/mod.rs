@@ -47,7 +47,7 @@ impl Scheduled for DirectoryEditor {
 }
 
 impl DirectoryEditor {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,

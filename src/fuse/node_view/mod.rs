@@ -43,7 +43,7 @@ pub(super) struct NodeView {
 }
 
 impl NodeView {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,

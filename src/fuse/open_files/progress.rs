@@ -61,7 +61,8 @@ impl SequentialReadDetector {
             return ReadPattern::Random;
         }
         progress.reached = request.end;
-        progress.has_paused |= progress.last_request.replace(now).is_some_and(|last| now >= last + IDLE_PART_LIFETIME);
+        progress.has_paused |=
+            progress.last_request.replace(now).is_some_and(|last| now >= last + IDLE_PART_LIFETIME);
         let is_long = match origin {
             ReadOrigin::Direct => bytes > SHORT_DIRECT_READ_BYTES,
             ReadOrigin::Cache => request.end > HEADER_ONLY_READ_BYTES,

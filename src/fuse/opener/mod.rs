@@ -99,7 +99,7 @@ impl Scheduled for FileOpener {
 }
 
 impl FileOpener {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,

@@ -67,7 +67,8 @@ struct ReaddirReplyBuffer {
 impl ReaddirReplyBuffer {
     /// Adds an entry. Returns `true`, without adding it, if the reply is full.
     fn add_entry_or_report_full(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
-        let offset = if cookie < FIRST_COOKIE { cookie } else { self.incarnation.tag_number_for_kernel(cookie) };
+        let offset =
+            if cookie < FIRST_COOKIE { cookie } else { self.incarnation.tag_number_for_kernel(cookie) };
         let is_full = match &mut self.reply {
             ReaddirReply::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
             ReaddirReply::Plus(reply) => {
@@ -113,8 +114,12 @@ impl NameResolver {
 
     /// Fills and sends one reply of a listing. The final, empty reply may make the kernel cache the whole listing.
     fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
-        let mut page =
-            ReaddirReplyBuffer { reply, at: offset, entries: Vec::new(), incarnation: Incarnation::default() };
+        let mut page = ReaddirReplyBuffer {
+            reply,
+            at: offset,
+            entries: Vec::new(),
+            incarnation: Incarnation::default(),
+        };
         let listed = self.fill_listing(who, ino, offset, &mut page);
         let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(ino) else {
             return page.reply.send(listed);

@@ -67,7 +67,11 @@ impl RequestScheduler {
                 answer(component, reply, Err(stale));
             }
             Err(e) if e.kind() == Kind::Stale && is_retry => {
-                answer(component, reply, Err(Error::new(Kind::Busy, "another removal has overtaken the call")));
+                answer(
+                    component,
+                    reply,
+                    Err(Error::new(Kind::Busy, "another removal has overtaken the call")),
+                );
             }
             done => {
                 if waits && done.as_ref().is_err_and(|e| e.kind() == Kind::Busy) {
@@ -81,9 +85,11 @@ impl RequestScheduler {
         };
         let plan = SchedulingPlan { waits: waits && !may_retry, ..plan };
         let Some(backlog) = backlog else { return self.schedule(component, plan, reply, run, answer) };
-        self.park_until_obstacle_clears(component, RequestHoldCause::Backlog(backlog), move |component, _| {
-            component.scheduler().schedule(component, plan, reply, run, answer)
-        });
+        self.park_until_obstacle_clears(
+            component,
+            RequestHoldCause::Backlog(backlog),
+            move |component, _| component.scheduler().schedule(component, plan, reply, run, answer),
+        );
     }
 
     /// Serves a CREATE, or has it wait while a hand-over blocks opens, without its directory's lock if it can.
@@ -154,8 +160,9 @@ impl RequestScheduler {
             EstaleRetryStage::SentFromGate if is_unlocked => {
                 let component = Arc::clone(component);
                 let opener = Caller { call: locked.call, ..locked.who };
-                self.gate
-                    .admit_or_hold_create_retry(opener, move || walk_on(&component, EstaleRetryStage::Walking));
+                self.gate.admit_or_hold_create_retry(opener, move || {
+                    walk_on(&component, EstaleRetryStage::Walking)
+                });
             }
             _ => walk_on(component, EstaleRetryStage::Walking),
         }

@@ -56,8 +56,14 @@ pub(crate) trait Run<Component, R, T>: Fn(&Arc<Component>, &R) -> Result<T> + Se
 impl<Component, R, T, F: Fn(&Arc<Component>, &R) -> Result<T> + Send + 'static> Run<Component, R, T> for F {}
 
 /// Sends the result of the last attempt.
-pub(crate) trait Finish<Component, R, T>: FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static {}
-impl<Component, R, T, F: FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static> Finish<Component, R, T> for F {}
+pub(crate) trait Finish<Component, R, T>:
+    FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static
+{
+}
+impl<Component, R, T, F: FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static> Finish<Component, R, T>
+    for F
+{
+}
 
 /// How often a request that loses races is tried: a tenth of a second in all.
 const MOST_RACE_TRIES: u32 = 128;

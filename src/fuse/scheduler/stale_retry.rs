@@ -40,7 +40,11 @@ impl RequestScheduler {
         plan.after.extend(self.writes_to_await(id));
         self.schedule(component, plan, reply, run, move |component, reply, done| {
             let scheduler = component.scheduler();
-            finish(component, reply, done.map_err(|e| scheduler.tickets.error_for_replaced_inode(who, id, e)));
+            finish(
+                component,
+                reply,
+                done.map_err(|e| scheduler.tickets.error_for_replaced_inode(who, id, e)),
+            );
         });
     }
 

@@ -40,7 +40,7 @@ pub(super) struct RetryTickets {
 tables!(RetryTickets { retries } except { publisher, view, lookups, opens, workers, cache, inodes });
 
 impl RetryTickets {
-    #[expect(clippy::too_many_arguments, reason = "one for each part that the room uses")]
+    #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     pub(super) fn new(
         inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,

@@ -252,8 +252,8 @@ mod tests {
         LimitState { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
     }
 
-    fn remedy(rooms: &[LimitState], bytes: u64) -> Option<FullLimitRemedy> {
-        next_limit_and_remedy(rooms, bytes, false).map(|(_, remedy)| remedy)
+    fn remedy(limits: &[LimitState], bytes: u64) -> Option<FullLimitRemedy> {
+        next_limit_and_remedy(limits, bytes, false).map(|(_, remedy)| remedy)
     }
 
     /// The reference model: frees one kind of bytes after another until the put fits, and returns the last kind's remedy.
@@ -298,19 +298,19 @@ mod tests {
     #[test]
     fn a_put_evicts_for_one_quota_only_if_the_other_can_have_room_too() {
         for (own, all) in contents(2).flat_map(|own| contents(2).map(move |all| (own, all))) {
-            let rooms =
+            let limits =
                 [room(CapacityLimit::TenantQuota(0), 2, own, 1), room(CapacityLimit::Quota, 2, all, 1)];
-            let alone = rooms.map(|room| remedy(&[room], 1));
-            let together = remedy(&rooms, 1);
+            let alone = limits.map(|limit| remedy(&[limit], 1));
+            let together = remedy(&limits, 1);
             let is_sure =
                 |remedy: &Option<FullLimitRemedy>| matches!(remedy, None | Some(FullLimitRemedy::Evict));
-            assert!(alone.contains(&together), "{rooms:?}");
-            assert_eq!(together.is_none(), alone == [None, None], "{rooms:?}");
-            assert_eq!(is_sure(&together), alone.iter().all(is_sure), "{rooms:?}");
+            assert!(alone.contains(&together), "{limits:?}");
+            assert_eq!(together.is_none(), alone == [None, None], "{limits:?}");
+            assert_eq!(is_sure(&together), alone.iter().all(is_sure), "{limits:?}");
             assert_eq!(
                 together == Some(FullLimitRemedy::Refuse),
                 alone.contains(&Some(FullLimitRemedy::Refuse)),
-                "{rooms:?}"
+                "{limits:?}"
             );
         }
     }

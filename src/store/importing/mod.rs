@@ -36,7 +36,7 @@ pub(crate) struct Importer {
 }
 
 impl Importer {
-    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,

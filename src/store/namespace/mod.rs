@@ -44,7 +44,7 @@ pub(crate) struct NamespaceEditor {
 }
 
 impl NamespaceEditor {
-    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,

@@ -116,8 +116,8 @@ impl Records {
         // The metadata now holds both the new and the old key. Remove the old key only if the record is below a renamed
         // directory, or if storing the old key took an extra block. In other cases leave it: that saves a write, and
         // keeps st_blocks from changing in a rename to a shorter name.
-        let is_inside =
-            in_dir_rename && tenant_epoch.relocation.current_move().is_some_and(|current| current.from != old.key);
+        let is_inside = in_dir_rename
+            && tenant_epoch.relocation.current_move().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
             match self.disk.remove_old_key_from_record(&file, &record) {
                 Some(left) => blocks = left,

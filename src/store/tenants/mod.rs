@@ -50,7 +50,7 @@ pub(crate) struct TenantEditor {
 tables!(TenantEditor { declared, misfits } except { attributes, tree, removing, evicting, lifetimes, quotas, records, disk, index, errors, sizing, root });
 
 impl TenantEditor {
-    #[expect(clippy::too_many_arguments, reason = "the arguments are the rooms that this one may call")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
         base: &SharedStoreComponents,
         records: &Arc<Records>,
