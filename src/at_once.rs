@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 
 use crate::error::{Error, Kind, Result};
-use crate::sync::turn;
+use crate::sync::scheduled_thread_id;
 
 /// The prefix of the names that the FUSE library, fuser, gives its event loop threads.
 pub(crate) const EVENT_LOOP_THREAD_PREFIX: &str = "fuser-";
@@ -24,8 +24,8 @@ thread_local! {
     static LIMITS: RefCell<Vec<(usize, BlockingLimit)>> = const { RefCell::new(Vec::new()) };
 }
 
-fn run_under_limit<T>(limit: BlockingLimit, run: impl FnOnce() -> Result<T>) -> Result<T> {
-    let entry = (turn(), limit);
+fn run_with_blocking_limit<T>(limit: BlockingLimit, run: impl FnOnce() -> Result<T>) -> Result<T> {
+    let entry = (scheduled_thread_id(), limit);
     LIMITS.with_borrow_mut(|limits| limits.push(entry));
     let done = run();
     LIMITS.with_borrow_mut(|limits| {
@@ -34,33 +34,33 @@ fn run_under_limit<T>(limit: BlockingLimit, run: impl FnOnce() -> Result<T>) -> 
     done
 }
 
-fn is_under(limit: BlockingLimit) -> bool {
-    LIMITS.with_borrow(|limits| limits.contains(&(turn(), limit)))
+fn is_blocking_limit_active(limit: BlockingLimit) -> bool {
+    LIMITS.with_borrow(|limits| limits.contains(&(scheduled_thread_id(), limit)))
 }
 
 /// Runs `run`, which fails with [`Kind::WouldWait`] if it would have to read the disk or wait for a lock.
 pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    run_under_limit(BlockingLimit::InMemory, run)
+    run_with_blocking_limit(BlockingLimit::InMemory, run)
 }
 
 /// Runs a change of metadata, which fails with [`Kind::WouldWait`] if it would need an eviction, a sync or a copy.
 pub(crate) fn run_without_slow_work<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
-    run_under_limit(BlockingLimit::Brief, run)
+    run_with_blocking_limit(BlockingLimit::Brief, run)
 }
 
 /// Whether this thread is inside [`at_once`], and so must neither read the disk nor wait for a lock.
-pub fn is_at_once() -> bool {
-    is_under(BlockingLimit::InMemory)
+pub fn is_blocking_forbidden() -> bool {
+    is_blocking_limit_active(BlockingLimit::InMemory)
 }
 
 /// Call before a read of the disk or a wait for a lock. Fails inside [`at_once`].
-pub fn may_wait() -> Result<()> {
-    if is_at_once() { Err(Error::new(Kind::WouldWait, "it is not in memory")) } else { Ok(()) }
+pub fn require_waiting_allowed() -> Result<()> {
+    if is_blocking_forbidden() { Err(Error::new(Kind::WouldWait, "it is not in memory")) } else { Ok(()) }
 }
 
 /// Call before a sync, copy or eviction, while the request can still be rerun. Fails where such work is forbidden.
 pub(crate) fn require_blocking_allowed(work: &'static str) -> Result<()> {
-    if is_at_once() || is_under(BlockingLimit::Brief) {
+    if is_blocking_forbidden() || is_blocking_limit_active(BlockingLimit::Brief) {
         return Err(Error::new(Kind::WouldWait, work));
     }
     assert_off_event_loop(work);
@@ -90,15 +90,18 @@ mod tests {
 
     #[test]
     fn each_limit_refuses_its_own_work_on_its_own_thread() {
-        assert!(is_refused(at_once(may_wait)) && is_refused(at_once(|| require_blocking_allowed("sync"))));
         assert!(
-            run_without_slow_work(may_wait).is_ok()
+            is_refused(at_once(require_waiting_allowed))
+                && is_refused(at_once(|| require_blocking_allowed("sync")))
+        );
+        assert!(
+            run_without_slow_work(require_waiting_allowed).is_ok()
                 && is_refused(run_without_slow_work(|| require_blocking_allowed("sync")))
         );
         assert!(is_refused(run_without_slow_work(
             || at_once(|| Ok(())).and_then(|()| require_blocking_allowed("sync"))
         )));
-        assert!(at_once(|| std::thread::spawn(may_wait).join().unwrap()).is_ok());
-        assert!(may_wait().is_ok() && require_blocking_allowed("sync").is_ok());
+        assert!(at_once(|| std::thread::spawn(require_waiting_allowed).join().unwrap()).is_ok());
+        assert!(require_waiting_allowed().is_ok() && require_blocking_allowed("sync").is_ok());
     }
 }

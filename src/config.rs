@@ -20,7 +20,7 @@ pub use evict::{
     DEFAULT_ORDER_INTERVAL, EvictOptions, MAX_EVICT_PERCENT, MAX_ORDER_INTERVAL, MAX_QUEUES, PolicyName,
     TenantEviction, parse_order_interval,
 };
-pub(crate) use tenants::{Declaration, DeclaredSettings, TenantsFile};
+pub(crate) use tenants::{DeclaredSettings, TenantDeclaration, TenantsFile};
 pub(crate) use text::{BytesOrDiskPercent, describe_non_ascii_space, parse_disk_amount, parse_uid_or_gid};
 pub use text::{
     format_size, named, parse_address, parse_duration, parse_fence_wait, parse_mode, parse_percent,
@@ -296,21 +296,21 @@ pub mod limits {
     /// How many records are relocated in one batch after their directory was renamed.
     pub const FOLLOWERS_AT_ONCE: usize = 256;
     /// A tenant's first directories, up to this many, always get a record, however small its quota is.
-    pub(crate) const RECORDED_DIRECTORIES: u64 = 128;
+    pub(crate) const MIN_DIRECTORY_RECORDS_PER_TENANT: u64 = 128;
     /// The empty directories that a tenant keeps even when it is short of room, for programs that expect a fixed set.
-    pub(crate) const KEPT_DIRECTORIES: usize = 1024;
-    /// The most directories that a fallback store makes on demand for a tenant, and that are copied back to the real store.
-    pub(crate) const STAND_IN_DIRECTORIES: u64 = 16_384;
+    pub(crate) const MIN_EMPTY_DIRECTORIES_KEPT: usize = 1024;
+    /// The most directories that a stand-in store makes on demand for a tenant, and that are copied back to the real store.
+    pub(crate) const MAX_STAND_IN_DIRECTORIES: u64 = 16_384;
     /// The most empty directories of each kind that a tenant keeps even with enough free space. It bounds their memory.
-    pub(crate) const EMPTY_DIRECTORIES: usize = 1 << 17;
+    pub(crate) const MAX_EMPTY_DIRECTORIES_KEPT: usize = 1 << 17;
     /// How many empty directories one round of reclaiming compares, while it has the index locked.
-    pub(crate) const DIRECTORY_SAMPLE: usize = 8192;
+    pub(crate) const DIRECTORY_RECLAIM_SAMPLE_SIZE: usize = 8192;
     /// How often the background keeper thread looks for empty directories to delete.
-    pub(crate) const DIRECTORY_POLL: Duration = Duration::from_millis(250);
+    pub(crate) const DIRECTORY_RECLAIM_INTERVAL: Duration = Duration::from_millis(250);
     /// How long after its last look-up an empty directory is safe from being reclaimed.
-    pub(crate) const DIRECTORY_IDLE: Duration = Duration::from_secs(2);
+    pub(crate) const EMPTY_DIRECTORY_GRACE_PERIOD: Duration = Duration::from_secs(2);
     /// How long a new directory that has no entry yet is safe from being reclaimed.
-    pub(crate) const NEW_DIRECTORY_IDLE: Duration = Duration::from_secs(60);
+    pub(crate) const NEW_DIRECTORY_GRACE_PERIOD: Duration = Duration::from_secs(60);
     /// The most sequences of keys, each used in a row by one process, that the `-chain` eviction policies track at once.
     pub const RUNS: usize = 1024;
     /// One process's sequence of keys ends at this length if a new request seems to begin, and always at twice as many.
@@ -327,15 +327,15 @@ pub mod limits {
     /// How often one block is written to find out whether the disk works.
     pub(crate) const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(10);
     /// How often the disk is probed while it counts as failed.
-    pub(crate) const FAILED_DISK_INTERVAL: Duration = Duration::from_secs(1);
+    pub(crate) const FAILED_DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
     /// The least pause between two checks of the disk, however many requests fail.
-    pub(crate) const DISK_CHECK_REST: Duration = Duration::from_secs(1);
+    pub(crate) const MIN_PAUSE_BETWEEN_DISK_CHECKS: Duration = Duration::from_secs(1);
     /// A disk error is logged again only after this long without an error of the same kind.
-    pub(crate) const DISK_ERROR_QUIET: Duration = Duration::from_secs(60);
+    pub(crate) const DISK_ERROR_LOG_QUIET_PERIOD: Duration = Duration::from_secs(60);
     /// How many keys' places in the eviction order are read each time the index is locked.
     pub const ORDERED_AT_ONCE: usize = 1024;
     /// How many nodes a walk over the index visits before it releases the lock, unless it has a limit of its own.
-    pub(crate) const VISITED_AT_ONCE: usize = 1024;
+    pub(crate) const NODES_VISITED_PER_LOCK: usize = 1024;
     /// Threads that an import copies with, at most.
     pub const IMPORT_THREADS: usize = 8;
     /// How many values an import thread takes in one batch.
@@ -377,7 +377,7 @@ pub mod limits {
     /// With fewer keys, only temporary files are spared from eviction after their close. This many of those always may be.
     pub const FEWEST_WITH_YOUNG: u64 = 4;
     /// How long a closed temporary file that awaits its rename is evicted only after all other keys.
-    pub(crate) const RENAME_AWAITED: Duration = Duration::from_secs(60);
+    pub(crate) const TEMP_FILE_EVICTION_GRACE: Duration = Duration::from_secs(60);
     /// The shortest range of unevictable keys that a victim search remembers, so that the next search can skip it.
     pub const GAP_SLOTS: usize = 16;
     /// The most keys that eviction skips, as protected by their tenant's reserved space, before it releases the index lock.
@@ -413,7 +413,7 @@ pub mod limits {
     /// How long shard directories are kept open.
     pub const SHARDS_STAY_OPEN: Duration = Duration::from_secs(1);
     /// The most threads of a parallel walk over the store whose steps mostly wait for the disk.
-    pub(crate) const DISK_WAITS_AT_ONCE: usize = 32;
+    pub(crate) const MAX_DISK_BOUND_WALK_THREADS: usize = 32;
     /// The most threads that scan the store's directories when the daemon starts.
     pub const START_THREADS: usize = 8;
     /// Threads that a removal deletes with, at most.
@@ -427,9 +427,9 @@ pub mod limits {
     /// How long a background walk's extra threads sleep before they check again whether clients use the store.
     pub const MAKE_WAY: Duration = Duration::from_millis(20);
     /// How long a put waits for room that is about to be freed, if it makes no progress meanwhile.
-    pub(crate) const ROOM_WAIT: Duration = Duration::from_secs(2);
+    pub(crate) const PUT_FREE_SPACE_TIMEOUT: Duration = Duration::from_secs(2);
     /// How long an evictor waits for the deletion of other evictors' victims.
-    pub(crate) const VICTIM_WAIT: Duration = Duration::from_secs(30);
+    pub(crate) const VICTIM_DELETION_TIMEOUT: Duration = Duration::from_secs(30);
     /// An upper bound on one tick of the coarse clock that filesystems use for timestamps.
     pub const CLOCK_STEP: Duration = Duration::from_millis(20);
     /// An idle tenant's records are verified in advance once its changes exceed (its ownership checksums / this).

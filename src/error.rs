@@ -128,7 +128,7 @@ impl Error {
     }
 
     /// Marks this error as a refusal or a failure of a fleet's coordinator.
-    pub(crate) fn blame_coordinator(self) -> Self {
+    pub(crate) fn marked_as_coordinator_failure(self) -> Self {
         Error { is_of_coordinator: true, ..self }
     }
 

@@ -108,7 +108,7 @@ impl LongStep {
     }
 
     /// Begins counting the progress of a step in one tenant's removal.
-    pub(crate) fn begin_for(phase: LongStepKind, tenant: &str) -> LongStep {
+    pub(crate) fn begin_for_tenant(phase: LongStepKind, tenant: &str) -> LongStep {
         LATEST_PROGRESS.lock().retain(|_, (at, _)| at.elapsed() < RECENT_PROGRESS_WINDOW);
         LongStep { tenant: Some(tenant.into()), ..LongStep::begin(phase) }
     }
@@ -147,7 +147,7 @@ pub(crate) struct RecentlyAdvancedStep {
 }
 
 impl RecentlyAdvancedStep {
-    pub(crate) fn is_for(&self, tenant: &str) -> bool {
+    pub(crate) fn is_for_tenant(&self, tenant: &str) -> bool {
         self.tenant.as_deref() == Some(tenant)
     }
 }

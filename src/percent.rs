@@ -20,7 +20,7 @@ pub fn decode(word: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Like [`encode`], but the result is a valid directory entry: never empty, `.` or `..`.
-pub(crate) fn encode_entry(name: &[u8]) -> String {
+pub(crate) fn encode_as_file_name(name: &[u8]) -> String {
     match name {
         b"" => "%".to_owned(),
         b"." | b".." => "%2E".repeat(name.len()),
@@ -28,8 +28,8 @@ pub(crate) fn encode_entry(name: &[u8]) -> String {
     }
 }
 
-/// The inverse of [`encode_entry`].
-pub(crate) fn decode_entry(word: &[u8]) -> Option<Vec<u8>> {
+/// The inverse of [`encode_as_file_name`].
+pub(crate) fn decode_file_name(word: &[u8]) -> Option<Vec<u8>> {
     match word {
         b"%" => Some(Vec::new()),
         b"%2E" | b"%2E%2E" => Some(vec![b'.'; word.len() / 3]),
@@ -45,7 +45,7 @@ mod tests {
     #[test]
     fn every_key_has_a_name_that_an_entry_can_have() {
         for key in [&b""[..], b".", b"..", b"/", b"a//b", b"\0", b"%"] {
-            let name = encode_entry(key);
+            let name = encode_as_file_name(key);
             assert!(!["", ".", ".."].contains(&name.as_str()) && !name.contains('/'), "{name}");
         }
         assert_eq!(decode(b"%"), None);
@@ -56,11 +56,11 @@ mod tests {
         for (key, name) in
             [(&b"."[..], "%2E"), (b"..", "%2E%2E"), (b"...", "..."), (b"./a", ".%2Fa"), (b"", "%")]
         {
-            assert_eq!(encode_entry(key), name);
-            assert_eq!(decode_entry(name.as_bytes()).as_deref(), Some(key));
+            assert_eq!(encode_as_file_name(key), name);
+            assert_eq!(decode_file_name(name.as_bytes()).as_deref(), Some(key));
         }
         for bad in [".", "..", ".%2E", "%2E%2E%2E"] {
-            assert_eq!(decode_entry(bad.as_bytes()), None, "{bad}");
+            assert_eq!(decode_file_name(bad.as_bytes()), None, "{bad}");
         }
     }
 

@@ -10,7 +10,7 @@ macro_rules! step {
         #[cfg(test)]
         crate::sync::scheduled::allow_thread_switch();
         #[cfg(feature = "failpoints")]
-        $crate::step::wait_at_barrier($name);
+        $crate::step::wait_at_test_barrier($name);
         fail::fail_point!($name, |word| Err($crate::step::injected_error($name, word)))
     };
 }
@@ -21,7 +21,7 @@ macro_rules! stall {
         #[cfg(test)]
         crate::sync::scheduled::allow_thread_switch();
         #[cfg(feature = "failpoints")]
-        $crate::step::wait_at_barrier($name);
+        $crate::step::wait_at_test_barrier($name);
         fail::fail_point!($name)
     };
 }
@@ -31,7 +31,7 @@ macro_rules! stall {
 macro_rules! call {
     ($name:literal) => {
         #[cfg(feature = "failpoints")]
-        $crate::step::run_call_hook($name)?;
+        $crate::step::run_disk_call_hook($name)?;
     };
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn at_calls(at_calls: Option<DiskCallHook>) -> Option<DiskCallHook> {
 }
 
 #[cfg(feature = "failpoints")]
-pub(crate) fn run_call_hook(name: &'static str) -> crate::Result<()> {
+pub(crate) fn run_disk_call_hook(name: &'static str) -> crate::Result<()> {
     // The hook is taken out while it runs, so that its own disk calls do not invoke it.
     let Some(mut at_calls) = AT_CALLS.take() else { return Ok(()) };
     let errno = at_calls(name);
@@ -82,7 +82,7 @@ pub(crate) fn is_single_threaded() -> bool {
 /// With `FAILPOINT_BARRIERS=NAME`, blocks the thread at a step while a test listens on the abstract socket `NAME/STEP`, or
 /// keeps open the connection that it has accepted there.
 #[cfg(feature = "failpoints")]
-pub(crate) fn wait_at_barrier(step: &str) {
+pub(crate) fn wait_at_test_barrier(step: &str) {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixStream};
     use std::sync::LazyLock;

@@ -13,13 +13,13 @@ use crate::error::{Error, Result};
 #[cfg(not(test))]
 pub use parking_lot::{Condvar, Mutex, MutexGuard};
 #[cfg(test)]
-pub use scheduled::{AtomicU8, Condvar, Mutex, MutexGuard, turn};
+pub use scheduled::{AtomicU8, Condvar, Mutex, MutexGuard, scheduled_thread_id};
 #[cfg(not(test))]
 pub use std::sync::atomic::AtomicU8;
 
 /// Identifies the thread under a test's scheduler, where all share one system thread. Always 0 in production.
 #[cfg(not(test))]
-pub fn turn() -> usize {
+pub fn scheduled_thread_id() -> usize {
     0
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> std::thread::Result<T>
 }
 
 /// Returns whether this thread is inside [`catch_panic`].
-pub(crate) fn catches_panics() -> bool {
+pub(crate) fn is_inside_catch_panic() -> bool {
     CATCHES_PANICS.get()
 }
 
@@ -44,6 +44,6 @@ pub(crate) fn catches_panics() -> bool {
 pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
     let failed = |e| Error::os(format!("cannot start the thread {name}"), e);
     #[cfg(test)]
-    scheduled::refuse_spawn_inside_schedule().map_err(failed)?;
+    scheduled::refuse_spawn_under_scheduler().map_err(failed)?;
     std::thread::Builder::new().name(name.into()).spawn(run).map(drop).map_err(failed)
 }

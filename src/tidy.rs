@@ -34,9 +34,9 @@ const UNSAFE_ALLOWED: [&str; 15] = [
     "os/write_out.rs",
 ];
 /// Names that are forbidden for files and folders, because they say nothing about the content.
-const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "helpers", "manager", "handler"];
+const FORBIDDEN_VAGUE_FILE_NAMES: [&str; 6] = ["util", "utils", "common", "helpers", "manager", "handler"];
 /// The imports that are allowed within the lowest layer, as pairs of the importing and the imported module.
-const WITHIN_LOWEST: [(&str, &str); 11] = [
+const IMPORTS_WITHIN_LOWEST_LAYER: [(&str, &str); 11] = [
     ("at_once", "error"),
     ("at_once", "sync"),
     ("key", "error"),
@@ -130,7 +130,7 @@ fn imports_go_down() {
                 let Some(&below) = layers.get(to) else {
                     panic!("src/{path}:{line_number}: name the module of each import in full (found {to:?})");
                 };
-                let lowest = at == 0 && WITHIN_LOWEST.contains(&(from, to));
+                let lowest = at == 0 && IMPORTS_WITHIN_LOWEST_LAYER.contains(&(from, to));
                 assert!(
                     from == to || below < at || lowest,
                     "src/{path}:{line_number}: `{from}` (layer {at}) may not use `{to}` (layer {below}): let it \
@@ -167,7 +167,8 @@ fn no_unchecked_code() {
 #[test]
 fn names_say_something() {
     for (path, _) in sources("src") {
-        let empty = path.split('/').any(|part| EMPTY_NAMES.contains(&part.trim_end_matches(".rs")));
+        let empty =
+            path.split('/').any(|part| FORBIDDEN_VAGUE_FILE_NAMES.contains(&part.trim_end_matches(".rs")));
         assert!(!empty, "src/{path}: name it after what is done there");
     }
 }

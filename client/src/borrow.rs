@@ -62,25 +62,25 @@ use crate::find::{self, BORROW_IOCTL, MAX_KEYS_PER_IOCTL};
 
 const CONNECT_IOCTL: Opcode = opcode::read::<u64>(0xfc, 6);
 /// After a request for records' descriptors fails, gets open paths for this long. A reload may turn the feature on.
-const PAUSE_AFTER_FAILED_BORROW: Duration = Duration::from_secs(1);
+const FD_REQUEST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(crate) struct RecordBorrower {
+pub(crate) struct RecordFdRequester {
     /// The socket on which descriptors arrive. Only the drive's opener thread uses it, so at most one message is under way.
-    channel: Mutex<Option<BorrowChannel>>,
+    channel: Mutex<Option<RecordFdSocket>>,
     failed_at: Mutex<Option<Instant>>,
 }
 
-struct BorrowChannel {
+struct RecordFdSocket {
     number: u64,
     socket: OwnedFd,
 }
 
-impl RecordBorrower {
+impl RecordFdRequester {
     /// Whether to ask the daemon for descriptors: not outside fencefs, nor after a recent failure. Never waits for a drive.
-    pub(crate) fn should_try_borrowing(&self, directory: &DriveDirectory) -> bool {
+    pub(crate) fn should_request_fds(&self, directory: &DriveDirectory) -> bool {
         !directory.is_outside_fencefs()
-            && self.failed_at.lock().is_none_or(|at| at.elapsed() > PAUSE_AFTER_FAILED_BORROW)
+            && self.failed_at.lock().is_none_or(|at| at.elapsed() > FD_REQUEST_RETRY_DELAY)
     }
 
     /// Asks the daemon for the open record of each name, which is `None` for a miss. The list ends before the first name
@@ -92,13 +92,14 @@ impl RecordBorrower {
     ) -> Result<Vec<Option<File>>> {
         let keys = directory.open()?;
         let mut kept = self.channel.lock();
-        let ask = |channel: BorrowChannel| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
+        let ask =
+            |channel: RecordFdSocket| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
         let asked = match kept.take().map(ask) {
             // ENOTCONN means that a new daemon serves, which does not know this socket. So connect again.
             Some(Err(e)) if errno(&e) == Some(Errno::NOTCONN) => {
-                BorrowChannel::connect(directory, &keys).and_then(ask)
+                RecordFdSocket::connect(directory, &keys).and_then(ask)
             }
-            None => BorrowChannel::connect(directory, &keys).and_then(ask),
+            None => RecordFdSocket::connect(directory, &keys).and_then(ask),
             Some(asked) => asked,
         };
         let (channel, files) = asked.inspect_err(|_| *self.failed_at.lock() = Some(Instant::now()))?;
@@ -107,18 +108,18 @@ impl RecordBorrower {
     }
 }
 
-impl BorrowChannel {
-    fn connect(directory: &DriveDirectory, keys: &File) -> Result<BorrowChannel> {
+impl RecordFdSocket {
+    fn connect(directory: &DriveDirectory, keys: &File) -> Result<RecordFdSocket> {
         let place = directory.tenant()?.ok_or(ErrorKind::Unsupported)?.virtual_file("");
         let place = rustix::fs::open(place, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         let first = net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        let number = new_channel(keys)?;
+        let number = request_fd_socket_number(keys)?;
         // Go through /proc, because the address of a socket has at most 107 bytes.
         let path = format!("/proc/self/fd/{}/{number:016x}", place.as_raw_fd());
         net::connect(&first, &SocketAddrUnix::new(path)?)?;
         let socket =
             receive_descriptors(&first, 1, RecvFlags::empty())?.pop().ok_or(ErrorKind::InvalidData)?;
-        Ok(BorrowChannel { number, socket })
+        Ok(RecordFdSocket { number, socket })
     }
 
     fn borrow<'n>(&self, keys: &File, names: impl Iterator<Item = &'n str>) -> Result<Vec<Option<File>>> {
@@ -152,7 +153,7 @@ fn receive_descriptors(socket: &OwnedFd, count: usize, flags: RecvFlags) -> Resu
 }
 
 #[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
-fn new_channel(keys: &File) -> rustix::io::Result<u64> {
+fn request_fd_socket_number(keys: &File) -> rustix::io::Result<u64> {
     let mut number = 0;
     // SAFETY: the kernel writes at most the size that the opcode states, which is that of a u64. Any bytes are a valid value of it.
     unsafe { rustix::ioctl::ioctl(keys, Updater::<CONNECT_IOCTL, u64>::new(&mut number)) }.map(|()| number)

@@ -7,13 +7,13 @@ use parking_lot::{Condvar, Mutex};
 pub(crate) struct InFlightBudget {
     max_values: usize,
     max_bytes: usize,
-    used: Mutex<InFlight>,
+    used: Mutex<InFlightCounts>,
     released: Condvar,
     begun: Condvar,
 }
 
 #[derive(Default)]
-struct InFlight {
+struct InFlightCounts {
     bytes: usize,
     loads: usize,
     puts: usize,
@@ -38,7 +38,7 @@ impl InFlightBudget {
         }
     }
 
-    fn fits(&self, used: &InFlight, bytes: usize) -> bool {
+    fn fits(&self, used: &InFlightCounts, bytes: usize) -> bool {
         used.loads + used.puts - used.written < self.max_values && used.bytes + bytes <= self.max_bytes
     }
 
@@ -46,23 +46,23 @@ impl InFlightBudget {
         self.max_values
     }
 
-    /// Announces loads, each of which will call `begin_load` or `skip_load`.
-    pub(crate) fn announce_loads(&self, count: usize) {
+    /// Announces loads, each of which will call `begin_load` or `cancel_queued_load`.
+    pub(crate) fn add_queued_loads(&self, count: usize) {
         self.used.lock().queued_loads += count;
     }
 
     /// Takes an announced load off the queue, because it has no file to read.
-    pub(crate) fn skip_load(&self) {
+    pub(crate) fn cancel_queued_load(&self) {
         self.used.lock().queued_loads -= 1;
     }
 
-    pub(crate) fn note_opened(&self, count: usize) {
+    pub(crate) fn add_opened_loads(&self, count: usize) {
         self.used.lock().opened_loads += count;
     }
 
     /// Blocks until at most `max_values` open files are waiting to be read. So the next batch of files is opened while the
     /// last one is read, and the number of open descriptors stays bounded.
-    pub(crate) fn wait_to_open(&self) {
+    pub(crate) fn wait_until_may_open_more(&self) {
         self.begun.wait_while(&mut self.used.lock(), |used| used.opened_loads > self.max_values);
     }
 
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn one_put_runs_while_there_are_loads() {
         let budget = InFlightBudget::new(8, 100);
-        budget.announce_loads(1);
+        budget.add_queued_loads(1);
         assert!(budget.try_begin_put(1));
         assert!(!budget.try_begin_put(1));
         budget.begin_load(1);
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn a_value_larger_than_the_budget_runs_alone() {
         let budget = InFlightBudget::new(8, 100);
-        budget.announce_loads(2);
+        budget.add_queued_loads(2);
         budget.begin_load(500);
         std::thread::scope(|scope| {
             scope.spawn(|| {

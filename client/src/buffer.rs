@@ -33,17 +33,17 @@ impl Buffer for Vec<u8> {
 
 /// A buffer's length, and whether it suits O_DIRECT. Both must be known before its file is opened.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct BufferLengthAndAlignment {
+pub(crate) struct BufferLayout {
     pub(crate) length: usize,
     pub(crate) is_aligned: bool,
 }
 
-impl BufferLengthAndAlignment {
-    pub(crate) fn of(buffer: &impl Buffer) -> BufferLengthAndAlignment {
+impl BufferLayout {
+    pub(crate) fn of(buffer: &impl Buffer) -> BufferLayout {
         let pieces = buffer.pieces();
         let is_aligned =
             |piece: &IoSlice| (piece.as_ptr().addr() | piece.len()).is_multiple_of(DIRECT_ALIGNMENT);
-        BufferLengthAndAlignment {
+        BufferLayout {
             length: pieces.iter().map(|piece| piece.len()).sum(),
             is_aligned: pieces.iter().filter(|piece| !piece.is_empty()).all(is_aligned),
         }

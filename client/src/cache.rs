@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::buffer::{Buffer, BufferLengthAndAlignment};
+use crate::buffer::{Buffer, BufferLayout};
 use crate::directory::DriveDirectory;
 use crate::drive::Drive;
 use crate::drives::DriveDispatcher;
 use crate::error::{invalid_input_error, is_missing_drive};
 use crate::feed::{Event, EventFeed};
-use crate::job::{Completion, Job, KeyNameAndShape, Report};
+use crate::job::{Completion, Job, KeyNameAndBufferLayout, Report};
 use crate::mailbox::Mailbox;
 use crate::name;
 use crate::options::Options;
@@ -26,10 +26,10 @@ use crate::request::Operation;
 use crate::stats::CallCounters;
 use crate::watchdog::JobWatchdog;
 
-const MAX_DEPTH: usize = 1024;
+const MAX_QUEUE_DEPTH: usize = 1024;
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a blocking call of the library waits for a daemon's answer before it goes on without it.
-const DAEMON_WAIT: Duration = Duration::from_secs(2);
+const MAX_WAIT_FOR_DAEMON: Duration = Duration::from_secs(2);
 
 /// The next job's id. Ids are unique in the process, so that a caller can keep the jobs of several caches in one table.
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -65,7 +65,7 @@ impl<B: Buffer> Cache<B> {
             completed: Arc::new(Mailbox::new()?),
             counters: Arc::default(),
             feed,
-            patience: DAEMON_WAIT.min(options.timeout),
+            patience: MAX_WAIT_FOR_DAEMON.min(options.timeout),
         };
         let watchdog = Arc::clone(&cache.watchdog);
         let timeout = options.timeout;
@@ -95,7 +95,7 @@ impl<B: Buffer> Cache<B> {
         let has_working_drive = self
             .drives
             .iter()
-            .any(|drive| drive.status.last_known().is_some() || drive.directory.has_stand_in());
+            .any(|drive| drive.status.last_known().is_some() || drive.directory.is_served_by_stand_in());
         first_missing.filter(|_| !has_working_drive).map_or(Ok(()), Err)
     }
 
@@ -222,9 +222,9 @@ impl<B: Buffer> Cache<B> {
             )));
         }
         let entry = |(index, key): (usize, &str)| {
-            Ok(KeyNameAndShape {
+            Ok(KeyNameAndBufferLayout {
                 name: name::encode(key)?,
-                shape: buffers.get(index).map(BufferLengthAndAlignment::of).unwrap_or_default(),
+                shape: buffers.get(index).map(BufferLayout::of).unwrap_or_default(),
             })
         };
         let entries = keys.iter().map(AsRef::as_ref).enumerate().map(entry).collect::<Result<_>>()?;
@@ -248,8 +248,8 @@ impl<B: Buffer> Cache<B> {
 fn validate_options(directories: usize, options: &Options) -> Result<()> {
     if directories == 0 {
         Err(invalid_input_error("a cache needs at least one directory"))
-    } else if !(1..=MAX_DEPTH).contains(&options.depth) {
-        Err(invalid_input_error(format!("depth must be from 1 to {MAX_DEPTH}, not {}", options.depth)))
+    } else if !(1..=MAX_QUEUE_DEPTH).contains(&options.depth) {
+        Err(invalid_input_error(format!("depth must be from 1 to {MAX_QUEUE_DEPTH}, not {}", options.depth)))
     } else if options.bytes_in_flight == 0 {
         Err(invalid_input_error("bytes_in_flight must be positive"))
     } else if options.timeout < MIN_TIMEOUT {

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::error::{failed_action_error, invalid_input_error, is_disconnect};
 
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
-const ASSUMED_SIZE_IF_UNKNOWN: u64 = 1 << 40;
+const STAND_IN_DRIVE_SIZE_BYTES: u64 = 1 << 40;
 const TENANT_NAME_RULE: &str =
     "a tenant's name is 1 to 64 characters of A-Z a-z 0-9 . _ - and does not start with a dot";
 
@@ -108,7 +108,7 @@ impl DriveDirectory {
             || !(self.is_outside_fencefs() || self.was_unusable.load(Ordering::Relaxed))
     }
 
-    pub(crate) fn has_stand_in(&self) -> bool {
+    pub(crate) fn is_served_by_stand_in(&self) -> bool {
         self.has_stand_in.load(Ordering::Relaxed)
     }
 
@@ -147,7 +147,7 @@ impl DriveDirectory {
 
     fn find_tenant(&self) -> Result<Option<Tenant>> {
         let exists = self.path.try_exists().inspect_err(|e| {
-            // While its drive is missing, a mount's fallback store answers ENODEV in a tenant that never evicts.
+            // While its drive is missing, a mount's stand-in store answers ENODEV in a tenant that never evicts.
             if Errno::from_io_error(e) == Some(Errno::NODEV) && is_below_fencefs(&self.path) {
                 self.has_stand_in.store(true, Ordering::Relaxed);
             }
@@ -195,7 +195,7 @@ impl DriveDirectory {
 
     /// Fails if the daemon is dead or the mount is gone. The kernel answers stat(2) from its cache, but never statfs(2).
     pub(crate) fn require_live_mount(&self) -> Result<()> {
-        if self.has_stand_in() {
+        if self.is_served_by_stand_in() {
             return self.status().map(drop);
         }
         let tenant = if self.is_outside_fencefs() { None } else { self.tenant()? };
@@ -218,7 +218,7 @@ impl DriveDirectory {
             // A filesystem without a size, such as ramfs, reports 0.
             let size = Some(disk.f_blocks.saturating_mul(disk.f_frsize))
                 .filter(|&size| size > 0)
-                .unwrap_or(ASSUMED_SIZE_IF_UNKNOWN);
+                .unwrap_or(STAND_IN_DRIVE_SIZE_BYTES);
             return Ok(DriveStatus {
                 identity,
                 size,
@@ -230,7 +230,7 @@ impl DriveDirectory {
             });
         };
         let (name, status) = tenant.status()?;
-        let stand_in = stand_in_reason(&status);
+        let stand_in = stand_in_store_reason(&status);
         self.has_stand_in.store(stand_in.is_some(), Ordering::Relaxed);
         if let Some(reason) = stand_in {
             let sentence = format!("a stand-in serves {:?} in place of its store: {reason}", self.path);
@@ -244,7 +244,7 @@ impl DriveDirectory {
             Path::new(storage_id).join(name).join(below.unwrap_or(Path::new(""))).components().collect();
         Ok(DriveStatus {
             identity: xxh3_64(place.as_os_str().as_bytes()),
-            size: status["quota_bytes"].as_u64().unwrap_or(ASSUMED_SIZE_IF_UNKNOWN),
+            size: status["quota_bytes"].as_u64().unwrap_or(STAND_IN_DRIVE_SIZE_BYTES),
             storage_id: Some(storage_id.into()),
             epoch: Some(own["epoch"].as_u64().unwrap_or(0)),
             was_cleared: own["was_cleared"] != false,
@@ -305,8 +305,8 @@ impl Tenant {
     }
 }
 
-/// Why a fallback store serves the mount instead of the real one, if it does. Version 0.5 names only the missing drive.
-fn stand_in_reason(status: &Value) -> Option<String> {
+/// Why a stand-in store serves the mount instead of the real one, if it does. Version 0.5 names only the missing drive.
+fn stand_in_store_reason(status: &Value) -> Option<String> {
     let missing = || status["missing_drive"].as_str().map(|drive| format!("the drive {drive} cannot serve"));
     status["stand_in"].as_str().map(str::to_owned).or_else(missing)
 }
@@ -337,8 +337,8 @@ mod tests {
 
     #[test]
     fn either_member_of_the_status_shows_a_stand_in() {
-        assert_eq!(stand_in_reason(&json!({"stand_in": null, "missing_drive": null})), None);
-        assert_eq!(stand_in_reason(&json!({"stand_in": "a scan"})).unwrap(), "a scan");
-        assert!(stand_in_reason(&json!({"missing_drive": "/nvme"})).unwrap().contains("/nvme"));
+        assert_eq!(stand_in_store_reason(&json!({"stand_in": null, "missing_drive": null})), None);
+        assert_eq!(stand_in_store_reason(&json!({"stand_in": "a scan"})).unwrap(), "a scan");
+        assert!(stand_in_store_reason(&json!({"missing_drive": "/nvme"})).unwrap().contains("/nvme"));
     }
 }

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use crate::borrow::RecordBorrower;
+use crate::borrow::RecordFdRequester;
 use crate::budget::InFlightBudget;
-use crate::buffer::BufferLengthAndAlignment;
+use crate::buffer::BufferLayout;
 use crate::damage::DamagedFiles;
 use crate::directory::DriveDirectory;
 use crate::error::{errno, failed_action_error};
@@ -26,7 +26,7 @@ use crate::stats::DriveCounters;
 use crate::status::StatusReader;
 use crate::warnings::Warnings;
 
-const LEAST_LOOKUP_THREADS: usize = 8;
+const MIN_LOOKUP_THREADS: usize = 8;
 
 pub(crate) struct Drive {
     pub(crate) directory: Arc<DriveDirectory>,
@@ -35,7 +35,7 @@ pub(crate) struct Drive {
     pub(crate) damage: DamagedFiles,
     pub(crate) warnings: Arc<Warnings>,
     pub(crate) budget: InFlightBudget,
-    pub(crate) borrower: RecordBorrower,
+    pub(crate) borrower: RecordFdRequester,
     pub(crate) lookups: Pool,
     /// One thread, which opens the keys of loads.
     pub(crate) opener: Pool,
@@ -57,7 +57,7 @@ impl Drive {
         options: &Options,
         drives: usize,
     ) -> Result<Drive> {
-        let lookup_threads = (options.depth / drives).max(LEAST_LOOKUP_THREADS).min(options.depth);
+        let lookup_threads = (options.depth / drives).max(MIN_LOOKUP_THREADS).min(options.depth);
         let directory = Arc::new(directory);
         let health = Arc::<DriveHealth>::default();
         Ok(Drive {
@@ -67,7 +67,7 @@ impl Drive {
             damage: DamagedFiles::default(),
             warnings: Arc::default(),
             budget: InFlightBudget::new(options.depth, options.bytes_in_flight),
-            borrower: RecordBorrower::default(),
+            borrower: RecordFdRequester::default(),
             lookups: Pool::new("fencefs-lookup", lookup_threads)?,
             opener: Pool::new("fencefs-open", 1)?,
             background: Pool::new("fencefs-touch", 1)?,
@@ -131,7 +131,7 @@ impl Drive {
         self.health.run_as_reachability_probe(|| self.directory.require_live_mount())
     }
 
-    pub(crate) fn uses_direct(&self, shape: BufferLengthAndAlignment) -> bool {
+    pub(crate) fn should_use_direct_io(&self, shape: BufferLayout) -> bool {
         shape.is_aligned && self.allows_direct.load(Ordering::Relaxed)
     }
 
@@ -162,7 +162,7 @@ impl Drive {
     }
 
     /// Counts bytes that were read through a record's descriptor that the daemon passed to this process.
-    pub(crate) fn count_borrowed_bytes(&self, length: usize) {
+    pub(crate) fn count_bytes_read_via_passed_fd(&self, length: usize) {
         self.counters.lock().borrowed_bytes += length as u64;
     }
 
@@ -180,7 +180,12 @@ impl Drive {
     }
 
     /// Records this drive's result for a key, and counts an error. `action` is the verb for the error's message.
-    pub(crate) fn answer_key<B>(&self, key: &JobKeyOnDrive<B>, action: &str, result: Result<DriveAnswer>) {
+    pub(crate) fn record_key_result<B>(
+        &self,
+        key: &JobKeyOnDrive<B>,
+        action: &str,
+        result: Result<DriveAnswer>,
+    ) {
         let result = result.map_err(|e| failed_action_error(action, &self.directory.key_path(key.name()), e));
         if let Err(e) = &result
             && !key.is_answered()

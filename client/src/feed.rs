@@ -19,11 +19,11 @@ use crate::pool::spawn;
 use crate::warnings::Warnings;
 
 const MAX_QUEUED_EVENTS: usize = 1 << 16;
-const READ_BYTES: usize = 1 << 16;
+const READ_BUFFER_BYTES: usize = 1 << 16;
 /// How soon a thread notices that the cache is closed, or that a mount is back.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the events file stays closed after its end of file, which means that `fencefs umount` needs the mount idle.
-const UNMOUNT_PAUSE: Duration = Duration::from_secs(5);
+const REOPEN_DELAY_FOR_UNMOUNT: Duration = Duration::from_secs(5);
 
 /// Why keys of the cache are gone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,7 +140,7 @@ impl EventReader {
     }
 
     fn run(self, mut file: Option<File>) {
-        let mut bytes = vec![0; READ_BYTES];
+        let mut bytes = vec![0; READ_BUFFER_BYTES];
         let mut pause = Duration::ZERO;
         while self.feed.sleep_unless_closed(pause) {
             if file.is_none() {
@@ -148,8 +148,8 @@ impl EventReader {
             }
             pause = match file.as_ref().map(|file| self.read(file, &mut bytes)) {
                 Some(Ok(())) => Duration::ZERO,
-                Some(Err(e)) if e.kind() == ErrorKind::UnexpectedEof => UNMOUNT_PAUSE,
-                _ => CHECK_INTERVAL,
+                Some(Err(e)) if e.kind() == ErrorKind::UnexpectedEof => REOPEN_DELAY_FOR_UNMOUNT,
+                _ => READER_POLL_INTERVAL,
             };
             file.take_if(|_| !pause.is_zero());
         }
@@ -161,7 +161,7 @@ impl EventReader {
             Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
             Ok(length) => length,
             Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                let timeout = Timespec::try_from(CHECK_INTERVAL).unwrap_or_default();
+                let timeout = Timespec::try_from(READER_POLL_INTERVAL).unwrap_or_default();
                 // Ignore an error of poll(2): the next read reports whatever is wrong.
                 let _ = poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&timeout));
                 return Ok(());

@@ -2,7 +2,7 @@
 //!
 //! Time is counted in the watchdog's ticks, so that a pause of this process is not blamed on a drive.
 //!
-//! If a disk has failed but its daemon still serves the store, and has not switched to a fallback, the disk's keys are
+//! If a disk has failed but its daemon still serves the store, and has not switched to a stand-in store, the disk's keys are
 //! plain misses until puts to that drive fail.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 use crate::error::{is_disconnect, is_disk_error};
 
-pub(crate) const TICKS_PER_TIMEOUT: u32 = 8;
+pub(crate) const WATCHDOG_TICKS_PER_TIMEOUT: u32 = 8;
 /// This many disk errors in a row make a drive `Failing`.
 const DISK_ERRORS_UNTIL_FAILING: u32 = 3;
 
@@ -29,7 +29,7 @@ pub(crate) enum DriveCondition {
     Ready,
     /// A call has not returned within the timeout. The drive gets no work until it does.
     Stalled,
-    /// The daemon is dead, the mount is gone, or a fallback store serves. Calls are still tried, since they fail at once.
+    /// The daemon is dead, the mount is gone, or a stand-in store serves. Calls are still tried, since they fail at once.
     Unreachable,
     /// The disk gives errors. Other drives are preferred for one timeout.
     Failing,
@@ -131,7 +131,7 @@ impl DriveHealth {
 
     pub(crate) fn condition(&self) -> DriveCondition {
         let state = self.0.lock();
-        let is_old = |tick: u64| state.now - tick > u64::from(TICKS_PER_TIMEOUT);
+        let is_old = |tick: u64| state.now - tick > u64::from(WATCHDOG_TICKS_PER_TIMEOUT);
         let is_stuck = |calls: &RunningCalls| {
             calls.begun.keys().next().is_some_and(|&tick| is_old(tick.max(calls.progress)))
         };
@@ -155,7 +155,7 @@ mod tests {
     fn after_hang(hung: SyscallKind, others: SyscallKind) -> DriveCondition {
         let health = DriveHealth::default();
         let during = health.run_with_hang_detection(hung, || {
-            for _ in 0..=TICKS_PER_TIMEOUT {
+            for _ in 0..=WATCHDOG_TICKS_PER_TIMEOUT {
                 assert_eq!(health.condition(), DriveCondition::Ready);
                 health.advance_clock();
                 health.run_with_hang_detection(others, || Ok(()))?;
@@ -179,7 +179,7 @@ mod tests {
         let health = DriveHealth::default();
         (0..DISK_ERRORS_UNTIL_FAILING).for_each(|_| health.note_failure(&rustix::io::Errno::IO.into()));
         assert_eq!(health.condition(), DriveCondition::Failing);
-        (0..=TICKS_PER_TIMEOUT).for_each(|_| health.advance_clock());
+        (0..=WATCHDOG_TICKS_PER_TIMEOUT).for_each(|_| health.advance_clock());
         assert_eq!(health.condition(), DriveCondition::Ready);
     }
 }

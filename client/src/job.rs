@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::buffer::BufferLengthAndAlignment;
+use crate::buffer::BufferLayout;
 use crate::error::clone_error;
 use crate::placement::{DrivePlacementInfo, KeyDriveHints, choose_drive};
 use crate::plan::{DriveAnswer, JobKind, RoundOperation};
@@ -49,16 +49,16 @@ pub(crate) trait Dispatch<B>: Send + Sync {
     fn dispatch(&self, drive: usize, step: RoundOperation, keys: Vec<JobKeyOnDrive<B>>);
 }
 
-pub(crate) struct KeyNameAndShape {
+pub(crate) struct KeyNameAndBufferLayout {
     pub(crate) name: String,
-    pub(crate) shape: BufferLengthAndAlignment,
+    pub(crate) shape: BufferLayout,
 }
 
 pub(crate) struct Job<B> {
     id: u64,
     kind: JobKind,
     submission: SubmissionTime,
-    entries: Vec<KeyNameAndShape>,
+    entries: Vec<KeyNameAndBufferLayout>,
     drives: Arc<dyn Dispatch<B>>,
     state: Mutex<JobState<B>>,
 }
@@ -84,7 +84,7 @@ impl<B> Job<B> {
     pub(crate) fn new(
         id: u64,
         kind: JobKind,
-        entries: Vec<KeyNameAndShape>,
+        entries: Vec<KeyNameAndBufferLayout>,
         buffers: Vec<B>,
         drives: Arc<dyn Dispatch<B>>,
         deliver: ReportCallback<B>,
@@ -116,7 +116,7 @@ impl<B> Job<B> {
         let mut state = self.state.lock();
         let round = self.kind.plan_round(state.rounds, sites.len());
         for (index, (entry, key)) in self.entries.iter().zip(&mut state.keys).enumerate() {
-            if self.kind.is_decided(&key.answers) {
+            if self.kind.is_key_outcome_final(&key.answers) {
                 self.update_drive_hint(entry, key);
                 continue;
             }
@@ -148,7 +148,7 @@ impl<B> Job<B> {
         }
     }
 
-    fn update_drive_hint(&self, entry: &KeyNameAndShape, key: &KeyState<B>) {
+    fn update_drive_hint(&self, entry: &KeyNameAndBufferLayout, key: &KeyState<B>) {
         let has_key = |&answer: &DriveAnswer| self.kind.has_succeeded(&[answer]);
         if !matches!(self.kind, JobKind::Delete | JobKind::BackgroundContains)
             && let Some(drive) = key.answers.iter().position(has_key)
@@ -218,7 +218,7 @@ impl<B> JobKeyOnDrive<B> {
         &self.job.entries[self.index].name
     }
 
-    pub(crate) fn shape(&self) -> BufferLengthAndAlignment {
+    pub(crate) fn buffer_layout(&self) -> BufferLayout {
         self.job.entries[self.index].shape
     }
 
@@ -298,7 +298,7 @@ mod tests {
         let (sender, done) = channel();
         let (drive, dispatched) = channel();
         let entries = (0..2)
-            .map(|_| KeyNameAndShape { name: String::new(), shape: BufferLengthAndAlignment::default() })
+            .map(|_| KeyNameAndBufferLayout { name: String::new(), shape: BufferLayout::default() })
             .collect();
         let deliver = Box::new(move |report| sender.send(report).unwrap());
         let job = Job::new(

@@ -20,11 +20,11 @@ use crate::health::SyscallKind;
 use crate::job::{JobKeyOnDrive, abandoned_key_error};
 use crate::lookup::{call_on_key_file, prefetch_inodes, stat_key_file};
 use crate::plan::DriveAnswer;
-use crate::sweep::{ParallelVisit, ParallelVisitLimits};
+use crate::sweep::{ParallelForEach, ParallelForEachLimits};
 
-const MAX_KEYS_PER_SLICE: usize = 32;
+const MAX_KEYS_PER_BATCH: usize = 32;
 /// Files that are opened by path go to the reading threads after this time, even if their batch is not full.
-const MAX_SLICE_OPEN_TIME: Duration = Duration::from_micros(200);
+const MAX_BATCH_OPEN_TIME: Duration = Duration::from_micros(200);
 
 /// A key whose value is ready to be read.
 struct OpenedKey<B> {
@@ -40,8 +40,8 @@ enum ValueSource {
 }
 
 pub(crate) fn submit<B: Buffer>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
-    drive.budget.announce_loads(keys.len());
-    let may_borrow = drive.borrower.should_try_borrowing(&drive.directory);
+    drive.budget.add_queued_loads(keys.len());
+    let may_borrow = drive.borrower.should_request_fds(&drive.directory);
     if !may_borrow {
         prefetch_inodes(drive, &keys);
     }
@@ -61,8 +61,8 @@ struct KeyFileOpener<'a> {
 impl KeyFileOpener<'_> {
     fn open_all<B: Buffer>(&mut self, mut keys: &[JobKeyOnDrive<B>]) {
         while !keys.is_empty() {
-            self.drive.budget.wait_to_open();
-            let slice = &keys[..keys.len().min(MAX_KEYS_PER_SLICE).min(self.drive.budget.max_values())];
+            self.drive.budget.wait_until_may_open_more();
+            let slice = &keys[..keys.len().min(MAX_KEYS_PER_BATCH).min(self.drive.budget.max_values())];
             let borrowed = if self.may_borrow { self.borrow(slice) } else { Some(0) };
             match borrowed {
                 Some(_) if !self.may_borrow => {}
@@ -79,7 +79,7 @@ impl KeyFileOpener<'_> {
     /// descriptor or are misses, or `None` if the daemon passes no descriptors.
     fn borrow<B: Buffer>(&mut self, keys: &[JobKeyOnDrive<B>]) -> Option<usize> {
         let drive = self.drive;
-        if keys[0].is_answered() || drive.directory.has_stand_in() {
+        if keys[0].is_answered() || drive.directory.is_served_by_stand_in() {
             return None;
         }
         let files = drive
@@ -120,7 +120,7 @@ impl KeyFileOpener<'_> {
                 }
                 Err(e) => self.answer_without_reading(key, Err(e)),
             }
-            if begun.elapsed() > MAX_SLICE_OPEN_TIME {
+            if begun.elapsed() > MAX_BATCH_OPEN_TIME {
                 self.start_reading(std::mem::take(&mut opened));
                 begun = Instant::now();
             }
@@ -129,17 +129,17 @@ impl KeyFileOpener<'_> {
     }
 
     fn answer_without_reading<B>(&self, key: &JobKeyOnDrive<B>, result: Result<DriveAnswer>) {
-        self.drive.budget.skip_load();
+        self.drive.budget.cancel_queued_load();
         finish_load(self.drive, key, result);
     }
 
     fn start_reading<B: Buffer>(&self, slice: Vec<OpenedKey<B>>) {
         if !slice.is_empty() {
-            self.drive.budget.note_opened(slice.len());
-            ParallelVisit::start(
+            self.drive.budget.add_opened_loads(slice.len());
+            ParallelForEach::start(
                 self.drive,
                 |drive| &drive.transfers,
-                ParallelVisitLimits::FOR_SINGLE_KEYS,
+                ParallelForEachLimits::FOR_SINGLE_KEYS,
                 slice,
                 load,
             );
@@ -148,12 +148,12 @@ impl KeyFileOpener<'_> {
 }
 
 fn load<B: Buffer>(drive: &Arc<Drive>, OpenedKey { key, source }: OpenedKey<B>) {
-    drive.budget.begin_load(key.shape().length);
+    drive.budget.begin_load(key.buffer_layout().length);
     let result = match source {
         ValueSource::Path(file, is_direct) => read(drive, &key, file, is_direct),
-        ValueSource::Borrowed(record) => read_borrowed(drive, &key, record),
+        ValueSource::Borrowed(record) => read_from_passed_fd(drive, &key, record),
     };
-    drive.budget.end_load(key.shape().length);
+    drive.budget.end_load(key.buffer_layout().length);
     finish_load(drive, &key, result);
 }
 
@@ -163,7 +163,11 @@ fn open<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<Option<(File, bool)>
         return Err(abandoned_key_error());
     }
     call_on_key_file(drive, || {
-        buffer::open(&drive.directory.key_path(key.name()), OFlags::RDONLY, drive.uses_direct(key.shape()))
+        buffer::open(
+            &drive.directory.key_path(key.name()),
+            OFlags::RDONLY,
+            drive.should_use_direct_io(key.buffer_layout()),
+        )
     })
 }
 
@@ -175,7 +179,7 @@ fn fill_buffer_if_length_matches<B: Buffer>(
     is_direct: bool,
     check: fn(&File, u64) -> Result<()>,
 ) -> Result<KeyFileStat> {
-    let length = key.shape().length;
+    let length = key.buffer_layout().length;
     // The closure owns the file, so that a hang in its close is detected too.
     let found = drive.health.run_with_hang_detection(SyscallKind::Read, move || {
         let found = KeyFileStat::of(&file, Path::new(""))?;
@@ -199,7 +203,7 @@ fn read<B: Buffer>(
     is_direct: bool,
 ) -> Result<DriveAnswer> {
     match fill_buffer_if_length_matches(drive, key, file, is_direct, |_, _| Ok(())) {
-        Ok(found) if found.length == key.shape().length as u64 => Ok(DriveAnswer::Transferred),
+        Ok(found) if found.length == key.buffer_layout().length as u64 => Ok(DriveAnswer::Transferred),
         Ok(found) => Ok(mark_wrong_length(drive, key, &found)),
         // Open the file again: a passthrough file keeps the flags of its open, so fcntl(2) could not clear O_DIRECT.
         Err(e) if is_direct && drive.disable_direct_if_at_fault(&e) => read_by_path(drive, key),
@@ -212,12 +216,16 @@ fn read_by_path<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<Driv
 }
 
 /// Reads a record through a descriptor from the daemon. A failure is retried by path, so the daemon learns of a bad disk.
-fn read_borrowed<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>, record: File) -> Result<DriveAnswer> {
-    let is_direct =
-        drive.uses_direct(key.shape()) && rustix::fs::fcntl_setfl(&record, OFlags::DIRECT).is_ok();
-    match fill_buffer_if_length_matches(drive, key, record, is_direct, require_intact) {
-        Ok(found) if found.length == key.shape().length as u64 => {
-            drive.count_borrowed_bytes(key.shape().length);
+fn read_from_passed_fd<B: Buffer>(
+    drive: &Drive,
+    key: &JobKeyOnDrive<B>,
+    record: File,
+) -> Result<DriveAnswer> {
+    let is_direct = drive.should_use_direct_io(key.buffer_layout())
+        && rustix::fs::fcntl_setfl(&record, OFlags::DIRECT).is_ok();
+    match fill_buffer_if_length_matches(drive, key, record, is_direct, require_not_truncated) {
+        Ok(found) if found.length == key.buffer_layout().length as u64 => {
+            drive.count_bytes_read_via_passed_fd(key.buffer_layout().length);
             Ok(DriveAnswer::Transferred)
         }
         // Damage is remembered by the attributes of the file on the mount, which is what lookups see, not by the record's.
@@ -236,7 +244,7 @@ fn read_borrowed<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>, record: File)
 
 /// Fails if a record that was read through the daemon's descriptor may have read as zeros. The daemon deletes and then
 /// truncates a value that an edit has made outgrow the quota, and the editor's later writes leave holes in it.
-fn require_intact(record: &File, length: u64) -> Result<()> {
+fn require_not_truncated(record: &File, length: u64) -> Result<()> {
     let now = record.metadata()?;
     // A deletion sets only the change time. A truncation or a write after it sets the modification time too.
     let is_written_last = (now.mtime(), now.mtime_nsec()) >= (now.ctime(), now.ctime_nsec());
@@ -247,7 +255,7 @@ fn require_intact(record: &File, length: u64) -> Result<()> {
 }
 
 fn mark_wrong_length<B>(drive: &Drive, key: &JobKeyOnDrive<B>, file: &KeyFileStat) -> DriveAnswer {
-    let problem = format!("has {} bytes, but the buffer has {}", file.length, key.shape().length);
+    let problem = format!("has {} bytes, but the buffer has {}", file.length, key.buffer_layout().length);
     mark_damaged(drive, key.name(), file, DamageKind::OtherLength, &problem);
     DriveAnswer::Damaged
 }
@@ -260,7 +268,7 @@ fn finish_load<B>(drive: &Drive, key: &JobKeyOnDrive<B>, result: Result<DriveAns
     {
         mark_damaged(drive, key.name(), &found, DamageKind::Unreadable, &format!("is unreadable: {e}"));
     }
-    drive.answer_key(key, "load", result);
+    drive.record_key_result(key, "load", result);
 }
 
 fn may_be_damage(error: &Error) -> bool {
@@ -282,12 +290,12 @@ mod tests {
         let path = std::env::temp_dir().join(format!("fencefs-intact-{}", std::process::id()));
         let record = File::create(&path).unwrap();
         record.set_len(5).unwrap();
-        assert!(require_intact(&record, 5).is_ok() && require_intact(&record, 4).is_err());
+        assert!(require_not_truncated(&record, 5).is_ok() && require_not_truncated(&record, 4).is_err());
         record.set_modified(std::time::UNIX_EPOCH).unwrap();
         std::fs::remove_file(&path).unwrap();
-        assert!(require_intact(&record, 5).is_ok(), "an evicted value is still read");
+        assert!(require_not_truncated(&record, 5).is_ok(), "an evicted value is still read");
         record.set_len(0).unwrap();
         record.set_len(5).unwrap();
-        assert!(require_intact(&record, 5).is_err());
+        assert!(require_not_truncated(&record, 5).is_err());
     }
 }

@@ -15,14 +15,14 @@ use crate::health::SyscallKind;
 use crate::job::JobKeyOnDrive;
 use crate::plan::{DriveAnswer, JobKind};
 use crate::pool::Pool;
-use crate::sweep::{ParallelVisit, ParallelVisitLimits};
+use crate::sweep::{ParallelForEach, ParallelForEachLimits};
 
 /// Two threads send batches of lookups: one prepares while the daemon answers the other from memory. More would only wait.
-const LOOKUP_SLICE_LIMITS: ParallelVisitLimits = ParallelVisitLimits { threads: 2, turn: 1 };
+const LOOKUP_THREAD_LIMITS: ParallelForEachLimits = ParallelForEachLimits { threads: 2, turn: 1 };
 
-/// A job's deletes are split into one batch for each of these threads, or more if `MAX_DELETES_PER_SLICE` requires it.
-const DELETE_SLICE_LIMITS: ParallelVisitLimits = ParallelVisitLimits { threads: 8, turn: 1 };
-const MAX_DELETES_PER_SLICE: usize = 256;
+/// A job's deletes are split into one batch for each of these threads, or more if `MAX_DELETES_PER_BATCH` requires it.
+const DELETE_THREAD_LIMITS: ParallelForEachLimits = ParallelForEachLimits { threads: 8, turn: 1 };
+const MAX_DELETES_PER_BATCH: usize = 256;
 
 /// Runs a call on a key's file. `None` means that there is no such file.
 pub(crate) fn call_on_key_file<T>(drive: &Drive, call: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
@@ -47,7 +47,9 @@ pub(crate) fn check_for_usable_value<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -
     let is_usable = match key.kind() {
         // The load itself will find out whether the value is usable.
         JobKind::Get => true,
-        JobKind::Put => file.length == key.shape().length as u64 && flaw != Some(DamageKind::Unreadable),
+        JobKind::Put => {
+            file.length == key.buffer_layout().length as u64 && flaw != Some(DamageKind::Unreadable)
+        }
         _ => flaw.is_none(),
     };
     Ok(if is_usable { DriveAnswer::Present } else { DriveAnswer::Damaged })
@@ -57,12 +59,12 @@ pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDriv
     // A put needs each value's length, which the lookup ioctl does not return.
     if keys[0].kind() == JobKind::Put
         || drive.directory.is_outside_fencefs()
-        || drive.directory.has_stand_in()
+        || drive.directory.is_served_by_stand_in()
     {
         return find_by_path(drive, keys);
     }
     let slices = keys.chunks(find::MAX_KEYS_PER_IOCTL).map(<[_]>::to_vec).collect();
-    ParallelVisit::start(drive, pool_of(&keys[0]), LOOKUP_SLICE_LIMITS, slices, find_in_index);
+    ParallelForEach::start(drive, thread_pool_for_key(&keys[0]), LOOKUP_THREAD_LIMITS, slices, find_in_index);
 }
 
 /// Asks the daemon's index about a batch of keys. Keys without a definite answer are then looked up by their paths.
@@ -100,18 +102,18 @@ fn find_in_index<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<
 fn find_by_path<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
     probe_drive_then_visit_keys(drive, keys, |drive, key| {
         if !key.is_answered() {
-            drive.answer_key(&key, "look up", check_for_usable_value(drive, &key));
+            drive.record_key_result(&key, "look up", check_for_usable_value(drive, &key));
         }
     });
 }
 
 pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
-    let length = keys.len().div_ceil(DELETE_SLICE_LIMITS.threads).min(MAX_DELETES_PER_SLICE);
+    let length = keys.len().div_ceil(DELETE_THREAD_LIMITS.threads).min(MAX_DELETES_PER_BATCH);
     let slices = keys.chunks(length).map(<[_]>::to_vec).collect();
-    ParallelVisit::start(
+    ParallelForEach::start(
         drive,
-        pool_of(&keys[0]),
-        DELETE_SLICE_LIMITS,
+        thread_pool_for_key(&keys[0]),
+        DELETE_THREAD_LIMITS,
         slices,
         |drive, keys: Vec<JobKeyOnDrive<B>>| {
             if !keys[0].is_answered()
@@ -124,9 +126,9 @@ pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
     );
 }
 
-/// Deletes keys. A fallback store lacks every key, so a key is absent only if the real store served before and after.
+/// Deletes keys. A stand-in store lacks every key, so a key is absent only if the real store served before and after.
 fn delete_from_store<B>(drive: &Drive, keys: &[JobKeyOnDrive<B>]) -> Result<()> {
-    drive.status.require_store()?;
+    drive.status.require_real_store_serving()?;
     let mut absent = Vec::new();
     for key in keys.iter().filter(|key| !key.is_answered()) {
         match call_on_key_file(drive, || fs::remove_file(drive.directory.key_path(key.name()))) {
@@ -135,11 +137,11 @@ fn delete_from_store<B>(drive: &Drive, keys: &[JobKeyOnDrive<B>]) -> Result<()> 
                 drive.report_lost_key_event(key.name(), "deleted");
                 key.answer(Ok(DriveAnswer::Done));
             }
-            Err(e) => drive.answer_key(key, "delete", Err(e)),
+            Err(e) => drive.record_key_result(key, "delete", Err(e)),
         }
     }
     if !absent.is_empty() {
-        drive.status.require_store()?;
+        drive.status.require_real_store_serving()?;
     }
     for key in absent {
         key.answer(Ok(DriveAnswer::Absent));
@@ -152,10 +154,10 @@ pub(crate) fn prefetch_inodes<B: Send + 'static>(drive: &Arc<Drive>, keys: &[Job
     if let [_, later @ ..] = keys
         && !later.is_empty()
     {
-        ParallelVisit::start(
+        ParallelForEach::start(
             drive,
-            pool_of(&keys[0]),
-            ParallelVisitLimits::FOR_SINGLE_KEYS,
+            thread_pool_for_key(&keys[0]),
+            ParallelForEachLimits::FOR_SINGLE_KEYS,
             later.to_vec(),
             |drive, key| {
                 if !key.is_answered() {
@@ -172,14 +174,14 @@ fn probe_drive_then_visit_keys<B: Send + 'static>(
     visit: fn(&Arc<Drive>, JobKeyOnDrive<B>),
 ) {
     let own = Arc::clone(drive);
-    let pool = pool_of(&keys[0]);
+    let pool = thread_pool_for_key(&keys[0]);
     pool(drive).run(move || match own.require_live_mount() {
-        Ok(()) => ParallelVisit::new(&own, pool, ParallelVisitLimits::FOR_SINGLE_KEYS, keys, visit)
+        Ok(()) => ParallelForEach::new(&own, pool, ParallelForEachLimits::FOR_SINGLE_KEYS, keys, visit)
             .add_workers_and_visit_items(),
         Err(e) => own.fail_keys_of_job(&keys[0], e),
     });
 }
 
-fn pool_of<B>(key: &JobKeyOnDrive<B>) -> fn(&Drive) -> &Pool {
+fn thread_pool_for_key<B>(key: &JobKeyOnDrive<B>) -> fn(&Drive) -> &Pool {
     if key.kind() == JobKind::BackgroundContains { |drive| &drive.background } else { |drive| &drive.lookups }
 }

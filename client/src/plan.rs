@@ -88,7 +88,7 @@ impl JobKind {
         }
     }
 
-    pub(crate) fn is_decided(self, answers: &[DriveAnswer]) -> bool {
+    pub(crate) fn is_key_outcome_final(self, answers: &[DriveAnswer]) -> bool {
         self.has_succeeded(answers) || answers.contains(&DriveAnswer::Fenced)
     }
 }

@@ -70,7 +70,7 @@ enum TmpfileSupport {
 }
 
 /// Whether a put's file has O_DIRECT, and the file once it is written.
-type PutWriteOutcome = (bool, Result<StagedPutFile>);
+type DirectFlagAndWrittenFile = (bool, Result<StagedPutFile>);
 
 impl<B: Buffer> PutQueue<B> {
     pub(crate) fn new(drive: &Arc<Drive>) -> Result<Self> {
@@ -97,7 +97,7 @@ struct PutWriter<B> {
     drive: Arc<Drive>,
     support: TmpfileSupport,
     /// The puts whose values the pool is writing, oldest first.
-    begun: VecDeque<(Put<B>, Receiver<PutWriteOutcome>)>,
+    begun: VecDeque<(Put<B>, Receiver<DirectFlagAndWrittenFile>)>,
     /// Written puts of one epoch, whose unnamed files wait to be linked, until `link_by` at the latest.
     written: Vec<(Put<B>, UnnamedFile)>,
     link_by: Instant,
@@ -113,7 +113,7 @@ impl<B: Buffer> PutWriter<B> {
             match batch {
                 Some(keys) => self.begin_batch(keys),
                 None if self.is_idle() => return,
-                None => self.collect_oldest_or_link(),
+                None => self.await_write_or_link_files(),
             }
         }
     }
@@ -123,8 +123,8 @@ impl<B: Buffer> PutWriter<B> {
     }
 
     /// Waits for the oldest put that the pool is writing. If there is none, links the written files to their names.
-    fn collect_oldest_or_link(&mut self) {
-        if self.begun.is_empty() { self.link_written_files() } else { self.collect_oldest(true) }
+    fn await_write_or_link_files(&mut self) {
+        if self.begun.is_empty() { self.link_written_files() } else { self.collect_oldest_write(true) }
     }
 
     fn begin_batch(&mut self, keys: Vec<JobKeyOnDrive<B>>) {
@@ -146,10 +146,13 @@ impl<B: Buffer> PutWriter<B> {
         }
         for key in keys {
             self.retry_failed_puts();
-            if status.epoch.is_some() && key.shape().length as u64 > status.size {
-                let cause =
-                    format!("its {} bytes exceed the quota of {} bytes", key.shape().length, status.size);
-                self.drive.answer_key(&key, "store", Err(Error::new(ErrorKind::StorageFull, cause)));
+            if status.epoch.is_some() && key.buffer_layout().length as u64 > status.size {
+                let cause = format!(
+                    "its {} bytes exceed the quota of {} bytes",
+                    key.buffer_layout().length,
+                    status.size
+                );
+                self.drive.record_key_result(&key, "store", Err(Error::new(ErrorKind::StorageFull, cause)));
             } else {
                 self.begin(Put { key, epoch: status.epoch, attempt: PutAttempt::First });
             }
@@ -168,21 +171,21 @@ impl<B: Buffer> PutWriter<B> {
 
     fn finish_all(&mut self) {
         while !self.is_idle() {
-            self.collect_oldest_or_link();
+            self.await_write_or_link_files();
         }
     }
 
     fn begin(&mut self, put: Put<B>) {
-        self.collect_oldest(false);
+        self.collect_oldest_write(false);
         // This loop ends, because the budget always admits a put when none is in flight.
         let mut has_waited = false;
-        while !self.drive.budget.try_begin_put(put.key.shape().length) {
+        while !self.drive.budget.try_begin_put(put.key.buffer_layout().length) {
             // Only a link frees bytes of the budget. Link once half the puts are written, so the rest keep the disk busy.
             if self.begun.is_empty() || has_waited && self.written.len() >= self.begun.len() {
                 self.link_written_files();
                 has_waited = false;
             } else {
-                self.collect_oldest(true);
+                self.collect_oldest_write(true);
                 has_waited = true;
             }
         }
@@ -212,7 +215,7 @@ impl<B: Buffer> PutWriter<B> {
     }
 
     /// Takes the oldest put's written file from the pool, to publish it. If it is not written yet, blocks only if `waits`.
-    fn collect_oldest(&mut self, waits: bool) {
+    fn collect_oldest_write(&mut self, waits: bool) {
         let Some((put, receiver)) = self.begun.pop_front() else { return };
         let patience = match waits {
             true if self.written.is_empty() => Duration::MAX,
@@ -231,7 +234,7 @@ impl<B: Buffer> PutWriter<B> {
             }
         };
         let result = match staged {
-            Ok(StagedPutFile::Unnamed(file)) => return self.add_written(put, file),
+            Ok(StagedPutFile::Unnamed(file)) => return self.queue_file_for_link(put, file),
             Ok(StagedPutFile::Named { temporary, replaces }) => {
                 self.link_written_files();
                 if !replaces && self.support == TmpfileSupport::Seen {
@@ -253,7 +256,7 @@ impl<B: Buffer> PutWriter<B> {
         self.finish_or_queue_retry(put, is_direct, result);
     }
 
-    fn add_written(&mut self, put: Put<B>, file: UnnamedFile) {
+    fn queue_file_for_link(&mut self, put: Put<B>, file: UnnamedFile) {
         let names = self.written.iter().map(|(put, _)| put).chain([&put]).map(|put| put.key.name());
         if !unnamed::names_fit_in_one_link_ioctl(names)
             || self.written.first().is_some_and(|(first, _)| first.epoch != put.epoch)
@@ -287,7 +290,7 @@ impl<B: Buffer> PutWriter<B> {
         let results = match linked.map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO)) {
             Err(e) if unnamed::is_link_ioctl_unavailable(e) => {
                 self.support = TmpfileSupport::Never;
-                puts.iter().for_each(|put| self.drive.budget.end_put(put.key.shape().length));
+                puts.iter().for_each(|put| self.drive.budget.end_put(put.key.buffer_layout().length));
                 return self
                     .retries
                     .extend(puts.into_iter().map(|put| Put { attempt: PutAttempt::Second, ..put }));
@@ -298,7 +301,7 @@ impl<B: Buffer> PutWriter<B> {
         for ((put, is_direct), result) in puts.into_iter().zip(were_direct).zip(results) {
             let result = match result {
                 Ok(()) => {
-                    self.drive.count_transfer(SyscallKind::Write, put.key.shape().length, is_direct);
+                    self.drive.count_transfer(SyscallKind::Write, put.key.buffer_layout().length, is_direct);
                     Ok(DriveAnswer::Transferred)
                 }
                 // Another writer has put the key first.
@@ -316,10 +319,10 @@ impl<B: Buffer> PutWriter<B> {
             return Err(abandoned_key_error());
         }
         let is_direct = temporary.is_direct;
-        let length = key.shape().length;
+        let length = key.buffer_layout().length;
         let target = self.drive.directory.key_path(key.name());
         if replaces && !self.drive.directory.is_outside_fencefs() {
-            temporary.inherit_from(&target, keeps_pin)?;
+            temporary.copy_lifetime_xattrs_from(&target, keeps_pin)?;
         }
         if !temporary.publish(&target, replaces)? {
             return Ok(DriveAnswer::Done);
@@ -340,7 +343,7 @@ impl<B: Buffer> PutWriter<B> {
     }
 
     fn finish_or_queue_retry(&mut self, put: Put<B>, was_direct: bool, result: Result<DriveAnswer>) {
-        self.drive.budget.end_put(put.key.shape().length);
+        self.drive.budget.end_put(put.key.buffer_layout().length);
         match &result {
             Ok(_) => self.drive.damage.remove(put.key.name()),
             Err(_) if put.key.is_answered() => {}
@@ -353,7 +356,7 @@ impl<B: Buffer> PutWriter<B> {
                 }
             }
         }
-        self.drive.answer_key(&put.key, "store", result);
+        self.drive.record_key_result(&put.key, "store", result);
     }
 
     fn next_attempt(&self, put: &Put<B>, was_direct: bool, error: &Error) -> Option<PutAttempt> {
@@ -401,7 +404,7 @@ fn create_file_unless_present<B>(
         DriveAnswer::Present => return Ok(StagedPutFile::Nothing),
         answer => answer == DriveAnswer::Damaged,
     };
-    let wants_direct = drive.uses_direct(key.shape());
+    let wants_direct = drive.should_use_direct_io(key.buffer_layout());
     drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
         // A link cannot replace an existing file, so a replacement needs a rename.
         if may_be_unnamed
@@ -422,7 +425,7 @@ fn write<B: Buffer>(
     key: &JobKeyOnDrive<B>,
     epoch: Option<u64>,
     staged: StagedPutFile,
-) -> PutWriteOutcome {
+) -> DirectFlagAndWrittenFile {
     let is_direct = match &staged {
         StagedPutFile::Nothing => return (false, Ok(staged)),
         StagedPutFile::Named { temporary, .. } => temporary.is_direct,

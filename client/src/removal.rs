@@ -14,8 +14,8 @@ use crate::drive::Drive;
 use crate::error::failed_action_error;
 use crate::pool::spawn;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How [`Cache::clear_with`](crate::Cache::clear_with) clears. The default is a physical removal on every host.
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,14 +58,14 @@ fn removal_timeout_error(request: &Value) -> Error {
     } else {
         format!(
             "the removal is not complete yet, and waits for {}; see `fencefs requests`",
-            awaited_stores(request)
+            describe_awaited_stores(request)
         )
     };
     Error::new(ErrorKind::TimedOut, cause)
 }
 
 /// The names of the stores that have not acknowledged a request, for a message.
-fn awaited_stores(request: &Value) -> String {
+fn describe_awaited_stores(request: &Value) -> String {
     let name = |target: &Value| {
         let storage = target["storage"].as_str().unwrap_or_default();
         target["host"]
@@ -90,7 +90,7 @@ fn remove_all(
     let mut request =
         send_control_command(tenant, &format!("remove-all tenant={}{mode}\n", tenant.status()?.0))?;
     let query = format!("query generation={}\n", request["generation"]);
-    let mut pause = FIRST_PAUSE;
+    let mut pause = FIRST_POLL_INTERVAL;
     // Poll the request, because the command's second reply covers only this host, and a fleet has others.
     loop {
         latest.lock().clone_from(&request);
@@ -100,7 +100,7 @@ fn remove_all(
                 if options.skip_fleet_wait && is_only_waiting_for_other_stores(drive, &request)? =>
             {
                 let path = drive.directory.path();
-                let others = awaited_stores(&request);
+                let others = describe_awaited_stores(&request);
                 drive.warnings.warn("clear", || {
                     format!("{path:?} is cleared on this host, but the removal waits for {others}; see `fencefs requests`")
                 });
@@ -115,7 +115,7 @@ fn remove_all(
             _ if start.elapsed() >= timeout => return Err(removal_timeout_error(&request)),
             _ => std::thread::sleep(pause),
         }
-        pause = LONGEST_PAUSE.min(pause * 2);
+        pause = MAX_POLL_INTERVAL.min(pause * 2);
         request = send_control_command(tenant, &query)?;
     }
 }

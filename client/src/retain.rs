@@ -36,7 +36,7 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
     let own = Arc::clone(drive);
     drive.background.run(move || {
         let action = if seconds == 0 { "release" } else { "retain" };
-        let sent = own.status.require_store().and_then(|()| {
+        let sent = own.status.require_real_store_serving().and_then(|()| {
             send_all(&own, &keys, seconds, action)
                 .map_err(|e| failed_action_error(action, own.directory.path(), e))
         });
@@ -76,7 +76,7 @@ fn send_all<B>(drive: &Drive, mut keys: &[JobKeyOnDrive<B>], seconds: u32, actio
                     );
                     return Ok(());
                 }
-                Some(error) => drive.answer_key(key, action, Err(error.into())),
+                Some(error) => drive.record_key_result(key, action, Err(error.into())),
             }
         }
         keys = &keys[errors.len()..];

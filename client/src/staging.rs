@@ -57,7 +57,7 @@ impl TemporaryFile {
     }
 
     /// Copies the TTL and retention of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop them.
-    pub(crate) fn inherit_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
+    pub(crate) fn copy_lifetime_xattrs_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
         for name in keeps_pin.then_some(PIN_XATTR).into_iter().chain([TTL_XATTR, RETAIN_XATTR]) {
             if let Some(value) = read_nonzero_xattr(target, name) {
                 rustix::fs::fsetxattr(&self.file, name, &value, XattrFlags::empty())?;

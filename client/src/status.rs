@@ -16,12 +16,12 @@ use crate::health::{DriveHealth, SyscallKind};
 use crate::pool::Pool;
 
 /// In a fleet, another host's clock dates a removal. That is trusted only if the epoch was read this soon after the put.
-const FLEET_REMOVAL_TIME_TRUST_WINDOW: Duration = Duration::from_millis(50);
+const MAX_DELAY_TO_TRUST_REMOTE_CLOCK: Duration = Duration::from_millis(50);
 
 /// A put this recent may trust a status that says "never cleared". A cleared and deleted tenant takes longer to look new.
-const NEW_TENANT_TRUST_WINDOW: Duration = Duration::from_secs(1);
+const MAX_DELAY_TO_TRUST_NEVER_CLEARED: Duration = Duration::from_secs(1);
 
-/// Misses trigger a read of the status at most this often. It shows whether a fallback store is causing them.
+/// Misses trigger a read of the status at most this often. It shows whether a stand-in store is causing them.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a job was submitted.
@@ -93,7 +93,7 @@ impl StatusReader {
         if state.reading_since.is_none() {
             state.reading_since = Some(Instant::now());
             let shared = Arc::clone(&self.shared);
-            self.thread.run(move || shared.read_until_answered());
+            self.thread.run(move || shared.serve_read_requests());
         }
     }
 
@@ -104,8 +104,8 @@ impl StatusReader {
         }
     }
 
-    /// Reads the status, and fails unless the real store, and not a fallback, serves the mount now.
-    pub(crate) fn require_store(&self) -> Result<()> {
+    /// Reads the status, and fails unless the real store, and not a stand-in, serves the mount now.
+    pub(crate) fn require_real_store_serving(&self) -> Result<()> {
         self.request_read();
         self.wait_for_requested_reads(Duration::MAX);
         self.shared.state.lock().last_read.as_ref().map_err(clone_error).copied()
@@ -137,10 +137,10 @@ impl StatusReader {
         else {
             return Ok(Some(status));
         };
-        if !status.was_cleared && delay <= NEW_TENANT_TRUST_WINDOW {
+        if !status.was_cleared && delay <= MAX_DELAY_TO_TRUST_NEVER_CLEARED {
             return Ok(Some(status));
         }
-        if status.is_fleet && delay > FLEET_REMOVAL_TIME_TRUST_WINDOW {
+        if status.is_fleet && delay > MAX_DELAY_TO_TRUST_REMOTE_CLOCK {
             return Ok(None);
         }
         let requested = self.shared.health.run_with_hang_detection(SyscallKind::Metadata, || {
@@ -151,7 +151,7 @@ impl StatusReader {
 }
 
 impl SharedStatusReader {
-    fn read_until_answered(&self) {
+    fn serve_read_requests(&self) {
         let mut state = self.state.lock();
         while state.answered < state.asked {
             let question = state.asked;

@@ -10,48 +10,48 @@ use crate::pool::Pool;
 
 /// How many threads of a pool may work on one list of items, and for how many items at a time.
 #[derive(Clone, Copy)]
-pub(crate) struct ParallelVisitLimits {
+pub(crate) struct ParallelForEachLimits {
     pub(crate) threads: usize,
     /// After this many items a thread lets other jobs go first, so that a long job does not hold up a short one.
     pub(crate) turn: usize,
 }
 
-impl ParallelVisitLimits {
+impl ParallelForEachLimits {
     /// For items that are single keys, each of which may wait for the disk.
-    pub(crate) const FOR_SINGLE_KEYS: ParallelVisitLimits =
-        ParallelVisitLimits { threads: usize::MAX, turn: 16 };
+    pub(crate) const FOR_SINGLE_KEYS: ParallelForEachLimits =
+        ParallelForEachLimits { threads: usize::MAX, turn: 16 };
 }
 
-pub(crate) struct ParallelVisit<T> {
+pub(crate) struct ParallelForEach<T> {
     drive: Arc<Drive>,
     pool: fn(&Drive) -> &Pool,
     items: Mutex<std::vec::IntoIter<T>>,
     visit: fn(&Arc<Drive>, T),
     threads: AtomicUsize,
-    share: ParallelVisitLimits,
+    share: ParallelForEachLimits,
 }
 
-impl<T: Send + 'static> ParallelVisit<T> {
+impl<T: Send + 'static> ParallelForEach<T> {
     pub(crate) fn new(
         drive: &Arc<Drive>,
         pool: fn(&Drive) -> &Pool,
-        share: ParallelVisitLimits,
+        share: ParallelForEachLimits,
         items: Vec<T>,
         visit: fn(&Arc<Drive>, T),
     ) -> Arc<Self> {
         let items = Mutex::new(items.into_iter());
-        Arc::new(ParallelVisit { drive: Arc::clone(drive), pool, items, visit, threads: 1.into(), share })
+        Arc::new(ParallelForEach { drive: Arc::clone(drive), pool, items, visit, threads: 1.into(), share })
     }
 
     /// Visits the items in their order, on threads of the pool.
     pub(crate) fn start(
         drive: &Arc<Drive>,
         pool: fn(&Drive) -> &Pool,
-        share: ParallelVisitLimits,
+        share: ParallelForEachLimits,
         items: Vec<T>,
         visit: fn(&Arc<Drive>, T),
     ) {
-        ParallelVisit::new(drive, pool, share, items, visit).queue_worker();
+        ParallelForEach::new(drive, pool, share, items, visit).queue_worker();
     }
 
     fn pool(&self) -> &Pool {

@@ -47,7 +47,7 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
                 // The key has a time to live, or may have one, since an older daemon does not tell.
                 _ => touch(&own, key, TouchEffectOnTtl::Postponed),
             };
-            own.answer_key(key, "touch", result);
+            own.record_key_result(key, "touch", result);
         }
     });
 }

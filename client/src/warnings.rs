@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_QUEUED: usize = 64;
+const MAX_QUEUED_WARNINGS: usize = 64;
 
 /// The warnings of one drive that have not been taken.
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl Warnings {
     /// Queues a warning, unless there was one on the same topic recently.
     pub(crate) fn warn(&self, topic: &'static str, message: impl FnOnce() -> String) {
         let mut state = self.0.lock();
-        if state.queue.len() < MAX_QUEUED
+        if state.queue.len() < MAX_QUEUED_WARNINGS
             && state.last.get(topic).is_none_or(|last| last.elapsed() >= MIN_REPEAT_INTERVAL)
         {
             state.last.insert(topic, Instant::now());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::drive::Drive;
-use crate::health::{DriveCondition, TICKS_PER_TIMEOUT};
+use crate::health::{DriveCondition, WATCHDOG_TICKS_PER_TIMEOUT};
 use crate::job::Job;
 use crate::plan::DriveAnswer;
 
@@ -52,7 +52,7 @@ impl<B> JobWatchdog<B> {
     }
 
     pub(crate) fn watch(&self, drives: &[Arc<Drive>], timeout: Duration) {
-        while let Some(jobs) = self.sleep_then_list_jobs(timeout / TICKS_PER_TIMEOUT) {
+        while let Some(jobs) = self.sleep_then_list_jobs(timeout / WATCHDOG_TICKS_PER_TIMEOUT) {
             for (index, drive) in drives.iter().enumerate() {
                 drive.health.advance_clock();
                 match drive.condition() {

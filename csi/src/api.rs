@@ -24,7 +24,7 @@ use crate::connection;
 use crate::error::Result;
 use crate::objects::{BoundClaim, STORAGE_RESOURCE_NAME, SharedClaimVolume};
 
-const PAGE_ENTRIES: u32 = 500;
+const OBJECTS_PER_LIST_PAGE: u32 = 500;
 const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 const GONE: u16 = 410;
@@ -82,7 +82,7 @@ impl Kubernetes {
     pub(crate) fn list<K: Object>(&self, mut visit: impl FnMut(K)) -> Result<()> {
         let action = format!("list the {}", K::plural(&()));
         let objects = Api::<K>::all(self.client.clone());
-        let mut pages = ListParams::default().limit(PAGE_ENTRIES);
+        let mut pages = ListParams::default().limit(OBJECTS_PER_LIST_PAGE);
         loop {
             let page = self.block_on_with_timeout(&action, objects.list(&pages))?;
             if page.types.kind != format!("{}List", K::kind(&())) {
@@ -101,7 +101,8 @@ impl Kubernetes {
     /// Lists all objects of a kind, and then yields their changes for ever. The watch is renewed after `time`.
     pub(crate) fn watch<K: Object>(&self, time: Duration) -> impl Iterator<Item = Result<watcher::Event<K>>> {
         let action = format!("watch the {}", K::plural(&()));
-        let options = watcher::Config::default().timeout(time.as_secs() as u32).page_size(PAGE_ENTRIES);
+        let options =
+            watcher::Config::default().timeout(time.as_secs() as u32).page_size(OBJECTS_PER_LIST_PAGE);
         let start = move || Box::pin(watcher(Api::<K>::all(self.client.clone()), options.clone()));
         let mut events = start();
         std::iter::from_fn(move || {
@@ -110,7 +111,7 @@ impl Kubernetes {
             if matches!(&event, Err(watcher::Error::WatchError(status)) if status.code == GONE) {
                 event = self.runtime.block_on(events.next())?;
             }
-            if event.as_ref().is_err_and(|e| needs_new_list(e)) {
+            if event.as_ref().is_err_and(|e| must_restart_watch(e)) {
                 events = start();
             }
             Some(event.map_err(|e| api_error_to_status(&action, &e)))
@@ -216,7 +217,7 @@ impl Kubernetes {
 
 /// Whether a watch must start again from a new list. Throttling and lost connections keep its resourceVersion valid. Any
 /// other refusal may concern that version, and an unreadable event is a missed change.
-fn needs_new_list(error: &(dyn Error + 'static)) -> bool {
+fn must_restart_watch(error: &(dyn Error + 'static)) -> bool {
     find_api_status(error).is_some_and(|status| status.code != TOO_MANY_REQUESTS)
         || causes(error).any(|cause| cause.is::<serde_json::Error>())
 }

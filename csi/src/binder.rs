@@ -16,14 +16,14 @@ use kube::{Resource, ResourceExt};
 use crate::api::Kubernetes;
 use crate::driver::WakeSignal;
 use crate::error::{FailureLogDeduplicator, Result};
-use crate::mirror::{MirrorSource, ObjectMirror};
+use crate::mirror::{ObjectMirror, ObjectWatchSettings};
 use crate::new_volume;
 use crate::objects::{BoundClaim, SharedClaimVolume};
 use crate::parameters::SHARED_PARAMETER;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// The least time between two passes over the claims. It lets the watches see the writes of the last pass.
-const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// A lasting warning is reported again after this time, since Kubernetes keeps an event for an hour.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Kubernetes sets this annotation once it has found no existing volume for a claim.
@@ -49,7 +49,7 @@ impl SharedClaimBinder {
     pub(crate) fn start(api: Kubernetes, driver_name: String) -> Result<Self> {
         let changed = Arc::new(WakeSignal::default());
         let signal = Arc::clone(&changed);
-        let source = MirrorSource {
+        let source = ObjectWatchSettings {
             api: api.clone(),
             longest_pause: RETRY_INTERVAL,
             consequence: "new shared claims may stay Pending (retrying)",
@@ -85,14 +85,14 @@ impl SharedClaimBinder {
                 }
             }
             failures.log("a shared claim has to wait (retrying)", results);
-            thread::sleep(MIN_ROUND_INTERVAL);
+            thread::sleep(MIN_RECONCILE_INTERVAL);
         }
     }
 
     /// Creates the volume of a shared claim, or says in the claim's events why it gets none.
     fn provision(&mut self, claim: &PersistentVolumeClaim) -> Result<()> {
         let Some(class) = self.shared_class_of(claim) else { return Ok(()) };
-        let name = new_volume::name_for(claim);
+        let name = new_volume::volume_name_for_claim(claim);
         if self.volumes.get(&(String::new(), name)).is_some() {
             return Ok(());
         }

@@ -44,7 +44,7 @@ impl Tenant {
 pub(crate) struct StoreStatus {
     #[serde(default)]
     state: String,
-    /// Set while the daemon serves a fallback store in place of the real one, whatever the cause.
+    /// Set while the daemon serves a stand-in store in place of the real one, whatever the cause.
     missing_drive: Option<String>,
     stand_in_cause: Option<String>,
     pub(crate) quota_bytes: u64,
@@ -55,12 +55,12 @@ pub(crate) struct StoreStatus {
 impl StoreStatus {
     /// A message if the store's disk has failed, so that no volume of this node takes values until an operator acts.
     pub(crate) fn disk_failure_message(&self) -> Option<String> {
-        let what = self.stand_in_reason().unwrap_or("the disk of the node's fencefs store has failed");
+        let what = self.stand_in_store_reason().unwrap_or("the disk of the node's fencefs store has failed");
         (self.state == "disk_failed").then(|| format!("{what}: see `fencefs status`"))
     }
 
-    /// Why a fallback store is served in place of the real one. `None` if none is, or if the store is merely being opened.
-    fn stand_in_reason(&self) -> Option<&'static str> {
+    /// Why a stand-in store is served in place of the real one. `None` if none is, or if the store is merely being opened.
+    fn stand_in_store_reason(&self) -> Option<&'static str> {
         self.missing_drive.as_ref()?;
         Some(match self.stand_in_cause.as_deref() {
             // A daemon before 0.8.0 names no cause.
@@ -83,10 +83,10 @@ pub(crate) struct OpenedCacheMount {
 impl OpenedCacheMount {
     /// Opens the mount, and waits if its store is still being opened.
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        Self::open_allowing_stand_in(path)?.wait_for_store()
+        Self::open_allowing_stand_in_store(path)?.wait_for_store()
     }
 
-    /// Waits for a store that is being opened, and reads its status again, since until then it describes a fallback store.
+    /// Waits for a store that is being opened, and reads its status again, since until then it describes a stand-in store.
     pub(crate) fn wait_for_store(mut self) -> Result<Self> {
         if self.status.state == "opening" {
             self.status = send_control_command(&self.root, "status")?.reply()?;
@@ -94,8 +94,8 @@ impl OpenedCacheMount {
         Ok(self)
     }
 
-    /// Opens the mount, even if the daemon serves a fallback store because the real one is not available.
-    pub(crate) fn open_allowing_stand_in(path: &Path) -> Result<Self> {
+    /// Opens the mount, even if the daemon serves a stand-in store because the real one is not available.
+    pub(crate) fn open_allowing_stand_in_store(path: &Path) -> Result<Self> {
         let at = path.display();
         let absent = || {
             Status::unavailable(format!(
@@ -118,7 +118,7 @@ impl OpenedCacheMount {
     }
 
     /// The tenants that stand for PersistentVolumeClaims, sorted by name.
-    pub(crate) fn claim_tenants(&self) -> impl Iterator<Item = (VolumeId, &Tenant)> {
+    pub(crate) fn tenants_of_claims(&self) -> impl Iterator<Item = (VolumeId, &Tenant)> {
         self.status.tenants.iter().filter_map(|tenant| Some((VolumeId::parse_claim(&tenant.name)?, tenant)))
     }
 
@@ -183,7 +183,7 @@ impl OpenedCacheMount {
 
     /// Removes all values of a tenant, waits until this store has acknowledged that, and removes the tenant.
     pub(crate) fn clear_and_delete_tenant(&self, id: &VolumeId) -> Result<()> {
-        if let Some(outage) = self.status.stand_in_reason() {
+        if let Some(outage) = self.status.stand_in_store_reason() {
             return Err(Status::unavailable(format!(
                 "{id} cannot be deleted while {outage}, since the store may come back with its values"
             )));

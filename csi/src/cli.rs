@@ -17,7 +17,7 @@ use crate::api::Kubernetes;
 use crate::binder::SharedClaimBinder;
 use crate::driver::{Driver, VolumeLocks, WakeSignal};
 use crate::error::{FailureLogDeduplicator, Result, missing_field_error, os_error};
-use crate::leftovers::{self, ChartDrive};
+use crate::leftovers::{self, HelmChartDrive};
 use crate::shared::SharedClaimReconciler;
 use crate::{adapters, cpu_weight, drive, mount_table, parameters, repair, server};
 
@@ -60,7 +60,7 @@ enum Command {
         kubelet_directory: PathBuf,
         /// The chart's drive.type and drive.path
         #[arg(value_name = "TYPE:PATH")]
-        drives: Vec<ChartDrive>,
+        drives: Vec<HelmChartDrive>,
     },
     /// Create, enlarge and delete the PersistentVolumes of shared claims. This needs no mount, so it can run on
     /// any node
@@ -174,7 +174,7 @@ struct Serve {
     kubeconfig: Option<PathBuf>,
     /// The chart's drive.type and drive.path. The driver notes them beside its socket, for await-erased
     #[arg(long, env = "FENCEFS_CSI_DRIVE", value_name = "TYPE:PATH")]
-    drive: Option<ChartDrive>,
+    drive: Option<HelmChartDrive>,
     /// Keep the CPU weight of the daemon's pods at least as high as a request of MILLICORES would make it. A
     /// failure is only logged
     #[arg(long, env = "FENCEFS_CSI_DAEMON_CPU", value_name = "MILLICORES")]

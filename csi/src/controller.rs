@@ -39,7 +39,7 @@ pub(crate) fn create(
     let _lock = driver.locks.try_lock(&id)?;
     let cache = OpenedCacheMount::open(&driver.mountpoint)?;
     let existing = cache
-        .claim_tenants()
+        .tenants_of_claims()
         .find(|(other, _)| other.without_parameter_digest() == id.without_parameter_digest());
     let conflict = |what: &str| Err(Status::already_exists(format!("volume {name} exists with {what}")));
     let quota = match existing.map(|(other, tenant)| (other == id, tenant.quota_bytes)) {
@@ -115,7 +115,7 @@ pub(crate) fn list(driver: &Driver, request: csi::ListVolumesRequest) -> Result<
     }
     let cache = OpenedCacheMount::open(&driver.mountpoint)?;
     let mut volumes = cache
-        .claim_tenants()
+        .tenants_of_claims()
         .filter(|(id, _)| id.as_str() >= start)
         .map(|(id, tenant)| build_volume_message(driver, &id, tenant.quota_bytes.unwrap_or(0)));
     let entry = |volume| csi::ListVolumesEntry { volume: Some(volume) };

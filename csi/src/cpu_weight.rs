@@ -17,11 +17,11 @@ use crate::error::{FailureLogDeduplicator, Result, os_error};
 const WEIGHT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A pod's cgroup is three levels below kubelet's cgroupRoot.
 const MAX_CGROUP_SEARCH_DEPTH: usize = 6;
-const CGROUPS: &str = "sys/fs/cgroup";
+const CGROUP_ROOT_DIR: &str = "sys/fs/cgroup";
 /// kubelet links each container's log, NAMESPACE_POD_UID/CONTAINER/N.log, here. The logs themselves are not mounted.
 const CONTAINER_LOG_LINKS_DIR: &str = "var/log/containers";
 /// The directory of the pods' logs. The manifests of fencefs 0.7.0 mount it instead of `CONTAINER_LOG_LINKS_DIR`.
-const POD_LOGS: &str = "var/log/pods";
+const POD_LOGS_DIR: &str = "var/log/pods";
 const DAEMON_CONTAINER: &str = "fencefs";
 
 /// Keeps raising one pod's CPU weight to that of a request of `millicores`. The manifests of fencefs 0.6.0 use this.
@@ -54,12 +54,12 @@ fn find_daemon_pod_cgroups(
     known: &mut HashMap<PathBuf, PathBuf>,
 ) -> Result<Vec<PathBuf>> {
     known.retain(|_, cgroup| cgroup.exists());
-    let containers = container_logs(node);
+    let containers = container_log_directories(node);
     for logs in containers.iter().filter_map(|container| container.parent()) {
         // A pod's logs outlast its cgroup.
         if !known.contains_key(logs)
             && let Some(uid) = pod_uid_if_in_namespace(namespace, logs)
-            && let Ok(cgroup) = find_pod_cgroup(&node.join(CGROUPS), uid)
+            && let Ok(cgroup) = find_pod_cgroup(&node.join(CGROUP_ROOT_DIR), uid)
         {
             known.insert(logs.to_owned(), cgroup);
         }
@@ -67,7 +67,7 @@ fn find_daemon_pod_cgroups(
     // The daemon may start later, but the driver's own pod must be there.
     if known.is_empty() {
         return Err(Status::not_found(format!(
-            "found no pod of the namespace {namespace} in both /{CONTAINER_LOG_LINKS_DIR} and /{CGROUPS}"
+            "found no pod of the namespace {namespace} in both /{CONTAINER_LOG_LINKS_DIR} and /{CGROUP_ROOT_DIR}"
         )));
     }
     let daemons = known.iter().filter(|(logs, _)| containers.contains(&logs.join(DAEMON_CONTAINER)));
@@ -75,10 +75,10 @@ fn find_daemon_pod_cgroups(
 }
 
 /// The log directories of the node's containers, which need not exist here.
-fn container_logs(node: &Path) -> BTreeSet<PathBuf> {
+fn container_log_directories(node: &Path) -> BTreeSet<PathBuf> {
     let links = fs::read_dir(node.join(CONTAINER_LOG_LINKS_DIR)).into_iter().flatten().flatten();
     let linked = links.filter_map(|link| Some(fs::read_link(link.path()).ok()?.parent()?.to_owned()));
-    let pods = node.join(POD_LOGS);
+    let pods = node.join(POD_LOGS_DIR);
     linked.chain(subdirectories(&pods).flat_map(|pod| subdirectories(&pod))).collect()
 }
 

@@ -24,7 +24,7 @@ const STORE_DIR_NAME: &str = "store";
 const MOUNTPOINT_DIR_NAME: &str = "mnt";
 const DRIVE_DIR_NAME: &str = "drive";
 const STORE_LOCK_FILE_NAME: &str = "lock";
-const DAEMON_WAIT: Duration = Duration::from_secs(1);
+const DAEMON_EXIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Succeeds once a drive is mounted at `directory`. With `devices`, it mounts them there, and formats them if they are blank.
 ///
@@ -114,7 +114,7 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
     let store = directory.join(STORE_DIR_NAME);
     let mountpoint = mount_parent.unwrap_or(directory).join(MOUNTPOINT_DIR_NAME);
     if devices.is_empty() {
-        require_drive(directory, mount_parent.is_some())?;
+        require_drive_mounted(directory, mount_parent.is_some())?;
     }
     let lock = wait_for_daemon_exit_and_lock(&store, &mountpoint).map_err(failed)?;
     delete_store(&store).and_then(|()| delete_mountpoint(&mountpoint)).map_err(failed)?;
@@ -142,7 +142,7 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
 
 /// Fails if the store may be on a drive that is not mounted. `has_own_drive` says that a drive should be mounted at
 /// `directory`. Otherwise only the node's fstab can tell.
-pub(crate) fn require_drive(directory: &Path, has_own_drive: bool) -> Result<()> {
+pub(crate) fn require_drive_mounted(directory: &Path, has_own_drive: bool) -> Result<()> {
     let fstab = fs::read_to_string("/etc/fstab").unwrap_or_default();
     let mut expected = Vec::new();
     if has_own_drive {
@@ -210,7 +210,7 @@ fn wait_for_daemon_exit_and_lock(store: &Path, mountpoint: &Path) -> io::Result<
             Err(Errno::NOTCONN | Errno::CONNABORTED) => {
                 rustix::mount::unmount(mountpoint, UnmountFlags::DETACH)?
             }
-            Ok(found) if found.f_type == FUSE_MAGIC => std::thread::sleep(DAEMON_WAIT),
+            Ok(found) if found.f_type == FUSE_MAGIC => std::thread::sleep(DAEMON_EXIT_POLL_INTERVAL),
             _ => break,
         }
     }

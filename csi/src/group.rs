@@ -16,8 +16,9 @@ const GROUP_DIRECTORIES_XATTR: &str = "user.fencefs.group_directories";
 
 /// Opens a volume's directories to `group`. Only a failure at `top` is an error, since pods and eviction change the tree.
 pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
-    grant_one(top, group).map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
-    // If `grant_one` has changed `top`, the mount has already reset the attribute from `all`.
+    give_directory_to_group(top, group)
+        .map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
+    // If `give_directory_to_group` has changed `top`, the mount has already reset the attribute from `all`.
     let mut state = [0; 3];
     if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES_XATTR, &mut state).is_ok() && state == *b"all" {
         return Ok(());
@@ -25,7 +26,7 @@ pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Re
     // A daemon up to 0.4.0 does not have the attribute, so the tree is walked at each start of a pod.
     let note = |state: &[u8]| rustix::fs::fsetxattr(top, GROUP_DIRECTORIES_XATTR, state, XattrFlags::empty());
     let is_noted = note(b"new").is_ok();
-    if let Err(e) = grant_below(top, group) {
+    if let Err(e) = give_subdirectories_to_group(top, group) {
         log::warn!(
             "cannot give every directory of {id} to the fsGroup {group}: {e}; the pod may get EACCES in some"
         );
@@ -35,7 +36,7 @@ pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Re
     Ok(())
 }
 
-fn grant_one(directory: &OwnedFd, group: u32) -> rustix::io::Result<()> {
+fn give_directory_to_group(directory: &OwnedFd, group: u32) -> rustix::io::Result<()> {
     let stat = rustix::fs::fstat(directory)?;
     let mode = Mode::from(stat.st_mode);
     let wanted = mode | Mode::RWXG | Mode::SGID;
@@ -47,13 +48,13 @@ fn grant_one(directory: &OwnedFd, group: u32) -> rustix::io::Result<()> {
 }
 
 /// Gives the group every directory below `top`. It walks by descriptor and follows no link, since a pod controls the names.
-fn grant_below(top: &OwnedFd, group: u32) -> rustix::io::Result<()> {
+fn give_subdirectories_to_group(top: &OwnedFd, group: u32) -> rustix::io::Result<()> {
     let mut listings = vec![Dir::read_from(top)?];
     let mut result = Ok(());
     while let Some(listing) = listings.last_mut() {
-        match next_subdirectory(listing)
-            .and_then(|found| found.map(|dir| grant_one(&dir, group).and(Dir::new(dir))).transpose())
-        {
+        match next_subdirectory(listing).and_then(|found| {
+            found.map(|dir| give_directory_to_group(&dir, group).and(Dir::new(dir))).transpose()
+        }) {
             Ok(Some(below)) => listings.push(below),
             Ok(None) => drop(listings.pop()),
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}

@@ -17,7 +17,7 @@ pub(crate) fn capabilities(_: &Driver, (): ()) -> Result<csi::Capabilities> {
 
 /// A missing mount is "not ready" and no error: it may be starting, and restarting the driver would not help.
 pub(crate) fn probe(driver: &Driver, (): ()) -> Result<csi::ProbeResponse> {
-    let opened = OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)
+    let opened = OpenedCacheMount::open_allowing_stand_in_store(&driver.mountpoint)
         .inspect_err(|e| log::warn!("not ready: {}", e.message()));
     Ok(csi::ProbeResponse { ready: Some(opened.is_ok()) })
 }

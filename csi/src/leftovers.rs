@@ -22,31 +22,31 @@ const ERASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The chart's `drive.type` and `drive.path`, written as TYPE:PATH.
 #[derive(Clone, PartialEq)]
-pub(crate) struct ChartDrive {
+pub(crate) struct HelmChartDrive {
     kind: String,
     path: PathBuf,
 }
 
-impl FromStr for ChartDrive {
+impl FromStr for HelmChartDrive {
     type Err = &'static str;
 
     fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
         match text.split_once(':') {
             Some((kind @ ("kubelet" | "mounted" | "blank" | "manual"), path)) if path.starts_with('/') => {
-                Ok(ChartDrive { kind: kind.to_owned(), path: path.into() })
+                Ok(HelmChartDrive { kind: kind.to_owned(), path: path.into() })
             }
             _ => Err("expected the chart's drive.type and drive.path, such as mounted:/mnt/nvme"),
         }
     }
 }
 
-impl fmt::Display for ChartDrive {
+impl fmt::Display for HelmChartDrive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.kind, self.path.display())
     }
 }
 
-impl ChartDrive {
+impl HelmChartDrive {
     /// Adds this drive to the list beside `socket`.
     pub(crate) fn add_to_drive_list(&self, socket: &Path) -> Result<()> {
         let list = socket.with_file_name(DRIVE_LIST_FILE_NAME);
@@ -70,11 +70,11 @@ impl ChartDrive {
         }
         // A drive of the kind "blank" has no directory once it is erased, so a missing path needs no mounted drive.
         let has_own_drive = matches!(self.kind.as_str(), "mounted" | "blank") && self.path.exists();
-        drive::require_drive(&self.path, has_own_drive)
+        drive::require_drive_mounted(&self.path, has_own_drive)
     }
 }
 
-fn read_drive_list(list: &Path) -> Result<Vec<ChartDrive>> {
+fn read_drive_list(list: &Path) -> Result<Vec<HelmChartDrive>> {
     let bytes = none_if_not_found(fs::read(list));
     let bytes =
         bytes.map_err(|e| os_error(format!("cannot read {}", list.display()), e))?.unwrap_or_default();
@@ -82,7 +82,7 @@ fn read_drive_list(list: &Path) -> Result<Vec<ChartDrive>> {
 }
 
 /// Returns once neither the `given` drives nor the listed ones have a store. A driver of version 0.5.0 writes no list.
-pub(crate) fn await_erased(kubelet_directory: &Path, given: &[ChartDrive]) -> Result<()> {
+pub(crate) fn await_erased(kubelet_directory: &Path, given: &[HelmChartDrive]) -> Result<()> {
     drive::enter_node_mount_namespace()?;
     if !kubelet_directory.join("pods").is_dir() {
         return Err(Status::failed_precondition(format!(
@@ -94,7 +94,7 @@ pub(crate) fn await_erased(kubelet_directory: &Path, given: &[ChartDrive]) -> Re
     let mut failures = FailureLogDeduplicator::default();
     loop {
         let listed = read_drive_list(&list)?;
-        let results: Vec<_> = listed.iter().chain(given).map(ChartDrive::require_erased).collect();
+        let results: Vec<_> = listed.iter().chain(given).map(HelmChartDrive::require_erased).collect();
         if results.iter().all(Result::is_ok) {
             break;
         }

@@ -19,7 +19,7 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// What an `ObjectMirror` needs to watch the Kubernetes API, and the callback that it runs after each change.
 #[derive(Clone)]
-pub(crate) struct MirrorSource {
+pub(crate) struct ObjectWatchSettings {
     pub(crate) api: Kubernetes,
     /// The pause between two requests doubles up to this time, while they fail.
     pub(crate) longest_pause: Duration,
@@ -33,7 +33,10 @@ pub(crate) struct ObjectMirror<T>(Mutex<Option<HashMap<NamespacedName, Arc<T>>>>
 
 impl<T: Send + Sync + 'static> ObjectMirror<T> {
     /// Starts a thread that keeps a copy of what `keep` returns for each object, for the life of the process.
-    pub(crate) fn start<K: Object>(source: &MirrorSource, keep: fn(K) -> Option<T>) -> Result<Arc<Self>> {
+    pub(crate) fn start<K: Object>(
+        source: &ObjectWatchSettings,
+        keep: fn(K) -> Option<T>,
+    ) -> Result<Arc<Self>> {
         let mirror = Arc::new(Self(Mutex::new(None)));
         let follower = Arc::clone(&mirror);
         let source = source.clone();
@@ -56,7 +59,7 @@ impl<T: Send + Sync + 'static> ObjectMirror<T> {
         self.0.lock().as_ref()?.get(name).cloned()
     }
 
-    fn list_and_watch<K: Object>(&self, source: &MirrorSource, keep: fn(K) -> Option<T>) {
+    fn list_and_watch<K: Object>(&self, source: &ObjectWatchSettings, keep: fn(K) -> Option<T>) {
         let mut failures = FailureLogDeduplicator::default();
         let mut pause = FIRST_RETRY_PAUSE;
         let mut resumed = Instant::now();
@@ -88,7 +91,7 @@ impl<T: Send + Sync + 'static> ObjectMirror<T> {
         }
     }
 
-    fn set(&self, source: &MirrorSource, name: NamespacedName, kept: Option<T>) {
+    fn set(&self, source: &ObjectWatchSettings, name: NamespacedName, kept: Option<T>) {
         match kept {
             Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
             None => self.0.lock().get_or_insert_default().remove(&name),

@@ -85,13 +85,16 @@ impl MountTable {
     }
 
     /// The mounts of directories inside the tenants of `live`, each with its tenant.
-    pub(crate) fn inside_tenants(&self, live: &Mount) -> impl Iterator<Item = (&Mount, &str)> {
+    pub(crate) fn mounts_of_tenant_subdirectories(
+        &self,
+        live: &Mount,
+    ) -> impl Iterator<Item = (&Mount, &str)> {
         let of_store = self.0.iter().filter(|mount| mount.device == live.device);
         of_store.filter_map(|mount| Some((mount, mount.directory.as_ref()?.split_once('/')?.0)))
     }
 
     /// The topmost dead mounts of the store that `live` now serves, left from earlier FUSE connections.
-    pub(crate) fn superseded_by(&self, live: &Mount) -> impl Iterator<Item = &Mount> {
+    pub(crate) fn dead_mounts_superseded_by(&self, live: &Mount) -> impl Iterator<Item = &Mount> {
         self.0.iter().filter(|mount| mount.is_superseded_by(live) && !self.is_covered(mount))
     }
 }

@@ -25,7 +25,7 @@ use crate::volume_id::VolumeId;
 const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 const FS_TYPE_PARAMETER: &str = "csi.storage.k8s.io/fstype";
 
-pub(crate) fn name_for(claim: &PersistentVolumeClaim) -> String {
+pub(crate) fn volume_name_for_claim(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.uid().unwrap_or_default())
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn build_persistent_volume(
             request.0
         )));
     }
-    let name = name_for(claim);
+    let name = volume_name_for_claim(claim);
     let csi = CSIPersistentVolumeSource {
         driver: class.provisioner.clone(),
         volume_handle: VolumeId::of_claim(&name, &parameters.canonical_text_for_digest(), true).to_string(),
@@ -80,11 +80,11 @@ pub(crate) fn build_persistent_volume(
 /// Keeps a volume's pods within its class's `allowedTopologies`. `None` if the class allows all nodes.
 pub(crate) fn node_affinity(class: &StorageClass) -> Option<VolumeNodeAffinity> {
     let topologies = class.allowed_topologies.as_ref().filter(|topologies| !topologies.is_empty())?;
-    let node_selector_terms = topologies.iter().map(nodes_of).collect();
+    let node_selector_terms = topologies.iter().map(node_selector_for_topology).collect();
     Some(VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms }) })
 }
 
-fn nodes_of(topology: &TopologySelectorTerm) -> NodeSelectorTerm {
+fn node_selector_for_topology(topology: &TopologySelectorTerm) -> NodeSelectorTerm {
     let rules = topology.match_label_expressions.iter().flatten().map(|label| NodeSelectorRequirement {
         key: label.key.clone(),
         operator: "In".into(),

@@ -49,7 +49,7 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
     }
 
     let _lock = driver.locks.try_lock(&id)?;
-    let mut cache = OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)?;
+    let mut cache = OpenedCacheMount::open_allowing_stand_in_store(&driver.mountpoint)?;
     if cache.tenant(&id).is_none_or(|tenant| tenant.quota_bytes.is_none()) {
         cache = cache.wait_for_store()?;
     }

@@ -16,7 +16,7 @@ use crate::publication::PublishedVolumeSettings;
 use crate::sub_paths::{self, ProtectedSubPathMounts};
 use crate::volume_id::VolumeId;
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const REPAIR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds how often the mount table is read while a node starts many pods.
 const MIN_MOUNT_TABLE_READ_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -37,14 +37,14 @@ pub(crate) fn watch_and_rebind_volumes(driver: &Driver) -> ! {
             table.iter().flat_map(|table| sub_paths.keep_directories_for_new_mounts(driver, table)),
         );
         std::thread::sleep(MIN_MOUNT_TABLE_READ_INTERVAL);
-        changes.wait(INTERVAL - MIN_MOUNT_TABLE_READ_INTERVAL);
+        changes.wait(REPAIR_CHECK_INTERVAL - MIN_MOUNT_TABLE_READ_INTERVAL);
     }
 }
 
 fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
     let Some(live) = table.store_at(&driver.mountpoint) else { return Vec::new() };
     let mut results = Vec::new();
-    for dead in table.superseded_by(live) {
+    for dead in table.dead_mounts_superseded_by(live) {
         if let Some(id) = dead.directory.as_deref().and_then(VolumeId::parse) {
             results.push(rebind(driver, &id, &dead.path));
         } else if sub_paths::is_sub_path_mount(dead) {
@@ -56,9 +56,9 @@ fn rebind_all(driver: &Driver, table: &MountTable) -> Vec<Result<()>> {
 
 fn rebind(driver: &Driver, id: &VolumeId, target: &Path) -> Result<()> {
     // Try the daemon without the lock first: if it hangs, the lock would make other calls for this volume fail.
-    drop(OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)?);
+    drop(OpenedCacheMount::open_allowing_stand_in_store(&driver.mountpoint)?);
     let _lock = driver.locks.try_lock(id)?;
-    let cache = OpenedCacheMount::open_allowing_stand_in(&driver.mountpoint)?;
+    let cache = OpenedCacheMount::open_allowing_stand_in_store(&driver.mountpoint)?;
     // The target may have been unpublished before the lock was taken.
     if let Some(dead) = MountTable::read()?.at(target)
         && dead.is_of_tenant(id.as_str())

@@ -29,10 +29,10 @@ use crate::error::Result;
 use crate::{controller, identity, node};
 
 /// Bounds the threads that a hung daemon can block. Further calls wait without a thread, until their callers give up.
-static DAEMON_SLOTS: Semaphore = Semaphore::const_new(32);
+static SLOTS_FOR_CALLS_NEEDING_DAEMON: Semaphore = Semaphore::const_new(32);
 /// Separate slots for the calls that must work while the daemon hangs.
-static LOCAL_SLOTS: Semaphore = Semaphore::const_new(256);
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+static SLOTS_FOR_CALLS_WITHOUT_DAEMON: Semaphore = Semaphore::const_new(256);
+const PAUSE_AFTER_FAILED_ACCEPT: Duration = Duration::from_millis(100);
 
 /// Listens at `path`, replacing the socket of a driver that was killed.
 pub(crate) async fn listen(path: &Path) -> io::Result<UnixListener> {
@@ -50,7 +50,7 @@ pub(crate) async fn serve(listener: UnixListener, driver: Arc<Driver>) {
             Ok((stream, _)) => drop(tokio::spawn(serve_connection(stream, Arc::clone(&driver)))),
             Err(e) => {
                 log::error!("cannot accept a connection: {e}");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(PAUSE_AFTER_FAILED_ACCEPT).await;
             }
         }
     }
@@ -76,8 +76,8 @@ struct GrpcCall {
 
 impl GrpcCall {
     async fn route(self) -> Response<Body> {
-        let daemon = &DAEMON_SLOTS;
-        let local = &LOCAL_SLOTS;
+        let daemon = &SLOTS_FOR_CALLS_NEEDING_DAEMON;
+        let local = &SLOTS_FOR_CALLS_WITHOUT_DAEMON;
         match self.request.uri().path() {
             "/csi.v1.Identity/GetPluginInfo" => self.run(local, identity::info).await,
             "/csi.v1.Identity/GetPluginCapabilities" => self.run(local, identity::capabilities).await,

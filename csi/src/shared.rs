@@ -14,7 +14,7 @@ use crate::api::Kubernetes;
 use crate::cache::OpenedCacheMount;
 use crate::driver::Driver;
 use crate::error::{FailureLogDeduplicator, Result};
-use crate::mirror::{MirrorSource, ObjectMirror};
+use crate::mirror::{ObjectMirror, ObjectWatchSettings};
 use crate::mount_table::MountTable;
 use crate::objects::{BoundClaim, SharedClaimVolume};
 use crate::volume_id::VolumeId;
@@ -82,7 +82,7 @@ impl SharedClaimReconciler {
                 None => unlisted.push(id),
             }
         }
-        results.extend(delete_if_gone(driver, &cluster.api, &unlisted)?);
+        results.extend(delete_tenants_of_deleted_volumes(driver, &cluster.api, &unlisted)?);
         Ok(results)
     }
 }
@@ -96,8 +96,12 @@ struct ClusterView {
 
 impl ClusterView {
     fn watch(api: Kubernetes, longest_pause: Duration) -> Result<Self> {
-        let source =
-            MirrorSource { api, longest_pause, consequence: FAILURE_LOG_MESSAGE, on_change: Arc::new(|| ()) };
+        let source = ObjectWatchSettings {
+            api,
+            longest_pause,
+            consequence: FAILURE_LOG_MESSAGE,
+            on_change: Arc::new(|| ()),
+        };
         let volumes = ObjectMirror::start(&source, SharedClaimVolume::of)?;
         let claims = ObjectMirror::start(&source, BoundClaim::of)?;
         Ok(Self { api: source.api, volumes, claims })
@@ -128,7 +132,7 @@ impl ClusterView {
 fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
     let cache = OpenedCacheMount::open(&driver.mountpoint)?;
     Ok(cache
-        .claim_tenants()
+        .tenants_of_claims()
         .filter(|(id, _)| id.is_shared())
         .map(|(id, tenant)| (id, tenant.quota_bytes))
         .collect())
@@ -136,7 +140,11 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
 
 /// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. The watched copy may lag, so a new list
 /// decides. It is read under the volumes' locks, so no pod can have used a volume that was created after the list.
-fn delete_if_gone(driver: &Driver, api: &Kubernetes, ids: &[&VolumeId]) -> Result<Vec<Result<()>>> {
+fn delete_tenants_of_deleted_volumes(
+    driver: &Driver,
+    api: &Kubernetes,
+    ids: &[&VolumeId],
+) -> Result<Vec<Result<()>>> {
     let locked: Vec<_> = ids.iter().filter_map(|id| Some((*id, driver.locks.try_lock(id).ok()?))).collect();
     let table = MountTable::read()?;
     let unused: Vec<_> =

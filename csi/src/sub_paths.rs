@@ -26,7 +26,7 @@ impl ProtectedSubPathMounts {
         let Some(live) = table.store_at(&driver.mountpoint) else { return Vec::new() };
         let known = std::mem::take(&mut self.0);
         let mut results = Vec::new();
-        for (mount, tenant) in table.inside_tenants(live) {
+        for (mount, tenant) in table.mounts_of_tenant_subdirectories(live) {
             let Some(id) = VolumeId::parse(tenant) else { continue };
             let key = (mount.id.clone(), id.to_string());
             let protect = || OpenedCacheMount::open(&driver.mountpoint)?.set_keeps_directories(&id, true);

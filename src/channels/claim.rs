@@ -19,7 +19,7 @@ pub(crate) fn claim_store(connection: u32) -> Result<File> {
 
 /// The pid and the mount of each supervisor that claims `store`. They may be in other mount namespaces.
 pub(crate) fn claiming_supervisors(store: &Path) -> impl Iterator<Item = (u32, MountEntry)> {
-    let claims = other_process::pids().filter_map(|pid| Some((pid, claimed_mount(pid)?)));
+    let claims = other_process::pids().filter_map(|pid| Some((pid, mount_of_claiming_supervisor(pid)?)));
     claims.filter(move |(pid, mount)| {
         let claimed = Path::new(&format!("/proc/{pid}/root"))
             .join(mount.source.strip_prefix("/").unwrap_or(&mount.source));
@@ -27,7 +27,7 @@ pub(crate) fn claiming_supervisors(store: &Path) -> impl Iterator<Item = (u32, M
     })
 }
 
-fn claimed_mount(pid: u32) -> Option<MountEntry> {
+fn mount_of_claiming_supervisor(pid: u32) -> Option<MountEntry> {
     // A supervisor runs as root, with the word `mount` as its command or in the name of its program.
     let is_roots = rustix::fs::stat(format!("/proc/{pid}")).is_ok_and(|it| it.st_uid == 0);
     let is_mount =

@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::os::other_process::command_line;
 
 /// The option that describes the FUSE connection which the daemon gets on stdin.
-pub(crate) const HANDED_CONNECTION_OPTION: &str = "--handed=";
-/// Passes the FUSE connection to a fallback store's daemon. Its name tells that daemon from the one opening the store.
-pub(crate) const INTERIM_CONNECTION_OPTION: &str = "--interim=";
+pub(crate) const INHERITED_CONNECTION_OPTION: &str = "--handed=";
+/// Passes the FUSE connection to a stand-in store's daemon. Its name tells that daemon from the one opening the store.
+pub(crate) const TEMPORARY_DAEMON_OPTION: &str = "--interim=";
 /// The option that makes the program only check whether it could serve the mount, and then exit.
 pub(crate) const TRIAL_RUN_OPTION: &str = "--trial";
 /// Tells a daemon that its supervisor runs in the foreground, so that both log to stderr.
@@ -17,15 +17,15 @@ pub(crate) const APPLIES_TENANTS_VARIABLE: &str = "FENCEFS_APPLY_TENANTS";
 /// The variable that tells a daemon to open its store first, and only then to ask the supervisor for the FUSE connection.
 /// It is `true` if the daemon continues a mount of that store, and else `false`.
 pub(crate) const OPEN_BEFORE_CONNECTION_VARIABLE: &str = "FENCEFS_WAIT_FOR_TURN";
-/// Tells a daemon to serve a fallback store. The value is the seconds until the drive is retried, a space and the cause.
-pub(crate) const OUTAGE_VARIABLE: &str = "FENCEFS_OUTAGE";
+/// Tells a daemon to serve a stand-in store. The value is the seconds until the drive is retried, a space and the cause.
+pub(crate) const DRIVE_OUTAGE_VARIABLE: &str = "FENCEFS_OUTAGE";
 
 /// The start of an outage's error text if the drive works, but every daemon for the store fails to start.
-pub(crate) const NO_DAEMON_CAUSE_PREFIX: &str = "the daemon does not start: ";
+pub(crate) const START_FAILURE_CAUSE_PREFIX: &str = "the daemon does not start: ";
 /// The start of an outage's error text if the drive works, but some of the store's files are gone.
 pub(crate) const DAMAGED_STORE_CAUSE_PREFIX: &str = "the store is damaged: ";
 
-/// Why the store's drive cannot be used, so that the mount must serve an in-memory fallback store.
+/// Why the store's drive cannot be used, so that the mount must serve an in-memory stand-in store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct DriveOutage {
     pub(crate) cause: String,
@@ -34,14 +34,14 @@ pub(crate) struct DriveOutage {
 }
 
 impl DriveOutage {
-    /// Encodes the outage as the value of the environment variable [`OUTAGE_VARIABLE`].
-    pub(crate) fn to_variable(&self) -> String {
+    /// Encodes the outage as the value of the environment variable [`DRIVE_OUTAGE_VARIABLE`].
+    pub(crate) fn to_environment_value(&self) -> String {
         format!("{} {}", self.pause.as_secs(), self.cause)
     }
 
-    /// The outage that the supervisor has passed to this process in [`OUTAGE_VARIABLE`], if any.
+    /// The outage that the supervisor has passed to this process in [`DRIVE_OUTAGE_VARIABLE`], if any.
     pub(crate) fn of_environment() -> Option<DriveOutage> {
-        let text = std::env::var(OUTAGE_VARIABLE).ok()?;
+        let text = std::env::var(DRIVE_OUTAGE_VARIABLE).ok()?;
         let (seconds, cause) = text.split_once(' ')?;
         Some(DriveOutage {
             cause: cause.to_owned(),

@@ -11,23 +11,23 @@ use crate::error::{Error, Result};
 use crate::format::layout;
 
 /// The greatest length of the progress note, an xattr of the lock file. Readers of every release ignore a longer note.
-const MAX_PROGRESS_NOTE_BYTES: usize = 128;
+const MAX_PROGRESS_XATTR_BYTES: usize = 128;
 
 /// A daemon's handle for writing its progress to an xattr of the store's lock file. Dropping it removes the xattr.
-pub(crate) struct ProgressNote {
+pub(crate) struct ProgressXattrWriter {
     lock: PathBuf,
     is_set: bool,
 }
 
-impl ProgressNote {
-    pub(crate) fn new(store: &Path) -> ProgressNote {
-        ProgressNote { lock: store.join(layout::LOCK), is_set: false }
+impl ProgressXattrWriter {
+    pub(crate) fn new(store: &Path) -> ProgressXattrWriter {
+        ProgressXattrWriter { lock: store.join(layout::LOCK), is_set: false }
     }
 
     /// Writes the progress to the lock file. If that fails, waiting commands give up after their usual time limit.
     pub(crate) fn set(&mut self, phase: &str, count: u64) {
         let mut note = format!("{count} {phase}");
-        while note.len() > MAX_PROGRESS_NOTE_BYTES {
+        while note.len() > MAX_PROGRESS_XATTR_BYTES {
             note.pop();
         }
         let set = rustix::fs::lsetxattr(
@@ -40,7 +40,7 @@ impl ProgressNote {
     }
 }
 
-impl Drop for ProgressNote {
+impl Drop for ProgressXattrWriter {
     fn drop(&mut self) {
         if self.is_set
             && let Err(e) = rustix::fs::lremovexattr(&self.lock, layout::START_STOP_PROGRESS_XATTR)
@@ -51,38 +51,38 @@ impl Drop for ProgressNote {
 }
 
 /// Reads the phase and the count from the progress note of the lock file at `lock`.
-fn read_progress_note(lock: &Path) -> Option<(String, u64)> {
-    let mut bytes = [0; MAX_PROGRESS_NOTE_BYTES];
+fn read_progress_xattr(lock: &Path) -> Option<(String, u64)> {
+    let mut bytes = [0; MAX_PROGRESS_XATTR_BYTES];
     let length = rustix::fs::lgetxattr(lock, layout::START_STOP_PROGRESS_XATTR, &mut bytes[..]).ok()?;
     let (count, phase) = std::str::from_utf8(&bytes[..length]).ok()?.split_once(' ')?;
     Some((phase.replace(char::is_control, " "), count.parse().ok()?))
 }
 
 /// The current phase of opening or closing `store`, and its progress count, as the daemon last wrote them to the lock file.
-pub(crate) fn progress_of(store: &Path) -> Option<(String, u64)> {
-    read_progress_note(&store.join(layout::LOCK))
+pub(crate) fn open_or_close_progress(store: &Path) -> Option<(String, u64)> {
+    read_progress_xattr(&store.join(layout::LOCK))
 }
 
 /// A callback that receives the phase and the count of a daemon's progress.
 pub(crate) type OnProgress<'a> = &'a mut dyn FnMut(&str, u64);
 
 /// A time limit for a process that waits for a daemon. It restarts whenever the daemon reports progress in the lock file.
-pub(crate) struct StallLimit {
+pub(crate) struct NoProgressTimeout {
     lock: PathBuf,
     limit: Duration,
     since: Instant,
     note: Option<(String, u64)>,
 }
 
-impl StallLimit {
-    pub(crate) fn new(store: &Path, limit: Duration) -> StallLimit {
+impl NoProgressTimeout {
+    pub(crate) fn new(store: &Path, limit: Duration) -> NoProgressTimeout {
         let lock = store.join(layout::LOCK);
-        StallLimit { note: read_progress_note(&lock), lock, limit, since: Instant::now() }
+        NoProgressTimeout { note: read_progress_xattr(&lock), lock, limit, since: Instant::now() }
     }
 
     /// Whether the limit has passed without progress. Passes any new progress to `tell`.
     pub(crate) fn has_expired_without_progress(&mut self, tell: OnProgress) -> bool {
-        let note = read_progress_note(&self.lock);
+        let note = read_progress_xattr(&self.lock);
         if note != self.note {
             note.iter().for_each(|(phase, count)| tell(phase, *count));
             (self.note, self.since) = (note, Instant::now());
@@ -93,7 +93,7 @@ impl StallLimit {
 }
 
 /// The pid of the process that locked the store last. It may be a pid of another PID namespace.
-pub(crate) fn last_holder(store: &Path) -> Option<u32> {
+pub(crate) fn last_lock_holder_pid(store: &Path) -> Option<u32> {
     std::fs::read_to_string(store.join(layout::LOCK)).ok()?.trim().parse().ok()
 }
 
@@ -127,9 +127,9 @@ mod tests {
     fn only_a_note_that_changes_extends_the_limit() {
         let store = tempfile::tempdir().unwrap();
         std::fs::write(store.path().join(layout::LOCK), "").unwrap();
-        let mut note = ProgressNote::new(store.path());
+        let mut note = ProgressXattrWriter::new(store.path());
         note.set("left by a crash", 1);
-        let mut limit = StallLimit::new(store.path(), Duration::ZERO);
+        let mut limit = NoProgressTimeout::new(store.path(), Duration::ZERO);
         let mut told = Vec::new();
         let mut is_over =
             || limit.has_expired_without_progress(&mut |phase, count| told.push(format!("{phase}: {count}")));
@@ -139,8 +139,8 @@ mod tests {
         drop(note);
         assert_eq!([is_over(), is_over()], [false, true]);
         assert_eq!(told, ["keys saved: 7"]);
-        let mut note = ProgressNote::new(store.path());
+        let mut note = ProgressXattrWriter::new(store.path());
         note.set(&"x".repeat(200), 1);
-        assert_eq!(progress_of(store.path()), Some(("x".repeat(126), 1)));
+        assert_eq!(open_or_close_progress(store.path()), Some(("x".repeat(126), 1)));
     }
 }

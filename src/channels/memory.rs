@@ -9,11 +9,11 @@ use crate::error::{Error, Result};
 use crate::os::{self, other_process};
 
 /// The memfd in which each daemon lists the inodes that the kernel knows, for the next daemon. The supervisor makes it.
-pub(crate) const JOURNAL_MEMFD: &str = "fencefs-known";
+pub(crate) const INODE_JOURNAL_MEMFD: &str = "fencefs-known";
 /// The daemon's reply to FUSE_INIT. A supervisor that takes the mount over reads it.
 pub(crate) const INIT_REPLY_MEMFD: &str = "fencefs-answer";
 /// An empty file by which a supervisor says that it can start any number of daemons.
-pub(crate) const UNLIMITED_DAEMONS_MEMFD: &str = "fencefs-no-limit";
+pub(crate) const UNLIMITED_RESTARTS_MEMFD: &str = "fencefs-no-limit";
 /// The memfd with the last served store's tenants and settings, as JSON. The supervisor makes it, and daemons write it.
 pub(crate) const STORE_OUTLINE_MEMFD: &str = "fencefs-outline";
 /// The tenants file and the coordinator's file in force, as JSON. The supervisor makes it, and its daemons write it.

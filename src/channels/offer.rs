@@ -19,7 +19,7 @@ use crate::os::other_process::OtherProcess;
 use crate::os::{self, lock_exclusive, memory_file};
 
 /// The name of a supervisor's takeover memfd. It has the pid, since a supervisor may also hold its predecessor's.
-fn offer_name(supervisor: u32) -> String {
+fn takeover_memfd_name(supervisor: u32) -> String {
     format!("fencefs-offer-{supervisor}")
 }
 
@@ -28,22 +28,22 @@ pub(crate) struct TakeoverOffer(File);
 
 impl TakeoverOffer {
     pub(crate) fn new() -> Result<TakeoverOffer> {
-        memory_file(&offer_name(std::process::id())).map(TakeoverOffer)
+        memory_file(&takeover_memfd_name(std::process::id())).map(TakeoverOffer)
     }
 
     /// Whether a successor has locked this file: it is taking the mount over, or has taken it and still runs.
-    pub(crate) fn is_claimed(&self) -> Result<bool> {
+    pub(crate) fn is_locked_by_successor(&self) -> Result<bool> {
         memory::is_locked(&self.0)
     }
 
-    /// Keeps successors out until the next unlock or `is_claimed` call. Returns `false` if one already has the lock.
+    /// Keeps successors out until the next unlock or `is_locked_by_successor` call. Returns `false` if one already has the lock.
     pub(crate) fn try_lock_against_takeover(&self) -> Result<bool> {
         lock_exclusive(&self.0)
     }
 
     /// Releases the lock of [`TakeoverOffer::try_lock_against_takeover`], so that a successor can claim the mount again.
     pub(crate) fn unlock_for_takeover(&self) -> Result<()> {
-        self.is_claimed().map(drop)
+        self.is_locked_by_successor().map(drop)
     }
 
     /// Whether the successor wants to give the mount back.
@@ -59,17 +59,17 @@ impl TakeoverOffer {
 
 /// The lock that a new supervisor holds on the old one during a takeover, so that the old one starts no further daemon.
 #[derive(Debug)]
-pub(crate) struct OldSupervisorClaim {
+pub(crate) struct OldSupervisorLock {
     lock: File,
     pub(crate) process: OtherProcess,
     /// False for a supervisor of version 0.1, which has no [`TakeoverOffer`] to lock and is controlled by signals instead.
     has_offer: bool,
 }
 
-impl OldSupervisorClaim {
+impl OldSupervisorLock {
     /// Keeps the supervisor of a daemon from starting another one, until the result is dropped.
-    pub(crate) fn acquire(supervisor: u32, daemon: u32) -> Result<OldSupervisorClaim> {
-        let offer = memory::open_memfd_of_process(supervisor, &offer_name(supervisor));
+    pub(crate) fn acquire(supervisor: u32, daemon: u32) -> Result<OldSupervisorLock> {
+        let offer = memory::open_memfd_of_process(supervisor, &takeover_memfd_name(supervisor));
         let ended = || Error::new(Kind::Busy, "its supervisor or its daemon has just ended (try again)");
         let process = OtherProcess::open(supervisor).ok_or_else(ended)?;
         let has_offer = offer.is_some();
@@ -79,14 +79,14 @@ impl OldSupervisorClaim {
         if !lock_exclusive(&lock)? {
             return Err(Error::new(Kind::Busy, "another process is taking it over"));
         }
-        let predecessor = OldSupervisorClaim { lock, process, has_offer };
-        predecessor.signal(Signal::STOP).map(|()| predecessor)
+        let predecessor = OldSupervisorLock { lock, process, has_offer };
+        predecessor.signal_if_legacy_supervisor(Signal::STOP).map(|()| predecessor)
     }
 
     /// Call this once the old daemon has released the mount. Returns `self`, or kills a supervisor of version 0.1.
-    pub(crate) fn keep_or_kill_if_no_offer(self) -> Result<Option<OldSupervisorClaim>> {
+    pub(crate) fn kill_if_legacy_supervisor(self) -> Result<Option<OldSupervisorLock>> {
         // Any signal but SIGKILL would make a supervisor of version 0.1 unmount. Newer ones get no signal.
-        self.signal(Signal::KILL)?;
+        self.signal_if_legacy_supervisor(Signal::KILL)?;
         Ok(self.has_offer.then_some(self))
     }
 
@@ -102,14 +102,14 @@ impl OldSupervisorClaim {
         rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock).map_err(|e| failed(e.into()))
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
+    fn signal_if_legacy_supervisor(&self, signal: Signal) -> Result<()> {
         if self.has_offer { Ok(()) } else { self.process.signal(signal) }
     }
 }
 
-impl Drop for OldSupervisorClaim {
+impl Drop for OldSupervisorLock {
     fn drop(&mut self) {
-        if let Err(e) = self.signal(Signal::CONT) {
+        if let Err(e) = self.signal_if_legacy_supervisor(Signal::CONT) {
             log::error!("{e}");
         }
     }

@@ -6,7 +6,7 @@
 //!
 //! A supervisor's pipe is a socket. With `--max-wait` the daemon says `opened` before its `answer`, and reads one line that
 //! describes the FUSE connection. It says `released` once it has let go of that. `outage: SENTENCE` asks the supervisor for
-//! a fallback store. A daemon that serves one says `stand-in CAUSE` before `ready` and whenever the cause changes.
+//! a stand-in store. A daemon that serves one says `stand-in CAUSE` before `ready` and whenever the cause changes.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -79,7 +79,7 @@ impl ParentPipe {
         drop(self.write_line(&format!("outage: {cause}")));
     }
 
-    /// Tells the parent why this daemon serves a fallback store instead of the real one.
+    /// Tells the parent why this daemon serves a stand-in store instead of the real one.
     pub(crate) fn report_stand_in_cause(&self, cause: &str) {
         drop(self.write_line(&format!("stand-in {cause}")));
     }
@@ -153,7 +153,7 @@ pub(crate) fn read_daemon_messages(pipe: impl Read) -> impl Iterator<Item = Daem
 }
 
 /// Reads until the daemon reports success or an error, and passes its progress to `tell`. Returns `None` if it exits first.
-pub(crate) fn read_outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
+pub(crate) fn read_start_outcome(pipe: impl Read, mut tell: impl FnMut(&str, u64)) -> Option<Result<()>> {
     for line in read_daemon_messages(pipe) {
         match line {
             DaemonMessage::Ready => return Some(Ok(())),
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn the_daemon_is_heard() {
         let heard =
-            |said: &str| read_outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
+            |said: &str| read_start_outcome(said.as_bytes(), |_, _| {}).map(|r| r.map_err(|e| e.to_string()));
         assert_eq!(heard("progress scan 1\nready\n"), Some(Ok(())));
         assert_eq!(heard("progress scan 1\nprogress x\nnoise\n"), None);
         assert_eq!(heard("error: cannot open store /s: no\n"), Some(Err("cannot open store /s: no".into())));

@@ -14,7 +14,7 @@ use crate::os::other_process;
 
 /// The directory's path within its tmpfs. Other processes recognise the descriptor by this path in /proc.
 const DIR_PATH_IN_TMPFS: &str = "/fencefs-stand-in";
-/// Where a tenants file's text is saved. It lies outside the fallback store's directory, where it would be a foreign file.
+/// Where a tenants file's text is saved. It lies outside the stand-in store's directory, where it would be a foreign file.
 const SAVED_TENANTS_FILE: &str = "../tenants";
 /// The options of the tmpfs. It takes memory only for what it holds.
 const TMPFS_LIMIT_OPTIONS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
@@ -24,7 +24,7 @@ const FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXE
 pub(crate) struct StandInDir(OwnedFd);
 
 impl StandInDir {
-    /// Makes an empty directory for a fallback store in a new tmpfs.
+    /// Makes an empty directory for a stand-in store in a new tmpfs.
     pub(crate) fn new() -> Result<StandInDir> {
         let made = || {
             let context = rustix::mount::fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
@@ -40,19 +40,19 @@ impl StandInDir {
         made().map(StandInDir).map_err(|e| Error::os("cannot make a tmpfs to stand in for the drive", e))
     }
 
-    /// Opens the fallback store's directory that the process `pid` has open, if it has one.
+    /// Opens the stand-in store's directory that the process `pid` has open, if it has one.
     pub(crate) fn of_process(pid: u32) -> Option<StandInDir> {
         let number = other_process::descriptor_number(pid, Path::new(DIR_PATH_IN_TMPFS))?;
         rustix::fs::open(format!("/proc/{pid}/fd/{number}"), FLAGS, Mode::empty()).ok().map(StandInDir)
     }
 
-    /// Renames the directory, so that no process finds this fallback store again through a descriptor that is still open.
+    /// Renames the directory, so that no process finds this stand-in store again through a descriptor that is still open.
     pub(crate) fn rename_as_retired(&self) -> Result<()> {
         let renamed = rustix::fs::renameat(&self.0, format!("..{DIR_PATH_IN_TMPFS}"), &self.0, "../retired");
         renamed.map_err(|e| Error::os("cannot retire the stand-in", e))
     }
 
-    /// Saves the text of a tenants file that was applied to the fallback store, so that the real store can get it later.
+    /// Saves the text of a tenants file that was applied to the stand-in store, so that the real store can get it later.
     pub(crate) fn save_tenants_file(&self, text: &str) -> Result<()> {
         let unfinished = self.path().join(SAVED_TENANTS_FILE).with_extension("new");
         let written = std::fs::write(&unfinished, text);

@@ -12,10 +12,10 @@ pub(crate) const HAND_OVER_WAKER_THREAD: &str = "fencefs-leave";
 /// The name of the thread that invalidates inodes after a hand-over.
 pub(crate) const INODE_INVALIDATOR_THREAD: &str = "fencefs-sweep";
 /// The name of the thread that stops programs from writing to a discarded value through descriptors that are still open.
-pub(crate) const DESCRIPTOR_CUT_OFF_THREAD: &str = "fencefs-cut-off";
+pub(crate) const WRITER_CUT_OFF_THREAD: &str = "fencefs-cut-off";
 /// The threads that can wait for the daemon's own mount.
 const THREADS_CALLING_OWN_MOUNT: [&str; 3] =
-    [HAND_OVER_WAKER_THREAD, INODE_INVALIDATOR_THREAD, DESCRIPTOR_CUT_OFF_THREAD];
+    [HAND_OVER_WAKER_THREAD, INODE_INVALIDATOR_THREAD, WRITER_CUT_OFF_THREAD];
 
 /// Whether a thread of the daemon `pid` is blocked on the disk, as in a long sync.
 pub(crate) fn any_waits_for_disk(pid: u32) -> bool {

@@ -11,7 +11,7 @@ use serde::de::IgnoredAny;
 
 use super::shared::control_client::{self, ControlClient};
 use super::shared::holders::MountUsingProcess;
-use super::shared::patience::ANSWER_WAIT;
+use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
 use super::{os_error_mapper, print, print_to_stderr};
 use crate::error::Result;
 
@@ -19,7 +19,7 @@ const EVENT_FEED_PATH: &str = ".fencefs/events";
 /// The size of the read buffer. It is longer than any line of the feed, so that each read returns whole lines.
 const BUFFER_BYTES: usize = 1 << 20;
 /// The feed is read at least this often, since a daemon that crashes does not wake a reader in poll(2).
-const POLL_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+const FEED_POLL_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// Print evictions, expiries and removals as they happen, as one JSON object per line
 #[derive(Debug, Args)]
@@ -33,7 +33,7 @@ pub(super) fn run(args: &EventsArgs) -> Result<()> {
     let path = args.mountpoint.join(EVENT_FEED_PATH);
     loop {
         // Read the status first, for a clear error if the path is no mount or the daemon does not answer.
-        control_client::warn_if_from_stand_in(&control_client::status(&args.mountpoint)?);
+        control_client::warn_if_from_stand_in_store(&control_client::status(&args.mountpoint)?);
         let feed = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&path);
         match print_feed(feed.map_err(os_error_mapper("open", &path))?)? {
             Ok(()) => return Ok(()),
@@ -53,7 +53,7 @@ fn print_feed(mut feed: File) -> Result<io::Result<()>> {
             Ok(0) => return Ok(Ok(())),
             Ok(length) => print(String::from_utf8_lossy(&buffer[..length]))?,
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                match poll(&mut [PollFd::new(&feed, PollFlags::IN)], Some(&POLL_WAIT)) {
+                match poll(&mut [PollFd::new(&feed, PollFlags::IN)], Some(&FEED_POLL_TIMEOUT)) {
                     Ok(_) | Err(rustix::io::Errno::INTR) => {}
                     Err(e) => return Ok(Err(e.into())),
                 }
@@ -64,12 +64,12 @@ fn print_feed(mut feed: File) -> Result<io::Result<()>> {
 }
 
 /// If one of `holders` reads the mount's event feed, has the daemon send all readers EOF. Returns whether it did so.
-pub(super) fn end_feed_if_holder_reads_it(mountpoint: &Path, holders: &[MountUsingProcess]) -> bool {
+pub(super) fn end_feed_if_read_by_any(mountpoint: &Path, holders: &[MountUsingProcess]) -> bool {
     let descriptors =
         holders.iter().filter_map(|holder| fs::read_dir(format!("/proc/{}/fd", holder.pid)).ok());
     let mut files = descriptors.flatten().filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
     let end = || {
-        let mut control = ControlClient::open(mountpoint, ANSWER_WAIT)?;
+        let mut control = ControlClient::open(mountpoint, DAEMON_ANSWER_TIMEOUT)?;
         control.ask::<IgnoredAny>("events action=end")?.require_not_refused("events")
     };
     files.any(|file| file.ends_with(EVENT_FEED_PATH)) && end().is_ok()

@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::shared::control_client::ControlClient;
-use super::shared::patience::ANSWER_WAIT;
+use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
 use super::shared::table::{count_with_noun, printable_line};
 use super::{EarlyExit, print};
 use crate::config::{self, format_size};
@@ -19,7 +19,7 @@ pub(super) struct EvictArgs {
     mountpoint: PathBuf,
     /// The share of the quota that may stay in use, such as 50 or 50%. With 0, every key that can be evicted
     /// is evicted
-    #[arg(value_name = "PERCENT", value_parser = parse_share)]
+    #[arg(value_name = "PERCENT", value_parser = parse_quota_percent)]
     to: u8,
     /// Print the result as one JSON object
     #[arg(long)]
@@ -36,7 +36,7 @@ struct Evicted {
     note: Option<String>,
 }
 
-fn parse_share(text: &str) -> Result<u8> {
+fn parse_quota_percent(text: &str) -> Result<u8> {
     let refusal = |_| Error::new(Kind::Invalid, "give a percentage of the quota from 0 to 100, such as 50%");
     match config::typed(text) {
         "0" | "0%" => Ok(0),
@@ -46,7 +46,7 @@ fn parse_share(text: &str) -> Result<u8> {
 
 pub(super) fn run(args: &EvictArgs) -> Result<(), EarlyExit> {
     let line = format!("evict to={}", args.to);
-    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Evicted>(&line)?;
+    let reply = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?.ask::<Evicted>(&line)?;
     reply.stop_if_refused("cannot evict", args.json)?;
     Ok(print(if args.json { reply.json_line() } else { human_readable(&reply) })?)
 }
@@ -67,11 +67,15 @@ mod tests {
     #[test]
     fn shares_are_percents_and_nothing() {
         assert_eq!(
-            [parse_share("0").unwrap(), parse_share("0%").unwrap(), parse_share("50%").unwrap()],
+            [
+                parse_quota_percent("0").unwrap(),
+                parse_quota_percent("0%").unwrap(),
+                parse_quota_percent("50%").unwrap()
+            ],
             [0, 0, 50]
         );
-        assert_refused(parse_share("101"), "from 0 to 100");
-        assert_refused(parse_share("half"), "from 0 to 100");
+        assert_refused(parse_quota_percent("101"), "from 0 to 100");
+        assert_refused(parse_quota_percent("half"), "from 0 to 100");
     }
 
     #[test]

@@ -9,13 +9,13 @@ use uuid::Uuid;
 
 use super::print;
 use super::shared::control_client::ControlClient;
-use super::shared::patience::{ANSWER_WAIT, Task, ask_while_store_progresses};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, Task, run_task_while_store_progresses};
 use super::shared::{closing, mountpoint};
 use crate::control::removals::forget_at;
 use crate::error::Result;
 
 /// How long our daemon may take to find out whether the daemon of the store to be retired still runs.
-const ABSENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(40);
+const PEER_LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Permanently drop a lost host's store from the fleet, so that removals stop waiting for it
 #[derive(Debug, Args)]
@@ -35,15 +35,15 @@ pub(super) struct ForgetArgs {
 
 /// Retires the store, directly in the ledger if the path is a store's directory, and otherwise through the mount's daemon.
 pub(super) fn run(args: &ForgetArgs) -> Result<()> {
-    if ask_while_store_progresses(Task::Store, &args.place, ANSWER_WAIT)?.unwrap_or(false) {
+    if run_task_while_store_progresses(Task::Store, &args.place, DAEMON_ANSWER_TIMEOUT)?.unwrap_or(false) {
         let store = mountpoint::resolve_possibly_missing(&args.place)?;
         closing::retry_while_store_closes(&store, || forget_at(&args.place, args.storage))?;
     } else {
         let force = if args.force { " force=yes" } else { "" };
         let line = format!("forget storage={}{force}", args.storage);
-        let mut control = ControlClient::open(&args.place, ANSWER_WAIT)?;
+        let mut control = ControlClient::open(&args.place, DAEMON_ANSWER_TIMEOUT)?;
         control
-            .ask_while_progressing::<IgnoredAny>(&line, ABSENCE_CHECK_TIMEOUT, &mut || false)?
+            .ask_while_progressing::<IgnoredAny>(&line, PEER_LIVENESS_CHECK_TIMEOUT, &mut || false)?
             .require_not_refused("cannot forget")?;
     }
     print(format!("storage {} is forgotten\n", args.storage))

@@ -14,7 +14,7 @@ pub fn options(bytes: &[u8]) {
     let argv = ["fencefs", "mount", "/srv/store", "/mnt/cache", "-o", list].map(Into::into).to_vec();
     let parsed = parse(argv);
     assert!(expanded.is_ok() || parsed.is_err(), "{list:?}");
-    control_client::parses(list);
+    control_client::fuzz_parse(list);
 }
 
 /// Parses `bytes` as the content of `/proc/self/mountinfo`.

@@ -143,10 +143,10 @@ impl ImportArgs {
     /// Refuses combinations of options that are each valid alone, such as a low watermark above the high one.
     pub(super) fn refuse_conflicting_options(&self) -> Result<()> {
         self.quota.quota(&self.store)?;
-        self.tenants().map(drop)
+        self.tenant_map().map(drop)
     }
 
-    fn tenants(&self) -> Result<TenantMap> {
+    fn tenant_map(&self) -> Result<TenantMap> {
         TenantMap::new(self.map_tenant.iter().cloned())
     }
 
@@ -157,8 +157,11 @@ impl ImportArgs {
 }
 
 pub(super) fn run(args: &ImportArgs) -> Result<(), EarlyExit> {
-    let sources =
-        ImportSourceDirs::open_with_rank_dirs(Tree::open(&args.from, &args.fsdir, args.tenants()?)?)?;
+    let sources = ImportSourceDirs::open_with_sglang_rank_dirs(Tree::open(
+        &args.from,
+        &args.fsdir,
+        args.tenant_map()?,
+    )?)?;
     sources.paths().try_for_each(|fsdir| refuse_nested_store_and_source(&args.store, fsdir))?;
     // Clear the umask, so that the imported files keep the modes that they have in Mooncake's directory.
     rustix::process::umask(rustix::fs::Mode::empty());

@@ -105,7 +105,7 @@ pub fn tree() -> clap::Command {
 
 /// Parses the command line and runs it.
 pub fn main() -> ExitCode {
-    let status = run_and_report();
+    let status = run_and_print_error();
     outlet::flush_before_exit(if status == ExitCode::SUCCESS {
         outlet::EXIT_FLUSH_TIMEOUT
     } else {
@@ -114,7 +114,7 @@ pub fn main() -> ExitCode {
     status
 }
 
-fn run_and_report() -> ExitCode {
+fn run_and_print_error() -> ExitCode {
     match dispatch(std::env::args_os().collect()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(EarlyExit::Status(status)) => ExitCode::from(status),
@@ -135,7 +135,7 @@ fn run_and_report() -> ExitCode {
 
 fn dispatch(argv: Vec<OsString>) -> Result<(), EarlyExit> {
     if argv.first().is_some_and(|program| Path::new(program).ends_with("umount.fuse.fencefs")) {
-        return umount::run_as_helper(&argv[1..]);
+        return umount::run_as_umount_helper(&argv[1..]);
     }
     let Some(argv) = argv::put_subcommand_first(argv) else { return Ok(()) };
     let mistakes = unit_file::check_file_if_started_by_unit(&argv);
@@ -316,7 +316,7 @@ fn print_unescaped(text: &str) -> Result<()> {
 /// Writes the line `fencefs: MESSAGE` to stderr. A failure to write it is ignored.
 fn print_to_stderr(message: &str) {
     let line = format!("fencefs: {}\n", one_line(message));
-    match outlet::of_stderr() {
+    match outlet::stderr_log_writer() {
         Some(outlet) => outlet.send(line.as_bytes()),
         None => drop(std::io::stderr().write_all(line.as_bytes())),
     }

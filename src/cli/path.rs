@@ -50,14 +50,14 @@ pub(super) struct PathArgs {
 
 pub(super) fn run(args: &PathArgs) -> Result<()> {
     let key = Key::new(args.key.clone().into_vec())?;
-    let store = store_behind(&args.store).unwrap_or_else(|| args.store.clone());
-    let shards = shards(&store)?;
+    let store = store_of_mount_containing(&args.store).unwrap_or_else(|| args.store.clone());
+    let shards = read_shard_layout(&store)?;
     let places = RecordPaths::of(&args.tenant, &key, tenant_epoch_on_disk(&store, &args.tenant)?, shards);
     print(if args.json { places.json(&args.tenant, &key) } else { places.human_readable() })
 }
 
 /// The store of the fencefs mount that `path` is in, if this process can read that store.
-fn store_behind(path: &Path) -> Option<PathBuf> {
+fn store_of_mount_containing(path: &Path) -> Option<PathBuf> {
     let mounts = mountinfo::read().ok()?;
     let mount = mountinfo::containing(&mounts, &fs::canonicalize(path).ok()?).filter(|m| m.is_fencefs())?;
     let is_readable = fs::read_dir(mount.source.join("data/t")).is_ok();
@@ -75,7 +75,7 @@ fn store_behind(path: &Path) -> Option<PathBuf> {
 }
 
 /// The shard layout of the store, or that of a new store if none exists. Fails if this build cannot read the superblock.
-pub(super) fn shards(store: &Path) -> Result<Shards> {
+pub(super) fn read_shard_layout(store: &Path) -> Result<Shards> {
     let path = store.join(layout::SUPERBLOCK);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Superblock::decode(&text).map_err(|e| e.context(path.display()))?.shards()),

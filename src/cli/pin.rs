@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::shared::control_client;
-use super::shared::patience::{ANSWER_WAIT, RelayProcess, Task};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, MountCallHelperProcess, Task};
 use super::{EarlyExit, print, print_to_stderr};
 use crate::config::parse_duration;
 use crate::error::{Error, Kind, Result};
@@ -55,14 +55,14 @@ fn parse_seconds(text: &str) -> Result<u64> {
 pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), EarlyExit> {
     let task = seconds.map_or(if pinned { Task::Pin } else { Task::Unpin }, |_| Task::Retain);
     let seconds = seconds.map(|seconds| PathBuf::from(seconds.to_string()));
-    let start = |files: &[PathBuf]| RelayProcess::start(task, seconds.iter().chain(files));
+    let start = |files: &[PathBuf]| MountCallHelperProcess::start(task, seconds.iter().chain(files));
     let mut relay = start(files)?;
     let mut outcome = Ok(());
     for (n, file) in files.iter().enumerate() {
         if relay.has_overdue_answer() {
             relay = start(&files[n..])?;
         }
-        let said = relay.receive(ANSWER_WAIT, file);
+        let said = relay.receive(DAEMON_ANSWER_TIMEOUT, file);
         let errno = said.as_ref().ok().and_then(|said| said.as_ref().err()?.raw_os_error());
         if task == Task::Retain && errno == Some(libc::EDQUOT) {
             let sentence = format!(
@@ -82,7 +82,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
         if let Err(e) = done {
             print_to_stderr(&e.to_string());
             if outcome.is_ok() && errno == Some(libc::ENOENT) {
-                warn_if_stand_in_serves_path(file);
+                warn_if_path_in_stand_in_store(file);
             }
             outcome = Err(EarlyExit::Status(e.exit_status()));
         }
@@ -92,17 +92,17 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
 
 /// Prints the pinned files at or below each path.
 pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
-    let mut relay = RelayProcess::start(Task::ListPins, paths)?;
+    let mut relay = MountCallHelperProcess::start(Task::ListPins, paths)?;
     for path in paths {
         let what = format!("cannot list the pins in {}", path.display());
         loop {
-            let (kind, why) = match relay.receive(ANSWER_WAIT, path)? {
+            let (kind, why) = match relay.receive(DAEMON_ANSWER_TIMEOUT, path)? {
                 Ok(Value::Array(files)) => {
                     let files = files.iter().filter_map(Value::as_str);
                     print(files.map(|file| format!("{}\n", printable::line(file))).collect::<String>())?;
                     continue;
                 }
-                Ok(Value::Bool(true)) => break warn_if_stand_in_serves_path(path),
+                Ok(Value::Bool(true)) => break warn_if_path_in_stand_in_store(path),
                 Ok(_) => (Kind::Unsupported, "it is not on a fencefs mount"),
                 // Every key has the pin attribute; only the files in .fencefs lack it.
                 Err(e) if e.raw_os_error() == Some(libc::ENODATA) => (
@@ -117,12 +117,12 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Warns if a path lies in a mount that serves a fallback store, where all stored keys are missing.
-fn warn_if_stand_in_serves_path(path: &Path) {
+/// Warns if a path lies in a mount that serves a stand-in store, where all stored keys are missing.
+fn warn_if_path_in_stand_in_store(path: &Path) {
     let mounts = mountinfo::read().unwrap_or_default();
     let mount = std::path::absolute(path).ok().and_then(|path| mountinfo::containing(&mounts, &path));
     if let Some(mount) = mount.filter(|mount| mount.is_fencefs()) {
-        control_client::query_and_warn_if_stand_in(&mount.mountpoint);
+        control_client::query_and_warn_if_stand_in_store(&mount.mountpoint);
     }
 }
 

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::shared::control_client::{ControlClient, Reply};
 use super::shared::mountpoint;
-use super::shared::patience::ANSWER_WAIT;
+use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
 use super::shared::progress::Progress;
 use super::shared::table::count_with_noun;
 use super::{EarlyExit, print, print_to_stderr};
@@ -83,7 +83,7 @@ pub(super) fn run(args: &PrefetchArgs) -> Result<(), EarlyExit> {
         let mut start = format!("prefetch time={}ms share={}", time_left.as_millis(), args.share);
         start.extend(bytes_left.map(|bytes| format!(" bytes={bytes}B")));
         start.extend((!below.is_empty()).then(|| format!(" path={below}")));
-        let reply = ask_and_wait(&mount, if args.stop { "prefetch action=stop" } else { &start })?;
+        let reply = run_prefetch_to_end(&mount, if args.stop { "prefetch action=stop" } else { &start })?;
         reply.stop_if_refused(&format!("cannot prefetch {}", path.display()), args.json)?;
         bytes_left = Some(reply.limit_bytes.saturating_sub(reply.bytes));
         let goes_on = args.stop || reply.state == "complete";
@@ -107,8 +107,8 @@ fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
     Ok((mount.to_owned(), below.join("/")))
 }
 
-fn ask_and_wait(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
-    let mut control = ControlClient::open(mount, ANSWER_WAIT)?;
+fn run_prefetch_to_end(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
+    let mut control = ControlClient::open(mount, DAEMON_ANSWER_TIMEOUT)?;
     let mut shown = Progress::new();
     let mut reply = control.ask::<Prefetched>(line)?;
     let mut pause = Duration::from_millis(1);

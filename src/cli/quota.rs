@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::shared::control_client::ControlClient;
-use super::shared::patience::ANSWER_WAIT;
+use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
 use super::shared::shrink_warning;
 use super::shared::values;
 use super::{EarlyExit, print, print_to_stderr};
@@ -88,7 +88,7 @@ fn parse_size_limit(text: &str) -> Result<SizeLimitArg> {
 }
 
 pub(super) fn run(args: &QuotaArgs) -> Result<(), EarlyExit> {
-    let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
+    let mut control = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?;
     let sets_tenant = args.reserve.is_some() || args.ttl.is_some() || args.evict.is_some();
     if args.tenant.is_none() && sets_tenant {
         let whose = control.ask::<Limits>("quota")?;
@@ -145,7 +145,7 @@ fn warn_if_tenants_file_differs(args: &QuotaArgs, reply: &Limits) {
 /// The whole store's quota, if the given path or its parent is the root of the mount.
 fn store_quota(args: &QuotaArgs) -> Option<u64> {
     [args.mountpoint.clone(), args.mountpoint.join("..")].iter().find_map(|root| {
-        let reply = ControlClient::open(root, ANSWER_WAIT).ok()?.ask::<Limits>("quota").ok()?;
+        let reply = ControlClient::open(root, DAEMON_ANSWER_TIMEOUT).ok()?.ask::<Limits>("quota").ok()?;
         reply.quota_bytes.filter(|_| reply.tenant.is_none())
     })
 }

@@ -19,7 +19,7 @@ use crate::format::layout;
 use crate::os::mountinfo;
 
 const PIN_XATTR: &str = "user.fencefs.pin";
-const RETAIN_XATTR: &str = "user.fencefs.retain";
+const TIMED_PIN_XATTR: &str = "user.fencefs.retain";
 /// How often a long task tells its command that the daemon still answers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -57,7 +57,7 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
             Task::ListPins => list_pins(path).map(Value::from),
             Task::Pin => set(PIN_XATTR, b"1"),
             Task::Unpin => set(PIN_XATTR, b"0"),
-            Task::Retain => set(RETAIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
+            Task::Retain => set(TIMED_PIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
         };
         // Stop at the first timed pin that exceeds the quota, since a prompt's later files are useless without that one.
         let is_last =
@@ -99,8 +99,8 @@ fn relay_control_commands(mountpoint: &Path) -> Result<(), EarlyExit> {
 
 /// For each line on stdin, prints the progress in opening or closing the store behind `place`, if that has changed.
 fn relay_progress(place: &Path) -> Result<(), EarlyExit> {
-    let store = store_behind(place);
-    let read = || store.as_deref().and_then(lock_file::progress_of);
+    let store = store_of_mount_containing(place);
+    let read = || store.as_deref().and_then(lock_file::open_or_close_progress);
     let mut last = read();
     for _ in io::stdin().lines().map_while(|line| line.ok()) {
         let note = read();
@@ -113,7 +113,7 @@ fn relay_progress(place: &Path) -> Result<(), EarlyExit> {
 }
 
 /// The store of the mount that a path leads into. Nothing in that mount is looked up, since it may not answer.
-fn store_behind(place: &Path) -> Option<PathBuf> {
+fn store_of_mount_containing(place: &Path) -> Option<PathBuf> {
     let mounts = mountinfo::read().ok()?;
     let mut rest = std::path::absolute(place).ok()?;
     let mut walked = PathBuf::new();
@@ -177,7 +177,7 @@ fn list_pins(top: &Path) -> io::Result<bool> {
             } else if kind.is_file() {
                 let mut value = [0];
                 rustix::fs::getxattr(&path, PIN_XATTR, &mut value[..])?;
-                let is_retained = || rustix::fs::getxattr(&path, RETAIN_XATTR, &mut [0; 16][..]).is_ok();
+                let is_retained = || rustix::fs::getxattr(&path, TIMED_PIN_XATTR, &mut [0; 16][..]).is_ok();
                 report((value == *b"1" || is_retained()).then_some(&path))?;
             }
             Ok::<(), io::Error>(())

@@ -79,19 +79,20 @@ const STATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MIN_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a removal may make no progress, unless `--timeout` is given.
-const STALL_WAIT: Duration = Duration::from_secs(30);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The long steps of a removal, in their order.
-const PHASES: [LongStepKind; 3] = [LongStepKind::Proving, LongStepKind::Hiding, LongStepKind::Deleting];
+const REMOVAL_PHASES: [LongStepKind; 3] =
+    [LongStepKind::Proving, LongStepKind::Hiding, LongStepKind::Deleting];
 
 pub(super) fn run(args: &RemoveAllArgs) -> Result<(), EarlyExit> {
-    let limit = args.timeout.unwrap_or(STALL_WAIT).max(MIN_ANSWER_TIMEOUT);
-    let Some(scope) = scope_words(args, limit) else {
+    let limit = args.timeout.unwrap_or(NO_PROGRESS_TIMEOUT).max(MIN_ANSWER_TIMEOUT);
+    let Some(scope) = scope_argument(args, limit) else {
         print_to_stderr("say what to remove: give --tenant NAME, a tenant's directory, or --global");
         return Err(EarlyExit::Status(2));
     };
     let mut control = open_control(args, limit)?;
-    let mut progress = progress_of(&scope, args);
+    let mut progress = removal_progress_tracker(&scope, args);
     let mut advances = || args.timeout.is_none() && progress.poll_has_advanced();
     let asked = control.ask_while_progressing::<RemovalRequest>(
         &build_control_command(&scope, args)?,
@@ -126,8 +127,8 @@ pub(super) fn run(args: &RemoveAllArgs) -> Result<(), EarlyExit> {
 }
 
 /// Makes a tracker of the daemon's progress in removing the keys of the tenants in `scope`.
-fn progress_of<'a>(scope: &'a str, args: &'a RemoveAllArgs) -> DaemonProgress<'a> {
-    DaemonProgress::new(&args.mountpoint, &PHASES, scope.strip_prefix("tenant="))
+fn removal_progress_tracker<'a>(scope: &'a str, args: &'a RemoveAllArgs) -> DaemonProgress<'a> {
+    DaemonProgress::new(&args.mountpoint, &REMOVAL_PHASES, scope.strip_prefix("tenant="))
 }
 
 /// The message for a request that is not complete when this command stops waiting. It says that the removal continues.
@@ -135,7 +136,7 @@ fn unfinished_message(last: &RemovalRequest, args: &RemoveAllArgs) -> String {
     let waited = match args.timeout {
         Some(Duration::ZERO) => String::new(),
         Some(timeout) => format!(" after {timeout:?}"),
-        None => format!(" after {STALL_WAIT:?} without progress"),
+        None => format!(" after {NO_PROGRESS_TIMEOUT:?} without progress"),
     };
     let id = last.id.as_ref().map_or(String::new(), |id| format!(" (id {id})"));
     let generation = last.generation;
@@ -170,7 +171,7 @@ fn open_control(args: &RemoveAllArgs, limit: Duration) -> Result<ControlClient> 
 }
 
 /// The removal's scope for the control file: `tenant=NAME` or `scope=global`. `None` if no option or path names one.
-fn scope_words(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
+fn scope_argument(args: &RemoveAllArgs, limit: Duration) -> Option<String> {
     match &args.tenant {
         Some(tenant) => Some(format!("tenant={tenant}")),
         None if args.global => Some("scope=global".to_owned()),
@@ -205,14 +206,14 @@ fn poll_until_complete(
     scope: &str,
     args: &RemoveAllArgs,
 ) -> Result<Reply<RemovalRequest>> {
-    let limit = args.timeout.unwrap_or(STALL_WAIT);
+    let limit = args.timeout.unwrap_or(NO_PROGRESS_TIMEOUT);
     let mut since = Instant::now();
     let left = |since: Instant| limit.saturating_sub(since.elapsed()).max(MIN_ANSWER_TIMEOUT);
     let mut control = open_control(args, left(since))?;
     let generation @ 1.. = asked.generation else {
         return Err(Error::new(Kind::Corrupt, "the daemon's reply has no generation number"));
     };
-    let mut progress = progress_of(scope, args);
+    let mut progress = removal_progress_tracker(scope, args);
     let mut told = None;
     let mut last = asked.clone();
     let mut was_silent = false;
@@ -328,8 +329,9 @@ mod tests {
 
     #[test]
     fn lines_of_the_control_file() {
-        let command =
-            |args: &RemoveAllArgs| build_control_command(&scope_words(args, Duration::ZERO).unwrap(), args);
+        let command = |args: &RemoveAllArgs| {
+            build_control_command(&scope_argument(args, Duration::ZERO).unwrap(), args)
+        };
         assert_eq!(command(&args(None, None, false)).unwrap(), "remove-all scope=global");
         assert_eq!(command(&args(Some("x=1"), Some("a"), false)).unwrap(), "remove-all tenant=a id=x=1");
         assert_eq!(command(&args(None, Some("a"), true)).unwrap(), "remove-all tenant=a mode=logical");

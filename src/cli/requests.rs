@@ -27,7 +27,8 @@ pub(super) struct RequestsArgs {
 pub(super) fn run(args: &RequestsArgs) -> Result<()> {
     let text = match control_client::read_virtual_file(&args.mountpoint, Task::Requests) {
         Err(e)
-            if e.errno() == libc::ENODEV && control_client::query_and_warn_if_stand_in(&args.mountpoint) =>
+            if e.errno() == libc::ENODEV
+                && control_client::query_and_warn_if_stand_in_store(&args.mountpoint) =>
         {
             print_to_stderr("the requests are not known without the drive (in a fleet, ask another host)");
             return Ok(());

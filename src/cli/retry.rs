@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::shared::control_client::ControlClient;
-use super::shared::patience::ANSWER_WAIT;
+use super::shared::patience::DAEMON_ANSWER_TIMEOUT;
 use super::shared::removal::RemovalRequest;
 use super::{EarlyExit, print, remove_all};
 use crate::error::Result;
@@ -39,7 +39,7 @@ struct Retried {
 
 pub(super) fn run(args: &RetryArgs) -> Result<(), EarlyExit> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
-    let reply = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?.ask::<Retried>(&line)?;
+    let reply = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?.ask::<Retried>(&line)?;
     reply.stop_if_refused("cannot retry", args.json)?;
     Ok(print(if args.json { reply.json_line() } else { human_readable(&reply, args) })?)
 }

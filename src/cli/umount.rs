@@ -32,7 +32,7 @@ use super::shared::holders::{self, MountUsingProcess};
 use super::shared::mountpoint;
 use super::shared::progress::Progress;
 use super::{EarlyExit, events, print_to_stderr};
-use crate::channels::lock_file::{self, StallLimit};
+use crate::channels::lock_file::{self, NoProgressTimeout};
 use crate::config;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
@@ -44,13 +44,13 @@ use crate::supervision::running_daemon;
 /// How long readers of the event feed get to close it.
 const FEED_READERS_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a call without an open descriptor, such as the watchdog's probe, may keep the mount busy.
-const UNSEEN_CALL_BUSY_TIMEOUT: Duration = Duration::from_millis(500);
+const UNEXPLAINED_EBUSY_RETRY_TIME: Duration = Duration::from_millis(500);
 /// How long a container that is just starting or stopping gets to release the mount, unless `--timeout` is longer.
 const CONTAINER_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a daemon or supervisor gets to exit once the store is closed.
-const EXIT_WAIT: Duration = Duration::from_secs(10);
+const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a daemon may make no progress in closing the store, unless `--timeout` is given.
-const STALL_WAIT: Duration = Duration::from_secs(30);
+const STORE_CLOSE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Unmount, and wait until the store is closed and can be mounted again
 #[derive(Debug, Args)]
@@ -79,7 +79,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
     if args.lazy || mountpoint::is_dead(&place)? {
         return mount.detach();
     }
-    refuse_if_only_containers_remain(
+    refuse_if_containers_keep_mount(
         &mounts,
         mount,
         args.timeout.unwrap_or_default().max(CONTAINER_RELEASE_TIMEOUT),
@@ -90,10 +90,10 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
             format!("cannot unmount {}: another filesystem was mounted there meanwhile", place.display());
         return Err(Error::new(Kind::Busy, sentence));
     }
-    let wait = args.timeout.unwrap_or(STALL_WAIT);
+    let wait = args.timeout.unwrap_or(STORE_CLOSE_STALL_TIMEOUT);
     let processes = daemon_and_supervisor_of(mount);
     unmount(&place, mount, wait)?;
-    let others = other_mounts(mount)?;
+    let others = remaining_mounts_of_same_fs(mount)?;
     if others.is_empty() {
         wait_for_clean_store_close(&mounts, mount, &processes, args.timeout)?;
     } else if mount.root == Path::new("/") {
@@ -111,7 +111,7 @@ pub(super) fn run(args: &UmountArgs) -> Result<()> {
 /// The helper `umount.fuse.fencefs MOUNTPOINT [-flnrv] [-N NAMESPACE]`. It leaves the unmount and the exit status to
 /// umount(8). Unless `-l` or `-N` is given or another mount remains, it waits for the store to close, so that systemd can
 /// unmount the drive next.
-pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), EarlyExit> {
+pub(super) fn run_as_umount_helper(args: &[OsString]) -> Result<(), EarlyExit> {
     let mounts = mountinfo::read()?;
     let waits = !args.iter().any(|arg| arg == "-l" || arg == "-N");
     let awaited =
@@ -125,9 +125,9 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), EarlyExit> {
         return Err(EarlyExit::Status(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)));
     }
     if let Some(mount) = awaited
-        && other_mounts(mount)?.is_empty()
+        && remaining_mounts_of_same_fs(mount)?.is_empty()
     {
-        let volumes = foreign_mounts_with(&mounts, mount, MountRelation::Volume);
+        let volumes = other_ns_mounts_with_relation(&mounts, mount, MountRelation::Volume);
         if !volumes.is_empty() {
             let by = containers::describe(&volumes);
             print_to_stderr(&format!("warning: {} is still mounted for {by}", mount.source.display()));
@@ -139,14 +139,14 @@ pub(super) fn run_as_helper(args: &[OsString]) -> Result<(), EarlyExit> {
 }
 
 /// This namespace's remaining mounts of an unmounted filesystem, such as bind mounts. They keep the daemon running.
-fn other_mounts(mount: &MountEntry) -> Result<Vec<MountEntry>> {
+fn remaining_mounts_of_same_fs(mount: &MountEntry) -> Result<Vec<MountEntry>> {
     let mut mounts = mountinfo::read()?;
     mounts.retain(|m| m.device == mount.device && m.source == mount.source);
     Ok(mounts)
 }
 
 /// The mounts of the same filesystem in other namespaces that have this relation to `mount`.
-fn foreign_mounts_with(
+fn other_ns_mounts_with_relation(
     mounts: &[MountEntry],
     mount: &MountEntry,
     relation: MountRelation,
@@ -159,16 +159,17 @@ fn foreign_mounts_with(
 }
 
 /// Refuses the unmount if only containers' volumes would then keep the daemon running. The containers get `wait` to end.
-fn refuse_if_only_containers_remain(mounts: &[MountEntry], mount: &MountEntry, wait: Duration) -> Result<()> {
+fn refuse_if_containers_keep_mount(mounts: &[MountEntry], mount: &MountEntry, wait: Duration) -> Result<()> {
     let mut others = mounts.iter().filter(|other| other.device == mount.device && other.id != mount.id);
     if others.any(|other| {
-        containers::classify_mount(mounts, &mount.mountpoint, mounts, other) != MountRelation::Propagated
+        containers::relation_to_own_mount(mounts, &mount.mountpoint, mounts, other)
+            != MountRelation::Propagated
     }) {
         return Ok(());
     }
     let began = Instant::now();
     loop {
-        let volumes = foreign_mounts_with(mounts, mount, MountRelation::Volume);
+        let volumes = other_ns_mounts_with_relation(mounts, mount, MountRelation::Volume);
         if volumes.is_empty() {
             return Ok(());
         }
@@ -186,7 +187,8 @@ fn refuse_if_only_containers_remain(mounts: &[MountEntry], mount: &MountEntry, w
 
 /// Pidfds of the mount's daemon and supervisor, if they can be seen from here.
 fn daemon_and_supervisor_of(mount: &MountEntry) -> Vec<OtherProcess> {
-    let daemon = lock_file::last_holder(&mount.source).filter(|pid| process::was_given(*pid, b"mount"));
+    let daemon =
+        lock_file::last_lock_holder_pid(&mount.source).filter(|pid| process::was_given(*pid, b"mount"));
     daemon.map(running_daemon::pidfds_of_daemon_and_supervisor).unwrap_or_default()
 }
 
@@ -200,7 +202,7 @@ fn wait_for_clean_store_close(
     let at = mount.mountpoint.display();
     let store = mount.source.display();
     if !wait_until_closed(&mount.source, timeout)? {
-        let why = match &foreign_mounts_with(mounts, mount, MountRelation::Inherited)[..] {
+        let why = match &other_ns_mounts_with_relation(mounts, mount, MountRelation::Inherited)[..] {
             [] => "its disk may be slow, or a container that cannot be seen from here still holds the mount"
                 .to_owned(),
             copies => {
@@ -209,14 +211,14 @@ fn wait_for_clean_store_close(
         };
         let sentence = format!(
             "{at} is unmounted, but the daemon has not closed {store} after {:?}{}: {why}",
-            timeout.unwrap_or(STALL_WAIT),
+            timeout.unwrap_or(STORE_CLOSE_STALL_TIMEOUT),
             if timeout.is_none() { " without progress" } else { "" }
         );
         return Err(Error::new(Kind::Busy, sentence));
     }
     // The drive can stay busy until the last process with the FUSE connection has exited.
     for process in processes {
-        process.has_ended(timeout.map_or(EXIT_WAIT, |timeout| timeout.min(EXIT_WAIT)));
+        process.has_ended(timeout.map_or(PROCESS_EXIT_TIMEOUT, |timeout| timeout.min(PROCESS_EXIT_TIMEOUT)));
     }
     if lock_file::was_closed_uncleanly(&mount.source)? {
         let sentence = format!(
@@ -275,11 +277,11 @@ fn unmount(place: &Path, mount: &MountEntry, wait: Duration) -> Result<()> {
         holders.retain(|holder| holder.pid != std::process::id());
         let (left_behind, others): (Vec<_>, Vec<_>) = holders.into_iter().partition(|h| h.is_abandoned_relay);
         feed_deadline = feed_deadline.or_else(|| {
-            events::end_feed_if_holder_reads_it(place, &others)
+            events::end_feed_if_read_by_any(place, &others)
                 .then(|| Instant::now() + FEED_READERS_CLOSE_TIMEOUT)
         });
         let is_feed_closing = feed_deadline.is_some_and(|until| Instant::now() < until);
-        let patience = if left_behind.is_empty() { UNSEEN_CALL_BUSY_TIMEOUT } else { wait };
+        let patience = if left_behind.is_empty() { UNEXPLAINED_EBUSY_RETRY_TIME } else { wait };
         if is_feed_closing || others.is_empty() && began.elapsed() < patience {
             std::thread::sleep(Duration::from_millis(50));
         } else {
@@ -311,7 +313,7 @@ fn busy_error(place: &Path, holders: &[MountUsingProcess], is_asked: bool) -> Er
 /// `timeout`, or without a timeout when the daemon stops making progress.
 fn wait_until_closed(store: &Path, timeout: Option<Duration>) -> Result<bool> {
     let began = Instant::now();
-    let mut limit = StallLimit::new(store, STALL_WAIT);
+    let mut limit = NoProgressTimeout::new(store, STORE_CLOSE_STALL_TIMEOUT);
     let mut shown = Progress::new();
     while lock_file::is_store_unlocked(store)? == Some(false) {
         let has_stalled = limit.has_expired_without_progress(&mut |phase, count| shown.update(phase, count));

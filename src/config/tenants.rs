@@ -24,12 +24,12 @@ const SYNTAX_HINT: &str = "the file is TOML: [team-a] once, and below it lines s
 pub(crate) struct TenantsFile {
     pub(crate) path: PathBuf,
     pub(crate) text: String,
-    pub(crate) tenants: Vec<Declaration>,
+    pub(crate) tenants: Vec<TenantDeclaration>,
 }
 
 /// One tenant of the file.
 #[derive(Debug)]
-pub(crate) struct Declaration {
+pub(crate) struct TenantDeclaration {
     pub(crate) tenant: Tenant,
     pub(crate) settings: DeclaredSettings,
     /// The line of the tenant's name.
@@ -108,7 +108,7 @@ impl TenantsFile {
                     limits_line = line;
                 }
             }
-            file.tenants.push(Declaration { tenant, settings, line, limits_line });
+            file.tenants.push(TenantDeclaration { tenant, settings, line, limits_line });
         }
         Ok(file)
     }

@@ -156,7 +156,7 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
         let (number, tail) =
             split_number("duration", rest).map_err(|_| not_a_number_error("duration", text))?;
         let next = tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len());
-        let part = nanoseconds(text, number, tail[..next].trim_end_matches(is_blank))?;
+        let part = duration_part_in_nanos(text, number, tail[..next].trim_end_matches(is_blank))?;
         sum = sum.checked_add(part).ok_or_else(|| invalid(format!("duration {text:?} is too large")))?;
         rest = &tail[next..];
         if rest.is_empty() {
@@ -166,7 +166,7 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
 }
 
 /// Converts one number and its unit to nanoseconds. `text` is the whole duration, for messages.
-fn nanoseconds(text: &str, number: &str, unit: &str) -> Result<u64> {
+fn duration_part_in_nanos(text: &str, number: &str, unit: &str) -> Result<u64> {
     let small = if unit == "M" { String::new() } else { unit.to_ascii_lowercase() };
     let unit_ns = match small.as_str() {
         "ns" => 1,

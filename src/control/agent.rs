@@ -35,18 +35,18 @@ use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, Stor
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::removal::deleted_tenants::EpochBaselineAuthority;
+use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::removal::remove::ScopeState;
 use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::report::events::StoreEventChannels;
 use crate::store::stand_in::StandInTransfer;
-use crate::store::{FeedEvent, Store, StoreRoot};
+use crate::store::{EventsFileEntry, Store, StoreRoot};
 use crate::sync::spawn;
 
 /// The text of the status's `last_error` while the ledger cannot be read.
 const LEDGER_READ_FAILURE: &str = "cannot check the ledger for pending removals";
 
-pub(super) struct Agent {
+pub(super) struct RemovalAgent {
     /// Dropped before the fields below, whose lock on the store keeps others out of the ledger's file. Keep this order.
     ledger: Arc<dyn Ledger>,
     /// The store's membership in its fleet, or `None` outside a fleet.
@@ -57,7 +57,7 @@ pub(super) struct Agent {
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
     root: Arc<StoreRoot>,
-    work: Mutex<AgentState>,
+    work: Mutex<RemovalAgentState>,
     changed: Condvar,
     /// The error of the last read of the ledger, if it failed, and since when such reads fail.
     ledger_trouble: Lasting,
@@ -67,7 +67,7 @@ pub(super) struct Agent {
     accepted: Condvar,
 }
 
-impl std::fmt::Debug for Agent {
+impl std::fmt::Debug for RemovalAgent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Agent")
             .field("ledger", &self.ledger)
@@ -77,7 +77,7 @@ impl std::fmt::Debug for Agent {
 }
 
 #[derive(Debug, Default)]
-struct AgentState {
+struct RemovalAgentState {
     woken: bool,
     stop: bool,
     ended: bool,
@@ -102,23 +102,23 @@ struct AgentState {
     is_emptying_trash: bool,
     trash_retry: Option<RetryBackoff>,
     /// Which rows of deleted tenants are due to be dropped from the ledger, and whether a thread is dropping some now.
-    to_drop: Option<DeletedTenantRowsToDrop>,
+    to_drop: Option<DeletedTenantCleanupExtent>,
     is_dropping: bool,
-    listeners: Vec<AttemptEndListener>,
+    listeners: Vec<RemovalAttemptListener>,
 }
 
 /// Whose rows of deleted tenants are to be dropped from the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DeletedTenantRowsToDrop {
+enum DeletedTenantCleanupExtent {
     OfThisStore,
     /// Also the fleet's shared rows, with each tenant's last removal. For that, this host reads all hosts' tenant lists.
     OfAll,
 }
 
 /// A callback that gets a removal's generation whenever an attempt at it ends. It is dropped when it returns `false`.
-struct AttemptEndListener(Box<dyn Fn(Generation) -> bool + Send>);
+struct RemovalAttemptListener(Box<dyn Fn(Generation) -> bool + Send>);
 
-impl std::fmt::Debug for AttemptEndListener {
+impl std::fmt::Debug for RemovalAttemptListener {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Listener")
     }
@@ -142,7 +142,7 @@ impl RetryBackoff {
     }
 }
 
-impl AgentState {
+impl RemovalAgentState {
     /// Returns the pending removals whose attempt can start now. A global removal waits for the attempts under way, and all
     /// others wait for it: it also covers the older requests, and the newer ones must follow it.
     fn startable_removals(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
@@ -192,7 +192,7 @@ impl AgentState {
     }
 
     /// Forgets when tenants were reopened, up to the generation `baseline`. The store still knows which scopes are closed.
-    fn forget_opened_up_to_baseline(&mut self, baseline: Generation) {
+    fn prune_reopened_tenants_up_to(&mut self, baseline: Generation) {
         self.opened.advance(&Scope::Global, baseline);
         self.opened.tenants.retain(|_, generation| *generation > baseline);
     }
@@ -204,14 +204,14 @@ impl AgentState {
     }
 }
 
-impl Agent {
+impl RemovalAgent {
     /// Starts the threads that carry out removals. `acked` is what the store had acknowledged, so those scopes are open.
     pub(super) fn start(
         store: &Store,
         ledger: Arc<dyn Ledger>,
         membership: Option<Membership>,
         acked: Applied,
-    ) -> Result<Arc<Agent>> {
+    ) -> Result<Arc<RemovalAgent>> {
         let highest = ledger.highest().ok();
         let reported_highest = ledger.poll_every().and(highest);
         // The coordinator may have become unreachable since the store was opened. The agent then asks again later.
@@ -221,7 +221,7 @@ impl Agent {
         };
         let needs_recount = open.is_none();
         let open = open.unwrap_or_default();
-        let mut work = AgentState {
+        let mut work = RemovalAgentState {
             woken: true,
             may_have_trash: true,
             opened: acked,
@@ -229,11 +229,11 @@ impl Agent {
             needs_recount,
             reported_highest,
             highest_seen: highest.unwrap_or(Generation(0)),
-            ..AgentState::default()
+            ..RemovalAgentState::default()
         };
-        work.forget_opened_up_to_baseline(store.storage().baseline().generation);
-        let agent = Arc::new(Agent {
-            stand_in_state: Arc::clone(store.stand_in_state()),
+        work.prune_reopened_tenants_up_to(store.storage().epoch_baseline().generation);
+        let agent = Arc::new(RemovalAgent {
+            stand_in_state: Arc::clone(store.stand_in_transfer()),
             removing: Arc::clone(store.removing()),
             records: Arc::clone(store.records()),
             events: Arc::clone(store.events()),
@@ -280,7 +280,7 @@ impl Agent {
             let mut work = self.work.lock();
             work.highest_seen = work.highest_seen.max(request.generation);
             if request.generation.0.is_multiple_of(limits::KEPT_DELETED_TENANTS as u64) {
-                work.to_drop = Some(DeletedTenantRowsToDrop::OfAll);
+                work.to_drop = Some(DeletedTenantCleanupExtent::OfAll);
             }
         }
         let open = self.ledger.unfinished();
@@ -290,7 +290,7 @@ impl Agent {
         }
         let mut work = self.work.lock();
         work.reported_highest = work.reported_highest.map(|highest| highest.max(request.generation));
-        if !is_complete || self.is_scope_still_closed_in(&work, &request.scope, request.generation) {
+        if !is_complete || self.is_scope_still_closed_locked(&work, &request.scope, request.generation) {
             work.unfinished.insert(request.generation, request.scope.clone());
             work.unfinished_version += 1;
             work.needs_recount = true;
@@ -301,7 +301,7 @@ impl Agent {
 
     /// Makes the agent reread the unfinished requests, because the ledger may have changed without an attempt: a submission
     /// failed but may be recorded, or another store has acknowledged or was retired.
-    pub(super) fn schedule_unfinished_reread(&self) {
+    pub(super) fn schedule_reload_of_requests(&self) {
         let mut work = self.work.lock();
         (work.needs_recount, work.woken) = (true, true);
         self.changed.notify_all();
@@ -310,7 +310,7 @@ impl Agent {
     /// Asks for a background pass that drops this store's own ledger rows of deleted tenants.
     pub(super) fn schedule_drop_of_deleted_tenants(&self) {
         let mut work = self.work.lock();
-        work.to_drop.get_or_insert(DeletedTenantRowsToDrop::OfThisStore);
+        work.to_drop.get_or_insert(DeletedTenantCleanupExtent::OfThisStore);
         work.woken = true;
         self.changed.notify_all();
     }
@@ -327,11 +327,11 @@ impl Agent {
     }
 
     pub(super) fn add_attempt_end_listener(&self, listener: impl Fn(Generation) -> bool + Send + 'static) {
-        self.work.lock().listeners.push(AttemptEndListener(Box::new(listener)));
+        self.work.lock().listeners.push(RemovalAttemptListener(Box::new(listener)));
     }
 
     /// The number of unfinished requests. With a tenant, only those whose scope includes that tenant count.
-    pub(super) fn unfinished_count(&self, tenant: Option<&Tenant>) -> usize {
+    pub(super) fn unfinished_request_count(&self, tenant: Option<&Tenant>) -> usize {
         let open = &self.work.lock().unfinished;
         tenant.map_or(open.len(), |tenant| open.values().filter(|of| of.includes_tenant(tenant)).count())
     }
@@ -346,7 +346,7 @@ impl Agent {
     }
 
     /// The state of the removal that now blocks `scope` on this host and covers the request of this generation, if any.
-    pub(super) fn covering_closed_scope_state(
+    pub(super) fn state_of_covering_removal(
         &self,
         scope: &Scope,
         generation: Generation,
@@ -360,10 +360,15 @@ impl Agent {
     /// Whether this request still keeps its scope closed to reads and writes on this host. If so, the request is not
     /// finished here, even if every store has acknowledged it.
     pub(super) fn is_scope_still_closed(&self, scope: &Scope, generation: Generation) -> bool {
-        self.is_scope_still_closed_in(&self.work.lock(), scope, generation)
+        self.is_scope_still_closed_locked(&self.work.lock(), scope, generation)
     }
 
-    fn is_scope_still_closed_in(&self, work: &AgentState, scope: &Scope, generation: Generation) -> bool {
+    fn is_scope_still_closed_locked(
+        &self,
+        work: &RemovalAgentState,
+        scope: &Scope,
+        generation: Generation,
+    ) -> bool {
         let closed = [&Scope::Global, scope].into_iter().filter_map(|s| self.removing.scope_state(s));
         let is_opened = work.opened.covers(scope, generation);
         // A scope that was reopened after this request may be closed again for a later request, which does not count.
@@ -373,7 +378,7 @@ impl Agent {
     }
 
     /// Lets a scope's tenants take writes again, once its removal is acknowledged (step 6).
-    fn open_scope_fences(&self, scope: &Scope, generation: Generation) -> Result<()> {
+    fn reopen_scope_for_writes(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.removing.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
@@ -433,7 +438,7 @@ impl Agent {
     }
 
     /// Returns this store's progress in the ledger. Fails if the ledger has lost a request that this store has seen.
-    pub(super) fn require_ledger_lost_no_request(&self) -> Result<StorageProgress> {
+    pub(super) fn progress_unless_ledger_rolled_back(&self) -> Result<StorageProgress> {
         let storage = self.root.storage();
         let standing = self.ledger_progress()?;
         storage.require_no_loss(&*self.ledger, &standing)?;
@@ -455,7 +460,7 @@ impl Agent {
 
     /// Hides the keys and stops the writes of every pending removal's scope, even if its next attempt is not due yet.
     pub(super) fn close_all_pending_scopes(&self) -> Result<()> {
-        self.close_scopes_of_removals(&self.require_ledger_lost_no_request()?.pending);
+        self.close_scopes_of_removals(&self.progress_unless_ledger_rolled_back()?.pending);
         // The agent's thread skips a removal while another thread is closing its scope, so it must look again.
         self.wake();
         Ok(())
@@ -487,7 +492,7 @@ impl Agent {
                 self.removing.accept_removal(removal);
                 // An applied removal does not close its scope again, and is not published in the event feed.
                 if self.removing.has_accepted(removal) {
-                    self.events.publish_event(FeedEvent::Removed(scope.clone(), *generation));
+                    self.events.publish_event(EventsFileEntry::Removed(scope.clone(), *generation));
                 }
             });
             accepting.remove(scope);
@@ -498,13 +503,11 @@ impl Agent {
 
     /// Reads the ledger, and closes the pending removals' scopes. Then starts the removals and clean-ups that are due.
     fn poll_ledger(self: &Arc<Self>, now: Instant) -> Result<()> {
-        let mut standing = self.require_ledger_lost_no_request()?;
-        if self
-            .root
-            .storage()
-            .sync_requests_and_baseline(&*self.ledger, &mut standing, || Ok(self.records.tenant_names()))?
-        {
-            self.work.lock().to_drop.get_or_insert(DeletedTenantRowsToDrop::OfThisStore);
+        let mut standing = self.progress_unless_ledger_rolled_back()?;
+        if self.root.storage().adopt_requests_and_lowest_epochs(&*self.ledger, &mut standing, || {
+            Ok(self.records.tenant_names())
+        })? {
+            self.work.lock().to_drop.get_or_insert(DeletedTenantCleanupExtent::OfThisStore);
         }
         let pending = standing.pending;
         let accepted: Vec<_> = pending
@@ -552,32 +555,32 @@ impl Agent {
     }
 
     /// Drops the ledger's rows of deleted tenants. After a failure they stay until the next such clean-up.
-    fn run_deleted_tenant_cleanup(&self, dropping: DeletedTenantRowsToDrop) {
+    fn run_deleted_tenant_cleanup(&self, dropping: DeletedTenantCleanupExtent) {
         if let Err(e) = self.drop_deleted_tenant_rows(dropping) {
             log::warn!("cannot drop the ledger's rows of deleted tenants yet: {e}");
         }
         let mut work = self.work.lock();
-        work.forget_opened_up_to_baseline(self.root.storage().baseline().generation);
+        work.prune_reopened_tenants_up_to(self.root.storage().epoch_baseline().generation);
         work.is_dropping = false;
         work.woken = true;
         self.changed.notify_all();
     }
 
-    fn drop_deleted_tenant_rows(&self, dropping: DeletedTenantRowsToDrop) -> Result<()> {
+    fn drop_deleted_tenant_rows(&self, dropping: DeletedTenantCleanupExtent) -> Result<()> {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
-            return self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::ThisStore);
+            return self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::ThisStore);
         };
         let goes_on = || !self.removing.is_stopping();
-        if dropping == DeletedTenantRowsToDrop::OfAll {
+        if dropping == DeletedTenantCleanupExtent::OfAll {
             self.publish_tenants_to_fleet(false);
             fleet.drop_deleted_tenants(&goes_on)?;
         }
-        if self.root.storage().baseline().generation == Generation(0) {
+        if self.root.storage().epoch_baseline().generation == Generation(0) {
             return Ok(());
         }
         // Acknowledgements go first. A start that found one that the disk lacks would take the store for an old snapshot.
-        fleet.drop_acknowledgements(self.root.storage().identity(), &goes_on)?;
-        self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::Another)
+        fleet.drop_acks_of_dropped_tenants(self.root.storage().identity(), &goes_on)?;
+        self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
 
     /// Rereads the unfinished requests from the ledger. A coordinator may be slow, so the lock is released meanwhile, and
@@ -589,8 +592,10 @@ impl Agent {
         let mut open = self.ledger.unfinished()?;
         let mut work = self.work.lock();
         if work.unfinished_version == before {
-            let still_closed =
-                work.unfinished.iter().filter(|(g, scope)| self.is_scope_still_closed_in(&work, scope, **g));
+            let still_closed = work
+                .unfinished
+                .iter()
+                .filter(|(g, scope)| self.is_scope_still_closed_locked(&work, scope, **g));
             open.extend(still_closed.map(|(g, scope)| (*g, scope.clone())));
             work.replace_unfinished_requests(open);
         } else {
@@ -605,7 +610,7 @@ impl Agent {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
             if !is_pending && !is_running && self.root.storage().applied().covers(&scope, state.generation) {
-                let done = self.open_scope_fences(&scope, state.generation);
+                let done = self.reopen_scope_for_writes(&scope, state.generation);
                 self.finish_attempt(&scope, state.generation, done);
             }
         }
@@ -627,9 +632,9 @@ impl Agent {
             self.require_scope_deletable_in_fleet(removal)?;
             self.removing.remove(removal)?;
             // The ledger may have been restored meanwhile, and may have given this generation to another request.
-            self.require_ledger_lost_no_request()?;
+            self.progress_unless_ledger_rolled_back()?;
         }
-        self.stand_in_state.prune_removed_from_saved_outline()?;
+        self.stand_in_state.prune_saved_directory_summary()?;
         if let Some(membership) = &self.membership {
             membership.ledger().record_undeleted_files(
                 storage.identity(),
@@ -643,7 +648,7 @@ impl Agent {
                 return Err(e);
             }
         }
-        self.open_scope_fences(scope, *generation)
+        self.reopen_scope_for_writes(scope, *generation)
     }
 
     /// Fails if this store has files in the scope that it cannot safely delete. The asked host checked only its own store.
@@ -711,7 +716,7 @@ impl Agent {
     }
 
     fn empty_trash(&self) {
-        let collected = self.removing.collect_trash();
+        let collected = self.removing.empty_trash();
         let mut work = self.work.lock();
         work.is_emptying_trash = false;
         if !self.removing.is_stopping() {
@@ -732,10 +737,10 @@ impl Agent {
 }
 
 #[cfg(test)]
-impl Agent {
+impl RemovalAgent {
     /// The number of entries in the agent's tables, or `None` while it is busy. A new field must be named here.
     pub(super) fn in_memory_entry_count(&self) -> Option<usize> {
-        let AgentState {
+        let RemovalAgentState {
             running,
             failed,
             opened,
@@ -761,7 +766,7 @@ impl Agent {
 
 /// Wakes the agent whenever the ledger reports a change. The agent also polls, so a missed report only delays it. A stop
 /// does not wait for this thread, which may hang on a silent coordinator.
-fn watch_ledger(agent: &Weak<Agent>, ledger: &dyn Ledger) {
+fn watch_ledger(agent: &Weak<RemovalAgent>, ledger: &dyn Ledger) {
     let is_over = || agent.upgrade().is_none_or(|agent| agent.work.lock().stop);
     let wake_agent = || {
         if let Some(agent) = agent.upgrade() {
@@ -791,7 +796,7 @@ mod tests {
     fn a_failed_removal_waits_longer_each_time_and_holds_up_no_other() {
         let a = pending("a");
         let b = pending("b");
-        let mut work = AgentState::default();
+        let mut work = RemovalAgentState::default();
         let mut pauses = Vec::new();
         for _ in 0..3 {
             let pause = RetryBackoff::after_another_failure(work.failed.get(&a.scope).copied());
@@ -811,10 +816,12 @@ mod tests {
     fn a_ledger_that_answers_again_ends_the_pauses() {
         let a = pending("a");
         let long = RetryBackoff { failures: 9, until: Instant::now() + limits::LAST_RETRY };
-        let mut work = AgentState { reported_highest: Some(Generation(1)), ..AgentState::default() };
+        let mut work =
+            RemovalAgentState { reported_highest: Some(Generation(1)), ..RemovalAgentState::default() };
         work.failed.insert(a.scope.clone(), long);
-        let startable =
-            |work: &AgentState| work.startable_removals(std::slice::from_ref(&a), Instant::now()).len();
+        let startable = |work: &RemovalAgentState| {
+            work.startable_removals(std::slice::from_ref(&a), Instant::now()).len()
+        };
         work.note_ledger_answer(Generation(1));
         assert_eq!(startable(&work), 0, "it answered before as well");
         work.reported_highest = None;
@@ -825,7 +832,7 @@ mod tests {
     #[test]
     fn an_attempt_under_way_is_neither_repeated_nor_looked_for() {
         let a = pending("a");
-        let mut work = AgentState::default();
+        let mut work = RemovalAgentState::default();
         work.failed.insert(a.scope.clone(), RetryBackoff { failures: 1, until: Instant::now() });
         let looked = Instant::now();
         let alone = std::slice::from_ref(&a);
@@ -840,7 +847,7 @@ mod tests {
         let a = pending("a");
         let b = pending("b");
         let all = Pending { scope: Scope::Global, generation: Generation(2), mode: Mode::Physical };
-        let mut work = AgentState::default();
+        let mut work = RemovalAgentState::default();
         let now = Instant::now();
         work.running.insert(a.scope.clone(), a.generation);
         assert_eq!(work.startable_removals(&[all.clone(), b.clone()], now), []);

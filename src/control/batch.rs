@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::command::{
-    Command, ControlLine, count_newlines, ends_in_unterminated_wait, numbered_lines, parse_line,
+    Command, ControlLine, count_newlines, has_wait_line_without_newline, numbered_lines, parse_line,
 };
 use super::execute::execute_line;
 use super::permission::{MountRestrictions, Requester};
@@ -68,7 +68,7 @@ impl ControlCommandBatch {
         let text = self.text.clone();
         let mut lines =
             numbered_lines(&text).map_err(|(number, e)| self.add_failure_reply(number, e, Map::new()))?;
-        if ends_in_unterminated_wait(&text) {
+        if has_wait_line_without_newline(&text) {
             let why = "a line with wait must have its newline in the same write; no line of this write was carried out";
             return Err(self.add_failure_reply(count_newlines(&text) + 1, invalid(why), Map::new()));
         }
@@ -90,8 +90,8 @@ impl ControlCommandBatch {
 
     /// Adds the second reply to a `remove-all` line that has waited for its removal, and returns the wait's outcome.
     pub(crate) fn add_reply_after_wait(&mut self, wait: &RemovalWait, outcome: Result<()>) -> Result<()> {
-        outcome.map_err(|e| self.add_failure_reply(self.line, e, wait.latest_reply_members()))?;
-        self.replies.text.extend_from_slice(reply::ok(&wait.latest_reply_members()).as_bytes());
+        outcome.map_err(|e| self.add_failure_reply(self.line, e, wait.latest_reply_fields()))?;
+        self.replies.text.extend_from_slice(reply::ok(&wait.latest_reply_fields()).as_bytes());
         Ok(())
     }
 
@@ -132,7 +132,7 @@ impl ControlCommandBatch {
 
 /// The second reply to `remove-all`, which tells how an attempt ended. If an incomplete request has a `last_error`, the
 /// reply reports that failure, even if the next attempt has begun.
-pub(crate) fn removal_outcome_line(request: &Request, done: Map<String, Value>) -> String {
+pub(crate) fn removal_outcome_reply(request: &Request, done: Map<String, Value>) -> String {
     if request.state != RequestState::Failed
         && (request.state == RequestState::Complete || request.last_error.is_none())
     {
@@ -172,7 +172,7 @@ mod tests {
             completed_ms: None,
         };
         let done = || Map::from_iter([("deleted_records".to_owned(), Value::from(3))]);
-        let line = removal_outcome_line(&request, done());
+        let line = removal_outcome_reply(&request, done());
         assert!(line.starts_with("{\"ok\":false,\"error\":\"EIO\","), "{line}");
         let value: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(value["message"], "cannot unlink x");
@@ -184,9 +184,9 @@ mod tests {
         assert_eq!(value["last_error"], "cannot unlink x");
         for next in [RequestState::Pending, RequestState::Removing, RequestState::Applied] {
             request.state = next;
-            assert_eq!(removal_outcome_line(&request, done()), line, "the next attempt has begun");
+            assert_eq!(removal_outcome_reply(&request, done()), line, "the next attempt has begun");
         }
         (request.state, request.last_error) = (RequestState::Complete, None);
-        assert!(removal_outcome_line(&request, done()).starts_with("{\"ok\":true,"));
+        assert!(removal_outcome_reply(&request, done()).starts_with("{\"ok\":true,"));
     }
 }

@@ -18,7 +18,7 @@ use crate::scope::{Generation, Mode, Scope};
 /// Longest line, in bytes, its newline not counted.
 pub const MAX_LINE_BYTES: usize = 4096;
 /// The most characters of a wrong word that an error message quotes.
-const MAX_SHOWN_CHARS: usize = 64;
+const MAX_QUOTED_WORD_CHARS: usize = 64;
 
 /// Every [`Command`], with the words that it takes.
 pub const COMMANDS: [(&str, &str); 15] = [
@@ -241,7 +241,7 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
 
 /// Whether a text ends in a line that has the word `wait` and no newline. Its write must fail: the line would
 /// only run at the close, and a shell would take the success of the write for the acknowledgement.
-pub(crate) fn ends_in_unterminated_wait(written: &[u8]) -> bool {
+pub(crate) fn has_wait_line_without_newline(written: &[u8]) -> bool {
     let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
     // A no-break space also separates words here, so that the write, and not the later close, reports the error.
     let mut words = strip_bom_and_cr(&last).split_whitespace();
@@ -576,7 +576,7 @@ fn check_line(line: &str) -> Result<()> {
 }
 
 fn quote_and_shorten(word: &str) -> String {
-    match word.char_indices().nth(MAX_SHOWN_CHARS) {
+    match word.char_indices().nth(MAX_QUOTED_WORD_CHARS) {
         Some((end, _)) => format!("{:?}...", &word[..end]),
         None => format!("{word:?}"),
     }

@@ -14,11 +14,11 @@ pub(super) fn add_daemon_metrics(m: &mut Metrics, store: &Store) {
     m.gauge(
         "fencefs_uptime_seconds",
         "Time since this daemon opened the store.",
-        store.run_state().uptime().as_secs(),
+        store.run_state().time_since_store_ready().as_secs(),
     );
     let help =
         "Whether the previous daemon ended without closing the store; 0 after an upgrade or an unmount.";
-    m.gauge("fencefs_unclean_start", help, store.run_state().follows_crash());
+    m.gauge("fencefs_unclean_start", help, store.run_state().started_after_crash());
     let mut family =
         m.gauges("fencefs_kernel_lacks", "Whether the kernel was found to lack a feature of FUSE.");
     for feature in FuseKernelFeature::ALL {
@@ -27,7 +27,7 @@ pub(super) fn add_daemon_metrics(m: &mut Metrics, store: &Store) {
     let help = "Whether a stand-in serves while the store is being scanned or loaded.";
     m.gauge("fencefs_store_opening", help, store.disk().path_of_store_being_opened().is_some());
     let help = "How many records or keys the current phase of opening the store has handled; otherwise 0.";
-    let progress = store.disk().path_of_store_being_opened().and_then(lock_file::progress_of);
+    let progress = store.disk().path_of_store_being_opened().and_then(lock_file::open_or_close_progress);
     m.gauge("fencefs_store_opening_progress", help, progress.map_or(0, |(_, count)| count));
     let disk = store.disk_check().disk_status();
     m.gauge("fencefs_disk_up", "Whether the store's disk works.", disk.failure.is_none());

@@ -17,7 +17,7 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, Submitted};
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{FeedEvent, ROOT, Store};
+use crate::store::{EventsFileEntry, ROOT, Store};
 
 /// Carries out a command, and returns the members of its JSON reply.
 pub fn execute(
@@ -146,7 +146,7 @@ pub(super) fn require_allowed_in_stand_in(
     match stand_in::look_up_treatment(store.disk(), RequestKind::Control(line), subject) {
         served @ (StandInTreatment::Serve | StandInTreatment::Warn) => Ok(served),
         StandInTreatment::Wait | StandInTreatment::Refuse | StandInTreatment::Fail => {
-            Err(stand_in::needs_store_error(store))
+            Err(stand_in::needs_real_store_error(store))
         }
     }
 }
@@ -166,7 +166,7 @@ fn dispatch_command(
         }
         ControlLine::EndEvents => {
             require_store_admin(asker, "ending the event feed")?;
-            removals.store().events().publish_event(FeedEvent::End);
+            removals.store().events().publish_event(EventsFileEntry::End);
             Map::new()
         }
         ControlLine::AwaitedRemoval { scope, mode, id, limit } => {
@@ -190,7 +190,7 @@ pub(super) fn remove_all(
     id: Option<&str>,
 ) -> Result<Submitted> {
     permission::may_remove(removals.store(), asker, scope)?;
-    removals.submit(scope, mode, id).map_err(|e| refusal_for_caller(removals, asker, id, e))
+    removals.submit(scope, mode, id).map_err(|e| hide_other_tenants_request(removals, asker, id, e))
 }
 
 fn execute_prefetch(
@@ -245,7 +245,7 @@ fn require_visible_request(removals: &Removals, asker: &Requester, name: &Reques
 
 /// Returns the error for a refused removal. If its id is taken, the error describes the other request only to a caller who
 /// may see that request.
-fn refusal_for_caller(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error) -> Error {
+fn hide_other_tenants_request(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error) -> Error {
     let Some(id) = id.filter(|_| why.kind() == Kind::Invalid) else { return why };
     let may_be_told = match removals.request(&RequestName::Id(id.to_owned())) {
         Ok(used) => asker.may_see(&used.scope),
@@ -257,7 +257,7 @@ fn refusal_for_caller(removals: &Removals, asker: &Requester, id: Option<&str>, 
 /// Retries the failed removals that cover a tenant, or all of them. Returns how many there were.
 fn retry_failed(removals: &Removals, tenant: Option<&Tenant>) -> Result<usize> {
     match tenant {
-        Some(tenant) => Ok(removals.retry_tenant(tenant)),
+        Some(tenant) => Ok(removals.retry_removals_of_tenant(tenant)),
         None => removals.retry(None),
     }
 }
@@ -380,7 +380,7 @@ mod tests {
         let ask = |asker: &Requester| execute(&removals, facts, asker, &Command::Check);
         let root = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
         assert_eq!(Value::Object(ask(&root).unwrap()), json!({ "keys": 0, "faults": [] }));
-        removals.store().tree().miscount(Tenant::default_tenant());
+        removals.store().tree().corrupt_key_count_for_test(Tenant::default_tenant());
         let said = Value::Object(ask(&root).unwrap()).to_string();
         assert!(
             said.contains("tenant default has 0 keys with 0 bytes, but the accounting says 1 keys with"),

@@ -8,17 +8,17 @@ use serde_json::{Value, json};
 use crate::key::Tenant;
 use crate::printable;
 use crate::scope::Generation;
-use crate::store::Eviction;
+use crate::store::EvictedKeyEvent;
 use crate::store::counters::Reason;
 
 /// The most unread bytes that are kept for one reader. Beyond that, its oldest events are dropped and counted.
-const MOST_UNREAD_BYTES: usize = 1 << 20;
+const MAX_UNREAD_EVENT_BYTES: usize = 1 << 20;
 
 fn to_json_line(object: &Value) -> Arc<[u8]> {
     printable::lines(&format!("{object}\n")).as_bytes().into()
 }
 
-pub(crate) fn eviction_line(Eviction { tenant, key, reason, .. }: &Eviction) -> Arc<[u8]> {
+pub(crate) fn eviction_line(EvictedKeyEvent { tenant, key, reason, .. }: &EvictedKeyEvent) -> Arc<[u8]> {
     let key = key.as_bytes();
     let mut object = json!({
         "event": if *reason == Reason::Expired { "expired" } else { "evicted" },
@@ -58,12 +58,12 @@ impl UnreadEvents {
     pub(crate) fn push(&mut self, line: Arc<[u8]>) {
         self.bytes += line.len();
         self.lines.push_back(line);
-        while self.bytes > MOST_UNREAD_BYTES && self.pop().is_some() {
+        while self.bytes > MAX_UNREAD_EVENT_BYTES && self.pop().is_some() {
             self.missed += 1;
         }
     }
 
-    pub(crate) fn count_missed(&mut self, count: u64) {
+    pub(crate) fn add_missed_count(&mut self, count: u64) {
         self.missed += count;
     }
 

@@ -77,7 +77,7 @@ impl RemovalArgument {
 
 #[cfg(any(test, feature = "fuzzing"))]
 /// (fuzzing) Returns whether `bytes` parse. If so, asserts that an answer changes neither the scope nor the tenant.
-pub(crate) fn parses(bytes: &[u8]) -> bool {
+pub(crate) fn fuzz_parse(bytes: &[u8]) -> bool {
     let Ok(call) = RemovalArgument::parse(bytes) else { return false };
     let answer = call.encode_reply(Generation(1), RequestState::Complete);
     assert!(

@@ -22,7 +22,7 @@ use crate::ledger::Request;
 use crate::scope::Scope;
 
 /// The JSON members that list the files which a removal has not deleted. The tenant `viewer` learns only of its own.
-pub(crate) fn leftover_files_reply_members(
+pub(crate) fn undeleted_files_reply_fields(
     removals: &Removals,
     request: &Request,
     viewer: Option<&Tenant>,
@@ -41,7 +41,7 @@ pub(crate) fn leftover_files_reply_members(
         format!("{DATA}/{QUARANTINE}/{}*", scope.tenant().map_or(String::new(), |it| format!("{it}.")));
     let mut quarantined = Vec::new();
     for (storage, left) in &stores {
-        if let files @ 1.. = left.quarantined_in(&scope) {
+        if let files @ 1.. = left.quarantined_file_count(&scope) {
             quarantined.push(json!({ "storage": storage, "host": left.host, "files": files, "path": path }));
         }
     }

@@ -1,7 +1,7 @@
 //! The arguments of the ioctls with which a client looks up many keys of a directory, and gets their records' descriptors.
 //!
-//! `LOOK_UP` and `BORROW` take a `struct fencefs_find` without flags. For `BORROW` the member `has_ttl` holds the number of
-//! the channel that passes the descriptors, which `CONNECT` has returned.
+//! `LOOK_UP` and `BORROW_DESCRIPTORS` take a `struct fencefs_find` without flags. For `BORROW_DESCRIPTORS` the member `has_ttl` holds the number of
+//! the channel that passes the descriptors, which `CONNECT_FD_CHANNEL` has returned.
 
 use rustix::ioctl::{Opcode, opcode};
 
@@ -11,10 +11,10 @@ use super::ioctl_argument::read_u64;
 use crate::error::{Result, invalid};
 
 pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 5);
-pub(crate) const CONNECT: Opcode = opcode::read::<u64>(IOCTL_TYPE_BYTE, 6);
-pub(crate) const BORROW: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 7);
+pub(crate) const CONNECT_FD_CHANNEL: Opcode = opcode::read::<u64>(IOCTL_TYPE_BYTE, 6);
+pub(crate) const BORROW_DESCRIPTORS: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 7);
 
-/// Parses the argument of `LOOK_UP` or `BORROW` into the names and the number of the client's channel.
+/// Parses the argument of `LOOK_UP` or `BORROW_DESCRIPTORS` into the names and the number of the client's channel.
 pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
     let batch = FindBatch::parse(bytes)?;
     if batch.is_use || batch.keys.iter().any(|name| name.is_empty() || name.contains(&b'/')) {
@@ -25,7 +25,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
 
 /// (fuzzing) Pads `bytes` to an argument. If that parses, the answer must fit into it and keep its header.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn parses(bytes: &[u8]) {
+pub(crate) fn fuzz_parse(bytes: &[u8]) {
     let mut padded = bytes.to_vec();
     padded.resize(ARGUMENT_BYTES.max(bytes.len()), 0);
     let Ok((batch, _)) = parse(&padded) else { return };

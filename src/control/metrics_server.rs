@@ -21,7 +21,7 @@ type HttpReply<'a> = (&'a str, &'a str);
 const BAD_REQUEST: HttpReply = ("400 Bad Request", "this is not a valid HTTP request\n");
 const NOT_FOUND: HttpReply = ("404 Not Found", "the metrics are at /metrics\n");
 const METHOD_NOT_ALLOWED: HttpReply = ("405 Method Not Allowed", "only GET and HEAD are supported\n");
-const ON_PROBATION_REPLY: HttpReply =
+const NOT_READY_YET_REPLY: HttpReply =
     ("503 Service Unavailable", "the daemon has not yet served for the time of --probation\n");
 const REQUEST_TOO_LONG: HttpReply = ("431 Request Header Fields Too Large", "the request is too long\n");
 
@@ -165,7 +165,7 @@ fn serve_connection(
     match parse_request(&request) {
         Ok(asked) => match text(&asked) {
             Some(text) => reply(&mut stream, ("200 OK", &text), asked.head_only),
-            None => reply(&mut stream, ON_PROBATION_REPLY, asked.head_only),
+            None => reply(&mut stream, NOT_READY_YET_REPLY, asked.head_only),
         },
         Err(refusal) => reply(&mut stream, refusal, false),
     }

@@ -22,7 +22,7 @@ use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
 use crate::scope::Scope;
 use crate::store::Store;
-use crate::store::tenants::lives::unknown;
+use crate::store::tenants::lives::unknown_tenant_error;
 
 /// The user who sends a command, and the control file through which it comes.
 #[derive(Debug, Clone)]
@@ -91,7 +91,7 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
         return Ok(());
     }
     let directory = store.tree().attr(store.tree().tenant_node(tenant)?)?;
-    let attr = directory.ok_or_else(|| unknown(tenant))?.attr;
+    let attr = directory.ok_or_else(|| unknown_tenant_error(tenant))?.attr;
     let guard = Guard { mode: attr.mode, uid: attr.uid, gid: attr.gid, acl: None };
     if asker.who.may(access::WRITE | access::SEARCH, guard) && asker.who.may_take(guard, attr.uid) {
         Ok(())

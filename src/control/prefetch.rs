@@ -23,7 +23,7 @@ pub const DEFAULT_TIME: Duration = Duration::from_secs(60);
 /// The default percentage of its time that a prefetch spends reading. It pauses for the rest.
 pub const DEFAULT_SHARE_PERCENT: u8 = 50;
 /// Most bytes of one read. The bounds are checked between reads.
-const MAX_READ_BYTES: u64 = 1 << 20;
+const MAX_BYTES_PER_READ: u64 = 1 << 20;
 /// How long a prefetch reads before it pauses. Shorter bursts would need shorter sleeps, which are inexact.
 const READ_BURST_DURATION: Duration = Duration::from_millis(10);
 
@@ -92,7 +92,7 @@ impl Prefetcher {
             stopped,
             began: now,
             burst_began: now,
-            buffer: vec![0; MAX_READ_BYTES as usize],
+            buffer: vec![0; MAX_BYTES_PER_READ as usize],
         };
         *self.tenant.lock() = store
             .records()
@@ -195,7 +195,7 @@ impl PacedReader {
         if !pause.is_zero() {
             self.burst_began = Instant::now();
         }
-        ControlFlow::Continue(MAX_READ_BYTES.min(limit_bytes - bytes))
+        ControlFlow::Continue(MAX_BYTES_PER_READ.min(limit_bytes - bytes))
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Instant;
 use serde_json::{Map, Value};
 use uuid::Uuid;
 
-use super::agent::Agent;
+use super::agent::RemovalAgent;
 use super::in_time::TimeLimitedQueryRunner;
 use super::prefetch::Prefetcher;
 use crate::config::{Coordinator, EtcdSettings, StoreSettings, limits};
@@ -26,7 +26,7 @@ use crate::ledger::{
 };
 use crate::os::kernel;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{Outline, Store, StoreRoot};
+use crate::store::{Store, StoreDirectorySummary, StoreRoot};
 
 /// An open store and its removals.
 #[derive(Debug)]
@@ -35,12 +35,12 @@ pub struct Removals {
     ledger: Arc<dyn Ledger>,
     /// The same object as `ledger`, if that is a fleet's ledger in etcd.
     pub(super) fleet: Option<Arc<EtcdLedger>>,
-    agent: Arc<Agent>,
+    agent: Arc<RemovalAgent>,
     questions: TimeLimitedQueryRunner,
     /// Kept here because a prefetch must stop before the store is closed.
     pub(super) prefetcher: Prefetcher,
     /// The latencies of FUSE requests. The mount records them, and the metrics show them.
-    pub(crate) request_times: Arc<super::request_times::RequestTimes>,
+    pub(crate) request_times: Arc<super::request_times::RequestLatencyHistograms>,
     /// How the mount serves requests. The mount sets this, and the status shows it.
     pub(crate) serving: crate::sync::Mutex<Option<Serving>>,
     /// The daemon's options for the status, each with whether tenants may see it.
@@ -79,7 +79,7 @@ impl Removals {
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
         let prepare = |store: &Arc<Store>, _: &dyn Fn()| {
-            store.stand_in_state().take_over_from_stand_in(None, &Outline::default())
+            store.stand_in_transfer().take_over_from_stand_in_store(None, &StoreDirectorySummary::default())
         };
         let removals = Removals::open_without_keeper(root, settings, coordinator, progress, prepare)?;
         removals.store.keeper().start_keeper()?;
@@ -97,7 +97,8 @@ impl Removals {
         prepare: impl FnOnce(&Arc<Store>, &dyn Fn()) -> Result<()>,
     ) -> Result<Arc<Removals>> {
         let is_in_fleet = matches!(coordinator, Coordinator::Etcd(_));
-        let of_fleet = |e: Error| if is_in_fleet && !e.is_of_disk() { e.blame_coordinator() } else { e };
+        let of_fleet =
+            |e: Error| if is_in_fleet && !e.is_of_disk() { e.marked_as_coordinator_failure() } else { e };
         let membership = match coordinator {
             Coordinator::Local => None,
             Coordinator::Etcd(settings) => {
@@ -127,10 +128,11 @@ impl Removals {
             root.storage().note_removals_before_joining(fleet.take_removals_before_joining());
         }
         ask_until_reachable(&*ledger, progress, |_| {
-            root.storage().sync_requests_and_baseline(&*ledger, &mut standing, || root.tenants_on_disk())
+            root.storage()
+                .adopt_requests_and_lowest_epochs(&*ledger, &mut standing, || root.tenants_on_disk())
         })
         .map_err(of_fleet)?;
-        let store = Store::open_without_keeper(root, settings, &standing.pending, progress)?;
+        let store = Store::open_without_background_work(root, settings, &standing.pending, progress)?;
         let catch_up = || {
             if let Some(Err(e)) =
                 fleet.as_ref().map(|fleet| close_scopes_of_pending_removals(&store, &**fleet))
@@ -144,7 +146,7 @@ impl Removals {
             ledger.leave(store.storage().identity());
             return store.lifecycle().close().and(Err(e));
         }
-        let agent = Agent::start(&store, Arc::clone(&ledger), membership, standing.acked)?;
+        let agent = RemovalAgent::start(&store, Arc::clone(&ledger), membership, standing.acked)?;
         Ok(Arc::new(Removals {
             store,
             ledger,
@@ -232,7 +234,7 @@ impl Removals {
 
     /// The number of requests that are not complete. With a tenant, only those whose scope includes that tenant count.
     pub fn pending_count(&self, tenant: Option<&Tenant>) -> usize {
-        self.agent.unfinished_count(tenant)
+        self.agent.unfinished_request_count(tenant)
     }
 
     /// Requests a removal, without waiting for the deletion. When this returns, the request is durable, none of the scope's
@@ -255,10 +257,10 @@ impl Removals {
         if !is_known {
             self.check_new_request(scope, mode)?;
         }
-        self.agent.require_ledger_lost_no_request()?;
+        self.agent.progress_unless_ledger_rolled_back()?;
         let submitted = self.ledger.submit(scope, mode, id);
         if submitted.is_err() {
-            self.agent.schedule_unfinished_reread();
+            self.agent.schedule_reload_of_requests();
         }
         let Submitted { request, fresh } = submitted?;
         if fresh {
@@ -325,11 +327,8 @@ impl Removals {
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
         let deleted = self.store().removing().deleted_record_count(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
-        if let Some(left) = self
-            .store()
-            .recovery()
-            .attached_entries_kept_by_removals()
-            .filter(|_| request.scope == Scope::Global)
+        if let Some(left) =
+            self.store().recovery().rejected_legacy_entry_count().filter(|_| request.scope == Scope::Global)
         {
             done.insert("left_alone".into(), left.into());
         }
@@ -388,7 +387,7 @@ impl Removals {
     }
 
     /// Retries the failed removals that keep one tenant from taking writes. Returns their number.
-    pub(super) fn retry_tenant(&self, tenant: &Tenant) -> usize {
+    pub(super) fn retry_removals_of_tenant(&self, tenant: &Tenant) -> usize {
         self.agent.retry_failed_removals(Some(&Scope::Tenant(tenant.clone())))
     }
 
@@ -398,7 +397,7 @@ impl Removals {
         if storage == self.store.storage().identity() {
             for (scope, closed) in self.store.removing().closed_scopes() {
                 if !pending.iter().any(|p| p.scope == scope) {
-                    let mode = self.mode_of(&scope, closed.generation)?;
+                    let mode = self.removal_mode(&scope, closed.generation)?;
                     pending.push(Pending { scope, generation: closed.generation, mode });
                 }
             }
@@ -408,7 +407,7 @@ impl Removals {
     }
 
     /// The mode of a scope's removal. A removal that this store missed has no request of its own, and is physical.
-    fn mode_of(&self, scope: &Scope, generation: Generation) -> Result<Mode> {
+    fn removal_mode(&self, scope: &Scope, generation: Generation) -> Result<Mode> {
         match self.ledger.request(&RequestName::Generation(generation)) {
             Ok(request) if request.scope == *scope => Ok(request.mode),
             Err(e) if e.kind() != Kind::NotFound => Err(e),
@@ -452,7 +451,7 @@ impl Removals {
         }
         let done = self.ledger.ack(storage, scope, generation);
         // Reread the ledger even after an error, because it may have recorded the change and lost the answer.
-        self.agent.schedule_unfinished_reread();
+        self.agent.schedule_reload_of_requests();
         done
     }
 
@@ -464,7 +463,7 @@ impl Removals {
             )));
         }
         let done = if forced { self.ledger.forget(storage) } else { self.ledger.forget_absent(storage) };
-        self.agent.schedule_unfinished_reread();
+        self.agent.schedule_reload_of_requests();
         done
     }
 
@@ -486,7 +485,7 @@ impl Removals {
     /// This store's progress with a request that is not complete, and why its last attempt failed.
     fn local_state_and_error(&self, scope: &Scope, generation: Generation) -> (RequestState, Option<String>) {
         let is_running = self.agent.has_running_attempt(scope, generation);
-        let failed = self.agent.covering_closed_scope_state(scope, generation).and_then(|state| state.failed);
+        let failed = self.agent.state_of_covering_removal(scope, generation).and_then(|state| state.failed);
         if !is_running && failed.is_some() {
             // A failure is tested first, because an applied removal can still fail at its acknowledgement.
             (RequestState::Failed, failed)
@@ -507,7 +506,7 @@ fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Resul
     store.storage().require_no_loss(ledger, &standing)?;
     store
         .storage()
-        .sync_requests_and_baseline(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
+        .adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
     for removal in &standing.pending {
         store.removing().accept_removal(removal);
     }

@@ -58,7 +58,7 @@ use super::status::{AttachedEntry, FleetHealth, ProgressByStep, Status, TenantEn
 use crate::channels::lock_file;
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::ledger::{Pending, Request, RequestState, RosterEntry, StorageStatus, Submitted, Trouble};
+use crate::ledger::{FleetStoreListing, Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
 use crate::long_step::{self, RecentlyAdvancedStep};
 use crate::os::kernel;
 use crate::store::Store;
@@ -91,9 +91,9 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     let steps = long_step::recently_advanced_steps();
     let (directories, directory_bytes) = directory_count_and_bytes(&counts);
     let names = of_store.tenants.iter().map(|tenant| tenant.name.as_str());
-    let busy = names.filter(|name| steps.iter().any(|it| it.is_for(name)));
+    let busy = names.filter(|name| steps.iter().any(|it| it.is_for_tenant(name)));
     let own_steps = |name: &str| {
-        (name.to_owned(), long_step_progress_counts(steps.iter().filter(|it| it.is_for(name)), true))
+        (name.to_owned(), long_step_progress_counts(steps.iter().filter(|it| it.is_for_tenant(name)), true))
     };
     // The lock must not be held while the rest is gathered.
     let serving = removals.serving.lock().clone();
@@ -115,7 +115,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         longest_key_bytes: of_store.longest_key_bytes,
         directories,
         directory_bytes,
-        attached: of_store.attached.map(attached_entry),
+        attached: of_store.attached.map(attached_directory_entry),
         tenants: of_store
             .tenants
             .iter()
@@ -165,7 +165,7 @@ pub(super) fn stand_in_reason(store: &Store, shows_counts: bool) -> Option<Strin
             .and(store.disk_check().disk_status().failure)
             .map(|failure| failure.cause);
     };
-    let progress = lock_file::progress_of(opening).filter(|_| shows_counts);
+    let progress = lock_file::open_or_close_progress(opening).filter(|_| shows_counts);
     let progress = progress.map(|(phase, count)| format!(" ({phase}: {count})")).unwrap_or_default();
     Some(format!("the store is being opened{progress}"))
 }
@@ -204,7 +204,7 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
     }
 }
 
-fn attached_entry(attached: AttachedStatus) -> AttachedEntry {
+fn attached_directory_entry(attached: AttachedStatus) -> AttachedEntry {
     let AttachedStatus {
         path,
         records,
@@ -301,17 +301,17 @@ fn format_utc(ms: u64) -> String {
 /// # Errors
 /// The ledger's error, if it cannot list the fleet's stores.
 pub fn named(removals: &Removals, requests: &[Request]) -> Result<Vec<Map<String, Value>>> {
-    Ok(each_with_awaited_hosts(removals, requests)?.collect())
+    Ok(requests_json_with_awaited_hosts(removals, requests)?.collect())
 }
 
 /// Like [`named`], but makes one object at a time, since an object takes ten times the memory of its text.
-pub(crate) fn each_with_awaited_hosts<'a>(
+pub(crate) fn requests_json_with_awaited_hosts<'a>(
     removals: &Removals,
     requests: &'a [Request],
 ) -> Result<impl Iterator<Item = Map<String, Value>> + use<'a>> {
     let is_any_open = requests.iter().any(|r| r.state != RequestState::Complete);
     let roster = match &removals.fleet {
-        Some(fleet) if is_any_open => fleet.roster()?,
+        Some(fleet) if is_any_open => fleet.list_stores()?,
         _ => Vec::new(),
     };
     let storages: BTreeMap<_, _> = roster.into_iter().map(|s| (s.status.storage.to_string(), s)).collect();
@@ -320,16 +320,16 @@ pub(crate) fn each_with_awaited_hosts<'a>(
 
 fn add_hosts_to_awaited_storages(
     mut object: Map<String, Value>,
-    storages: &BTreeMap<String, RosterEntry>,
+    storages: &BTreeMap<String, FleetStoreListing>,
 ) -> Map<String, Value> {
     let waits = object.get_mut("waits_for").and_then(Value::as_array_mut);
     for awaited in waits.into_iter().flatten().filter_map(Value::as_object_mut) {
         let known = awaited.get("storage").and_then(Value::as_str).and_then(|id| storages.get(id));
-        if let Some(RosterEntry { status: known, replaced_by }) = known {
+        if let Some(FleetStoreListing { status: known, replaced_by }) = known {
             awaited.insert("host".into(), json!(known.host));
             awaited.insert("state".into(), json!(known.presence.as_str()));
             awaited.insert("last_contact_ms".into(), json!(known.last_contact_ms));
-            awaited.extend(replaced_by_member(*replaced_by));
+            awaited.extend(replaced_by_json_field(*replaced_by));
         }
     }
     object
@@ -339,16 +339,16 @@ fn add_hosts_to_awaited_storages(
 pub(crate) fn fleet_file_lines(removals: &Removals) -> Result<Vec<Map<String, Value>>> {
     let Some(fleet) = &removals.fleet else { return Ok(Vec::new()) };
     let mut lines = Vec::new();
-    for entry in fleet.roster_with_watermarks()? {
+    for entry in fleet.list_stores_with_acks()? {
         let mut line = storage(&entry.status);
-        line.extend(replaced_by_member(entry.replaced_by));
+        line.extend(replaced_by_json_field(entry.replaced_by));
         lines.push(line);
     }
     Ok(lines)
 }
 
 /// The member `replaced_by`, which only a replaced storage has.
-fn replaced_by_member(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
+fn replaced_by_json_field(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
     replaced_by.map(|storage| ("replaced_by".to_owned(), json!(storage)))
 }
 
@@ -390,7 +390,7 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
         status.staged_bytes,
     );
     let help = "Bytes promised to open files of tenants that never evict, not yet counted as used.";
-    m.gauge("fencefs_granted_bytes", help, removals.store().reporter().granted_bytes());
+    m.gauge("fencefs_granted_bytes", help, removals.store().reporter().bytes_promised_to_open_files());
     let help = "Allocated bytes of deleted files that are still open.";
     m.gauge("fencefs_unlinked_bytes", help, facts.unlinked_bytes);
     m.gauge("fencefs_pinned_bytes", "Bytes of pinned values, which are never evicted.", status.pinned_bytes);

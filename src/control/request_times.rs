@@ -10,7 +10,7 @@ use super::prometheus::Metrics;
 const BUCKET_BOUNDS_MICROS: [u64; 12] =
     [25, 100, 250, 1000, 2500, 10_000, 25_000, 100_000, 250_000, 1_000_000, 2_500_000, 10_000_000];
 
-/// A kind of FUSE request. The order is that of [`NAMES`].
+/// A kind of FUSE request. The order is that of [`OPERATION_NAMES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FuseOperation {
     Lookup,
@@ -32,7 +32,7 @@ pub(crate) enum FuseOperation {
     Other,
 }
 
-const NAMES: [&str; FuseOperation::Other as usize + 1] = [
+const OPERATION_NAMES: [&str; FuseOperation::Other as usize + 1] = [
     "lookup", "getattr", "setattr", "open", "create", "read", "write", "flush", "release", "fsync", "mkdir",
     "unlink", "rmdir", "rename", "readdir", "getxattr", "other",
 ];
@@ -45,11 +45,11 @@ struct Histogram {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct RequestTimes([Histogram; NAMES.len()]);
+pub(crate) struct RequestLatencyHistograms([Histogram; OPERATION_NAMES.len()]);
 
 /// Records the time since its start when it is dropped.
 pub(crate) struct RequestTimer {
-    times: Arc<RequestTimes>,
+    times: Arc<RequestLatencyHistograms>,
     operation: FuseOperation,
     begun: Instant,
 }
@@ -60,7 +60,7 @@ impl Drop for RequestTimer {
     }
 }
 
-impl RequestTimes {
+impl RequestLatencyHistograms {
     pub(crate) fn start(self: &Arc<Self>, operation: FuseOperation) -> RequestTimer {
         RequestTimer { times: Arc::clone(self), operation, begun: Instant::now() }
     }
@@ -76,7 +76,7 @@ impl RequestTimes {
     pub(super) fn add_to(&self, metrics: &mut Metrics) {
         let help = "Time from the arrival of a request at the daemon to its answer, by operation.";
         let mut family = metrics.histograms("fencefs_request_duration_seconds", help);
-        for (name, histogram) in NAMES.into_iter().zip(&self.0) {
+        for (name, histogram) in OPERATION_NAMES.into_iter().zip(&self.0) {
             let bounds =
                 BUCKET_BOUNDS_MICROS.into_iter().map(|bound| bound as f64 / 1e6).chain([f64::INFINITY]);
             let counts = histogram.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed));
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn buckets_are_cumulative_and_include_their_bound() {
-        let times = RequestTimes::default();
+        let times = RequestLatencyHistograms::default();
         let mut metrics = Metrics::default();
         for micros in [100, 101, 20_000_000] {
             times.record(FuseOperation::Rename, Duration::from_micros(micros));

@@ -16,18 +16,18 @@ pub(crate) const RETAIN: Opcode =
     opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 10);
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct RetainBatch {
+pub(crate) struct EvictionProtectionBatch {
     /// How long the keys are to be protected from eviction. 0 ends their protection.
     pub(crate) seconds: u32,
     pub(crate) keys: Vec<Box<[u8]>>,
 }
 
-impl RetainBatch {
-    pub(crate) fn parse(bytes: &[u8]) -> Result<RetainBatch> {
+impl EvictionProtectionBatch {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<EvictionProtectionBatch> {
         let why = "the ioctl's argument must be of version 1, with at most 128 keys and `reserved` zero";
         let (count, seconds) = parse_header(require_exact_size::<ARGUMENT_BYTES>(bytes)?, MAX_KEYS)
             .ok_or_else(|| invalid(why))?;
-        Ok(RetainBatch { seconds, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
+        Ok(EvictionProtectionBatch { seconds, keys: parse_names(&bytes[KEYS_OFFSET..], count)? })
     }
 
     /// The start of the argument as the program gets it back, with 0 or an errno for each key. The rest stays as it is.
@@ -52,8 +52,11 @@ mod tests {
     #[test]
     fn an_answer_changes_only_the_results() {
         let bytes = argument([1, 2, 60, 0], b"a\0b/c\0d\0");
-        let batch = RetainBatch::parse(&bytes).unwrap();
-        assert_eq!(batch, RetainBatch { seconds: 60, keys: vec![(*b"a").into(), (*b"b/c").into()] });
+        let batch = EvictionProtectionBatch::parse(&bytes).unwrap();
+        assert_eq!(
+            batch,
+            EvictionProtectionBatch { seconds: 60, keys: vec![(*b"a").into(), (*b"b/c").into()] }
+        );
         assert_eq!(batch.encode_reply([0, 5].into_iter()), [&bytes[..20], &5i32.to_ne_bytes()].concat());
     }
 
@@ -66,7 +69,7 @@ mod tests {
             ("no end", argument([1, 1, 0, 0], &[b'a'; ARGUMENT_BYTES])),
             ("short", argument([1, 1, 0, 0], b"a")[1..].to_vec()),
         ] {
-            assert_eq!(RetainBatch::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");
+            assert_eq!(EvictionProtectionBatch::parse(&bytes).unwrap_err().kind(), Kind::Invalid, "{why}");
         }
     }
 }

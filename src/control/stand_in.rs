@@ -134,17 +134,17 @@ pub(crate) fn look_up_treatment(
 ) -> StandInTreatment {
     let drive = disk.missing_drive();
     let (in_scan, without_drive) =
-        treatments_opening_and_driveless(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
+        treatment_when_opening_or_no_drive(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
     match drive {
         Some(_) => without_drive,
-        None if disk.is_stand_in() => in_scan,
+        None if disk.is_stand_in_store() => in_scan,
         None => StandInTreatment::Serve,
     }
 }
 
 /// Returns what a stand-in store does with a request while the real store is being opened, and what it does without the
 /// drive. Every kind of request is listed, without a wildcard.
-fn treatments_opening_and_driveless(
+fn treatment_when_opening_or_no_drive(
     asked: RequestKind<'_>,
     subject: RequestTargetKind,
     knows_epochs: bool,
@@ -207,7 +207,7 @@ fn treatments_opening_and_driveless(
 }
 
 /// The error of a command that needs the real store while a temporary stand-in serves.
-pub(super) fn needs_store_error(store: &Store) -> Error {
+pub(super) fn needs_real_store_error(store: &Store) -> Error {
     let why = match store.disk().missing_drive() {
         Some(drive) if drive.cause() != StandInCause::Drive => format!(
             "the mount serves {}; a stand-in cannot do this, so repeat it once the store serves (fencefs doctor names the cure)",

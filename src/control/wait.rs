@@ -24,7 +24,7 @@ pub(super) fn removal_state_reply(
 ) -> Result<Map<String, Value>> {
     let mut reply = report::named(removals, std::slice::from_ref(request))?.remove(0);
     reply.extend(removals.done_here(request));
-    reply.extend(leftovers::leftover_files_reply_members(removals, request, viewer)?);
+    reply.extend(leftovers::undeleted_files_reply_fields(removals, request, viewer)?);
     Ok(reply)
 }
 
@@ -124,7 +124,7 @@ impl RemovalWait {
         Error::new(Kind::Coordinator(errno), message)
     }
 
-    pub(super) fn latest_reply_members(&self) -> Map<String, Value> {
+    pub(super) fn latest_reply_fields(&self) -> Map<String, Value> {
         self.latest.lock().members.clone()
     }
 }

@@ -33,7 +33,7 @@ const READ_CHUNK_BYTES: u64 = 256 << 10;
 
 /// A special value of [`TenantPart::shards`], which means that a removal has hidden the tenant's keys. Such a tenant has no
 /// entries in the checkpoint, and its counts of keys and bytes say how much the removal has yet to delete.
-pub(crate) const REMOVED_TENANT_SHARD_COUNT: u32 = u32::MAX;
+pub(crate) const SHARD_COUNT_MEANING_REMOVED: u32 = u32::MAX;
 
 /// Identifies the store, and the state of that store, that a checkpoint belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -209,7 +209,7 @@ fn encode_file_handle(out: &mut Vec<u8>, handle: &[u8]) {
 }
 
 fn decode_file_handle<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8]> {
-    let [length] = array(rest)?;
+    let [length] = take_array(rest)?;
     take(rest, length.into())
 }
 
@@ -228,29 +228,30 @@ pub struct Checkpoint<'a> {
     rest: &'a [u8],
 }
 
-fn corrupt(what: &'static str) -> Error {
+fn corrupt_error(what: &'static str) -> Error {
     Error::new(Kind::Corrupt, what)
 }
 
 fn take<'a>(rest: &mut &'a [u8], n: usize) -> Result<&'a [u8]> {
-    rest.split_off(..n).ok_or_else(|| corrupt("it is truncated"))
+    rest.split_off(..n).ok_or_else(|| corrupt_error("it is truncated"))
 }
 
-fn array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
-    take(rest, N)?.try_into().map_err(|_| corrupt("it is truncated"))
+fn take_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N]> {
+    take(rest, N)?.try_into().map_err(|_| corrupt_error("it is truncated"))
 }
 
 fn decode_u32(rest: &mut &[u8]) -> Result<u32> {
-    array(rest).map(u32::from_le_bytes)
+    take_array(rest).map(u32::from_le_bytes)
 }
 
 fn decode_u64(rest: &mut &[u8]) -> Result<u64> {
-    array(rest).map(u64::from_le_bytes)
+    take_array(rest).map(u64::from_le_bytes)
 }
 
 fn decode_tenant(rest: &mut &[u8]) -> Result<TenantPart> {
-    let [length] = array(rest)?;
-    let tenant = Tenant::new(take(rest, length.into())?).map_err(|_| corrupt("it names no valid tenant"))?;
+    let [length] = take_array(rest)?;
+    let tenant =
+        Tenant::new(take(rest, length.into())?).map_err(|_| corrupt_error("it names no valid tenant"))?;
     let epoch = Epoch(decode_u64(rest)?);
     let shards = decode_u32(rest)?;
     Ok(TenantPart { tenant, epoch, shards, keys: decode_u64(rest)?, bytes: decode_u64(rest)? })
@@ -260,20 +261,20 @@ fn decode_directory(rest: &mut &[u8], recorded: bool) -> Result<DirectoryPart> {
     let [mode, uid, gid] = [decode_u32(rest)?, decode_u32(rest)?, decode_u32(rest)?];
     let mut times = [(0, 0); 3];
     for time in &mut times {
-        *time = (array(rest).map(i64::from_le_bytes)?, decode_u32(rest)?);
+        *time = (take_array(rest).map(i64::from_le_bytes)?, decode_u32(rest)?);
         if time.1 >= 1_000_000_000 {
-            return Err(corrupt("it has an invalid timestamp"));
+            return Err(corrupt_error("it has an invalid timestamp"));
         }
     }
     if mode & !0o7777 != 0 {
-        return Err(corrupt("it has an invalid mode"));
+        return Err(corrupt_error("it has an invalid mode"));
     }
     Ok(DirectoryPart { recorded, mode, uid, gid, times })
 }
 
 /// The state for decoding entries: the numbers of the directories so far, against which each parent is checked.
 #[derive(Debug, Clone)]
-struct DecodedDirectoryNumbers {
+struct EntryDecoderState {
     /// Whether this version of the format has a file handle for each value.
     handles: bool,
     /// The numbers of each tenant's hidden directory for keys that are no valid paths. Names there are whole keys.
@@ -281,23 +282,20 @@ struct DecodedDirectoryNumbers {
     count: u32,
 }
 
-impl DecodedDirectoryNumbers {
-    fn new(tenants: &[TenantPart], handles: bool) -> DecodedDirectoryNumbers {
+impl EntryDecoderState {
+    fn new(tenants: &[TenantPart], handles: bool) -> EntryDecoderState {
         let n = tenants.len() as u32;
-        DecodedDirectoryNumbers { handles, pathless_dirs: n..n.saturating_mul(2), count: n.saturating_mul(2) }
+        EntryDecoderState { handles, pathless_dirs: n..n.saturating_mul(2), count: n.saturating_mul(2) }
     }
 }
 
-fn decode_entry<'a>(
-    rest: &mut &'a [u8],
-    directories: &mut DecodedDirectoryNumbers,
-) -> Result<CheckpointEntry<'a>> {
+fn decode_entry<'a>(rest: &mut &'a [u8], directories: &mut EntryDecoderState) -> Result<CheckpointEntry<'a>> {
     let entry @ CheckpointEntry { parent, name, .. } = decode_entry_without_name_check(rest, directories)?;
     let is_whole_key = directories.pathless_dirs.contains(&parent) && entry.directory.is_none();
     // A search that does not stop early compiles to vector instructions.
     let has_separator = name.iter().fold(false, |found, byte| found | matches!(byte, 0 | b'/'));
     if (has_separator || matches!(name, b"" | b"." | b"..")) && !is_whole_key {
-        return Err(corrupt("one of its entries has an invalid name"));
+        return Err(corrupt_error("one of its entries has an invalid name"));
     }
     Ok(entry)
 }
@@ -306,36 +304,36 @@ fn decode_entry<'a>(
 #[inline]
 fn decode_entry_without_name_check<'a>(
     rest: &mut &'a [u8],
-    directories: &mut DecodedDirectoryNumbers,
+    directories: &mut EntryDecoderState,
 ) -> Result<CheckpointEntry<'a>> {
     let parent = decode_u32(rest)?;
     if parent >= directories.count {
-        return Err(corrupt("one of its entries has no parent directory"));
+        return Err(corrupt_error("one of its entries has no parent directory"));
     }
-    let [kind, flags] = array(rest)?;
-    let kind =
-        RecordKind::from_number(kind).ok_or_else(|| corrupt("one of its entries is of an unknown kind"))?;
+    let [kind, flags] = take_array(rest)?;
+    let kind = RecordKind::from_number(kind)
+        .ok_or_else(|| corrupt_error("one of its entries is of an unknown kind"))?;
     let is_dir = kind == RecordKind::Directory;
     let known_flags = PINNED | if is_dir { DIRECTORY_HAS_RECORD_FLAG } else { CHECKSUM_UNVERIFIED_FLAG };
     if flags & !known_flags != 0 {
-        return Err(corrupt("one of its entries has unknown flags"));
+        return Err(corrupt_error("one of its entries has unknown flags"));
     }
-    let length = array(rest).map(u16::from_le_bytes)?;
+    let length = take_array(rest).map(u16::from_le_bytes)?;
     let blocks = decode_u64(rest)?;
     let cookie = decode_u64(rest)?;
     let (directory, heat, handle) = if is_dir {
         (Some(decode_directory(rest, flags & DIRECTORY_HAS_RECORD_FLAG != 0)?), 0, &[][..])
     } else {
-        let [heat] = array(rest)?;
+        let [heat] = take_array(rest)?;
         (None, heat, if directories.handles { decode_file_handle(rest)? } else { &[] })
     };
     let name = take(rest, length.into())?;
     if blocks > u64::MAX / 512 / (1 << 20) {
-        return Err(corrupt("one of its entries has an impossible size"));
+        return Err(corrupt_error("one of its entries has an impossible size"));
     }
     if is_dir {
         let count = directories.count.checked_add(1);
-        directories.count = count.ok_or_else(|| corrupt("it has too many directories"))?;
+        directories.count = count.ok_or_else(|| corrupt_error("it has too many directories"))?;
     }
     let pinned = flags & PINNED != 0;
     Ok(CheckpointEntry { parent, name, kind, pinned, blocks, cookie, heat, handle, directory })
@@ -343,7 +341,7 @@ fn decode_entry_without_name_check<'a>(
 
 /// What precedes a checkpoint's entries.
 #[derive(Debug)]
-pub(crate) struct Preface {
+pub(crate) struct CheckpointPreface {
     pub(crate) head: Head,
     /// The handle of the data directory.
     pub(crate) data: Vec<u8>,
@@ -353,22 +351,26 @@ pub(crate) struct Preface {
 }
 
 /// Decodes what precedes the tenants. Also returns the handle of the data directory, and the number of tenants.
-fn decode_preface<'a>(rest: &mut &'a [u8]) -> Result<(Preface, &'a [u8], u32)> {
+fn decode_preface<'a>(rest: &mut &'a [u8]) -> Result<(CheckpointPreface, &'a [u8], u32)> {
     let handles = match take(rest, MAGIC.len())? {
         magic if magic == MAGIC => true,
         magic if magic == MAGIC_WITHOUT_FILE_HANDLES => false,
-        _ => return Err(corrupt("it is of an unknown version")),
+        _ => return Err(corrupt_error("it is of an unknown version")),
     };
     let head = Head {
-        storage_id: Uuid::from_bytes(array(rest)?),
+        storage_id: Uuid::from_bytes(take_array(rest)?),
         superblock: decode_u64(rest)?,
         applied: decode_u64(rest)?,
-        stop: u128::from_le_bytes(array(rest)?),
+        stop: u128::from_le_bytes(take_array(rest)?),
     };
     let data = if handles { decode_file_handle(rest)? } else { &[] };
     let tenants = decode_u32(rest)?;
     let entries = decode_u64(rest)?;
-    Ok((Preface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles }, data, tenants))
+    Ok((
+        CheckpointPreface { head, data: data.to_vec(), tenants: Vec::new(), entries, handles },
+        data,
+        tenants,
+    ))
 }
 
 /// A sliding window over the file, which holds the part that is being decoded.
@@ -409,9 +411,9 @@ impl<R: Read> FileWindow<R> {
 
 /// Reads a checkpoint in pieces. Nothing of it may be trusted before [`Reader::verify_trailing_checksum`] has succeeded.
 pub(crate) struct Reader<R> {
-    pub(crate) preface: Preface,
+    pub(crate) preface: CheckpointPreface,
     window: FileWindow<R>,
-    directories: DecodedDirectoryNumbers,
+    directories: EntryDecoderState,
     entries_left: u64,
 }
 
@@ -419,7 +421,7 @@ pub(crate) struct Reader<R> {
 pub(crate) struct EncodedEntryBatch {
     bytes: Vec<u8>,
     entries: usize,
-    directories: DecodedDirectoryNumbers,
+    directories: EntryDecoderState,
 }
 
 impl<R: Read> Reader<R> {
@@ -433,7 +435,7 @@ impl<R: Read> Reader<R> {
         for _ in 0..tenants {
             preface.tenants.push(window.decode_next_item(decode_tenant)?.0);
         }
-        let directories = DecodedDirectoryNumbers::new(&preface.tenants, preface.handles);
+        let directories = EntryDecoderState::new(&preface.tenants, preface.handles);
         Ok(Reader { entries_left: preface.entries, preface, window, directories })
     }
 
@@ -466,7 +468,7 @@ impl<R: Read> Reader<R> {
         if self.window.bytes == self.window.sum.digest_bytes() {
             Ok(())
         } else {
-            Err(corrupt("its checksum is wrong"))
+            Err(corrupt_error("its checksum is wrong"))
         }
     }
 }
@@ -487,26 +489,26 @@ impl EncodedEntryBatch {
 impl<'a> Checkpoint<'a> {
     /// Decodes and validates a whole file. Anything that [`Writer::seal`] could not have made is [`Kind::Corrupt`].
     pub fn decode(bytes: &'a [u8]) -> Result<Checkpoint<'a>> {
-        let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| corrupt("it is truncated"))?;
+        let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or_else(|| corrupt_error("it is truncated"))?;
         let (body, mut sum) = bytes.split_at(body);
         if decode_u64(&mut sum)? != xxh3_64(body) {
-            return Err(corrupt("its checksum is wrong"));
+            return Err(corrupt_error("its checksum is wrong"));
         }
         let mut rest = body;
-        let (Preface { head, entries, handles, .. }, data, tenants) = decode_preface(&mut rest)?;
+        let (CheckpointPreface { head, entries, handles, .. }, data, tenants) = decode_preface(&mut rest)?;
         let tenants: Vec<_> = (0..tenants).map(|_| decode_tenant(&mut rest)).collect::<Result<_>>()?;
         let found = Checkpoint { head, data, tenants, entries, handles, rest };
-        let mut directories = DecodedDirectoryNumbers::new(&found.tenants, handles);
+        let mut directories = EntryDecoderState::new(&found.tenants, handles);
         for _ in 0..entries {
             decode_entry(&mut rest, &mut directories)?;
         }
-        if rest.is_empty() { Ok(found) } else { Err(corrupt("it has bytes left over")) }
+        if rest.is_empty() { Ok(found) } else { Err(corrupt_error("it has bytes left over")) }
     }
 
     /// The entries, in their order.
     pub fn entries(&self) -> impl Iterator<Item = Result<CheckpointEntry<'a>>> + use<'a> {
         let mut rest = self.rest;
-        let mut directories = DecodedDirectoryNumbers::new(&self.tenants, self.handles);
+        let mut directories = EntryDecoderState::new(&self.tenants, self.handles);
         (0..self.entries).map(move |_| decode_entry(&mut rest, &mut directories))
     }
 }

@@ -20,11 +20,11 @@ pub const PROVEN: &str = "proven";
 /// The index as of the last clean stop. A start uses it once, and only if the data directory has that stop's random mark.
 pub const CHECKPOINT: &str = "checkpoint";
 /// The file beside the checkpoint that lists the keys that are protected from eviction until a deadline.
-pub(crate) const RETAINED_KEYS_FILE: &str = "retentions";
+pub(crate) const RETENTION_DEADLINES_FILE: &str = "retentions";
 /// The files that programs have open: a hint for the next daemon.
 pub(crate) const OPEN_FILES_HINT_FILE: &str = "open-files";
 /// A file with the tenants and their upper directories. A temporary store shows them while this store cannot serve.
-pub(crate) const STAND_IN_DIRECTORY_HINT_FILE: &str = "outline";
+pub(crate) const DIRECTORY_SKELETON_FILE: &str = "outline";
 /// The keys that programs wrote or unlinked while the store was being opened. Their stored values are outdated.
 pub(crate) const SUPERSEDED_KEYS_FILE: &str = "superseded";
 /// Holds the path of the Mooncake directory that is served in place, so that removals pending at a start clear it too.

@@ -20,9 +20,10 @@ pub const VERSION: u8 = 1;
 const EDITED_IN_PLACE_FLAG: u8 = 1;
 const PINNED: u8 = 2;
 const HAS_CHECKSUM_FLAG: u8 = 4;
-const HAS_ORIGIN_FLAG: u8 = 8;
+const HAS_KEY_BEFORE_RENAME_FLAG: u8 = 8;
 const SYNCED_FLAG: u8 = 16;
-const KNOWN_FLAGS: u8 = EDITED_IN_PLACE_FLAG | PINNED | HAS_CHECKSUM_FLAG | HAS_ORIGIN_FLAG | SYNCED_FLAG;
+const KNOWN_FLAGS: u8 =
+    EDITED_IN_PLACE_FLAG | PINNED | HAS_CHECKSUM_FLAG | HAS_KEY_BEFORE_RENAME_FLAG | SYNCED_FLAG;
 const HEAD_BYTES: usize = 4 + 8 + 8;
 
 /// The length of a tenant's longest key that fits in an attribute of `attribute_bytes`, without a checksum or former key.
@@ -70,7 +71,7 @@ impl Record {
                 | flag(self.pinned, PINNED)
                 | flag(self.synced, SYNCED_FLAG)
                 | flag(self.checksum.is_some(), HAS_CHECKSUM_FLAG)
-                | flag(self.origin.is_some(), HAS_ORIGIN_FLAG),
+                | flag(self.origin.is_some(), HAS_KEY_BEFORE_RENAME_FLAG),
         );
         out.push(self.kind as u8);
         out.push(tenant.len() as u8);
@@ -120,7 +121,7 @@ impl Record {
             return Err(bad("record metadata lacks the NUL after its tenant"));
         }
         let key = Key::new(take(key_bytes)?).map_err(|_| bad("record metadata has no valid key"))?;
-        let origin = if flags & HAS_ORIGIN_FLAG != 0 {
+        let origin = if flags & HAS_KEY_BEFORE_RENAME_FLAG != 0 {
             Some(Key::new(rest).map_err(|_| bad("record metadata has no valid origin"))?)
         } else if rest.is_empty() {
             None

@@ -14,7 +14,7 @@ use fuser::ReplyXattr;
 use crate::fuse::publisher::ValuePublisher;
 use crate::store::keeper::BackgroundKeeper;
 use crate::store::write_watch::WriteWatch;
-use crate::tables::census::{Census, RowCountsByTable};
+use crate::tables::census::{Census, LengthsByFieldPath};
 use crate::workers::Workers;
 
 /// Reading this attribute blocks until the mount is at rest. Every inode has it, and its value is empty.
@@ -23,8 +23,8 @@ pub(super) const WAIT_FOR_IDLE_XATTR: &str = "user.fencefs.at_rest";
 /// An extended attribute of every inode, for tests. Its value is the number of rows in each daemon table, as JSON.
 pub(super) const TABLE_ROW_COUNTS_XATTR: &str = "user.fencefs.tables";
 
-const REST_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(1);
+const WAIT_FOR_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The thread that samples written files takes one step with a discarded value in each round: it refuses its writes,
 /// revokes its descriptors, truncates it, and counts it anew.
 const WRITE_WATCH_ROUNDS_TO_AWAIT: usize = 4;
@@ -74,7 +74,7 @@ pub(super) fn reply_once_mount_is_idle(
 
 /// Answers with the value of [`TABLE_ROW_COUNTS_XATTR`].
 pub(super) fn reply_with_table_row_counts(root: &impl Census, size: u32, reply: ReplyXattr) {
-    let mut sizes = RowCountsByTable::new();
+    let mut sizes = LengthsByFieldPath::new();
     root.count_rows("fs", &mut sizes);
     let json = serde_json::to_vec(&sizes).unwrap_or_default();
     match size {
@@ -90,12 +90,12 @@ fn wait_until_mount_is_idle(
     workers: &Workers,
     publisher: &Arc<ValuePublisher>,
 ) -> bool {
-    let deadline = Instant::now() + REST_TIMEOUT;
+    let deadline = Instant::now() + WAIT_FOR_IDLE_TIMEOUT;
     if !wait_until_all_threads_sleep(deadline) {
         return false;
     }
     publisher.publish_all_deferred();
-    workers.wait_for_submitted_jobs(REST_TIMEOUT);
+    workers.wait_for_submitted_jobs(WAIT_FOR_IDLE_TIMEOUT);
     for _ in 0..WRITE_WATCH_ROUNDS_TO_AWAIT {
         watch.sample_writes();
         if !wait_until_all_threads_sleep(deadline) {
@@ -113,7 +113,7 @@ fn wait_until_all_threads_sleep(deadline: Instant) -> bool {
         if first.is_some() && first == sleep_counts_if_all_threads_sleep() {
             return true;
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(IDLE_POLL_INTERVAL);
     }
     false
 }

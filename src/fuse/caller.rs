@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use lru::LruCache;
 
-use super::writes::ticket::{RetriedCallKind, RouteToInode};
+use super::writes::ticket::{RetriedCallKind, RetryRouteToInode};
 use crate::config::limits;
 use crate::os::idmap::{self, ContainerMountNamespace, UNKNOWN_ID};
-use crate::os::process::{self, ClosingThread, OpenStatmFile, Process, ThreadInfo};
+use crate::os::process::{self, FileClosingThread, OpenStatmFile, Process, ThreadInfo};
 use crate::store::Opener;
 use crate::sync::Mutex;
 
@@ -24,7 +24,7 @@ pub(crate) struct Caller {
     /// The kernel's unique id of the FUSE request.
     pub(crate) request: u64,
     pub(crate) call: RetriedCallKind,
-    pub(crate) arrival: RouteToInode,
+    pub(crate) arrival: RetryRouteToInode,
 }
 
 /// Says how to interpret a caller's `uid` and `gid` (`identify.rs`).
@@ -51,7 +51,7 @@ impl Caller {
             tid,
             request: 0,
             call: RetriedCallKind::Other,
-            arrival: RouteToInode::First,
+            arrival: RetryRouteToInode::First,
         }
     }
 }
@@ -103,7 +103,7 @@ impl CallerProcessCache {
         let CallerIdMapping::Withheld { .. } = who.ids else { return who.uid };
         let thread = self.cached_or_read_thread(who);
         thread.uid.unwrap_or_else(|| {
-            let uid = idmap::ids_of(who.tid).map_or(UNKNOWN_ID, |(uid, _)| uid);
+            let uid = idmap::filesystem_uid_and_gid_of(who.tid).map_or(UNKNOWN_ID, |(uid, _)| uid);
             self.remember(who, CachedThread { uid: Some(uid), ..thread });
             uid
         })
@@ -134,12 +134,12 @@ impl CallerProcessCache {
     }
 
     /// Reads whether a caller that closes a written file is exiting or killed. Its `statm` stays open for its next close.
-    pub(crate) fn closing_process_state(&self, who: Caller) -> ClosingThread {
+    pub(crate) fn closing_process_state(&self, who: Caller) -> FileClosingThread {
         let read = |statm: OpenStatmFile| Some((statm.closing_thread_state()?, statm));
         let kept = self.writers.lock().pop(&who.tid);
         let Some((closer, statm)) = kept.and_then(read).or_else(|| read(OpenStatmFile::open(who.tid)?))
         else {
-            return ClosingThread::unknown(who.tid);
+            return FileClosingThread::unknown(who.tid);
         };
         let _oldest = self.writers.lock().push(who.tid, statm);
         closer

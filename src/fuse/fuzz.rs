@@ -15,8 +15,8 @@ pub fn acl(bytes: &[u8]) {
 
 /// Fuzzes the parsers of ioctl arguments.
 pub fn ioctl(bytes: &[u8]) {
-    ioctl::parses(bytes);
-    crate::control::load_ioctls::parses(bytes);
+    ioctl::fuzz_parse(bytes);
+    crate::control::load_ioctls::fuzz_parse(bytes);
 }
 
 /// Fuzzes the parsers of what a daemon gets at a takeover: the connection's description and the list of inode numbers.
@@ -25,5 +25,5 @@ pub fn handed(bytes: &[u8]) {
     if let Ok(handed) = text.parse::<ConnectionInfo>() {
         assert_eq!(handed.to_string().parse::<ConnectionInfo>().expect("it was made here"), handed);
     }
-    places::check_round_trip(text);
+    places::check_journal_round_trip(text);
 }

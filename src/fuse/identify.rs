@@ -62,7 +62,7 @@ impl Caller {
     /// Returns the caller with its user and group on the host. This is safe to call while serving a close.
     pub(in crate::fuse) fn with_host_ids(self) -> Caller {
         let CallerIdMapping::Withheld { .. } = self.ids else { return self };
-        let (uid, gid) = idmap::ids_of(self.tid).unwrap_or((UNKNOWN_ID, UNKNOWN_ID));
+        let (uid, gid) = idmap::filesystem_uid_and_gid_of(self.tid).unwrap_or((UNKNOWN_ID, UNKNOWN_ID));
         Caller { uid, gid, ids: CallerIdMapping::OfHost, ..self }
     }
 

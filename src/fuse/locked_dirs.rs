@@ -29,7 +29,7 @@ use fuser::INodeNo;
 use super::caller::Caller;
 use super::inodes::InodeNumberMap;
 use super::writes::ticket::RetriedCallKind;
-use crate::store::{NameChangePrework, NodeId};
+use crate::store::{NodeId, WorkBeforeMkdirOrRename};
 use crate::sync::Mutex;
 
 /// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
@@ -47,14 +47,14 @@ pub(super) struct DirectoryLockingRequest {
     pub(super) call: RetriedCallKind,
 }
 
-pub(super) enum RequestHoldCause {
+pub(super) enum RequestWaitCause {
     /// A removal is under way, and blocks changes in this directory's tenant.
     Fence(INodeNo),
-    Backlog(NameChangePrework),
+    Backlog(WorkBeforeMkdirOrRename),
 }
 
 pub(super) enum EstaleRetryStage {
-    Sent(RequestHoldCause),
+    Sent(RequestWaitCause),
     /// The request got ESTALE because the mount is being handed to another daemon. Its retry will wait for that.
     SentFromGate,
     /// The retry has waited for all of `--fence-wait`.
@@ -137,7 +137,7 @@ impl DirectoryLockRetryTracker {
     }
 
     /// How long this daemon has been tracking retries.
-    pub(super) fn age(&self) -> Duration {
+    pub(super) fn time_since_creation(&self) -> Duration {
         self.begun.elapsed()
     }
 }

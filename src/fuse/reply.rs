@@ -53,8 +53,8 @@ answers! {
     fuser::ReplyData, Vec<u8>: |reply, data| reply.data(&data);
     fuser::ReplyData, AlignedBuffer: |reply, data| reply.data(&data);
     fuser::ReplyData, Cow<'_, [u8]>: |reply, data| reply.data(&data);
-    fuser::ReplyEntry, TimedAttr: |reply, found| reply.entry(&found.ttl, &found.attr, Generation(0));
-    fuser::ReplyAttr, TimedAttr: |reply, found| reply.attr(&found.ttl, &found.attr);
+    fuser::ReplyEntry, AttrWithTtl: |reply, found| reply.entry(&found.ttl, &found.attr, Generation(0));
+    fuser::ReplyAttr, AttrWithTtl: |reply, found| reply.attr(&found.ttl, &found.attr);
     fuser::ReplyWrite, u32: |reply, bytes| reply.written(bytes);
     fuser::ReplyLseek, u64: |reply, offset| reply.offset(offset as i64);
     fuser::ReplyIoctl, Vec<u8>: |reply, argument| reply.ioctl(0, &argument);
@@ -62,14 +62,14 @@ answers! {
 
 /// Attributes, and how long the kernel may cache them and the entry that led to them.
 #[derive(Clone, Copy)]
-pub(crate) struct TimedAttr {
+pub(crate) struct AttrWithTtl {
     pub(crate) attr: FileAttr,
     pub(crate) ttl: Duration,
 }
 
-impl TimedAttr {
-    pub(crate) fn uncached(attr: FileAttr) -> TimedAttr {
-        TimedAttr { attr, ttl: Duration::ZERO }
+impl AttrWithTtl {
+    pub(crate) fn uncached(attr: FileAttr) -> AttrWithTtl {
+        AttrWithTtl { attr, ttl: Duration::ZERO }
     }
 
     /// Whether this is a negative entry, which says that the name does not exist.
@@ -77,8 +77,8 @@ impl TimedAttr {
         self.attr.ino == INodeNo(0)
     }
 
-    pub(crate) fn with_ttl_capped(self, ttl: Duration) -> TimedAttr {
-        TimedAttr { ttl: self.ttl.min(ttl), ..self }
+    pub(crate) fn with_ttl_capped(self, ttl: Duration) -> AttrWithTtl {
+        AttrWithTtl { ttl: self.ttl.min(ttl), ..self }
     }
 }
 
@@ -119,7 +119,7 @@ pub(in crate::fuse) fn attr_with_current_times(ino: INodeNo, kind: FileType, att
     }
 }
 
-pub(in crate::fuse) fn kind_of(kind: RecordKind) -> FileType {
+pub(in crate::fuse) fn fuse_file_type_of(kind: RecordKind) -> FileType {
     match kind {
         RecordKind::File => FileType::RegularFile,
         RecordKind::Symlink => FileType::Symlink,

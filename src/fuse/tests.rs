@@ -11,7 +11,7 @@ use super::file_io::FileIo;
 use super::inodes::InodeNumberMap;
 use super::mount::TestFs;
 use super::scheduler::schedule::SchedulingPlan;
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::config::{Coordinator, MountSettings, StoreSettings};
 use crate::control::removals::Removals;
 use crate::error::Result;
@@ -44,7 +44,7 @@ fn who_waits_for_the_disk_holds_up_nobody() {
     let tell =
         |_: &Arc<FileIo>, reply: mpsc::Sender<&str>, done: Result<_>| reply.send(done.unwrap()).unwrap();
     let cold = move |_: &Arc<FileIo>, _: &_| {
-        may_wait()?;
+        require_waiting_allowed()?;
         assert!(read.lock().recv().is_err());
         Ok("cold")
     };

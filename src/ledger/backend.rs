@@ -23,7 +23,7 @@ use redb::{BackendError, StorageBackend};
 use rustix::fs::{Advice, FallocateFlags};
 use rustix::io::Errno;
 
-use super::commit_slot::{HEADER_BYTES, point_flags_at_newest_commit};
+use super::commit_slot::{HEADER_BYTES, make_redb_pick_newest_commit};
 use crate::error::Result;
 
 /// Preallocated on top of twice the file's length, since redb halves a small file between commits, then grows it twice.
@@ -32,15 +32,16 @@ const BLOCK_BYTES: u64 = 4096;
 /// The number of fallocate(2) calls into which a preallocation is divided.
 const FALLOCATE_CALLS_PER_PREALLOCATION: u64 = 32;
 /// The most bytes that [`read_ahead`] asks the disk for. A ledger with a full history is smaller.
-const MOST_READ_AHEAD_BYTES: u64 = 64 << 20;
+const MAX_READ_AHEAD_TOTAL_BYTES: u64 = 64 << 20;
 /// The size of one read-ahead request. The kernel cuts a request to its read-ahead window, which is rarely smaller.
-const READ_AHEAD_BYTES: NonZeroU64 = NonZeroU64::new(128 << 10).unwrap();
+const READ_AHEAD_CHUNK_BYTES: NonZeroU64 = NonZeroU64::new(128 << 10).unwrap();
 
 /// Asks the disk for the whole file at once. redb checks each page at an open, one after another, while clients wait.
 pub(super) fn read_ahead(file: &File) {
-    let length = file.metadata().map_or(0, |found| found.len()).min(MOST_READ_AHEAD_BYTES);
-    for offset in (0..length).step_by(READ_AHEAD_BYTES.get() as usize) {
-        if let Err(errno) = rustix::fs::fadvise(file, offset, Some(READ_AHEAD_BYTES), Advice::WillNeed) {
+    let length = file.metadata().map_or(0, |found| found.len()).min(MAX_READ_AHEAD_TOTAL_BYTES);
+    for offset in (0..length).step_by(READ_AHEAD_CHUNK_BYTES.get() as usize) {
+        if let Err(errno) = rustix::fs::fadvise(file, offset, Some(READ_AHEAD_CHUNK_BYTES), Advice::WillNeed)
+        {
             return log::debug!("cannot read the ledger's file ahead: {errno}");
         }
     }
@@ -135,7 +136,7 @@ impl StorageBackend for PreallocatingRedbFile {
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, offset)?;
         if offset == 0 && out.len() >= HEADER_BYTES {
-            point_flags_at_newest_commit(out);
+            make_redb_pick_newest_commit(out);
         }
         Ok(())
     }

@@ -50,7 +50,7 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    pub(crate) fn of(&self, tenant: &Tenant) -> Generation {
+    pub(crate) fn lowest_epoch_of(&self, tenant: &Tenant) -> Generation {
         self.named.get(tenant).copied().unwrap_or(self.generation)
     }
 
@@ -59,7 +59,7 @@ impl Baseline {
         let own_names = self.named.keys().filter(|_| self.generation > other.generation);
         let mut named = BTreeMap::new();
         for tenant in other.named.keys().chain(own_names) {
-            named.insert(tenant.clone(), self.of(tenant).max(other.of(tenant)));
+            named.insert(tenant.clone(), self.lowest_epoch_of(tenant).max(other.lowest_epoch_of(tenant)));
         }
         Baseline { generation: self.generation.max(other.generation), named }
     }

@@ -130,19 +130,19 @@ impl StorageFile {
                 let before = table.insert("bumped", text.as_str())?.map(|before| before.value().to_owned());
                 is_bumped = before.is_some_and(|before| before != text);
                 if is_bumped {
-                    last_requests::forget_after_bump(tx)?;
+                    last_requests::clear_last_requests_after_bump(tx)?;
                 }
             }
             // This row shows that the store has been in use, so that a start is refused if the store's data is missing.
             let mut storages = tx.open_table(tables::STORAGES)?;
-            if tables::member(&storages, self.database().storage())?.is_none() {
+            if tables::read_registration(&storages, self.database().storage())?.is_none() {
                 let member = Member { token: Uuid::nil(), retired: false };
                 storages.insert(self.database().storage().as_u128(), row::to_text(&member).as_str())?;
             }
             Ok(WriteOutcome::Changed(is_bumped))
         })?;
         if is_bumped {
-            self.last_requests().retain(|_, (_, mark)| *mark == last_requests::MISSED_REMOVAL_MARK);
+            self.last_requests().retain(|_, (_, mark)| *mark == last_requests::MISSED_REMOVAL_NONCE);
         }
         Ok(())
     }
@@ -157,11 +157,15 @@ impl StorageFile {
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(()),
             standing => standing?,
         };
-        self.require_up_to_date(ledger, &standing)
+        self.require_ledger_not_rolled_back(ledger, &standing)
     }
 
     /// Refuses a ledger that lacks a request or a generation which this storage knows.
-    pub(super) fn require_up_to_date(&self, ledger: &dyn Ledger, standing: &StorageProgress) -> Result<()> {
+    pub(super) fn require_ledger_not_rolled_back(
+        &self,
+        ledger: &dyn Ledger,
+        standing: &StorageProgress,
+    ) -> Result<()> {
         self.require_no_loss(ledger, standing)?;
         let known = self.highest_known_generation()?;
         if standing.highest < known {

@@ -11,16 +11,16 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 pub(super) const HEADER_BYTES: usize = 320;
 
 const FLAGS_OFFSET: usize = 9;
-const SECOND_IS_PRIMARY: u8 = 1;
+const SECOND_SLOT_IS_PRIMARY_FLAG: u8 = 1;
 const TWO_PHASE_COMMIT: u8 = 4;
 const SLOT_OFFSETS: [usize; 2] = [64, 192];
 /// The positions of the transaction ID and of the checksum within one of redb's commit slots.
-const TRANSACTION_ID: std::ops::Range<usize> = 104..112;
-const CHECKSUM: std::ops::Range<usize> = 112..128;
+const TRANSACTION_ID_RANGE: std::ops::Range<usize> = 104..112;
+const CHECKSUM_RANGE: std::ops::Range<usize> = 112..128;
 
 /// Edits a copy of the header so that redb chooses the newest commit, if the flags point to an older one.
-pub(super) fn point_flags_at_newest_commit(header: &mut [u8]) {
-    let primary = usize::from(header[FLAGS_OFFSET] & SECOND_IS_PRIMARY);
+pub(super) fn make_redb_pick_newest_commit(header: &mut [u8]) {
+    let primary = usize::from(header[FLAGS_OFFSET] & SECOND_SLOT_IS_PRIMARY_FLAG);
     let named = slot(header, primary);
     let other = slot(header, primary ^ 1);
     if has_valid_checksum(named) && has_valid_checksum(other) && transaction_id(other) > transaction_id(named)
@@ -30,13 +30,13 @@ pub(super) fn point_flags_at_newest_commit(header: &mut [u8]) {
 }
 
 fn slot(header: &[u8], n: usize) -> &[u8] {
-    &header[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + CHECKSUM.end]
+    &header[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + CHECKSUM_RANGE.end]
 }
 
 fn has_valid_checksum(slot: &[u8]) -> bool {
-    xxh3_128_with_seed(&slot[..CHECKSUM.start], 0).to_le_bytes() == slot[CHECKSUM]
+    xxh3_128_with_seed(&slot[..CHECKSUM_RANGE.start], 0).to_le_bytes() == slot[CHECKSUM_RANGE]
 }
 
 fn transaction_id(slot: &[u8]) -> u64 {
-    u64::from_le_bytes(slot[TRANSACTION_ID].try_into().expect("eight bytes"))
+    u64::from_le_bytes(slot[TRANSACTION_ID_RANGE].try_into().expect("eight bytes"))
 }

@@ -3,7 +3,7 @@
 use redb::TableError;
 
 use super::storage::StorageFile;
-use super::tables::{self, DELETED_COUNTS};
+use super::tables::{self, RECORDS_DELETED_BY_REMOVAL};
 use crate::error::Result;
 use crate::scope::{Generation, Scope};
 
@@ -12,7 +12,7 @@ impl StorageFile {
     /// it. `None` if the number is no longer kept.
     pub fn deleted_records(&self, scope: &Scope, generation: Generation) -> Result<Option<u64>> {
         self.database().read(|tx| {
-            let table = match tx.open_table(DELETED_COUNTS) {
+            let table = match tx.open_table(RECORDS_DELETED_BY_REMOVAL) {
                 Err(TableError::TableDoesNotExist(_)) => return Ok(None),
                 opened => opened?,
             };

@@ -8,7 +8,7 @@ use redb::ReadableTable;
 use super::baseline::Baseline;
 use super::database::WriteOutcome;
 use super::fleet::StorageProgress;
-use super::last_requests::MISSED_REMOVAL_MARK;
+use super::last_requests::MISSED_REMOVAL_NONCE;
 use super::local::LocalLedger;
 use super::request::Pending;
 use super::storage::StorageFile;
@@ -21,7 +21,7 @@ impl StorageFile {
     /// Records the pending requests of `standing` on the disk, and adopts the ledger's baseline (the lowest epoch of each
     /// tenant name). Adds to `standing` the removals that this disk has not applied although the ledger has dropped them.
     /// Returns whether the baseline was new.
-    pub(crate) fn sync_requests_and_baseline(
+    pub(crate) fn adopt_requests_and_lowest_epochs(
         &self,
         ledger: &dyn Ledger,
         standing: &mut StorageProgress,
@@ -33,12 +33,12 @@ impl StorageFile {
             let baseline = ledger.baseline()?;
             // This comes first, because recording newer requests would hide how outdated the disk is.
             self.record_missed_removals(&baseline, standing.joined_after, tenants)?;
-            self.raise_baseline(&baseline)?;
+            self.raise_epoch_baseline(&baseline)?;
             standing.baseline = standing.baseline.max(baseline.generation);
             *followed = standing.baseline_mark;
         }
         self.drop_applied_requests(standing.baseline)?;
-        self.acknowledge_dropped_markers(ledger, standing);
+        self.reacknowledge_forgotten_removals(ledger, standing);
         self.add_missed_removals(standing);
         self.note_asked(standing)?;
         Ok(is_new)
@@ -46,7 +46,7 @@ impl StorageFile {
 
     /// Takes the removals out of `standing` that this disk has applied and since forgotten, and only acknowledges them. A
     /// restored ledger asks for them again, although their tenant may have returned with new values.
-    fn acknowledge_dropped_markers(&self, ledger: &dyn Ledger, standing: &mut StorageProgress) {
+    fn reacknowledge_forgotten_removals(&self, ledger: &dyn Ledger, standing: &mut StorageProgress) {
         let is_dropped = |p: &mut Pending| {
             self.has_finished_removal(&p.scope, p.generation) && !self.covers(&p.scope, p.generation)
         };
@@ -70,7 +70,7 @@ impl StorageFile {
         }
         let mut missed = StorageProgress::default();
         for tenant in tenants()? {
-            let generation = baseline.of(&tenant);
+            let generation = baseline.lowest_epoch_of(&tenant);
             if generation > known {
                 log::warn!(
                     "this store is older than the deletion of tenant {tenant} in its fleet, and clears it"
@@ -90,7 +90,7 @@ impl StorageFile {
     pub(crate) fn add_missed_removals(&self, standing: &mut StorageProgress) {
         for (scope, (generation, mark)) in self.last_requests().iter() {
             let is_pending = |pending: &Pending| pending.scope == *scope && pending.generation >= *generation;
-            if (*generation <= standing.baseline || *mark == MISSED_REMOVAL_MARK)
+            if (*generation <= standing.baseline || *mark == MISSED_REMOVAL_NONCE)
                 && !self.covers(scope, *generation)
                 && !standing.pending.iter().any(is_pending)
             {
@@ -105,18 +105,18 @@ impl StorageFile {
         standing.pending.sort_by_key(|pending| pending.generation);
     }
 
-    /// Deletes the applied requests from the table `LAST_REQUESTS` that were missed, or whose generation is at most `last`. An
+    /// Deletes the applied requests from the table `LAST_REQUEST_BY_SCOPE` that were missed, or whose generation is at most `last`. An
     /// older release would look for them in the ledger, which no longer has them.
     fn drop_applied_requests(&self, last: Generation) -> Result<()> {
         let mut asked = self.last_requests().clone();
         asked.retain(|scope, (generation, mark)| {
-            (*generation <= last || *mark == MISSED_REMOVAL_MARK) && self.covers(scope, *generation)
+            (*generation <= last || *mark == MISSED_REMOVAL_NONCE) && self.covers(scope, *generation)
         });
         if asked.is_empty() {
             return Ok(());
         }
         self.database().write(|tx| {
-            let mut table = tx.open_table(tables::LAST_REQUESTS)?;
+            let mut table = tx.open_table(tables::LAST_REQUEST_BY_SCOPE)?;
             for scope in asked.keys() {
                 table.remove(tables::scope_key(scope))?;
             }
@@ -143,13 +143,13 @@ impl StorageFile {
 
     /// With a local ledger, raises the lowest epoch of unknown tenant names to the last removal of the `dropped` tenants.
     /// The tenants that stay keep theirs.
-    pub(crate) fn raise_baseline_to(
+    pub(crate) fn raise_epoch_baseline_for_dropped(
         &self,
         dropped: &[(Tenant, Generation)],
         in_use: &BTreeSet<Tenant>,
     ) -> Result<()> {
         let mut staying = self.database().read(tables::latest_removals)?.tenants;
-        let mut generation = self.baseline().generation;
+        let mut generation = self.epoch_baseline().generation;
         for (tenant, latest) in dropped {
             if staying.get(tenant) == Some(latest) {
                 staying.remove(tenant);
@@ -157,20 +157,20 @@ impl StorageFile {
             }
         }
         let names = staying.into_keys().chain(in_use.iter().cloned());
-        self.raise_baseline(&Baseline {
+        self.raise_epoch_baseline(&Baseline {
             generation,
             named: names.map(|name| (name, Generation(0))).collect(),
         })
     }
 
     /// Drops the rows of those `tenants` whose lowest epoch has reached their last removal. Their deletion must be durable.
-    pub(crate) fn drop_tenants(&self, tenants: &[&Tenant]) -> Result<()> {
-        let baseline = self.baseline();
+    pub(crate) fn drop_rows_of_deleted_tenants(&self, tenants: &[&Tenant]) -> Result<()> {
+        let baseline = self.epoch_baseline();
         let dropped = self.database().write(|tx| {
-            let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
-            let mut floors = tx.open_table(tables::FLOORS)?;
-            let mut watermarks = tx.open_table(tables::WATERMARKS)?;
-            let mut asked = tx.open_table(tables::LAST_REQUESTS)?;
+            let mut applied = tx.open_table(tables::HIGHEST_APPLIED)?;
+            let mut floors = tx.open_table(tables::HIGHEST_REQUESTED)?;
+            let mut watermarks = tx.open_table(tables::HIGHEST_ACKNOWLEDGED)?;
+            let mut asked = tx.open_table(tables::LAST_REQUEST_BY_SCOPE)?;
             let mut storages = Vec::new();
             for entry in tx.open_table(tables::STORAGES)?.iter()? {
                 storages.push(entry?.0.value());
@@ -180,7 +180,7 @@ impl StorageFile {
                 let name = tenant.as_str();
                 let marker = applied.get(name)?.map_or(0, |entry| entry.value());
                 let (physical, logical) = floors.get(name)?.map_or((0, 0), |entry| entry.value());
-                if marker.max(physical).max(logical) > baseline.of(tenant).0 {
+                if marker.max(physical).max(logical) > baseline.lowest_epoch_of(tenant).0 {
                     continue;
                 }
                 applied.remove(name)?;
@@ -198,7 +198,7 @@ impl StorageFile {
         for &tenant in &dropped {
             self.last_requests().remove(&Scope::Tenant(tenant.clone()));
         }
-        self.forget_markers(&dropped);
+        self.forget_applied_removals(&dropped);
         Ok(())
     }
 }

@@ -56,7 +56,7 @@ pub struct StorageStatus {
 
 /// A storage in the list of its fleet.
 #[derive(Debug)]
-pub(crate) struct RosterEntry {
+pub(crate) struct FleetStoreListing {
     pub(crate) status: StorageStatus,
     /// If this storage is absent, the storage that its host now runs in its place.
     pub(crate) replaced_by: Option<Uuid>,
@@ -75,7 +75,7 @@ pub(crate) struct Leftovers {
 }
 
 impl Leftovers {
-    pub(crate) fn quarantined_in(&self, scope: &Scope) -> u64 {
+    pub(crate) fn quarantined_file_count(&self, scope: &Scope) -> u64 {
         match scope.tenant() {
             Some(tenant) => self.quarantined.get(tenant.as_str()).copied().unwrap_or(0),
             None => self.quarantined.values().copied().fold(0, u64::saturating_add),

@@ -12,18 +12,18 @@ use uuid::Uuid;
 use super::Ledger;
 use super::database::WriteOutcome;
 use super::fleet::StorageProgress;
-use super::local::raise_floor;
+use super::local::raise_requested_generation;
 use super::storage::StorageFile;
-use super::tables::{self, LAST_REQUESTS, LastRequests};
+use super::tables::{self, LAST_REQUEST_BY_SCOPE, LastRequests};
 use crate::error::{Error, Kind, Result};
 use crate::scope::{Generation, Scope};
 
 /// Recorded in place of a request's random ID, for a removal that this disk has missed and the ledger has already dropped.
-pub(super) const MISSED_REMOVAL_MARK: Uuid = Uuid::nil();
+pub(super) const MISSED_REMOVAL_NONCE: Uuid = Uuid::nil();
 
 /// Forgets the recorded requests after a `fencefs bump`. Missed removals stay, because no ledger asks for them again.
-pub(super) fn forget_after_bump(tx: &WriteTransaction) -> Result<()> {
-    Ok(tx.open_table(LAST_REQUESTS)?.retain(|_, (_, mark)| mark == MISSED_REMOVAL_MARK.as_u128())?)
+pub(super) fn clear_last_requests_after_bump(tx: &WriteTransaction) -> Result<()> {
+    Ok(tx.open_table(LAST_REQUEST_BY_SCOPE)?.retain(|_, (_, mark)| mark == MISSED_REMOVAL_NONCE.as_u128())?)
 }
 
 impl StorageFile {
@@ -31,7 +31,7 @@ impl StorageFile {
     pub fn note_asked(&self, standing: &StorageProgress) -> Result<()> {
         let mut now = LastRequests::new();
         for pending in &standing.pending {
-            let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED_REMOVAL_MARK);
+            let mark = standing.marks.get(&pending.generation).copied().unwrap_or(MISSED_REMOVAL_NONCE);
             now.insert(pending.scope.clone(), (pending.generation, mark));
         }
         let is_known = |(scope, request): (&Scope, &(Generation, Uuid))| {
@@ -47,9 +47,9 @@ impl StorageFile {
                 sequence.insert((), highest.0)?;
             }
             for asked in &standing.pending {
-                raise_floor(tx, &asked.scope, asked.mode, asked.generation)?;
+                raise_requested_generation(tx, &asked.scope, asked.mode, asked.generation)?;
             }
-            let mut table = tx.open_table(LAST_REQUESTS)?;
+            let mut table = tx.open_table(LAST_REQUEST_BY_SCOPE)?;
             for (scope, (generation, mark)) in &now {
                 table.insert(tables::scope_key(scope), (generation.0, mark.as_u128()))?;
             }
@@ -79,7 +79,7 @@ impl StorageFile {
         for (scope, (generation, mark)) in asked {
             if standing.acked.covers(&scope, generation)
                 || generation <= standing.baseline
-                || mark == MISSED_REMOVAL_MARK
+                || mark == MISSED_REMOVAL_NONCE
             {
                 continue;
             }

@@ -12,7 +12,7 @@ use super::failure::corrupt;
 use super::fleet::StorageProgress;
 use super::markers::Applied;
 use super::request::{Request, RequestName, RequestState, Submitted};
-use super::rules::{self, Floor, Member};
+use super::rules::{self, HighestRequested, Member};
 use super::{Ledger, Token, row, tables};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -35,17 +35,17 @@ pub(super) struct HistoryLimits {
 }
 
 /// The history that a ledger keeps, except in tests.
-pub(super) const KEPT_HISTORY: HistoryLimits =
+pub(super) const DEFAULT_HISTORY_LIMITS: HistoryLimits =
     HistoryLimits { requests: limits::KEPT_REQUESTS, ids: limits::KEPT_REQUEST_IDS };
 
 impl LocalLedger {
     /// Uses the tables of `database` as a ledger.
     pub fn new(database: Arc<Database>) -> LocalLedger {
-        LocalLedger { database, kept: KEPT_HISTORY }
+        LocalLedger { database, kept: DEFAULT_HISTORY_LIMITS }
     }
 
     #[cfg(test)]
-    pub(super) fn keeping(database: Arc<Database>, kept: HistoryLimits) -> LocalLedger {
+    pub(super) fn with_history_limits(database: Arc<Database>, kept: HistoryLimits) -> LocalLedger {
         LocalLedger { database, kept }
     }
 }
@@ -69,12 +69,12 @@ impl Ledger for LocalLedger {
     fn register(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()> {
         self.database.write(|tx| {
             let mut storages = tx.open_table(tables::STORAGES)?;
-            let before = tables::member(&storages, storage)?;
+            let before = tables::read_registration(&storages, storage)?;
             if before.is_none() {
                 // A new storage has no values that earlier requests remove, so it counts as having acknowledged them.
                 let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
                 let key = (storage.as_u128(), tables::GLOBAL_SCOPE_KEY);
-                tx.open_table(tables::WATERMARKS)?.insert(key, highest.0)?;
+                tx.open_table(tables::HIGHEST_ACKNOWLEDGED)?.insert(key, highest.0)?;
             }
             let member = Member::after_registration(before, known, next)?;
             storages.insert(storage.as_u128(), row::to_text(&member).as_str())?;
@@ -87,9 +87,12 @@ impl Ledger for LocalLedger {
         rules::check_id(id)?;
         let submitted = self.database.write(|tx| {
             if let Some(id) = id {
-                let tables =
-                    [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS, tables::DROPPED_WITH_ID]
-                        .map(|table| tx.open_table(table));
+                let tables = [
+                    tables::INCOMPLETE_REQUESTS,
+                    tables::COMPLETE_REQUESTS,
+                    tables::OLD_REQUESTS_KEPT_FOR_ID,
+                ]
+                .map(|table| tx.open_table(table));
                 if let Some(request) =
                     request_by_id(&tx.open_table(tables::GENERATION_BY_REQUEST_ID)?, tables, id)?
                 {
@@ -101,7 +104,7 @@ impl Ledger for LocalLedger {
             let mut sequence = tx.open_table(tables::HIGHEST_GENERATION)?;
             let generation = Generation(tables::read_highest_generation(&sequence)?.0 + 1);
             sequence.insert((), generation.0)?;
-            raise_floor(tx, scope, mode, generation)?;
+            raise_requested_generation(tx, scope, mode, generation)?;
             if let Some(id) = id {
                 tx.open_table(tables::GENERATION_BY_REQUEST_ID)?.insert(id, generation.0)?;
             }
@@ -119,13 +122,19 @@ impl Ledger for LocalLedger {
 
     fn standing(&self, storage: Uuid) -> Result<StorageProgress> {
         self.database.read(|tx| {
-            Member::require_active(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
+            Member::require_active(
+                tables::read_registration(&tx.open_table(tables::STORAGES)?, storage)?,
+                storage,
+            )?;
             let mut floors = Vec::new();
-            for entry in tx.open_table(tables::FLOORS)?.iter()? {
+            for entry in tx.open_table(tables::HIGHEST_REQUESTED)?.iter()? {
                 let (scope, floor) = entry?;
-                floors.push((tables::to_scope(scope.value())?, to_floor(floor.value())));
+                floors.push((tables::to_scope(scope.value())?, highest_requested_from_row(floor.value())));
             }
-            let acked = tables::watermarks(&tx.open_table(tables::WATERMARKS)?, storage)?;
+            let acked = tables::read_acknowledged_generations(
+                &tx.open_table(tables::HIGHEST_ACKNOWLEDGED)?,
+                storage,
+            )?;
             let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
             let pending = rules::pending_removals(&floors, &acked);
             Ok(StorageProgress { highest, acked, pending, ..StorageProgress::default() })
@@ -134,13 +143,16 @@ impl Ledger for LocalLedger {
 
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
         self.database.write(|tx| {
-            Member::require_active(tables::member(&tx.open_table(tables::STORAGES)?, storage)?, storage)?;
+            Member::require_active(
+                tables::read_registration(&tx.open_table(tables::STORAGES)?, storage)?,
+                storage,
+            )?;
             let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
-            let mut watermarks = tx.open_table(tables::WATERMARKS)?;
-            let marks = covering_watermarks(&watermarks, storage, scope)?;
+            let mut watermarks = tx.open_table(tables::HIGHEST_ACKNOWLEDGED)?;
+            let marks = read_acks_covering_scope(&watermarks, storage, scope)?;
             let mut requests = RequestTables::open(tx)?;
             let kept = requests.get(generation)?;
-            if !rules::ack_raises_watermark(scope, generation, highest, kept.as_ref(), &marks)? {
+            if !rules::check_ack_is_new(scope, generation, highest, kept.as_ref(), &marks)? {
                 return Ok(WriteOutcome::Unchanged(()));
             }
             watermarks.insert((storage.as_u128(), tables::scope_key(scope)), generation.0)?;
@@ -181,9 +193,12 @@ impl Ledger for LocalLedger {
     fn request(&self, name: &RequestName) -> Result<Request> {
         self.database.read(|tx| match name {
             RequestName::Id(id) => {
-                let tables =
-                    [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS, tables::DROPPED_WITH_ID]
-                        .map(|table| tx.open_table(table));
+                let tables = [
+                    tables::INCOMPLETE_REQUESTS,
+                    tables::COMPLETE_REQUESTS,
+                    tables::OLD_REQUESTS_KEPT_FOR_ID,
+                ]
+                .map(|table| tx.open_table(table));
                 request_by_id(&tx.open_table(tables::GENERATION_BY_REQUEST_ID)?, tables, id)?
                     .ok_or_else(|| rules::no_such_id(id))
             }
@@ -233,7 +248,7 @@ impl Ledger for LocalLedger {
     fn forget(&self, storage: Uuid) -> Result<()> {
         self.database.write(|tx| {
             let mut storages = tx.open_table(tables::STORAGES)?;
-            let member = Member::require_registered(tables::member(&storages, storage)?, storage)?;
+            let member = Member::require_registered(tables::read_registration(&storages, storage)?, storage)?;
             if member.retired {
                 return Ok(WriteOutcome::Unchanged(()));
             }
@@ -315,19 +330,20 @@ pub(super) fn now_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn to_floor((physical, logical): (u64, u64)) -> Floor {
-    Floor { physical: Generation(physical), logical: Generation(logical) }
+fn highest_requested_from_row((physical, logical): (u64, u64)) -> HighestRequested {
+    HighestRequested { physical: Generation(physical), logical: Generation(logical) }
 }
 
-pub(super) fn raise_floor(
+pub(super) fn raise_requested_generation(
     tx: &WriteTransaction,
     scope: &Scope,
     mode: Mode,
     generation: Generation,
 ) -> Result<()> {
-    let mut floors = tx.open_table(tables::FLOORS)?;
+    let mut floors = tx.open_table(tables::HIGHEST_REQUESTED)?;
     let key = tables::scope_key(scope);
-    let mut floor = floors.get(key)?.map(|entry| to_floor(entry.value())).unwrap_or_default();
+    let mut floor =
+        floors.get(key)?.map(|entry| highest_requested_from_row(entry.value())).unwrap_or_default();
     floor.raise(mode, generation);
     floors.insert(key, (floor.physical.0, floor.logical.0))?;
     Ok(())
@@ -346,7 +362,7 @@ fn active_storages(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
 }
 
 /// What a storage has acknowledged for `scope` and globally. Either acknowledgement can cover a request of `scope`.
-fn covering_watermarks(
+fn read_acks_covering_scope(
     watermarks: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,
     scope: &Scope,
@@ -363,12 +379,15 @@ fn covering_watermarks(
 /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all.
 fn drop_oldest_complete_requests(tx: &WriteTransaction, kept: HistoryLimits) -> Result<()> {
     let mut complete = tx.open_table(tables::COMPLETE_REQUESTS)?;
-    let mut past = tx.open_table(tables::DROPPED_WITH_ID)?;
+    let mut past = tx.open_table(tables::OLD_REQUESTS_KEPT_FOR_ID)?;
     let mut ids = tx.open_table(tables::GENERATION_BY_REQUEST_ID)?;
     for _ in 0..limits::DROPPED_AT_ONCE {
         let Some(request) = pop_oldest_over_limit(&mut complete, kept.requests)? else { break };
         if request.id.is_some() {
-            past.insert(request.generation.0, row::request_to_text(&request.without_storages()).as_str())?;
+            past.insert(
+                request.generation.0,
+                row::request_to_text(&request.without_storage_lists()).as_str(),
+            )?;
         }
     }
     for _ in 0..limits::DROPPED_AT_ONCE {

@@ -35,7 +35,7 @@ impl Applied {
     }
 
     /// Each scope that has had a removal, with its highest generation, in the order of the generations.
-    pub(crate) fn scopes(&self) -> Vec<(Scope, Generation)> {
+    pub(crate) fn generations_by_scope(&self) -> Vec<(Scope, Generation)> {
         let tenants =
             self.tenants.iter().map(|(tenant, generation)| (Scope::Tenant(tenant.clone()), *generation));
         let mut scopes: Vec<_> = tenants.chain([(Scope::Global, self.global)]).collect();

@@ -61,12 +61,12 @@ impl Member {
 /// The highest generation requested for one scope, in each mode. The modes are kept apart so that a logical request cannot
 /// hide an earlier physical one, whose files must still be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Floor {
+pub(super) struct HighestRequested {
     pub(super) physical: Generation,
     pub(super) logical: Generation,
 }
 
-impl Floor {
+impl HighestRequested {
     pub(super) fn raise(&mut self, mode: Mode, generation: Generation) {
         match mode {
             Mode::Physical => self.physical = generation.max(self.physical),
@@ -87,7 +87,7 @@ impl Floor {
 /// removal may succeed while another tenant blocks the global one. Acknowledging a global request acknowledges every
 /// earlier request, so the global removal is physical if any physical one is pending. Otherwise a logical global request
 /// would report a tenant's files as deleted.
-pub(super) fn pending_removals(floors: &[(Scope, Floor)], marks: &Applied) -> Vec<Pending> {
+pub(super) fn pending_removals(floors: &[(Scope, HighestRequested)], marks: &Applied) -> Vec<Pending> {
     let open = |scope: &Scope, generation| !marks.covers(scope, generation);
     let any_physical = floors.iter().any(|(scope, floor)| open(scope, floor.physical));
     let mut found: Vec<Pending> = floors
@@ -105,7 +105,7 @@ pub(super) fn pending_removals(floors: &[(Scope, Floor)], marks: &Applied) -> Ve
 
 /// Whether an acknowledgement goes beyond the storage's earlier ones (`marks`). Fails if it is invalid. `kept` is the
 /// request of that generation, or `None` if it was dropped, which happens only after all its targets have acknowledged it.
-pub(super) fn ack_raises_watermark(
+pub(super) fn check_ack_is_new(
     scope: &Scope,
     generation: Generation,
     highest: Generation,
@@ -202,7 +202,7 @@ impl Request {
             submitted_ms: now_ms,
             completed_ms: None,
         };
-        request.complete_if_no_target_waits(now_ms);
+        request.complete_if_no_target_pending(now_ms);
         request
     }
 
@@ -210,7 +210,7 @@ impl Request {
     pub(super) fn acknowledge(&mut self, storage: Uuid, now_ms: u64) {
         if self.waits_for(storage) {
             self.acked.push(storage);
-            self.complete_if_no_target_waits(now_ms);
+            self.complete_if_no_target_pending(now_ms);
         }
     }
 
@@ -218,7 +218,7 @@ impl Request {
     pub(super) fn note_target_retired(&mut self, storage: Uuid, now_ms: u64) {
         if self.waits_for(storage) {
             self.retired.push(storage);
-            self.complete_if_no_target_waits(now_ms);
+            self.complete_if_no_target_pending(now_ms);
         }
     }
 
@@ -230,7 +230,7 @@ impl Request {
     }
 
     /// The request without its lists of storages, which is enough to answer a repeated submission of its id.
-    pub(super) fn without_storages(self) -> Request {
+    pub(super) fn without_storage_lists(self) -> Request {
         Request { targets: Vec::new(), acked: Vec::new(), retired: Vec::new(), ..self }
     }
 
@@ -245,7 +245,7 @@ impl Request {
         self.targets.contains(&storage) && !self.acked.contains(&storage) && !self.retired.contains(&storage)
     }
 
-    fn complete_if_no_target_waits(&mut self, now_ms: u64) {
+    fn complete_if_no_target_pending(&mut self, now_ms: u64) {
         if !self.targets.iter().any(|target| self.waits_for(*target)) {
             self.state = RequestState::Complete;
             (self.last_error, self.failed_ms) = (None, None);

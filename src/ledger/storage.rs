@@ -29,7 +29,7 @@ pub struct StorageFile {
     /// The random ID of the fleet's baseline (lowest epochs) that this process adopted last. Locked while it adopts one.
     pub(super) followed_baseline: Mutex<Option<Uuid>>,
     tokens: Mutex<RegistrationTokens>,
-    /// The last request of the fleet for each scope: a copy of the table `LAST_REQUESTS`.
+    /// The last request of the fleet for each scope: a copy of the table `LAST_REQUEST_BY_SCOPE`.
     last_requests: Mutex<LastRequests>,
 }
 
@@ -46,20 +46,20 @@ impl StorageFile {
     pub fn open(database: Arc<Database>) -> Result<StorageFile> {
         let (applied, known, asked) = database.read(|tx| {
             let mut known = Vec::new();
-            for entry in tx.open_table(tables::TOKENS)?.iter()? {
+            for entry in tx.open_table(tables::REGISTRATION_TOKENS)?.iter()? {
                 known.push(Uuid::from_u128(entry?.1.value()));
             }
             Ok((
-                tables::read_applied_markers(&tx.open_table(tables::APPLIED_MARKERS)?)?,
+                tables::read_applied_markers(&tx.open_table(tables::HIGHEST_APPLIED)?)?,
                 known,
                 tables::last_requests(tx)?,
             ))
         })?;
         let tokens = Mutex::new(RegistrationTokens { known, last_is_own: false });
-        let identity = database.read(tables::new_identity)?.unwrap_or(database.storage());
+        let identity = database.read(tables::read_replacement_uuid)?.unwrap_or(database.storage());
         Ok(StorageFile {
             identity: RwLock::new(identity),
-            baseline: RwLock::new(Arc::new(database.read(tables::baseline)?)),
+            baseline: RwLock::new(Arc::new(database.read(tables::read_epoch_baseline)?)),
             followed_baseline: Mutex::default(),
             database,
             applied: RwLock::new(Arc::new(applied)),
@@ -79,8 +79,9 @@ impl StorageFile {
     pub(super) fn change_identity(&self, identity: Uuid, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
         self.database.write(|tx| {
-            tx.open_table(tables::IDENTITY)?.insert(tables::NEW_IDENTITY, identity.to_string().as_str())?;
-            replace_tokens(tx, &[token])?;
+            tx.open_table(tables::IDENTITY)?
+                .insert(tables::REPLACEMENT_UUID_KEY, identity.to_string().as_str())?;
+            replace_registration_tokens(tx, &[token])?;
             Ok(WriteOutcome::Changed(()))
         })?;
         *tokens = RegistrationTokens { known: vec![token], last_is_own: false };
@@ -118,33 +119,36 @@ impl StorageFile {
     pub(crate) fn epoch_shown_to_programs(&self, tenant: &Tenant, stored: Epoch) -> Epoch {
         // Read the baseline (the lowest epoch) last, because it is raised before the removals that it replaces are dropped.
         let removed = self.before_joining.read().epoch_of(tenant).max(stored);
-        removed.max(self.baseline.read().of(tenant).into())
+        removed.max(self.baseline.read().lowest_epoch_of(tenant).into())
     }
 
-    pub(crate) fn baseline(&self) -> Arc<Baseline> {
+    pub(crate) fn epoch_baseline(&self) -> Arc<Baseline> {
         self.baseline.read().clone()
     }
 
     /// Raises each name's lowest epoch to that in `other`, on disk and then in memory. Only one thread at a time may do so.
-    pub(crate) fn raise_baseline(&self, other: &Baseline) -> Result<()> {
-        let before = self.baseline();
+    pub(crate) fn raise_epoch_baseline(&self, other: &Baseline) -> Result<()> {
+        let before = self.epoch_baseline();
         let raised = before.merged(other);
         if raised == *before {
             return Ok(());
         }
         self.database.write(|tx| {
-            tables::replace_baseline(tx, &raised)?;
+            tables::replace_epoch_baseline(tx, &raised)?;
             step!("ledger.baseline");
             Ok(WriteOutcome::Changed(()))
         })?;
         *self.baseline.write() = Arc::new(raised);
-        let baseline = self.baseline();
-        self.before_joining.write().tenants.retain(|tenant, removed| *removed > baseline.of(tenant));
+        let baseline = self.epoch_baseline();
+        self.before_joining
+            .write()
+            .tenants
+            .retain(|tenant, removed| *removed > baseline.lowest_epoch_of(tenant));
         Ok(())
     }
 
     /// Forgets in memory which removals of these tenants were applied, after that was deleted from the file.
-    pub(super) fn forget_markers(&self, tenants: &[&Tenant]) {
+    pub(super) fn forget_applied_removals(&self, tenants: &[&Tenant]) {
         let mut applied = self.applied.write();
         for tenant in tenants {
             Arc::make_mut(&mut *applied).tenants.remove(*tenant);
@@ -153,8 +157,10 @@ impl StorageFile {
 
     /// Whether a request has been applied, even if its tenant was since deleted and the record of the removal dropped.
     pub(crate) fn has_finished_removal(&self, scope: &Scope, generation: Generation) -> bool {
-        let is_dropped =
-            |tenant| generation <= self.baseline().of(tenant) && !self.last_requests().contains_key(scope);
+        let is_dropped = |tenant| {
+            generation <= self.epoch_baseline().lowest_epoch_of(tenant)
+                && !self.last_requests().contains_key(scope)
+        };
         self.covers(scope, generation) || scope.tenant().is_some_and(is_dropped)
     }
 
@@ -166,7 +172,7 @@ impl StorageFile {
     /// Records a removal as applied, on the disk first and then in memory. `deleted` counts the records that it deleted.
     pub fn mark(&self, scope: &Scope, generation: Generation, deleted: u64) -> Result<()> {
         self.database.write(|tx| {
-            let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
+            let mut applied = tx.open_table(tables::HIGHEST_APPLIED)?;
             let key = tables::scope_key(scope);
             let before = applied.get(key)?.map_or(0, |entry| entry.value());
             if before >= generation.0 {
@@ -184,13 +190,13 @@ impl StorageFile {
 
     /// Records several removals as applied, in one transaction. The store must hold no value that they would remove.
     pub(crate) fn write_applied_markers(&self, removed: &Applied) -> Result<()> {
-        let mut newer = removed.scopes();
+        let mut newer = removed.generations_by_scope();
         newer.retain(|(scope, generation)| !self.covers(scope, *generation));
         if newer.is_empty() {
             return Ok(());
         }
         self.database.write(|tx| {
-            let mut applied = tx.open_table(tables::APPLIED_MARKERS)?;
+            let mut applied = tx.open_table(tables::HIGHEST_APPLIED)?;
             for (scope, generation) in &newer {
                 applied.insert(tables::scope_key(scope), generation.0)?;
             }
@@ -232,7 +238,7 @@ impl StorageFile {
         }
         let next = Uuid::new_v4();
         let known: Vec<Token> = tokens.known.iter().copied().chain([next]).collect();
-        self.write_tokens(&known)?;
+        self.write_registration_tokens(&known)?;
         *tokens = RegistrationTokens { known, last_is_own: true };
         Ok(next)
     }
@@ -240,22 +246,22 @@ impl StorageFile {
     /// Records that the ledger has accepted `token` as this storage's proof of identity, and drops all earlier tokens.
     pub fn registered(&self, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
-        self.write_tokens(&[token])?;
+        self.write_registration_tokens(&[token])?;
         // The next registration must offer a new token, so that a copy of the disk with this one is detected.
         *tokens = RegistrationTokens { known: vec![token], last_is_own: false };
         Ok(())
     }
 
-    fn write_tokens(&self, known: &[Token]) -> Result<()> {
+    fn write_registration_tokens(&self, known: &[Token]) -> Result<()> {
         self.database.write(|tx| {
-            replace_tokens(tx, known)?;
+            replace_registration_tokens(tx, known)?;
             Ok(WriteOutcome::Changed(()))
         })
     }
 }
 
-fn replace_tokens(tx: &WriteTransaction, known: &[Token]) -> Result<()> {
-    let mut tokens = tx.open_table(tables::TOKENS)?;
+fn replace_registration_tokens(tx: &WriteTransaction, known: &[Token]) -> Result<()> {
+    let mut tokens = tx.open_table(tables::REGISTRATION_TOKENS)?;
     tokens.retain(|_, _| false)?;
     for (n, token) in known.iter().enumerate() {
         tokens.insert(n as u64, token.as_u128())?;

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::backend::read_ahead;
 use super::baseline::Baseline;
-use super::commit_slot::{HEADER_BYTES, point_flags_at_newest_commit};
+use super::commit_slot::{HEADER_BYTES, make_redb_pick_newest_commit};
 use super::database::{damaged_error, redb_builder};
 use super::failure::{catching_redb_panic, corrupt};
 use super::markers::Applied;
@@ -73,7 +73,7 @@ fn overlay_of(file: File) -> Result<CopyOnWriteFileView> {
     let unreadable = |e| Error::os("cannot read the ledger", e);
     let mut header = [0; HEADER_BYTES];
     overlay.read(0, &mut header).map_err(unreadable)?;
-    point_flags_at_newest_commit(&mut header);
+    make_redb_pick_newest_commit(&mut header);
     overlay.write(0, &header).map_err(unreadable)?;
     Ok(overlay)
 }
@@ -88,7 +88,7 @@ fn copy_of(file: &File) -> Result<InMemoryBackend> {
         let piece = &mut buffer[..COPY_CHUNK_BYTES.min((length - offset) as usize)];
         file.read_exact_at(piece, offset).map_err(|e| Error::os("cannot read the ledger", e))?;
         if offset == 0 {
-            point_flags_at_newest_commit(piece);
+            make_redb_pick_newest_commit(piece);
         }
         copy.write(offset, piece).map_err(not_copied)?;
     }
@@ -99,6 +99,6 @@ fn read_summary(database: &redb::Database, storage: Uuid) -> Result<LedgerSummar
     let tx = database.begin_read()?;
     tables::check_tables_decode(&tx, storage)?;
     let removed = tables::latest_removals(&tx)?;
-    let baseline = tables::baseline(&tx)?;
+    let baseline = tables::read_epoch_baseline(&tx)?;
     Ok(LedgerSummary { removed, baseline, registered: !tx.open_table(tables::STORAGES)?.is_empty()? })
 }

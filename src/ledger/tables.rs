@@ -19,29 +19,30 @@ use crate::error::Result;
 use crate::key::Tenant;
 use crate::scope::{Generation, Scope};
 
-/// Has the keys `format`, `storage` (the identity of the file's owner) and, optionally, [`NEW_IDENTITY`].
+/// Has the keys `format`, `storage` (the identity of the file's owner) and, optionally, [`REPLACEMENT_UUID_KEY`].
 pub(super) const IDENTITY: TableDefinition<&str, &str> = TableDefinition::new("identity");
 /// The key in [`IDENTITY`] of the new UUID that a store took because a copy of the store was running under its first one.
-pub(super) const NEW_IDENTITY: &str = "member";
+pub(super) const REPLACEMENT_UUID_KEY: &str = "member";
 /// The random tokens with which the storage proves its identity when it registers, oldest first.
-pub(super) const TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
+pub(super) const REGISTRATION_TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
 /// The storage's markers: maps a scope to the highest generation applied.
-pub(super) const APPLIED_MARKERS: TableDefinition<&str, u64> = TableDefinition::new("applied");
+pub(super) const HIGHEST_APPLIED: TableDefinition<&str, u64> = TableDefinition::new("applied");
 
 /// The highest generation that was assigned to a request.
 pub(super) const HIGHEST_GENERATION: TableDefinition<(), u64> = TableDefinition::new("sequence");
 /// Every storage that ever registered.
 pub(super) const STORAGES: TableDefinition<u128, &str> = TableDefinition::new("storages");
 /// Maps a scope to its floor: the highest generations of its physical and of its logical requests.
-pub(super) const FLOORS: TableDefinition<&str, (u64, u64)> = TableDefinition::new("floors");
+pub(super) const HIGHEST_REQUESTED: TableDefinition<&str, (u64, u64)> = TableDefinition::new("floors");
 /// Maps a storage and a scope to the highest generation that the storage has acknowledged.
-pub(super) const WATERMARKS: TableDefinition<(u128, &str), u64> = TableDefinition::new("watermarks");
+pub(super) const HIGHEST_ACKNOWLEDGED: TableDefinition<(u128, &str), u64> =
+    TableDefinition::new("watermarks");
 /// The incomplete requests, by generation. They are never dropped.
 pub(super) const INCOMPLETE_REQUESTS: TableDefinition<u64, &str> = TableDefinition::new("waiting");
 /// The complete requests, by generation. The oldest are dropped.
 pub(super) const COMPLETE_REQUESTS: TableDefinition<u64, &str> = TableDefinition::new("complete");
 /// The reduced form of the requests that were dropped from [`COMPLETE_REQUESTS`] and had an id.
-pub(super) const DROPPED_WITH_ID: TableDefinition<u64, &str> = TableDefinition::new("past");
+pub(super) const OLD_REQUESTS_KEPT_FOR_ID: TableDefinition<u64, &str> = TableDefinition::new("past");
 /// Maps a request's id to its generation.
 pub(super) const GENERATION_BY_REQUEST_ID: TableDefinition<&str, u64> = TableDefinition::new("ids");
 
@@ -51,7 +52,7 @@ const FORMAT: &str = "1";
 /// The key of the global scope: no tenant has this name.
 pub(super) const GLOBAL_SCOPE_KEY: &str = "*";
 /// Sorts after the key of every scope, and so serves as the end of a range.
-const AFTER_ALL_SCOPES: &str = "\x7f";
+const SCOPE_KEY_UPPER_BOUND: &str = "\x7f";
 
 pub(super) fn scope_key(scope: &Scope) -> &str {
     scope.tenant().map_or(GLOBAL_SCOPE_KEY, Tenant::as_str)
@@ -69,14 +70,14 @@ pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> 
     identity.insert("format", FORMAT)?;
     identity.insert("storage", storage.to_string().as_str())?;
     tx.open_table(HIGHEST_GENERATION)?.insert((), 0)?;
-    tx.open_table(TOKENS)?;
-    tx.open_table(APPLIED_MARKERS)?;
+    tx.open_table(REGISTRATION_TOKENS)?;
+    tx.open_table(HIGHEST_APPLIED)?;
     tx.open_table(STORAGES)?;
-    tx.open_table(FLOORS)?;
-    tx.open_table(WATERMARKS)?;
+    tx.open_table(HIGHEST_REQUESTED)?;
+    tx.open_table(HIGHEST_ACKNOWLEDGED)?;
     tx.open_table(INCOMPLETE_REQUESTS)?;
     tx.open_table(COMPLETE_REQUESTS)?;
-    tx.open_table(DROPPED_WITH_ID)?;
+    tx.open_table(OLD_REQUESTS_KEPT_FOR_ID)?;
     tx.open_table(GENERATION_BY_REQUEST_ID)?;
     Ok(())
 }
@@ -84,17 +85,17 @@ pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> 
 /// Decodes the entries of the tables, so that damage is found at the open and not during a removal.
 pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     check_identity(tx, storage)?;
-    new_identity(tx)?;
-    baseline(tx)?;
-    for entry in tx.open_table(TOKENS)?.iter()? {
+    read_replacement_uuid(tx)?;
+    read_epoch_baseline(tx)?;
+    for entry in tx.open_table(REGISTRATION_TOKENS)?.iter()? {
         entry?;
     }
-    read_applied_markers(&tx.open_table(APPLIED_MARKERS)?)?;
+    read_applied_markers(&tx.open_table(HIGHEST_APPLIED)?)?;
     let highest = read_highest_generation(&tx.open_table(HIGHEST_GENERATION)?)?;
     for entry in tx.open_table(STORAGES)?.iter()? {
         row::from_text::<Member>(entry?.1.value())?;
     }
-    for entry in tx.open_table(FLOORS)?.iter()? {
+    for entry in tx.open_table(HIGHEST_REQUESTED)?.iter()? {
         let (scope, floor) = entry?;
         let (physical, logical) = floor.value();
         if physical.max(logical) > highest.0 {
@@ -104,10 +105,10 @@ pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result
             )));
         }
     }
-    for entry in tx.open_table(WATERMARKS)?.iter()? {
+    for entry in tx.open_table(HIGHEST_ACKNOWLEDGED)?.iter()? {
         to_scope(entry?.0.value().1)?;
     }
-    for table in [INCOMPLETE_REQUESTS, COMPLETE_REQUESTS, DROPPED_WITH_ID] {
+    for table in [INCOMPLETE_REQUESTS, COMPLETE_REQUESTS, OLD_REQUESTS_KEPT_FOR_ID] {
         requests_in(tx.open_table(table)?.iter()?).try_for_each(|request| request.map(drop))?;
     }
     for entry in tx.open_table(GENERATION_BY_REQUEST_ID)?.iter()? {
@@ -117,8 +118,8 @@ pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result
 }
 
 /// The UUID that the store took because a copy of it was running under its first one, if that has happened.
-pub(super) fn new_identity(tx: &ReadTransaction) -> Result<Option<Uuid>> {
-    let Some(entry) = tx.open_table(IDENTITY)?.get(NEW_IDENTITY)? else { return Ok(None) };
+pub(super) fn read_replacement_uuid(tx: &ReadTransaction) -> Result<Option<Uuid>> {
+    let Some(entry) = tx.open_table(IDENTITY)?.get(REPLACEMENT_UUID_KEY)? else { return Ok(None) };
     let text = entry.value();
     Uuid::parse_str(text).map(Some).map_err(|_| corrupt(format!("its member ID {text:?} is invalid")))
 }
@@ -148,7 +149,7 @@ pub(super) fn read_highest_generation(table: &impl ReadableTable<(), u64>) -> Re
     Ok(Generation(entry.value()))
 }
 
-/// Reads from [`APPLIED_MARKERS`] the last removal of each scope that the storage has applied.
+/// Reads from [`HIGHEST_APPLIED`] the last removal of each scope that the storage has applied.
 pub(super) fn read_applied_markers(table: &impl ReadableTable<&'static str, u64>) -> Result<Applied> {
     let mut applied = Applied::default();
     for entry in table.iter()? {
@@ -160,8 +161,8 @@ pub(super) fn read_applied_markers(table: &impl ReadableTable<&'static str, u64>
 
 /// The highest generation that was applied or requested for each scope.
 pub(super) fn latest_removals(tx: &ReadTransaction) -> Result<Applied> {
-    let mut removed = read_applied_markers(&tx.open_table(APPLIED_MARKERS)?)?;
-    for entry in tx.open_table(FLOORS)?.iter()? {
+    let mut removed = read_applied_markers(&tx.open_table(HIGHEST_APPLIED)?)?;
+    for entry in tx.open_table(HIGHEST_REQUESTED)?.iter()? {
         let (scope, floor) = entry?;
         let (physical, logical) = floor.value();
         removed.advance(&to_scope(scope.value())?, Generation(physical.max(logical)));
@@ -169,7 +170,7 @@ pub(super) fn latest_removals(tx: &ReadTransaction) -> Result<Applied> {
     Ok(removed)
 }
 
-/// The requests in a range of [`INCOMPLETE_REQUESTS`], [`COMPLETE_REQUESTS`] or [`DROPPED_WITH_ID`].
+/// The requests in a range of [`INCOMPLETE_REQUESTS`], [`COMPLETE_REQUESTS`] or [`OLD_REQUESTS_KEPT_FOR_ID`].
 pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<Item = Result<Request>> {
     range.map(|entry| {
         let (generation, text) = entry?;
@@ -178,20 +179,20 @@ pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<
 }
 
 /// The highest generation that a storage has acknowledged, for each scope.
-pub(super) fn watermarks(
+pub(super) fn read_acknowledged_generations(
     table: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,
 ) -> Result<Applied> {
     let storage = storage.as_u128();
     let mut marks = Applied::default();
-    for entry in table.range((storage, "")..(storage, AFTER_ALL_SCOPES))? {
+    for entry in table.range((storage, "")..(storage, SCOPE_KEY_UPPER_BOUND))? {
         let (key, generation) = entry?;
         marks.advance(&to_scope(key.value().1)?, Generation(generation.value()));
     }
     Ok(marks)
 }
 
-pub(super) fn member(
+pub(super) fn read_registration(
     table: &impl ReadableTable<u128, &'static str>,
     storage: Uuid,
 ) -> Result<Option<Member>> {
@@ -199,13 +200,13 @@ pub(super) fn member(
 }
 
 /// Maps a scope to the generation and the mark (random ID) of the fleet's last request. Unused with a local ledger.
-pub(super) const LAST_REQUESTS: TableDefinition<&str, (u64, u128)> = TableDefinition::new("asked");
+pub(super) const LAST_REQUEST_BY_SCOPE: TableDefinition<&str, (u64, u128)> = TableDefinition::new("asked");
 
 /// The generation and the mark (random ID) of the fleet's last request for each scope.
 pub(super) type LastRequests = BTreeMap<Scope, (Generation, Uuid)>;
 
 pub(super) fn last_requests(tx: &ReadTransaction) -> Result<LastRequests> {
-    let table = match tx.open_table(LAST_REQUESTS) {
+    let table = match tx.open_table(LAST_REQUEST_BY_SCOPE) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(LastRequests::new()),
         opened => opened?,
     };
@@ -219,7 +220,8 @@ pub(super) fn last_requests(tx: &ReadTransaction) -> Result<LastRequests> {
 }
 
 /// Maps an applied removal's generation to its scope and its count of deleted records. The first removal creates it.
-pub(super) const DELETED_COUNTS: TableDefinition<u64, (&str, u64)> = TableDefinition::new("deleted");
+pub(super) const RECORDS_DELETED_BY_REMOVAL: TableDefinition<u64, (&str, u64)> =
+    TableDefinition::new("deleted");
 
 /// Records how many records a removal has deleted, and drops the oldest counts beyond the limit.
 pub(super) fn record_deleted_count(
@@ -228,7 +230,7 @@ pub(super) fn record_deleted_count(
     generation: Generation,
     records: u64,
 ) -> Result<()> {
-    let mut table = tx.open_table(DELETED_COUNTS)?;
+    let mut table = tx.open_table(RECORDS_DELETED_BY_REMOVAL)?;
     table.insert(generation.0, (tables::scope_key(scope), records))?;
     while table.len()? > limits::KEPT_REQUESTS {
         table.pop_first()?;
@@ -237,10 +239,10 @@ pub(super) fn record_deleted_count(
 }
 
 /// Maps a tenant's name, or `*` for all other names, to its lowest epoch. Missing until a deleted tenant is first dropped.
-const BASELINE: TableDefinition<&str, u64> = TableDefinition::new("baseline");
+const LOWEST_EPOCH_BY_TENANT: TableDefinition<&str, u64> = TableDefinition::new("baseline");
 
-pub(super) fn baseline(tx: &ReadTransaction) -> Result<Baseline> {
-    let table = match tx.open_table(BASELINE) {
+pub(super) fn read_epoch_baseline(tx: &ReadTransaction) -> Result<Baseline> {
+    let table = match tx.open_table(LOWEST_EPOCH_BY_TENANT) {
         Err(TableError::TableDoesNotExist(_)) => return Ok(Baseline::default()),
         opened => opened?,
     };
@@ -252,9 +254,9 @@ pub(super) fn baseline(tx: &ReadTransaction) -> Result<Baseline> {
     Ok(rows.into())
 }
 
-pub(super) fn replace_baseline(tx: &WriteTransaction, baseline: &Baseline) -> Result<()> {
+pub(super) fn replace_epoch_baseline(tx: &WriteTransaction, baseline: &Baseline) -> Result<()> {
     let mut rows = BTreeMap::from(baseline.clone());
-    let mut table = tx.open_table(BASELINE)?;
+    let mut table = tx.open_table(LOWEST_EPOCH_BY_TENANT)?;
     table.retain(|name, _| rows.contains_key(name))?;
     for entry in table.iter()? {
         let (name, generation) = entry?;

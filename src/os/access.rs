@@ -79,14 +79,14 @@ impl Credentials {
     }
 
     /// The caller's known groups, translated through the mount's idmapping to the IDs that files have.
-    pub(crate) fn groups_on_files(&self) -> Vec<u32> {
+    pub(crate) fn gids_after_idmapping(&self) -> Vec<u32> {
         let groups = std::iter::once(&self.gid).chain(self.groups.iter().flatten());
         groups
             .map(|gid| self.mapping.as_ref().map_or(*gid, |map| map.groups.host_id_to_file_id(*gid)))
             .collect()
     }
 
-    pub(crate) fn uid_on_files(&self) -> u32 {
+    pub(crate) fn uid_after_idmapping(&self) -> u32 {
         self.mapping.as_ref().map_or(self.uid, |mapping| mapping.users.host_id_to_file_id(self.uid))
     }
 
@@ -127,7 +127,7 @@ impl Credentials {
 
     fn mode_allows(&self, wants: u32, Guard { mode, uid, gid, acl }: Guard<'_>, if_unknown: bool) -> bool {
         let allows = |class: u32| mode >> (3 * class) & wants == wants;
-        let user = self.uid_on_files();
+        let user = self.uid_after_idmapping();
         if user == uid {
             return allows(2);
         }
@@ -151,7 +151,7 @@ impl Credentials {
     /// Whether a directory's sticky bit lets the caller delete or replace an entry that belongs to `owner`.
     pub fn may_take(&self, directory: Guard<'_>, owner: u32) -> bool {
         directory.mode & libc::S_ISVTX == 0
-            || [directory.uid, owner].contains(&self.uid_on_files())
+            || [directory.uid, owner].contains(&self.uid_after_idmapping())
             || self.has_capability(CAP_FOWNER) && self.capabilities_apply_to(owner, None)
     }
 }

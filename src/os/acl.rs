@@ -28,7 +28,7 @@ impl Tag {
         all.into_iter().find(|tag| *tag as u16 == bits)
     }
 
-    fn is_named(self) -> bool {
+    fn names_user_or_group(self) -> bool {
         matches!(self, Tag::User | Tag::Group)
     }
 }
@@ -56,7 +56,7 @@ impl Acl {
     /// in any order. An empty list, which to the kernel means "remove the attribute", is invalid too.
     pub fn parse(value: &[u8]) -> Result<Acl> {
         let Some((version, body)) = value.split_first_chunk::<HEADER_BYTES>() else {
-            return Err(invalid(format!("{} bytes are too short for a version", value.len())));
+            return Err(invalid_acl_error(format!("{} bytes are too short for a version", value.len())));
         };
         let version = u32::from_le_bytes(*version);
         if version != VERSION {
@@ -67,11 +67,11 @@ impl Acl {
         }
         let (chunks, rest) = body.as_chunks::<ENTRY_BYTES>();
         if !rest.is_empty() {
-            return Err(invalid(format!("{} bytes are left after the last entry", rest.len())));
+            return Err(invalid_acl_error(format!("{} bytes are left after the last entry", rest.len())));
         }
         let entries = chunks.iter().map(parse_entry).collect::<Result<Vec<AclEntry>>>()?;
         check_order(&entries)?;
-        check_ids(&entries)?;
+        check_ids_are_unique(&entries)?;
         Ok(Acl { entries })
     }
 
@@ -159,7 +159,7 @@ fn perm_of(mode: u32, shift: u32) -> u16 {
     ((mode >> shift) & 0o7) as u16
 }
 
-fn invalid(why: impl std::fmt::Display) -> Error {
+fn invalid_acl_error(why: impl std::fmt::Display) -> Error {
     Error::new(Kind::Invalid, format!("access control list: {why}"))
 }
 
@@ -167,47 +167,48 @@ fn parse_entry(&[t0, t1, p0, p1, i0, i1, i2, i3]: &[u8; ENTRY_BYTES]) -> Result<
     let bits = u16::from_le_bytes([t0, t1]);
     let perm = u16::from_le_bytes([p0, p1]);
     let id = u32::from_le_bytes([i0, i1, i2, i3]);
-    let tag = Tag::from_bits(bits).ok_or_else(|| invalid(format!("{bits:#x} is not a valid tag")))?;
+    let tag =
+        Tag::from_bits(bits).ok_or_else(|| invalid_acl_error(format!("{bits:#x} is not a valid tag")))?;
     if perm > 0o7 {
-        return Err(invalid(format!("permissions {perm:#o} are more than rwx")));
+        return Err(invalid_acl_error(format!("permissions {perm:#o} are more than rwx")));
     }
-    if !tag.is_named() {
+    if !tag.names_user_or_group() {
         // The kernel ignores the ID of such an entry.
         return Ok(AclEntry { tag, perm, id: UNDEFINED_ID });
     }
     if id == UNDEFINED_ID {
-        return Err(invalid(format!("a {tag:?} entry has no id")));
+        return Err(invalid_acl_error(format!("a {tag:?} entry has no id")));
     }
     Ok(AclEntry { tag, perm, id })
 }
 
 fn check_order(entries: &[AclEntry]) -> Result<()> {
-    let named = entries.iter().any(|e| e.tag.is_named());
+    let named = entries.iter().any(|e| e.tag.names_user_or_group());
     let mut last = None;
     for tag in entries.iter().map(|e| e.tag) {
         match (last.replace(tag), tag) {
             (Some(Tag::GroupObj | Tag::Group), Tag::Other) if named => {
-                return Err(invalid("a Mask entry is needed beside User and Group entries"));
+                return Err(invalid_acl_error("a Mask entry is needed beside User and Group entries"));
             }
             (None, Tag::UserObj)
             | (Some(Tag::UserObj | Tag::User), Tag::User | Tag::GroupObj)
             | (Some(Tag::GroupObj | Tag::Group), Tag::Group | Tag::Mask | Tag::Other)
             | (Some(Tag::Mask), Tag::Other) => {}
-            _ => return Err(invalid(format!("a {tag:?} entry is repeated or out of order"))),
+            _ => return Err(invalid_acl_error(format!("a {tag:?} entry is repeated or out of order"))),
         }
     }
     if last != Some(Tag::Other) {
-        return Err(invalid("UserObj, GroupObj and Other entries must all be there"));
+        return Err(invalid_acl_error("UserObj, GroupObj and Other entries must all be there"));
     }
     Ok(())
 }
 
-fn check_ids(entries: &[AclEntry]) -> Result<()> {
+fn check_ids_are_unique(entries: &[AclEntry]) -> Result<()> {
     let mut ids: Vec<(u16, u32)> =
-        entries.iter().filter(|e| e.tag.is_named()).map(|e| (e.tag as u16, e.id)).collect();
+        entries.iter().filter(|e| e.tag.names_user_or_group()).map(|e| (e.tag as u16, e.id)).collect();
     ids.sort_unstable();
     match ids.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(invalid(format!("id {} appears twice", pair[0].1))),
+        Some(pair) => Err(invalid_acl_error(format!("id {} appears twice", pair[0].1))),
         None => Ok(()),
     }
 }

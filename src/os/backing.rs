@@ -5,13 +5,13 @@ use std::fs::File;
 use fuser::{BackingId, ReplyCreate, ReplyOpen};
 
 /// A FUSE reply through whose connection a backing file for passthrough can be registered.
-pub(crate) trait Registrar {
+pub(crate) trait BackingFileRegistrar {
     fn register(&self, file: &File) -> std::io::Result<(BackingId, u32)>;
 }
 
 macro_rules! registrars {
     ($($reply:ty),*) => {$(
-        impl Registrar for $reply {
+        impl BackingFileRegistrar for $reply {
             #[expect(unsafe_code, reason = "fuser tells the number only by giving it up")]
             fn register(&self, file: &File) -> std::io::Result<(BackingId, u32)> {
                 let number = self.open_backing(file)?.into_raw();

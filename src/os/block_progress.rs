@@ -8,7 +8,7 @@ use super::mountinfo::MountEntry;
 /// The fields of a device's statistics that count completed writes, discards and flushes (the kernel's `block/stat.rst`).
 const COMPLETED_WRITE_STAT_FIELDS: [usize; 3] = [4, 11, 15];
 /// The field that counts the requests in flight.
-const IN_FLIGHT: usize = 8;
+const IN_FLIGHT_STAT_FIELD: usize = 8;
 
 /// The directories in sysfs of a filesystem's block devices.
 #[derive(Default)]
@@ -40,7 +40,7 @@ impl BlockDevices {
             let statistics = fs::read_to_string(device.join("stat")).ok()?;
             let field =
                 |at| statistics.split_whitespace().nth(at).and_then(|word| word.parse().ok()).unwrap_or(0);
-            if !has_iostats_enabled(device, field(IN_FLIGHT)) {
+            if !has_iostats_enabled(device, field(IN_FLIGHT_STAT_FIELD)) {
                 return None;
             }
             sum = COMPLETED_WRITE_STAT_FIELDS.map(field).into_iter().fold(sum, u64::wrapping_add);

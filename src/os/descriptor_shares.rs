@@ -33,7 +33,7 @@ tables!(OpenFileCounts { processes, users });
 
 impl OpenFileCounts {
     /// How many descriptors are free after `newest` was opened, less a few kept for closes. Fails with EMFILE at 0.
-    pub(crate) fn free_descriptors(&mut self, newest: &File) -> Result<u64> {
+    pub(crate) fn count_free_descriptors(&mut self, newest: &File) -> Result<u64> {
         // The kernel assigns the lowest free number, so all numbers below `newest` are in use.
         let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);
         let limit = if in_use < self.limit / 2 { self.limit } else { descriptor_limit() };

@@ -19,9 +19,9 @@ pub const DEVICE: &str = "/dev/fuse";
 const FUSECTL_MOUNTPOINT: &str = "/sys/fs/fuse/connections";
 
 /// `FUSE_DEV_IOC_CLONE`, which is `_IOR(229, 0, uint32_t)`.
-const CLONE: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
+const CLONE_IOCTL: libc::Ioctl = 0x8004_e500_u32 as libc::Ioctl;
 /// `FUSE_DEV_IOC_BACKING_CLOSE`, which is `_IOW(229, 2, uint32_t)`.
-const BACKING_CLOSE: libc::Ioctl = 0x4004_e502;
+const BACKING_CLOSE_IOCTL: libc::Ioctl = 0x4004_e502;
 
 /// Opens the FUSE device. The descriptor belongs to no connection yet.
 pub fn open_device() -> Result<OwnedFd> {
@@ -59,7 +59,7 @@ pub fn abort_file(connection: u32) -> Result<File> {
 
 /// Unregisters the passthrough backing file with this `id`. Files that are already open go on using it.
 pub fn close_backing(connection: BorrowedFd<'_>, id: u32) -> std::io::Result<()> {
-    ioctl(connection, BACKING_CLOSE, id)
+    ioctl(connection, BACKING_CLOSE_IOCTL, id)
 }
 
 /// The number of a descriptor that other code owns, and keeps open as long as this process lives.
@@ -85,7 +85,7 @@ impl Number {
 
     fn clone_connection(self) -> Result<OwnedFd> {
         let device = open_device()?;
-        ioctl(device.as_fd(), CLONE, self.0 as u32)
+        ioctl(device.as_fd(), CLONE_IOCTL, self.0 as u32)
             .map_err(|e| Error::os("cannot clone the FUSE connection's descriptor", e))?;
         Ok(device)
     }

@@ -58,7 +58,7 @@ impl AlignedBuffer {
         Ok(AlignedBuffer { memory: Some(memory), content: start..start + length })
     }
 
-    fn part(&mut self, range: Range<usize>) -> &mut [u8] {
+    fn slice_mut(&mut self, range: Range<usize>) -> &mut [u8] {
         &mut self.memory.as_deref_mut().unwrap_or_default()[range]
     }
 }
@@ -89,7 +89,7 @@ pub(crate) enum WriteBuffer {
 
 impl WriteBuffer {
     /// The memory that a copy of `length` bytes for `offset` takes.
-    pub(crate) fn memory_for(offset: u64, length: usize) -> usize {
+    pub(crate) fn memory_bytes_for_copy(offset: u64, length: usize) -> usize {
         if length < LEAST_HUGE_PAGE_WRITE_BYTES {
             return length + DIRECT_IO_ALIGNMENT;
         }
@@ -99,14 +99,15 @@ impl WriteBuffer {
     /// Copies data that will be written at `offset`.
     pub(crate) fn copy_of(data: &[u8], offset: u64) -> io::Result<WriteBuffer> {
         if data.len() < LEAST_HUGE_PAGE_WRITE_BYTES {
-            let mut bytes: Vec<u8> = Vec::with_capacity(WriteBuffer::memory_for(offset, data.len()));
+            let mut bytes: Vec<u8> =
+                Vec::with_capacity(WriteBuffer::memory_bytes_for_copy(offset, data.len()));
             let start = offset_within_block(offset).wrapping_sub(bytes.as_ptr().addr()) % DIRECT_IO_ALIGNMENT;
             bytes.resize(start, 0);
             bytes.extend_from_slice(data);
             return Ok(WriteBuffer::Short { bytes, start });
         }
         let mut buffer = AlignedBuffer::new(offset, data.len())?;
-        buffer.part(buffer.content.clone()).copy_from_slice(data);
+        buffer.slice_mut(buffer.content.clone()).copy_from_slice(data);
         Ok(WriteBuffer::Long(buffer))
     }
 }
@@ -127,7 +128,7 @@ fn offset_within_block(offset: u64) -> usize {
 }
 
 /// The part of `length` bytes at `offset` that consists of whole blocks.
-pub(crate) fn whole_blocks(offset: u64, length: usize) -> Range<usize> {
+pub(crate) fn range_of_whole_blocks(offset: u64, length: usize) -> Range<usize> {
     let start = offset_within_block(offset.wrapping_neg()).min(length);
     start..start + (length - start) / DIRECT_IO_ALIGNMENT * DIRECT_IO_ALIGNMENT
 }
@@ -147,7 +148,7 @@ pub(crate) fn write_all_at(file: &File, data: &[u8], offset: u64) -> io::Result<
     let Some(direct) = reopen_with_o_direct(file, OFlags::WRONLY) else {
         return file.write_all_at(data, offset);
     };
-    let Range { start, end } = whole_blocks(offset, data.len());
+    let Range { start, end } = range_of_whole_blocks(offset, data.len());
     if start < end {
         crate::at_once::assert_off_event_loop("a direct write");
     }
@@ -166,7 +167,7 @@ pub(crate) fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Ali
     let mut buffer = AlignedBuffer::new(offset, length)?;
     let head = offset_within_block(offset);
     let first = buffer.content.start - head;
-    let blocks = buffer.part(first..first + (head + length).next_multiple_of(DIRECT_IO_ALIGNMENT));
+    let blocks = buffer.slice_mut(first..first + (head + length).next_multiple_of(DIRECT_IO_ALIGNMENT));
     let mut direct = reopen_with_o_direct(file, OFlags::RDONLY);
     let mut filled = 0;
     while filled < head + length {
@@ -203,10 +204,10 @@ mod tests {
 
     #[test]
     fn whole_blocks_leave_out_the_partial_ends() {
-        assert_eq!(whole_blocks(0, 8192), 0..8192);
-        assert_eq!(whole_blocks(1, 8192), 4095..8191);
-        assert_eq!(whole_blocks(4096, 9000), 0..8192);
-        assert!(whole_blocks(1, 4096).is_empty() && whole_blocks(7, 3).is_empty());
+        assert_eq!(range_of_whole_blocks(0, 8192), 0..8192);
+        assert_eq!(range_of_whole_blocks(1, 8192), 4095..8191);
+        assert_eq!(range_of_whole_blocks(4096, 9000), 0..8192);
+        assert!(range_of_whole_blocks(1, 4096).is_empty() && range_of_whole_blocks(7, 3).is_empty());
     }
 
     #[test]
@@ -223,7 +224,9 @@ mod tests {
                     offset_within_block(offset),
                     "{length} at {offset}"
                 );
-                assert!(WriteBuffer::memory_for(offset, length) <= 8 * length + DIRECT_IO_ALIGNMENT);
+                assert!(
+                    WriteBuffer::memory_bytes_for_copy(offset, length) <= 8 * length + DIRECT_IO_ALIGNMENT
+                );
             }
         }
     }

@@ -117,7 +117,7 @@ impl Attr {
 }
 
 /// The most blocks that a file counts as, 512 TiB. A damaged inode may claim any number, and sums must not overflow.
-const MOST_BLOCKS: i64 = 1 << 40;
+const MAX_COUNTED_BLOCKS_PER_FILE: i64 = 1 << 40;
 
 impl From<rustix::fs::Stat> for Attr {
     fn from(st: rustix::fs::Stat) -> Self {
@@ -126,7 +126,7 @@ impl From<rustix::fs::Stat> for Attr {
             uid: st.st_uid,
             gid: st.st_gid,
             size_bytes: st.st_size.max(0) as u64,
-            blocks: st.st_blocks.clamp(0, MOST_BLOCKS) as u64,
+            blocks: st.st_blocks.clamp(0, MAX_COUNTED_BLOCKS_PER_FILE) as u64,
             atime: Timespec { sec: st.st_atime, nsec: st.st_atime_nsec as u32 },
             mtime: Timespec { sec: st.st_mtime, nsec: st.st_mtime_nsec as u32 },
             ctime: Timespec { sec: st.st_ctime, nsec: st.st_ctime_nsec as u32 },
@@ -224,7 +224,7 @@ fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
         uid: found.stx_uid,
         gid: found.stx_gid,
         size_bytes: found.stx_size,
-        blocks: found.stx_blocks.min(MOST_BLOCKS as u64),
+        blocks: found.stx_blocks.min(MAX_COUNTED_BLOCKS_PER_FILE as u64),
         atime: time(found.stx_atime),
         mtime: time(found.stx_mtime),
         ctime: time(found.stx_ctime),
@@ -400,13 +400,13 @@ fn with_trusted_xattr_fallback<T>(
     let is_tmpfs = || rustix::fs::fstatfs(&fd).is_ok_and(|fs| fs.f_type == libc::TMPFS_MAGIC);
     match with_owner_access(&fd, || call(name)) {
         Err(Errno::OPNOTSUPP) if name.starts_with("user.") && is_root() && is_tmpfs() => {
-            call(&format!("{TRUSTED}{name}"))
+            call(&format!("{TRUSTED_XATTR_PREFIX}{name}"))
         }
         done => done,
     }
 }
 
-const TRUSTED: &str = "trusted.";
+const TRUSTED_XATTR_PREFIX: &str = "trusted.";
 
 /// Reads an extended attribute; `None` when it is not set.
 pub fn xattr_get(fd: impl AsFd, name: &str, max_bytes: usize) -> Result<Option<Vec<u8>>> {
@@ -447,7 +447,11 @@ pub fn xattr_list(fd: impl AsFd) -> Result<Vec<String>> {
     Ok(buf
         .split(|b| *b == 0)
         .filter(|n| !n.is_empty())
-        .map(|n| n.strip_prefix(TRUSTED.as_bytes()).filter(|rest| rest.starts_with(b"user.")).unwrap_or(n))
+        .map(|n| {
+            n.strip_prefix(TRUSTED_XATTR_PREFIX.as_bytes())
+                .filter(|rest| rest.starts_with(b"user."))
+                .unwrap_or(n)
+        })
         .map(|n| String::from_utf8_lossy(n).into_owned())
         .collect())
 }

@@ -10,12 +10,12 @@ use super::file::{Attr, stat};
 use crate::error::{Error, Result};
 
 /// Enough for ext4, XFS, tmpfs, and btrfs without its subvolume. A longer handle is treated as unknown.
-const MOST_SHORT_HANDLE_BYTES: usize = 12;
+const MAX_COMPACT_HANDLE_BYTES: usize = 12;
 /// The most that any filesystem needs: `MAX_HANDLE_SZ`.
-const MOST_LONG_HANDLE_BYTES: usize = 128;
+const MAX_KERNEL_HANDLE_BYTES: usize = 128;
 /// `FILEID_BTRFS_WITHOUT_PARENT`. Such a handle has the inode's number, the subvolume's, and the generation.
 const BTRFS_HANDLE_TYPE: u8 = 0x4d;
-const BTRFS_SUBVOLUME_BYTES: std::ops::Range<usize> = 8..16;
+const BTRFS_SUBVOLUME_ID_RANGE: std::ops::Range<usize> = 8..16;
 const READ_OPEN_FLAGS: i32 = libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_CLOEXEC;
 
 /// `struct file_handle`.
@@ -23,7 +23,7 @@ const READ_OPEN_FLAGS: i32 = libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY 
 struct RawHandle {
     length: u32,
     kind: i32,
-    bytes: [u8; MOST_LONG_HANDLE_BYTES],
+    bytes: [u8; MAX_KERNEL_HANDLE_BYTES],
 }
 
 /// A filesystem's permanent identifier of a file. No other file ever gets the same handle.
@@ -32,7 +32,7 @@ pub struct FileHandle {
     /// 0 if the handle is unknown.
     length: u8,
     kind: u8,
-    bytes: [u8; MOST_SHORT_HANDLE_BYTES],
+    bytes: [u8; MAX_COMPACT_HANDLE_BYTES],
 }
 
 impl FileHandle {
@@ -47,7 +47,7 @@ impl FileHandle {
     }
 
     /// Like [`FileHandle::to_bytes`], in `buffer`.
-    pub(crate) fn encode(self, buffer: &mut [u8; MOST_SHORT_HANDLE_BYTES + 1]) -> &[u8] {
+    pub(crate) fn encode(self, buffer: &mut [u8; MAX_COMPACT_HANDLE_BYTES + 1]) -> &[u8] {
         buffer[0] = self.kind;
         buffer[1..].copy_from_slice(&self.bytes);
         &buffer[..usize::from(self.length) + usize::from(self.is_known())]
@@ -55,11 +55,12 @@ impl FileHandle {
 
     /// The inverse of [`FileHandle::to_bytes`]. Bytes that cannot be a handle give the unknown handle.
     pub fn from_bytes(kept: &[u8]) -> FileHandle {
-        let Some((kind, kept)) = kept.split_first().filter(|(_, kept)| kept.len() <= MOST_SHORT_HANDLE_BYTES)
+        let Some((kind, kept)) =
+            kept.split_first().filter(|(_, kept)| kept.len() <= MAX_COMPACT_HANDLE_BYTES)
         else {
             return FileHandle::default();
         };
-        let mut bytes = [0; MOST_SHORT_HANDLE_BYTES];
+        let mut bytes = [0; MAX_COMPACT_HANDLE_BYTES];
         bytes[..kept.len()].copy_from_slice(kept);
         FileHandle { length: kept.len() as u8, kind: *kind, bytes }
     }
@@ -77,10 +78,13 @@ impl Handles {
     /// Prepares to open files on the filesystem of `dir`, and tests whether that works.
     pub fn on(dir: &Dir) -> Handles {
         let all = Handles { on: dir.as_fd().try_clone_to_owned().ok(), subvolume: Vec::new() };
-        match all.long_handle_of(dir).filter(|handle| matches!(all.open_long(handle), Ok(Some(_)))).as_deref()
+        match all
+            .full_handle_of(dir)
+            .filter(|handle| matches!(all.open_full_handle(handle), Ok(Some(_))))
+            .as_deref()
         {
             Some([BTRFS_HANDLE_TYPE, bytes @ ..]) => {
-                Handles { subvolume: bytes.get(BTRFS_SUBVOLUME_BYTES).unwrap_or_default().to_vec(), ..all }
+                Handles { subvolume: bytes.get(BTRFS_SUBVOLUME_ID_RANGE).unwrap_or_default().to_vec(), ..all }
             }
             Some(_) => all,
             None => Handles { on: None, ..all },
@@ -94,30 +98,30 @@ impl Handles {
 
     /// The handle of an open file.
     pub fn of(&self, file: impl AsFd) -> FileHandle {
-        let mut handle = self.long_handle_of(file).unwrap_or_default();
+        let mut handle = self.full_handle_of(file).unwrap_or_default();
         if let [BTRFS_HANDLE_TYPE, bytes @ ..] = &handle[..]
-            && bytes.get(BTRFS_SUBVOLUME_BYTES) == Some(&self.subvolume)
+            && bytes.get(BTRFS_SUBVOLUME_ID_RANGE) == Some(&self.subvolume)
         {
-            handle.drain(1 + BTRFS_SUBVOLUME_BYTES.start..1 + BTRFS_SUBVOLUME_BYTES.end);
+            handle.drain(1 + BTRFS_SUBVOLUME_ID_RANGE.start..1 + BTRFS_SUBVOLUME_ID_RANGE.end);
         }
         FileHandle::from_bytes(&handle)
     }
 
     /// Opens a file for reading, even if it has been unlinked. `None` if it is gone, or the handle is unknown.
     pub fn open(&self, handle: FileHandle) -> Result<Option<File>> {
-        self.open_short(handle, READ_OPEN_FLAGS)
+        self.open_compact_handle(handle, READ_OPEN_FLAGS)
     }
 
     /// The attributes of a file, even an unlinked one; `None` once it is freed. A file lease does not block this call.
     pub(crate) fn stat(&self, handle: FileHandle) -> Result<Option<Attr>> {
-        self.open_short(handle, libc::O_PATH | libc::O_CLOEXEC)?.map(|file| stat(&file)).transpose()
+        self.open_compact_handle(handle, libc::O_PATH | libc::O_CLOEXEC)?.map(|file| stat(&file)).transpose()
     }
 
-    fn open_short(&self, handle: FileHandle, flags: i32) -> Result<Option<File>> {
+    fn open_compact_handle(&self, handle: FileHandle, flags: i32) -> Result<Option<File>> {
         let Some(on) = self.on.as_ref().filter(|_| handle.is_known()) else { return Ok(None) };
-        let (front, back) = handle.bytes.split_at(BTRFS_SUBVOLUME_BYTES.start);
+        let (front, back) = handle.bytes.split_at(BTRFS_SUBVOLUME_ID_RANGE.start);
         let length = u32::from(handle.length) + self.subvolume.len() as u32;
-        let mut raw = RawHandle { length, kind: handle.kind.into(), bytes: [0; MOST_LONG_HANDLE_BYTES] };
+        let mut raw = RawHandle { length, kind: handle.kind.into(), bytes: [0; MAX_KERNEL_HANDLE_BYTES] };
         raw.bytes
             .iter_mut()
             .zip(front.iter().chain(&self.subvolume).chain(back))
@@ -126,19 +130,19 @@ impl Handles {
     }
 
     /// Like [`Handles::of`], for a handle of any length. Its first byte is its kind.
-    pub(crate) fn long_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
+    pub(crate) fn full_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
         let raw = self.on.as_ref().and_then(|_| RawHandle::of(file))?;
         Some([&[raw.kind.try_into().ok()?], raw.bytes.get(..raw.length as usize)?].concat())
     }
 
-    /// Like [`Handles::open`], for a result of [`Handles::long_handle_of`].
-    pub(crate) fn open_long(&self, handle: &[u8]) -> Result<Option<File>> {
-        let parts = handle.split_first().filter(|(_, bytes)| bytes.len() <= MOST_LONG_HANDLE_BYTES);
+    /// Like [`Handles::open`], for a result of [`Handles::full_handle_of`].
+    pub(crate) fn open_full_handle(&self, handle: &[u8]) -> Result<Option<File>> {
+        let parts = handle.split_first().filter(|(_, bytes)| bytes.len() <= MAX_KERNEL_HANDLE_BYTES);
         let Some((on, (kind, bytes))) = self.on.as_ref().zip(parts) else { return Ok(None) };
         let mut raw = RawHandle {
             length: bytes.len() as u32,
             kind: (*kind).into(),
-            bytes: [0; MOST_LONG_HANDLE_BYTES],
+            bytes: [0; MAX_KERNEL_HANDLE_BYTES],
         };
         raw.bytes[..bytes.len()].copy_from_slice(bytes);
         raw.open(on, READ_OPEN_FLAGS)
@@ -148,8 +152,11 @@ impl Handles {
 impl RawHandle {
     #[expect(unsafe_code, reason = "rustix does not have this call")]
     fn of(file: impl AsFd) -> Option<Self> {
-        let mut raw =
-            RawHandle { length: MOST_LONG_HANDLE_BYTES as u32, kind: 0, bytes: [0; MOST_LONG_HANDLE_BYTES] };
+        let mut raw = RawHandle {
+            length: MAX_KERNEL_HANDLE_BYTES as u32,
+            kind: 0,
+            bytes: [0; MAX_KERNEL_HANDLE_BYTES],
+        };
         let mut mount = 0;
         let file = file.as_fd().as_raw_fd();
         // SAFETY: the path ends in NUL, the handle has room for `length` bytes, and `mount` is a writable integer.

@@ -21,19 +21,19 @@ pub(crate) const UNKNOWN_ID: u32 = u32::MAX;
 /// The idmapping of a container is not looked up if it has this many mounts or more.
 const MOST_CONTAINER_MOUNTS: usize = 1024;
 /// The size of the buffer for a mount's ID maps, which is enough for about a hundred ranges of IDs.
-const MOST_MAP_BYTES: usize = 4096;
+const ID_MAP_BUFFER_BYTES: usize = 4096;
 
 /// The user and group with which a thread accesses files; `None` if it is gone or outside this PID namespace.
 ///
 /// Also `None` for a kernel thread: the NFS server's threads, for example, act for other users while /proc shows root.
-pub(crate) fn ids_of(tid: u32) -> Option<(u32, u32)> {
+pub(crate) fn filesystem_uid_and_gid_of(tid: u32) -> Option<(u32, u32)> {
     let status = ThreadStatus::of(tid);
     // The columns are the real, effective, saved and filesystem ID.
     let for_files = |field| status.numbers(field)?.get(3).copied();
     for_files("Uid").zip(for_files("Gid")).filter(|_| status.number("Kthread") == Some(0))
 }
 
-/// Whether /proc belongs to this process's PID namespace. Otherwise [`ids_of`] would read the wrong thread's status.
+/// Whether /proc belongs to this process's PID namespace. Otherwise [`filesystem_uid_and_gid_of`] would read the wrong thread's status.
 pub(crate) fn is_proc_of_own_pid_namespace() -> bool {
     ThreadStatus::own().numbers("NSpid").is_some_and(|numbers| numbers.len() == 1)
 }
@@ -121,7 +121,7 @@ impl ContainerMountNamespace {
 #[repr(C)]
 struct StatmountReply {
     head: statmount,
-    strings: [u8; MOST_MAP_BYTES],
+    strings: [u8; ID_MAP_BUFFER_BYTES],
 }
 
 impl StatmountReply {

@@ -78,7 +78,7 @@ impl FuseKernelFeature {
 static MISSING: [AtomicBool; FuseKernelFeature::ALL.len()] = [const { AtomicBool::new(false) }; _];
 
 /// Records that the kernel lacks a feature.
-pub(crate) fn note_missing(feature: FuseKernelFeature) {
+pub(crate) fn mark_feature_missing(feature: FuseKernelFeature) {
     MISSING[feature as usize].store(true, Ordering::Relaxed);
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn missing() -> Vec<FuseKernelFeature> {
 }
 
 /// Refuses a kernel without openat2(2), through which the store opens every file.
-pub(crate) fn require_supported() -> Result<()> {
+pub(crate) fn require_openat2() -> Result<()> {
     match rustix::fs::openat2(CWD, "/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::empty())
     {
         Err(rustix::io::Errno::NOSYS) => {
@@ -119,7 +119,7 @@ pub(crate) fn boot_id() -> String {
 
 /// How FUSE behaves in this kernel, apart from its features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct FuseKernelLimits {
+pub(crate) struct FuseKernelBehavior {
     /// A name can be as long as a path (Linux 6.15).
     pub(crate) takes_long_names: bool,
     /// A long read fills the page cache with long requests, whatever the read-ahead window is (Linux 7.3).
@@ -128,16 +128,16 @@ pub(crate) struct FuseKernelLimits {
     pub(crate) asks_for_root_acl: bool,
 }
 
-static LIMITS: OnceLock<FuseKernelLimits> = OnceLock::new();
+static LIMITS: OnceLock<FuseKernelBehavior> = OnceLock::new();
 
 /// Records the limits that the daemon's probe of the kernel has found. Only the first call counts.
-pub(crate) fn note_limits(limits: FuseKernelLimits) {
+pub(crate) fn set_probed_fuse_behavior(limits: FuseKernelBehavior) {
     LIMITS.get_or_init(|| limits);
 }
 
 /// The kernel's limits. If they could not be probed, they are those of the mainline release.
-pub(crate) fn limits() -> FuseKernelLimits {
-    LIMITS.get().copied().unwrap_or_else(|| FuseKernelLimits {
+pub(crate) fn limits() -> FuseKernelBehavior {
+    LIMITS.get().copied().unwrap_or_else(|| FuseKernelBehavior {
         takes_long_names: release() >= (6, 15),
         sends_long_reads: release() >= (7, 3),
         asks_for_root_acl: release() >= (7, 2),

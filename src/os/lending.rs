@@ -24,20 +24,20 @@ use crate::error::{Error, Kind, Result};
 /// could take file leases there, so no client gets a descriptor of its records, and no file can be given to it. The ID is
 /// drawn from a billion at each boot, so no program can depend on it. A boot's daemons agree on it, and no descriptor
 /// outlives a boot.
-pub(crate) static MAPPED_ID: LazyLock<u32> = LazyLock::new(|| {
+pub(crate) static ONLY_IDMAPPED_UID: LazyLock<u32> = LazyLock::new(|| {
     let random = super::kernel::boot_id().get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
     1 << 31 | random.unwrap_or(u32::MAX) >> 2
 });
 /// Clients with `CAP_DAC_READ_SEARCH` (opens any file by handle) or `CAP_LEASE` (leases any file) get no descriptors.
-const CAPABILITIES_BARRING_BORROWERS: u64 = 1 << 2 | 1 << 28;
+const CAPS_BARRING_FD_PASSING: u64 = 1 << 2 | 1 << 28;
 
 /// The user namespace that defines the idmapping of the private read-only mount for clients' descriptors.
-pub(crate) struct LendingNamespace(File);
+pub(crate) struct IdmapUserNamespace(File);
 
-impl LendingNamespace {
+impl IdmapUserNamespace {
     /// Creates the user namespace. That needs `CAP_SETUID` and `CAP_SETGID`, so call it before the daemon drops them.
     #[expect(unsafe_code, reason = "rustix does not have clone(2)")]
-    pub(crate) fn new() -> Result<LendingNamespace> {
+    pub(crate) fn new() -> Result<IdmapUserNamespace> {
         if !super::privileges::is_root() || !is_proc_of_own_pid_namespace() {
             return Err(Error::new(Kind::Unsupported, "it needs root, and the daemon's own /proc"));
         }
@@ -51,18 +51,18 @@ impl LendingNamespace {
                 child => child as i32,
             }
         };
-        let map = |name| fs::write(format!("/proc/{child}/{name}"), format!("{0} {0} 1", *MAPPED_ID));
+        let map = |name| fs::write(format!("/proc/{child}/{name}"), format!("{0} {0} 1", *ONLY_IDMAPPED_UID));
         let users = map("uid_map").and(map("gid_map")).and(File::open(format!("/proc/{child}/ns/user")));
         let waited = rustix::process::waitpid(
             Pid::from_raw(child),
             WaitOptions::from_bits_retain(libc::__WALL as u32),
         );
-        waited.map_err(io::Error::from).and(users).map(LendingNamespace).map_err(failed)
+        waited.map_err(io::Error::from).and(users).map(IdmapUserNamespace).map_err(failed)
     }
 
     /// Opens `dir` through a new read-only, idmapped mount, which is attached nowhere and lasts as long as its descriptors.
     #[expect(unsafe_code, reason = "rustix does not have mount_setattr(2)")]
-    pub(crate) fn lending_mount(&self, dir: &Dir) -> Result<OwnedFd> {
+    pub(crate) fn open_in_idmapped_mount(&self, dir: &Dir) -> Result<OwnedFd> {
         let failed = |e| Error::os("cannot clone the mount of the store's filesystem", e);
         let how =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
@@ -134,11 +134,11 @@ pub(crate) fn has_message_unread_by_peer(socket: &OwnedFd) -> bool {
 }
 
 /// Whether a record's descriptor can be passed to a thread without giving it new power. False if /proc does not show it.
-pub(crate) fn may_borrow(tid: u32) -> bool {
+pub(crate) fn may_receive_record_descriptor(tid: u32) -> bool {
     let status = ThreadStatus::of(tid);
     let Some((permitted, effective)) = status.mask("CapPrm").zip(status.mask("CapEff")) else { return false };
     // With CAP_SYS_ADMIN a thread is an administrator, or has its capabilities only in a user namespace of its own.
-    permitted & CAPABILITIES_BARRING_BORROWERS == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
+    permitted & CAPS_BARRING_FD_PASSING == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
 }
 
 #[cfg(test)]

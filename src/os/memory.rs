@@ -11,7 +11,7 @@ pub(crate) struct MemoryLimit {
 }
 
 /// The value of a line like `MemTotal:  1024 kB`, in bytes.
-fn field_bytes(file: &Path, name: &str) -> Option<u64> {
+fn read_kib_field_as_bytes(file: &Path, name: &str) -> Option<u64> {
     let text = read_to_string(file).ok()?;
     let kib = text.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix("kB"))?;
     kib.trim().parse::<u64>().ok()?.checked_mul(1024)
@@ -19,12 +19,12 @@ fn field_bytes(file: &Path, name: &str) -> Option<u64> {
 
 /// The resident bytes of this process that no file backs.
 pub(crate) fn anonymous_bytes() -> Option<u64> {
-    field_bytes(Path::new("/proc/self/status"), "RssAnon:")
+    read_kib_field_as_bytes(Path::new("/proc/self/status"), "RssAnon:")
 }
 
 /// The bytes of the machine's memory that programs can have without swapping.
 pub(crate) fn available_bytes() -> Option<u64> {
-    field_bytes(Path::new("/proc/meminfo"), "MemAvailable:")
+    read_kib_field_as_bytes(Path::new("/proc/meminfo"), "MemAvailable:")
 }
 
 /// Returns the heap's free pages to the kernel. By itself glibc returns only those at the end of a heap.
@@ -73,8 +73,9 @@ pub(crate) fn limit_of(pid: u32) -> Option<MemoryLimit> {
 
 fn limit_from_proc_and_cgroups(root: &Path, process: &str) -> Option<MemoryLimit> {
     let source = root.join("proc/meminfo");
-    let mut limits =
-        Vec::from_iter(field_bytes(&source, "MemTotal:").map(|bytes| MemoryLimit { bytes, source }));
+    let mut limits = Vec::from_iter(
+        read_kib_field_as_bytes(&source, "MemTotal:").map(|bytes| MemoryLimit { bytes, source }),
+    );
     // A line is `ID:CONTROLLERS:PATH`, and names no controller in version 2 (cgroups(7)).
     for line in read_to_string(root.join(format!("proc/{process}/cgroup"))).unwrap_or_default().lines() {
         let Some((controllers, path)) = line.split_once(':').and_then(|(_, rest)| rest.split_once(":/"))

@@ -61,7 +61,7 @@ pub(crate) use quota::has_hidden_quota;
 pub(crate) use ranges::{copy_between, copy_with_holes, read_range};
 pub use reopen::{read_all, reopen_to_write};
 pub(crate) use spare::{is_xfs, needs_spare_blocks, reserve_blocks};
-pub(crate) use superblock::mount_instance;
+pub(crate) use superblock::superblock_instance_id;
 pub use waited::Pace;
 pub(crate) use write_out::take_write_error;
 pub use write_out::write_out;

@@ -47,7 +47,7 @@ pub(crate) fn refuse_interrupts(device: BorrowedFd<'_>, request: u64) -> Result<
 }
 
 /// Makes the kernel look every cached entry up again before it uses it (Linux 6.16).
-pub(crate) fn raise_epoch(device: BorrowedFd<'_>) -> Result<()> {
+pub(crate) fn increment_dentry_epoch(device: BorrowedFd<'_>) -> Result<()> {
     step!("kernel.epoch");
     // A kernel may accept this notification without any effect, so trust the test at the start, not the write's result.
     let sent = if kernel::lacks(FuseKernelFeature::Epoch) {

@@ -72,7 +72,7 @@ pub(crate) fn can_mount() -> bool {
 }
 
 /// Whether a set-uid helper could gain the capability to mount. A root daemon sets no_new_privs, so its helpers cannot.
-pub(crate) fn helper_can_mount() -> bool {
+pub(crate) fn can_setuid_helper_mount() -> bool {
     !is_root() && rustix::thread::capability_is_in_bounding_set(CapabilitySet::SYS_ADMIN).unwrap_or(true)
 }
 

@@ -3,7 +3,7 @@
 //! INVARIANT: no read of a caller's /proc files may wait for that caller. A process closes files during execve(2), and
 //! until the exec ends, reading its `stat` or following its links (`exe`, `fd/N`) blocks, which would deadlock the daemon.
 //! So only a caller's `statm`, `status`, `comm` and the names in `task` are read. Its `stat` is read only once it has
-//! released its memory, since it then executes nothing more. The exceptions are [`was_given`] and `ClosingThread::program`.
+//! released its memory, since it then executes nothing more. The exceptions are [`was_given`] and `FileClosingThread::program`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -125,7 +125,7 @@ pub(super) fn open_pidfd(pid: u32) -> Option<OwnedFd> {
 
 /// The program that a process runs when it closes a file on the mount.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct ClosingProgram {
+pub(crate) struct FileClosingProgram {
     pub(crate) name: String,
     /// The process has executed nothing since its fork.
     pub(crate) is_fork: bool,
@@ -134,7 +134,7 @@ pub(crate) struct ClosingProgram {
 }
 
 /// A thread that is waiting in close(2) for the daemon's answer.
-pub(crate) struct ClosingThread {
+pub(crate) struct FileClosingThread {
     tid: u32,
     /// Whether the thread still has its address space, which an exiting thread gives up. `None` if that is unknown.
     has_memory: Option<bool>,
@@ -154,24 +154,28 @@ impl OpenStatmFile {
     }
 
     /// The thread's state now. `None` once it is gone, even if another thread has its id.
-    pub(crate) fn closing_thread_state(&self) -> Option<ClosingThread> {
+    pub(crate) fn closing_thread_state(&self) -> Option<FileClosingThread> {
         let mut bytes = [0; STATM_BYTES];
         let length = self.file.read_at(&mut bytes, 0).ok()?;
         let has_pages = |field| bytes[..length].split(|b| *b == b' ').nth(field).map(|pages| pages != b"0");
-        Some(ClosingThread { tid: self.tid, has_memory: has_pages(0), has_code: has_pages(3) == Some(true) })
+        Some(FileClosingThread {
+            tid: self.tid,
+            has_memory: has_pages(0),
+            has_code: has_pages(3) == Some(true),
+        })
     }
 }
 
-impl ClosingThread {
-    pub(crate) fn of(tid: u32) -> ClosingThread {
+impl FileClosingThread {
+    pub(crate) fn of(tid: u32) -> FileClosingThread {
         OpenStatmFile::open(tid)
             .and_then(|statm| statm.closing_thread_state())
-            .unwrap_or(ClosingThread::unknown(tid))
+            .unwrap_or(FileClosingThread::unknown(tid))
     }
 
     /// A thread that /proc does not show.
-    pub(crate) fn unknown(tid: u32) -> ClosingThread {
-        ClosingThread { tid, has_memory: None, has_code: false }
+    pub(crate) fn unknown(tid: u32) -> FileClosingThread {
+        FileClosingThread { tid, has_memory: None, has_code: false }
     }
 
     fn exit_kind(&self) -> ThreadExit {
@@ -194,7 +198,7 @@ impl ClosingThread {
     ///
     /// `None` in the middle of an exec, when reading its `stat` would block: the thread then has memory but no code. No
     /// other thread can get that far in an exec while this one is alive.
-    pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<ClosingProgram> {
+    pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<FileClosingProgram> {
         let tid = self.tid;
         let has_memory = self.has_memory?;
         if has_memory && !self.has_code {
@@ -209,14 +213,14 @@ impl ClosingThread {
             name == file_name || name.strip_suffix(b" (deleted)") == Some(file_name)
         };
         let has_file_as_output = has_memory && !is_fork && (is_file(1) || is_file(2));
-        Some(ClosingProgram { name: stat.program().to_owned(), is_fork, has_file_as_output })
+        Some(FileClosingProgram { name: stat.program().to_owned(), is_fork, has_file_as_output })
     }
 }
 
 const PF_EXITING: u64 = 0x4;
 const PF_FORKNOEXEC: u64 = 0x40;
 /// The size of the first read of a file in /proc. It is enough for all of `stat`, which a close may read.
-const FIRST_READ_BYTES: usize = 1024;
+const FIRST_PROC_READ_BYTES: usize = 1024;
 /// The longest `statm`: seven numbers of up to 20 digits.
 const STATM_BYTES: usize = 7 * 21;
 
@@ -256,11 +260,11 @@ pub fn descriptor_limit() -> u64 {
 /// kernel may cut it within a character.
 fn read_proc(tid: u32, what: &str) -> Option<String> {
     let mut file = File::open(format!("/proc/{tid}/{what}")).ok()?;
-    let mut bytes = vec![0; FIRST_READ_BYTES];
+    let mut bytes = vec![0; FIRST_PROC_READ_BYTES];
     let length = file.read(&mut bytes).ok()?;
     bytes.truncate(length);
     // The kernel writes each of these files in one piece, so a short read has reached the end.
-    if length == FIRST_READ_BYTES {
+    if length == FIRST_PROC_READ_BYTES {
         file.read_to_end(&mut bytes).ok()?;
     }
     Some(String::from_utf8_lossy(&bytes).into_owned())
@@ -288,7 +292,7 @@ fn may_signal(pid: u32, tid: u32) -> bool {
 /// Whether a thread still has its address space, which an exiting thread gives up before it closes its files. `None` if
 /// nothing is known of the thread.
 pub fn has_memory(tid: u32) -> Option<bool> {
-    ClosingThread::of(tid).has_memory
+    FileClosingThread::of(tid).has_memory
 }
 
 /// Whether any thread of a process still has its memory, even if the first has exited. `None` if the process is unknown.
@@ -301,7 +305,7 @@ pub(crate) fn is_running(pid: u32) -> Option<bool> {
 /// Whether a signal is ending thread `tid`. A killed process closes its descriptors like any other, so FUSE's requests do
 /// not show the difference.
 pub fn fate(tid: u32) -> ThreadExit {
-    ClosingThread::of(tid).exit_kind()
+    FileClosingThread::of(tid).exit_kind()
 }
 
 /// The text of `/proc/TID/stat`.

@@ -7,12 +7,12 @@ use std::os::unix::fs::FileExt;
 use rustix::io::{Errno, ReadWriteFlags};
 
 use super::file::{Hole, copy_range, seek_hole, truncate};
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
 /// The most bytes that one call of the kernel is asked to copy.
-const MOST_COPIED_AT_ONCE: u64 = 1 << 30;
+const MAX_BYTES_PER_COPY_CALL: u64 = 1 << 30;
 
 /// Reads `length` bytes, or up to the end of the file.
 pub(crate) fn read_range(file: &File, offset: u64, length: usize) -> Result<Vec<u8>> {
@@ -30,7 +30,7 @@ pub(crate) fn read_range(file: &File, offset: u64, length: usize) -> Result<Vec<
 
 /// One read. On the event loop it takes what is in the page cache, and fails with [`Kind::WouldWait`] if that is nothing.
 fn read_some(file: &File, buf: &mut [u8], offset: u64) -> Result<usize> {
-    if let Err(would_wait) = may_wait() {
+    if let Err(would_wait) = require_waiting_allowed() {
         match rustix::io::preadv2(file, &mut [IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             Ok(n @ 1..) => return Ok(n),
             Err(Errno::AGAIN) => return Err(would_wait),
@@ -73,7 +73,7 @@ pub(crate) fn copy_with_holes(from: &File, to: &File, size_bytes: u64) -> Result
             Err(e) if e.errno() == libc::ENXIO => return Ok(()),
             data => data?,
         };
-        let length = seek_hole(from, Hole::Hole, offset)?.saturating_sub(offset).min(MOST_COPIED_AT_ONCE);
+        let length = seek_hole(from, Hole::Hole, offset)?.saturating_sub(offset).min(MAX_BYTES_PER_COPY_CALL);
         match copy_between(from, offset, to, offset, length as usize)? {
             0 => return Ok(()),
             copied => offset += copied as u64,

@@ -9,7 +9,7 @@ use super::in_place::frees_late;
 
 /// The magic number of XFS.
 const XFS: u64 = 0x5846_5342;
-const LEAST_STEP_BYTES: u64 = 4096;
+const MIN_FALLOCATE_BYTES: u64 = 4096;
 
 /// Whether even changes that take no space fail on a full disk: XFS first reserves blocks, and btrfs copies on write.
 pub(crate) fn needs_spare_blocks(fd: impl AsFd) -> bool {
@@ -24,7 +24,7 @@ pub(crate) fn is_xfs(fd: impl AsFd) -> bool {
 pub(crate) fn reserve_blocks(file: &File, bytes: u64) -> bool {
     let Ok(mut reserved) = file.metadata().map(|found| found.len()) else { return false };
     let mut step = bytes;
-    while reserved < bytes && step >= LEAST_STEP_BYTES {
+    while reserved < bytes && step >= MIN_FALLOCATE_BYTES {
         let length = step.min(bytes - reserved);
         match rustix::fs::fallocate(file, FallocateFlags::empty(), reserved, length) {
             Ok(()) => reserved += length,

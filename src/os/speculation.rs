@@ -12,7 +12,7 @@ use super::spare::is_xfs;
 /// `FS_XFLAG_PREALLOC`, which fallocate(2) sets on a file of XFS.
 const XFS_PREALLOC_FLAG: u32 = 2;
 /// The most extents beyond a file's end that are examined. XFS preallocates only one or a few.
-const MOST_EXTENTS: usize = 32;
+const MAX_FIEMAP_EXTENTS: usize = 32;
 
 /// `struct fiemap` with its extents (`linux/fiemap.h`).
 #[repr(C)]
@@ -24,7 +24,7 @@ struct ExtentMap {
     mapped_extents: u32,
     extent_count: u32,
     reserved: u32,
-    extents: [Extent; MOST_EXTENTS],
+    extents: [Extent; MAX_FIEMAP_EXTENTS],
 }
 
 /// `struct fiemap_extent`.
@@ -57,7 +57,7 @@ pub(super) fn allocated_bytes_from(file: BorrowedFd<'_>, offset: u64) -> Option<
     let mut map = ExtentMap {
         start: offset,
         length: u64::MAX,
-        extent_count: MOST_EXTENTS as u32,
+        extent_count: MAX_FIEMAP_EXTENTS as u32,
         ..ExtentMap::default()
     };
     // The ioctl's number encodes the size of `struct fiemap` without its extents.

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// After this many operations in a row without a wait, the next is expected not to wait.
-const WAITLESS_RUNS_TO_PREDICT_FAST: u32 = 16;
+const WAITLESS_OPS_TO_PREDICT_NO_WAIT: u32 = 16;
 /// After this many brief operations in a row, only the clock is read, which saves the calls of getrusage(2).
-const BRIEF_RUNS_TO_SKIP_RUSAGE: u32 = 16;
+const QUICK_OPS_BEFORE_SKIPPING_RUSAGE: u32 = 16;
 /// Without getrusage(2), an operation counts as having waited if it took this many times the `brief` duration.
 const DURATION_FACTOR_IMPLYING_WAIT: u32 = 8;
 
@@ -30,7 +30,7 @@ fn count_down(counter: &AtomicU32) {
 impl Pace {
     /// An operation that ends within `brief` does not count as a wait, even if it slept on a lock.
     pub fn new(brief: Duration) -> Pace {
-        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(BRIEF_RUNS_TO_SKIP_RUSAGE) }
+        Pace { brief, slow: AtomicU32::new(0), watched: AtomicU32::new(QUICK_OPS_BEFORE_SKIPPING_RUSAGE) }
     }
 
     /// Whether the next operation is likely to finish without a wait.
@@ -40,7 +40,7 @@ impl Pace {
 
     /// Records that an operation has waited, or is still waiting.
     pub fn note_wait(&self) {
-        self.slow.store(WAITLESS_RUNS_TO_PREDICT_FAST, Ordering::Relaxed);
+        self.slow.store(WAITLESS_OPS_TO_PREDICT_NO_WAIT, Ordering::Relaxed);
     }
 
     /// Runs one operation, and records whether it had to wait.
@@ -51,7 +51,7 @@ impl Pace {
         let took = begun.elapsed();
         let is_long = took > self.brief;
         if is_long {
-            self.watched.store(BRIEF_RUNS_TO_SKIP_RUSAGE, Ordering::Relaxed);
+            self.watched.store(QUICK_OPS_BEFORE_SKIPPING_RUSAGE, Ordering::Relaxed);
         } else {
             count_down(&self.watched);
         }
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn the_first_wait_after_a_long_calm_counts() {
         let mut pace = Pace::new(Duration::MAX);
-        (0..BRIEF_RUNS_TO_SKIP_RUSAGE).for_each(|_| pace.of(|| ()));
+        (0..QUICK_OPS_BEFORE_SKIPPING_RUSAGE).for_each(|_| pace.of(|| ()));
         assert_eq!(*pace.watched.get_mut(), 0);
         pace.brief = Duration::ZERO;
         pace.of(wait);
@@ -110,7 +110,7 @@ mod tests {
         pace.of(|| ());
         assert!(pace.is_quick());
         pace.of(wait);
-        for _ in 0..WAITLESS_RUNS_TO_PREDICT_FAST {
+        for _ in 0..WAITLESS_OPS_TO_PREDICT_NO_WAIT {
             assert!(!pace.is_quick());
             pace.of(|| ());
         }

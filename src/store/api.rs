@@ -16,13 +16,13 @@ use crate::store::attributes::change::SetAttr;
 use crate::store::counters::Counters;
 use crate::store::counting::shared::{HasCounters, SharedCounters};
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::disk::owner::Owner;
 use crate::store::disk_check::DiskCheck;
 use crate::store::editing::ValueEditor;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Opener;
-use crate::store::eviction::Evicting;
+use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
 use crate::store::importing::Importer;
 use crate::store::index::NodeId;
@@ -31,7 +31,7 @@ use crate::store::index::listing::Listing;
 use crate::store::index::open_nodes::OpenGuard;
 use crate::store::keeper::BackgroundKeeper;
 use crate::store::lifecycle::Lifecycle;
-use crate::store::lifecycle::opening::mark_open_and_build_components;
+use crate::store::lifecycle::opening::mark_open_and_build_shared_parts;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
 use crate::store::moving::RecordMover;
@@ -52,7 +52,7 @@ use crate::store::reporting::StatusReporter;
 use crate::store::reporting::status::{SpaceReport, StoreStatus};
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::space::growth::Allocation;
 use crate::store::stand_in::StandInTransfer;
 use crate::store::survivors::InheritedOpenFileTracker;
@@ -62,7 +62,7 @@ use crate::store::tree::nodes::{Identity, NodeAttr};
 use crate::store::write_watch::WriteWatch;
 use crate::store::writing::ValueWriter;
 use crate::store::writing::staged::Staged;
-use crate::store::{Event, Outline};
+use crate::store::{Event, StoreDirectorySummary};
 
 /// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
 pub struct Store {
@@ -85,14 +85,14 @@ pub struct Store {
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
-    capacity: Arc<Capacity>,
-    evicting: Arc<Evicting>,
+    capacity: Arc<SpaceAllocator>,
+    evicting: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     #[cfg_attr(not(feature = "failpoints"), allow(dead_code, reason = "for tests and their census"))]
     index: Arc<CheckedIndexLock>,
     #[cfg_attr(not(feature = "failpoints"), allow(dead_code, reason = "for tests and their census"))]
@@ -127,7 +127,7 @@ impl HasCounters for Store {
 impl Drop for Store {
     fn drop(&mut self) {
         self.lifecycle.stop_periodic_threads();
-        self.disk.join_read_ahead();
+        self.disk.join_read_ahead_thread();
     }
 }
 
@@ -140,8 +140,8 @@ impl Store {
         pending: &[Pending],
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
-        let store = Store::open_without_keeper(root, settings, pending, progress)?;
-        store.stand_in_state.take_over_from_stand_in(None, &Outline::default())?;
+        let store = Store::open_without_background_work(root, settings, pending, progress)?;
+        store.stand_in_state.take_over_from_stand_in_store(None, &StoreDirectorySummary::default())?;
         store.removing.count_trash_bytes_from_before_start();
         store.keeper.start_keeper()?;
         Ok(store)
@@ -149,20 +149,20 @@ impl Store {
 
     /// Like [`Store::open`], but nothing expires or is evicted in the background until [`Store::start_keeper`].
     /// After a crash, the trash is not counted until [`Store::collect_trash`].
-    pub(crate) fn open_without_keeper(
+    pub(crate) fn open_without_background_work(
         root: StoreRoot,
         settings: &StoreSettings,
         pending: &[Pending],
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
-        let (base, opening) = mark_open_and_build_components(root, settings, pending)?;
+        let (base, opening) = mark_open_and_build_shared_parts(root, settings, pending)?;
         // Each component is given only components that were built before it.
         let records = Arc::new(Records::new(&base, opening.stopped_at, opening.attached));
         let quotas = Arc::new(Quotas::new(&base, &records, opening.quota, opening.disk_bytes));
         let meter = Arc::new(SpaceMeter::new(&base, &records, &quotas));
         let lifetimes = Arc::new(KeyLifetimes::new(&base, &records, &quotas, &meter)?);
-        let evicting = Arc::new(Evicting::new(&base, &records, &quotas, &meter, &lifetimes));
-        let capacity = Arc::new(Capacity::new(&base, &records, &quotas, &meter, &evicting));
+        let evicting = Arc::new(Evictor::new(&base, &records, &quotas, &meter, &lifetimes));
+        let capacity = Arc::new(SpaceAllocator::new(&base, &records, &quotas, &meter, &evicting));
         let removing = Arc::new(Removing::new(&base, &records, &quotas, &meter, pending));
         let tree = Arc::new(KeyTree::new(&base, &records, &lifetimes));
         let hits = Arc::new(HitCounter::new(&base, &quotas));
@@ -321,11 +321,11 @@ impl Store {
         &self.lifetimes
     }
 
-    pub(crate) fn evicting(&self) -> &Arc<Evicting> {
+    pub(crate) fn evicting(&self) -> &Arc<Evictor> {
         &self.evicting
     }
 
-    pub(crate) fn capacity(&self) -> &Arc<Capacity> {
+    pub(crate) fn capacity(&self) -> &Arc<SpaceAllocator> {
         &self.capacity
     }
 
@@ -381,7 +381,7 @@ impl Store {
         &self.disk_check
     }
 
-    pub(crate) fn stand_in_state(&self) -> &Arc<StandInTransfer> {
+    pub(crate) fn stand_in_transfer(&self) -> &Arc<StandInTransfer> {
         &self.stand_in_state
     }
 
@@ -409,7 +409,7 @@ impl Store {
         &self.disk
     }
 
-    pub(crate) fn horizon(&self) -> &Arc<SyncHorizon> {
+    pub(crate) fn horizon(&self) -> &Arc<LastSyncTracker> {
         &self.horizon
     }
 
@@ -547,7 +547,7 @@ impl Store {
     /// Deletes the files in the trash, and returns whether there were any. Removals that were interrupted, or that only
     /// hide their keys, leave such files. The trash of an unfinished removal is skipped, because that removal deletes it.
     pub fn collect_trash(&self) -> Result<bool> {
-        self.removing.collect_trash()
+        self.removing.empty_trash()
     }
 
     /// Makes removals and other long walks stop early, because the store is about to be closed.
@@ -586,7 +586,7 @@ impl Store {
 
     /// Returns whether a node's tenant never evicts, so that [`Store::grant`] must reserve space before its file grows.
     pub fn needs_grant(&self, id: NodeId) -> bool {
-        self.capacity.needs_grant(id)
+        self.capacity.must_reserve_before_growth(id)
     }
 
     /// Promises disk space to a file that is open for writing: enough to reach offset `end`, or the file's current length
@@ -608,7 +608,7 @@ impl Store {
         size_bytes: u64,
         truncate: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        self.capacity.truncate_and_adjust_grant(id, file, size_bytes, truncate)
+        self.capacity.truncate_and_adjust_space_grant(id, file, size_bytes, truncate)
     }
 
     /// The store's quota in bytes.
@@ -666,7 +666,7 @@ impl Store {
 
     /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
     pub fn is_attached(&self, id: NodeId) -> bool {
-        self.records.is_attached(id)
+        self.records.is_in_legacy_directory(id)
     }
 
     /// Finds the entry `name` of a directory, without counting a reference to it.
@@ -718,7 +718,7 @@ impl Store {
     /// Syncs the store's filesystem and records the time of that sync, for an fsync of a directory. Callers that arrive
     /// during a sync share the next one.
     pub fn sync_names(&self) -> Result<()> {
-        self.horizon.sync_filesystem_and_advance()
+        self.horizon.sync_filesystem_and_save_time()
     }
 
     /// The longest key that a tenant can have here, in bytes.
@@ -875,7 +875,7 @@ impl Store {
 
     /// The directory node that holds those keys of a tenant that no path can name.
     pub fn unspelled(&self, tenant: &Tenant) -> Result<NodeId> {
-        self.tree.pathless_keys_directory(tenant)
+        self.tree.directory_for_non_path_keys(tenant)
     }
 
     /// The directory whose owner and mode control access to `dir`. That is `dir` itself, except for the directory of the
@@ -912,7 +912,7 @@ impl Store {
 
     /// Finds the directory node of a tenant by its slot in the index.
     pub fn node_in_slot(&self, slot: u32) -> Result<NodeId> {
-        self.tree.node_in_slot(slot)
+        self.tree.tenant_node_in_slot(slot)
     }
 
     /// A tenant's own limits.
@@ -975,7 +975,7 @@ impl Store {
     /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
     /// record never gets a checksum.
     pub fn note_unseen(&self, id: NodeId) {
-        self.reader.note_untracked_writes_possible(id)
+        self.reader.disable_checksum_for_value(id)
     }
 
     /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may
@@ -987,7 +987,7 @@ impl Store {
     /// Copies a value from the attached legacy directory into a record of the store. Does nothing if the node is gone
     /// or its value is not in that directory.
     pub fn migrate(&self, id: NodeId) -> Result<()> {
-        self.mover.copy_attached_value_into_store(id)
+        self.mover.copy_mooncake_value_into_store(id)
     }
 
     /// Changes attributes of a linked node.
@@ -998,7 +998,7 @@ impl Store {
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
     /// and for tenant directories.
     pub fn attribute_file(&self, id: NodeId) -> Result<Option<File>> {
-        self.attributes.open_attribute_file(id)
+        self.attributes.open_record_for_attributes(id)
     }
 
     /// Durably pins a linked value against eviction with no deadline, or ends both its pin and any timed protection.
@@ -1090,7 +1090,7 @@ impl Store {
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
     /// up the room that the record's metadata needs.
     pub fn hold_room_for_record(&self, id: NodeId, file: &File) -> Result<()> {
-        self.writer.reserve_xattr_room_for_metadata(id, file)
+        self.writer.reserve_xattr_space_for_metadata(id, file)
     }
 
     /// Makes a staged value the value of its key, and returns the node that it replaced, if any. On an error
@@ -1213,7 +1213,7 @@ impl Store {
     /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
     /// and at each removal. `None` if no directory is attached.
     pub fn left_alone(&self) -> Option<u64> {
-        self.recovery.attached_entries_kept_by_removals()
+        self.recovery.rejected_legacy_entry_count()
     }
 
     /// The status as one tenant sees it: with its own usage, counters and errors.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::config::StoreSettings;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::open_writes::OpenWriteTable;
 use crate::store::report::errors::BackgroundErrorLog;
@@ -15,9 +15,9 @@ use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
 
 /// The shared parts from which each component's constructor takes those that it uses. Exists only while the store is built.
-pub(super) struct SharedStoreComponents {
+pub(super) struct SharedStoreParts {
     pub(super) disk: Arc<Disk>,
-    pub(super) horizon: Arc<SyncHorizon>,
+    pub(super) horizon: Arc<LastSyncTracker>,
     pub(super) index: Arc<CheckedIndexLock>,
     pub(super) writes: Arc<OpenWriteTable>,
     pub(super) events: Arc<StoreEventChannels>,

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::channels::offer::OldSupervisorClaim;
+use crate::channels::offer::OldSupervisorLock;
 use crate::error::Result;
 
 /// How long the old supervisor gets to take the mount back. That covers kubelet's first four pauses before a restart.
@@ -22,7 +22,7 @@ impl MountGiveBack {
     }
 
     /// Asks the predecessor to take the mount over, unless it was asked before.
-    pub(super) fn ask_predecessor_to_take_over(&mut self, predecessor: &OldSupervisorClaim) -> Result<()> {
+    pub(super) fn ask_predecessor_to_take_over(&mut self, predecessor: &OldSupervisorLock) -> Result<()> {
         if self.recalled_at.is_none() && self.may_still_claim(predecessor) {
             log::warn!("the supervisor from which the mount was taken still runs, so it gets the mount back");
             self.recalled_at = Some(Instant::now());
@@ -32,7 +32,7 @@ impl MountGiveBack {
     }
 
     /// Whether the predecessor may yet claim the mount. Up to version 0.5 it exits, and claims once kubelet restarts it.
-    pub(super) fn may_still_claim(&self, predecessor: &OldSupervisorClaim) -> bool {
+    pub(super) fn may_still_claim(&self, predecessor: &OldSupervisorLock) -> bool {
         let runs = !predecessor.process.has_ended(Duration::ZERO);
         let Some(recalled_at) = self.recalled_at else { return runs };
         let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();

@@ -68,7 +68,7 @@ pub(crate) fn start(
 
 /// Waits for a dead daemon to be gone, and returns whether another daemon can take its mount over. Threads that are blocked
 /// behind unanswered FUSE requests are no obstacle, as long as the supervisor lives to start the next daemon.
-fn can_be_replaced(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_stay: bool) -> bool {
+fn can_replace_dead_daemon(daemon: &OtherProcess, supervisor: Option<&OtherProcess>, may_stay: bool) -> bool {
     let died = Instant::now();
     while !daemon.has_ended(POLL_INTERVAL) {
         let hinders = threads::any_waits_for_own_mount(daemon.pid)
@@ -107,7 +107,7 @@ pub(crate) fn abort_connection_on_daemon_death(
         signals::iter_caught_signals(&mut caught, true).find(|signal| *signal == signals::HAND_OVER);
     }
     if watched.is_some_and(|[daemon, supervisor]| {
-        daemon.is_none_or(|it| can_be_replaced(&it, supervisor.as_ref(), may_stay))
+        daemon.is_none_or(|it| can_replace_dead_daemon(&it, supervisor.as_ref(), may_stay))
     }) {
         return Ok(false);
     }

@@ -41,7 +41,7 @@ const RELOADS: u8 = 2;
 const FAILURES: u8 = 4;
 const FEW_FAILURES: u8 = 1;
 
-/// The options of reload `number`, where 0 stands for the original mount. If the mount `has_stand_in` (a fallback store), a
+/// The options of reload `number`, where 0 stands for the original mount. If the mount `has_stand_in` (a stand-in store), a
 /// reload takes `--max-wait` away, as a downgrade does.
 fn options(number: u8, has_stand_in: bool, has_probation: bool) -> SupervisedMountOptions {
     let max_wait = (has_stand_in && number == 0).then_some(Duration::ZERO);

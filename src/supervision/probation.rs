@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// A daemon's probation ends this much later than its supervisor's, so that the take-over is confirmed by then.
-const MARGIN_AFTER_SUPERVISOR: Duration = Duration::from_secs(1);
+const DAEMON_PROBATION_EXTRA_TIME: Duration = Duration::from_secs(1);
 
 /// Measures whether a daemon has served for the time of `--probation`. Clones share one starting time.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ impl Probation {
 
     pub(crate) fn is_over(&self) -> bool {
         let has_lasted = |length| {
-            self.began.get().is_some_and(|began| began.elapsed() >= length + MARGIN_AFTER_SUPERVISOR)
+            self.began.get().is_some_and(|began| began.elapsed() >= length + DAEMON_PROBATION_EXTRA_TIME)
         };
         self.length.is_none_or(has_lasted)
     }

@@ -58,14 +58,14 @@ use std::time::Duration;
 
 use super::running_daemon::RunningDaemon;
 use super::trial;
-use crate::channels::lock_file::{OnProgress, StallLimit};
+use crate::channels::lock_file::{NoProgressTimeout, OnProgress};
 use crate::channels::mailbox::{ReloadAnswer, ReloadMailbox};
 use crate::channels::{memory, signals};
 use crate::error::{Error, Kind, Result};
 use crate::os::other_process::{OWN_PROGRAM, OtherProcess, is_same_file};
 
 /// How long the old daemon may make no progress towards its exit. The time for the new program's self-check counts too.
-const RELEASE_WAIT: Duration = Duration::from_secs(90);
+const RELOAD_STALL_TIMEOUT: Duration = Duration::from_secs(90);
 /// How many daemon starts a reload may need: one with the new options, and two more attempts with the old ones.
 const DAEMON_STARTS_PER_RELOAD: usize = 3;
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -75,7 +75,7 @@ pub(crate) fn require_daemon_starts_left(daemon: &RunningDaemon) -> Result<()> {
     let mut next = std::iter::successors(Some(daemon.handed.incarnation), |daemon| daemon.next());
     let has_limit = memory::open_memfd_of_process(
         require_live_supervisor(daemon, Duration::ZERO)?.pid,
-        memory::UNLIMITED_DAEMONS_MEMFD,
+        memory::UNLIMITED_RESTARTS_MEMFD,
     )
     .is_none();
     if has_limit && next.nth(DAEMON_STARTS_PER_RELOAD).is_none() {
@@ -95,15 +95,15 @@ pub(crate) fn try_reload_in_place(
     let Some(mailbox) = ReloadMailbox::of_process(daemon.process.pid) else { return Ok(false) };
     mailbox.post_request(argv)?;
     daemon.process.signal(signals::RELOAD_IN_PLACE)?;
-    let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
+    let mut limit = NoProgressTimeout::new(&daemon.place.store, RELOAD_STALL_TIMEOUT);
     loop {
         let has_ended = daemon.is_gone();
         match mailbox.poll_answer()? {
-            Some(answer) => return is_applied(answer),
+            Some(answer) => return was_reload_applied(answer),
             None if has_ended => return Ok(false),
             None if limit.has_expired_without_progress(tell) => {
                 let why = format!(
-                    "its daemon (process {}) did not apply the tenants file within {RELEASE_WAIT:?} of its last progress (its log says why)",
+                    "its daemon (process {}) did not apply the tenants file within {RELOAD_STALL_TIMEOUT:?} of its last progress (its log says why)",
                     daemon.process.pid
                 );
                 return Err(Error::new(Kind::Busy, why));
@@ -122,19 +122,19 @@ pub(crate) fn request_reload_from_supervisor(
 ) -> Result<()> {
     mailbox.post_request(argv)?;
     require_live_supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?;
-    let mut limit = StallLimit::new(&daemon.place.store, RELEASE_WAIT);
+    let mut limit = NoProgressTimeout::new(&daemon.place.store, RELOAD_STALL_TIMEOUT);
     loop {
         if let Some(answer) = mailbox.poll_answer()? {
-            return is_applied(answer).map(drop);
+            return was_reload_applied(answer).map(drop);
         }
         require_live_supervisor(daemon, RELOAD_POLL_INTERVAL)?;
         if limit.has_expired_without_progress(tell) && !daemon.is_gone() {
-            return Err(daemon.not_released_error(RELEASE_WAIT));
+            return Err(daemon.mount_not_released_error(RELOAD_STALL_TIMEOUT));
         }
     }
 }
 
-fn is_applied(answer: ReloadAnswer) -> Result<bool> {
+fn was_reload_applied(answer: ReloadAnswer) -> Result<bool> {
     match answer {
         ReloadAnswer::Applied => Ok(true),
         ReloadAnswer::NeedsHandOver => Ok(false),
@@ -153,9 +153,9 @@ pub(crate) fn reload_with_old_options(
     trial::run_self_check(Command::new(OWN_PROGRAM).args(argv))?;
     match daemon.can_hand_over() {
         true => require_live_supervisor(daemon, Duration::ZERO)?.signal(signals::HAND_OVER)?,
-        false => daemon.make_close_store_and_exit()?,
+        false => daemon.ask_to_close_store_and_exit()?,
     }
-    daemon.wait_for_end(RELEASE_WAIT, tell)?;
+    daemon.wait_for_end(RELOAD_STALL_TIMEOUT, tell)?;
     let next = loop {
         if let Some(next) = require_live_supervisor(daemon, RELOAD_POLL_INTERVAL).map(|_| next())? {
             break next.process.pid;

@@ -15,8 +15,8 @@ use std::time::Duration;
 use super::place::MountPaths;
 use super::state::POLL_INTERVAL_WITHOUT_DAEMON;
 use super::trial;
-use crate::channels::lock_file::{OnProgress, StallLimit};
-use crate::channels::offer::OldSupervisorClaim;
+use crate::channels::lock_file::{NoProgressTimeout, OnProgress};
+use crate::channels::offer::OldSupervisorLock;
 use crate::channels::{launch, memory, signals, threads};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Connection, ConnectionInfo};
@@ -28,7 +28,7 @@ use crate::printable::shell_word;
 /// How often to check whether a daemon is gone, apart from threads that are blocked in the kernel.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the daemon of a mount that is taken over may make no progress in letting go of it and closing the store.
-const MOUNT_RELEASE_WAIT: Duration = Duration::from_secs(60);
+const TAKEOVER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A daemon whose mount this process may reload or take over.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl RunningDaemon {
 
     /// Makes the daemon close the store and exit. If it cannot hand over, its connection is aborted, which leaves the dead
     /// mount in place until it is replaced.
-    pub(crate) fn make_close_store_and_exit(&self) -> Result<()> {
+    pub(crate) fn ask_to_close_store_and_exit(&self) -> Result<()> {
         if self.can_hand_over() {
             return self.process.signal(signals::HAND_OVER);
         }
@@ -63,11 +63,11 @@ impl RunningDaemon {
     }
 
     /// Keeps other processes from taking this daemon's mount over. Returns the lock that makes its supervisor stand by.
-    fn claim_mount_for_takeover(&self) -> Result<Option<OldSupervisorClaim>> {
+    fn claim_mount_for_takeover(&self) -> Result<Option<OldSupervisorLock>> {
         let predecessor = self
             .supervisor
             .as_ref()
-            .map(|it| OldSupervisorClaim::acquire(it.pid, self.process.pid))
+            .map(|it| OldSupervisorLock::acquire(it.pid, self.process.pid))
             .transpose()?;
         let why = match predecessor {
             None if !lock_exclusive(&self.journal)? => "another process is about to supervise it",
@@ -92,21 +92,21 @@ impl RunningDaemon {
     /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
     fn is_gone_or_has_released_mount(&self) -> bool {
         // Read the inode journal's end mark before `is_gone` waits, since the daemon sends two notifications after it.
-        let has_ended_journal = Connection::is_let_go(&self.journal);
+        let has_ended_journal = Connection::journal_shows_clean_hand_over(&self.journal);
         self.is_gone() || has_ended_journal
     }
 
     fn wait_until(&self, is_done: impl Fn() -> bool, limit: Duration, tell: OnProgress) -> Result<()> {
-        let mut stall = StallLimit::new(&self.place.store, limit);
+        let mut stall = NoProgressTimeout::new(&self.place.store, limit);
         while !is_done() {
             if stall.has_expired_without_progress(tell) {
-                return Err(self.not_released_error(limit));
+                return Err(self.mount_not_released_error(limit));
             }
         }
         Ok(())
     }
 
-    pub(super) fn not_released_error(&self, limit: Duration) -> Error {
+    pub(super) fn mount_not_released_error(&self, limit: Duration) -> Error {
         let pid = self.process.pid;
         let why = format!(
             "its daemon (process {pid}) did not release it within {limit:?} of its last progress (its log says why)"
@@ -121,18 +121,18 @@ impl RunningDaemon {
         mut next: Command,
         bounds_wait: bool,
         tell: OnProgress,
-    ) -> Result<(Connection, Option<OldSupervisorClaim>)> {
+    ) -> Result<(Connection, Option<OldSupervisorLock>)> {
         let at = self.place.mountpoint.display().to_string();
         let stays = |e: Error| e.context(format!("the mount at {at} is not taken over"));
         let predecessor = self.claim_mount_for_takeover().map_err(stays)?;
         trial::run_self_check(&mut next).and_then(|()| self.place.refuse_mounts_inside()).map_err(stays)?;
-        self.make_close_store_and_exit().map_err(stays)?;
+        self.ask_to_close_store_and_exit().map_err(stays)?;
         let is_free = || if bounds_wait { self.is_gone_or_has_released_mount() } else { self.is_gone() };
-        self.wait_until(is_free, MOUNT_RELEASE_WAIT, tell).map_err(stays)?;
+        self.wait_until(is_free, TAKEOVER_STALL_TIMEOUT, tell).map_err(stays)?;
         // From here on, no other process serves the mount.
         let is_handed_over = self.can_hand_over();
         let predecessor =
-            predecessor.map(OldSupervisorClaim::keep_or_kill_if_no_offer).transpose()?.flatten();
+            predecessor.map(OldSupervisorLock::kill_if_legacy_supervisor).transpose()?.flatten();
         let connection = Connection::inherit(self.device, self.handed, self.init_reply, self.journal);
         if (is_handed_over && !connection.is_alive()) || !self.place.is_mount_to_replace_present()? {
             return Err(stays(Error::new(Kind::NotFound, "it was unmounted meanwhile (mount it again)")));
@@ -160,7 +160,7 @@ pub(crate) fn find_supervised_daemon(
     let is_ours =
         |pid| process::is_of_root(pid) && command_line(pid).get(2).is_some_and(|word| *word == store);
     let has_interim = other_process::pids().any(|pid| {
-        launch::command_line_option_of(pid, launch::INTERIM_CONNECTION_OPTION).is_some() && is_ours(pid)
+        launch::command_line_option_of(pid, launch::TEMPORARY_DAEMON_OPTION).is_some() && is_ours(pid)
     });
     let mut daemons = other_process::pids()
         .filter_map(|pid| Some((pid, connection_passed_to(pid).filter(|h| h.connection() == number)?)));
@@ -193,7 +193,7 @@ pub(crate) fn find_supervised_daemon(
         std::thread::sleep(POLL_INTERVAL_WITHOUT_DAEMON);
         return find_supervised_daemon(store, mountpoint, tenant, is_wanted, tell);
     }
-    let journal = memory::open_memfd_of_process(pid, memory::JOURNAL_MEMFD)
+    let journal = memory::open_memfd_of_process(pid, memory::INODE_JOURNAL_MEMFD)
         .ok_or_else(|| cannot("its daemon's hand-over state cannot be read"))?;
     let mut init_reply = Vec::new();
     let read = memory::open_memfd_of_process(pid, memory::INIT_REPLY_MEMFD)
@@ -218,7 +218,7 @@ pub(crate) fn find_supervised_daemon(
 
 /// Waits for a daemon with `--max-wait`, whose mount is ready before its store, to serve. Returns `false` if it ends.
 fn wait_for_start(daemon: &OtherProcess, store: &Path, tell: OnProgress) -> Result<bool> {
-    let mut stall = StallLimit::new(store, MOUNT_RELEASE_WAIT);
+    let mut stall = NoProgressTimeout::new(store, TAKEOVER_STALL_TIMEOUT);
     while memory::open_memfd_of_process(daemon.pid, memory::INIT_REPLY_MEMFD).is_none() {
         if daemon.has_ended(EXIT_POLL_INTERVAL) || process::is_running(daemon.pid) != Some(true) {
             return Ok(false);
@@ -243,5 +243,5 @@ fn supervisor_of(daemon: u32, handed: &ConnectionInfo) -> Option<OtherProcess> {
 
 /// The connection that a supervisor has passed to the process `pid`. `None` unless that is a supervised daemon.
 fn connection_passed_to(pid: u32) -> Option<ConnectionInfo> {
-    launch::command_line_option_of(pid, launch::HANDED_CONNECTION_OPTION)?.parse().ok()
+    launch::command_line_option_of(pid, launch::INHERITED_CONNECTION_OPTION)?.parse().ok()
 }

@@ -56,7 +56,7 @@ impl ServiceNotifier {
     }
 
     /// How often to ping the manager's watchdog, which is half its timeout. `None` if it expects no pings from us.
-    pub(crate) fn ping_interval(&self) -> Option<Duration> {
+    pub(crate) fn watchdog_ping_interval(&self) -> Option<Duration> {
         let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
         let meant = number(WATCHDOG_PID_VARIABLE).is_none_or(|pid| pid == u64::from(std::process::id()));
         let usec = number(WATCHDOG_TIMEOUT_VARIABLE).filter(|usec| *usec > 0)?;
@@ -87,7 +87,7 @@ impl ServiceNotifier {
     }
 
     /// Has the next status lines say why a stand-in store serves in place of the real one. `None` removes that remark.
-    pub(super) fn note_stand_in(&self, cause: Option<StandInCause>) {
+    pub(super) fn set_stand_in_cause(&self, cause: Option<StandInCause>) {
         let why = cause.map(|cause| match cause {
             StandInCause::Opening => "while the store is being opened",
             StandInCause::Drive => "without the drive; see fencefs status",

@@ -63,7 +63,7 @@ impl DaemonStartReason {
 
 /// What keeps the store from serving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StoreObstacle {
+pub(crate) enum StoreUnavailableCause {
     /// The store is being closed by the last daemon, or opened by the next.
     Opening,
     /// The store's drive has failed or hangs, or the store is damaged or deleted.
@@ -77,14 +77,14 @@ pub(crate) enum StoreObstacle {
 /// Decides whether a temporary stand-in store serves the mount while `obstacle` keeps the real store from serving.
 pub(crate) fn choose_store_or_stand_in(
     situation: StandInConditions,
-    obstacle: StoreObstacle,
+    obstacle: StoreUnavailableCause,
 ) -> StoreOrStandIn {
     let has_stand_in = match (obstacle, situation.occasion) {
-        (StoreObstacle::Opening, _) => situation.bounds_wait,
+        (StoreUnavailableCause::Opening, _) => situation.bounds_wait,
         // A mistake in a command must not replace a store that works.
-        (StoreObstacle::Locked | StoreObstacle::Refused, DaemonStartReason::Reload) => false,
-        (StoreObstacle::Drive, DaemonStartReason::Reload) if situation.lacks_tenants => false,
-        (StoreObstacle::Locked, DaemonStartReason::NewMount) => false,
+        (StoreUnavailableCause::Locked | StoreUnavailableCause::Refused, DaemonStartReason::Reload) => false,
+        (StoreUnavailableCause::Drive, DaemonStartReason::Reload) if situation.lacks_tenants => false,
+        (StoreUnavailableCause::Locked, DaemonStartReason::NewMount) => false,
         _ => situation.may_lack_drive,
     };
     if has_stand_in { StoreOrStandIn::StandIn } else { StoreOrStandIn::Store }

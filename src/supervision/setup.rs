@@ -16,7 +16,7 @@ use crate::os::device::Inherited;
 use crate::os::other_process::OWN_PROGRAM;
 
 pub(crate) struct SupervisorSetup<'a> {
-    pub(crate) audience: &'a dyn Audience,
+    pub(crate) audience: &'a dyn MountProgressListener,
     pub(crate) service: Arc<ServiceNotifier>,
     pub(crate) place: MountPaths,
     pub(crate) settings: MountSettings,
@@ -33,7 +33,7 @@ pub(crate) struct SupervisorSetup<'a> {
 }
 
 /// Passes a mount's progress and readiness on to those who wait for it, such as the mount command and systemd.
-pub(crate) trait Audience {
+pub(crate) trait MountProgressListener {
     /// Reports that a daemon's long-running `phase`, such as recovery, has processed `count` items so far.
     fn progress(&self, phase: &str, count: u64);
     /// Reports that a daemon has begun to serve the mount.

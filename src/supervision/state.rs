@@ -14,20 +14,20 @@ use std::mem::{replace, take};
 use std::time::Duration;
 
 use super::serving::{
-    DRIVE_RETRY_PAUSE, StandInConditions, StoreObstacle, StoreOrStandIn, choose_store_or_stand_in,
+    DRIVE_RETRY_PAUSE, StandInConditions, StoreOrStandIn, StoreUnavailableCause, choose_store_or_stand_in,
 };
-use crate::channels::launch::{DriveOutage, NO_DAEMON_CAUSE_PREFIX};
+use crate::channels::launch::{DriveOutage, START_FAILURE_CAUSE_PREFIX};
 
 /// The pause before a restart after the second death in a row. Each further death doubles it.
 const FIRST_RESTART_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(10);
 /// If a daemon has served for this long, its death counts as the first in a row again.
-const DEATHS_RESET_AFTER: Duration = Duration::from_secs(60);
+const UPTIME_TO_RESET_DEATH_COUNT: Duration = Duration::from_secs(60);
 /// How long a drive stays unused after its second outage in a row. Each further one doubles it, as reuse costs a scan.
-const FIRST_OUTAGE_PAUSE: Duration = Duration::from_secs(5);
-const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(600);
+const FIRST_PAUSE_AFTER_DRIVE_OUTAGE: Duration = Duration::from_secs(5);
+const MAX_PAUSE_AFTER_DRIVE_OUTAGE: Duration = Duration::from_secs(600);
 /// If a daemon has served for this long, the drive's next outage counts as the first in a row again.
-const OUTAGES_RESET_AFTER: Duration = Duration::from_secs(3600);
+const UPTIME_TO_RESET_OUTAGE_PAUSE: Duration = Duration::from_secs(3600);
 /// After this many failed starts in a row, programs' calls fail. The second start uses the supervisor's own executable.
 const FAILED_STARTS_BEFORE_CALLS_FAIL: u32 = 2;
 /// This many more starts may fail if the daemon was killed, as for lack of memory, or had a reload's new options.
@@ -48,7 +48,7 @@ pub(crate) struct SupervisedMountOptions {
 }
 
 impl SupervisedMountOptions {
-    fn allows_stand_in_for(&self, obstacle: StoreObstacle) -> bool {
+    fn allows_stand_in_for(&self, obstacle: StoreUnavailableCause) -> bool {
         let bounds_wait = self.max_wait.is_some();
         let situation = StandInConditions {
             may_lack_drive: self.may_lack_drive,
@@ -343,9 +343,9 @@ impl SupervisorState {
                 Vec::new()
             }
             SupervisorEvent::Outage(cause) => self.on_drive_outage(cause),
-            SupervisorEvent::Alarm { is_free } => self.start_interim(is_free),
+            SupervisorEvent::Alarm { is_free } => self.start_interim_daemon(is_free),
             SupervisorEvent::InterimReady { has_lost_mountpoint } => {
-                self.on_interim_ready(has_lost_mountpoint)
+                self.on_interim_daemon_ready(has_lost_mountpoint)
             }
             SupervisorEvent::InterimEnded => {
                 self.interim = if self.interim == InterimDaemonPhase::Starting {
@@ -411,7 +411,7 @@ impl SupervisorState {
     }
 
     /// The options of the daemon that is starting, or else of the next one.
-    fn next_options(&self) -> &SupervisedMountOptions {
+    fn next_daemon_options(&self) -> &SupervisedMountOptions {
         match &self.reload {
             ReloadProgress::Proposed(options) | ReloadProgress::Starting(options) => options,
             _ => &self.options,
@@ -423,11 +423,12 @@ impl SupervisorState {
         let is_unserved = self.turn == DaemonConnectionAccess::Without
             && !self.is_stopping
             && !self.has_given_up_on_connection();
-        let needs_interim = is_unserved && self.next_options().allows_stand_in_for(StoreObstacle::Opening);
+        let needs_interim =
+            is_unserved && self.next_daemon_options().allows_stand_in_for(StoreUnavailableCause::Opening);
         match (self.interim, needs_interim) {
             (InterimDaemonPhase::None, true) => {
                 self.interim = InterimDaemonPhase::Due;
-                return self.next_options().max_wait.map(SupervisorAction::SetAlarm);
+                return self.next_daemon_options().max_wait.map(SupervisorAction::SetAlarm);
             }
             (InterimDaemonPhase::Serving, false) => {
                 self.interim = InterimDaemonPhase::Leaving;
@@ -445,7 +446,7 @@ impl SupervisorState {
         Some(SupervisorAction::GiveTurn)
     }
 
-    fn start_interim(&mut self, is_free: bool) -> Vec<SupervisorAction> {
+    fn start_interim_daemon(&mut self, is_free: bool) -> Vec<SupervisorAction> {
         if !is_free {
             self.interim = InterimDaemonPhase::Impossible;
             return Vec::new();
@@ -453,15 +454,15 @@ impl SupervisorState {
         self.interim = InterimDaemonPhase::Starting;
         // A reload's new tenants file counts only once the store's daemon has applied it, so the interim daemon must not.
         let start = DaemonStartPlan {
-            options: self.next_options().clone(),
+            options: self.next_daemon_options().clone(),
             applies_tenants: !self.has_served,
-            is_own_program: self.should_fall_back_to_own_program(),
+            is_own_program: self.should_use_supervisors_binary(),
             outage: None,
         };
         vec![SupervisorAction::StartInterim(start)]
     }
 
-    fn on_interim_ready(&mut self, has_lost_mountpoint: bool) -> Vec<SupervisorAction> {
+    fn on_interim_daemon_ready(&mut self, has_lost_mountpoint: bool) -> Vec<SupervisorAction> {
         self.interim = InterimDaemonPhase::Serving;
         if has_lost_mountpoint {
             return self.on_stop_signal(false);
@@ -479,9 +480,9 @@ impl SupervisorState {
         self.failed_starts >= FAILED_STARTS_BEFORE_CALLS_FAIL + self.excused_starts
     }
 
-    /// Whether so many starts have failed that the connection is ended. If allowed, two fallback stores are tried first.
+    /// Whether so many starts have failed that the connection is ended. If allowed, two stand-in stores are tried first.
     fn has_given_up_on_connection(&self) -> bool {
-        let of_stand_ins = if self.options.allows_stand_in_for(StoreObstacle::Refused) {
+        let of_stand_ins = if self.options.allows_stand_in_for(StoreUnavailableCause::Refused) {
             FAILED_STARTS_BEFORE_CALLS_FAIL
         } else {
             0
@@ -489,7 +490,7 @@ impl SupervisorState {
         self.failed_starts >= FAILED_STARTS_BEFORE_CALLS_FAIL + self.excused_starts + of_stand_ins
     }
 
-    fn should_fall_back_to_own_program(&self) -> bool {
+    fn should_use_supervisors_binary(&self) -> bool {
         !self.failed_starts.is_multiple_of(2)
     }
 
@@ -603,20 +604,21 @@ impl SupervisorState {
         self.phase = DaemonPhase::Pausing;
         self.deaths = match end.served {
             Some(_) if end.is_in_order || self.outage.is_some() => 0,
-            Some(served) if served >= DEATHS_RESET_AFTER => 1,
+            Some(served) if served >= UPTIME_TO_RESET_DEATH_COUNT => 1,
             _ => self.deaths.saturating_add(1),
         };
-        if end.served >= Some(OUTAGES_RESET_AFTER) {
+        if end.served >= Some(UPTIME_TO_RESET_OUTAGE_PAUSE) {
             self.outage_pause = Duration::ZERO;
         }
         if let Some(outage) = &mut self.outage {
             outage.pause = self.outage_pause;
-            self.outage_pause = (2 * outage.pause).clamp(FIRST_OUTAGE_PAUSE, MAX_OUTAGE_PAUSE);
+            self.outage_pause =
+                (2 * outage.pause).clamp(FIRST_PAUSE_AFTER_DRIVE_OUTAGE, MAX_PAUSE_AFTER_DRIVE_OUTAGE);
         }
         let pause = restart_pause_after(self.deaths);
         let what = end.served.map_or("did not start", |_| "died");
         if self.has_too_many_failed_starts() {
-            let cause = format!("{NO_DAEMON_CAUSE_PREFIX}{}", end.cause);
+            let cause = format!("{START_FAILURE_CAUSE_PREFIX}{}", end.cause);
             self.outage.get_or_insert(DriveOutage { cause, pause: DRIVE_RETRY_PAUSE });
         }
         let complaint = (self.deaths > 0).then_some(SupervisorAction::ReportDeath(what, end.cause, pause));
@@ -631,14 +633,14 @@ impl SupervisorState {
             self.reload = ReloadProgress::None;
             self.is_next_requested = false;
         }
-        if self.interim.is_running() && self.next_options().max_wait.is_none() {
+        if self.interim.is_running() && self.next_daemon_options().max_wait.is_none() {
             return SupervisorAction::Wait(POLL_INTERVAL_WITHOUT_DAEMON);
         }
         self.start_daemon()
     }
 
     fn start_daemon(&mut self) -> SupervisorAction {
-        let options = self.next_options().clone();
+        let options = self.next_daemon_options().clone();
         let is_reload = matches!(self.reload, ReloadProgress::Proposed(_));
         if is_reload {
             self.reload = ReloadProgress::Starting(options.clone());
@@ -654,8 +656,8 @@ impl SupervisorState {
         }
         SupervisorAction::Start(DaemonStartPlan {
             applies_tenants: take(&mut self.is_next_requested) || is_reload,
-            is_own_program: self.should_fall_back_to_own_program() && !is_reload,
-            outage: self.outage.take().filter(|_| options.allows_stand_in_for(StoreObstacle::Drive)),
+            is_own_program: self.should_use_supervisors_binary() && !is_reload,
+            outage: self.outage.take().filter(|_| options.allows_stand_in_for(StoreUnavailableCause::Drive)),
             options,
         })
     }

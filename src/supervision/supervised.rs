@@ -54,10 +54,11 @@ pub(crate) fn release_mount_for_next_daemon() -> Result<()> {
     let _files = supervisor_memfd(memory::CONFIG_FILES_MEMFD);
     let mut words = std::env::args_os();
     let mut command = Command::new(words.next().unwrap_or_default());
-    command
-        .args(words.filter(|word| {
-            !word.as_encoded_bytes().starts_with(launch::HANDED_CONNECTION_OPTION.as_bytes())
-        }));
+    command.args(
+        words.filter(|word| {
+            !word.as_encoded_bytes().starts_with(launch::INHERITED_CONNECTION_OPTION.as_bytes())
+        }),
+    );
     command.env(launch::APPLIES_TENANTS_VARIABLE, "false");
     trial::run_self_check(&mut command)
         .map_err(|e| e.context("the installed program could not serve the mount"))?;

@@ -30,7 +30,7 @@ use super::state::{
 use super::trial;
 use super::watchdog::{Watchdog, WatchdogExpectation};
 use crate::channels::mailbox::{ReloadAnswer, ReloadMailbox};
-use crate::channels::offer::{OldSupervisorClaim, TakeoverOffer};
+use crate::channels::offer::{OldSupervisorLock, TakeoverOffer};
 use crate::channels::pipe::DaemonMessage;
 use crate::channels::stand_in::StandInDir;
 use crate::channels::{claim, launch, lock_file, memory, signals, threads};
@@ -68,7 +68,7 @@ struct Supervisor<'a> {
     offer: TakeoverOffer,
     stopping: File,
     /// The lock that tells the previous supervisor that we have taken its mount over. It watches whether the lock lasts.
-    predecessor: Option<OldSupervisorClaim>,
+    predecessor: Option<OldSupervisorLock>,
     give_back: MountGiveBack,
     /// The directory of the last stand-in (fallback) store, kept for the next daemon. `None` once the real store serves.
     stand_in: Option<StandInDir>,
@@ -98,7 +98,7 @@ pub(crate) fn run(
     let mailbox = ReloadMailbox::new()?;
     let offer = TakeoverOffer::new()?;
     let stopping = memory::create_memfd(memory::STOP_NOTICE_MEMFD, &[])?;
-    let _no_limit = memory::create_memfd(memory::UNLIMITED_DAEMONS_MEMFD, &[])?;
+    let _no_limit = memory::create_memfd(memory::UNLIMITED_RESTARTS_MEMFD, &[])?;
     let _files = memory::create_memfd(memory::CONFIG_FILES_MEMFD, &[])?;
     let running_pid = running.as_ref().map(|running| running.process.pid);
     let stand_in = running_pid.and_then(StandInDir::of_process);
@@ -150,7 +150,7 @@ pub(crate) fn run(
             None => supervisor.next_event(&inputs)?,
         };
         let Some(event) = event else { continue };
-        if supervisor.is_give_back_impossible()? {
+        if supervisor.cannot_return_to_old_supervisor()? {
             todo.extend(supervisor.state.step(SupervisorEvent::ProbationOver));
         }
         todo.extend(supervisor.state.step(event));
@@ -232,7 +232,7 @@ impl Supervisor<'_> {
     }
 
     /// Whether a mount on probation cannot be given back, since its old supervisor has ended or a third one claims it.
-    fn is_give_back_impossible(&self) -> Result<bool> {
+    fn cannot_return_to_old_supervisor(&self) -> Result<bool> {
         let is_alone = || self.predecessor.as_ref().is_none_or(|it| it.process.has_ended(Duration::ZERO));
         Ok(self.state.serves_on_probation() && (is_alone() || self.is_claimed_by_successor()?))
     }
@@ -244,14 +244,14 @@ impl Supervisor<'_> {
                 let is_ours = self.connection.is_alive() && !self.offer.has_successor_served()?;
                 SupervisorEvent::Alarm { is_free: is_ours && self.offer.try_lock_against_takeover()? }
             }
-            (SupervisorDeadline::Stop, _) => self.stop_event()?,
+            (SupervisorDeadline::Stop, _) => self.build_stop_event()?,
             (SupervisorDeadline::Probation, _) => SupervisorEvent::ProbationOver,
             (SupervisorDeadline::Daemon, _) => self.note_daemon_end(None, None)?,
             (SupervisorDeadline::Interim, Some(interim)) if !interim.is_killed => {
                 interim.kill(format!("it has not answered for {INTERIM_DAEMON_TIMEOUT:?}"), true);
                 return Ok(None);
             }
-            (SupervisorDeadline::Interim, _) => self.note_interim_end(None)?,
+            (SupervisorDeadline::Interim, _) => self.note_interim_daemon_end(None)?,
         }))
     }
 
@@ -262,10 +262,10 @@ impl Supervisor<'_> {
                 return self.on_daemon_report(report);
             }
             SupervisorInput::Child(pid, report) if Some(pid) == pid_of(self.interim.as_ref()) => {
-                return self.on_interim_report(report);
+                return self.on_interim_daemon_report(report);
             }
             SupervisorInput::Asked => SupervisorEvent::Asked,
-            SupervisorInput::Stop => self.stop_event()?,
+            SupervisorInput::Stop => self.build_stop_event()?,
             SupervisorInput::TrialEnded(during, found) if during == daemon => {
                 let found = found.and_then(|()| self.setup.place.refuse_mounts_inside());
                 SupervisorEvent::TrialEnded(found.err().map(|e| e.to_string()))
@@ -303,7 +303,7 @@ impl Supervisor<'_> {
             DaemonReport::WroteLine(DaemonMessage::StandIn(name)) => {
                 daemon.stand_in_cause = StandInCause::from_name(&name);
                 if daemon.live_since.is_some() && !self.state.is_stopping {
-                    self.setup.service.note_stand_in(daemon.stand_in_cause);
+                    self.setup.service.set_stand_in_cause(daemon.stand_in_cause);
                     self.setup.service.status(&format!("Serving {}", self.setup.place.mountpoint.display()));
                 }
             }
@@ -315,7 +315,7 @@ impl Supervisor<'_> {
         Ok(None)
     }
 
-    fn on_interim_report(&mut self, report: DaemonReport) -> Result<Option<SupervisorEvent>> {
+    fn on_interim_daemon_report(&mut self, report: DaemonReport) -> Result<Option<SupervisorEvent>> {
         let Some(interim) = &mut self.interim else { return Ok(None) };
         match report {
             DaemonReport::WroteLine(DaemonMessage::Answer(answer)) => self.connection.note_answer(answer),
@@ -330,14 +330,14 @@ impl Supervisor<'_> {
             DaemonReport::WroteLine(_) => {}
             DaemonReport::Ended(status) => {
                 return self
-                    .note_interim_end(status.filter(|status| !status.success()).map(describe_exit))
+                    .note_interim_daemon_end(status.filter(|status| !status.success()).map(describe_exit))
                     .map(Some);
             }
         }
         Ok(None)
     }
 
-    fn stop_event(&mut self) -> Result<SupervisorEvent> {
+    fn build_stop_event(&mut self) -> Result<SupervisorEvent> {
         self.next_stop = None;
         let may_return = self.predecessor.as_ref().is_some_and(|it| self.give_back.may_still_claim(it));
         Ok(SupervisorEvent::Stop { has_heir: may_return || self.is_claimed_by_successor()? })
@@ -345,7 +345,7 @@ impl Supervisor<'_> {
 
     /// Whether another supervisor is taking the mount over. While an interim daemon runs, we hold that lock ourselves.
     fn is_claimed_by_successor(&self) -> Result<bool> {
-        Ok(self.interim.is_none() && self.offer.is_claimed()?)
+        Ok(self.interim.is_none() && self.offer.is_locked_by_successor()?)
     }
 
     /// Notes the daemon's end, and returns the event for it. `failure` is set if its process could not be started.
@@ -381,7 +381,7 @@ impl Supervisor<'_> {
         }))
     }
 
-    fn note_interim_end(&mut self, failure: Option<String>) -> Result<SupervisorEvent> {
+    fn note_interim_daemon_end(&mut self, failure: Option<String>) -> Result<SupervisorEvent> {
         if let Some(why) = self.interim.take().and_then(|interim| interim.refusal).or(failure) {
             log::error!("the stand-in's daemon has failed, so calls may wait for the store: {why}");
         }
@@ -415,10 +415,10 @@ impl Supervisor<'_> {
             SupervisorAction::Start(start) => return self.start_daemon(&start),
             SupervisorAction::GiveTurn => self.grant_connection_to_daemon(),
             SupervisorAction::SetAlarm(wait) => self.alarm = Instant::now() + wait,
-            SupervisorAction::StartInterim(start) => return self.start_interim(start),
+            SupervisorAction::StartInterim(start) => return self.start_interim_daemon(start),
             SupervisorAction::AnnounceInterim => {
                 self.attach_mount()?;
-                self.setup.service.note_stand_in(Some(StandInCause::Opening));
+                self.setup.service.set_stand_in_cause(Some(StandInCause::Opening));
                 self.setup.audience.live(&self.setup.place.mountpoint)?;
             }
             SupervisorAction::DismissInterim => self.ask_interim_to_release_mount(),
@@ -520,12 +520,17 @@ impl Supervisor<'_> {
         };
         self.incarnation = handed.incarnation;
         let mut command = self.setup.daemon_command(&start.options, start.is_own_program);
-        command.arg(format!("{}{handed}", launch::HANDED_CONNECTION_OPTION));
+        command.arg(format!("{}{handed}", launch::INHERITED_CONNECTION_OPTION));
         command.envs(
             waits_for_turn
                 .then(|| (launch::OPEN_BEFORE_CONNECTION_VARIABLE, self.continues_mount.to_string())),
         );
-        command.envs(start.outage.as_ref().map(|outage| (launch::OUTAGE_VARIABLE, outage.to_variable())));
+        command.envs(
+            start
+                .outage
+                .as_ref()
+                .map(|outage| (launch::DRIVE_OUTAGE_VARIABLE, outage.to_environment_value())),
+        );
         match self.start_child(command, start) {
             Ok(daemon) => self.daemon = Some(daemon),
             // The program's file may be missing for a moment, while it is replaced.
@@ -538,7 +543,7 @@ impl Supervisor<'_> {
         Ok(None)
     }
 
-    fn start_interim(&mut self, mut start: DaemonStartPlan) -> Result<Option<SupervisorEvent>> {
+    fn start_interim_daemon(&mut self, mut start: DaemonStartPlan) -> Result<Option<SupervisorEvent>> {
         if self.state.is_on_probation {
             // Kubernetes deletes the old pod as soon as the new one serves metrics.
             start.options.argv.retain(|word| !word.as_encoded_bytes().starts_with(b"--metrics-listen="));
@@ -546,14 +551,14 @@ impl Supervisor<'_> {
         let mut command = self.setup.daemon_command(&start.options, start.is_own_program);
         command.arg(format!(
             "{}{}",
-            launch::INTERIM_CONNECTION_OPTION,
+            launch::TEMPORARY_DAEMON_OPTION,
             self.connection.info_for_interim_daemon()
         ));
         match self.start_child(command, &start) {
             Ok(interim) => {
                 self.interim.insert(interim).deadline = Some(Instant::now() + INTERIM_DAEMON_TIMEOUT)
             }
-            Err(e) => return self.note_interim_end(Some(e.to_string())).map(Some),
+            Err(e) => return self.note_interim_daemon_end(Some(e.to_string())).map(Some),
         }
         Ok(None)
     }
@@ -601,7 +606,7 @@ impl Supervisor<'_> {
         // A daemon up to version 0.7 does not say why it serves a stand-in store.
         let cause =
             self.daemon.as_ref().and_then(|daemon| daemon.stand_in_cause).unwrap_or(StandInCause::Drive);
-        self.setup.service.note_stand_in((!has_store).then_some(cause));
+        self.setup.service.set_stand_in_cause((!has_store).then_some(cause));
         self.watchdog.set_expectation(WatchdogExpectation::Answers);
         if !self.state.is_on_probation {
             self.confirm_takeover_to_predecessor()?;
@@ -614,7 +619,7 @@ impl Supervisor<'_> {
     }
 
     fn confirm_takeover_to_predecessor(&self) -> Result<()> {
-        self.predecessor.as_ref().map_or(Ok(()), OldSupervisorClaim::confirm_takeover)
+        self.predecessor.as_ref().map_or(Ok(()), OldSupervisorLock::confirm_takeover)
     }
 
     fn start_program_self_check(&self, options: &SupervisedMountOptions) -> Result<()> {
@@ -700,7 +705,7 @@ fn idle_while_successor_runs(
     offer: &TakeoverOffer,
     inputs: &Receiver<SupervisorInput>,
 ) -> Result<()> {
-    while offer.is_claimed()? {
+    while offer.is_locked_by_successor()? {
         if let Ok(SupervisorInput::Stop) = inputs.recv_timeout(POLL_INTERVAL_WITHOUT_DAEMON) {
             setup.service.stopping();
             return Ok(());

@@ -23,7 +23,7 @@ pub(super) fn run_self_check(command: &mut Command) -> Result<()> {
         .map_err(failed)?;
     let stdout = child.stdout.take().expect("stdout is piped");
     let (sender, receiver) = channel();
-    spawn("trial", move || drop(sender.send(pipe::read_outcome(stdout, |_, _| {}))))?;
+    spawn("trial", move || drop(sender.send(pipe::read_start_outcome(stdout, |_, _| {}))))?;
     let Ok(outcome) = receiver.recv_timeout(SELF_CHECK_TIMEOUT) else {
         child.kill().map_err(failed)?;
         let why = format!("its self-check did not finish within {SELF_CHECK_TIMEOUT:?}");

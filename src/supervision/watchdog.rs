@@ -20,7 +20,7 @@ const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Tracks how long the daemon has neither answered a request nor reported progress.
 pub(super) struct Watchdog {
     limit: Option<Duration>,
-    times: Mutex<SilenceClock>,
+    times: Mutex<DaemonSilenceClock>,
 }
 
 /// What the watchdog expects of the daemon.
@@ -34,7 +34,7 @@ pub(super) enum WatchdogExpectation {
     Answers,
 }
 
-struct SilenceClock {
+struct DaemonSilenceClock {
     expected: WatchdogExpectation,
     /// When the expectation began, or the daemon last made progress.
     since: Instant,
@@ -50,10 +50,13 @@ impl Watchdog {
         service: Arc<ServiceNotifier>,
         on_frozen: impl Fn() + Send + 'static,
     ) -> Result<Arc<Watchdog>> {
-        let times =
-            SilenceClock { expected: WatchdogExpectation::Nothing, since: Instant::now(), asked_at: None };
+        let times = DaemonSilenceClock {
+            expected: WatchdogExpectation::Nothing,
+            since: Instant::now(),
+            asked_at: None,
+        };
         let watchdog = Arc::new(Watchdog { limit, times: Mutex::new(times) });
-        let ping_interval = service.ping_interval();
+        let ping_interval = service.watchdog_ping_interval();
         let pauses = [ping_interval, limit.map(|limit| limit / 4)];
         let Some(pause) = pauses.into_iter().flatten().min() else { return Ok(watchdog) };
         spawn_periodic_thread("watchdog-ask", pause.min(MAX_PROBE_INTERVAL), &watchdog, move |asker| {

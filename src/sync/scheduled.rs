@@ -18,28 +18,28 @@ use shuttle::{Config, MaxSteps, Runner};
 const MAX_SWITCH_POINTS: usize = 20_000;
 /// How long a thread really blocks on a lock that it has tried many times. The holder may be a preempted thread that the
 /// test's scheduler does not control, and spinning would meanwhile exceed the limit of switch points.
-const OUTSIDE_HOLDER_WAIT: Duration = Duration::from_millis(300);
+const UNSCHEDULED_LOCK_HOLDER_WAIT: Duration = Duration::from_millis(300);
 
-fn is_scheduled() -> bool {
+fn is_under_test_scheduler() -> bool {
     shuttle::current::try_get_current_task().is_some()
 }
 
 /// The ID that the test's scheduler (shuttle) has given the current thread; `usize::MAX` if it does not control it.
-pub fn turn() -> usize {
+pub fn scheduled_thread_id() -> usize {
     shuttle::current::try_get_current_task().map_or(usize::MAX, usize::from)
 }
 
 /// Lets the test's scheduler (shuttle) switch to another thread. Does nothing on a thread that it does not control.
 pub(crate) fn allow_thread_switch() {
-    if is_scheduled() && !std::thread::panicking() {
+    if is_under_test_scheduler() && !std::thread::panicking() {
         // shuttle's sleep takes no time, but lets the scheduler choose the next thread.
         shuttle::thread::sleep(Duration::ZERO);
     }
 }
 
 /// Fails on a thread that the test's scheduler controls, because it could not control a new system thread.
-pub(super) fn refuse_spawn_inside_schedule() -> std::io::Result<()> {
-    if is_scheduled() {
+pub(super) fn refuse_spawn_under_scheduler() -> std::io::Result<()> {
+    if is_under_test_scheduler() {
         Err(std::io::Error::other("a schedule has the threads that it began with"))
     } else {
         Ok(())
@@ -62,9 +62,9 @@ impl<T> Mutex<T> {
 impl<T: ?Sized> Mutex<T> {
     pub fn lock(&self) -> MutexGuard<'_, T> {
         allow_thread_switch();
-        for tries in (1..).take_while(|_| is_scheduled()) {
+        for tries in (1..).take_while(|_| is_under_test_scheduler()) {
             let waits = tries % (MAX_SWITCH_POINTS / 10) == 0;
-            match if waits { self.0.try_lock_for(OUTSIDE_HOLDER_WAIT) } else { self.0.try_lock() } {
+            match if waits { self.0.try_lock_for(UNSCHEDULED_LOCK_HOLDER_WAIT) } else { self.0.try_lock() } {
                 Some(guard) => return guard,
                 None => shuttle::thread::yield_now(),
             }
@@ -111,7 +111,7 @@ impl Condvar {
     }
 
     pub fn wait<T: ?Sized>(&self, guard: &mut MutexGuard<'_, T>) {
-        if !is_scheduled() {
+        if !is_under_test_scheduler() {
             return self.waiting.wait(guard);
         }
         let mutex = MutexGuard::mutex(guard);
@@ -129,7 +129,7 @@ impl Condvar {
     }
 
     pub fn wait_until<T: ?Sized>(&self, guard: &mut MutexGuard<'_, T>, end: Instant) -> WaitTimeoutResult {
-        if is_scheduled() {
+        if is_under_test_scheduler() {
             self.wait(guard);
             return WaitTimeoutResult(false);
         }
@@ -156,19 +156,19 @@ impl<T> Deref for Atomic<T> {
 /// the others only two or three points do, which finds bugs that need a long run of one thread.
 pub(crate) fn explore_interleavings(orders: usize, run: impl Fn() + Send + Sync + 'static) {
     let more = std::env::var("FENCEFS_TEST_SCHEDULES").map_or(1, |n| n.parse().expect("a number of times"));
-    explore_exact_interleaving_count(orders * more, &(Arc::new(run) as Arc<dyn Fn() + Send + Sync>));
+    run_n_interleavings(orders * more, &(Arc::new(run) as Arc<dyn Fn() + Send + Sync>));
 }
 
 /// Explores interleavings of code with a planted bug. Returns the panic message of the first one that shows the bug.
 pub(crate) fn find_failing_interleaving(orders: usize, run: impl Fn() + Send + Sync + 'static) -> String {
     let run = Arc::new(run) as Arc<dyn Fn() + Send + Sync>;
-    let found = catch_unwind(AssertUnwindSafe(|| explore_exact_interleaving_count(orders, &run)));
+    let found = catch_unwind(AssertUnwindSafe(|| run_n_interleavings(orders, &run)));
     let panic = found.expect_err("the bug that was planted was not found");
     let text = panic.downcast_ref::<String>().cloned();
     text.or_else(|| panic.downcast_ref::<&str>().map(|text| text.to_string())).unwrap_or_default()
 }
 
-fn explore_exact_interleaving_count(orders: usize, run: &Arc<dyn Fn() + Send + Sync>) {
+fn run_n_interleavings(orders: usize, run: &Arc<dyn Fn() + Send + Sync>) {
     let mut config = Config::new();
     config.max_steps = MaxSteps::FailAfter(MAX_SWITCH_POINTS);
     // Fixed seeds give the same interleavings on every machine.

@@ -9,18 +9,18 @@ use std::sync::{Arc, OnceLock};
 use super::{ChunkedQueue, ChunkedVec, SparseArray, SplitMap, SplitTable};
 
 /// The number of entries in each in-memory collection, by the path of fields that leads to it.
-pub(crate) type RowCountsByTable = BTreeMap<String, usize>;
+pub(crate) type LengthsByFieldPath = BTreeMap<String, usize>;
 
 /// A collection, or a type that contains collections, whose entries the test for memory leaks counts.
 pub(crate) trait Census {
     /// Adds the lengths of this value's collections to `sizes`. `name` is the path of fields that leads to this value.
-    fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable);
+    fn count_rows(&self, name: &str, sizes: &mut LengthsByFieldPath);
 }
 
 macro_rules! collections {
     ($([$($generics:tt)*] $table:ty,)*) => {$(
         impl<$($generics)*> Census for $table {
-            fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable) {
+            fn count_rows(&self, name: &str, sizes: &mut LengthsByFieldPath) {
                 *sizes.entry(name.to_owned()).or_default() += self.len();
             }
         }
@@ -48,7 +48,7 @@ macro_rules! holders {
     ($($(#[$only:meta])? $holder:ty: $it:ident => $parts:expr,)*) => {$(
         $(#[$only])?
         impl<T: Census> Census for $holder {
-            fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable) {
+            fn count_rows(&self, name: &str, sizes: &mut LengthsByFieldPath) {
                 let $it = self;
                 $parts.into_iter().for_each(|part| T::count_rows(&part, name, sizes));
             }
@@ -69,7 +69,7 @@ holders! {
 }
 
 impl<T: Census, const N: usize> Census for [T; N] {
-    fn count_rows(&self, name: &str, sizes: &mut RowCountsByTable) {
+    fn count_rows(&self, name: &str, sizes: &mut LengthsByFieldPath) {
         self.iter().for_each(|part| part.count_rows(name, sizes));
     }
 }

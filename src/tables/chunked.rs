@@ -45,7 +45,7 @@ impl<T> ChunkedVec<T> {
     }
 
     /// How many more entries fill the last chunk of a vector of this length, or a new chunk.
-    pub(crate) fn room_in_chunk(len: usize) -> usize {
+    pub(crate) fn entries_until_chunk_is_full(len: usize) -> usize {
         ENTRIES_PER_CHUNK - len % ENTRIES_PER_CHUNK
     }
 
@@ -106,7 +106,7 @@ impl<T: Clone + Default> SparseArray<T> {
 
     /// The entry at `at`, which is the default if it was never written.
     #[inline]
-    pub(crate) fn at_mut(&mut self, at: usize) -> &mut T {
+    pub(crate) fn get_mut_or_default(&mut self, at: usize) -> &mut T {
         if self.get(at).is_none() {
             self.allocate_chunk_for(at);
         }
@@ -205,7 +205,7 @@ mod tests {
     fn a_sparse_array_allocates_only_the_chunks_that_are_written() {
         let mut array = SparseArray::<usize>::default();
         let places = [100 * ENTRIES_PER_CHUNK + 5, 2, ENTRIES_PER_CHUNK - 1, 7 * ENTRIES_PER_CHUNK];
-        places.into_iter().for_each(|at| *array.at_mut(at) += at);
+        places.into_iter().for_each(|at| *array.get_mut_or_default(at) += at);
         assert_eq!(places.map(|at| array.get(at).copied()), places.map(Some));
         assert_eq!([3, ENTRIES_PER_CHUNK, usize::MAX].map(|at| array.get(at)), [Some(&0), None, None]);
         assert_eq!(array.chunks.iter().map(Vec::capacity).sum::<usize>(), 3 * ENTRIES_PER_CHUNK);

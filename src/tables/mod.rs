@@ -9,7 +9,7 @@ mod split;
 pub(crate) mod work;
 
 pub(crate) use chunked::{ChunkedQueue, ChunkedVec, SparseArray};
-pub(crate) use split::{SplitMap, SplitTable, ThreadTableShare};
+pub(crate) use split::{SplitMap, SplitTable, SubtablesForOneThread};
 
 /// Names the fields of a type that are or contain collections, so that the test for memory leaks counts their entries
 /// (`census.rs`). The fields after `except` are counted elsewhere, never change, or are not collections.
@@ -17,7 +17,7 @@ macro_rules! tables {
     ($type:ident $(<$generic:ident $(: $bound:ident)?>)? { $($field:tt),* $(,)? } $(except { $($other:tt),* $(,)? })?) => {
         #[cfg(feature = "failpoints")]
         impl$(<$generic $(: $bound)?>)? $crate::tables::census::Census for $type$(<$generic>)? {
-            fn count_rows(&self, name: &str, sizes: &mut $crate::tables::census::RowCountsByTable) {
+            fn count_rows(&self, name: &str, sizes: &mut $crate::tables::census::LengthsByFieldPath) {
                 $(self.$field.count_rows(&format!("{name}.{}", stringify!($field)), sizes);)*
                 $($(let _ = &self.$other;)*)?
             }

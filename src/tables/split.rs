@@ -132,16 +132,16 @@ impl<T> SplitTable<T> {
 
     /// Divides the subtables into up to `count` groups, which `fill` may give to a thread each. Inserting into a group
     /// splits no subtable, so call [`SplitTable::reserve`] first.
-    pub(crate) fn fill_in_parallel_shares<R>(
+    pub(crate) fn fill_subtables_in_parallel<R>(
         &mut self,
         count: usize,
-        fill: impl FnOnce(Vec<ThreadTableShare<'_, T>>) -> R,
+        fill: impl FnOnce(Vec<SubtablesForOneThread<'_, T>>) -> R,
     ) -> R {
         let size = self.parts.len().div_ceil(count);
         let directory = &*self.directory;
         let shares = self.parts.chunks_mut(size).zip((0..).step_by(size));
         let filled =
-            fill(shares.map(|(parts, first)| ThreadTableShare { parts, first, directory }).collect());
+            fill(shares.map(|(parts, first)| SubtablesForOneThread { parts, first, directory }).collect());
         self.len = self.parts.iter().map(|part| part.entries.len()).sum();
         filled
     }
@@ -153,14 +153,14 @@ impl<T> SplitTable<T> {
 }
 
 /// Some consecutive subtables of a [`SplitTable`], to be filled by one thread.
-pub(crate) struct ThreadTableShare<'a, T> {
+pub(crate) struct SubtablesForOneThread<'a, T> {
     parts: &'a mut [Subtable<T>],
     /// The index of the first of these subtables in the whole table.
     first: usize,
     directory: &'a [u32],
 }
 
-impl<T> ThreadTableShare<'_, T> {
+impl<T> SubtablesForOneThread<'_, T> {
     /// Inserts an entry unless the table has an equal one, and returns whether it did. Returns `None` if the entry belongs
     /// to another thread's subtables.
     #[inline]

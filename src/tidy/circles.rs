@@ -165,12 +165,12 @@ impl Crate {
 }
 
 /// One import cycle, in which each file imports the next and the last imports the first. Empty if there is none.
-fn circle(sources: &[(String, String)]) -> Vec<String> {
-    circle_in(Crate::read(sources).imports())
+fn find_file_import_cycle(sources: &[(String, String)]) -> Vec<String> {
+    find_cycle_in_graph(Crate::read(sources).imports())
 }
 
 /// Finds one import cycle among the folders directly in the module `top`. Empty if there is none.
-fn circle_of_folders(sources: &[(String, String)], top: &str) -> Vec<String> {
+fn find_folder_import_cycle(sources: &[(String, String)], top: &str) -> Vec<String> {
     let files = Crate::read(sources);
     let mut imports = BTreeMap::<&str, BTreeSet<&str>>::new();
     for (file, imported) in files.imports() {
@@ -178,7 +178,7 @@ fn circle_of_folders(sources: &[(String, String)], top: &str) -> Vec<String> {
         let others = imported.into_iter().filter_map(|file| folder_in(top, file));
         imports.entry(folder).or_default().extend(others.filter(|other| *other != folder));
     }
-    circle_in(imports)
+    find_cycle_in_graph(imports)
 }
 
 /// The folder directly below the module `top` that contains `file`.
@@ -186,7 +186,7 @@ fn folder_in<'a>(top: &str, file: &'a str) -> Option<&'a str> {
     Some(file.strip_prefix(top)?.strip_prefix('/')?.split_once('/')?.0)
 }
 
-fn circle_in(mut imports: BTreeMap<&str, BTreeSet<&str>>) -> Vec<String> {
+fn find_cycle_in_graph(mut imports: BTreeMap<&str, BTreeSet<&str>>) -> Vec<String> {
     // Repeatedly remove the files that import none of the remaining ones, since they are in no cycle.
     while let Some(file) = imports.iter().find(|(_, below)| below.is_empty()).map(|(file, _)| *file) {
         imports.remove(file);
@@ -205,7 +205,7 @@ fn circle_in(mut imports: BTreeMap<&str, BTreeSet<&str>>) -> Vec<String> {
 #[test]
 fn no_two_files_import_each_other() {
     for root in ["src", "mount-tests"] {
-        let found = circle(&super::sources(root)).join(" > ");
+        let found = find_file_import_cycle(&super::sources(root)).join(" > ");
         assert_eq!(found, "", "{root}/: move what they share to a file that imports none of them");
     }
 }
@@ -214,7 +214,7 @@ fn no_two_files_import_each_other() {
 fn the_folders_of_the_store_and_the_mount_import_downwards() {
     let sources = super::sources("src");
     for top in ["store", "fuse"] {
-        let found = circle_of_folders(&sources, top).join(" > ");
+        let found = find_folder_import_cycle(&sources, top).join(" > ");
         assert_eq!(found, "", "src/{top}/: move what these folders share to a lower one");
     }
 }
@@ -230,8 +230,8 @@ fn a_circle_of_folders_needs_no_circle_of_files() {
         ("top/b/mod.rs", "use crate::top::a::low::Low; pub struct Middle;"),
     ]
     .map(|(file, text)| (file.to_owned(), text.to_owned()));
-    assert_eq!(circle(&files), [""; 0]);
-    assert_eq!(circle_of_folders(&files, "top"), ["a", "b"]);
+    assert_eq!(find_file_import_cycle(&files), [""; 0]);
+    assert_eq!(find_folder_import_cycle(&files, "top"), ["a", "b"]);
 }
 
 #[test]
@@ -245,8 +245,8 @@ fn a_circle_is_found_through_names_that_others_give() {
         ]
         .map(|(file, text)| (file.to_owned(), text.to_owned()))
     };
-    assert_eq!(circle(&files("use crate::a::Thing;")), [""; 0]);
+    assert_eq!(find_file_import_cycle(&files("use crate::a::Thing;")), [""; 0]);
     let mut there_and_back = files("use crate::{a::Thing as T};");
     there_and_back[2].1.push_str("fn f() { assert!(crate::b::g()) }");
-    assert_eq!(circle(&there_and_back), ["a/inner.rs", "b.rs"]);
+    assert_eq!(find_file_import_cycle(&there_and_back), ["a/inner.rs", "b.rs"]);
 }

@@ -12,11 +12,11 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 /// How long the loop spins, which is enough for a client to wake and send its next request.
 const SPIN_TIME: Duration = Duration::from_micros(50);
 /// What a spin that finds no request adds to the penalty that stops spinning. About three spins in four must succeed.
-const DEBT_PER_FAILED_SPIN: u32 = 32;
+const PENALTY_PER_FAILED_SPIN: u32 = 32;
 const CREDIT_PER_SUCCESSFUL_SPIN: u32 = 12;
 /// At this penalty for fruitless spins, spins are skipped, and each skipped spin takes one off. So a slow client, or one
-/// that waits for the loop's own processor, costs only one spin in [`DEBT_PER_FAILED_SPIN`] requests.
-const DEBT_TO_SKIP_SPINS: u32 = 128;
+/// that waits for the loop's own processor, costs only one spin in [`PENALTY_PER_FAILED_SPIN`] requests.
+const PENALTY_TO_SKIP_SPINS: u32 = 128;
 
 #[derive(Default)]
 pub(super) struct BusyPoll {
@@ -31,7 +31,7 @@ impl BusyPoll {
 
     fn spin_until(&self, mut has_come: impl FnMut() -> bool) {
         let debt = self.debt.load(Ordering::Relaxed);
-        if debt >= DEBT_TO_SKIP_SPINS {
+        if debt >= PENALTY_TO_SKIP_SPINS {
             return self.debt.store(debt - 1, Ordering::Relaxed);
         }
         if has_come() {
@@ -41,7 +41,7 @@ impl BusyPoll {
         let end = Instant::now() + SPIN_TIME;
         while !has_come() {
             if Instant::now() >= end {
-                return self.debt.store(debt + DEBT_PER_FAILED_SPIN, Ordering::Relaxed);
+                return self.debt.store(debt + PENALTY_PER_FAILED_SPIN, Ordering::Relaxed);
             }
         }
         self.debt.store(debt.saturating_sub(CREDIT_PER_SUCCESSFUL_SPIN), Ordering::Relaxed);

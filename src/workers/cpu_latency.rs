@@ -59,7 +59,7 @@ impl CpusKeptAwake {
 }
 
 /// Counts requests, and keeps processors awake while they come quickly.
-pub(super) struct CpuWakeKeeper {
+pub(super) struct CpuSleepInhibitor {
     created_at: Instant,
     /// When the last group of [`BURST_REQUESTS`] requests was complete, in microseconds since this value was created.
     burst_ended: AtomicU64,
@@ -68,13 +68,18 @@ pub(super) struct CpuWakeKeeper {
     may_begin: AtomicBool,
 }
 
-impl CpuWakeKeeper {
-    pub(super) fn new(wanted: bool) -> CpuWakeKeeper {
+impl CpuSleepInhibitor {
+    pub(super) fn new(wanted: bool) -> CpuSleepInhibitor {
         let (burst_ended, served) = Default::default();
-        CpuWakeKeeper { created_at: Instant::now(), burst_ended, served, may_begin: AtomicBool::new(wanted) }
+        CpuSleepInhibitor {
+            created_at: Instant::now(),
+            burst_ended,
+            served,
+            may_begin: AtomicBool::new(wanted),
+        }
     }
 
-    /// Counts a request. Returns whether the caller must now call [`CpuWakeKeeper::keep_awake_during_burst`].
+    /// Counts a request. Returns whether the caller must now call [`CpuSleepInhibitor::keep_awake_during_burst`].
     pub(super) fn count_request(&self) -> bool {
         let served = self.served.fetch_add(1, Ordering::Relaxed) + 1;
         served.is_multiple_of(BURST_REQUESTS)
@@ -128,9 +133,9 @@ mod tests {
 
     #[test]
     fn quick_requests_are_told_of_and_slow_ones_are_not() {
-        let awake = CpuWakeKeeper {
+        let awake = CpuSleepInhibitor {
             created_at: Instant::now() - Duration::from_secs(60),
-            ..CpuWakeKeeper::new(true)
+            ..CpuSleepInhibitor::new(true)
         };
         assert!(!(0..BURST_REQUESTS).any(|_| awake.count_request()), "they came within a minute");
         awake.burst_ended.store(u64::MAX, Ordering::Relaxed);
@@ -141,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_burst_is_quick_or_slow() {
-        let awake = CpuWakeKeeper::new(false);
+        let awake = CpuSleepInhibitor::new(false);
         let at = Duration::from_millis;
         let quick: Vec<bool> = [100, 119, 140, 159].map(|ms| awake.end_group_and_check_burst(at(ms))).into();
         assert_eq!(quick, [false, true, false, true]);

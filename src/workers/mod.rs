@@ -108,7 +108,7 @@ use crate::error::Result;
 use crate::os::{Pace, process};
 use budget::MemoryBudget;
 use busy_poll::{BusyPoll, has_unread_request};
-use cpu_latency::CpuWakeKeeper;
+use cpu_latency::CpuSleepInhibitor;
 pub(crate) use cpu_latency::CpusKeptAwake;
 use parked::ParkedJobQueue;
 use pool::{Pool, PoolJobKind};
@@ -118,9 +118,9 @@ use standby::{EventLoopStandby, RequestBacklogChecker};
 use timer::Timer;
 
 /// The most threads that rerun requests which have waited for their tenant's removal. Thousands may wake at once.
-const MAX_FENCE_RETRY_THREADS: usize = 2;
+const MAX_REMOVAL_RETRY_THREADS: usize = 2;
 /// A change to the store that takes longer has probably waited for the disk. It is a few times a cached change's time.
-pub(crate) const SLOW_CHANGE_THRESHOLD: Duration = Duration::from_micros(250);
+pub(crate) const SLOW_STORE_CHANGE_THRESHOLD: Duration = Duration::from_micros(250);
 
 /// The pools and queues for requests that the event loop cannot finish. When idle, only the timer and one worker run.
 pub(crate) struct Workers {
@@ -133,7 +133,7 @@ pub(crate) struct Workers {
     pace: Arc<Pace>,
     /// Its reference count, less one, is the number of slow changes to the store that are under way.
     slow_changes: Arc<()>,
-    awake: Arc<CpuWakeKeeper>,
+    awake: Arc<CpuSleepInhibitor>,
     keep_awake: CpusKeptAwake,
     busy_poll: BusyPoll,
     standby: Arc<EventLoopStandby>,
@@ -153,11 +153,11 @@ impl Workers {
             write_budget: Arc::new(MemoryBudget::new(depth.write_bytes)),
             pool: Pool::start("fencefs-work", depth.threads)?
                 .with_tenant_job_limit(PoolJobKind::Load, depth.buffers),
-            waiters: Pool::on_demand("fencefs-close", depth.threads),
-            fences: ParkedJobQueue::new("fencefs-fence", MAX_FENCE_RETRY_THREADS, &timer),
-            pace: Arc::new(Pace::new(SLOW_CHANGE_THRESHOLD)),
+            waiters: Pool::with_threads_on_demand("fencefs-close", depth.threads),
+            fences: ParkedJobQueue::new("fencefs-fence", MAX_REMOVAL_RETRY_THREADS, &timer),
+            pace: Arc::new(Pace::new(SLOW_STORE_CHANGE_THRESHOLD)),
             slow_changes: Arc::default(),
-            awake: Arc::new(CpuWakeKeeper::new(keep_awake && process::has_few_processors())),
+            awake: Arc::new(CpuSleepInhibitor::new(keep_awake && process::has_few_processors())),
             keep_awake: CpusKeptAwake::choose(keep_awake, least_loops),
             busy_poll: BusyPoll::default(),
             standby: Arc::new(EventLoopStandby::new(least_loops)),
@@ -168,12 +168,16 @@ impl Workers {
 
     /// Runs a job on the pool that changes the store, and so may wait for the disk or for free space.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.run_as(PoolJobKind::Change, job);
+        self.run_job_of_kind(PoolJobKind::Change, job);
     }
 
     /// Runs a job of any kind, within the share of the current request's tenant.
-    pub(crate) fn run_as(&self, work: PoolJobKind, job: impl FnOnce() + Send + 'static) {
-        self.pool.run_for(RequestContext::current().tenant(), work, request::bind_to_current_request(job));
+    pub(crate) fn run_job_of_kind(&self, work: PoolJobKind, job: impl FnOnce() + Send + 'static) {
+        self.pool.run_for_tenant(
+            RequestContext::current().tenant(),
+            work,
+            request::bind_to_current_request(job),
+        );
     }
 
     pub(crate) fn tenant_concurrency(&self) -> TenantConcurrency {
@@ -181,18 +185,18 @@ impl Workers {
     }
 
     /// The budget for the copies of writes that are handed to the pool.
-    pub(crate) fn write_budget(&self) -> &Arc<MemoryBudget> {
+    pub(crate) fn write_memory_budget(&self) -> &Arc<MemoryBudget> {
         &self.write_budget
     }
 
     /// Whether so many changes to the store run that a second thread and buffer per writer would exceed the tenant's limit.
     pub(crate) fn has_many_running_changes(&self) -> bool {
-        self.pool.running(PoolJobKind::Change) > self.depth.buffers / 2
+        self.pool.running_job_count(PoolJobKind::Change) > self.depth.buffers / 2
     }
 
     /// Runs a job that waits for another request. It uses a separate pool, to leave that request the threads it needs.
     pub(crate) fn run_job_that_waits_for_request(&self, job: impl FnOnce() + Send + 'static) {
-        self.waiters.run_for(
+        self.waiters.run_for_tenant(
             RequestContext::current().tenant(),
             PoolJobKind::Change,
             request::bind_to_current_request(job),
@@ -200,7 +204,7 @@ impl Workers {
     }
 
     /// The queue of the requests that wait until a removal lets their tenant be changed again.
-    pub(crate) fn fence_wait_queue(&self) -> &ParkedJobQueue {
+    pub(crate) fn removal_wait_queue(&self) -> &ParkedJobQueue {
         &self.fences
     }
 
@@ -215,7 +219,7 @@ impl Workers {
     }
 
     /// Makes event loops hand all changes of the store to the pool, until the result is dropped.
-    pub(crate) fn begin_slow_change(&self) -> Arc<()> {
+    pub(crate) fn keep_changes_off_event_loop(&self) -> Arc<()> {
         Arc::clone(&self.slow_changes)
     }
 
@@ -225,7 +229,7 @@ impl Workers {
 
     /// Counts a request that a client waits for. At an event loop's first request, this also raises the loop's priority.
     pub(crate) fn count_request(&self) {
-        priority::raise_event_loop();
+        priority::raise_event_loop_priority();
         if self.awake.count_request() {
             self.awake.keep_awake_during_burst(&self.timer);
         }
@@ -272,7 +276,7 @@ impl Workers {
         self.device.get_or_init(|| Arc::downgrade(device));
     }
 
-    pub(crate) fn standby(&self) -> &Arc<EventLoopStandby> {
+    pub(crate) fn event_loop_standby(&self) -> &Arc<EventLoopStandby> {
         &self.standby
     }
 

@@ -55,7 +55,7 @@ impl ParkedJobQueue {
             state: Mutex::default(),
             changes: AtomicU64::new(0),
             timer: Arc::clone(timer),
-            pool: Pool::on_demand(name, threads),
+            pool: Pool::with_threads_on_demand(name, threads),
         }))
     }
 

@@ -82,7 +82,7 @@ thread_local! {
 impl Pool {
     /// Creates a pool that always keeps one thread, so that its jobs never run on the caller's thread.
     pub(crate) fn start(name: &str, most: usize) -> Result<Pool> {
-        let mut pool = Pool::on_demand(name, most);
+        let mut pool = Pool::with_threads_on_demand(name, most);
         pool.has_resident = true;
         pool.shared.state.lock().threads = 1;
         pool.spawn(1, Duration::MAX)?;
@@ -90,7 +90,7 @@ impl Pool {
     }
 
     /// Creates a pool that has no thread while idle. If it cannot start one, the caller of [`Pool::run`] runs the job.
-    pub(crate) fn on_demand(name: &str, most: usize) -> Pool {
+    pub(crate) fn with_threads_on_demand(name: &str, most: usize) -> Pool {
         let state = PoolState {
             shares: [most; PoolJobKind::Change as usize + 1].map(FairJobSlots::new).into(),
             ..PoolState::default()
@@ -117,11 +117,11 @@ impl Pool {
     }
 
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) {
-        self.run_for(None, PoolJobKind::Change, job);
+        self.run_for_tenant(None, PoolJobKind::Change, job);
     }
 
     /// Runs a job within its tenant's share of the threads.
-    pub(crate) fn run_for(
+    pub(crate) fn run_for_tenant(
         &self,
         tenant: Option<u32>,
         work: PoolJobKind,
@@ -141,7 +141,7 @@ impl Pool {
         let given = QueuedJob { number, work, tenant, job: Box::new(job) };
         let Some(given) = state.shares[work as usize].admit_or_queue(tenant, given) else { return };
         state.waiting.push_back(given);
-        let places = state.shares.iter().map(FairJobSlots::taken).sum();
+        let places = state.shares.iter().map(FairJobSlots::taken_slot_count).sum();
         let is_short = state.threads < places;
         state.threads += usize::from(is_short);
         let threads = state.threads;
@@ -160,8 +160,8 @@ impl Pool {
         }
     }
 
-    pub(super) fn running(&self, work: PoolJobKind) -> usize {
-        self.shared.state.lock().shares[work as usize].taken()
+    pub(super) fn running_job_count(&self, work: PoolJobKind) -> usize {
+        self.shared.state.lock().shares[work as usize].taken_slot_count()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -236,7 +236,7 @@ mod tests {
 
     #[test]
     fn idle_threads_end_and_no_job_is_lost_to_that() {
-        let mut pool = Pool::on_demand("test", 1);
+        let mut pool = Pool::with_threads_on_demand("test", 1);
         pool.linger = Duration::ZERO;
         let (sender, receiver) = mpsc::channel();
         for n in 0..200 {
@@ -290,9 +290,9 @@ mod tests {
         let (tell, told) = mpsc::channel();
         let run = |tenant, work, name| {
             let tell = tell.clone();
-            pool.run_for(Some(tenant), work, move || tell.send(name).unwrap());
+            pool.run_for_tenant(Some(tenant), work, move || tell.send(name).unwrap());
         };
-        pool.run_for(Some(1), PoolJobKind::Change, move || _ = gate.recv());
+        pool.run_for_tenant(Some(1), PoolJobKind::Change, move || _ = gate.recv());
         run(1, PoolJobKind::Change, "second");
         run(1, PoolJobKind::Change, "third");
         for (tenant, work) in [
@@ -307,7 +307,7 @@ mod tests {
         drop(open);
         pool.wait_for_submitted_jobs(LONG);
         assert_eq!(Vec::from_iter(told.try_iter()), ["second", "third"]);
-        assert_eq!(pool.running(PoolJobKind::Change), 0);
+        assert_eq!(pool.running_job_count(PoolJobKind::Change), 0);
     }
 
     #[test]

@@ -15,7 +15,7 @@ thread_local! {
 }
 
 /// Raises the calling thread's priority once, if it is an event loop. That needs CAP_SYS_NICE or RLIMIT_NICE.
-pub(super) fn raise_event_loop() {
+pub(super) fn raise_event_loop_priority() {
     if !IS_DECIDED.replace(true)
         && std::thread::current().name().is_some_and(|name| name.starts_with(EVENT_LOOP_THREAD_PREFIX))
         && let Err(e) = process::raise_thread_priority(EVENT_LOOP_NICE)
@@ -37,7 +37,7 @@ mod tests {
         let run = move || {
             let set = |nice| rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice);
             set(EVENT_LOOP_NICE).and_then(|()| set(start)).ok()?;
-            raise_event_loop();
+            raise_event_loop_priority();
             Some((nice(), std::thread::spawn(nice).join().unwrap()))
         };
         std::thread::Builder::new().name(name.into()).spawn(run).unwrap().join().unwrap()

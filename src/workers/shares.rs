@@ -58,7 +58,7 @@ impl<Job> FairJobSlots<Job> {
         FairJobSlots { depth, taken: 0, arrivals: 0, tenants: BTreeMap::new() }
     }
 
-    pub(super) fn taken(&self) -> usize {
+    pub(super) fn taken_slot_count(&self) -> usize {
         self.taken
     }
 
@@ -131,7 +131,7 @@ mod tests {
             }
             let tenant = running.pop_front().unwrap();
             running.extend(shares.release_and_admit_next(Some(tenant)));
-            assert!(may_tenant_take_slot(12, 0, shares.taken()));
+            assert!(may_tenant_take_slot(12, 0, shares.taken_slot_count()));
         }
         assert!(running.is_empty() && shares.tenants.is_empty());
     }

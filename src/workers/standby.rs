@@ -3,10 +3,10 @@
 //! The kernel gives requests to the loops in turn, which slows a single client down: each request wakes another
 //! processor, with cold caches. So the number of active loops follows the load:
 //!
-//! 1. Each loop counts the beginning and the end of its requests ([`LoopCounts`]).
-//! 2. Once most loops have been idle for a while ([`SurplusLoopScore`]), one *stands by*: it sleeps instead of reading requests.
+//! 1. Each loop counts the beginning and the end of its requests ([`LoopActivityCounters`]).
+//! 2. Once most loops have been idle for a while ([`LoopIdleScore`]), one *stands by*: it sleeps instead of reading requests.
 //! 3. While a loop stands by, the timer checks whether requests queue up, and wakes one loop if they do ([`RequestBacklogChecker`]).
-//! 4. The checks end while no requests come, and the next request restarts them ([`RestartChecksFlag`]).
+//! 4. The checks end while no requests come, and the next request restarts them ([`RestartBacklogChecksFlag`]).
 
 use std::cell::OnceCell;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -18,22 +18,22 @@ use parking_lot::{Condvar, Mutex};
 
 use super::proc_task::{self, ProcThread};
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The time until the next check for a backlog of requests, after a check that found one.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
+const BACKLOG_RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// The periodic checks for a backlog of requests end after this many in a row have seen no request.
 const IDLE_CHECKS_BEFORE_STOP: u32 = 20;
 /// An event loop goes to sleep at this score. Each request adds 1 if most loops are idle, and else lowers the score.
-const SURPLUS_SCORE_TO_STAND_BY: u32 = 32;
-const SURPLUS_PENALTY_WHEN_BUSY: u32 = 4;
+const IDLE_SCORE_TO_SLEEP_LOOP: u32 = 32;
+const IDLE_SCORE_DROP_WHEN_BUSY: u32 = 4;
 
 /// Decides which event loops of a mount sleep. A request takes the lock only to restart the backlog checks or to sleep.
 pub(crate) struct EventLoopStandby {
     /// This many event loops never go to sleep.
     least_active: usize,
-    counts: LoopCounts,
-    surplus: SurplusLoopScore,
-    restart_flag: RestartChecksFlag,
+    counts: LoopActivityCounters,
+    surplus: LoopIdleScore,
+    restart_flag: RestartBacklogChecksFlag,
     state: Mutex<SleepingLoops>,
     woken: Condvar,
 }
@@ -53,13 +53,13 @@ tables!(SleepingLoops { sleeping });
 
 impl SleepingLoops {
     /// Marks the periodic backlog checks as running. Returns whether they were not, so that the caller must start them.
-    fn claim_start_of_checks(&mut self) -> bool {
+    fn try_mark_backlog_checks_running(&mut self) -> bool {
         !std::mem::replace(&mut self.are_checks_running, true)
     }
 }
 
 #[derive(Default)]
-struct LoopCounts {
+struct LoopActivityCounters {
     /// The event loops that read requests and are not asleep. A loop counts from its first request on.
     active: AtomicUsize,
     /// The active loops that are handling a request.
@@ -67,7 +67,7 @@ struct LoopCounts {
     ended_requests: AtomicU64,
 }
 
-impl LoopCounts {
+impl LoopActivityCounters {
     fn add_active(&self, loops: usize) {
         self.active.fetch_add(loops, SeqCst);
     }
@@ -109,16 +109,16 @@ fn are_most_busy(busy_loops: usize, active_loops: usize) -> bool {
 
 /// A score that rises while there are more active loops than the requests need. Concurrent updates may be lost.
 #[derive(Default)]
-struct SurplusLoopScore(AtomicU32);
+struct LoopIdleScore(AtomicU32);
 
-impl SurplusLoopScore {
-    /// Scores a request that has ended. At [`SURPLUS_SCORE_TO_STAND_BY`], resets the score and returns `true`.
+impl LoopIdleScore {
+    /// Scores a request that has ended. At [`IDLE_SCORE_TO_SLEEP_LOOP`], resets the score and returns `true`.
     fn score_request(&self, were_most_busy: bool) -> bool {
         let before = self.0.load(Relaxed);
         let score =
-            if were_most_busy { before.saturating_sub(SURPLUS_PENALTY_WHEN_BUSY) } else { before + 1 };
-        self.0.store(score % SURPLUS_SCORE_TO_STAND_BY, Relaxed);
-        score == SURPLUS_SCORE_TO_STAND_BY
+            if were_most_busy { before.saturating_sub(IDLE_SCORE_DROP_WHEN_BUSY) } else { before + 1 };
+        self.0.store(score % IDLE_SCORE_TO_SLEEP_LOOP, Relaxed);
+        score == IDLE_SCORE_TO_SLEEP_LOOP
     }
 
     fn reset(&self) {
@@ -128,9 +128,9 @@ impl SurplusLoopScore {
 
 /// Set if the backlog checks end while an event loop sleeps, so that the next request restarts them. Others need no lock.
 #[derive(Default)]
-struct RestartChecksFlag(AtomicBool);
+struct RestartBacklogChecksFlag(AtomicBool);
 
-impl RestartChecksFlag {
+impl RestartBacklogChecksFlag {
     fn set(&self, must_restart: bool) {
         self.0.store(must_restart, SeqCst);
     }
@@ -171,9 +171,9 @@ impl EventLoopStandby {
     pub(super) fn new(least_active: usize) -> EventLoopStandby {
         EventLoopStandby {
             least_active,
-            counts: LoopCounts::default(),
-            surplus: SurplusLoopScore::default(),
-            restart_flag: RestartChecksFlag::default(),
+            counts: LoopActivityCounters::default(),
+            surplus: LoopIdleScore::default(),
+            restart_flag: RestartBacklogChecksFlag::default(),
             state: Mutex::default(),
             woken: Condvar::new(),
         }
@@ -183,7 +183,7 @@ impl EventLoopStandby {
     pub(super) fn begin_request(self: &Arc<Self>) -> bool {
         self.register_loop_once();
         self.counts.begin_request();
-        self.restart_flag.take() && self.state.lock().claim_start_of_checks()
+        self.restart_flag.take() && self.state.lock().try_mark_backlog_checks_running()
     }
 
     fn register_loop_once(self: &Arc<Self>) {
@@ -214,7 +214,7 @@ impl EventLoopStandby {
         }
         self.counts.remove_active();
         state.sleeping.push(own_id);
-        if state.claim_start_of_checks() {
+        if state.try_mark_backlog_checks_running() {
             start_checks();
         }
         self.woken.wait_while(&mut state, |state| state.sleeping.contains(&own_id));
@@ -239,7 +239,7 @@ impl EventLoopStandby {
     }
 
     /// Ends the backlog checks, unless a request has begun while an event loop sleeps. Returns whether they have ended.
-    fn try_end_checks(&self, state: &mut SleepingLoops) -> bool {
+    fn try_end_backlog_checks(&self, state: &mut SleepingLoops) -> bool {
         let has_sleeping_loop = !state.sleeping.is_empty();
         // The flag is set before the count is read, so a new request either sees the flag or is counted here.
         self.restart_flag.set(has_sleeping_loop);
@@ -286,7 +286,7 @@ impl RequestProgress {
     }
 
     fn is_stalled(&self) -> bool {
-        self.last_progress.elapsed() > RECHECK_INTERVAL
+        self.last_progress.elapsed() > BACKLOG_RECHECK_INTERVAL
     }
 
     fn has_been_idle_long_enough(&self) -> bool {
@@ -328,9 +328,13 @@ impl RequestBacklogChecker {
         self.was_behind = is_behind && !must_wake;
 
         if state.sleeping.is_empty() || self.progress.has_been_idle_long_enough() {
-            return if standby.try_end_checks(&mut state) { None } else { Some(CHECK_INTERVAL) };
+            return if standby.try_end_backlog_checks(&mut state) {
+                None
+            } else {
+                Some(BACKLOG_CHECK_INTERVAL)
+            };
         }
-        Some(if is_behind { RECHECK_INTERVAL } else { CHECK_INTERVAL })
+        Some(if is_behind { BACKLOG_RECHECK_INTERVAL } else { BACKLOG_CHECK_INTERVAL })
     }
 }
 
@@ -351,7 +355,7 @@ mod tests {
         let (end, ended) = mpsc::channel();
         let other = std::thread::spawn(move || {
             let is_surplus = |_: &u32| !own.begin_request() && own.end_request();
-            assert_eq!((1..100).find(is_surplus), Some(SURPLUS_SCORE_TO_STAND_BY));
+            assert_eq!((1..100).find(is_surplus), Some(IDLE_SCORE_TO_SLEEP_LOOP));
             own.stand_by(|| started.send(()).unwrap());
             ended.recv().unwrap_err();
         });
@@ -365,9 +369,14 @@ mod tests {
         let (standby, other, end) = one_standing_by();
         let mut checks = RequestBacklogChecker::new(&standby);
         let mut check = |has_unread| (checks.run(|| has_unread, || ()), standby.has_one_active_loop());
-        assert_eq!([true, true].map(&mut check), [(Some(CHECK_INTERVAL), true); 2], "the loop is waking");
+        assert_eq!(
+            [true, true].map(&mut check),
+            [(Some(BACKLOG_CHECK_INTERVAL), true); 2],
+            "the loop is waking"
+        );
         standby.begin_request();
-        let [calm, behind] = [CHECK_INTERVAL, RECHECK_INTERVAL].map(|pause| (Some(pause), true));
+        let [calm, behind] =
+            [BACKLOG_CHECK_INTERVAL, BACKLOG_RECHECK_INTERVAL].map(|pause| (Some(pause), true));
         assert_eq!([false, true, false, true].map(&mut check), [calm, behind, calm, behind]);
         assert_eq!(check(true), (None, false));
         drop(end);

@@ -18,7 +18,7 @@ use crate::error::{Error, Kind, Result};
 /// The alignment that O_DIRECT needs, and the size of a small read.
 pub(super) const PAGE_BYTES: usize = 4096;
 /// The size of the buffer that glibc's readdir(3) uses.
-const LISTING_BYTES: usize = 32 << 10;
+const READDIR_BUFFER_BYTES: usize = 32 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Operation {
@@ -82,16 +82,16 @@ impl<'a> BenchWorker<'a> {
     pub(super) fn run_operation(&mut self, operation: Operation, key: &CStr) -> Result<()> {
         let path = path_of(key);
         match operation {
-            Operation::Put => look_up_missing(key).and_then(|()| self.write(path)),
+            Operation::Put => look_up_expecting_enoent(key).and_then(|()| self.write(path)),
             Operation::Overwrite => self.write(path),
             Operation::Get => self.read(key, |fd, buffer| Ok(rustix::io::read(fd, buffer)?)),
             Operation::Pread => self.read(key, read_pages),
             Operation::Mmap => self.read(key, read_mapped),
             Operation::Stat => self.check_length(stat(key), path),
-            Operation::LookupMissing => look_up_missing(key),
+            Operation::LookupMissing => look_up_expecting_enoent(key),
             Operation::Readdir => {
                 let names = count_names(path).map_err(os_error_mapper("list", path))?;
-                require_or_report_corrupt(names == self.style.names, path, "has the wrong number of names")
+                corrupt_error_unless(names == self.style.names, path, "has the wrong number of names")
             }
             Operation::Unlink => unlink(path),
             Operation::CreateUnlink => {
@@ -105,7 +105,7 @@ impl<'a> BenchWorker<'a> {
         self.buffer == self.content
     }
 
-    fn flags(&self) -> OFlags {
+    fn direct_io_flag(&self) -> OFlags {
         if self.style.direct { OFlags::DIRECT } else { OFlags::empty() }
     }
 
@@ -117,9 +117,9 @@ impl<'a> BenchWorker<'a> {
         self.temporary.extend_from_slice(path.as_os_str().as_bytes());
         self.temporary.extend_from_slice(b".tmp");
         let temporary = Path::new(OsStr::from_bytes(&self.temporary));
-        let fd = create(temporary, self.flags())?;
+        let fd = create(temporary, self.direct_io_flag())?;
         let written = rustix::io::write(&fd, self.buffer).map_err(os_error_mapper("write", temporary))?;
-        require_or_report_corrupt(written == self.buffer.len(), temporary, "was written only in part")?;
+        corrupt_error_unless(written == self.buffer.len(), temporary, "was written only in part")?;
         if self.style.fsync {
             rustix::fs::fsync(&fd).map_err(os_error_mapper("sync", temporary))?;
         }
@@ -129,7 +129,7 @@ impl<'a> BenchWorker<'a> {
 
     fn read(&mut self, key: &CStr, fill: fn(&OwnedFd, &mut [u8]) -> io::Result<usize>) -> Result<()> {
         let path = path_of(key);
-        let fd = rustix::fs::openat(CWD, key, self.flags(), Mode::empty())
+        let fd = rustix::fs::openat(CWD, key, self.direct_io_flag(), Mode::empty())
             .map_err(os_error_mapper("open", path))?;
         if self.style.fstat {
             self.check_length(fstat(&fd), path)?;
@@ -138,17 +138,13 @@ impl<'a> BenchWorker<'a> {
         self.buffer[last] = !self.content[last];
         let length = fill(&fd, self.buffer).map_err(os_error_mapper("read", path))?;
         let is_right = length == self.content.len() && self.buffer[last] == self.content[last];
-        require_or_report_corrupt(is_right, path, "does not hold what was written")?;
+        corrupt_error_unless(is_right, path, "does not hold what was written")?;
         close(fd, path)
     }
 
     fn check_length(&self, found: Result<Stat, Errno>, path: &Path) -> Result<()> {
         let length = found.map_err(os_error_mapper("stat", path))?.st_size;
-        require_or_report_corrupt(
-            usize::try_from(length) == Ok(self.content.len()),
-            path,
-            "has the wrong length",
-        )
+        corrupt_error_unless(usize::try_from(length) == Ok(self.content.len()), path, "has the wrong length")
     }
 }
 
@@ -156,7 +152,7 @@ fn path_of(key: &CStr) -> &Path {
     Path::new(OsStr::from_bytes(key.to_bytes()))
 }
 
-fn require_or_report_corrupt(is_so: bool, path: &Path, fault: &str) -> Result<()> {
+fn corrupt_error_unless(is_so: bool, path: &Path, fault: &str) -> Result<()> {
     if is_so { Ok(()) } else { Err(Error::new(Kind::Corrupt, format!("{} {fault}", path.display()))) }
 }
 
@@ -169,7 +165,7 @@ fn fstat(fd: &OwnedFd) -> Result<Stat, Errno> {
     rustix::fs::statat(fd, c"", AtFlags::EMPTY_PATH)
 }
 
-fn look_up_missing(key: &CStr) -> Result<()> {
+fn look_up_expecting_enoent(key: &CStr) -> Result<()> {
     match rustix::fs::access(key, Access::EXISTS) {
         Err(Errno::NOENT) => Ok(()),
         found => Err(os_error_mapper("use the new key", path_of(key))(found.err().unwrap_or(Errno::EXIST))),
@@ -223,7 +219,7 @@ fn count_names(path: &Path) -> Result<usize, Errno> {
     let fd =
         rustix::fs::openat(CWD, path, OFlags::NONBLOCK | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())?;
     fstat(&fd)?;
-    let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
+    let mut buffer = [MaybeUninit::uninit(); READDIR_BUFFER_BYTES];
     let mut entries = RawDir::new(&fd, &mut buffer);
     let mut names = 0;
     while let Some(entry) = entries.next() {

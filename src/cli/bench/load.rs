@@ -36,7 +36,7 @@ pub(super) struct EvictionImitator<'a> {
     pub(super) batch: usize,
 }
 
-pub(super) struct LoadTimes {
+pub(super) struct WorkloadTimes {
     pub(super) elapsed: Duration,
     /// The processor time that this whole process has used.
     pub(super) processor: Duration,
@@ -51,7 +51,7 @@ struct OperationCounts {
 
 impl BenchWorkload<'_> {
     /// Runs and times the operations. The time leaves out starting and ending threads, and filling and checking buffers.
-    pub(super) fn run(&self) -> Result<LoadTimes> {
+    pub(super) fn run(&self) -> Result<WorkloadTimes> {
         let content = &incompressible_bytes(self.value_bytes);
         let counts = &OperationCounts::default();
         let key_of =
@@ -99,7 +99,7 @@ impl BenchWorkload<'_> {
             drop(before_start);
             worked.iter().for_each(drop);
             let took =
-                LoadTimes { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
+                WorkloadTimes { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
             drop(before_finish);
             for thread in threads {
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;

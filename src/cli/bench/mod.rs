@@ -11,7 +11,7 @@ use clap::Args;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use self::report::Report;
-use self::rounds::{RoundRunner, VALUE_BYTES};
+use self::rounds::{MEASURED_VALUE_SIZES, RoundRunner};
 use self::scratch::ScratchDirs;
 use self::target::MeasuredMount;
 use super::shared::debug_build;
@@ -42,7 +42,7 @@ pub(super) struct BenchArgs {
     ///
     /// For most models, this size is 2 x layers x KV heads x head size x bytes per number. A model with 32
     /// layers, 8 KV heads of size 128 and 16-bit numbers takes 128KiB per token.
-    #[arg(long, value_name = "SIZE", value_parser = parse_token_bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes_per_token)]
     bytes_per_token: Option<NonZeroU64>,
     /// Run for about this long
     #[arg(long, value_name = "TIME", value_parser = config::parse_duration, default_value = "30s")]
@@ -53,14 +53,14 @@ pub(super) struct BenchArgs {
 }
 
 /// Parses `--bytes-per-token`. Unlike a quota, this size may be a small number without a unit.
-fn parse_token_bytes(text: &str) -> Result<NonZeroU64> {
+fn parse_bytes_per_token(text: &str) -> Result<NonZeroU64> {
     let bytes = config::parse_whole(text).or_else(|_| config::parse_size(text))?;
     NonZeroU64::new(bytes).ok_or_else(|| Error::new(Kind::Invalid, "a token takes at least one byte"))
 }
 
 pub(super) fn run(args: &BenchArgs) -> Result<(), EarlyExit> {
     let target = MeasuredMount::open(&args.mountpoint)?;
-    scratch::delete_scratch_dirs_of_all_runs(&target)?;
+    scratch::delete_all_scratch_dirs(&target)?;
     let caught = Arc::new(AtomicUsize::new(0));
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register_usize(signal, Arc::clone(&caught), signal as usize)
@@ -70,7 +70,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<(), EarlyExit> {
         0 => Ok(()),
         _ => Err(Error::new(Kind::Io(libc::EINTR), "the benchmark was interrupted")),
     });
-    let deleted = scratch::delete_scratch_dirs_of_all_runs(&target).inspect_err(|e| {
+    let deleted = scratch::delete_all_scratch_dirs(&target).inspect_err(|e| {
         print_to_stderr(&format!("{e} (the next fencefs bench deletes what this one has left)"))
     });
     if let signal @ 1.. = caught.load(Ordering::Relaxed) {
@@ -92,7 +92,7 @@ fn measure(
     // Sync first, so that the first measurement does not pay for other programs' dirty pages.
     progress.update("syncing the store's filesystem", 0);
     target.disk.sync_filesystem()?;
-    let room = room::measure(target, VALUE_BYTES[0])?;
+    let room = room::count_values_that_fit(target, MEASURED_VALUE_SIZES[0])?;
     if room.values == 0 {
         return Err(no_room_error(target, room.limit));
     }
@@ -102,7 +102,10 @@ fn measure(
     let mut notes = BTreeSet::new();
     let has_direct_io = scratch.has_direct_io();
     if let Some(warning) = debug_build::warning(Some(&status)) {
-        notes.insert(format!("Do not rely on these figures: {warning} ({}).", debug_build::DEBUG_BUILD_CURE));
+        notes.insert(format!(
+            "Do not rely on these figures: {warning} ({}).",
+            debug_build::DEBUG_BUILD_ADVICE
+        ));
     }
     notes.extend(target.root_acl_cost_note(&status));
     if !has_direct_io {
@@ -111,8 +114,8 @@ fn measure(
         );
     }
     let engines = rounds::engines(has_direct_io);
-    let steps = (engines.len() * VALUE_BYTES.len()) as u32;
-    let work = engines.iter().flat_map(|engine| VALUE_BYTES.map(|bytes| (engine, bytes)));
+    let steps = (engines.len() * MEASURED_VALUE_SIZES.len()) as u32;
+    let work = engines.iter().flat_map(|engine| MEASURED_VALUE_SIZES.map(|bytes| (engine, bytes)));
     for ((engine, value_bytes), done) in work.zip(0..) {
         let size = format_size(value_bytes as u64);
         let phase = format!("timing {} with values of {size}, step", engine.name);

@@ -103,7 +103,7 @@ impl Report {
         ];
         lines.extend(self.rows.iter().map(|row| self.row_line(row)));
         lines.push(String::new());
-        lines.extend(self.token_lines());
+        lines.extend(self.tokens_per_second_lines());
         lines.push(RATES_EXPLANATION.to_owned());
         lines.push(String::from(if target.is_store_in_memory() {
             "The store is on tmpfs, so these are speeds of memory and not of a drive."
@@ -128,7 +128,7 @@ impl Report {
         ])
     }
 
-    fn token_lines(&self) -> Vec<String> {
+    fn tokens_per_second_lines(&self) -> Vec<String> {
         let Some(bytes) = self.bytes_per_token else {
             return vec!["Add --bytes-per-token to see these figures in a model's tokens.".to_owned()];
         };

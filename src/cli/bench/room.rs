@@ -6,25 +6,25 @@ use super::target::MeasuredMount;
 use crate::config::{self, Quota};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
-use crate::store::{free_floor, free_inodes_floor};
+use crate::store::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
 
 /// The most inodes that one value needs: its record, three directories of its key, and two shard directories.
 const MAX_INODES_PER_VALUE: u64 = 6;
 /// The most disk space that a value's inodes and directories take in addition to its own bytes.
 const OVERHEAD_BYTES_PER_VALUE: u64 = MAX_INODES_PER_VALUE * 4096;
 /// The benchmark uses a quota's free room divided by this. The rest is for other writers and XFS's preallocated blocks.
-const QUOTA_ROOM_DIVISOR: u64 = 2;
+const FREE_QUOTA_DIVISOR: u64 = 2;
 /// The benchmark uses the disk's free space divided by this. Blocks are freed late, and open files may double in size.
-const DISK_ROOM_DIVISOR: u64 = 4;
+const FREE_DISK_DIVISOR: u64 = 4;
 
 /// How many values fit under the tightest limit, and the name of that limit.
-pub(super) struct FreeRoom {
+pub(super) struct ValuesThatFit {
     pub(super) values: usize,
     pub(super) limit: &'static str,
 }
 
 /// Computes how many values of this size can be written to the mount without causing an eviction.
-pub(super) fn measure(target: &MeasuredMount, value_bytes: usize) -> Result<FreeRoom> {
+pub(super) fn count_values_that_fit(target: &MeasuredMount, value_bytes: usize) -> Result<ValuesThatFit> {
     let status = target.status()?;
     if status.options.is_none() {
         let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
@@ -48,12 +48,15 @@ pub(super) fn measure(target: &MeasuredMount, value_bytes: usize) -> Result<Free
     let space = target.disk.space()?;
     let min_free = status.mount_option_value("--min-free").map(config::parse_disk_amount).transpose()?;
     let min_free = min_free.map_or(0, |amount| amount.bytes_of(space.total_bytes));
-    let floor = free_floor(&FsSpace { total_bytes: space.total_bytes.saturating_sub(min_free), ..space });
+    let floor = free_bytes_kept_by_eviction(&FsSpace {
+        total_bytes: space.total_bytes.saturating_sub(min_free),
+        ..space
+    });
     let disk_bytes = (used + space.available_bytes).saturating_sub(min_free).saturating_sub(floor);
     let min_free_inodes =
         status.mount_option_value("--min-free-inodes").map(config::parse_percent).transpose()?;
     let min_free_inodes = space.total_inodes / 100 * u64::from(min_free_inodes.unwrap_or(0));
-    let kept_inodes = free_inodes_floor(&space).saturating_add(min_free_inodes);
+    let kept_inodes = free_inodes_kept_by_eviction(&space).saturating_add(min_free_inodes);
     let inodes = match space.total_inodes {
         // btrfs has no fixed number of inodes.
         0 => u64::MAX,
@@ -62,18 +65,18 @@ pub(super) fn measure(target: &MeasuredMount, value_bytes: usize) -> Result<Free
 
     let bytes = value_bytes as u64 + OVERHEAD_BYTES_PER_VALUE;
     let limits = [
-        ("the store's quota", below_high(quota, used + staged) / QUOTA_ROOM_DIVISOR / bytes),
-        ("the tenant's quota", below_high(own_quota, own_used + staged) / QUOTA_ROOM_DIVISOR / bytes),
+        ("the store's quota", below_high(quota, used + staged) / FREE_QUOTA_DIVISOR / bytes),
+        ("the tenant's quota", below_high(own_quota, own_used + staged) / FREE_QUOTA_DIVISOR / bytes),
         (
             "--max-keys",
-            below_high(max_keys.unwrap_or(u64::MAX), files) / QUOTA_ROOM_DIVISOR / MAX_INODES_PER_VALUE,
+            below_high(max_keys.unwrap_or(u64::MAX), files) / FREE_QUOTA_DIVISOR / MAX_INODES_PER_VALUE,
         ),
         (
             if min_free > 0 { "the disk's space above --min-free" } else { "the disk's free space" },
-            below_high(disk_bytes, used + staged) / DISK_ROOM_DIVISOR / bytes,
+            below_high(disk_bytes, used + staged) / FREE_DISK_DIVISOR / bytes,
         ),
-        ("the disk's number of inodes", below_high(inodes, files) / DISK_ROOM_DIVISOR / MAX_INODES_PER_VALUE),
+        ("the disk's number of inodes", below_high(inodes, files) / FREE_DISK_DIVISOR / MAX_INODES_PER_VALUE),
     ];
     let (limit, values) = limits.into_iter().min_by_key(|&(_, values)| values).unwrap_or_default();
-    Ok(FreeRoom { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
+    Ok(ValuesThatFit { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
 }

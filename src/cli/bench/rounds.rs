@@ -17,12 +17,12 @@ use super::scratch::{self, MeasuredFilesystem, ScratchDirs};
 use crate::error::Result;
 
 /// The value sizes that are measured, smallest first. They are those of the manual's tables.
-pub(super) const VALUE_BYTES: [usize; 3] = [128 << 10, 2 << 20, 8 << 20];
+pub(super) const MEASURED_VALUE_SIZES: [usize; 3] = [128 << 10, 2 << 20, 8 << 20];
 /// The threads of the parallel gets. They stand for many prompts at once, since engines read a prompt on one thread.
 const PARALLEL_GET_THREADS: usize = 16;
 /// The number of values in the first round, one for each thread of the parallel gets.
 const FIRST_ROUND_VALUE_COUNT: usize = PARALLEL_GET_THREADS;
-const MOST_ROUND_BYTES: usize = 1 << 30;
+const MAX_BYTES_PER_ROUND: usize = 1 << 30;
 /// Rounds are sized so that about this many fit into the time.
 const TARGET_ROUND_COUNT: f64 = 5.0;
 
@@ -95,7 +95,7 @@ impl RoundRunner<'_> {
         let mut wanted = FIRST_ROUND_VALUE_COUNT;
         let mut sides = [MeasuredFilesystem::Mount, MeasuredFilesystem::Filesystem];
         for round in 0_u64.. {
-            let room = room::measure(self.scratch.target, value_bytes)?;
+            let room = room::count_values_that_fit(self.scratch.target, value_bytes)?;
             let values = wanted.min(room.values);
             if values < wanted {
                 measured.cramped_by = Some(room.limit);
@@ -110,7 +110,7 @@ impl RoundRunner<'_> {
             let round_began = Instant::now();
             for side in sides {
                 on_turn();
-                self.measure_one_side(side, values, &mut measured.rows)?;
+                self.measure_one_filesystem(side, values, &mut measured.rows)?;
             }
             measured.rows.iter_mut().for_each(|row| row.values += values);
             sides.reverse();
@@ -119,12 +119,12 @@ impl RoundRunner<'_> {
                 break;
             }
             let fitting = values as f64 * time.div_duration_f64(took) / TARGET_ROUND_COUNT;
-            wanted = (fitting as usize).clamp(FIRST_ROUND_VALUE_COUNT, MOST_ROUND_BYTES / value_bytes);
+            wanted = (fitting as usize).clamp(FIRST_ROUND_VALUE_COUNT, MAX_BYTES_PER_ROUND / value_bytes);
         }
         Ok(measured)
     }
 
-    fn measure_one_side(
+    fn measure_one_filesystem(
         &self,
         side: MeasuredFilesystem,
         values: usize,

@@ -74,7 +74,7 @@ impl<'a> ScratchDirs<'a> {
         let tenant = Tenant::new(entry.name.as_bytes())?;
         // The epoch in the status can be higher than the number of the tenant's directory.
         let epoch = crate::cli::path::tenant_epoch_on_disk(&self.target.store, &tenant)?;
-        let shards = crate::cli::path::shards(&self.target.store)?;
+        let shards = crate::cli::path::read_shard_layout(&self.target.store)?;
         for path in paths {
             if status.passthrough != Some(true) {
                 drop_pages(path)?;
@@ -95,7 +95,7 @@ fn drop_pages(path: &Path) -> Result<()> {
 }
 
 /// Deletes the scratch directories of this benchmark, and those that earlier benchmarks have left.
-pub(super) fn delete_scratch_dirs_of_all_runs(target: &MeasuredMount) -> Result<()> {
+pub(super) fn delete_all_scratch_dirs(target: &MeasuredMount) -> Result<()> {
     for plain in entries(&target.store)? {
         let name = plain.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         if name.strip_prefix(SCRATCH_DIR_PREFIX).is_none_or(|id| Uuid::try_parse(id).is_err()) {

@@ -25,7 +25,7 @@ pub(super) struct MeasuredMount {
 impl MeasuredMount {
     pub(super) fn open(given: &Path) -> Result<MeasuredMount> {
         // This read has a time limit, and explains a path that is no live mount.
-        control_client::warn_if_from_stand_in(&control_client::status(given)?);
+        control_client::warn_if_from_stand_in_store(&control_client::status(given)?);
         let directory = mountpoint::resolve(given)?;
         let mounts = mountinfo::read()?;
         let mount = mountinfo::containing(&mounts, &directory);
@@ -57,12 +57,12 @@ impl MeasuredMount {
 
     /// Reads the mount's status. In a `--tenant` mount or a tenant's directory, this is the tenant's status.
     pub(super) fn status(&self) -> Result<Status> {
-        control_client::parse_status(&self.read("status")?)
+        control_client::parse_status(&self.read_virtual_file("status")?)
     }
 
     /// Reads the named metrics, given without `fencefs_`. They cover the whole store, even in a `--tenant` mount.
     pub(super) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N]> {
-        let text = self.read("metrics")?;
+        let text = self.read_virtual_file("metrics")?;
         let mut values = [0; N];
         for (value, name) in values.iter_mut().zip(names) {
             let start = format!("fencefs_{name} ");
@@ -78,7 +78,7 @@ impl MeasuredMount {
             .is_ok_and(|found| found.f_type == libc::TMPFS_MAGIC as rustix::fs::FsWord)
     }
 
-    fn read(&self, virtual_file: &str) -> Result<String> {
+    fn read_virtual_file(&self, virtual_file: &str) -> Result<String> {
         let path = self.directory.join(".fencefs").join(virtual_file);
         fs::read_to_string(&path).map_err(os_error_mapper("read", &path))
     }

@@ -13,7 +13,7 @@ use super::probe::{Rights, User};
 use super::report::{Finding, ok, problem, warning};
 use crate::cli::os_error_mapper;
 use crate::cli::shared::holders::join_first_names_and_count_rest;
-use crate::cli::shared::patience::{RelayProcess, Task};
+use crate::cli::shared::patience::{MountCallHelperProcess, Task};
 use crate::cli::shared::root_acl;
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
@@ -68,12 +68,12 @@ pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<F
     let exposed = check_world_readable_tenants(live, &all);
     let mut found = write_access_findings(live, user, given.is_some(), all);
     found.extend(exposed);
-    found.extend(check_root_acl_cost(live));
+    found.extend(check_root_acl_request_cost(live));
     found
 }
 
 /// Reports if each path look-up by a user costs a FUSE request for the root's ACL. It is no warning: containers are spared.
-fn check_root_acl_cost(live: &LiveMount) -> Option<Finding> {
+fn check_root_acl_request_cost(live: &LiveMount) -> Option<Finding> {
     let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
     let (_, rights) = probe_rights(vec![top], &calling_user()).ok()?.pop()?;
     root_acl::advice(live.status, live.mount, rights.mode).map(ok)
@@ -87,7 +87,7 @@ fn check_world_readable_tenants(live: &LiveMount, dirs: &[(PathBuf, Rights)]) ->
     let is_open =
         |(dir, rights): &&(PathBuf, Rights)| rights.mode & libc::S_IXOTH != 0 && in_use.contains(dir);
     let open: Vec<_> = dirs.iter().filter(is_open).collect();
-    (!open.is_empty() && live.option("--no-allow-other").is_none()).then(|| {
+    (!open.is_empty() && live.mount_option("--no-allow-other").is_none()).then(|| {
         let names = join_first_names_and_count_rest(
             open.iter().map(|(dir, it)| format!("{} (mode {:04o})", dir.display(), it.mode)),
         );
@@ -129,7 +129,7 @@ fn write_access_findings(
     }));
     if open.is_empty() {
         let cure = match &closed[..] {
-            _ if live.option("--no-allow-other").is_some() => {
+            _ if live.mount_option("--no-allow-other").is_some() => {
                 "mount again without --no-allow-other".to_owned()
             }
             _ if closed.iter().any(|(dir, _)| is_kubernetes_volume(dir)) => {
@@ -184,7 +184,7 @@ fn recheck_with_volume_groups(
 }
 
 fn probe_rights(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
-    let mut relay = RelayProcess::start(Task::Rights, &dirs)?;
+    let mut relay = MountCallHelperProcess::start(Task::Rights, &dirs)?;
     let ask_one = |dir: PathBuf| {
         relay.send_line(&serde_json::json!(user).to_string())?;
         let rights = relay.receive(ANSWER_TIMEOUT, &dir)?.map_err(os_error_mapper("check", &dir))?;

@@ -12,7 +12,7 @@ use crate::os::mountinfo::{self, MountEntry};
 use crate::printable::shell_word;
 
 /// The daemon's memory in bytes for a key of 64 digits, including the eviction policy's history of evicted keys.
-const MEMORY_PER_KEY: u64 = 300;
+const MEMORY_BYTES_PER_KEY: u64 = 300;
 /// The assumed size of a value, until the store has [`MIN_KEYS_FOR_MEAN_SIZE`] keys from which to take the mean.
 const USUAL_VALUE_BYTES: u64 = 2 << 20;
 const MIN_KEYS_FOR_MEAN_SIZE: u64 = 100;
@@ -72,7 +72,7 @@ pub(super) fn check_quota_fits_drive(live: &LiveMount, disk: &Disk) -> Vec<Findi
     } else {
         warning(short, cure)
     }];
-    let keys = keys_when_full(live);
+    let keys = estimate_key_count_when_full(live);
     let stored = live.status.keys.unwrap_or(0);
     if let Some(inodes) = disk.free_inodes.map(|free| free.saturating_add(stored)).filter(|n| *n < keys) {
         let message = format!("the drive has inodes for {inodes} keys, and the quota holds about {keys}");
@@ -101,28 +101,28 @@ pub(super) fn check_memory_for_full_store(live: &LiveMount, daemon: Option<u32>)
         );
     };
     // The keys may take three quarters of the memory limit, since a daemon's start needs the rest.
-    let keys = keys_when_full(live);
-    let keys_that_fit = limit.bytes / 4 * 3 / MEMORY_PER_KEY;
+    let keys = estimate_key_count_when_full(live);
+    let keys_that_fit = limit.bytes / 4 * 3 / MEMORY_BYTES_PER_KEY;
     let message = format!(
         "a full store has about {keys} keys (now {}), which need {} of the {} in {}",
         live.status.keys.unwrap_or(0),
-        format_size(keys.saturating_mul(MEMORY_PER_KEY)),
+        format_size(keys.saturating_mul(MEMORY_BYTES_PER_KEY)),
         format_size(limit.bytes),
         limit.source.display()
     );
     if keys > keys_that_fit {
         return problem(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"))
-            .with_cure_for_pod(
+            .with_advice_for_pod(
                 "raise the chart's daemon.resources.limits.memory, which replaces a LimitRange's default, or lower drive.size",
             );
     }
     ok(message)
 }
 
-fn keys_when_full(live: &LiveMount) -> u64 {
+fn estimate_key_count_when_full(live: &LiveMount) -> u64 {
     let keys = live.status.keys.unwrap_or(0);
     let used = live.status.used_bytes.unwrap_or(0);
     let value_bytes = if keys < MIN_KEYS_FOR_MEAN_SIZE { USUAL_VALUE_BYTES } else { (used / keys).max(4096) };
-    let max_keys = live.option("--max-keys").and_then(|n| crate::config::parse_whole(n).ok());
+    let max_keys = live.mount_option("--max-keys").and_then(|n| crate::config::parse_whole(n).ok());
     (live.status.quota_bytes / value_bytes).min(max_keys.unwrap_or(u64::MAX)).max(keys)
 }

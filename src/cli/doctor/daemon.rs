@@ -10,14 +10,14 @@ use crate::cli::shared::unit_file;
 use crate::os::kernel::FuseKernelFeature;
 use crate::printable::shell_word;
 use crate::store::StandInCause;
-use crate::store::refused_loans::DescriptorLoanRefusal;
+use crate::store::refused_loans::FdPassingRefusalReason;
 use crate::store::status::STATE_OPENING;
 
 /// A tenant with this many misses is taken to be in use by an engine, since a person causes fewer by hand.
 const MIN_MISSES_IMPLYING_ENGINE: u64 = 20;
-const ADD_PRESET_CURE: &str =
+const ADD_PRESET_ADVICE: &str =
     "add --preset engines to the present options, remove those that cancel it, and reload";
-const UPGRADE_CURE: &str =
+const UPGRADE_ADVICE: &str =
     "systemctl reload fencefs@NAME; without the unit, repeat the whole mount command with --reload";
 
 pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
@@ -37,7 +37,7 @@ pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
             format!("the kernel is supported{lacking}"),
             "boot Linux 6.9 or newer, such as Ubuntu's HWE kernel",
         )
-    } else if live.option("--passthrough") == Some("off") {
+    } else if live.mount_option("--passthrough") == Some("off") {
         problem(slow, "mount again without --passthrough off")
     } else {
         warning(slow, "mount as root; with --passthrough on, the mount says what is missing")
@@ -45,11 +45,12 @@ pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
 }
 
 /// Reports whether the daemon passes records' descriptors to the client library. If not, gets are only slower.
-pub(super) fn check_record_lending(live: &LiveMount) -> Vec<Finding> {
+pub(super) fn check_descriptor_passing(live: &LiveMount) -> Vec<Finding> {
     let Some(serving) = &live.status.serving else { return Vec::new() };
     let mut found = Vec::new();
     for (_, tenant) in live.tenants() {
-        found.extend(tenant.refused_loans.reasons().map(|why| refused_loans_finding(&tenant.name, why)));
+        found
+            .extend(tenant.refused_loans.reasons().map(|why| refused_descriptors_finding(&tenant.name, why)));
     }
     let why = serving.lending_off_reason.as_deref().unwrap_or_default();
     match serving.lending {
@@ -59,25 +60,25 @@ pub(super) fn check_record_lending(live: &LiveMount) -> Vec<Finding> {
     }
 }
 
-fn refused_loans_finding(tenant: &str, why: DescriptorLoanRefusal) -> Finding {
+fn refused_descriptors_finding(tenant: &str, why: FdPassingRefusalReason) -> Finding {
     let message = format!(
         "on, but gets of tenant {tenant} have gone without it since the daemon started: {}",
         why.describe()
     );
     match why {
-        DescriptorLoanRefusal::Private => warning(
+        FdPassingRefusalReason::Private => warning(
             message,
             "restrict the mode of the tenant's directory instead, run the engine with umask 022, and chmod o+r the stored values; a reload clears this warning",
         ),
-        DescriptorLoanRefusal::Client => warning(
+        FdPassingRefusalReason::Client => warning(
             message,
             "take those capabilities from the engine, and run the daemon in the host's PID namespace",
         ),
-        DescriptorLoanRefusal::Attached | DescriptorLoanRefusal::Unverified => ok(message),
+        FdPassingRefusalReason::Attached | FdPassingRefusalReason::Unverified => ok(message),
     }
 }
 
-fn stand_in_finding(live: &LiveMount, cause: StandInCause) -> Finding {
+fn stand_in_store_finding(live: &LiveMount, cause: StandInCause) -> Finding {
     let why = live.status.stand_in.as_deref().or(live.status.disk_error.as_deref()).unwrap_or_default();
     let message = format!("the mount serves {}: {why}", cause.message_phrase());
     match cause {
@@ -89,7 +90,7 @@ fn stand_in_finding(live: &LiveMount, cause: StandInCause) -> Finding {
             message,
             "mount the drive, after repairing or replacing it; the mount then uses it, and containers need no restart",
         )
-        .with_cure_for_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
+        .with_advice_for_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
         StandInCause::Store => problem(
             message,
             "the drive works, so mend what the message names, and reload; only if a damaged store cannot be restored, delete it",
@@ -100,7 +101,7 @@ fn stand_in_finding(live: &LiveMount, cause: StandInCause) -> Finding {
         ),
         StandInCause::Daemon => {
             problem(message, "see the log with journalctl -t fencefs; mend the program or its options, and reload")
-                .with_cure_for_pod("see this pod's log with kubectl logs, and check its memory limit")
+                .with_advice_for_pod("see this pod's log with kubectl logs, and check its memory limit")
         }
     }
 }
@@ -110,13 +111,13 @@ pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
     let at = shell_word(&live.mount.mountpoint);
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
         "disk_failed" => match status.stand_in_outage_cause() {
-            Some(cause) => stand_in_finding(live, cause),
+            Some(cause) => stand_in_store_finding(live, cause),
             None => problem(
                 format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
                 "see the kernel's log; unmount, repair or replace the drive, and mount again",
             ),
         },
-        STATE_OPENING => stand_in_finding(live, StandInCause::Opening),
+        STATE_OPENING => stand_in_store_finding(live, StandInCause::Opening),
         "failed" => problem(
             "a removal has failed",
             format!("fencefs requests {at} says why; mend that, then fencefs retry {at}"),
@@ -138,18 +139,18 @@ pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
     if let Some(error) = status.last_error.as_deref().filter(|_| !is_misfit()) {
         let ago = format_time_ago(status.last_error_ms.unwrap_or(0), now_ms());
         let finding = warning(format!("an error {ago} ago: {error}"), "see the log: journalctl -t fencefs");
-        found.push(finding.with_cure_for_pod("see this pod's log with kubectl logs"));
+        found.push(finding.with_advice_for_pod("see this pod's log with kubectl logs"));
     }
     if status.tells_clients_apart == Some(false) {
         let message =
             "the daemon cannot see its clients' processes, so a killed writer's partial value is published";
-        found.push(warning(message, "run its container with --pid host, or hostPID: true").with_cure_for_pod(
+        found.push(warning(message, "run its container with --pid host, or hostPID: true").with_advice_for_pod(
             "this pod has hostPID, so the node is itself a container, as in kind; engines that rename their files are not affected",
         ));
     }
     if let Some(version) = status.version.as_deref().filter(|version| *version != env!("CARGO_PKG_VERSION")) {
-        let finding = warning(format!("the daemon runs version {version}"), UPGRADE_CURE);
-        found.push(finding.with_cure_for_pod(
+        let finding = warning(format!("the daemon runs version {version}"), UPGRADE_ADVICE);
+        found.push(finding.with_advice_for_pod(
             "wait for the DaemonSet's rollout; if it has stopped, the new pod's log says why",
         ));
     }
@@ -158,47 +159,48 @@ pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
 
 pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     let Some(given) = live.status.options.as_ref().map(|words| words.join(" ")) else {
-        return vec![warning("this daemon does not report its options", UPGRADE_CURE)];
+        return vec![warning("this daemon does not report its options", UPGRADE_ADVICE)];
     };
     let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
-    if live.option("--supervise").is_none() {
+    if live.mount_option("--supervise").is_none() {
         found.push(problem(
             "no --supervise: a crash or an upgrade takes the mount from the engines",
             "mount again as root, with --preset engines",
         ));
-    } else if live.option("--watchdog").is_none() {
-        found.push(problem("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_CURE));
+    } else if live.mount_option("--watchdog").is_none() {
+        found.push(problem("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_ADVICE));
     }
-    if live.option("--direct-io") != Some("native") || live.option("--defer-temp-files").is_none() {
+    if live.mount_option("--direct-io") != Some("native") || live.mount_option("--defer-temp-files").is_none()
+    {
         found.push(warning(
             "puts are slower without both --direct-io native and --defer-temp-files",
-            ADD_PRESET_CURE,
+            ADD_PRESET_ADVICE,
         ));
     }
-    if live.option("--seal-mountpoint").is_none() {
+    if live.mount_option("--seal-mountpoint").is_none() {
         found.push(warning(
             "no --seal-mountpoint: while the mount is away, engines fill the disk below it",
-            ADD_PRESET_CURE,
+            ADD_PRESET_ADVICE,
         ));
     }
-    found.extend(suggest_stand_in_options(live));
-    if live.option("--log-level") == Some("debug") {
+    found.extend(suggest_stand_in_store_options(live));
+    if live.mount_option("--log-level") == Some("debug") {
         found.push(warning("--log-level debug logs every request, which is slow", "remove it"));
     }
     found
 }
 
-/// Suggests `--max-wait` and `--serve-without-drive`, with which a fallback store serves while the real one cannot.
-fn suggest_stand_in_options(live: &LiveMount) -> Vec<Finding> {
+/// Suggests `--max-wait` and `--serve-without-drive`, with which a stand-in store serves while the real one cannot.
+fn suggest_stand_in_store_options(live: &LiveMount) -> Vec<Finding> {
     let mut found = Vec::new();
-    if live.option("--max-wait").is_none() {
+    if live.mount_option("--max-wait").is_none() {
         let finding = warning(
             "no --max-wait: after a crash, engines wait for the scan of the whole store",
             "add --max-wait 1s, which needs --supervise, and reload",
         );
-        found.push(finding.with_cure_for_pod("set the chart's daemon.maxWait to 1s"));
+        found.push(finding.with_advice_for_pod("set the chart's daemon.maxWait to 1s"));
     }
-    if live.requires_drive() && live.option("--serve-without-drive").is_none() {
+    if live.requires_drive() && live.mount_option("--serve-without-drive").is_none() {
         found.push(warning(
             "no --serve-without-drive: engines cannot start while the drive is dead",
             "add --serve-without-drive, which needs --supervise, and reload",

@@ -2,8 +2,8 @@
 
 use super::live::{ANSWER_TIMEOUT, LiveMount};
 use super::report::{Finding, ok, warning};
-use crate::cli::shared::patience::{Task, ask_through_relay};
-use crate::cli::shared::removal::{MAX_NAMED_STORES, Storage, mount_root_for_forget_advice};
+use crate::cli::shared::patience::{Task, run_task_in_helper_process};
+use crate::cli::shared::removal::{MAX_STORES_PER_MESSAGE, Storage, mount_root_for_forget_advice};
 use crate::cli::shared::table::{count_with_noun, now_ms};
 use crate::printable::shell_word;
 
@@ -14,7 +14,7 @@ pub(super) fn check_absent_stores(live: &LiveMount) -> Vec<Finding> {
         return Vec::new();
     }
     let see_status = format!("fencefs status {} lists the stores", shell_word(&live.mount.mountpoint));
-    let mut absent = match read_fleet(live) {
+    let mut absent = match read_fleet_stores(live) {
         Ok(stores) => stores,
         Err(why) => return vec![warning(format!("the fleet was not checked: {why}"), see_status)],
     };
@@ -25,18 +25,19 @@ pub(super) fn check_absent_stores(live: &LiveMount) -> Vec<Finding> {
     absent.sort_by_key(Storage::urgency_sort_key);
     let root = mount_root_for_forget_advice(&live.mount.mountpoint);
     let mut found = Vec::new();
-    for store in absent.iter().take(MAX_NAMED_STORES) {
-        let message = format!("every new removal waits for {}", store.described(now_ms()));
+    for store in absent.iter().take(MAX_STORES_PER_MESSAGE) {
+        let message =
+            format!("every new removal waits for {}", store.describe_with_host_and_contact(now_ms()));
         found.push(warning(message, store.advice_for_absence(&root)));
     }
-    if absent.len() > MAX_NAMED_STORES {
-        let more = count_with_noun((absent.len() - MAX_NAMED_STORES) as u64, "more absent store");
+    if absent.len() > MAX_STORES_PER_MESSAGE {
+        let more = count_with_noun((absent.len() - MAX_STORES_PER_MESSAGE) as u64, "more absent store");
         found.push(warning(format!("removals wait for {more}"), see_status));
     }
     found
 }
 
-fn read_fleet(live: &LiveMount) -> Result<Vec<Storage>, Box<dyn std::error::Error>> {
-    let text = ask_through_relay::<String>(Task::Fleet, &live.mount.mountpoint, ANSWER_TIMEOUT)??;
+fn read_fleet_stores(live: &LiveMount) -> Result<Vec<Storage>, Box<dyn std::error::Error>> {
+    let text = run_task_in_helper_process::<String>(Task::Fleet, &live.mount.mountpoint, ANSWER_TIMEOUT)??;
     Ok(text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
 }

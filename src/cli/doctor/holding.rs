@@ -20,7 +20,7 @@ pub(super) fn check_mount_holders(
     mount: Option<&MountEntry>,
 ) -> Vec<Finding> {
     let foreign = mount.map_or_else(
-        || only_in_containers(mounts, place),
+        || mounts_only_in_containers(mounts, place),
         |it| containers::container_volumes_of_store(mounts, it),
     );
     // Check this namespace's bind mounts too, since they can be left dead just as a container's volume can.
@@ -28,7 +28,7 @@ pub(super) fn check_mount_holders(
     let here: Vec<&MountEntry> = mounts.iter().filter(is_other).collect();
     let mut known = HashMap::new();
     let mut is_dead =
-        |pid, mount: &MountEntry| *known.entry(mount.device).or_insert_with(|| is_dead(pid, mount));
+        |pid, mount: &MountEntry| *known.entry(mount.device).or_insert_with(|| is_mount_dead(pid, mount));
     let (dead_here, live_here): (Vec<_>, Vec<_>) =
         here.into_iter().partition(|mount| is_dead(std::process::id(), mount));
     let (dead, live): (Vec<OtherNamespaceMount>, Vec<_>) =
@@ -75,15 +75,16 @@ pub(super) fn check_mount_holders(
     found
 }
 
-fn only_in_containers(mounts: &[MountEntry], place: &Path) -> Vec<OtherNamespaceMount> {
+fn mounts_only_in_containers(mounts: &[MountEntry], place: &Path) -> Vec<OtherNamespaceMount> {
     let mut foreign = containers::mounts_in_other_namespaces(mounts, place);
     foreign.retain(|f| mounts.iter().all(|own| own.device != f.mount.device));
     containers::without_covered_mounts(foreign)
 }
 
-fn is_dead(pid: u32, mount: &MountEntry) -> bool {
+fn is_mount_dead(pid: u32, mount: &MountEntry) -> bool {
     let mut path = std::ffi::OsString::from(format!("/proc/{pid}/root"));
     path.push(&mount.mountpoint);
-    let answer = patience::ask_through_relay::<()>(Task::Look, Path::new(&path), DEAD_MOUNT_PROBE_TIMEOUT);
+    let answer =
+        patience::run_task_in_helper_process::<()>(Task::Look, Path::new(&path), DEAD_MOUNT_PROBE_TIMEOUT);
     matches!(answer, Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOTCONN))
 }

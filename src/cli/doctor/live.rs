@@ -17,18 +17,18 @@ pub(super) struct LiveMount<'a> {
 }
 
 impl LiveMount<'_> {
-    pub(super) fn option(&self, name: &str) -> Option<&str> {
+    pub(super) fn mount_option(&self, name: &str) -> Option<&str> {
         self.status.mount_option_value(name)
     }
 
     /// Whether `--require-drive` names a drive. The unit passes an empty one for a store on the root disk.
     pub(super) fn requires_drive(&self) -> bool {
-        self.option("--require-drive").is_some_and(|drive| !drive.is_empty())
+        self.mount_option("--require-drive").is_some_and(|drive| !drive.is_empty())
     }
 
     /// Whether the mount shows a single tenant, whose status has that tenant's sizes.
     pub(super) fn shows_single_tenant(&self) -> bool {
-        self.mount.root != Path::new("/") || self.option("--tenant").is_some()
+        self.mount.root != Path::new("/") || self.mount_option("--tenant").is_some()
     }
 
     /// Each tenant with its directory. If the user named a path below the mountpoint, only the tenant that has it.

@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::shared::debug_build;
-use super::shared::patience::{Task, ask_through_relay};
+use super::shared::patience::{Task, run_task_in_helper_process};
 use super::{EarlyExit, os_error_mapper, print};
 use crate::control::status::Status;
 use crate::error::Result;
@@ -72,7 +72,7 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), EarlyExit> {
     };
     report.add("holders", holding::check_mount_holders(&mounts, &place, mount));
     if node::runs_in_daemon_set_pod(&mounts) {
-        report.use_cures_of_pod();
+        report.switch_to_advice_for_pod();
     }
     print(if args.json { report.json(status.as_ref()) } else { report.text() })?;
     if report.is_ok() { Ok(()) } else { Err(EarlyExit::Status(1)) }
@@ -94,9 +94,9 @@ fn check_existing_mount(
         let store = mount.source.display();
         report.add("mount", [ok(format!("{at} answers, with the store {store}"))]);
         report.add("kernel", [daemon::check_kernel_features(live)]);
-        report.add("lending", daemon::check_record_lending(live));
+        report.add("lending", daemon::check_descriptor_passing(live));
         report.add("state", daemon::check_daemon_state(live));
-        // Stop here while a fallback store serves. The other checks would judge that, or wait for the real store.
+        // Stop here while a stand-in store serves. The other checks would judge that, or wait for the real store.
         if live.status.state.as_deref() == Some(crate::store::status::STATE_OPENING) {
             return object;
         }
@@ -107,7 +107,7 @@ fn check_existing_mount(
         report.add("fleet", fleet::check_absent_stores(live));
         report.add("options", daemon::check_mount_options(live));
     }
-    let disk = read_disk(&mount.source).map_err(|finding| report.add("drive", [finding])).ok();
+    let disk = measure_store_disk(&mount.source).map_err(|finding| report.add("drive", [finding])).ok();
     if let Some(disk) = &disk {
         report.add("drive", capacity::check_store_drive(mounts, &mount.source, disk, live.as_ref()));
     }
@@ -134,7 +134,7 @@ fn check_existing_mount(
 
 fn resolve(path: &Path) -> Result<PathBuf> {
     let absolute = std::path::absolute(path).map_err(os_error_mapper("find", path))?;
-    let answer = ask_through_relay::<OsString>(Task::Resolve, &absolute, SYMLINK_RESOLVE_TIMEOUT)
+    let answer = run_task_in_helper_process::<OsString>(Task::Resolve, &absolute, SYMLINK_RESOLVE_TIMEOUT)
         .ok()
         .and_then(|answer| answer.ok());
     Ok(answer.map_or(absolute, PathBuf::from))
@@ -153,7 +153,7 @@ fn version_finding() -> Finding {
 }
 
 fn check_debug_build(daemon: Option<&Status>) -> Option<Finding> {
-    debug_build::warning(daemon).map(|message| warning(message, debug_build::DEBUG_BUILD_CURE))
+    debug_build::warning(daemon).map(|message| warning(message, debug_build::DEBUG_BUILD_ADVICE))
 }
 
 fn not_mounted_finding(mounts: &[MountEntry], place: &Path) -> Finding {
@@ -171,14 +171,14 @@ fn not_mounted_finding(mounts: &[MountEntry], place: &Path) -> Finding {
             format!("no fencefs is mounted at {at}"),
             "fencefs list shows the mounts, and journalctl -u fencefs@NAME says why a unit did not start",
         )
-        .with_cure_for_pod(
+        .with_advice_for_pod(
             "fencefs list shows the mounts, and kubectl logs says why this pod's daemon did not start",
         ),
     }
 }
 
 fn check_kernel_can_mount() -> Finding {
-    match kernel::require_supported() {
+    match kernel::require_openat2() {
         Err(e) => problem(e.to_string(), "use a kernel that offers openat2(2)"),
         Ok(()) if !Path::new("/dev/fuse").exists() => {
             problem("/dev/fuse does not exist", "modprobe fuse; for a container, add --device /dev/fuse")
@@ -191,7 +191,7 @@ fn check_kernel_can_mount() -> Finding {
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let at = mount.mountpoint.display();
     let store = mount.source.display();
-    let answer = ask_through_relay::<String>(Task::Status, &mount.mountpoint, ANSWER_TIMEOUT).map_err(|e| {
+    let answer = run_task_in_helper_process::<String>(Task::Status, &mount.mountpoint, ANSWER_TIMEOUT).map_err(|e| {
         if super::shared::patience::is_store_open_or_close_timeout(&e) {
             return problem(e.to_string(), "wait; with --max-wait, engines would get misses meanwhile");
         }
@@ -199,7 +199,7 @@ fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
             format!("the daemon of {at} did not answer within {ANSWER_TIMEOUT:?}"),
             format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),
         )
-        .with_cure_for_pod("see kubectl logs, and wait if it is starting or its disk hangs; the pod's watchdog replaces a frozen daemon")
+        .with_advice_for_pod("see kubectl logs, and wait if it is starting or its disk hangs; the pod's watchdog replaces a frozen daemon")
     })?;
     let object = answer.and_then(|text| Ok(text.parse::<Value>()?));
     let status = object.and_then(|object| Ok((Status::deserialize(&object)?, object)));
@@ -208,14 +208,14 @@ fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
             format!("the mount at {at} is dead: its daemon is gone"),
             format!("systemctl restart fencefs@NAME, or fencefs mount {} {} with its options; then restart its containers", shell_word(&mount.source), shell_word(&mount.mountpoint)),
         )
-        .with_cure_for_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
+        .with_advice_for_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
         _ => problem(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
     })
 }
 
-fn read_disk(store: &Path) -> Result<Disk, Finding> {
+fn measure_store_disk(store: &Path) -> Result<Disk, Finding> {
     let at = store.display();
-    let answer = ask_through_relay(Task::Disk, store, ANSWER_TIMEOUT).map_err(|_| {
+    let answer = run_task_in_helper_process(Task::Disk, store, ANSWER_TIMEOUT).map_err(|_| {
         problem(format!("the drive of {at} did not answer within {ANSWER_TIMEOUT:?}"), "see the kernel's log")
     })?;
     answer.map_err(|e| {

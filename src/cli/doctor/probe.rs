@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::channels::lock_file;
 
 /// How many of a tenant's entries are searched for a directory that the user cannot write.
-const SAMPLED_ENTRIES: usize = 64;
+const MAX_DIR_ENTRIES_SAMPLED: usize = 64;
 
 /// The store's filesystem, and the process that has locked the store.
 #[derive(Debug, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub(in crate::cli) fn probe_store_disk(store: &Path) -> io::Result<Value> {
         bytes: stat.f_blocks.saturating_mul(stat.f_frsize),
         free_bytes: stat.f_bavail.saturating_mul(stat.f_frsize),
         free_inodes: (stat.f_files > 0).then_some(stat.f_favail),
-        daemon: lock_file::last_holder(store),
+        daemon: lock_file::last_lock_holder_pid(store),
     }))
 }
 
@@ -75,7 +75,7 @@ pub(in crate::cli) fn probe_user_rights(dir: &Path) -> io::Result<Value> {
             set_thread_res_gid(gid, gid, gid)?;
             set_thread_res_uid(uid, uid, uid)?;
         }
-        let can_write = rustix::fs::accessat(&opened, ".", WRITE, AtFlags::empty()).is_ok();
+        let can_write = rustix::fs::accessat(&opened, ".", WRITE_AND_SEARCH_ACCESS, AtFlags::empty()).is_ok();
         Ok(json!(Rights {
             can_write,
             can_reach: rustix::fs::access(dir, Access::EXISTS).is_ok(),
@@ -90,15 +90,15 @@ pub(in crate::cli) fn probe_user_rights(dir: &Path) -> io::Result<Value> {
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-const WRITE: Access = Access::WRITE_OK.union(Access::EXEC_OK);
+const WRITE_AND_SEARCH_ACCESS: Access = Access::WRITE_OK.union(Access::EXEC_OK);
 
 fn find_unwritable_subdirectory(dir: &OwnedFd) -> Option<String> {
     let listed = rustix::fs::openat(dir, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).ok()?;
-    let entries = Dir::new(listed).ok()?.map_while(Result::ok).take(SAMPLED_ENTRIES);
+    let entries = Dir::new(listed).ok()?.map_while(Result::ok).take(MAX_DIR_ENTRIES_SAMPLED);
     entries
         .filter(|entry| entry.file_type().is_dir() && !entry.file_name().to_bytes().starts_with(b"."))
         .find(|entry| {
-            rustix::fs::accessat(dir, entry.file_name(), WRITE, AtFlags::empty())
+            rustix::fs::accessat(dir, entry.file_name(), WRITE_AND_SEARCH_ACCESS, AtFlags::empty())
                 == Err(rustix::io::Errno::ACCESS)
         })
         .map(|entry| entry.file_name().to_string_lossy().into_owned())

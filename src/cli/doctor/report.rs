@@ -24,7 +24,7 @@ pub(super) struct Finding {
 
 impl Finding {
     /// Adds the advice to print in the DaemonSet's pod, where the usual advice names systemd or a command of the host.
-    pub(super) fn with_cure_for_pod(self, cure: &'static str) -> Finding {
+    pub(super) fn with_advice_for_pod(self, cure: &'static str) -> Finding {
         Finding { cure_in_pod: Some(cure), ..self }
     }
 }
@@ -53,7 +53,7 @@ impl Report {
     }
 
     /// Switches each finding to its advice for the DaemonSet's pod, if it has such advice.
-    pub(super) fn use_cures_of_pod(&mut self) {
+    pub(super) fn switch_to_advice_for_pod(&mut self) {
         for (_, finding) in &mut self.0 {
             finding.cure = finding.cure_in_pod.map(str::to_owned).or(finding.cure.take());
         }

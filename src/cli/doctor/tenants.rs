@@ -9,7 +9,7 @@ use super::report::{Finding, ok, problem, warning};
 use crate::cli::shared::holders::join_first_names_and_count_rest;
 use crate::cli::shared::table::count_with_noun;
 use crate::cli::shared::tenant_changes;
-use crate::config::{Declaration, TenantsFile};
+use crate::config::{TenantDeclaration, TenantsFile};
 use crate::store::tenants::declared::check_tenants_file_for_empty_store;
 
 /// The most tenants that get a warning because they differ from the tenants file.
@@ -18,11 +18,11 @@ const MAX_TENANTS_NAMED: usize = 10;
 /// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
 /// `private` has the directory and the name of each tenant that is closed to other users.
 pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(PathBuf, &str)]) -> Vec<Finding> {
-    if live.option("--tenants").is_none() {
+    if live.mount_option("--tenants").is_none() {
         return Vec::from_iter(check_undeclared_private_modes(live, private, &[]));
     }
     // Another user's daemon must not choose the file that root reads.
-    let name = live.option("--tenants").filter(|_| crate::os::process::is_of_root(daemon));
+    let name = live.mount_option("--tenants").filter(|_| crate::os::process::is_of_root(daemon));
     let Some((name, root)) = name.zip(root_dir_of_process(daemon)) else { return Vec::new() };
     let seen = |path: &Path| PathBuf::from_iter([&root, path.strip_prefix("/").unwrap_or(path)]);
     let read = TenantsFile::read(&seen(name.as_ref()));
@@ -37,7 +37,7 @@ pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(Path
     let fitting = file.tenants.iter().zip(stored).filter(|(it, _)| !misfits.contains(it.tenant.as_str()));
     let differing = fitting.filter_map(|(declared, stored)| {
         let tenant = &declared.tenant;
-        let wanted = tenant_changes::pending_settings(declared, stored)?;
+        let wanted = tenant_changes::declared_settings_if_different(declared, stored)?;
         Some(match stored {
             Some(_) => {
                 format!("change tenant {tenant}: {}", tenant_changes::differences(stored, wanted).join(", "))
@@ -60,14 +60,14 @@ pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(Path
 fn check_undeclared_private_modes(
     live: &LiveMount,
     private: &[(PathBuf, &str)],
-    declarations: &[Declaration],
+    declarations: &[TenantDeclaration],
 ) -> Option<Finding> {
     let with_mode = declarations.iter().filter(|it| it.settings.mode.is_some());
     let declared: HashSet<_> = with_mode.map(|it| it.tenant.as_str()).collect();
     // Kubernetes volumes need no declaration, since the volume driver makes their tenants again.
     let missing = private.iter().filter(|(dir, name)| !declared.contains(name) && !is_kubernetes_volume(dir));
     let names: Vec<_> = missing.map(|(_, name)| (*name).to_owned()).collect();
-    let may_lack_drive = live.requires_drive() && live.option("--serve-without-drive").is_some();
+    let may_lack_drive = live.requires_drive() && live.mount_option("--serve-without-drive").is_some();
     (may_lack_drive && !names.is_empty()).then(|| {
         warning(
             format!(

@@ -27,7 +27,7 @@ use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::legacy::{TenantMap, TenantRule};
-use crate::store::{MountSizeSettings, Outline};
+use crate::store::{MountSizeSettings, StoreDirectorySummary};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
@@ -120,7 +120,7 @@ pub(in crate::cli) struct MountArgs {
     /// Serve the FUSE connection that the supervisor has passed on stdin
     #[arg(long, hide = true)]
     pub(super) handed: Option<ConnectionInfo>,
-    /// Serve a fallback store on the FUSE connection on stdin, while another daemon opens the real store
+    /// Serve a stand-in store on the FUSE connection on stdin, while another daemon opens the real store
     #[arg(long, hide = true)]
     pub(super) interim: Option<ConnectionInfo>,
     /// Only check whether this program could serve a mount that another daemon serves now, and exit
@@ -309,16 +309,16 @@ pub(in crate::cli) struct QuotaArgs {
 impl QuotaArgs {
     /// The quota for the store at `store`. Fails if the options conflict, such as a low watermark above the high one.
     pub(in crate::cli) fn quota(&self, store: &Path) -> Result<Quota> {
-        self.quota_for_disk_size(|| disk_bytes(store))
+        self.quota_for_disk_size(|| store_filesystem_bytes(store))
     }
 
     fn quota_for_disk_size(&self, disk_bytes: impl Fn() -> Result<u64>) -> Result<Quota> {
-        let size = self.size.map(|size| bytes_of(size, disk_bytes)).transpose()?;
+        let size = self.size.map(|size| amount_in_bytes(size, disk_bytes)).transpose()?;
         Quota::new(size, self.max_keys, self.high_watermark, self.low_watermark)
     }
 }
 
-fn bytes_of(amount: BytesOrDiskPercent, disk_bytes: impl Fn() -> Result<u64>) -> Result<u64> {
+fn amount_in_bytes(amount: BytesOrDiskPercent, disk_bytes: impl Fn() -> Result<u64>) -> Result<u64> {
     match amount {
         BytesOrDiskPercent::Bytes(bytes) => Ok(bytes),
         BytesOrDiskPercent::Percent(_) => Ok(amount.bytes_of(disk_bytes()?)),
@@ -326,7 +326,7 @@ fn bytes_of(amount: BytesOrDiskPercent, disk_bytes: impl Fn() -> Result<u64>) ->
 }
 
 /// The size of the filesystem that holds the store, or will hold it.
-fn disk_bytes(store: &Path) -> Result<u64> {
+fn store_filesystem_bytes(store: &Path) -> Result<u64> {
     let store = mountpoint::resolve_possibly_missing(store)?;
     let existing = store.ancestors().find(|dir| dir.exists()).unwrap_or(&store);
     drive_check::size_of_filesystem(existing)
@@ -438,7 +438,7 @@ impl MountArgs {
         if self.min_free_inodes == Some(100) {
             return Err(Error::new(Kind::Invalid, "--min-free-inodes of 100% leaves the store no inode"));
         }
-        self.quota.quota_for_disk_size(|| self.disk_bytes()).map(drop)
+        self.quota.quota_for_disk_size(|| self.disk_size_or_nominal()).map(drop)
     }
 
     /// How long the daemon may be silent before its supervisor replaces it.
@@ -462,12 +462,12 @@ impl MountArgs {
     }
 
     /// The FUSE connection that a supervisor has passed to this process on stdin, if any.
-    pub(super) fn handed_connection(&self) -> Option<&ConnectionInfo> {
+    pub(super) fn connection_from_supervisor(&self) -> Option<&ConnectionInfo> {
         self.handed.as_ref().or(self.interim.as_ref())
     }
 
-    /// The facts from these options that decide whether the real store or an in-memory fallback store serves.
-    pub(super) fn facts_for_stand_in_choice(&self, occasion: DaemonStartReason) -> StandInConditions {
+    /// The facts from these options that decide whether the real store or an in-memory stand-in store serves.
+    pub(super) fn stand_in_store_conditions(&self, occasion: DaemonStartReason) -> StandInConditions {
         StandInConditions {
             may_lack_drive: self.drive_if_optional().is_some(),
             bounds_wait: self.max_wait.is_some(),
@@ -478,7 +478,9 @@ impl MountArgs {
 
     /// The store's quota in bytes, from `--size` or its default.
     pub(super) fn quota_bytes(&self) -> Result<u64> {
-        bytes_of(self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA), || self.disk_bytes())
+        amount_in_bytes(self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA), || {
+            self.disk_size_or_nominal()
+        })
     }
 
     /// The mountpoint of the drive on which the store must lie (`--require-drive`), if one is named.
@@ -517,8 +519,9 @@ impl MountArgs {
     }
 
     /// The size of the store's filesystem. For a faulty drive it is a nominal size, since the disk below it is irrelevant.
-    fn disk_bytes(&self) -> Result<u64> {
-        self.drive_fault().map_or_else(|| disk_bytes(&self.store), |_| Ok(drive::MISSING_DRIVE_NOMINAL_BYTES))
+    fn disk_size_or_nominal(&self) -> Result<u64> {
+        self.drive_fault()
+            .map_or_else(|| store_filesystem_bytes(&self.store), |_| Ok(drive::MISSING_DRIVE_NOMINAL_BYTES))
     }
 
     /// The store's settings and sizes for a daemon. If it `continues` a mount, a quota that was set at run time stays.
@@ -526,7 +529,7 @@ impl MountArgs {
     pub(super) fn daemon_settings(
         &self,
         continues: bool,
-        last: &Outline,
+        last: &StoreDirectorySummary,
     ) -> Result<(StoreSettings, MountSizeSettings)> {
         self.min_free_bytes()?;
         let continues = continues && self.drive_fault().is_none();
@@ -538,11 +541,11 @@ impl MountArgs {
             min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
         };
         let sizes = if continues { sizes.with_saved_runtime_quota(&self.store) } else { sizes }
-            .or_runtime_quota_from_text(last.mount_quota());
+            .or_runtime_quota_from_text(last.runtime_quota_text());
         let mut settings = self.store_settings()?;
         // Apply a quota that was set at run time already now, since recovery and the tenants file are checked against it.
         if let Some(quota) = sizes.kept_quota {
-            settings.quota.size_bytes = Some(bytes_of(quota, || self.disk_bytes())?);
+            settings.quota.size_bytes = Some(amount_in_bytes(quota, || self.disk_size_or_nominal())?);
         }
         Ok((settings, sizes))
     }
@@ -550,8 +553,8 @@ impl MountArgs {
     /// The bytes of `--min-free`. Fails if they leave no room on the disk.
     fn min_free_bytes(&self) -> Result<u64> {
         let Some(amount) = self.min_free else { return Ok(0) };
-        let bytes = bytes_of(amount, || self.disk_bytes())?;
-        drive_check::require_room(bytes, self.disk_bytes()?)?;
+        let bytes = amount_in_bytes(amount, || self.disk_size_or_nominal())?;
+        drive_check::require_min_free_fits_disk(bytes, self.disk_size_or_nominal()?)?;
         Ok(bytes)
     }
 
@@ -560,7 +563,7 @@ impl MountArgs {
     pub(super) fn coordinator(&self, content: &mut Option<coordinator::FileContent>) -> Result<Coordinator> {
         let words = self.coordinator.clone().unwrap_or_default();
         let file = self.coordinator_file.as_deref();
-        // The daemon of a temporary fallback store must not drain a pipe or fail on a bad file. The real daemon reads it.
+        // The daemon of a temporary stand-in store must not drain a pipe or fail on a bad file. The real daemon reads it.
         match self.interim {
             Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
             Some(_) => Ok(coordinator::load_coordinator_caching_file(words, file, content)
@@ -609,7 +612,7 @@ impl MountArgs {
     /// The store's settings. `attach` is left empty, since finding the attached directory needs the mountpoint.
     pub(in crate::cli) fn store_settings(&self) -> Result<StoreSettings> {
         Ok(StoreSettings {
-            quota: self.quota.quota_for_disk_size(|| self.disk_bytes())?,
+            quota: self.quota.quota_for_disk_size(|| self.disk_size_or_nominal())?,
             policy: self.evict,
             evict: self.evict_options()?,
             order_interval: self.order_interval.unwrap_or(config::DEFAULT_ORDER_INTERVAL),

@@ -16,7 +16,7 @@ use crate::supervision::place::MountPaths;
 /// How long the mount may take to answer, after the daemon has reported that it is live.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for the end of the daemon's stderr.
-const STDERR_WAIT: Duration = Duration::from_millis(500);
+const STDERR_EOF_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most bytes of a daemon's stderr that are kept.
 const MAX_STDERR_BYTES: u64 = 1 << 16;
 
@@ -29,22 +29,25 @@ pub(super) fn start(place: &MountPaths, argv: &[std::ffi::OsString]) -> Result<(
     let stdout = child.stdout.take().expect("stdout is piped");
     let stderr = read_to_end_in_thread(child.stderr.take().expect("stderr is piped"));
     let mut shown = Progress::new();
-    match pipe::read_outcome(stdout, move |phase, count| shown.update(phase, count)) {
+    match pipe::read_start_outcome(stdout, move |phase, count| shown.update(phase, count)) {
         Some(Ok(())) => {}
         Some(Err(e)) => return wait(&mut child).and(Err(e)),
         None => {
             let status = wait(&mut child)?;
             detach_failed_mount(place);
-            return Err(death_error(status, &stderr.recv_timeout(STDERR_WAIT).unwrap_or_default()));
+            return Err(daemon_died_error(
+                status,
+                &stderr.recv_timeout(STDERR_EOF_TIMEOUT).unwrap_or_default(),
+            ));
         }
     }
-    if let Err(e) = wait_for_answer(place) {
+    if let Err(e) = wait_until_mount_answers(place) {
         detach_failed_mount(place);
         child.kill().map_err(|e| Error::os("cannot stop the daemon", e))?;
         return wait(&mut child).and(Err(e));
     }
     // Warnings that came before the mount was live have no other place to go.
-    let warnings = stderr.recv_timeout(STDERR_WAIT).unwrap_or_default();
+    let warnings = stderr.recv_timeout(STDERR_EOF_TIMEOUT).unwrap_or_default();
     drop(std::io::stderr().write_all(&warnings));
     Ok(())
 }
@@ -62,7 +65,7 @@ fn read_to_end_in_thread(mut stream: impl Read + Send + 'static) -> Receiver<Vec
     receive
 }
 
-fn death_error(status: ExitStatus, stderr: &[u8]) -> Error {
+fn daemon_died_error(status: ExitStatus, stderr: &[u8]) -> Error {
     let how = describe_exit(status);
     let text = String::from_utf8_lossy(stderr);
     // Keep two lines, since the first line of a panic gives only its location.
@@ -74,7 +77,7 @@ fn death_error(status: ExitStatus, stderr: &[u8]) -> Error {
 }
 
 /// Waits until the mount answers a stat of its root. Its device number proves nothing, since the kernel reuses numbers.
-fn wait_for_answer(place: &MountPaths) -> Result<()> {
+fn wait_until_mount_answers(place: &MountPaths) -> Result<()> {
     let (send, receive) = channel();
     let mountpoint = place.mountpoint.clone();
     // Stat in a thread, so that a daemon that hangs cannot block this command.
@@ -112,9 +115,9 @@ mod tests {
 
     #[test]
     fn last_words_are_reported() {
-        let e = death_error(ExitStatus::from_raw(9), b"\n  first\nsecond\nthird\n").to_string();
+        let e = daemon_died_error(ExitStatus::from_raw(9), b"\n  first\nsecond\nthird\n").to_string();
         assert!(e.contains("signal 9") && e.contains("first second (run"), "{e}");
-        assert!(death_error(ExitStatus::from_raw(256), b"").to_string().contains("exit status 1"));
+        assert!(daemon_died_error(ExitStatus::from_raw(256), b"").to_string().contains("exit status 1"));
         assert_eq!(read_to_end_in_thread(&b"abc"[..]).recv().unwrap(), b"abc");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::options::table::{self, OptionReloadRule};
 use crate::cli::shared::tenant_changes::differences;
-use crate::config::{Declaration, TenantsFile};
+use crate::config::{TenantDeclaration, TenantsFile};
 use crate::store::tenants::declared::TenantSettings;
 
 /// One line for each option that differs and has an effect on a running mount.
@@ -36,7 +36,7 @@ pub(super) fn describe_tenant_changes(
     after: &[Option<TenantSettings>],
 ) -> Vec<String> {
     let tenants = file.tenants.iter().zip(before).zip(after).filter(|((_, old), new)| old != new);
-    let line = |((declared, old), new): ((&Declaration, &Option<_>), &Option<_>)| {
+    let line = |((declared, old), new): ((&TenantDeclaration, &Option<_>), &Option<_>)| {
         let what =
             format!("{} tenant {}", if old.is_some() { "changed" } else { "created" }, declared.tenant);
         Some([vec![what], differences(*old, (*new)?)].concat().join(", "))

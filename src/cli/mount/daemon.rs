@@ -12,7 +12,7 @@ use super::in_force::FilesInForce;
 use super::on_signal::SignalHandler;
 use super::options::spelled;
 use super::options::table::{self, OptionVisibility};
-use super::outline_file::StoreOutlineMemfd;
+use super::outline_file::StoreSummaryMemfd;
 use super::reporter::LifecycleReporter;
 use super::start::{DaemonStartup, ServedStore};
 use super::tenants::PendingTenantsFile;
@@ -26,23 +26,23 @@ use crate::control::report;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Mount, Stopper, Takeover};
 use crate::os::device::Inherited;
-use crate::os::lending::LendingNamespace;
+use crate::os::lending::IdmapUserNamespace;
 use crate::os::mountinfo;
 use crate::os::namespace;
 use crate::os::privileges::{self, is_root};
 use crate::store::{MountSizeSettings, Store};
 use crate::supervision::place::MountPaths;
 use crate::supervision::probation::Probation;
-use crate::supervision::setup::Audience;
+use crate::supervision::setup::MountProgressListener;
 use crate::supervision::{guard, supervised};
 
-/// A daemon that has opened its store or a fallback store, and is ready to mount it.
+/// A daemon that has opened its store or a stand-in store, and is ready to mount it.
 struct Daemon<'a> {
     args: &'a MountArgs,
     reporter: &'a Arc<LifecycleReporter>,
     place: &'a MountPaths,
     served: &'a ServedStore,
-    outline: Option<Arc<StoreOutlineMemfd>>,
+    outline: Option<Arc<StoreSummaryMemfd>>,
     probation: Probation,
 }
 
@@ -50,7 +50,7 @@ struct Daemon<'a> {
 struct PostMountSettings {
     sizes: MountSizeSettings,
     tenants: PendingTenantsFile,
-    users: Result<LendingNamespace>,
+    users: Result<IdmapUserNamespace>,
     coordinator: Coordinator,
     files: FilesInForce,
 }
@@ -64,33 +64,34 @@ pub(super) fn serve(
 ) -> Result<()> {
     logging::abort_on_panic();
     let mut start = DaemonStartup::new(args, reporter)?;
-    let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.last_outline())?;
+    let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.previous_store_summary())?;
     let settings =
         StoreSettings { attach: args.attach_legacy_settings(&start.place.mountpoint)?, ..settings };
     let mut files = FilesInForce::inherited_if_restart();
     let coordinator = args.coordinator(&mut files.coordinator)?;
-    let tenants = PendingTenantsFile::of_daemon(args, start.continues_mount, &mut files.tenants);
-    // Bind the metrics port now, to fail early, unless a fallback store's daemon may serve first and need the port.
+    let tenants =
+        PendingTenantsFile::read_for_starting_daemon(args, start.continues_mount, &mut files.tenants);
+    // Bind the metrics port now, to fail early, unless a stand-in store's daemon may serve first and need the port.
     let metrics = if start.awaits_connection { None } else { bind_metrics_listener(args)? };
-    raise_file_limit();
+    raise_open_file_limit();
     let is_off = || Error::new(Kind::Unsupported, "the mount has --no-lending");
-    let users = if args.no_lending { Err(is_off()) } else { LendingNamespace::new() };
-    privileges::drop_unneeded_privileges(args.handed_connection().is_some());
+    let users = if args.no_lending { Err(is_off()) } else { IdmapUserNamespace::new() };
+    privileges::drop_unneeded_privileges(args.connection_from_supervisor().is_some());
     // Clear our umask, so that only the callers' umask, which the kernel passes along, affects the modes of new files.
     rustix::process::umask(rustix::fs::Mode::empty());
     std::env::set_current_dir("/").map_err(|e| Error::os("cannot change to the root directory", e))?;
 
-    let served = start.open_store_or_stand_in(&settings, &coordinator)?;
+    let served = start.open_real_or_stand_in_store(&settings, &coordinator)?;
     // Close the inherited descriptors only now, since an option may have named one of them as a file to read.
     inherited.close();
     let mut limits = PostMountSettings { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
-        // Apply the tenants file to the fallback store before mounting, since containers have those tenants as volumes.
-        limits.tenants.apply(served.removals().store(), start.last_outline().is_empty())?;
-        limits.sizes = stand_in::NOMINAL_SIZES;
+        // Apply the tenants file to the stand-in store before mounting, since containers have those tenants as volumes.
+        limits.tenants.apply(served.removals().store(), start.previous_store_summary().is_empty())?;
+        limits.sizes = stand_in::STAND_IN_STORE_SIZE_SETTINGS;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
-    } else if start.last_outline().is_of_another_store(served.removals().store().root()) {
-        limits.tenants.note_new_store();
+    } else if start.previous_store_summary().is_of_another_store(served.removals().store().root()) {
+        limits.tenants.mark_store_as_replaced();
     }
     let daemon = Daemon {
         args,
@@ -123,7 +124,8 @@ impl Daemon<'_> {
         let removals = self.served.removals();
         removals.report_replaced_stores(&self.place.mountpoint);
         removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::DeadMountCounter::new(self.place.clone())));
-        let options = spelled::options_in_force(argv, self.args.handed_connection().is_some()).into_iter();
+        let options =
+            spelled::options_in_force(argv, self.args.connection_from_supervisor().is_some()).into_iter();
         *removals.options.lock() = options
             .map(|word| (table::properties_of_argument(&word).shown == OptionVisibility::Everybody, word))
             .collect();
@@ -246,7 +248,7 @@ impl Daemon<'_> {
         mount: &Mount,
         mut limits: PostMountSettings,
     ) -> Result<InPlaceReloader> {
-        mount.set_lending(limits.users);
+        mount.start_descriptor_lending(limits.users);
         if let Coordinator::Etcd(fleet) = &limits.coordinator
             && let ServedStore::Interim(stand_in) | ServedStore::WithoutDrive(stand_in, ..) = self.served
             && let Err(e) = stand_in.spawn_fleet_removal_follower(fleet)
@@ -256,7 +258,7 @@ impl Daemon<'_> {
         let in_place = InPlaceReloader {
             mailbox: ReloadMailbox::new()?,
             store: Arc::clone(self.store()),
-            declarer: mount.tenant_declarer(),
+            declarer: mount.tenants_file_applier(),
             coordinator: limits.coordinator,
             files: limits.files,
         };
@@ -264,7 +266,7 @@ impl Daemon<'_> {
         self.store().quotas().set_mount_sizes(limits.sizes);
         self.store().keeper().start_keeper()?;
         if self.args.handed.is_some() {
-            in_place.files.save_with_supervisor();
+            in_place.files.save_to_supervisor_memfd();
         }
         Ok(in_place)
     }
@@ -276,7 +278,7 @@ impl Daemon<'_> {
         match (self.served, self.outline.clone()) {
             (ServedStore::Store(removals), Some(outline)) => {
                 let stopper = stopper.clone();
-                outline.keep_up_to_date(removals, move || !stopper.has_handed_over_connection())
+                outline.spawn_updater_thread(removals, move || !stopper.has_handed_over_connection())
             }
             (ServedStore::Store(_), None) => Ok(()),
             (ServedStore::Interim(_), _) => supervised::exit_when_supervisor_dies(),
@@ -302,7 +304,7 @@ fn connection_to_replace(place: &MountPaths) -> Result<Option<u32>> {
 }
 
 /// Raises the limit of open files to the hard limit, since every open key costs a descriptor.
-fn raise_file_limit() {
+fn raise_open_file_limit() {
     let limit = rustix::process::getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(e) = rustix::process::setrlimit(Resource::Nofile, raised) {

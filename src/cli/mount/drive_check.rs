@@ -19,9 +19,9 @@ use crate::os::other_process::{OWN_PROGRAM, OtherProcess};
 use crate::store::StoreRoot;
 
 /// A drive hangs if a check has taken this long while the drive has completed no write. The default watchdog waits longer.
-const HANG_LIMIT: Duration = Duration::from_secs(15);
+const DRIVE_HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a drive without I/O statistics may be silent before it counts as hung. It may only be in a long writeback.
-const HANG_LIMIT_WITHOUT_IO_STATS: Duration = Duration::from_secs(300);
+const HANG_TIMEOUT_WITHOUT_IO_STATS: Duration = Duration::from_secs(300);
 
 /// Print why a drive cannot serve a store (started by `mount`)
 #[derive(Debug, Clone, Args)]
@@ -58,7 +58,7 @@ impl Drive {
         {
             return Err(e);
         }
-        require_room(self.min_free_bytes, size_of_filesystem(existing)?)
+        require_min_free_fits_disk(self.min_free_bytes, size_of_filesystem(existing)?)
     }
 
     /// Checks the drive, and gives up when it hangs, or after `limit`.
@@ -96,7 +96,7 @@ pub(super) fn size_of_filesystem(dir: &Path) -> Result<u64> {
 }
 
 /// Refuses a `--min-free` that leaves nothing of the disk.
-pub(super) fn require_room(min_free_bytes: u64, disk_bytes: u64) -> Result<()> {
+pub(super) fn require_min_free_fits_disk(min_free_bytes: u64, disk_bytes: u64) -> Result<()> {
     if min_free_bytes < disk_bytes || min_free_bytes == 0 {
         return Ok(());
     }
@@ -173,11 +173,11 @@ impl DriveHangDetector {
             self.writes = writes;
             self.silence = Duration::ZERO;
         }
-        self.silence >= if writes.is_some() { hang_limit() } else { HANG_LIMIT_WITHOUT_IO_STATS }
+        self.silence >= if writes.is_some() { drive_hang_timeout() } else { HANG_TIMEOUT_WITHOUT_IO_STATS }
     }
 }
 
-fn hang_limit() -> Duration {
-    fail::fail_point!("drive.hangs_soon", |_| HANG_LIMIT / 5);
-    HANG_LIMIT
+fn drive_hang_timeout() -> Duration {
+    fail::fail_point!("drive.hangs_soon", |_| DRIVE_HANG_TIMEOUT / 5);
+    DRIVE_HANG_TIMEOUT
 }

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use super::drive_check::{Drive, DriveCheckProcess, DriveHangDetector};
-use super::outline_file::StoreOutlineMemfd;
+use super::outline_file::StoreSummaryMemfd;
 use crate::channels::launch::DAMAGED_STORE_CAUSE_PREFIX;
 use crate::channels::pipe::ParentPipe;
 use crate::error::Result;
@@ -29,9 +29,9 @@ use crate::supervision::supervised;
 use crate::sync::spawn;
 
 const THREAD_NAME: &str = "fencefs-drive";
-const TICK: Duration = Duration::from_secs(1);
+const DRIVE_WATCH_TICK: Duration = Duration::from_secs(1);
 /// The time between two checks of a drive that does not serve.
-const CHECK_PAUSE: Duration = Duration::from_secs(2);
+const FAULTY_DRIVE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of ticks between two test writes to a drive that serves.
 const TICKS_BETWEEN_TEST_WRITES: u64 = 5;
 /// How long a failed disk may take to recover before the daemon gives it up, which costs a scan of the store later.
@@ -43,7 +43,7 @@ pub(super) type WatchedStore = Arc<OnceLock<Weak<Store>>>;
 /// Tells the supervisor if the drive fails or hangs, or the store is deleted. The watch ends when the result is dropped.
 pub(super) fn watch_for_outage(
     drive: Drive,
-    outline: Arc<StoreOutlineMemfd>,
+    outline: Arc<StoreSummaryMemfd>,
     supervisor: Arc<ParentPipe>,
 ) -> Result<WatchedStore> {
     let watched = WatchedStore::default();
@@ -54,7 +54,7 @@ pub(super) fn watch_for_outage(
     let device = drive.current_mount_entry().map(|mount| mount.device);
     spawn(THREAD_NAME, move || {
         for tick in 1.. {
-            std::thread::sleep(TICK);
+            std::thread::sleep(DRIVE_WATCH_TICK);
             let Some(store) = for_checks.upgrade().map(|watched| store_if_open(&watched)) else { return };
             drop(tell.send(find_outage_cause(
                 &checked,
@@ -67,7 +67,7 @@ pub(super) fn watch_for_outage(
     spawn(THREAD_NAME, move || {
         let mut clock = None;
         let cause = loop {
-            match results.recv_timeout(2 * TICK) {
+            match results.recv_timeout(2 * DRIVE_WATCH_TICK) {
                 _ if for_report.strong_count() == 0 => return,
                 Ok(Some(cause)) => break cause,
                 Ok(None) => clock = None,
@@ -80,7 +80,7 @@ pub(super) fn watch_for_outage(
             }
         };
         if let Some(store) = for_report.upgrade().and_then(|watched| store_if_open(&watched)) {
-            outline.update_from_memory(store);
+            outline.update_without_disk_access(store);
         }
         supervisor.report_drive_outage(&cause);
     })?;
@@ -102,7 +102,7 @@ fn find_outage_cause(
         return Some(format!("another drive was mounted at {}", drive.path.display()));
     }
     // An open store probes its disk itself, so wait for that probe. Either call blocks for as long as the drive hangs.
-    if writes && !store.is_some_and(|store| store.disk_check().await_probe()) {
+    if writes && !store.is_some_and(|store| store.disk_check().request_and_await_disk_check()) {
         drop(StoreRoot::probe_disk(&drive.store));
     }
     let store = store?;
@@ -115,7 +115,7 @@ fn find_outage_cause(
 }
 
 /// Starts a thread that hands the mount to a new daemon once the drive works. Until then it reports the fault to the
-/// fallback store and the supervisor. It waits out `pause` first, unless the drive is unmounted or replaced.
+/// stand-in store and the supervisor. It waits out `pause` first, unless the drive is unmounted or replaced.
 pub(super) fn spawn_drive_recovery_watcher(
     drive: Drive,
     pause: Duration,
@@ -145,7 +145,7 @@ pub(super) fn spawn_drive_recovery_watcher(
         let mut due = Instant::now() + pause;
         let mounted = || drive.current_mount_entry().map(|mount| (mount.id, mount.device));
         let mut last_mount = mounted();
-        while !supervisor.has_ended(CHECK_PAUSE) {
+        while !supervisor.has_ended(FAULTY_DRIVE_CHECK_INTERVAL) {
             if mounted() != last_mount {
                 last_mount = mounted();
                 due = Instant::now();
@@ -170,7 +170,7 @@ fn check_drive_waiting_out_hang(drive: &Drive, report: &impl Fn(&str)) -> Option
         Ok(check) => check,
         Err(e) => return Some(e.to_string()),
     };
-    while !check.has_ended(TICK) {
+    while !check.has_ended(DRIVE_WATCH_TICK) {
         if mount_id() != checked_mount {
             return Some(drive.hang_message());
         }

@@ -39,7 +39,7 @@ impl FilesInForce {
     }
 
     /// Saves the configuration files' content in the supervisor's memfd, for the next daemon.
-    pub(super) fn save_with_supervisor(&self) {
+    pub(super) fn save_to_supervisor_memfd(&self) {
         let Some(file) = supervised::supervisor_memfd(memory::CONFIG_FILES_MEMFD) else { return };
         if let Err(e) = file.write_all_at(&serde_json::to_vec(self).unwrap_or_default(), 0) {
             log::warn!("cannot save the settings in force for the next daemon: {e}");

@@ -45,21 +45,21 @@ use crate::store::StoreRoot;
 use crate::supervision::place::MountPaths;
 use crate::supervision::running_daemon::RunningDaemon;
 use crate::supervision::serving::{
-    DaemonStartReason, StandInConditions, StoreObstacle, StoreOrStandIn, choose_store_or_stand_in,
+    DaemonStartReason, StandInConditions, StoreOrStandIn, StoreUnavailableCause, choose_store_or_stand_in,
 };
 use crate::supervision::setup::SupervisorSetup;
 use crate::supervision::supervisor;
 use args::MountArgs;
 use in_force::FilesInForce;
 use options::spelled;
-use outline_file::StoreOutlineMemfd;
+use outline_file::StoreSummaryMemfd;
 use reporter::LifecycleReporter;
 use underlay::MountpointPreparation;
 
 /// Runs `fencefs mount`. The daemon or supervisor runs in this process, or in a child that is started in the background.
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), EarlyExit> {
     let inherited = Inherited::note();
-    kernel::require_supported()?;
+    kernel::require_openat2()?;
     memory::tune_allocator();
     args.namespace.as_deref().map_or(Ok(()), enter_mount_namespace)?;
     if args.remount {
@@ -73,11 +73,12 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     };
     args.required_drive().map_or(Ok(()), |drive| require(drive, &args.store)).map_err(cannot_mount)?;
     let mut underlay = MountpointPreparation::default();
-    let run_here =
-        |reporter: Arc<LifecycleReporter>| match args.supervise && args.handed_connection().is_none() {
-            true => supervise(args, daemon_argv, &reporter, inherited),
-            false => daemon::serve(args, daemon_argv, &reporter, inherited),
-        };
+    let run_here = |reporter: Arc<LifecycleReporter>| match args.supervise
+        && args.connection_from_supervisor().is_none()
+    {
+        true => supervise(args, daemon_argv, &reporter, inherited),
+        false => daemon::serve(args, daemon_argv, &reporter, inherited),
+    };
     if args.ready_pipe {
         let ready = Arc::new(ParentPipe::take_from_stdout()?);
         let served = match args.trial {
@@ -105,7 +106,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     args.overridden_attach_warnings().for_each(|warning| print_to_stderr(&warning));
     if args.reload {
         reload::run(args, daemon_argv, tenants.as_ref())?;
-        warn_if_stand_in_serves(args);
+        warn_if_stand_in_store_serves(args);
         return Ok(());
     }
     if args.preset.is_some() && !is_root() && !args.no_supervise {
@@ -131,11 +132,11 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
     if running.is_none() && args.supervise && args.drive_fault().is_none() {
         second_mount::refuse_if_store_mounted_elsewhere(&place)?;
     }
-    check_fuse(args)?;
+    check_can_mount_fuse(args)?;
     if args.drive_fault().is_none() {
         underlay::warn_of_missing_parents(&place.store);
     }
-    underlay.warn_of_hidden_files_and_plan_seal(&place, args.seal_mountpoint);
+    underlay.inspect_covered_directory(&place, args.seal_mountpoint);
     if let Some(quota_bytes) = args.store_settings()?.quota.size_bytes
         && args.drive_fault().is_none()
     {
@@ -147,15 +148,15 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
         background::start(&place, daemon_argv)?;
         underlay.commit();
         logging::warn_if_no_log_destination(args);
-        warn_if_stand_in_serves(args);
+        warn_if_stand_in_store_serves(args);
     }
     Ok(())
 }
 
-/// Warns if the mount that has just started serves a fallback store instead of the real one.
-fn warn_if_stand_in_serves(args: &MountArgs) {
-    if args.facts_for_stand_in_choice(DaemonStartReason::NewMount).allows_stand_in() {
-        control_client::query_and_warn_if_stand_in(&args.mountpoint);
+/// Warns if the mount that has just started serves a stand-in store instead of the real one.
+fn warn_if_stand_in_store_serves(args: &MountArgs) {
+    if args.stand_in_store_conditions(DaemonStartReason::NewMount).allows_stand_in() {
+        control_client::query_and_warn_if_stand_in_store(&args.mountpoint);
     }
 }
 
@@ -170,7 +171,7 @@ fn enter_mount_namespace(file: &Path) -> Result<()> {
 /// Fails if a daemon with these arguments would not start. The store is in use, so only its format is read and its disk probed.
 fn check_daemon_would_start(args: &MountArgs) -> Result<()> {
     let look = || StoreRoot::probe_disk(&args.store).and_then(|()| StoreRoot::look(&args.store));
-    let storage = (!may_fall_back_to_stand_in(args)?).then(look).transpose()?;
+    let storage = (!may_use_stand_in_store(args)?).then(look).transpose()?;
     if !in_force::is_restart_without_reload() {
         tenants::read(args)?;
     }
@@ -182,22 +183,24 @@ fn check_daemon_would_start(args: &MountArgs) -> Result<()> {
     }
 }
 
-/// Whether the next daemon may serve a fallback store if the real one fails. Fails if it may not and the drive is faulty.
-fn may_fall_back_to_stand_in(args: &MountArgs) -> Result<bool> {
-    let occasion = DaemonStartReason::of_reload(stand_in::supervisors_stand_in_dir().is_some());
-    let has_outline = || StoreOutlineMemfd::of_supervisor().is_some_and(|file| !file.read().is_empty());
+/// Whether the next daemon may serve a stand-in store if the real one fails. Fails if it may not and the drive is faulty.
+fn may_use_stand_in_store(args: &MountArgs) -> Result<bool> {
+    let occasion = DaemonStartReason::of_reload(stand_in::stand_in_dir_of_supervisor().is_some());
+    let has_outline = || StoreSummaryMemfd::of_supervisor().is_some_and(|file| !file.read().is_empty());
     let fault = args.drive_fault();
     let lacks_tenants = fault.is_some() && args.tenants.is_none() && !has_outline();
     let obstacle = match fault {
-        Some(fault) if fault.may_hang || StoreRoot::probe_disk(&args.store).is_err() => StoreObstacle::Drive,
+        Some(fault) if fault.may_hang || StoreRoot::probe_disk(&args.store).is_err() => {
+            StoreUnavailableCause::Drive
+        }
         // No store is there, perhaps because the drive is a new one.
-        None if !mountpoint::is_store(&args.store) => StoreObstacle::Drive,
+        None if !mountpoint::is_store(&args.store) => StoreUnavailableCause::Drive,
         // The store's disk works, so whatever keeps the next daemon from it lies in the options.
-        _ => StoreObstacle::Refused,
+        _ => StoreUnavailableCause::Refused,
     };
     match (
         choose_store_or_stand_in(
-            StandInConditions { lacks_tenants, ..args.facts_for_stand_in_choice(occasion) },
+            StandInConditions { lacks_tenants, ..args.stand_in_store_conditions(occasion) },
             obstacle,
         ),
         fault,
@@ -237,7 +240,7 @@ fn resolve_paths_and_find_daemon(args: &MountArgs) -> Result<(MountPaths, Option
 }
 
 /// Checks that this process can make a FUSE mount, so that it fails early and with advice.
-fn check_fuse(args: &MountArgs) -> Result<()> {
+fn check_can_mount_fuse(args: &MountArgs) -> Result<()> {
     if !Path::new(DEVICE).exists() {
         let cure = format!("load the module: modprobe fuse; for a container: {DOCKER_RUN_MOUNT_OPTIONS}");
         return Err(Error::new(Kind::Unsupported, format!("cannot mount: {DEVICE} does not exist ({cure})")));
@@ -251,7 +254,7 @@ fn check_fuse(args: &MountArgs) -> Result<()> {
     }
     check_device_opens()?;
     // This is only a warning, since a replacement for fusermount3 may have another process make the mount.
-    if !args.supervise && !privileges::can_mount() && !privileges::helper_can_mount() {
+    if !args.supervise && !privileges::can_mount() && !privileges::can_setuid_helper_mount() {
         print_to_stderr(&format!(
             "warning: mounting needs CAP_SYS_ADMIN, which neither this process nor fusermount3 can get \
              (for a container: {DOCKER_RUN_MOUNT_OPTIONS})"

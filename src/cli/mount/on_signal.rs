@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rustix::process::Signal;
 
-use super::outline_file::StoreOutlineMemfd;
+use super::outline_file::StoreSummaryMemfd;
 use super::reporter::LifecycleReporter;
 use super::tenants::in_place::InPlaceReloader;
 use crate::channels::signals;
@@ -20,8 +20,8 @@ pub(super) struct SignalHandler {
     pub(super) in_place: InPlaceReloader,
     pub(super) reporter: Arc<LifecycleReporter>,
     pub(super) place: MountPaths,
-    /// Where to save the store's tenants and directories at a hand-over. Set only if a fallback store may serve next.
-    pub(super) outline: Option<Arc<StoreOutlineMemfd>>,
+    /// Where to save the store's tenants and directories at a hand-over. Set only if a stand-in store may serve next.
+    pub(super) outline: Option<Arc<StoreSummaryMemfd>>,
 }
 
 impl SignalHandler {
@@ -29,17 +29,17 @@ impl SignalHandler {
         if self.stopper.has_handed_over_connection() {
             // Ignore the signal, since the mount may be another daemon's by now.
         } else if signal == signals::RELOAD_IN_PLACE {
-            if let Err(e) = self.in_place.answer_mailbox_request(&self.reporter) {
+            if let Err(e) = self.in_place.answer_reload_request(&self.reporter) {
                 log::error!("cannot answer a reload: {e}");
             }
-        } else if signal == signals::HAND_OVER || self.is_interim() {
-            self.hand_over();
+        } else if signal == signals::HAND_OVER || self.serves_while_real_store_opens() {
+            self.hand_over_connection();
         } else if supervised::is_supervisor_known_not_stopping() && self.has_bind_or_container_mounts() {
             log::warn!(
                 "signal {}: the mount has volumes, so a new daemon takes it over (to unmount, stop the supervisor)",
                 signal.as_raw()
             );
-            self.hand_over();
+            self.hand_over_connection();
         } else {
             log::info!("signal {}: unmounting", signal.as_raw());
             self.reporter.service.stopping();
@@ -47,17 +47,17 @@ impl SignalHandler {
         }
     }
 
-    fn is_interim(&self) -> bool {
+    fn serves_while_real_store_opens(&self) -> bool {
         self.in_place.store.disk().path_of_store_being_opened().is_some()
     }
 
-    fn hand_over(&self) {
+    fn hand_over_connection(&self) {
         if let Some(outline) = &self.outline {
             outline.update(&self.in_place.store, true);
         }
         self.reporter.with_progress(|| self.stopper.leave());
-        // A temporary fallback store's daemon must make way for the real one even if the hand-over fails, as when detached.
-        if self.is_interim() && !self.stopper.has_handed_over_connection() {
+        // A temporary stand-in store's daemon must make way for the real one even if the hand-over fails, as when detached.
+        if self.serves_while_real_store_opens() && !self.stopper.has_handed_over_connection() {
             std::process::exit(1);
         }
     }

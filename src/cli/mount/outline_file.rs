@@ -1,4 +1,4 @@
-//! Keeps the store's outline, a summary of its tenants and directories from which a fallback store is built, in the
+//! Keeps the store's outline, a summary of its tenants and directories from which a stand-in store is built, in the
 //! supervisor's memory. There it outlives the daemon and the drive. A copy in the store outlives the supervisor.
 
 use std::fs::File;
@@ -13,7 +13,7 @@ use crate::channels::memory;
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::os;
-use crate::store::{Outline, Store};
+use crate::store::{Store, StoreDirectorySummary};
 use crate::supervision::supervised;
 use crate::sync::spawn;
 
@@ -22,35 +22,35 @@ const MIN_UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is at least this many times as long as the update, up to [`MAX_UPDATE_PAUSE`].
 const PAUSE_TO_UPDATE_TIME_RATIO: u32 = 500;
 /// Like [`PAUSE_TO_UPDATE_TIME_RATIO`], for the least pause when removals follow each other and each asks for an update.
-const BUSY_PAUSE_TO_UPDATE_TIME_RATIO: u32 = 10;
+const MIN_PAUSE_TO_UPDATE_TIME_RATIO: u32 = 10;
 const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
-const LAST_UPDATE_WAIT: Duration = Duration::from_secs(2);
+const FINAL_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A daemon's handle on the supervisor's memfd with the store's outline, a summary of its tenants and directories.
-pub(super) struct StoreOutlineMemfd {
+pub(super) struct StoreSummaryMemfd {
     file: File,
     /// The summary of tenants and directories that this process has last read from the memfd or written to it.
-    last: Mutex<Arc<Outline>>,
+    last: Mutex<Arc<StoreDirectorySummary>>,
     /// The summary of tenants and directories that this process has last saved in the store.
-    saved: Mutex<Arc<Outline>>,
+    saved: Mutex<Arc<StoreDirectorySummary>>,
 }
 
-impl StoreOutlineMemfd {
+impl StoreSummaryMemfd {
     /// Opens the supervisor's memfd. Returns `None` under a supervisor up to version 0.5, which has none.
-    pub(super) fn of_supervisor() -> Option<Arc<StoreOutlineMemfd>> {
+    pub(super) fn of_supervisor() -> Option<Arc<StoreSummaryMemfd>> {
         let file = supervised::supervisor_memfd(memory::STORE_OUTLINE_MEMFD)?;
-        Some(Arc::new(StoreOutlineMemfd { file, last: Mutex::default(), saved: Mutex::default() }))
+        Some(Arc::new(StoreSummaryMemfd { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
     /// Reads the summary of the store's tenants and directories. It is empty if no daemon has written a complete one.
-    pub(super) fn read(&self) -> Arc<Outline> {
-        let outline = Arc::new(Outline::parse(&os::read_all(&self.file).unwrap_or_default()));
+    pub(super) fn read(&self) -> Arc<StoreDirectorySummary> {
+        let outline = Arc::new(StoreDirectorySummary::parse(&os::read_all(&self.file).unwrap_or_default()));
         *self.last.lock() = Arc::clone(&outline);
         outline
     }
 
-    pub(super) fn write(&self, outline: Outline) {
+    pub(super) fn write(&self, outline: StoreDirectorySummary) {
         let mut last = self.last.lock();
         if **last == outline {
             return;
@@ -64,7 +64,7 @@ impl StoreOutlineMemfd {
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
         let uses_disk = uses_disk && !store.disk().is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.stand_in_state().build_directory_outline(&last, uses_disk));
+        self.write(store.stand_in_transfer().build_directory_summary(&last, uses_disk));
         if uses_disk {
             self.save_in_store_if_changed(store);
         }
@@ -74,7 +74,7 @@ impl StoreOutlineMemfd {
         let mut saved = self.saved.lock();
         let outline = Arc::clone(&self.last.lock());
         if *saved != outline {
-            match store.stand_in_state().save_outline(Some(&outline)) {
+            match store.stand_in_transfer().save_directory_summary(Some(&outline)) {
                 Ok(()) => *saved = outline,
                 Err(e) => log::debug!("cannot save the outline in the store: {e}"),
             }
@@ -82,18 +82,18 @@ impl StoreOutlineMemfd {
     }
 
     /// Updates the summary of tenants and directories without using the failed drive. Waits only briefly for the update.
-    pub(super) fn update_from_memory(self: Arc<Self>, store: Arc<Store>) {
+    pub(super) fn update_without_disk_access(self: Arc<Self>, store: Arc<Store>) {
         let (done, is_done) = channel::<()>();
         drop(spawn(THREAD_NAME, move || {
             self.update(&store, false);
             drop(done);
         }));
-        _ = is_done.recv_timeout(LAST_UPDATE_WAIT);
+        _ = is_done.recv_timeout(FINAL_UPDATE_TIMEOUT);
     }
 
     /// Starts a thread that updates the memfd for as long as the daemon `serves`, since that may crash at any moment. Each
     /// removal triggers an update, so that the memfd has the tenant's new epoch.
-    pub(super) fn keep_up_to_date(
+    pub(super) fn spawn_updater_thread(
         self: Arc<Self>,
         removals: &Removals,
         serves: impl Fn() -> bool + Send + 'static,
@@ -106,7 +106,7 @@ impl StoreOutlineMemfd {
                 self.update(&store, true);
                 drop(store);
                 let took = began.elapsed();
-                std::thread::sleep((took * BUSY_PAUSE_TO_UPDATE_TIME_RATIO).min(MIN_UPDATE_PAUSE));
+                std::thread::sleep((took * MIN_PAUSE_TO_UPDATE_TIME_RATIO).min(MIN_UPDATE_PAUSE));
                 let heard = outcomes.recv_timeout(
                     (took * PAUSE_TO_UPDATE_TIME_RATIO).clamp(MIN_UPDATE_PAUSE, MAX_UPDATE_PAUSE),
                 );

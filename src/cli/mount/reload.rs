@@ -56,7 +56,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let mut underlay = MountpointPreparation::default();
     if was_sealed {
         // A reload never makes the directory under the mount writable again.
-        argv.push(spelled::SEALED_MOUNTPOINT_ARG.into());
+        argv.push(spelled::IMMUTABLE_MOUNTPOINT_ARG.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
     }
     let mut changes = changes::describe_option_changes(&options[0], &options[1]);
@@ -73,7 +73,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
     // Plan to make the covered directory immutable only after the warnings, during which the user may press Ctrl-C.
     if args.seal_mountpoint && !was_sealed {
-        underlay.warn_of_hidden_files_and_plan_seal(&daemon.place, true);
+        underlay.inspect_covered_directory(&daemon.place, true);
     }
     let mut shown = Progress::new();
     let tell = &mut |phase: &str, count| shown.update(phase, count);
@@ -122,8 +122,9 @@ fn warn_of_unapplied_settings(
     is_view: bool,
 ) -> Result<()> {
     let tenants = file.tenants.iter().zip(stored);
-    let mut differing =
-        tenants.filter(|(it, stored)| tenant_changes::pending_settings(it, **stored).is_some()).peekable();
+    let mut differing = tenants
+        .filter(|(it, stored)| tenant_changes::declared_settings_if_different(it, **stored).is_some())
+        .peekable();
     let status = differing.peek().map(|_| status_of(daemon)).unwrap_or_default();
     let entries = tenants_by_name(&status);
     for (declared, stored) in differing {

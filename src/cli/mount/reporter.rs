@@ -12,19 +12,19 @@ use parking_lot::Mutex;
 use super::args::MountArgs;
 use super::logging;
 use super::underlay::MountpointPreparation;
-use crate::channels::lock_file::ProgressNote;
+use crate::channels::lock_file::ProgressXattrWriter;
 use crate::channels::pipe::ParentPipe;
 use crate::cli::shared::progress::Progress;
 use crate::error::Result;
 use crate::long_step;
 use crate::os::other_process::is_same_file;
 use crate::supervision::service::ServiceNotifier;
-use crate::supervision::setup::Audience;
+use crate::supervision::setup::MountProgressListener;
 
 /// Reports for one daemon or supervisor, from any of its threads.
 pub(super) struct LifecycleReporter {
     store: PathBuf,
-    /// Set while a fallback store serves. No progress is then written to the real store's lock file, whose drive may hang.
+    /// Set while a stand-in store serves. No progress is then written to the real store's lock file, whose drive may hang.
     leaves_store_alone: AtomicBool,
     /// The pipe to the process that started this one, which passes the reports on.
     pub(super) parent: Option<Arc<ParentPipe>>,
@@ -61,20 +61,20 @@ impl LifecycleReporter {
     }
 
     /// Whether the log file has been moved or deleted, as by a rotation.
-    pub(super) fn has_lost_log_file(&self) -> bool {
+    pub(super) fn is_log_file_moved_or_deleted(&self) -> bool {
         let open = self.log_file.iter().map(|file| format!("/proc/self/fd/{}", file.as_raw_fd()));
         open.zip(&self.log_path).any(|(open, path)| !is_same_file(open, path))
     }
 
     /// Writes no more progress to the store's lock file.
-    pub(super) fn stop_writing_to_lock_file(&self) {
+    pub(super) fn stop_progress_in_lock_file(&self) {
         self.leaves_store_alone.store(true, Ordering::Relaxed);
     }
 
     /// Runs `work`, and reports the progress of its long steps, also through the store's lock file.
     pub(super) fn with_progress<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         let reporter = Arc::clone(self);
-        let mut note = ProgressNote::new(&self.store);
+        let mut note = ProgressXattrWriter::new(&self.store);
         let listening = long_step::listen_to_progress(move |phase, count| {
             reporter.progress(phase, count);
             if !reporter.leaves_store_alone.load(Ordering::Relaxed) {
@@ -88,7 +88,7 @@ impl LifecycleReporter {
     }
 }
 
-impl Audience for LifecycleReporter {
+impl MountProgressListener for LifecycleReporter {
     fn progress(&self, phase: &str, count: u64) {
         match &self.parent {
             Some(parent) => parent.report_progress(phase, count),

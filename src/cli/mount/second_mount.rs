@@ -1,10 +1,10 @@
-//! Refuses a second mount of a store early, since it would otherwise come up with a fallback store.
+//! Refuses a second mount of a store early, since it would otherwise come up with a stand-in store.
 
 use std::time::Duration;
 
 use crate::channels::{claim, lock_file};
 use crate::cli::shared::closing;
-use crate::cli::shared::patience::{Task, ask_through_relay};
+use crate::cli::shared::patience::{Task, run_task_in_helper_process};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::supervision::place::MountPaths;
@@ -26,7 +26,7 @@ pub(super) fn refuse_if_store_mounted_elsewhere(place: &MountPaths) -> Result<()
     if lock_file::is_store_unlocked(&place.store)? == Some(false) {
         let answers = |mount: &MountEntry| {
             matches!(
-                ask_through_relay::<()>(Task::Look, &mount.mountpoint, OTHER_MOUNT_PROBE_TIMEOUT),
+                run_task_in_helper_process::<()>(Task::Look, &mount.mountpoint, OTHER_MOUNT_PROBE_TIMEOUT),
                 Ok(Ok(()))
             )
         };
@@ -35,7 +35,7 @@ pub(super) fn refuse_if_store_mounted_elsewhere(place: &MountPaths) -> Result<()
         if let Some(mount) =
             mounts.iter().find(|it| it.is_mount_of_store(&place.store) && is_visible(it) && answers(it))
         {
-            return Err(second_mount_error(place, lock_file::last_holder(&place.store), mount));
+            return Err(second_mount_error(place, lock_file::last_lock_holder_pid(&place.store), mount));
         }
     }
     refuse_if_supervisor_claims_store(place)

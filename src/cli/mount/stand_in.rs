@@ -13,11 +13,11 @@ use crate::config::{BytesOrDiskPercent, Coordinator, Durability, EtcdSettings, Q
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
-use crate::store::{MissingDrive, MountSizeSettings, Outline, StandInCause, Store, StoreRoot};
+use crate::store::{MissingDrive, MountSizeSettings, StandInCause, Store, StoreDirectorySummary, StoreRoot};
 use crate::sync::spawn;
 
-/// The nominal quota of the in-memory fallback store, which is never reached. Its tmpfs is the real limit.
-pub(super) const NOMINAL_SIZES: MountSizeSettings = MountSizeSettings {
+/// The nominal quota of the in-memory stand-in store, which is never reached. Its tmpfs is the real limit.
+pub(super) const STAND_IN_STORE_SIZE_SETTINGS: MountSizeSettings = MountSizeSettings {
     size: BytesOrDiskPercent::Bytes(MISSING_DRIVE_NOMINAL_BYTES),
     kept_quota: None,
     min_free: BytesOrDiskPercent::Bytes(0),
@@ -25,29 +25,29 @@ pub(super) const NOMINAL_SIZES: MountSizeSettings = MountSizeSettings {
 };
 
 const CONTENTS_LOST_MESSAGE: &str = "the directories and files that were made in the stand-in are lost";
-/// How long to wait for the previous daemon to close and unlock the fallback store.
-const CLOSING_WAIT: Duration = Duration::from_secs(3);
+/// How long to wait for the previous daemon to close and unlock the stand-in store.
+const PREVIOUS_DAEMON_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct StandIn {
     pub(super) removals: Arc<Removals>,
-    /// The fallback store, until it is closed. Locked during a fleet's removal, which no other daemon could finish.
+    /// The stand-in store, until it is closed. Locked during a fleet's removal, which no other daemon could finish.
     open_store: Arc<Mutex<Weak<Store>>>,
     /// Kept open, since the supervisor looks for this descriptor, and the store's path leads through it.
     _dir: StandInDir,
 }
 
-/// The fallback store's directory that this process's supervisor keeps, if one has served since the real store last did.
-pub(super) fn supervisors_stand_in_dir() -> Option<StandInDir> {
+/// The stand-in store's directory that this process's supervisor keeps, if one has served since the real store last did.
+pub(super) fn stand_in_dir_of_supervisor() -> Option<StandInDir> {
     StandInDir::of_process(std::os::unix::process::parent_id())
 }
 
 impl StandIn {
-    /// Opens the fallback store for a drive that cannot serve. A new one gets the tenants and directories of `outline`.
+    /// Opens the stand-in store for a drive that cannot serve. A new one gets the tenants and directories of `outline`.
     pub(super) fn open_for_drive_outage(
         drive: &Path,
         cause: StandInCause,
         why: &str,
-        outline: &Outline,
+        outline: &StoreDirectorySummary,
         keep_awake: bool,
     ) -> Result<StandIn> {
         log::error!(
@@ -56,39 +56,39 @@ impl StandIn {
         );
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        store.disk().stand_in_for(MissingDrive::new(
+        store.disk().mark_as_stand_in_for_drive(MissingDrive::new(
             drive.display().to_string(),
             cause,
             why.to_owned(),
             !outline.is_empty(),
         ));
-        if let Err(e) = store.stand_in_state().create_all_from_outline_once(outline, is_new) {
+        if let Err(e) = store.stand_in_transfer().create_dirs_from_summary_once(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
     }
 
-    /// Opens a fallback store while the store at `path` is being opened. Also returns `known` with the tenants now on disk.
+    /// Opens a stand-in store while the store at `path` is being opened. Also returns `known` with the tenants now on disk.
     pub(super) fn open_while_store_opens(
         path: &Path,
-        known: &Outline,
+        known: &StoreDirectorySummary,
         has_attached: bool,
         keep_awake: bool,
-    ) -> Result<(StandIn, Outline)> {
+    ) -> Result<(StandIn, StoreDirectorySummary)> {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         let ledger = StoreRoot::removals_of(path)?;
-        store.stand_in_state().become_stand_in_for_opening_store(path, &ledger, has_attached)?;
+        store.stand_in_transfer().become_stand_in_for_opening_store(path, &ledger, has_attached)?;
         let outline = match known.updated_from_tenants_on_disk(path)? {
-            // Create only the tenants. The fallback store reads each directory from the real store at its first use.
+            // Create only the tenants. The stand-in store reads each directory from the real store at its first use.
             Some(mut outline) => {
-                outline.note_removals(ledger.removed.scopes());
-                outline.note_baseline(&ledger.baseline);
-                store.stand_in_state().create_tenants_from_outline(&outline, is_new)?;
+                outline.note_removals(ledger.removed.generations_by_scope());
+                outline.merge_minimum_epochs(&ledger.baseline);
+                store.stand_in_transfer().create_tenants_from_summary(&outline, is_new)?;
                 outline
             }
             None => {
-                store.stand_in_state().create_all_from_outline_once(known, is_new)?;
+                store.stand_in_transfer().create_dirs_from_summary_once(known, is_new)?;
                 known.clone()
             }
         };
@@ -99,7 +99,7 @@ impl StandIn {
         Ok((stand_in, outline))
     }
 
-    /// Starts a thread that applies the fleet's removals to the fallback store. It is no member, so none waits for it.
+    /// Starts a thread that applies the fleet's removals to the stand-in store. It is no member, so none waits for it.
     pub(super) fn spawn_fleet_removal_follower(&self, settings: &EtcdSettings) -> Result<()> {
         let ledger = EtcdLedger::new(settings)?;
         let open_store = Arc::clone(&self.open_store);
@@ -107,13 +107,12 @@ impl StandIn {
             let mut known = None;
             loop {
                 let news = ledger.read_removals_if_changed(known.as_ref());
-                let heard =
-                    known.as_ref().map(|known| known.complete_through_generation()).unwrap_or_default();
+                let heard = known.as_ref().map(|known| known.highest_generation()).unwrap_or_default();
                 let open = open_store.lock();
                 let Some(stand_in) = open.upgrade() else { return };
                 match news {
                     Ok(Some(fleet)) => {
-                        match stand_in.stand_in_state().apply_unseen_removals(
+                        match stand_in.stand_in_transfer().apply_unseen_removals(
                             &fleet.removed,
                             &fleet.baseline,
                             heard,
@@ -131,15 +130,15 @@ impl StandIn {
         })
     }
 
-    /// Closes the fallback store, once a removal that is under way in it has ended.
+    /// Closes the stand-in store, once a removal that is under way in it has ended.
     pub(super) fn close(&self) -> Result<()> {
         *self.open_store.lock() = Weak::new();
         self.removals.close()
     }
 
-    /// Opens the earlier fallback store, or a new one if there is none or it fails to open. The flag is true for a new one.
+    /// Opens the earlier stand-in store, or a new one if there is none or it fails to open. The flag is true for a new one.
     fn open_earlier_or_new(keep_awake: bool) -> Result<(StandIn, bool)> {
-        match supervisors_stand_in_dir().map(|dir| StandIn::open(dir, keep_awake)) {
+        match stand_in_dir_of_supervisor().map(|dir| StandIn::open(dir, keep_awake)) {
             Some(Ok(earlier)) => return Ok((earlier, false)),
             Some(Err(e)) => log::warn!("{CONTENTS_LOST_MESSAGE}: {e}"),
             None => {}
@@ -153,10 +152,12 @@ impl StandIn {
         let settings =
             StoreSettings { quota, keep_awake, durability: Durability::Fsync, ..StoreSettings::default() };
         let began = Instant::now();
-        while lock_file::is_store_unlocked(&dir.path())? == Some(false) && began.elapsed() < CLOSING_WAIT {
+        while lock_file::is_store_unlocked(&dir.path())? == Some(false)
+            && began.elapsed() < PREVIOUS_DAEMON_CLOSE_TIMEOUT
+        {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let root = StoreRoot::lock_stand_in_directory(dir.path())?;
+        let root = StoreRoot::lock_stand_in_store(dir.path())?;
         let removals =
             Removals::open_without_keeper(root, &settings, &Coordinator::Local, &mut |_, _| {}, |_, _| {
                 Ok(())
@@ -166,25 +167,25 @@ impl StandIn {
     }
 }
 
-/// Copies to the real store what programs have made in the fallback store `dir` since that was built from `outline`.
+/// Copies to the real store what programs have made in the stand-in store `dir` since that was built from `outline`.
 pub(super) fn carry_contents_over_to_store(
     store: &Arc<Store>,
     dir: StandInDir,
-    outline: &Outline,
+    outline: &StoreDirectorySummary,
 ) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
-    // The fallback store's files are outdated once the real store serves, so it must never serve again.
+    // The stand-in store's files are outdated once the real store serves, so it must never serve again.
     dir.rename_as_retired()?;
     let stand_in = match StandIn::open(dir, false) {
         Ok(stand_in) => stand_in,
         Err(e) => {
             log::warn!("{CONTENTS_LOST_MESSAGE}: {e}");
-            return store.stand_in_state().take_over_from_stand_in(None, outline);
+            return store.stand_in_transfer().take_over_from_stand_in_store(None, outline);
         }
     };
     let carried = store
-        .stand_in_state()
-        .take_over_from_stand_in(Some(stand_in.removals.store().stand_in_state()), outline);
+        .stand_in_transfer()
+        .take_over_from_stand_in_store(Some(stand_in.removals.store().stand_in_transfer()), outline);
     if let Err(e) = stand_in.close() {
         log::debug!("cannot close the stand-in: {e}");
     }

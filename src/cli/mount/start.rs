@@ -1,14 +1,14 @@
-//! A daemon's start: it opens the store or a fallback store, and gets the FUSE connection from its supervisor.
+//! A daemon's start: it opens the store or a stand-in store, and gets the FUSE connection from its supervisor.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::channels::launch::{self, DriveOutage};
-use crate::channels::lock_file::ProgressNote;
+use crate::channels::lock_file::ProgressXattrWriter;
 use crate::cli::mount::args::MountArgs;
 use crate::cli::mount::drive_check::Drive;
 use crate::cli::mount::drive_watch::{self, WatchedStore};
-use crate::cli::mount::outline_file::StoreOutlineMemfd;
+use crate::cli::mount::outline_file::StoreSummaryMemfd;
 use crate::cli::mount::reporter::LifecycleReporter;
 use crate::cli::mount::second_mount;
 use crate::cli::mount::stand_in::{self, StandIn};
@@ -19,16 +19,16 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{MissingDirectoryCreator, Takeover};
 use crate::os::mountinfo::MountEntry;
 use crate::store::stand_in::StandInTransfer;
-use crate::store::{NodeId, Outline, ROOT, StandInCause, Store, StoreRoot};
+use crate::store::{NodeId, ROOT, StandInCause, Store, StoreDirectorySummary, StoreRoot};
 use crate::supervision::place::MountPaths;
 use crate::supervision::serving::{
-    DRIVE_RETRY_PAUSE, DaemonStartReason, StandInConditions, StoreObstacle, StoreOrStandIn,
+    DRIVE_RETRY_PAUSE, DaemonStartReason, StandInConditions, StoreOrStandIn, StoreUnavailableCause,
     choose_store_or_stand_in,
 };
-use crate::supervision::setup::Audience;
+use crate::supervision::setup::MountProgressListener;
 use crate::supervision::supervised;
 
-/// The state of a daemon's start, from resolving its paths until it has opened the store or a fallback store.
+/// The state of a daemon's start, from resolving its paths until it has opened the store or a stand-in store.
 pub(super) struct DaemonStartup<'a> {
     args: &'a MountArgs,
     reporter: &'a Arc<LifecycleReporter>,
@@ -40,17 +40,17 @@ pub(super) struct DaemonStartup<'a> {
     pub(super) continues_mount: bool,
     situation: StandInConditions,
     drive: Option<Drive>,
-    /// The supervisor's summary of tenants and directories, if it keeps one and the mount may use a fallback store.
-    pub(super) outline: Option<Arc<StoreOutlineMemfd>>,
+    /// The supervisor's summary of tenants and directories, if it keeps one and the mount may use a stand-in store.
+    pub(super) outline: Option<Arc<StoreSummaryMemfd>>,
     watched: Option<WatchedStore>,
 }
 
-/// The store that a daemon serves: the real one, or an in-memory fallback store.
+/// The store that a daemon serves: the real one, or an in-memory stand-in store.
 pub(super) enum ServedStore {
     Store(Arc<Removals>),
-    /// A fallback store that serves only while another daemon opens the real one.
+    /// A stand-in store that serves only while another daemon opens the real one.
     Interim(StandIn),
-    /// The fallback store for a drive that cannot serve, that drive, and the least time until it is tried again.
+    /// The stand-in store for a drive that cannot serve, that drive, and the least time until it is tried again.
     WithoutDrive(StandIn, Drive, Duration),
 }
 
@@ -81,13 +81,14 @@ impl<'a> DaemonStartup<'a> {
         reporter: &'a Arc<LifecycleReporter>,
     ) -> Result<DaemonStartup<'a>> {
         if args.drive_fault().is_some() {
-            reporter.stop_writing_to_lock_file();
+            reporter.stop_progress_in_lock_file();
         }
         let turn =
             args.handed.as_ref().and(launch::read_bool_variable(launch::OPEN_BEFORE_CONNECTION_VARIABLE));
         let take = |handed| reporter.with_progress(|| supervised::take_connection(handed, &args.mountpoint));
-        let takeover = args.handed_connection().filter(|_| turn.is_none()).cloned().map(take).transpose()?;
-        let place = match args.handed_connection() {
+        let takeover =
+            args.connection_from_supervisor().filter(|_| turn.is_none()).cloned().map(take).transpose()?;
+        let place = match args.connection_from_supervisor() {
             // The supervisor has already checked and resolved both paths.
             Some(_) => {
                 MountPaths { store: args.store.clone(), mountpoint: args.mountpoint.clone(), replaced: None }
@@ -95,19 +96,20 @@ impl<'a> DaemonStartup<'a> {
             None => mountpoint::prepare(&args.store, &args.mountpoint)?,
         };
         let follows_stand_in =
-            args.handed_connection().is_some() && stand_in::supervisors_stand_in_dir().is_some();
+            args.connection_from_supervisor().is_some() && stand_in::stand_in_dir_of_supervisor().is_some();
         let continues_mount =
             turn.unwrap_or(takeover.as_ref().is_some_and(Takeover::continues_mount) && !follows_stand_in);
-        let was_served = args.handed_connection().is_some_and(|connection| connection.had_earlier_daemon());
+        let was_served =
+            args.connection_from_supervisor().is_some_and(|connection| connection.had_earlier_daemon());
         let is_requested =
             continues_mount && launch::read_bool_variable(launch::APPLIES_TENANTS_VARIABLE) == Some(true);
-        let situation = args.facts_for_stand_in_choice(DaemonStartReason::of_daemon(
+        let situation = args.stand_in_store_conditions(DaemonStartReason::of_daemon(
             was_served || follows_stand_in,
             is_requested,
         ));
         let drive = args.drive_to_check();
-        let may_have_stand_in = args.handed_connection().is_some() && situation.allows_stand_in();
-        let outline = may_have_stand_in.then(StoreOutlineMemfd::of_supervisor).flatten();
+        let may_have_stand_in = args.connection_from_supervisor().is_some() && situation.allows_stand_in();
+        let outline = may_have_stand_in.then(StoreSummaryMemfd::of_supervisor).flatten();
         if args.max_wait.is_some() && outline.is_none() {
             log::warn!(
                 "--max-wait has no effect until the supervisor of version 0.5 or older is replaced (restart the service, or use --take-over outside systemd)"
@@ -128,20 +130,20 @@ impl<'a> DaemonStartup<'a> {
         })
     }
 
-    /// Opens the store, or a fallback store if it cannot serve. Afterwards the daemon has the supervisor's FUSE connection.
-    pub(super) fn open_store_or_stand_in(
+    /// Opens the store, or a stand-in store if it cannot serve. Afterwards the daemon has the supervisor's FUSE connection.
+    pub(super) fn open_real_or_stand_in_store(
         &mut self,
         settings: &StoreSettings,
         coordinator: &Coordinator,
     ) -> Result<ServedStore> {
         if self.args.interim.is_some() {
-            return self.open_interim_stand_in(settings.keep_awake);
+            return self.open_temporary_stand_in_store(settings.keep_awake);
         }
         let (obstacle, cause, error, pause) = match self.args.drive_fault() {
             Some(fault) => {
                 let pause = DriveOutage::of_environment().map_or(Duration::ZERO, |outage| outage.pause);
                 (
-                    StoreObstacle::Drive,
+                    StoreUnavailableCause::Drive,
                     cause_of_outage(&fault.cause),
                     Error::new(Kind::Invalid, fault.cause.clone()),
                     pause,
@@ -158,29 +160,30 @@ impl<'a> DaemonStartup<'a> {
             return Err(error);
         };
         self.watched = None;
-        self.reporter.stop_writing_to_lock_file();
+        self.reporter.stop_progress_in_lock_file();
         self.wait_for_fuse_connection()?;
         let stand_in = StandIn::open_for_drive_outage(
             &drive.path,
             cause,
             &error.to_string(),
-            &self.last_outline(),
+            &self.previous_store_summary(),
             settings.keep_awake,
         )?;
-        self.make_directories_on_use();
+        self.recreate_missing_dirs_on_use();
         Ok(ServedStore::WithoutDrive(stand_in, drive, pause))
     }
 
-    fn open_interim_stand_in(&mut self, keep_awake: bool) -> Result<ServedStore> {
-        let known = Some(self.last_outline()).filter(|outline| !outline.is_empty());
-        let known = known.unwrap_or_else(|| Arc::new(Outline::read_saved_in_store(&self.place.store)));
+    fn open_temporary_stand_in_store(&mut self, keep_awake: bool) -> Result<ServedStore> {
+        let known = Some(self.previous_store_summary()).filter(|outline| !outline.is_empty());
+        let known =
+            known.unwrap_or_else(|| Arc::new(StoreDirectorySummary::read_saved_in_store(&self.place.store)));
         let has_attached = !self.args.attach_legacy.is_empty();
         let (stand_in, outline) =
             StandIn::open_while_store_opens(&self.place.store, &known, has_attached, keep_awake)?;
         if let Some(file) = &self.outline {
             file.write(outline);
         }
-        self.make_directories_on_use();
+        self.recreate_missing_dirs_on_use();
         Ok(ServedStore::Interim(stand_in))
     }
 
@@ -195,8 +198,8 @@ impl<'a> DaemonStartup<'a> {
             )?);
         }
         let tell = |phase: &str, count| reporter.progress(phase, count);
-        // Write the progress to the lock file too, for the status of the daemon that serves a fallback store meanwhile.
-        let mut note = self.awaits_connection.then(|| ProgressNote::new(&self.place.store));
+        // Write the progress to the lock file too, for the status of the daemon that serves a stand-in store meanwhile.
+        let mut note = self.awaits_connection.then(|| ProgressXattrWriter::new(&self.place.store));
         let mut tell_all = |phase: &str, count| {
             tell(phase, count);
             if let Some(note) = &mut note {
@@ -215,32 +218,32 @@ impl<'a> DaemonStartup<'a> {
             if !self.continues_mount {
                 second_mount::refuse_if_supervisor_claims_store(&self.place)?;
             }
-            let last = self.last_outline();
+            let last = self.previous_store_summary();
             root.inherit_epochs_of_replaced_store(&last.known_removals(), last.baseline())?;
             Removals::open_without_keeper(root, settings, coordinator, &mut tell_all, |store, catch_up| {
                 stall!("start.opened");
-                if stand_in::supervisors_stand_in_dir().is_some() {
+                if stand_in::stand_in_dir_of_supervisor().is_some() {
                     catch_up();
                 }
-                self.take_over_from_stand_in(store)
+                self.take_over_from_stand_in_store(store)
             })
             .inspect(|removals| removals.schedule_drop_of_deleted_tenants())
         })
     }
 
-    /// Takes the FUSE connection, and carries over to the store what programs have made or used in a fallback store.
-    fn take_over_from_stand_in(&mut self, store: &Arc<Store>) -> Result<()> {
+    /// Takes the FUSE connection, and carries over to the store what programs have made or used in a stand-in store.
+    fn take_over_from_stand_in_store(&mut self, store: &Arc<Store>) -> Result<()> {
         self.wait_for_fuse_connection()?;
-        let outline = self.last_outline();
+        let outline = self.previous_store_summary();
         if outline.is_of_another_store(store.root()) {
-            self.make_directories_on_use();
+            self.recreate_missing_dirs_on_use();
         }
-        match self.takeover.as_ref().and_then(|_| stand_in::supervisors_stand_in_dir()) {
+        match self.takeover.as_ref().and_then(|_| stand_in::stand_in_dir_of_supervisor()) {
             Some(dir) => stand_in::carry_contents_over_to_store(store, dir, &outline)?,
-            None => store.stand_in_state().take_over_from_stand_in(None, &outline)?,
+            None => store.stand_in_transfer().take_over_from_stand_in_store(None, &outline)?,
         }
         if self.outline.is_none()
-            && let Err(e) = store.stand_in_state().save_outline(None)
+            && let Err(e) = store.stand_in_transfer().save_directory_summary(None)
         {
             log::debug!("cannot delete the outline of an earlier mount: {e}");
         }
@@ -262,12 +265,12 @@ impl<'a> DaemonStartup<'a> {
     }
 
     /// The summary of the tenants and directories of the store that served last. It is empty if that is not known.
-    pub(super) fn last_outline(&self) -> Arc<Outline> {
+    pub(super) fn previous_store_summary(&self) -> Arc<StoreDirectorySummary> {
         self.outline.as_ref().map(|file| file.read()).unwrap_or_default()
     }
 
     /// Has the mount recreate a missing directory when a program uses the inode that an earlier daemon gave it.
-    fn make_directories_on_use(&mut self) {
+    fn recreate_missing_dirs_on_use(&mut self) {
         let make = |stand_in: &StandInTransfer, parent: NodeId, name: &[u8]| {
             if parent != ROOT
                 && let Err(e) = stand_in.recreate_directory_still_in_use(parent, name)
@@ -285,17 +288,17 @@ impl<'a> DaemonStartup<'a> {
 /// Classifies an outage by its message, which comes from the supervisor or from the check of the drive.
 fn cause_of_outage(why: &str) -> StandInCause {
     match why {
-        _ if why.starts_with(launch::NO_DAEMON_CAUSE_PREFIX) => StandInCause::Daemon,
+        _ if why.starts_with(launch::START_FAILURE_CAUSE_PREFIX) => StandInCause::Daemon,
         _ if why.starts_with(launch::DAMAGED_STORE_CAUSE_PREFIX) => StandInCause::Store,
         _ => StandInCause::Drive,
     }
 }
 
 /// Classifies the error with which the store has failed to open.
-fn classify_open_error(error: &Error) -> StoreObstacle {
+fn classify_open_error(error: &Error) -> StoreUnavailableCause {
     match error.kind() {
-        Kind::Locked => StoreObstacle::Locked,
-        _ if error.is_of_disk() => StoreObstacle::Drive,
-        _ => StoreObstacle::Refused,
+        Kind::Locked => StoreUnavailableCause::Locked,
+        _ if error.is_of_disk() => StoreUnavailableCause::Drive,
+        _ => StoreUnavailableCause::Refused,
     }
 }

@@ -35,7 +35,7 @@ impl MountpointPreparation {
     }
 
     /// Warns of files that the mount hides. With `seal`, `commit` will make the covered directory immutable.
-    pub(super) fn warn_of_hidden_files_and_plan_seal(&mut self, place: &MountPaths, seal: bool) {
+    pub(super) fn inspect_covered_directory(&mut self, place: &MountPaths, seal: bool) {
         let at = place.mountpoint.display();
         let covered = open_dir_under_mount(&place.mountpoint);
         if covered.as_ref().is_ok_and(has_entries) {

@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::progress::Progress;
-use crate::channels::lock_file::StallLimit;
+use crate::channels::lock_file::NoProgressTimeout;
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::printable::shell_word;
 
 /// How long a store may stay locked that is mounted nowhere, if its last daemon reports no progress in closing it.
-const CLOSING_WAIT: Duration = Duration::from_secs(10);
+const STORE_CLOSE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `work`, and repeats it while it finds the store locked but mounted nowhere. `store` must be a canonical path.
 ///
@@ -31,7 +31,7 @@ pub(in crate::cli) fn retry_while_closing_with_progress<T>(
     mut tell: impl FnMut(&str, u64),
     mut work: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let mut limit = StallLimit::new(store, CLOSING_WAIT);
+    let mut limit = NoProgressTimeout::new(store, STORE_CLOSE_STALL_TIMEOUT);
     loop {
         let locked = match work() {
             Err(e) if e.kind() == Kind::Locked => e,

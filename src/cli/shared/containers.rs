@@ -40,7 +40,7 @@ pub(in crate::cli) fn mounts_in_other_namespaces(
     for pid in other_process::pids() {
         let Some(table) = read_mount_table_if_unseen(pid, &mut first_lines) else { continue };
         for mount in table.iter().filter(|mount| mount.is_fencefs() && seen.insert(mount.id)) {
-            let relation = classify_mount(own, place, &table, mount);
+            let relation = relation_to_own_mount(own, place, &table, mount);
             found.push(OtherNamespaceMount { pid, mount: mount.clone(), relation });
         }
     }
@@ -75,7 +75,7 @@ fn read_mount_table_if_unseen(pid: u32, first_lines: &mut HashSet<Vec<u8>>) -> O
 }
 
 /// Classifies `mount`. An unmount propagates to mounts on the same directory whose parent is a peer or slave of ours.
-pub(in crate::cli) fn classify_mount(
+pub(in crate::cli) fn relation_to_own_mount(
     own: &[MountEntry],
     place: &Path,
     table: &[MountEntry],
@@ -153,7 +153,7 @@ mod tests {
         ] {
             let theirs = table(parents, at);
             assert_eq!(
-                classify_mount(&own, Path::new("/mnt/c"), &theirs, theirs.last().unwrap()),
+                relation_to_own_mount(&own, Path::new("/mnt/c"), &theirs, theirs.last().unwrap()),
                 expected,
                 "{parents}"
             );

@@ -10,14 +10,17 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::mountpoint;
-use super::patience::{ANSWER_WAIT, RelayProcess, Task, ask_through_relay, ask_while_store_progresses};
+use super::patience::{
+    DAEMON_ANSWER_TIMEOUT, MountCallHelperProcess, Task, run_task_in_helper_process,
+    run_task_while_store_progresses,
+};
 use crate::cli::{EarlyExit, print, print_to_stderr};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo;
 use crate::printable::shell_word;
 
 pub(in crate::cli) struct ControlClient {
-    relay: RelayProcess,
+    relay: MountCallHelperProcess,
     mountpoint: PathBuf,
     /// How long a reply may take.
     limit: Duration,
@@ -62,7 +65,7 @@ impl ControlClient {
         limit: Duration,
         awaits_store: bool,
     ) -> Result<Self> {
-        let mut relay = RelayProcess::start(Task::Control, [mountpoint])?;
+        let mut relay = MountCallHelperProcess::start(Task::Control, [mountpoint])?;
         relay.awaits_store = awaits_store;
         relay.receive::<()>(limit, mountpoint)?.map_err(|e| explain_file_error(mountpoint, e))?;
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
@@ -82,7 +85,7 @@ impl ControlClient {
     ) -> Result<Reply<T>> {
         self.relay.send_line(line)?;
         match self.relay.receive_while_progressing(limit, &self.mountpoint, advances)? {
-            Ok(reply) => Reply::parse(&reply).inspect(|reply| _ = warn_if_from_stand_in(&reply.object)),
+            Ok(reply) => Reply::parse(&reply).inspect(|reply| _ = warn_if_from_stand_in_store(&reply.object)),
             Err(e) if e.raw_os_error() == Some(0) => {
                 let sentence =
                     format!("the daemon at {} gave no reply to {line:?}", self.mountpoint.display());
@@ -101,7 +104,7 @@ impl ControlClient {
 
 #[cfg(any(test, feature = "fuzzing"))]
 /// (fuzzing) Returns whether `line` parses as a reply, and runs the code that would display it.
-pub(in crate::cli) fn parses(line: &str) -> bool {
+pub(in crate::cli) fn fuzz_parse(line: &str) -> bool {
     Reply::<super::removal::RemovalRequest>::parse(line)
         .is_ok_and(|reply| reply.require_not_refused("do it").is_ok() || !reply.json_line().is_empty())
 }
@@ -171,8 +174,8 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 }
 
-/// Warns on stderr if a reply or a status comes from a fallback store, and returns whether it does.
-pub(in crate::cli) fn warn_if_from_stand_in(sent: &Value) -> bool {
+/// Warns on stderr if a reply or a status comes from a stand-in store, and returns whether it does.
+pub(in crate::cli) fn warn_if_from_stand_in_store(sent: &Value) -> bool {
     static TOLD: Once = Once::new();
     let Some(reason) = sent["stand_in"].as_str() else { return false };
     TOLD.call_once(|| {
@@ -184,11 +187,11 @@ pub(in crate::cli) fn warn_if_from_stand_in(sent: &Value) -> bool {
     true
 }
 
-/// Asks the mount for its status, and warns if a fallback store serves it. Returns whether one does.
-pub(in crate::cli) fn query_and_warn_if_stand_in(mountpoint: &Path) -> bool {
+/// Asks the mount for its status, and warns if a stand-in store serves it. Returns whether one does.
+pub(in crate::cli) fn query_and_warn_if_stand_in_store(mountpoint: &Path) -> bool {
     let status =
-        read_virtual_file_with_hard_timeout(mountpoint, Task::Status).and_then(|text| parse_status(&text));
-    status.is_ok_and(|status| warn_if_from_stand_in(&status))
+        read_virtual_file_fixed_timeout(mountpoint, Task::Status).and_then(|text| parse_status(&text));
+    status.is_ok_and(|status| warn_if_from_stand_in_store(&status))
 }
 
 /// Reads the members of `T` from what a daemon has sent.
@@ -210,12 +213,14 @@ pub(in crate::cli) fn parse_status<T: DeserializeOwned>(text: &str) -> Result<T>
 
 /// The text of a virtual file of the mount.
 pub(in crate::cli) fn read_virtual_file(mountpoint: &Path, file: Task) -> Result<String> {
-    ask_while_store_progresses(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
+    run_task_while_store_progresses(file, mountpoint, DAEMON_ANSWER_TIMEOUT)?
+        .map_err(|e| explain_file_error(mountpoint, e))
 }
 
 /// Like [`read_virtual_file`], but gives up at the time limit even if the daemon is making progress in opening the store.
-pub(in crate::cli) fn read_virtual_file_with_hard_timeout(mountpoint: &Path, file: Task) -> Result<String> {
-    ask_through_relay(file, mountpoint, ANSWER_WAIT)?.map_err(|e| explain_file_error(mountpoint, e))
+pub(in crate::cli) fn read_virtual_file_fixed_timeout(mountpoint: &Path, file: Task) -> Result<String> {
+    run_task_in_helper_process(file, mountpoint, DAEMON_ANSWER_TIMEOUT)?
+        .map_err(|e| explain_file_error(mountpoint, e))
 }
 
 /// Explains why a virtual file of the mount could not be opened or read, and what to do about it.

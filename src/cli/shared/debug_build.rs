@@ -2,7 +2,7 @@
 
 use crate::control::status::Status;
 
-pub(in crate::cli) const DEBUG_BUILD_CURE: &str =
+pub(in crate::cli) const DEBUG_BUILD_ADVICE: &str =
     "run cargo build --release --locked, and use target/release/fencefs";
 
 /// A warning if the daemon or this command is a debug build. They can be different programs.

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags};
 
-use super::patience::command_pid_of_relay;
+use super::patience::command_pid_from_helper_cmdline;
 use crate::os::other_process::pids;
 
 /// The most processes or places that one message names.
-const MAX_NAMED: usize = 8;
+const MAX_NAMES_PER_MESSAGE: usize = 8;
 /// How long the inspection of one process may block, before another thread goes on with the next processes.
 const PER_PROCESS_STUCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long after its start the scan gives up on processes whose inspection blocks.
@@ -42,7 +42,7 @@ pub(in crate::cli) fn processes_using_device(device: (u32, u32)) -> Vec<MountUsi
         let tell = tell.clone();
         std::thread::spawn(move || {
             while let Some(pid) = pids.get(next.fetch_add(1, Ordering::Relaxed)) {
-                if tell.send(holder_of(*pid, device)).is_err() {
+                if tell.send(process_if_using_device(*pid, device)).is_err() {
                     return;
                 }
             }
@@ -76,19 +76,19 @@ pub(in crate::cli) fn describe(holders: &[MountUsingProcess]) -> String {
     )
 }
 
-/// Joins the first [`MAX_NAMED`] names and counts the rest, as in `a, b and 3 more`.
+/// Joins the first [`MAX_NAMES_PER_MESSAGE`] names and counts the rest, as in `a, b and 3 more`.
 pub(in crate::cli) fn join_first_names_and_count_rest(
     names: impl ExactSizeIterator<Item = String>,
 ) -> String {
-    let more = names.len().saturating_sub(MAX_NAMED);
+    let more = names.len().saturating_sub(MAX_NAMES_PER_MESSAGE);
     let rest = if more > 0 { format!(" and {more} more") } else { String::new() };
-    names.take(MAX_NAMED).collect::<Vec<_>>().join(", ") + &rest
+    names.take(MAX_NAMES_PER_MESSAGE).collect::<Vec<_>>().join(", ") + &rest
 }
 
 /// Describes the process, if it uses `device`. For a `fencefs relay` helper, describes the command that started it.
-fn holder_of(pid: u32, device: (u32, u32)) -> Option<MountUsingProcess> {
+fn process_if_using_device(pid: u32, device: (u32, u32)) -> Option<MountUsingProcess> {
     let process = PathBuf::from(format!("/proc/{pid}"));
-    let asker = command_pid_of_relay(&fs::read(process.join("cmdline")).unwrap_or_default());
+    let asker = command_pid_from_helper_cmdline(&fs::read(process.join("cmdline")).unwrap_or_default());
     let is_abandoned_relay = asker.is_some() && asker != crate::os::process::parent(pid);
     // Count every helper whose command has exited: one stuck in an open keeps the mount busy, but has no descriptor yet.
     (is_abandoned_relay || process_uses_device(&process, device)).then(|| {
@@ -101,10 +101,10 @@ fn process_uses_device(process: &Path, device: (u32, u32)) -> bool {
     let mut places: Vec<PathBuf> = ["cwd", "root", "exe"].iter().map(|place| process.join(place)).collect();
     let descriptors = fs::read_dir(process.join("fd")).into_iter().flatten();
     places.extend(descriptors.filter_map(|fd| fd.ok()).map(|fd| fd.path()));
-    places.iter().any(|place| on_device(place, device)) || has_mapping_on_device(process, device)
+    places.iter().any(|place| is_path_on_device(place, device)) || has_mapping_on_device(process, device)
 }
 
-fn on_device(place: &Path, device: (u32, u32)) -> bool {
+fn is_path_on_device(place: &Path, device: (u32, u32)) -> bool {
     let found = rustix::fs::statx(CWD, place, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
     found.is_ok_and(|stat| (stat.stx_dev_major, stat.stx_dev_minor) == device)
 }

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::patience::{ANSWER_WAIT, Task, ask_through_relay};
+use super::patience::{DAEMON_ANSWER_TIMEOUT, Task, run_task_in_helper_process};
 use crate::channels::lock_file::is_store_unlocked;
 use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
@@ -35,13 +35,13 @@ use crate::printable::shell_word;
 use crate::supervision::place::MountPaths;
 
 /// The most dead mounts that are cleared off one directory. It only bounds a loop, since nobody stacks so many.
-const MAX_DEAD_MOUNTS: usize = 64;
+const MAX_STACKED_DEAD_MOUNTS: usize = 64;
 
 /// Checks that `store` can be mounted at `mountpoint`, and resolves both. A dead fencefs mount there will be replaced.
 pub(in crate::cli) fn prepare(store: &Path, mountpoint: &Path) -> Result<MountPaths> {
     let what = format!("cannot mount at {}", mountpoint.display());
     let mountpoint = resolve(mountpoint)?;
-    let replaced = unstack_and_find_dead_connection(&mountpoint)?;
+    let replaced = find_dead_mount_to_replace(&mountpoint)?;
     if replaced.is_none() {
         require_directory(&what, &mountpoint)?;
     }
@@ -179,7 +179,7 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
     if mountinfo::read_topmost_at(mountpoint)?.is_none() {
         return Ok(false);
     }
-    match ask_through_relay::<()>(Task::Look, mountpoint, ANSWER_WAIT) {
+    match run_task_in_helper_process::<()>(Task::Look, mountpoint, DAEMON_ANSWER_TIMEOUT) {
         Err(e) if e.kind() == Kind::NoAnswer && abort_connection_if_store_unlocked(mountpoint)? => Ok(true),
         answer => {
             Ok(answer?.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))))
@@ -201,9 +201,9 @@ fn abort_connection_if_store_unlocked(mountpoint: &Path) -> Result<bool> {
 
 /// The connection number of the dead fencefs mount at `mountpoint`, if there is one. Of a stack of dead mounts, all but the
 /// lowest are detached. A dead mount of another type is refused.
-fn unstack_and_find_dead_connection(mountpoint: &Path) -> Result<Option<u32>> {
+fn find_dead_mount_to_replace(mountpoint: &Path) -> Result<Option<u32>> {
     let busy = |why: &str| Error::new(Kind::Busy, format!("cannot mount at {}: {why}", mountpoint.display()));
-    for _ in 0..MAX_DEAD_MOUNTS {
+    for _ in 0..MAX_STACKED_DEAD_MOUNTS {
         if !is_dead(mountpoint)? {
             return Ok(None);
         }

@@ -63,8 +63,8 @@ impl LogLineQueue {
     }
 }
 
-/// Returns the log's writer, which writes to `file` or else to stderr. From now on [`of_stderr`] returns a writer too.
-pub(in crate::cli) fn open(file: Option<File>) -> &'static NonBlockingLogWriter {
+/// Returns the log's writer, which writes to `file` or else to stderr. From now on [`stderr_log_writer`] returns a writer too.
+pub(in crate::cli) fn open_log_writer(file: Option<File>) -> &'static NonBlockingLogWriter {
     let stderr = STDERR.get_or_init(NonBlockingLogWriter::default);
     if file.is_some() {
         LOG_FILE.get_or_init(|| NonBlockingLogWriter { file, ..NonBlockingLogWriter::default() })
@@ -74,7 +74,7 @@ pub(in crate::cli) fn open(file: Option<File>) -> &'static NonBlockingLogWriter 
 }
 
 /// The queued writer for stderr, if this process has started a log. A plain command writes to stderr directly instead.
-pub(in crate::cli) fn of_stderr() -> Option<&'static NonBlockingLogWriter> {
+pub(in crate::cli) fn stderr_log_writer() -> Option<&'static NonBlockingLogWriter> {
     STDERR.get()
 }
 

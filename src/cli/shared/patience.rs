@@ -21,13 +21,13 @@ use crate::os::other_process::OWN_PROGRAM;
 use crate::printable::shell_word;
 
 /// How long the daemon may take to answer, for commands that have no limit of their own.
-pub(in crate::cli) const ANSWER_WAIT: Duration = Duration::from_secs(10);
+pub(in crate::cli) const DAEMON_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a command that waits for long work looks whether that advances.
-const PROGRESS_POLL: Duration = Duration::from_millis(250);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the helper process gets to exit, and so to release the mount, once its command has closed its stdin.
-const RELAY_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const HELPER_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const SCAN_OR_HAND_OVER_TEXT: &str = "the store's scan or hand-over";
 
 /// What the `fencefs relay` helper process does on a command's behalf.
@@ -64,10 +64,10 @@ pub(in crate::cli) enum Task {
 }
 
 /// The helper process's answer. The outer error means that none came. The inner one is that of the helper's system call.
-type RelayAnswer<T> = Result<io::Result<T>>;
+type HelperProcessAnswer<T> = Result<io::Result<T>>;
 
 /// A command's handle on its `fencefs relay` helper process, which makes the calls on the mount that may hang.
-pub(in crate::cli) struct RelayProcess {
+pub(in crate::cli) struct MountCallHelperProcess {
     process: Child,
     words: Receiver<String>,
     /// An answer did not come in time. It may still come, and would then be mistaken for the answer to the next request.
@@ -79,7 +79,7 @@ pub(in crate::cli) struct RelayProcess {
 /// Follows the progress in opening or closing a mount's store, through a second helper process, as the disk may hang.
 #[derive(Default)]
 struct StoreOpenCloseWatcher {
-    relay: Option<RelayProcess>,
+    relay: Option<MountCallHelperProcess>,
     /// The phase and the count, if the work has been seen to advance and has not ended.
     last: Option<(String, u64)>,
     progress_line: Option<Progress>,
@@ -89,7 +89,7 @@ impl StoreOpenCloseWatcher {
     /// Whether the work has advanced since the last call.
     fn poll_has_advanced(&mut self, place: &Path) -> bool {
         if self.relay.is_none() {
-            self.relay = RelayProcess::start(Task::Progress, [place]).ok();
+            self.relay = MountCallHelperProcess::start(Task::Progress, [place]).ok();
         }
         let Some(relay) = &mut self.relay else { return false };
         let Some(word) = relay.send_line("").ok().and_then(|()| relay.words.try_iter().last()) else {
@@ -107,7 +107,7 @@ impl StoreOpenCloseWatcher {
     }
 
     /// The error for a wait that has timed out while the store was being opened or closed. `None` if no such work was seen.
-    fn timeout_error_if_work_seen(&self, limit: Duration, place: &Path) -> Option<Error> {
+    fn timeout_error_with_progress(&self, limit: Duration, place: &Path) -> Option<Error> {
         let (phase, count) = self.last.as_ref()?;
         let sentence = format!(
             "{}: the daemon did not answer within {limit:?}, because it is in {SCAN_OR_HAND_OVER_TEXT} \
@@ -123,11 +123,11 @@ pub(in crate::cli) fn is_store_open_or_close_timeout(error: &Error) -> bool {
     error.to_string().contains(SCAN_OR_HAND_OVER_TEXT)
 }
 
-impl Drop for RelayProcess {
+impl Drop for MountCallHelperProcess {
     /// Waits for the helper process to exit, so that it does not keep the mount busy if the next command unmounts.
     fn drop(&mut self) {
         drop(self.process.stdin.take());
-        let until = Instant::now() + RELAY_EXIT_TIMEOUT;
+        let until = Instant::now() + HELPER_EXIT_TIMEOUT;
         while !self.has_overdue_answer
             && matches!(self.process.try_wait(), Ok(None))
             && Instant::now() < until
@@ -137,7 +137,7 @@ impl Drop for RelayProcess {
     }
 }
 
-impl RelayProcess {
+impl MountCallHelperProcess {
     pub(in crate::cli) fn start(
         task: Task,
         paths: impl IntoIterator<Item = impl AsRef<OsStr>>,
@@ -157,7 +157,7 @@ impl RelayProcess {
         let said = BufReader::new(process.stdout.take().expect("stdout is piped"));
         let listen = move || said.lines().map_while(|line| line.ok()).try_for_each(|line| sender.send(line));
         std::thread::Builder::new().spawn(listen).map_err(failed)?;
-        Ok(RelayProcess { process, words, has_overdue_answer: false, awaits_store: true })
+        Ok(MountCallHelperProcess { process, words, has_overdue_answer: false, awaits_store: true })
     }
 
     /// Whether the helper process still waits for the daemon's answer to an earlier request that has timed out.
@@ -182,29 +182,29 @@ impl RelayProcess {
         &mut self,
         limit: Duration,
         place: &Path,
-    ) -> RelayAnswer<T> {
+    ) -> HelperProcessAnswer<T> {
         let said = self.receive_while_progressing(limit, place, &mut || false)?;
         Ok(said.and_then(|said| Ok(serde_json::from_str(&said)?)))
     }
 
-    /// Like [`RelayProcess::receive`], but the reply stays text, and the limit begins again whenever `advances` returns true.
+    /// Like [`MountCallHelperProcess::receive`], but the reply stays text, and the limit begins again whenever `advances` returns true.
     pub(in crate::cli) fn receive_while_progressing(
         &mut self,
         limit: Duration,
         place: &Path,
         advances: &mut dyn FnMut() -> bool,
-    ) -> RelayAnswer<String> {
+    ) -> HelperProcessAnswer<String> {
         let mut since = Instant::now();
         let mut work = StoreOpenCloseWatcher::default();
         let word = loop {
             let left = limit.saturating_sub(since.elapsed());
-            match self.words.recv_timeout(left.min(PROGRESS_POLL)) {
+            match self.words.recv_timeout(left.min(PROGRESS_POLL_INTERVAL)) {
                 Ok(word) => break word,
                 Err(RecvTimeoutError::Disconnected) => break "failed 0".to_owned(),
                 Err(RecvTimeoutError::Timeout) if left.is_zero() => {
                     self.has_overdue_answer = true;
                     return Err(work
-                        .timeout_error_if_work_seen(limit, place)
+                        .timeout_error_with_progress(limit, place)
                         .unwrap_or_else(|| no_answer_error(limit, place)));
                 }
                 Err(RecvTimeoutError::Timeout) if work.poll_has_advanced(place) && self.awaits_store => {
@@ -227,27 +227,27 @@ impl RelayProcess {
 ///
 /// # Errors
 /// [`Kind::NoAnswer`] after `limit`. An error of the helper's own system call is returned as the inner result.
-pub(in crate::cli) fn ask_through_relay<T: DeserializeOwned>(
+pub(in crate::cli) fn run_task_in_helper_process<T: DeserializeOwned>(
     task: Task,
     place: &Path,
     limit: Duration,
-) -> RelayAnswer<T> {
-    let mut relay = RelayProcess::start(task, [place])?;
+) -> HelperProcessAnswer<T> {
+    let mut relay = MountCallHelperProcess::start(task, [place])?;
     relay.awaits_store = false;
     relay.receive(limit, place)
 }
 
 /// Has a helper process do `task` on `place`, and keeps waiting while the opening or closing of the store advances.
-pub(in crate::cli) fn ask_while_store_progresses<T: DeserializeOwned>(
+pub(in crate::cli) fn run_task_while_store_progresses<T: DeserializeOwned>(
     task: Task,
     place: &Path,
     limit: Duration,
-) -> RelayAnswer<T> {
-    RelayProcess::start(task, [place])?.receive(limit, place)
+) -> HelperProcessAnswer<T> {
+    MountCallHelperProcess::start(task, [place])?.receive(limit, place)
 }
 
 /// If `cmdline` is that of a `fencefs relay` helper, returns the pid of the command that started it, which may be gone.
-pub(super) fn command_pid_of_relay(cmdline: &[u8]) -> Option<u32> {
+pub(super) fn command_pid_from_helper_cmdline(cmdline: &[u8]) -> Option<u32> {
     let pid = cmdline.strip_prefix(b"fencefs\0relay\0")?.split(|b| *b == 0).next()?;
     std::str::from_utf8(pid).ok()?.parse().ok()
 }
@@ -271,9 +271,9 @@ mod tests {
 
     #[test]
     fn a_relay_names_its_command() {
-        assert_eq!(command_pid_of_relay(b"fencefs\0relay\x00812\0status\0--\0/m\0"), Some(812));
-        assert_eq!(command_pid_of_relay(b"fencefs\0status\0/m\0"), None);
-        assert_eq!(command_pid_of_relay(b""), None);
+        assert_eq!(command_pid_from_helper_cmdline(b"fencefs\0relay\x00812\0status\0--\0/m\0"), Some(812));
+        assert_eq!(command_pid_from_helper_cmdline(b"fencefs\0status\0/m\0"), None);
+        assert_eq!(command_pid_from_helper_cmdline(b""), None);
     }
 
     #[test]

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::patience::{ANSWER_WAIT, Task, ask_while_store_progresses};
+use super::patience::{DAEMON_ANSWER_TIMEOUT, Task, run_task_while_store_progresses};
 use super::table::{count_with_noun, format_time_ago};
 use crate::os::mountinfo;
 use crate::printable::{one_line, shell_word};
 
 /// The most stores that are listed by name for one request. Any further ones are only counted.
-pub(in crate::cli) const MAX_NAMED_STORES: usize = 8;
+pub(in crate::cli) const MAX_STORES_PER_MESSAGE: usize = 8;
 
 /// A line of `.fencefs/requests`, or a reply about a request.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -67,17 +67,17 @@ impl RemovalRequest {
     /// What the removal has left in quarantines, a line for each store.
     pub(in crate::cli) fn quarantine_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for Quarantined { host, files, path } in self.quarantined.iter().take(MAX_NAMED_STORES) {
+        for Quarantined { host, files, path } in self.quarantined.iter().take(MAX_STORES_PER_MESSAGE) {
             let host = host.as_ref().map_or(String::new(), |host| format!(" on host {host}"));
             lines.push(one_line(&format!(
                 "left in the quarantine{host}: {} that may hold values; check and delete {path} in the store",
                 count_with_noun(*files, "file")
             )));
         }
-        if self.quarantined.len() > MAX_NAMED_STORES {
+        if self.quarantined.len() > MAX_STORES_PER_MESSAGE {
             lines.push(format!(
                 "and on {} more hosts, which --json lists",
-                self.quarantined.len() - MAX_NAMED_STORES
+                self.quarantined.len() - MAX_STORES_PER_MESSAGE
             ));
         }
         lines
@@ -87,11 +87,11 @@ impl RemovalRequest {
     pub(in crate::cli) fn awaited_host_lines(&self, now_ms: u64) -> Vec<String> {
         let stores = self.awaited_fleet_stores();
         let mut lines = Vec::new();
-        for store in stores.iter().take(MAX_NAMED_STORES) {
-            lines.push(format!("waits for {}", store.described(now_ms)));
+        for store in stores.iter().take(MAX_STORES_PER_MESSAGE) {
+            lines.push(format!("waits for {}", store.describe_with_host_and_contact(now_ms)));
         }
-        if stores.len() > MAX_NAMED_STORES {
-            lines.push(format!("and for {} more", stores.len() - MAX_NAMED_STORES));
+        if stores.len() > MAX_STORES_PER_MESSAGE {
+            lines.push(format!("and for {} more", stores.len() - MAX_STORES_PER_MESSAGE));
         }
         lines
     }
@@ -101,7 +101,7 @@ impl RemovalRequest {
         &self,
         root: &LazyCell<String, impl FnOnce() -> String>,
     ) -> Vec<String> {
-        let named = self.awaited_fleet_stores().into_iter().take(MAX_NAMED_STORES);
+        let named = self.awaited_fleet_stores().into_iter().take(MAX_STORES_PER_MESSAGE);
         named.filter(|store| store.is_absent()).map(|store| store.advice_for_absence(root)).collect()
     }
 
@@ -115,11 +115,14 @@ impl RemovalRequest {
 /// The root of the mount that holds `place`, as a word of a `forget` command. A tenant's directory refuses that
 /// command, so a container that has only such a directory gets a placeholder.
 pub(in crate::cli) fn mount_root_for_forget_advice(place: &Path) -> String {
-    find_root(place).map_or_else(|| "MOUNTPOINT".to_owned(), |root| shell_word(&root).to_string())
+    find_whole_store_mountpoint(place)
+        .map_or_else(|| "MOUNTPOINT".to_owned(), |root| shell_word(&root).to_string())
 }
 
-fn find_root(place: &Path) -> Option<PathBuf> {
-    let resolved = ask_while_store_progresses::<OsString>(Task::Resolve, place, ANSWER_WAIT).ok()?.ok()?;
+fn find_whole_store_mountpoint(place: &Path) -> Option<PathBuf> {
+    let resolved = run_task_while_store_progresses::<OsString>(Task::Resolve, place, DAEMON_ANSWER_TIMEOUT)
+        .ok()?
+        .ok()?;
     let mounts = mountinfo::read().ok()?;
     let own = mountinfo::containing(&mounts, Path::new(&resolved))?;
     let mut candidates = [own].into_iter().chain(&mounts);
@@ -138,7 +141,7 @@ impl Storage {
     }
 
     /// The store's identity, its host and its last contact.
-    pub(in crate::cli) fn described(&self, now_ms: u64) -> String {
+    pub(in crate::cli) fn describe_with_host_and_contact(&self, now_ms: u64) -> String {
         format!(
             "{}, host {}: {}",
             one_line(&self.storage),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::cli::print_to_stderr;
 use crate::config::format_size;
-use crate::format::checkpoint::{REMOVED_TENANT_SHARD_COUNT, Reader};
+use crate::format::checkpoint::{Reader, SHARD_COUNT_MEANING_REMOVED};
 use crate::format::layout;
 use crate::os::Dir;
 
@@ -37,16 +37,16 @@ pub(in crate::cli) fn warn_of_large_eviction(used_bytes: u64, quota_bytes: u64) 
 /// only a clean stop records. In every case the daemon logs a warning when it begins to evict.
 pub(in crate::cli) fn warn_before_mount(store: &Path, quota_bytes: u64) {
     if std::io::stderr().is_terminal()
-        && let Some(used_bytes) = bytes_at_last_stop(store)
+        && let Some(used_bytes) = used_bytes_at_last_clean_stop(store)
     {
         warn_of_large_eviction(used_bytes, quota_bytes);
     }
 }
 
-fn bytes_at_last_stop(store: &Path) -> Option<u64> {
+fn used_bytes_at_last_clean_stop(store: &Path) -> Option<u64> {
     let file = Dir::open_root(store).ok()?.open_file(layout::CHECKPOINT, false).ok()??;
     let tenants = Reader::new(file).ok()?.preface.tenants;
-    let kept = tenants.iter().filter(|tenant| tenant.shards != REMOVED_TENANT_SHARD_COUNT);
+    let kept = tenants.iter().filter(|tenant| tenant.shards != SHARD_COUNT_MEANING_REMOVED);
     Some(kept.map(|tenant| tenant.bytes).fold(0, u64::saturating_add))
 }
 

@@ -59,7 +59,7 @@ pub(in crate::cli) fn hit_percent(hits: u64, other_uses: u64) -> Option<u128> {
 }
 
 /// A tenant's hits as a share of its hits and puts, such as `75 %`. `None` if it has had neither.
-pub(in crate::cli) fn served_percent(status: &Status, tenant: &str) -> Option<String> {
+pub(in crate::cli) fn format_tenant_hit_percent(status: &Status, tenant: &str) -> Option<String> {
     let served = status.served.as_ref()?.tenants.get(tenant)?;
     hit_percent(served.hits, served.puts).map(|percent| format!("{percent} %"))
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::config::{Declaration, TenantsFile, format_size};
+use crate::config::{TenantDeclaration, TenantsFile, format_size};
 use crate::store::tenants::declared::TenantSettings;
 
 /// The stored settings of each tenant of the file, in its order. A tenant that does not exist has `None`.
@@ -14,8 +14,8 @@ pub(in crate::cli) fn stored_settings(file: &TenantsFile, store: &Path) -> Vec<O
 }
 
 /// The settings that applying a declaration would give a tenant, if they differ from the `stored` ones.
-pub(in crate::cli) fn pending_settings(
-    declared: &Declaration,
+pub(in crate::cli) fn declared_settings_if_different(
+    declared: &TenantDeclaration,
     stored: Option<TenantSettings>,
 ) -> Option<TenantSettings> {
     Some(stored.unwrap_or_default().overridden_by(&declared.settings))

@@ -33,7 +33,7 @@ const KNOWN_SETTING_NAMES: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS
 /// Prefixes of variables that the daemon or its libraries read.
 const KNOWN_VARIABLE_PREFIXES: [&str; 9] =
     ["FENCEFS_", "RUST_", "MALLOC_", "GLIBC_", "LD_", "LC_", "LANG", "TZ", "PATH"];
-const MAX_BYTES: u64 = 1 << 20;
+const MAX_CONF_FILE_BYTES: u64 = 1 << 20;
 
 /// A part of the unit's file that systemd reads differently from what its author seems to mean.
 #[derive(Debug)]
@@ -71,12 +71,15 @@ pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<ConfigMistake>
     let lacks_path = words.iter().any(String::is_empty);
     let example = "see /usr/share/doc/fencefs/examples/example.conf";
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(file).and_then(|file| file.take(MAX_BYTES + 1).read_to_end(&mut bytes));
+    let read =
+        std::fs::File::open(file).and_then(|file| file.take(MAX_CONF_FILE_BYTES + 1).read_to_end(&mut bytes));
     let mut found = match read {
         Err(e) => vec![mistake(lacks_path, format!("cannot read it: {e}"), example)],
-        Ok(length) if length as u64 > MAX_BYTES => vec![mistake(true, "it is larger than 1 MiB", example)],
+        Ok(length) if length as u64 > MAX_CONF_FILE_BYTES => {
+            vec![mistake(true, "it is larger than 1 MiB", example)]
+        }
         Ok(_) if bytes.contains(&0) => vec![mistake(true, "it is UTF-16, or not text", "save it as UTF-8")],
-        Ok(_) => check_text(&String::from_utf8_lossy(&bytes), words),
+        Ok(_) => find_mistakes_in_text(&String::from_utf8_lossy(&bytes), words),
     };
     if lacks_path && !found.iter().any(|found| found.is_fatal) {
         found.push(mistake(true, "it must set STORE and MOUNTPOINT", example));
@@ -87,8 +90,8 @@ pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<ConfigMistake>
     found
 }
 
-fn check_text(text: &str, words: &[String]) -> Vec<ConfigMistake> {
-    let entries = entries(text);
+fn find_mistakes_in_text(text: &str, words: &[String]) -> Vec<ConfigMistake> {
+    let entries = parse_conf_lines(text);
     let last_entries =
         KNOWN_SETTING_NAMES.map(|name| entries.iter().rfind(|e| e.name == name && e.value.is_some()));
     let in_force: Vec<&ConfLine> = last_entries.into_iter().flatten().collect();
@@ -207,7 +210,7 @@ struct ConfValue {
     is_unclosed: bool,
 }
 
-fn entries(text: &str) -> Vec<ConfLine> {
+fn parse_conf_lines(text: &str) -> Vec<ConfLine> {
     let mut entries = Vec::new();
     let mut rest = text;
     let mut line = 1;
@@ -297,7 +300,7 @@ mod tests {
             "OPTIONS=\"--size 1G\n  --evict lru\"\n",
             "SIZE=7G",
         ] {
-            let found = check_text(text, &["--size=7G".into()]);
+            let found = find_mistakes_in_text(text, &["--size=7G".into()]);
             assert!(found.is_empty(), "{text:?}: {found:?}");
         }
     }
@@ -327,7 +330,7 @@ mod tests {
             ("OPTIONS=a\nOPTIONS=b", false, "line 1: line 2 replaces"),
             ("# old \\\nDRIVE=/d", false, "backslash"),
         ] {
-            let found = check_text(text, &[]);
+            let found = find_mistakes_in_text(text, &[]);
             let is_right = matches!(&found[..], [m] if m.is_fatal == is_fatal && m.message.contains(message));
             assert!(is_right, "{text:?}: {found:?}");
         }

@@ -20,11 +20,11 @@ use serde_json::Value;
 
 use super::shared::control_client::{self, ControlClient, deserialize_reply, parse_status};
 use super::shared::daemon_progress::DaemonProgress;
-use super::shared::patience::{ANSWER_WAIT, Task};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, Task};
 use super::shared::removal::{Applied, Storage};
 use super::shared::table::{
-    align_columns, count_with_noun, format_time_ago, hit_percent, now_ms, or_dash, printable_line,
-    served_percent,
+    align_columns, count_with_noun, format_tenant_hit_percent, format_time_ago, hit_percent, now_ms, or_dash,
+    printable_line,
 };
 use super::{EarlyExit, print};
 use crate::config::{TenantEviction, format_size};
@@ -94,7 +94,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), EarlyExit> {
     }
     if args.sizing {
         let status = control_client::status(&args.mountpoint)?;
-        control_client::warn_if_from_stand_in(&status);
+        control_client::warn_if_from_stand_in_store(&status);
         return Ok(print(sizing::render(&status, args.json)?)?);
     }
     if args.watch && !args.json && watch::terminal_supports_live_view() {
@@ -124,7 +124,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), EarlyExit> {
 
 /// Asks for a check of the whole store.
 fn request_store_check(args: &StatusArgs) -> Result<(), EarlyExit> {
-    let mut control = ControlClient::open(&args.mountpoint, ANSWER_WAIT)?;
+    let mut control = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?;
     let mut progress = DaemonProgress::new(&args.mountpoint, &[LongStepKind::Checking], None);
     let reply = control.ask_while_progressing::<Checked>("check", CHECK_STALL_TIMEOUT, &mut || {
         progress.poll_has_advanced()
@@ -363,7 +363,7 @@ fn traffic_table(status: &Status) -> String {
             format_size(t.evicted_bytes),
             format_size(t.evicted_unread_bytes),
             or_dash(t.eviction_age_seconds.map(|age| format_time_ago(0, age.mean.saturating_mul(1000)))),
-            or_dash(served_percent(status, &t.name)),
+            or_dash(format_tenant_hit_percent(status, &t.name)),
         ]
     }));
     align_columns(&rows, 1..9)

@@ -11,7 +11,7 @@ use crate::store::sizing::Estimates;
 
 const LEGEND: &str =
     "\nHits as a share of hits and puts, if the store's quota and the tenants' were all multiplied.\n";
-const NOT_FILLED_FOOTNOTE: &str =
+const NO_EVICTION_YET_FOOTNOTE: &str =
     "* A cache of this size would have evicted none of these keys yet, so the figure may still rise.\n";
 
 /// The member `sizing` of a status, as JSON or as a table.
@@ -34,7 +34,7 @@ pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
         out += &format!("{name:width$}  {}\n", figures.trim_end());
     }
     let has_mark = out.contains("%*");
-    Ok(out + LEGEND + if has_mark { NOT_FILLED_FOOTNOTE } else { "" })
+    Ok(out + LEGEND + if has_mark { NO_EVICTION_YET_FOOTNOTE } else { "" })
 }
 
 /// Formats a quota, its hit ratio and the estimates for other quotas as a row. `None` while there is too little traffic.
@@ -62,7 +62,7 @@ mod tests {
                      (all)         1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      busy          1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      default  too little traffic to tell\n";
-        assert_eq!(render(&status, false).unwrap(), [table, LEGEND, NOT_FILLED_FOOTNOTE].concat());
+        assert_eq!(render(&status, false).unwrap(), [table, LEGEND, NO_EVICTION_YET_FOOTNOTE].concat());
         assert_eq!(render(&status, true).unwrap(), format!("{sizing}\n"));
         assert!(render(&json!({}), false).unwrap_err().to_string().contains("too old"));
     }

@@ -15,7 +15,7 @@ use signal_hook::consts::{SIGINT, SIGWINCH};
 use crate::channels::signals;
 use crate::cli::print_unescaped;
 use crate::cli::shared::control_client;
-use crate::cli::shared::table::{count_with_noun, or_dash, printable_line, served_percent};
+use crate::cli::shared::table::{count_with_noun, format_tenant_hit_percent, or_dash, printable_line};
 use crate::config::format_size;
 use crate::control::status::{Status, TenantEntry};
 use crate::error::{Error, Result};
@@ -25,11 +25,11 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The columns and rows that are assumed if the terminal does not report its size.
 const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// The width of the longest label that is not a tenant's name.
-const LABEL_COLUMNS: usize = 9;
+const MIN_LABEL_COLUMNS: usize = 9;
 /// The columns that a bar leaves for the text beside it, if the terminal is wide enough.
-const TEXT_COLUMNS: usize = 54;
-const LEAST_TEXT_COLUMNS: usize = 30;
-const LEAST_BAR_COLUMNS: usize = 10;
+const PREFERRED_TEXT_COLUMNS: usize = 54;
+const MIN_TEXT_COLUMNS: usize = 30;
+const MIN_BAR_COLUMNS: usize = 10;
 
 /// The escape sequence that switches to the alternate screen and hides the cursor. [`LEAVE_ALTERNATE_SCREEN`] undoes both.
 const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
@@ -207,10 +207,11 @@ struct ColumnLayout {
 impl ColumnLayout {
     fn new(status: &Status, columns: usize, style: TerminalStyle) -> Self {
         let longest = status.tenants.iter().map(|tenant| tenant.name.len()).max().unwrap_or(0);
-        let label_columns = longest.min(columns / 3).max(LABEL_COLUMNS);
+        let label_columns = longest.min(columns / 3).max(MIN_LABEL_COLUMNS);
         let rest = columns.saturating_sub(label_columns + 4);
-        let has_bars = rest >= LEAST_BAR_COLUMNS + LEAST_TEXT_COLUMNS;
-        let bar_columns = if has_bars { rest.saturating_sub(TEXT_COLUMNS).max(LEAST_BAR_COLUMNS) } else { 0 };
+        let has_bars = rest >= MIN_BAR_COLUMNS + MIN_TEXT_COLUMNS;
+        let bar_columns =
+            if has_bars { rest.saturating_sub(PREFERRED_TEXT_COLUMNS).max(MIN_BAR_COLUMNS) } else { 0 };
         ColumnLayout { style, columns, label_columns, bar_columns }
     }
 
@@ -330,7 +331,8 @@ fn render_tenant_bars(status: &Status, rows: usize, layout: ColumnLayout) -> Vec
             state => format!("  {}", layout.style.paint(31, state)),
         };
         let of = t.quota_bytes.map_or_else(|| format_size(t.bytes), |own| usage_text(t.bytes, own));
-        let served = served_percent(status, &t.name).map_or(String::new(), |it| format!(", {it} served"));
+        let served =
+            format_tenant_hit_percent(status, &t.name).map_or(String::new(), |it| format!(", {it} served"));
         let text = format!("{of}, {}{served}{state}", count_with_noun(t.keys, "key"));
         layout.row(&one_line(&t.name), Some((share(t.bytes, quota), false)), &text)
     };

@@ -6,8 +6,8 @@ use std::process::Command;
 use super::{QUERY, REMOVE_ALL, RemovalArgument};
 use crate::control::find_ioctl::{FIND, FindBatch};
 use crate::control::link_ioctl::{LINK, LinkBatch, TmpfileLink};
-use crate::control::load_ioctls::{self, BORROW, CONNECT, LOOK_UP};
-use crate::control::retain_ioctl::{RETAIN, RetainBatch};
+use crate::control::load_ioctls::{self, BORROW_DESCRIPTORS, CONNECT_FD_CHANNEL, LOOK_UP};
+use crate::control::retain_ioctl::{EvictionProtectionBatch, RETAIN};
 use crate::key::{Epoch, Tenant};
 use crate::ledger::RequestState;
 use crate::scope::{Generation, Mode, Scope};
@@ -38,8 +38,8 @@ fn the_numbers_are_the_daemons() {
         ("FENCEFS_IOC_LINK", LINK),
         ("FENCEFS_IOC_FIND", FIND),
         ("FENCEFS_IOC_LOOK_UP", LOOK_UP),
-        ("FENCEFS_IOC_CONNECT", CONNECT),
-        ("FENCEFS_IOC_BORROW", BORROW),
+        ("FENCEFS_IOC_CONNECT", CONNECT_FD_CHANNEL),
+        ("FENCEFS_IOC_BORROW", BORROW_DESCRIPTORS),
         ("FENCEFS_IOC_RETAIN", RETAIN),
         ("FENCEFS_STATE_PENDING", RequestState::Pending as u32),
         ("FENCEFS_STATE_REMOVING", RequestState::Removing as u32),
@@ -88,7 +88,7 @@ fn the_batches_have_the_daemons_layouts() {
     assert_eq!(load_ioctls::parse(&structure("find", ".has_ttl = 77")).unwrap().1, 77);
 
     let bytes = structure("retain", &format!(r#"{both}, .seconds = 60, .keys = "a\0b""#));
-    let batch = RetainBatch::parse(&bytes).unwrap();
-    assert_eq!(batch, RetainBatch { seconds: 60, keys });
+    let batch = EvictionProtectionBatch::parse(&bytes).unwrap();
+    assert_eq!(batch, EvictionProtectionBatch { seconds: 60, keys });
     assert!(bytes.starts_with(&batch.encode_reply([5, 0].into_iter())));
 }

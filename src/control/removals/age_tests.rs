@@ -14,7 +14,7 @@ use crate::key::Tenant;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::tests::rows_by_table;
 use crate::scope::{Mode, Scope};
-use crate::store::Outline;
+use crate::store::StoreDirectorySummary;
 
 const KEPT: usize = limits::KEPT_DELETED_TENANTS;
 
@@ -52,13 +52,16 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
         }));
         let mut sizes = rows_by_table(host.store.storage());
         sizes.insert("(agent)".to_owned(), agent.get().unwrap());
-        let outline =
-            host.store.stand_in_state().build_directory_outline(&Outline::default(), true).to_json();
+        let outline = host
+            .store
+            .stand_in_transfer()
+            .build_directory_summary(&StoreDirectorySummary::default(), true)
+            .to_json();
         sizes.insert("(outline)".to_owned(), outline.iter().filter(|byte| **byte == b':').count());
         sizes
     };
     let mut sizes = Vec::from_iter(hosts.iter().map(of_host));
-    sizes.extend(hosts[0].fleet.iter().map(|fleet| fleet.keys_by_kind()));
+    sizes.extend(hosts[0].fleet.iter().map(|fleet| fleet.count_keys_by_kind()));
     sizes
 }
 

@@ -12,7 +12,7 @@ use crate::key::{RecordKind, Tenant};
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Applied, Baseline, EtcdLedger, Ledger, Pending};
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{NodeId, Outline, Owner, ROOT, Store, StoreRoot};
+use crate::store::{NodeId, Owner, ROOT, Store, StoreDirectorySummary, StoreRoot};
 
 const NAME: &str = "returns";
 
@@ -153,7 +153,9 @@ fn a_bump_does_not_cancel_a_removal_that_a_snapshot_has_missed() {
     let ledger = EtcdLedger::new(&settings).unwrap();
     let root = StoreRoot::lock(&snapshot).unwrap();
     let mut standing = ledger.standing(root.storage().identity()).unwrap();
-    root.storage().sync_requests_and_baseline(&ledger, &mut standing, || root.tenants_on_disk()).unwrap();
+    root.storage()
+        .adopt_requests_and_lowest_epochs(&ledger, &mut standing, || root.tenants_on_disk())
+        .unwrap();
     drop(root);
     ledger.restore_for_a_test(&backup);
     bump_at(&settings).unwrap();
@@ -183,26 +185,26 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     let dir = tempfile::tempdir().unwrap();
     let [path, other] = ["store", "stand-in"].map(|name| dir.path().join(name));
     let [host, interim] = [&path, &other].map(|path| open(path, &Coordinator::Local));
-    host.store.storage().raise_baseline(&baseline(40)).unwrap();
+    host.store.storage().raise_epoch_baseline(&baseline(40)).unwrap();
     put(&host.store, make_tenant(&host.store));
     let stand_in = &interim.store;
     stand_in
-        .stand_in_state()
+        .stand_in_transfer()
         .become_stand_in_for_opening_store(&path, &StoreRoot::removals_of(&path).unwrap(), false)
         .unwrap();
     stand_in
-        .stand_in_state()
-        .create_tenants_from_outline(
-            &host.store.stand_in_state().build_directory_outline(&Outline::default(), true),
+        .stand_in_transfer()
+        .create_tenants_from_summary(
+            &host.store.stand_in_transfer().build_directory_summary(&StoreDirectorySummary::default(), true),
             true,
         )
         .unwrap();
     let top = stand_in.child(ROOT, NAME.as_bytes()).unwrap();
-    stand_in.stand_in_state().note_unlink_of_real_store_name(top, b"key").unwrap();
+    stand_in.stand_in_transfer().note_unlink_of_real_store_name(top, b"key").unwrap();
     put(stand_in, top);
     host.store
-        .stand_in_state()
-        .take_over_from_stand_in(Some(stand_in.stand_in_state()), &Outline::default())
+        .stand_in_transfer()
+        .take_over_from_stand_in_store(Some(stand_in.stand_in_transfer()), &StoreDirectorySummary::default())
         .unwrap();
     assert!(has_value(&host.store));
     [host, interim].into_iter().for_each(close);
@@ -215,11 +217,14 @@ fn a_stand_in_clears_a_tenant_only_for_a_baseline_above_what_it_has_heard() {
     put(&host.store, make_tenant(&host.store));
     for (generation, stays) in [(64, true), (65, false)] {
         host.store
-            .stand_in_state()
+            .stand_in_transfer()
             .apply_unseen_removals(&Applied::default(), &baseline(generation), Generation(64))
             .unwrap();
         assert_eq!(has_value(&host.store), stays);
-        assert_eq!(host.store.tree().shown_epoch(&host.store.home(&tenant()).unwrap()).0, generation);
+        assert_eq!(
+            host.store.tree().epoch_shown_to_programs(&host.store.home(&tenant()).unwrap()).0,
+            generation
+        );
     }
     close(host);
 }

@@ -18,11 +18,11 @@ use super::wire;
 
 const DATA_BYTES_FIELD: u32 = 1;
 const KEY_FIELD: u32 = 2;
-const PLACE_FIELD: u32 = 3;
-const PLACE_OFFSET_FIELD: u32 = 1;
-const PLACE_KEY_BYTES_FIELD: u32 = 2;
-const PLACE_VALUE_BYTES_FIELD: u32 = 3;
-const WINDOW_BYTES: usize = 8192;
+const VALUE_LOCATION_FIELD: u32 = 3;
+const LOCATION_OFFSET_FIELD: u32 = 1;
+const LOCATION_KEY_BYTES_FIELD: u32 = 2;
+const LOCATION_VALUE_BYTES_FIELD: u32 = 3;
+const READ_BUFFER_BYTES: usize = 8192;
 
 #[derive(Debug, Default)]
 pub(crate) struct ParsedBucketIndex {
@@ -72,7 +72,7 @@ fn parse_bucket_index(
     if index_bytes == 0 {
         return Err(Malformed::Empty.into());
     }
-    let mut reader = FieldReader::<WINDOW_BYTES>::new(read, Span { offset: 0, bytes: index_bytes });
+    let mut reader = FieldReader::<READ_BUFFER_BYTES>::new(read, Span { offset: 0, bytes: index_bytes });
     let mut keys = Vec::new();
     let mut places = Vec::new();
     while let Some(field) = reader.next()? {
@@ -81,9 +81,11 @@ fn parse_bucket_index(
                 reader.read(field.require_byte_span()?)?.into_boxed_slice(),
                 field.require_byte_span()?,
             )),
-            PLACE_FIELD => places.push(parse_offset_and_lengths(&reader.read(field.require_byte_span()?)?)?),
+            VALUE_LOCATION_FIELD => {
+                places.push(parse_offset_and_lengths(&reader.read(field.require_byte_span()?)?)?)
+            }
             DATA_BYTES_FIELD => {}
-            _ => return Err(field.unexpected_type()),
+            _ => return Err(field.wire_type_error()),
         }
     }
     if keys.len() != places.len() {
@@ -111,11 +113,11 @@ fn parse_bucket_index(
 
 /// The number of the unknown protobuf field for which a bucket's index was refused, if that was the reason. Such a field
 /// may change what the others mean, or mark a value as deleted.
-pub(crate) fn unknown_field(why: Malformed) -> Option<u32> {
+pub(crate) fn unknown_protobuf_field_number(why: Malformed) -> Option<u32> {
     match why {
         // Only protobuf's valid wire types count. Any other type means damage, not a new field.
         Malformed::WireType { field, wire_type: 0 | 1 | 2 | 5, .. }
-            if field > PLACE_FIELD.max(PLACE_VALUE_BYTES_FIELD) =>
+            if field > VALUE_LOCATION_FIELD.max(LOCATION_VALUE_BYTES_FIELD) =>
         {
             Some(field)
         }
@@ -130,10 +132,10 @@ fn parse_offset_and_lengths(message: &[u8]) -> Result<[u64; 3], ParseFailure> {
     let mut place = [0; 3];
     while let Some(field) = reader.next()? {
         match field.number {
-            PLACE_OFFSET_FIELD..=PLACE_VALUE_BYTES_FIELD => {
+            LOCATION_OFFSET_FIELD..=LOCATION_VALUE_BYTES_FIELD => {
                 place[field.number as usize - 1] = field.require_varint()?
             }
-            _ => return Err(field.unexpected_type()),
+            _ => return Err(field.wire_type_error()),
         }
     }
     Ok(place)
@@ -149,10 +151,10 @@ pub fn write_index(values: &[Packed]) -> Vec<u8> {
     }
     for Packed { key, place } in values {
         let mut message = Vec::new();
-        put_varint_field_unless_zero(&mut message, PLACE_OFFSET_FIELD, place.key_at);
-        put_varint_field_unless_zero(&mut message, PLACE_KEY_BYTES_FIELD, key.len() as u64);
-        put_varint_field_unless_zero(&mut message, PLACE_VALUE_BYTES_FIELD, place.value.bytes);
-        wire::put_bytes(&mut out, PLACE_FIELD, &message);
+        put_varint_field_unless_zero(&mut message, LOCATION_OFFSET_FIELD, place.key_at);
+        put_varint_field_unless_zero(&mut message, LOCATION_KEY_BYTES_FIELD, key.len() as u64);
+        put_varint_field_unless_zero(&mut message, LOCATION_VALUE_BYTES_FIELD, place.value.bytes);
+        wire::put_bytes(&mut out, VALUE_LOCATION_FIELD, &message);
     }
     out
 }

@@ -72,18 +72,18 @@ pub(super) struct ProtobufField {
 
 impl ProtobufField {
     /// The error for a field that is unknown, or that has an unexpected wire type.
-    pub(super) fn unexpected_type(self) -> ParseFailure {
+    pub(super) fn wire_type_error(self) -> ParseFailure {
         Malformed::WireType { at: self.at, field: self.number, wire_type: self.wire_type }.into()
     }
 
     /// The position of the field's bytes. Fails if the field is not length-delimited.
     pub(super) fn require_byte_span(self) -> Result<Span, ParseFailure> {
-        if let FieldContent::Bytes(span) = self.content { Ok(span) } else { Err(self.unexpected_type()) }
+        if let FieldContent::Bytes(span) = self.content { Ok(span) } else { Err(self.wire_type_error()) }
     }
 
     /// The integer that the field holds. Fails if the field is not a varint.
     pub(super) fn require_varint(self) -> Result<u64, ParseFailure> {
-        if let FieldContent::Number(number) = self.content { Ok(number) } else { Err(self.unexpected_type()) }
+        if let FieldContent::Number(number) = self.content { Ok(number) } else { Err(self.wire_type_error()) }
     }
 }
 

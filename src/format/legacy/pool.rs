@@ -21,13 +21,13 @@ const VERSION: u64 = 3;
 const ALLOCATOR_STATE_BYTES: usize = 40 + 20 + 32 + 4 * 256 + 4;
 const ALLOCATOR_NODE_BYTES: usize = 28;
 /// How many of the allocator's nodes are read at once.
-const NODES_PER_READ: u32 = 16 * 1024;
+const ALLOCATOR_NODES_PER_READ: u32 = 16 * 1024;
 const RECORD_HEADER_BYTES: usize = 24;
 /// How many bytes of a record's head its checksum covers.
 const CHECKSUMMED_HEADER_BYTES: usize = 20;
 const HAS_CHECKSUM: u32 = 1;
 const VALUE_ALIGNMENT: u64 = 4096;
-const WINDOW_BYTES: usize = 8192;
+const READ_BUFFER_BYTES: usize = 8192;
 
 /// The parsed index of a pool, without the allocator's nodes.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
     let index_bytes = index.metadata()?.len();
     let read = |buf: &mut [u8], at| index.read_at(buf, at);
     let found = || -> Result<PoolIndex, ParseFailure> {
-        let mut reader = FieldReader::<WINDOW_BYTES>::new(&read, Span { offset: 0, bytes: index_bytes });
+        let mut reader = FieldReader::<READ_BUFFER_BYTES>::new(&read, Span { offset: 0, bytes: index_bytes });
         let mut version = 0;
         let mut end = 0;
         let mut state = None;
@@ -105,8 +105,9 @@ pub fn read_index(index: &File, pool_bytes: u64) -> io::Result<Result<PoolIndex,
 impl PoolIndex {
     /// Reads the allocator's nodes in chunks, and yields the allocated extents of each chunk.
     pub fn extents(&self, index: &File) -> impl Iterator<Item = io::Result<Vec<Extent>>> {
-        (0..self.nodes).step_by(NODES_PER_READ as usize).map(|first| {
-            let mut nodes = vec![0; ALLOCATOR_NODE_BYTES * (self.nodes - first).min(NODES_PER_READ) as usize];
+        (0..self.nodes).step_by(ALLOCATOR_NODES_PER_READ as usize).map(|first| {
+            let mut nodes =
+                vec![0; ALLOCATOR_NODE_BYTES * (self.nodes - first).min(ALLOCATOR_NODES_PER_READ) as usize];
             if !fill_buffer_from_file(
                 index,
                 &mut nodes,

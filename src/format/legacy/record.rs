@@ -19,7 +19,7 @@ pub(super) const KEY_FIELD: u32 = 1;
 /// Number of the field that holds the value.
 pub(super) const VALUE_FIELD: u32 = 2;
 /// How many bytes are read at once. That covers the key and the value's tag and length in all but unusual records.
-const WINDOW_BYTES: usize = 512;
+const READ_BUFFER_BYTES: usize = 512;
 
 /// The key of a record, and the position of its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn read_record(read: ReadAt<'_>, file_bytes: u64) -> Result<Record, ParseFailure
     if file_bytes == 0 {
         return Err(Malformed::Empty.into());
     }
-    let mut reader = FieldReader::<WINDOW_BYTES>::new(read, Span { offset: 0, bytes: file_bytes });
+    let mut reader = FieldReader::<READ_BUFFER_BYTES>::new(read, Span { offset: 0, bytes: file_bytes });
     let mut key = None;
     let mut value = Span { offset: file_bytes, bytes: 0 };
     let mut fields = 0;

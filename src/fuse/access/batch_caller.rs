@@ -27,7 +27,7 @@ impl BatchIoctlCaller {
 
 impl AccessControl {
     /// The node of a key, if the caller may search the directories above it.
-    pub(crate) fn look_up_key_checking_search(
+    pub(crate) fn look_up_key_if_dirs_searchable(
         &self,
         caller: &BatchIoctlCaller,
         key: &[u8],

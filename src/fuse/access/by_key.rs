@@ -57,7 +57,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
-use crate::fuse::reply::{self, TimedAttr};
+use crate::fuse::reply::{self, AttrWithTtl};
 use crate::fuse::writes::EntryName;
 use crate::key::Key;
 use crate::os::Attr;
@@ -71,7 +71,7 @@ const MAX_LISTED_NAME_BYTES: usize = 3944;
 
 /// The percent-encoded name under which `by-key` lists a key, unless that name is too long.
 pub(crate) fn encoded_name_if_listable(key: &[u8]) -> Option<Cow<'_, [u8]>> {
-    Some(percent::encode_entry(key).into_bytes())
+    Some(percent::encode_as_file_name(key).into_bytes())
         .filter(|name| name.len() <= MAX_LISTED_NAME_BYTES)
         .map(Cow::Owned)
 }
@@ -114,7 +114,7 @@ impl AccessControl {
         wants: u32,
     ) -> Result<EntryName> {
         let tenant = self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?;
-        let key = Key::new(percent::decode_entry(name).ok_or_else(no_such_key_error)?)?;
+        let key = Key::new(percent::decode_file_name(name).ok_or_else(no_such_key_error)?)?;
         let (dir, name) = self.tree.parent_and_name_of_key(&tenant, &key)?;
         if key.as_bytes().is_empty() && self.records.child(dir, &name).is_none() {
             // Only an import can create the empty key. Without that key, the name `%` is a mistake.
@@ -174,14 +174,15 @@ impl AccessControl {
             let tenant = tenant.ok_or_else(no_such_key_error)?;
             self.view.attr_of(self.tree.tenant_node(&tenant)?, Caller::new(0, 0, 0))
         });
-        let (perm, uid, gid) = above.map_or((0, 0, 0), |TimedAttr { attr: a, .. }| (a.perm, a.uid, a.gid));
+        let (perm, uid, gid) = above.map_or((0, 0, 0), |AttrWithTtl { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
         // Its modification time is always now, so the kernel never reuses a cached listing.
         reply::attr_with_current_times(self.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 
     /// The node of the internal directory that holds those keys of the tenant that no path can name.
-    pub(crate) fn pathless_keys_directory(&self, v: VirtualIno) -> Result<NodeId> {
-        self.tree.pathless_keys_directory(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
+    pub(crate) fn directory_of_keys_without_path(&self, v: VirtualIno) -> Result<NodeId> {
+        self.tree
+            .directory_for_non_path_keys(&self.tenant_of_virtual_inode(v)?.ok_or_else(no_such_key_error)?)
     }
 }

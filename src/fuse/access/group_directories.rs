@@ -19,11 +19,11 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout::GROUP_DIRECTORIES_XATTR;
 use crate::store::{NodeId, ROOT, SetAttr};
 
-const SETTING_OFF: &[u8] = b"off";
+const GROUP_DIRECTORIES_OFF: &[u8] = b"off";
 /// The setting by which a tenant's new directories get `g+rwx`.
-const SETTING_NEW_DIRECTORIES: &[u8] = b"new";
-/// Like [`SETTING_NEW_DIRECTORIES`], and records that the tenant's existing directories all have `g+rwx` too.
-const SETTING_ALL_DIRECTORIES: &[u8] = b"all";
+const GROUP_DIRECTORIES_NEW: &[u8] = b"new";
+/// Like [`GROUP_DIRECTORIES_NEW`], and records that the tenant's existing directories all have `g+rwx` too.
+const GROUP_DIRECTORIES_ALL: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
 const GROUP_SHARED_MODE_BITS: u32 = libc::S_ISGID | libc::S_IRWXG;
 
@@ -32,19 +32,19 @@ impl AccessControl {
     pub(crate) fn group_directories_xattr(&self, id: NodeId) -> Result<Vec<u8>> {
         Ok(self
             .attributes
-            .tenant_attribute(id, GROUP_DIRECTORIES_XATTR)?
-            .unwrap_or_else(|| SETTING_OFF.into()))
+            .read_tenant_dir_xattr(id, GROUP_DIRECTORIES_XATTR)?
+            .unwrap_or_else(|| GROUP_DIRECTORIES_OFF.into()))
     }
 
     pub(crate) fn set_group_directories_xattr(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
-        if ![SETTING_OFF, SETTING_NEW_DIRECTORIES, SETTING_ALL_DIRECTORIES].contains(&value) {
+        if ![GROUP_DIRECTORIES_OFF, GROUP_DIRECTORIES_NEW, GROUP_DIRECTORIES_ALL].contains(&value) {
             return Err(Error::new(
                 Kind::Invalid,
                 format!("{GROUP_DIRECTORIES_XATTR} must be off, new or all"),
             ));
         }
-        let kept = Some(value).filter(|value| *value != SETTING_OFF);
-        self.attributes.set_tenant_attribute(tenant_dir, GROUP_DIRECTORIES_XATTR, kept)
+        let kept = Some(value).filter(|value| *value != GROUP_DIRECTORIES_OFF);
+        self.attributes.set_tenant_dir_xattr(tenant_dir, GROUP_DIRECTORIES_XATTR, kept)
     }
 
     /// The bits that a new directory gets so that its group can use it. `mode` includes the inherited set-group-id bit.
@@ -52,7 +52,7 @@ impl AccessControl {
         let may_lack = mode & libc::S_ISGID != 0
             && mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS
             && parent != ROOT;
-        Ok(if may_lack && self.group_directories_xattr(parent)? != SETTING_OFF {
+        Ok(if may_lack && self.group_directories_xattr(parent)? != GROUP_DIRECTORIES_OFF {
             GROUP_SHARED_MODE_BITS
         } else {
             0
@@ -67,9 +67,9 @@ impl AccessControl {
         }
         let Some(dir) = self.tree.attr(id)? else { return Ok(()) };
         if (closes || set.gid != Some(dir.attr.gid))
-            && self.group_directories_xattr(id)? == SETTING_ALL_DIRECTORIES
+            && self.group_directories_xattr(id)? == GROUP_DIRECTORIES_ALL
         {
-            self.set_group_directories_xattr(id, SETTING_NEW_DIRECTORIES)?;
+            self.set_group_directories_xattr(id, GROUP_DIRECTORIES_NEW)?;
         }
         Ok(())
     }

@@ -72,7 +72,9 @@ impl AccessControl {
     /// The number of the tenant whose keys an inode belongs to.
     pub(super) fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
         let node = match self.inodes.classify_number(ino) {
-            NodeOrVirtualInode::Virtual(dir) if dir.is_by_key() => self.pathless_keys_directory(dir).ok()?,
+            NodeOrVirtualInode::Virtual(dir) if dir.is_by_key() => {
+                self.directory_of_keys_without_path(dir).ok()?
+            }
             _ => self.inodes.node(ino).ok()?,
         };
         self.records.tenant_epoch_of(node).ok().map(|tenant_epoch| tenant_epoch.number)

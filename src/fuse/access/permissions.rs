@@ -114,7 +114,7 @@ impl AccessControl {
     }
 
     /// Applies the sticky bit of `dir` to staged files, whose owner the kernel may not know.
-    pub(crate) fn check_sticky_staged(
+    pub(crate) fn check_sticky_for_staged_files(
         &self,
         who: Caller,
         dir: NodeId,
@@ -162,7 +162,7 @@ impl AccessControl {
         step!("mkdir.unnoted");
         if new.default.is_some() {
             let access = new.access.clone().map(|acl| acl.with_mode(owner.mode));
-            self.attributes.change_record_and_recount(id, |file| {
+            self.attributes.change_record_and_update_usage(id, |file| {
                 write_acl(file, STORED_ACCESS_ACL_XATTR, access.as_ref())?;
                 write_acl(file, STORED_DEFAULT_ACL_XATTR, new.default.as_ref())
             })?;

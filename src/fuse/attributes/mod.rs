@@ -1,5 +1,5 @@
 //! `AttributeEditor` changes the length, owner, mode and times of a node, and serves its extended attributes. It owns no
-//! state, and may call the components `VirtualFiles`, `RequestScheduler`, `RetryTickets`, `AccessControl` and `NodeView`.
+//! state, and may call the components `VirtualFiles`, `RequestScheduler`, `EstaleRetryTracker`, `AccessControl` and `NodeView`.
 
 mod retain;
 pub(super) mod setattr;
@@ -15,7 +15,7 @@ use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::fuse::tickets::RetryTickets;
+use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::StoreRoot;
 use crate::store::attributes::AttributeWriter;
@@ -26,7 +26,7 @@ use crate::store::lifetimes::KeyLifetimes;
 use crate::store::moving::RecordMover;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
@@ -34,7 +34,7 @@ use crate::store::writing::ValueWriter;
 pub(super) struct AttributeEditor {
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<RetryTickets>,
+    tickets: Arc<EstaleRetryTracker>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     opens: Arc<OpenFileTable>,
@@ -47,7 +47,7 @@ pub(super) struct AttributeEditor {
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -70,7 +70,7 @@ impl AttributeEditor {
         opens: &Arc<OpenFileTable>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
-        tickets: &Arc<RetryTickets>,
+        tickets: &Arc<EstaleRetryTracker>,
         scheduler: &Arc<RequestScheduler>,
         virtual_files: &Arc<VirtualFiles>,
     ) -> Arc<Self> {

@@ -2,7 +2,7 @@
 
 use super::AttributeEditor;
 use crate::control::permission::read_only_error;
-use crate::control::retain_ioctl::RetainBatch;
+use crate::control::retain_ioctl::EvictionProtectionBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::batch_caller::BatchIoctlCaller;
 use crate::fuse::access::permissions::require_permissions;
@@ -44,8 +44,13 @@ impl AttributeEditor {
     }
 
     /// Serves `FENCEFS_IOC_RETAIN`, which pins many keys until a deadline. Returns the argument with each key's errno.
-    pub(crate) fn retain_batch(&self, who: Caller, by_key: VirtualIno, argument: &[u8]) -> Result<Vec<u8>> {
-        let batch = RetainBatch::parse(argument)?;
+    pub(crate) fn serve_timed_pin_ioctl(
+        &self,
+        who: Caller,
+        by_key: VirtualIno,
+        argument: &[u8],
+    ) -> Result<Vec<u8>> {
+        let batch = EvictionProtectionBatch::parse(argument)?;
         // Engines make this call too often to read /proc's mount table each time.
         if self.access.was_mounted_read_only() && self.access.is_read_only() {
             return Err(read_only_error());
@@ -56,7 +61,7 @@ impl AttributeEditor {
         Ok(batch.encode_reply(batch.keys.iter().map(|key| {
             // After EDQUOT the rest is skipped, since a prompt's later keys are useless without the one that did not fit.
             if errno != libc::EDQUOT {
-                errno = match retry_on_lost_race(|| self.retain_key(&caller, key, batch.seconds)) {
+                errno = match retry_on_lost_race(|| self.pin_key_for_seconds(&caller, key, batch.seconds)) {
                     Ok(()) => 0,
                     // The key was deleted meanwhile, or a removal is about to delete it.
                     Err(e) if matches!(e.kind(), Kind::Stale | Kind::Busy) => libc::ENOENT,
@@ -68,9 +73,9 @@ impl AttributeEditor {
     }
 
     /// Pins one key of a batch for `seconds`. The caller needs the same permissions as for setting `user.fencefs.retain`.
-    fn retain_key(&self, caller: &BatchIoctlCaller, key: &[u8], seconds: u32) -> Result<()> {
+    fn pin_key_for_seconds(&self, caller: &BatchIoctlCaller, key: &[u8], seconds: u32) -> Result<()> {
         let who = caller.who;
-        let id = self.access.look_up_key_checking_search(caller, key)?;
+        let id = self.access.look_up_key_if_dirs_searchable(caller, key)?;
         if seconds > 0 && self.try_prolong_existing_retention(caller, id, seconds)? {
             return Ok(());
         }
@@ -107,7 +112,7 @@ impl AttributeEditor {
                 return self.access.check_permission_with_attr(&caller.credentials, id, file, attr, WRITE);
             }
             // The client will also mark these keys as used. Caching its read permission saves a read of each record.
-            self.lifetimes.set_known_reader(id, Some(&caller.credentials));
+            self.lifetimes.cache_read_permission(id, Some(&caller.credentials));
             Ok(())
         };
         Ok(is_plain() && self.attributes.prolong_retention(id, seconds.into(), may_write)? && is_plain())

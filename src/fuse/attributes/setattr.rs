@@ -34,7 +34,7 @@ use crate::fuse::access::set_id;
 use crate::fuse::caller::Caller;
 use crate::fuse::node_view::subject::{RequestTargetFile, STORED_ACCESS_ACL_XATTR};
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::reply::{Answer, TimedAttr};
+use crate::fuse::reply::{Answer, AttrWithTtl};
 use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
 use crate::os::{self, SetTime, Timespec};
@@ -59,7 +59,7 @@ impl AttributeEditor {
         set: SetAttr,
         reply: ReplyAttr,
     ) {
-        if set.uid == Some(*os::lending::MAPPED_ID) {
+        if set.uid == Some(*os::lending::ONLY_IDMAPPED_UID) {
             return reply.error(Errno::EINVAL);
         }
         let id = match self.inodes.classify_number(ino) {
@@ -86,7 +86,7 @@ impl AttributeEditor {
             }
         };
         let answer = move |editor: &Arc<Self>, reply: ReplyAttr, done| {
-            let Ok(TimedAttr { attr, ttl }) = done else { return reply.answer(done) };
+            let Ok(AttrWithTtl { attr, ttl }) = done else { return reply.answer(done) };
             editor.tickets.end_retry(who);
             let attr = editor.view.attr_keeping_length_of_open_inode(id, attr, size.is_some());
             let key = editor.key_with_stale_kernel_entry(id, &set);
@@ -105,12 +105,13 @@ impl AttributeEditor {
         let reads = || {
             self.reader.keeps_checksums()
                 || self.reader.needs_verification_before_use(id)
-                || self.capacity.needs_grant(id)
-                || self.reader.is_large(id)
+                || self.capacity.must_reserve_before_growth(id)
+                || self.reader.is_slow_to_delete(id)
         };
         let cuts = size.is_some()
             && (reads() || (fh.is_none() && self.view.staged_write_seen_by_caller(who, id).is_some()));
-        let is_slow = cuts || self.records.is_attached(id) || self.reader.is_change_likely_to_block(id);
+        let is_slow =
+            cuts || self.records.is_in_legacy_directory(id) || self.reader.is_change_likely_to_block(id);
         // Wait for pending last closes in the directory, since the last close of an overwrite would change its times again.
         let after = if set.mtime == SetTime::Keep {
             Vec::new()
@@ -159,7 +160,7 @@ impl AttributeEditor {
 
     fn resize(&self, who: Caller, id: NodeId, fh: Option<FileHandle>, size: u64) -> Result<()> {
         let resize = |writing: &PendingWrite| {
-            let resized = self.capacity.truncate_and_adjust_grant(
+            let resized = self.capacity.truncate_and_adjust_space_grant(
                 writing.node,
                 writing.file.file_after_write_blocking(),
                 size,
@@ -170,8 +171,9 @@ impl AttributeEditor {
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.check_not_cancelled_by_removal()?;
             let file = handle.file_to_change()?;
-            let in_place =
-                || self.capacity.truncate_and_adjust_grant(id, file, size, || os::truncate(&**file, size));
+            let in_place = || {
+                self.capacity.truncate_and_adjust_space_grant(id, file, size, || os::truncate(&**file, size))
+            };
             return handle.writing.as_deref().map_or_else(in_place, resize);
         }
         self.opens.open_inode_of(id).inspect(|open| open.note_in_place_edit());
@@ -186,9 +188,9 @@ impl AttributeEditor {
             }
             RequestTargetFile::Key => {
                 if let Some(open) = self.opens.open_inode_of(id).filter(|open| open.span.is_none())
-                    && let Some(record) = self.attributes.open_attribute_file(id)?
+                    && let Some(record) = self.attributes.open_record_for_attributes(id)?
                 {
-                    open.require_record_unchanged(&record)?;
+                    open.require_same_record_file(&record)?;
                 }
                 self.editor.truncate(id, size)
             }
@@ -227,7 +229,7 @@ impl AttributeEditor {
             self.hits.record_use_without_hit(id, self.opens.processes.opener_for_eviction_order(who));
         }
         if let Some(mode) = set.mode.filter(|_| self.disk.has_acls()) {
-            self.set_mode_of_acl(who, id, mode)?;
+            self.update_acl_to_match_mode(who, id, mode)?;
         }
         if only_times {
             return Ok(());
@@ -242,7 +244,7 @@ impl AttributeEditor {
         }
     }
 
-    fn set_mode_of_acl(&self, who: Caller, id: NodeId, mode: u32) -> Result<()> {
+    fn update_acl_to_match_mode(&self, who: Caller, id: NodeId, mode: u32) -> Result<()> {
         let change = |file: &std::fs::File| {
             let acl = read_acl(file, STORED_ACCESS_ACL_XATTR)?.map(|acl| acl.with_mode(mode));
             write_acl(file, STORED_ACCESS_ACL_XATTR, acl.as_ref())
@@ -253,7 +255,7 @@ impl AttributeEditor {
             None if self.is_root_or_tenant_dir(key) || self.records.is_directory_without_record(key) => {
                 Ok(())
             }
-            None => match self.attributes.change_record_and_recount(key, change) {
+            None => match self.attributes.change_record_and_update_usage(key, change) {
                 Err(_) if self.view.current_node_after_overwrites(who, id) != key => Err(Error::lost_race()),
                 changed => changed,
             },

@@ -68,7 +68,7 @@ impl AttributeEditor {
     /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
     pub(super) fn copy_permissions_to_values_of_name(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not notice a change of the ACL, so clear its cached read permission here.
-        self.lifetimes.set_known_reader(id, None);
+        self.lifetimes.cache_read_permission(id, None);
         let own = self.view.staged_write_seen_by_caller(who, id);
         let written = self.view.writes_under_name_of(own.as_ref().map_or(id, |own| own.node));
         let Some(from) = (own.is_some() || !written.is_empty())
@@ -109,7 +109,7 @@ impl AttributeEditor {
             Some(acl) => {
                 self.attributes.lock_record_and_set_xattr(key, (STORED_ACCESS_ACL_XATTR, acl), XattrMode::Set)
             }
-            None if self.disk.has_acls() => self.attributes.change_record_and_recount(key, |file| {
+            None if self.disk.has_acls() => self.attributes.change_record_and_update_usage(key, |file| {
                 os::xattr_remove(file, STORED_ACCESS_ACL_XATTR).map(drop)
             }),
             None => Ok(()),

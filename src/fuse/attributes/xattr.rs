@@ -45,7 +45,7 @@ use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
 use crate::store::attributes::change::CLIENT_PIN_XATTR;
 use crate::store::lifetimes::ttl;
-use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
+use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 use crate::store::{NodeId, ROOT, SetAttr};
 
 const TTL_XATTR: &str = "user.fencefs.ttl";
@@ -53,22 +53,22 @@ const RETAIN_XATTR: &str = "user.fencefs.retain";
 const ACL_ACCESS: &str = "system.posix_acl_access";
 const ACL_DEFAULT: &str = "system.posix_acl_default";
 
-/// Classifies an attribute by its name. The kind decides how it is served from the fallback store (`control/stand_in.rs`).
-pub(in crate::fuse) fn kind_of_attribute(name: &OsStr) -> XattrKind {
+/// Classifies an attribute by its name. The kind decides how it is served from the stand-in store (`control/stand_in.rs`).
+pub(in crate::fuse) fn classify_xattr_name(name: &OsStr) -> XattrKind {
     match name.to_str().unwrap_or_default() {
         CLIENT_PIN_XATTR => XattrKind::Pin,
         RETAIN_XATTR => XattrKind::Retention,
         "user.fencefs.epoch" => XattrKind::Epoch,
-        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES | GROUP_DIRECTORIES_XATTR => XattrKind::Setting,
+        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES_XATTR | GROUP_DIRECTORIES_XATTR => XattrKind::Setting,
         _ => XattrKind::Other,
     }
 }
 
-fn no_such_attribute() -> Error {
+fn no_such_attribute_error() -> Error {
     Error::new(Kind::NoAttribute, "no such attribute")
 }
 
-fn read_only_attribute() -> Error {
+fn read_only_attribute_error() -> Error {
     Error::new(Kind::NotPermitted, "the attributes user.fencefs.* are read-only, except pin, retain and ttl")
 }
 
@@ -106,7 +106,7 @@ impl AttributeEditor {
             Err(e) => reply.error(errno(&e)),
         };
         let NodeOrVirtualInode::Node(id) = self.inodes.classify_number(ino) else {
-            return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(no_such_attribute));
+            return answer(self, reply, name.is_none().then(Vec::new).ok_or_else(no_such_attribute_error));
         };
         let name = name.map(Box::<[u8]>::from);
         let run = move |editor: &Arc<Self>, _: &_| {
@@ -159,30 +159,32 @@ impl AttributeEditor {
     }
 
     fn xattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<Vec<u8>> {
-        let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
-        let file = || self.view.file_with_xattrs(who, id)?.ok_or_else(no_such_attribute);
+        let name = std::str::from_utf8(name).map_err(|_| no_such_attribute_error())?;
+        let file = || self.view.file_with_xattrs(who, id)?.ok_or_else(no_such_attribute_error);
         let kept =
-            |name| os::xattr_get(&*file()?, name, MAX_XATTR_VALUE_BYTES)?.ok_or_else(no_such_attribute);
+            |name| os::xattr_get(&*file()?, name, MAX_XATTR_VALUE_BYTES)?.ok_or_else(no_such_attribute_error);
         let text = match name {
             ACL_ACCESS if self.disk.has_acls() => return kept(STORED_ACCESS_ACL_XATTR),
             ACL_DEFAULT if self.disk.has_acls() => return kept(STORED_DEFAULT_ACL_XATTR),
             _ if name.starts_with("user.") && !is_reserved_name(name) => return kept(name),
-            KEEP_DIRECTORIES if self.records.is_tenant_dir(id) => {
+            KEEP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
                 u8::from(self.attributes.removals_keep_directories(id)?).to_string()
             }
             GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
                 return self.access.group_directories_xattr(id);
             }
-            _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute()),
+            _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute_error()),
             TTL_XATTR if !self.records.is_directory(id) => {
-                ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute)?.to_string()
+                ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute_error)?.to_string()
             }
             CLIENT_PIN_XATTR => self
                 .tree
                 .tenant_key_and_record_location(id)
                 .map(|_| u8::from(self.records.is_pinned(id)))?
                 .to_string(),
-            RETAIN_XATTR => self.retention_seconds_left(who, id)?.ok_or_else(no_such_attribute)?.to_string(),
+            RETAIN_XATTR => {
+                self.retention_seconds_left(who, id)?.ok_or_else(no_such_attribute_error)?.to_string()
+            }
             "user.fencefs.digest" => self.tree.tenant_key_and_record_location(id)?.digest.to_string(),
             "user.fencefs.tenant" => self.tree.tenant_key_and_record_location(id)?.tenant.to_string(),
             "user.fencefs.epoch" => self
@@ -194,7 +196,7 @@ impl AttributeEditor {
                 .tree
                 .tenant_key_and_record_location(id)
                 .map(|it| it.shards.canonical_path(&it.tenant, it.epoch, it.digest))?,
-            _ => return Err(no_such_attribute()),
+            _ => return Err(no_such_attribute_error()),
         };
         Ok(text.into_bytes())
     }
@@ -229,7 +231,7 @@ impl AttributeEditor {
         };
         match name {
             ACL_ACCESS | ACL_DEFAULT => self.set_acl(who, id, subject, name, &Acl::parse(value)?),
-            KEEP_DIRECTORIES => {
+            KEEP_DIRECTORIES_XATTR => {
                 self.attributes.set_removals_keep_directories(id, parse_boolean_xattr(name, value)?)
             }
             GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
@@ -252,7 +254,7 @@ impl AttributeEditor {
             }
             RETAIN_XATTR => self.set_retention(who, id, parse_seconds(name, value)?),
             TTL_XATTR => self.set_ttl(who, id, subject, parse_seconds(name, value)?).map(drop),
-            _ if is_reserved_name(name) => Err(read_only_attribute()),
+            _ if is_reserved_name(name) => Err(read_only_attribute_error()),
             _ if name.starts_with("user.") => {
                 self.write_stored_xattr(id, subject, name, value, mode)?;
                 self.copy_xattr_to_staged_values(who, id, name, Some(value))
@@ -263,9 +265,9 @@ impl AttributeEditor {
 
     pub(crate) fn removexattr(&self, who: Caller, id: NodeId, name: &[u8]) -> Result<()> {
         let subject = self.view.target_file_to_change(who, id)?;
-        let name = std::str::from_utf8(name).map_err(|_| no_such_attribute())?;
+        let name = std::str::from_utf8(name).map_err(|_| no_such_attribute_error())?;
         let remove = |subject, name| {
-            self.remove_stored_xattr(id, subject, name)?.then_some(()).ok_or_else(no_such_attribute)
+            self.remove_stored_xattr(id, subject, name)?.then_some(()).ok_or_else(no_such_attribute_error)
         };
         match name {
             ACL_ACCESS => remove(subject, STORED_ACCESS_ACL_XATTR)
@@ -273,19 +275,19 @@ impl AttributeEditor {
             ACL_DEFAULT => remove(subject, STORED_DEFAULT_ACL_XATTR),
             RETAIN_XATTR => self
                 .retention_seconds_left(who, id)?
-                .ok_or_else(no_such_attribute)
+                .ok_or_else(no_such_attribute_error)
                 .and_then(|_| self.set_retention(who, id, 0)),
-            TTL_XATTR => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(no_such_attribute),
-            _ if is_reserved_name(name) => Err(read_only_attribute()),
+            TTL_XATTR => self.set_ttl(who, id, subject, 0)?.then_some(()).ok_or_else(no_such_attribute_error),
+            _ if is_reserved_name(name) => Err(read_only_attribute_error()),
             _ if name.starts_with("user.") => {
                 remove(subject, name).and_then(|()| self.copy_xattr_to_staged_values(who, id, name, None))
             }
-            _ => Err(no_such_attribute()),
+            _ => Err(no_such_attribute_error()),
         }
     }
 
     /// Runs `change` on a key's record, and makes removals in its tenant wait meanwhile. `None` if the node has no record.
-    fn change_record_under_lease<T>(
+    fn change_record_blocking_removals<T>(
         &self,
         id: NodeId,
         change: impl FnOnce() -> Result<T>,
@@ -293,7 +295,7 @@ impl AttributeEditor {
         if self.is_root_or_tenant_dir(id) {
             return Ok(None);
         }
-        self.mover.copy_attached_value_into_store(id)?;
+        self.mover.copy_mooncake_value_into_store(id)?;
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         change().map(Some)
@@ -309,11 +311,11 @@ impl AttributeEditor {
     ) -> Result<()> {
         let write = |file: &_| {
             // Keep room for the record's own metadata. The attribute's space is counted when the file is published.
-            self.writer.reserve_xattr_room_for_metadata(id, file)?;
+            self.writer.reserve_xattr_space_for_metadata(id, file)?;
             self.attributes.write_xattr_without_accounting(file, (name, value), mode)
         };
         subject.change_xattr(name, write).unwrap_or_else(|| {
-            let written = self.change_record_under_lease(id, || {
+            let written = self.change_record_blocking_removals(id, || {
                 self.attributes.lock_record_and_set_xattr(id, (name, value), mode)
             })?;
             let why = "the root and tenant directories cannot have user attributes";
@@ -323,10 +325,11 @@ impl AttributeEditor {
 
     /// Removes an attribute, and returns whether it existed.
     fn remove_stored_xattr(&self, id: NodeId, subject: RequestTargetFile, name: &str) -> Result<bool> {
-        let of_record = || self.attributes.change_record_and_recount(id, |file| os::xattr_remove(file, name));
+        let of_record =
+            || self.attributes.change_record_and_update_usage(id, |file| os::xattr_remove(file, name));
         match subject.change_xattr(name, |file| os::xattr_remove(file, name)) {
             Some(removed) => removed,
-            None => Ok(self.change_record_under_lease(id, of_record)? == Some(true)),
+            None => Ok(self.change_record_blocking_removals(id, of_record)? == Some(true)),
         }
     }
 
@@ -392,7 +395,7 @@ impl AttributeEditor {
                     .opens
                     .open_inode_of(id)
                     .filter(|open| open.has_writers())
-                    .ok_or_else(read_only_attribute)?;
+                    .ok_or_else(read_only_attribute_error)?;
                 self.tree.require_epoch(&open.tenant_epoch, epoch)
             }
         }

@@ -22,7 +22,7 @@ use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, Wr
 use crate::os::{self, Attr};
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
@@ -45,7 +45,7 @@ pub(super) struct FileCloser {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
 }
 
 impl Scheduled for FileCloser {
@@ -94,7 +94,7 @@ impl FileCloser {
         if let Err(e) = handle.check_not_cancelled_by_removal() {
             // Discard on the pool, since a publication that is about to fail as well may hold the value's lock.
             let closer = Arc::clone(self);
-            return self.workers.run_as(PoolJobKind::Free, move || {
+            return self.workers.run_job_of_kind(PoolJobKind::Free, move || {
                 handle.writing.iter().for_each(|writing| closer.publisher.discard(writing));
                 reply.error(errno(&e));
             });
@@ -104,15 +104,17 @@ impl FileCloser {
             .map(|id| self.editor.enforce_limits_at_edit_close(id, handle.file.file_after_write_blocking()))
         {
             log::info!("an edit in place failed at its close: {e}");
-            self.publisher
-                .note_put_edited_in_place(handle.open.node, UnfinishedPutState::after_writer_lost_its_file);
+            self.publisher.note_temp_file_edited_in_place(
+                handle.open.node,
+                UnfinishedPutState::after_writer_lost_its_file,
+            );
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
             handle.edits.inspect(|id| {
-                self.publisher.note_put_edited_in_place(*id, UnfinishedPutState::after_successful_close)
+                self.publisher.note_temp_file_edited_in_place(*id, UnfinishedPutState::after_successful_close)
             });
-            if handle.edits.is_some() && self.publisher.always_syncs() {
+            if handle.edits.is_some() && self.publisher.has_fsync_durability() {
                 let attributes = Arc::clone(&self.attributes);
                 return self.workers.run(move || {
                     reply.answer(attributes.sync_value(
@@ -127,11 +129,11 @@ impl FileCloser {
         let value = Arc::clone(&writing);
         let attr = writing.attr();
         let after = self.scheduler.other_closing_writes_of_key(&writing);
-        let frees_room = writing.integrity.has_failed() && !self.disk.has_ample_room();
+        let frees_room = writing.integrity.has_failed() && !self.disk.has_ample_free_space();
         let is_slow = frees_room || self.may_close_slowly(&handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
             let refusal = closer.error_for_close_of_inherited_fd(who, &writing, &attr);
-            let flushed = closer.flush_write(who, handle.opened_by, &writing, &attr);
+            let flushed = closer.serve_flush_of_written_file(who, handle.opened_by, &writing, &attr);
             if frees_room {
                 writing.staged.lock().truncate_if_failed_for_space();
             }
@@ -142,10 +144,10 @@ impl FileCloser {
                            done: Result<(StaleEntry, Option<Error>)>| match done {
             Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
             Ok((stale, _)) => {
-                closer.publisher.note_put_closed(&value, attr.size_bytes);
+                closer.publisher.note_temp_file_closed(&value, attr.size_bytes);
                 let later = Arc::clone(closer);
                 let answer = move || {
-                    later.cache.run_after_links_and_backlog_invalidated(
+                    later.cache.reply_after_invalidations(
                         &value.tenant_epoch,
                         Vec::new(),
                         Box::new(move || reply.ok()),
@@ -187,7 +189,7 @@ impl FileCloser {
             return writing.integrity.require_no_data_lost().err();
         }
         let at = writing.target_name();
-        self.writer.admission_error(
+        self.writer.error_if_value_cannot_fit(
             &writing.tenant_epoch,
             writing.node,
             attr,
@@ -196,7 +198,7 @@ impl FileCloser {
     }
 
     /// Does the work of a FLUSH for a written value. `attr` has the file's attributes from when the request arrived.
-    fn flush_write(
+    fn serve_flush_of_written_file(
         self: &Arc<Self>,
         who: Caller,
         opened_by: u32,
@@ -205,7 +207,7 @@ impl FileCloser {
     ) -> Result<StaleEntry> {
         if writing.state(WriteState::is_staged_under_name)
             && writing
-                .apply_event(WriteEvent::Flushed(self.gather_flush_state(who, opened_by, writing, attr)))
+                .apply_event(WriteEvent::Flushed(self.gather_flush_facts(who, opened_by, writing, attr)))
                 == WriteAction::Publish
         {
             writing.staged.lock().closed_bytes = Some(attr.size_bytes);
@@ -220,14 +222,14 @@ impl FileCloser {
         }
         writing.integrity.require_no_data_lost()?;
         // Writes since the publication changed the value in place. The close must make them durable too.
-        if self.publisher.always_syncs() {
+        if self.publisher.has_fsync_durability() {
             self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)?;
         }
         // If an fsync published the value, it may not have waited for the kernel to forget the old entry.
         Ok(Some(writing.target_name()).filter(|at| self.cache.is_entry_invalidation_queued(at.dir, &at.name)))
     }
 
-    fn gather_flush_state(
+    fn gather_flush_facts(
         &self,
         who: Caller,
         opened_by: u32,
@@ -263,7 +265,7 @@ impl FileCloser {
                 || self.quotas.must_evict_for(attr().allocated_bytes())
                 || self.horizon.predicts_sync_before_publishing(writing.begun)
         };
-        self.publisher.always_syncs()
+        self.publisher.has_fsync_durability()
             || self.reader.keeps_checksums() && is_read_back(attr().size_bytes)
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }
@@ -293,7 +295,7 @@ impl FileCloser {
         };
         let action = handle.writing.as_ref().map_or(WriteAction::Nothing, release);
         if let Some(writing) = handle.writing.clone().filter(|_| action == WriteAction::Keep) {
-            self.publisher.keep_released_deferred_handle(&writing, handle);
+            self.publisher.keep_handle_until_publication(&writing, handle);
             return done(None);
         }
         if action == WriteAction::Nothing && handle.edits.is_none() {
@@ -314,7 +316,7 @@ impl FileCloser {
             });
         }
         // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
-        let is_slow = is_slow || action == WriteAction::Publish || !self.disk.has_ample_room();
+        let is_slow = is_slow || action == WriteAction::Publish || !self.disk.has_ample_free_space();
         let work = if action == WriteAction::Publish { PoolJobKind::Change } else { PoolJobKind::Free };
         let closer = Arc::clone(self);
         let finish = move || {
@@ -324,7 +326,7 @@ impl FileCloser {
                 .of(|| done(closer.publisher.finish_write_at_release(&handle, action)))
         };
         if is_slow || !self.workers.may_change_on_event_loop() {
-            self.workers.run_as(work, finish)
+            self.workers.run_job_of_kind(work, finish)
         } else {
             finish()
         }

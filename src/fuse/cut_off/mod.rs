@@ -21,7 +21,7 @@ use std::time::Duration;
 use fuser::{FileAttr, Generation, INodeNo};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 
-use crate::channels::threads::{DESCRIPTOR_CUT_OFF_THREAD, HELD_THREADS};
+use crate::channels::threads::{HELD_THREADS, WRITER_CUT_OFF_THREAD};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::lookup_counts::LookupCounter;
@@ -45,7 +45,7 @@ pub(super) const CAPABILITY_XATTR: &str = "security.capability";
 /// How many inodes have their descriptors revoked at once. Each needs a thread, which waits for the inode's current write.
 const MAX_CONCURRENT_REVOCATIONS: usize = 16;
 /// The pause after a failed attempt to revoke an inode's descriptors.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const REVOCATION_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DescriptorDisablingMethod {
@@ -55,7 +55,7 @@ enum DescriptorDisablingMethod {
 
 /// The inode for which a temporary name in `.fencefs` stands, and what the system call on that name does to it.
 #[derive(Debug, Clone, Copy)]
-enum AliasTarget {
+enum InodeAliasTarget {
     Node(NodeId, DescriptorDisablingMethod),
     /// An inode that an earlier daemon gave to the kernel. It is revoked.
     Earlier(INodeNo),
@@ -63,9 +63,9 @@ enum AliasTarget {
 
 /// The temporary names in `.fencefs` by which the daemon reaches an inode, and the threads that make system calls on them.
 struct InodeAliasTable {
-    by_name: Mutex<HashMap<Box<[u8]>, AliasTarget>>,
+    by_name: Mutex<HashMap<Box<[u8]>, InodeAliasTarget>>,
     pool: Pool,
-    mount: OnceLock<Arc<WeakMount>>,
+    mount: OnceLock<Arc<WeakRevokerHandle>>,
 }
 
 tables!(InodeAliasTable { by_name, pool });
@@ -74,7 +74,7 @@ impl Default for InodeAliasTable {
     fn default() -> Self {
         InodeAliasTable {
             by_name: Mutex::default(),
-            pool: Pool::on_demand(DESCRIPTOR_CUT_OFF_THREAD, MAX_CONCURRENT_REVOCATIONS),
+            pool: Pool::with_threads_on_demand(WRITER_CUT_OFF_THREAD, MAX_CONCURRENT_REVOCATIONS),
             mount: OnceLock::new(),
         }
     }
@@ -88,14 +88,14 @@ pub(super) fn register_revoker_with_store(
     connection: Option<u64>,
 ) {
     let directory = mountpoint.join(String::from_utf8_lossy(RESERVED).as_ref());
-    let mount = Arc::new(WeakMount {
+    let mount = Arc::new(WeakRevokerHandle {
         revoker: Arc::downgrade(revoker),
         directory,
         device: Arc::downgrade(device),
         connection,
     });
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
-    revoker.survivors.set_descriptors(mount.clone());
+    revoker.survivors.set_mount_descriptors(mount.clone());
     revoker.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed {
             DescriptorDisablingMethod::Revoke
@@ -103,28 +103,28 @@ pub(super) fn register_revoker_with_store(
             DescriptorDisablingMethod::RefuseWrites
         };
         mount
-            .revoker_and_route()
+            .upgrade_to_revoker_and_path()
             .is_some_and(|(revoker, route)| revoker.begin_revoking(id, state, means, route))
     }));
 }
 
 /// The store's reference to the mount, which does not keep the mount alive.
-struct WeakMount {
+struct WeakRevokerHandle {
     revoker: Weak<DescriptorRevoker>,
     directory: PathBuf,
     device: Weak<OwnedFd>,
     connection: Option<u64>,
 }
 
-impl WeakMount {
-    fn revoker_and_route(&self) -> Option<(Arc<DescriptorRevoker>, OwnMountPathAndDevice)> {
+impl WeakRevokerHandle {
+    fn upgrade_to_revoker_and_path(&self) -> Option<(Arc<DescriptorRevoker>, OwnMountPathAndDevice)> {
         let revoker = self.revoker.upgrade()?;
         let device = self.device.upgrade()?;
         Some((revoker, OwnMountPathAndDevice { directory: self.directory.clone(), device }))
     }
 }
 
-impl Descriptors for WeakMount {
+impl Descriptors for WeakRevokerHandle {
     fn open_files(&self) -> Vec<OpenFile> {
         self.revoker.upgrade().map(|revoker| revoker.opens.passthrough_files()).unwrap_or_default()
     }
@@ -135,14 +135,19 @@ impl Descriptors for WeakMount {
 
     fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
-        let Some((revoker, route)) = self.revoker_and_route().filter(|_| is_ours) else {
+        let Some((revoker, route)) = self.upgrade_to_revoker_and_path().filter(|_| is_ours) else {
             return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
         };
         Arc::clone(&revoker).aliases.pool.run(move || {
             let revoke = |holder: &Holder| {
-                revoker.make_syscall_on_inode_alias(AliasTarget::Earlier(INodeNo(holder.inode)), &route)
+                revoker.make_syscall_on_inode_alias(InodeAliasTarget::Earlier(INodeNo(holder.inode)), &route)
             };
-            done(holders.iter().try_for_each(revoke).inspect_err(|_| std::thread::sleep(RETRY_PAUSE)));
+            done(
+                holders
+                    .iter()
+                    .try_for_each(revoke)
+                    .inspect_err(|_| std::thread::sleep(REVOCATION_RETRY_PAUSE)),
+            );
         });
     }
 }
@@ -215,7 +220,7 @@ impl DescriptorRevoker {
         let revoker = Arc::clone(self);
         self.aliases.pool.run(move || {
             let cut = &open.uses.cut;
-            match (revoker.make_syscall_on_inode_alias(AliasTarget::Node(id, means), &route), means) {
+            match (revoker.make_syscall_on_inode_alias(InodeAliasTarget::Node(id, means), &route), means) {
                 (Ok(()), DescriptorDisablingMethod::RefuseWrites) => cut.are_writes_refused.store(true, Ordering::SeqCst),
                 (Ok(()), DescriptorDisablingMethod::Revoke) => {
                     log::warn!(
@@ -229,7 +234,7 @@ impl DescriptorRevoker {
                     if !cut.has_failed.swap(true, Ordering::SeqCst) {
                         log::warn!("cannot stop a writer of tenant {}, whose file may go on growing: {e}", open.tenant_epoch.tenant);
                     }
-                    std::thread::sleep(RETRY_PAUSE);
+                    std::thread::sleep(REVOCATION_RETRY_PAUSE);
                 }
             }
             cut.is_under_way.store(false, Ordering::SeqCst);
@@ -237,20 +242,26 @@ impl DescriptorRevoker {
         false
     }
 
-    fn make_syscall_on_inode_alias(&self, target: AliasTarget, route: &OwnMountPathAndDevice) -> Result<()> {
+    fn make_syscall_on_inode_alias(
+        &self,
+        target: InodeAliasTarget,
+        route: &OwnMountPathAndDevice,
+    ) -> Result<()> {
         let name = uuid::Uuid::new_v4().simple().to_string();
         let path = route.directory.join(&name);
         self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
         let called = call_in_isolated_thread(route, None, || match target {
-            AliasTarget::Node(_, DescriptorDisablingMethod::RefuseWrites) => {
+            InodeAliasTarget::Node(_, DescriptorDisablingMethod::RefuseWrites) => {
                 let [last_access, last_modification] =
                     [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
                 let times = Timestamps { last_access, last_modification };
                 rustix::fs::utimensat(CWD, &path, &times, AtFlags::SYMLINK_NOFOLLOW)
             }
-            AliasTarget::Node(_, DescriptorDisablingMethod::Revoke) => rustix::fs::lstat(&path).map(drop),
+            InodeAliasTarget::Node(_, DescriptorDisablingMethod::Revoke) => {
+                rustix::fs::lstat(&path).map(drop)
+            }
             // An O_PATH open asks for no attributes, which only the earlier daemon knew.
-            AliasTarget::Earlier(_) => {
+            InodeAliasTarget::Earlier(_) => {
                 rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
             }
         });
@@ -261,22 +272,26 @@ impl DescriptorRevoker {
     }
 
     /// Runs `call` with the path of the daemon's own `.fencefs`. `kept` is the only descriptor that `call` can use.
-    pub(super) fn call_own_mount(
+    pub(super) fn make_syscall_on_own_mount(
         &self,
         kept: BorrowedFd<'_>,
         call: impl FnOnce(&Path) -> rustix::io::Result<()> + Send,
     ) -> Result<()> {
-        let (_, route) =
-            self.aliases.mount.get().and_then(|mount| mount.revoker_and_route()).ok_or_else(Error::no_key)?;
+        let (_, route) = self
+            .aliases
+            .mount
+            .get()
+            .and_then(|mount| mount.upgrade_to_revoker_and_path())
+            .ok_or_else(Error::no_key)?;
         call_in_isolated_thread(&route, Some(Number::of(kept)), || call(&route.directory))
     }
 
     /// The attributes and the generation for a LOOKUP in `.fencefs`, if the name is a temporary alias of an inode.
-    pub(super) fn lookup_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
+    pub(super) fn lookup_temporary_inode_alias(&self, name: &[u8]) -> Option<Result<(FileAttr, Generation)>> {
         let target = *self.aliases.by_name.lock().get(name)?;
         let (id, means) = match target {
-            AliasTarget::Node(id, means) => (id, means),
-            AliasTarget::Earlier(ino) => {
+            InodeAliasTarget::Node(id, means) => (id, means),
+            InodeAliasTarget::Earlier(ino) => {
                 return Some(Ok((FileAttr { ino, ..negative_entry_attr() }, Generation(1))));
             }
         };
@@ -299,7 +314,7 @@ impl DescriptorRevoker {
     pub(super) fn passthrough_write_error(&self, ino: INodeNo) -> Option<Error> {
         let open = self
             .opens
-            .open_inode_of(self.inodes.node_or_nowhere(ino))
+            .open_inode_of(self.inodes.node_or_invalid_id(ino))
             .filter(|open| open.backing.is_some())?;
         open.uses.cut.cause.get().map(|state| state.failure_error())
     }

@@ -69,7 +69,7 @@ impl EventLoops {
         })
     }
 
-    pub(super) fn added(&self) -> Vec<Number> {
+    pub(super) fn added_loop_descriptors(&self) -> Vec<Number> {
         self.added.lock().clone()
     }
 }
@@ -94,7 +94,7 @@ pub(super) fn start_checking_for_free_loop<F: Filesystem>(
         crate::os::direct::free_unused_buffers(Instant::now());
         // Do not read /proc for an idle mount. During a hand-over, the loops stop on purpose.
         let is_at_rest = served == before && !was_busy && !has_unread_request(&device);
-        let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_free(&event_loops);
+        let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_event_loop_free(&event_loops);
         if is_busy && was_busy && served == before && event_loops.added.lock().len() < MAX_ADDED_LOOPS {
             log::warn!("every event loop waits for the disk: one more is started");
             // Send changes to the pool for a while. Otherwise the next would block the new loop, and cost another second.
@@ -109,10 +109,12 @@ pub(super) fn start_checking_for_free_loop<F: Filesystem>(
 }
 
 /// Whether some event loop is free or waits only for a processor. Also true if all loops have ended.
-fn is_any_free(event_loops: &EventLoops) -> bool {
+fn is_any_event_loop_free(event_loops: &EventLoops) -> bool {
     let loops = proc_task::event_loops();
     loops.is_empty()
-        || loops.iter().any(|one| event_loops.workers.standby().is_standing_by(one) || !one.is_blocked())
+        || loops
+            .iter()
+            .any(|one| event_loops.workers.event_loop_standby().is_standing_by(one) || !one.is_blocked())
 }
 
 /// Starts one more event loop. A fuser session needs an INIT, which the kernel sends only once, so a socket fakes it.

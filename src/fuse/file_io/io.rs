@@ -35,7 +35,7 @@ use std::time::Instant;
 use fuser::FileHandle;
 
 use super::FileIo;
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -70,7 +70,7 @@ impl FileIo {
         let own = handle.file.file_after_overlapping_write(range)?;
         let span = handle.open.span.filter(|_| handle.only_reads());
         let moved =
-            if span.is_some() { self.view.record_copied_from_attached_value(&handle.open)? } else { None };
+            if span.is_some() { self.view.record_copied_from_mooncake_value(&handle.open)? } else { None };
         let file = Arc::clone(moved.unwrap_or(own));
         Ok(ReadSource { file, span: span.filter(|_| moved.is_none()) })
     }
@@ -78,8 +78,8 @@ impl FileIo {
     /// READ through the page cache of the store's filesystem.
     pub(super) fn read(&self, handle: &Handle, offset: u64, size: u32, fills_cache: bool) -> Result<Vec<u8>> {
         let pages = &handle.open.uses.cached_pages;
-        let tracked =
-            fills_cache.then(|| pages.try_lock().map_or_else(|| may_wait().map(|()| pages.lock()), Ok));
+        let tracked = fills_cache
+            .then(|| pages.try_lock().map_or_else(|| require_waiting_allowed().map(|()| pages.lock()), Ok));
         // The lock is kept through the read only where a write can race with it.
         let is_written = || handle.is_overwriting_through_old_inode() || handle.open.has_writers();
         let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
@@ -140,11 +140,11 @@ impl FileIo {
         let handle = self.opens.require_handle(fh)?;
         let file = handle.file_to_change()?;
         handle.check_not_cancelled_by_removal()?;
-        self.opens.activity.note(handle.open.tenant_epoch.number, Instant::now());
+        self.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
         let at = if request.has_open_flag(libc::O_APPEND) { os::stat(&**file)?.size_bytes } else { offset };
         self.check_space_for_write(&handle, file, at, data.len() as u64)?;
         if may_evict && handle.node_edited_in_place().is_none() {
-            self.capacity.make_room_to_write(handle.open.tenant_epoch.number, data.len() as u64);
+            self.capacity.evict_before_write_if_disk_low(handle.open.tenant_epoch.number, data.len() as u64);
         }
         let tracked = handle.open.backing.is_none().then(|| handle.open.uses.cached_pages.lock());
         let pages = tracked.as_deref().copied().flatten();
@@ -198,7 +198,7 @@ impl FileIo {
             (Some(id), _) => self.capacity.grant_and_check_edit_growth(id, file, at.saturating_add(bytes)),
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
-                let room = self.capacity.check_room_for_staged_write(writing.node, file, at, bytes);
+                let room = self.capacity.check_space_for_staged_write(writing.node, file, at, bytes);
                 room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),
@@ -227,9 +227,11 @@ impl FileIo {
         let id = handle.written_node();
         let is_edited = handle.node_edited_in_place().is_some();
         match handle.writing.as_ref().filter(|_| !is_edited) {
-            Some(writing) => self.writer.allocate_staged(id, file, &writing.integrity, range).inspect(|()| {
-                _ = writing.apply_event(WriteEvent::Sized(range.offset.saturating_add(range.length)))
-            }),
+            Some(writing) => {
+                self.writer.fallocate_staged_value(id, file, &writing.integrity, range).inspect(|()| {
+                    _ = writing.apply_event(WriteEvent::Sized(range.offset.saturating_add(range.length)))
+                })
+            }
             None => self.writer.allocate(id, file, is_edited, range),
         }
     }

@@ -18,7 +18,7 @@ use crate::fuse::scheduler::schedule::Scheduled;
 use crate::store::attributes::AttributeWriter;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::writing::ValueWriter;
 use crate::workers::Workers;
 
@@ -31,7 +31,7 @@ pub(super) struct FileIo {
     workers: Arc<Workers>,
     writer: Arc<ValueWriter>,
     attributes: Arc<AttributeWriter>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     disk: Arc<Disk>,
     counters: Arc<SharedCounters>,
 }

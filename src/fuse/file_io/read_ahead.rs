@@ -29,8 +29,8 @@ use crate::format::legacy::Span;
 use crate::fuse::KERNEL_CLOCK_GRANULARITY;
 use crate::fuse::open_files::batch::ReadAheadBatchMember;
 use crate::fuse::open_files::parts::{
-    MAX_PARTS_PER_READER, READ_AHEAD_PART_BYTES, ReadAheadPart, ReadStreamId, TenantReadAheadLimits,
-    VersionedReadStream, overlap,
+    MAX_READ_AHEAD_PARTS_PER_READER, READ_AHEAD_PART_BYTES, ReadAheadPart, ReadStreamId,
+    TenantReadAheadLimits, VersionedReadStream, overlap,
 };
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::os::{self, Attr, Timespec, direct};
@@ -112,7 +112,7 @@ impl FileIo {
         if !claim.ahead.is_empty() {
             let unread = claim.needed.iter().filter(|part| part.data.get().is_none());
             for part in unread.chain(&claim.ahead) {
-                self.read_in_background(handle, part);
+                self.read_part_in_background(handle, part);
             }
         }
         (!claim.needed.is_empty()).then_some(ReadAheadRequest { range, parts: claim.needed })
@@ -121,7 +121,8 @@ impl FileIo {
     /// Samples the size and times of a handle's value. Returns `None` if the value could change without changing them.
     fn sample_value_version(&self, handle: &Handle, stream: ReadStreamId) -> Option<VersionedReadStream> {
         let now = SystemTime::now();
-        let Attr { size_bytes, ctime, mtime, .. } = at_once(|| self.view.content_attr(&handle.open)).ok()?;
+        let Attr { size_bytes, ctime, mtime, .. } =
+            at_once(|| self.view.stat_open_value(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
         // An open with O_RDWR flags the record, which sets its ctime. So until the first edit, an old mtime is enough.
         let shows_next_write = will_next_write_change_timestamp(ctime, now)
@@ -144,7 +145,7 @@ impl FileIo {
     }
 
     /// Notes an O_DIRECT read from a file's start. If it loads the file, those that the thread opened next are read ahead.
-    pub(super) fn read_batch_ahead(
+    pub(super) fn read_ahead_files_opened_next(
         self: &Arc<Self>,
         handle: &Handle,
         number: u64,
@@ -157,15 +158,15 @@ impl FileIo {
             return;
         }
         let reads_all =
-            || at_once(|| self.view.content_attr(&handle.open)).is_ok_and(|attr| bytes >= attr.size_bytes);
+            || at_once(|| self.view.stat_open_value(&handle.open)).is_ok_and(|attr| bytes >= attr.size_bytes);
         if !is_load && !reads_all() {
             return;
         }
         let io = Arc::clone(self);
         // One job does this, so that the event loop does not wait while the pool starts a thread for each part.
-        self.workers.run_as(PoolJobKind::Lookup, move || {
+        self.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
             while let Some(next) = io.opens.unread.next_opened_by_same_thread(member)
-                && io.read_member_ahead(next)
+                && io.read_whole_file_ahead(next)
             {
                 io.opens.unread.remove(next);
             }
@@ -173,30 +174,30 @@ impl FileIo {
     }
 
     /// Reads a whole file ahead, if it is short and unwritten. Returns `false` if that would exceed its tenant's limit.
-    fn read_member_ahead(self: &Arc<Self>, member: ReadAheadBatchMember) -> bool {
+    fn read_whole_file_ahead(self: &Arc<Self>, member: ReadAheadBatchMember) -> bool {
         let Some(handle) = self.opens.handle(member.handle) else { return true };
         let reader = self.sample_value_version(&handle, ReadStreamId::Direct(member.handle));
         // A longer value is skipped, since its own read-ahead keeps the drive busy.
-        let Some(reader) =
-            reader.filter(|reader| reader.size_bytes <= MAX_PARTS_PER_READER as u64 * READ_AHEAD_PART_BYTES)
-        else {
+        let Some(reader) = reader.filter(|reader| {
+            reader.size_bytes <= MAX_READ_AHEAD_PARTS_PER_READER as u64 * READ_AHEAD_PART_BYTES
+        }) else {
             return true;
         };
         let allowed = self.read_ahead_limits_of(reader.tenant);
-        let Some(parts) = self.opens.parts.add_all_of_value(reader, allowed, Instant::now()) else {
+        let Some(parts) = self.opens.parts.add_parts_for_whole_value(reader, allowed, Instant::now()) else {
             return false;
         };
         for part in &parts {
-            self.read_in_background(&handle, part);
+            self.read_part_in_background(&handle, part);
         }
         true
     }
 
-    fn read_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<ReadAheadPart>) {
+    fn read_part_in_background(self: &Arc<Self>, handle: &Arc<Handle>, part: &Arc<ReadAheadPart>) {
         let io = Arc::clone(self);
         let handle = Arc::downgrade(handle);
         let part = Arc::downgrade(part);
-        self.workers.run_as(PoolJobKind::Load, move || {
+        self.workers.run_job_of_kind(PoolJobKind::Load, move || {
             if let Some((handle, part)) = handle.upgrade().zip(part.upgrade()) {
                 io.read_or_await_part(&handle, &part);
             }
@@ -214,7 +215,7 @@ impl FileIo {
     }
 
     /// Assembles a READ's bytes from read-ahead parts. If one has failed, reads just those bytes, which may be undamaged.
-    pub(super) fn read_parts<'a>(
+    pub(super) fn bytes_from_read_ahead_parts<'a>(
         &self,
         handle: &Handle,
         read: &'a ReadAheadRequest,

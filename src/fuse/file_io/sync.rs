@@ -56,7 +56,7 @@ impl FileIo {
         }
         // The lock waits for a publication under way, and keeps the next one from missing a failure of this sync.
         let mut staged = writing.staged.lock();
-        writing.await_answered_writes();
+        writing.wait_for_acknowledged_writes();
         if !staged.is_published() {
             staged.write_out()?;
         }

@@ -20,7 +20,7 @@ use crate::at_once::at_once;
 use crate::error::{Error, Kind};
 use crate::fuse::open_files::parts::ReadStreamId;
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::open_files::progress::{ReadOrigin, ReadPattern};
+use crate::fuse::open_files::progress::{ReadCachingMode, ReadPattern};
 use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::open_files::table::Handle;
 use crate::fuse::reply::{Answer, errno};
@@ -52,18 +52,18 @@ impl FileIo {
         };
         let range = from.offset..from.offset.saturating_add(size.into());
         let now = Instant::now();
-        self.opens.activity.note(handle.open.tenant_epoch.number, now);
+        self.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, now);
         let (stream, pattern) = match flags {
             Some(flags) if flags & libc::O_DIRECT == 0 => {
                 return self.serve_buffered_read(handle, from.offset, size, false, reply);
             }
             Some(_) => (
                 ReadStreamId::Direct(from.fh.0),
-                handle.progress.note_and_classify_request(&range, ReadOrigin::Direct, now),
+                handle.progress.note_and_classify_request(&range, ReadCachingMode::Direct, now),
             ),
             None => {
                 let is_wide = self.opens.has_wide_window.load(Ordering::Relaxed);
-                let origin = if is_wide { ReadOrigin::WideCache } else { ReadOrigin::Cache };
+                let origin = if is_wide { ReadCachingMode::WideCache } else { ReadCachingMode::Cache };
                 (
                     ReadStreamId::Cache(handle.open.node),
                     handle.open.uses.fills.note_and_classify_request(&range, origin, now),
@@ -77,7 +77,7 @@ impl FileIo {
         }
         let parts = self.claim_parts_and_read_ahead(&handle, stream, &range, pattern == ReadPattern::Load);
         if flags.is_some() && from.offset == 0 {
-            self.read_batch_ahead(&handle, from.fh.0, size.into(), pattern == ReadPattern::Load);
+            self.read_ahead_files_opened_next(&handle, from.fh.0, size.into(), pattern == ReadPattern::Load);
         }
         let Some(parts) = parts else {
             return self.read_on_pool(handle, PoolJobKind::Load, move |io, handle| {
@@ -88,7 +88,8 @@ impl FileIo {
             });
         };
         let is_ready = parts.is_ready() && size <= MAX_EVENT_LOOP_READ_AHEAD_BYTES;
-        let answer = move |io: &Self, handle: &Handle| reply.answer(io.read_parts(handle, &parts));
+        let answer =
+            move |io: &Self, handle: &Handle| reply.answer(io.bytes_from_read_ahead_parts(handle, &parts));
         if is_ready { answer(self, &handle) } else { self.read_on_pool(handle, PoolJobKind::Load, answer) }
     }
 
@@ -115,7 +116,7 @@ impl FileIo {
         read: impl FnOnce(&Self, &Handle) + Send + 'static,
     ) {
         let io = Arc::clone(self);
-        self.workers.run_as(work, move || read(&io, &handle));
+        self.workers.run_job_of_kind(work, move || read(&io, &handle));
     }
 
     pub(crate) fn serve_write(self: &Arc<Self>, request: WriteRequest, data: &[u8], reply: ReplyWrite) {
@@ -123,12 +124,12 @@ impl FileIo {
         let needs_grant = || {
             self.opens
                 .require_handle(request.fh)
-                .is_ok_and(|handle| self.capacity.needs_grant(handle.written_node()))
+                .is_ok_and(|handle| self.capacity.must_reserve_before_growth(handle.written_node()))
         };
         let needs_room = || self.capacity.may_refuse_write(data.len() as u64);
         // An edit in place that outgrows the quota evicts its own value, which may sync.
         let may_sync = || {
-            self.publisher.always_syncs()
+            self.publisher.has_fsync_durability()
                 && self.opens.require_handle(request.fh).is_ok_and(|it| it.node_edited_in_place().is_some())
         };
         let may_evict = || needs_grant() || needs_room() || may_sync();
@@ -138,8 +139,8 @@ impl FileIo {
         {
             return self.write_and_answer(request, data, false, reply);
         }
-        let bytes = WriteBuffer::memory_for(request.offset, data.len());
-        let charge = self.workers.write_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
+        let bytes = WriteBuffer::memory_bytes_for_copy(request.offset, data.len());
+        let charge = self.workers.write_memory_budget().charge(bytes, WRITE_BUFFER_BUDGET_TIMEOUT);
         if charge.is_none() && !may_evict() {
             return self.write_and_answer(request, data, false, reply);
         }
@@ -191,7 +192,7 @@ impl FileIo {
                 });
             }
             // An O_TMPFILE file gets no FLUSH, which would free a failed value's space, so the space is freed here.
-            Err(e) if may_evict && !self.disk.has_ample_room() => {
+            Err(e) if may_evict && !self.disk.has_ample_free_space() => {
                 let writing = self.pending_write_of(request.fh);
                 if let Some(writing) = writing.filter(|writing| writing.integrity.has_failed()) {
                     writing.staged.lock().truncate_if_failed_for_space();

@@ -14,7 +14,7 @@ const LATER_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(1250);
 
 /// Identifies something that is open, and that no other daemon can serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum DaemonBoundOpenId {
+pub(super) enum NonTransferableOpenId {
     /// A value, by the number of its handle.
     Value(u64),
     /// A file in `.fencefs`, by the number of its handle.
@@ -24,7 +24,7 @@ pub(super) enum DaemonBoundOpenId {
 }
 
 /// The open files, each with the thread that opened it, or 0 if that is unknown.
-pub(super) type OpenerThreadByFile = HashMap<DaemonBoundOpenId, u32>;
+pub(super) type OpenerThreadByFile = HashMap<NonTransferableOpenId, u32>;
 
 /// One period in which a hand-over blocks new opens, so that the open files can drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(super) struct DrainDeadlines {
     /// After this time no file is awaited, however recently it was opened.
     end: Instant,
     has_had_period: bool,
-    deadlines: HashMap<DaemonBoundOpenId, Instant>,
+    deadlines: HashMap<NonTransferableOpenId, Instant>,
 }
 
 impl DrainDeadlines {
@@ -93,12 +93,12 @@ mod tests {
 
     fn awaited(drain: &mut DrainDeadlines, open: &[u64], now: Instant) -> Vec<u64> {
         let awaited = drain.files_within_deadline(
-            open.iter().map(|number| (DaemonBoundOpenId::Value(*number), 0)).collect(),
+            open.iter().map(|number| (NonTransferableOpenId::Value(*number), 0)).collect(),
             now,
         );
         open.iter()
             .copied()
-            .filter(|number| awaited.contains_key(&DaemonBoundOpenId::Value(*number)))
+            .filter(|number| awaited.contains_key(&NonTransferableOpenId::Value(*number)))
             .collect()
     }
 

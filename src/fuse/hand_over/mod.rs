@@ -26,7 +26,7 @@ use crate::channels::threads::HAND_OVER_WAKER_THREAD;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::event_loops::EventLoops;
 use crate::fuse::hand_over::drain::{
-    DaemonBoundOpenId, DrainDeadlines, OpenBlockingPeriod, OpenerThreadByFile,
+    DrainDeadlines, NonTransferableOpenId, OpenBlockingPeriod, OpenerThreadByFile,
 };
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::incarnation::PARK_EVENT_LOOP_INODE;
@@ -36,14 +36,14 @@ use crate::fuse::loads::RecordLender;
 use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::takeover::gate::{HandOverGate, HeldRequestKind};
-use crate::fuse::takeover::held::HeldRequests;
+use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::os::device::{Number, duplicate};
 use crate::os::kernel::{self, FuseKernelFeature};
 use crate::os::mounts::connection_number_of;
 use crate::os::notify;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::recovery::Recovery;
 use crate::sync::spawn;
 use crate::workers::Workers;
@@ -77,7 +77,7 @@ fn min_uptime_before_hand_over() -> Duration {
 }
 
 /// After this many requests the kernel's cache may be large. A smaller cache is dropped in a fraction of a second.
-fn request_count_implying_large_cache() -> u64 {
+fn large_cache_request_threshold() -> u64 {
     fail::fail_point!("release.large_cache", |_| 0);
     100_000
 }
@@ -119,22 +119,22 @@ impl ConnectionReleasePlan {
         }
         let root = Arc::new(root);
         self.drop_unused_entries_of_large_cache(&hand_over, mountpoint, connection);
-        hand_over.recovery.prepare_hand_over();
+        hand_over.recovery.save_state_ahead_of_stop();
         let drain_wait = if hand_over.disk.path_of_store_being_opened().is_some() {
             INTERIM_DAEMON_DRAIN_TIMEOUT
         } else {
             OPEN_FILE_DRAIN_TIMEOUT
         };
-        hand_over.cache.pause_waiting_for_backlog(true);
+        hand_over.cache.set_closes_skip_backlog(true);
         let drained = self.drain_until_event_loops_park(
             &hand_over,
             &root,
             DrainDeadlines::begin(drain_wait, Instant::now()),
         );
-        hand_over.cache.pause_waiting_for_backlog(false);
+        hand_over.cache.set_closes_skip_backlog(false);
         drained?;
         log_abandoned_files(&hand_over.opens.describe_handles_needing_daemon(), drain_wait);
-        hand_over.recovery.note_hand_over();
+        hand_over.recovery.note_next_daemon_follows();
         hand_over.inodes.end_journal(hand_over.opens.open_node_ids());
         self.expire_cache_and_resend()
     }
@@ -157,7 +157,7 @@ impl ConnectionReleasePlan {
             done?;
             hand_over.wait_for_files_with_opens_allowed(left, &mut drain);
             // Sync now, while opens are allowed. Otherwise calls would wait while the daemon's stop syncs these writes.
-            if let Err(e) = hand_over.horizon.sync_filesystem_and_advance() {
+            if let Err(e) = hand_over.horizon.sync_filesystem_and_save_time() {
                 log::info!("cannot prepare the hand-over: {e}");
             }
         }
@@ -189,7 +189,7 @@ impl ConnectionReleasePlan {
     /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
     /// wait for that after the hand-over, for seconds in a large cache.
     fn drop_unused_entries_of_large_cache(&self, hand_over: &HandOver, mountpoint: &Path, connection: u32) {
-        if hand_over.workers.request_count() < request_count_implying_large_cache() {
+        if hand_over.workers.request_count() < large_cache_request_threshold() {
             return;
         }
         if let Err(e) =
@@ -218,11 +218,11 @@ impl ConnectionReleasePlan {
         let forwarder = std::thread::Builder::new().name("fencefs-forward".into());
         let forwarder =
             forwarder.spawn(move || forward_replies_to_kernel(&answers, &kernel)).map_err(failed)?;
-        let mut reads = hand_over.event_loops.added();
+        let mut reads = hand_over.event_loops.added_loop_descriptors();
         let all = self.loops + reads.len();
         reads.push(self.read);
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
-        let _all_read = Arc::clone(hand_over.workers.standby()).keep_all_loops_awake();
+        let _all_read = Arc::clone(hand_over.workers.event_loop_standby()).keep_all_loops_awake();
         let rest = (0..all).try_for_each(|_| {
             told_to_rest.send(&fake_forget_to_park_loop()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
@@ -263,7 +263,7 @@ impl ConnectionReleasePlan {
     /// Has the kernel expire all cached entries and resend all unanswered requests, as far as it supports that.
     fn expire_cache_and_resend(&self) -> Result<()> {
         if !kernel::lacks(FuseKernelFeature::Epoch) {
-            notify::raise_epoch(self.kernel.as_fd())?;
+            notify::increment_dentry_epoch(self.kernel.as_fd())?;
         }
         if kernel::lacks(FuseKernelFeature::Resend) { Ok(()) } else { notify::resend(self.kernel.as_fd()) }
     }
@@ -311,7 +311,7 @@ pub(super) struct HandOver {
     event_loops: Arc<EventLoops>,
     lender: Arc<RecordLender>,
     virtual_files: Arc<VirtualFiles>,
-    held: Arc<HeldRequests>,
+    held: Arc<RequestsHeldForNextDaemon>,
     retries: Arc<EstaleRetryTable>,
     gate: Arc<HandOverGate>,
     opens: Arc<OpenFileTable>,
@@ -320,7 +320,7 @@ pub(super) struct HandOver {
     inodes: Arc<InodeNumberMap>,
     recovery: Arc<Recovery>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
 }
 
 tables!(HandOver {
@@ -340,7 +340,7 @@ impl HandOver {
         opens: &Arc<OpenFileTable>,
         gate: &Arc<HandOverGate>,
         retries: &Arc<EstaleRetryTable>,
-        held: &Arc<HeldRequests>,
+        held: &Arc<RequestsHeldForNextDaemon>,
         virtual_files: &Arc<VirtualFiles>,
         lender: &Arc<RecordLender>,
         event_loops: &Arc<EventLoops>,
@@ -370,15 +370,15 @@ impl HandOver {
             self.opens
                 .handles_needing_daemon()
                 .into_iter()
-                .map(|(fh, tid)| (DaemonBoundOpenId::Value(fh), tid)),
+                .map(|(fh, tid)| (NonTransferableOpenId::Value(fh), tid)),
         );
         open.extend(
             self.virtual_files
                 .handles_with_opener_threads()
                 .into_iter()
-                .map(|(fh, tid)| (DaemonBoundOpenId::Virtual(fh), tid)),
+                .map(|(fh, tid)| (NonTransferableOpenId::Virtual(fh), tid)),
         );
-        open.extend(self.lender.is_binding_socket().then_some((DaemonBoundOpenId::Channels, 0)));
+        open.extend(self.lender.is_binding_socket().then_some((NonTransferableOpenId::Channels, 0)));
         drain.files_within_deadline(open, Instant::now())
     }
 
@@ -425,13 +425,13 @@ impl HandOver {
 
     /// Leaves the requests that wait for something, and have done nothing yet, to the next daemon.
     fn leave_held_requests_to_next_daemon(&self) {
-        self.workers.fence_wait_queue().leave_unanswered_for_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
+        self.workers.removal_wait_queue().leave_unanswered_for_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
         self.virtual_files.leave_waiters_to_next_daemon(JOBS_AND_LOOPS_IDLE_TIMEOUT);
         self.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
         self.held.leave_to_next_daemon();
         for (tid, flags) in self.retries.opens_being_retried() {
             self.inodes.journal_open_refused_with_estale(tid, flags.0);
         }
-        self.gate.leave_held_to_next_daemon(&self.inodes, !kernel::lacks(FuseKernelFeature::Resend));
+        self.gate.leave_held_opens_to_next_daemon(&self.inodes, !kernel::lacks(FuseKernelFeature::Resend));
     }
 }

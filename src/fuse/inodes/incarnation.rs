@@ -16,7 +16,7 @@ pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
 const DAEMON_NUMBER_SHIFT: u32 = 56;
 const DAEMON_NUMBER_MASK: u64 = Incarnation::LAST.0 << DAEMON_NUMBER_SHIFT;
 /// The highest bits that are flipped each time the 7-bit daemon number wraps around. Only node numbers use these bits.
-const WRAPAROUND_BITS_MASK: u64 = 0x7f << 48;
+const DAEMON_WRAP_COUNT_MASK: u64 = 0x7f << 48;
 
 /// The sequence number of a daemon among those that have served one connection. The first is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -38,11 +38,11 @@ impl Incarnation {
 
     /// The next daemon's sequence number. `None` if that would not fit into 7 bits.
     pub fn next(self) -> Option<Self> {
-        Some(self.following()).filter(|next| next.is_before_first_wraparound())
+        Some(self.next_with_wraparound()).filter(|next| next.is_before_first_wraparound())
     }
 
     /// The next daemon's sequence number, even if its low 7 bits wrap around.
-    pub(in crate::fuse) fn following(self) -> Self {
+    pub(in crate::fuse) fn next_with_wraparound(self) -> Self {
         Incarnation(self.0.wrapping_add(1))
     }
 
@@ -72,7 +72,7 @@ impl Incarnation {
 
     /// Removes this daemon's tag from a handle, readdir cookie or virtual inode. `None` if an earlier daemon issued it.
     pub(in crate::fuse) fn untag_own_number(self, number: u64) -> Option<u64> {
-        self.untag_node_number(number).filter(|number| number & WRAPAROUND_BITS_MASK == 0)
+        self.untag_node_number(number).filter(|number| number & DAEMON_WRAP_COUNT_MASK == 0)
     }
 
     /// Removes this daemon's tag from a node's number. One from 128 daemons earlier may pass, with a slot far beyond use.
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn later_laps_repeat_no_number() {
-        assert_eq!(Incarnation::LAST.following(), Incarnation(128));
+        assert_eq!(Incarnation::LAST.next_with_wraparound(), Incarnation(128));
         let laps = |count: u64| (0..count).map(|lap| Incarnation(lap << 7 | 5));
         for (a, b) in laps(128).flat_map(|a| laps(128).map(move |b| (a, b))) {
             for number in [3, 1 << 47, 1 << 55 | 9, VIRTUAL_BIT | 7] {

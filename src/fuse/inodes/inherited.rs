@@ -17,7 +17,7 @@ use hashbrown::{HashMap, HashSet};
 use parking_lot::RwLock;
 
 use crate::fuse::inodes::incarnation::Incarnation;
-use crate::fuse::inodes::lines::{JournalParentAndName, readdir_cookie_incarnation};
+use crate::fuse::inodes::lines::{JournalParentAndName, parse_readdir_cookie_daemon};
 use crate::fuse::inodes::places::{JournalDirectoryIndex, JournalEntryIndex};
 use crate::fuse::inodes::searches::LookupUsersByDirectory;
 use crate::fuse::inodes::unfinished::UnfinishedPuts;
@@ -113,7 +113,7 @@ tables!(InheritedInodes {
 } except { stand_in_state, tree, removing, records, searches, puts });
 
 /// The node that now stands at `place`, which is a parent's inode number and an encoded name.
-fn find_node_at_journal_place(
+fn find_node_by_parent_and_name(
     records: &Records,
     top: NodeId,
     places: &JournalDirectoryIndex,
@@ -149,7 +149,7 @@ impl InheritedInodes {
         for (number, target) in notes.moving {
             let Some(at) = places.find_by_inode_number(number) else { continue };
             // The daemon died during a rename. The rename has taken place if the old name is free.
-            match find_node_at_journal_place(store.records(), top, &places, places.parent_and_name(at)) {
+            match find_node_by_parent_and_name(store.records(), top, &places, places.parent_and_name(at)) {
                 Some(_) => {}
                 None if make_missing.is_some() => undecided_moves.push((number, target.into_owned())),
                 None => places.set_parent_and_name(number, &target),
@@ -165,7 +165,7 @@ impl InheritedInodes {
         let by_position: Vec<InheritedDirectoryState> = (0..places.end()).map(first_state).collect();
         let pending = by_position.iter().filter(|state| **state == InheritedDirectoryState::Pending).count();
         let mut known = InheritedInodes {
-            stand_in_state: Arc::clone(store.stand_in_state()),
+            stand_in_state: Arc::clone(store.stand_in_transfer()),
             tree: Arc::clone(store.tree()),
             removing: Arc::clone(store.removing()),
             records: Arc::clone(store.records()),
@@ -181,14 +181,14 @@ impl InheritedInodes {
             files: HashMap::new(),
             missing_files: Vec::new(),
             undecided_moves,
-            cookies: readdir_cookie_incarnation(text),
+            cookies: parse_readdir_cookie_daemon(text),
             vacated: Vec::new(),
             refused_opens: notes.refused_opens,
             searches: LookupUsersByDirectory::default(),
             puts: notes.puts,
         };
         let mut closed = HashSet::new();
-        if store.disk().is_stand_in() {
+        if store.disk().is_stand_in_store() {
             known.searches = notes.searches;
         } else if notes.searches.count() > 0 {
             closed = known.directories_searched_without_permission(&notes.searches);
@@ -200,8 +200,12 @@ impl InheritedInodes {
             if closed.contains(&place.parent) || !closed.is_empty() && is_struck() {
                 continue;
             }
-            match find_node_at_journal_place(store.records(), top, &known.places, (place.parent, &place.word))
-            {
+            match find_node_by_parent_and_name(
+                store.records(),
+                top,
+                &known.places,
+                (place.parent, &place.word),
+            ) {
                 Some(id) => _ = known.files.insert(number, id),
                 None if known.make_missing.is_some() => {
                     known.missing_files.push((number, place.into_owned()))
@@ -214,7 +218,7 @@ impl InheritedInodes {
         known
     }
 
-    /// The directories that a user could search under the fallback store, although the real store's permissions deny it.
+    /// The directories that a user could search under the stand-in store, although the real store's permissions deny it.
     fn directories_searched_without_permission(&self, searches: &LookupUsersByDirectory) -> HashSet<u64> {
         let stored = |number| {
             if number == ROOT.0 {
@@ -283,7 +287,7 @@ impl InheritedInodes {
                     InheritedDirectoryState::Struck
                 }
             };
-            above = self.record_resolved_state(at, found);
+            above = self.set_state_if_unresolved(at, found);
         }
         above
     }
@@ -317,7 +321,7 @@ impl InheritedInodes {
     }
 
     /// Ties an unresolved directory to its node or invalidates it, unless another thread was first. Returns its state.
-    fn record_resolved_state(
+    fn set_state_if_unresolved(
         &self,
         at: JournalEntryIndex,
         found: InheritedDirectoryState,
@@ -380,10 +384,10 @@ impl InheritedInodes {
         if self.has_unresolved_directories() && self.records.is_directory(id) {
             self.resolve_entry_with_path_of(id);
         }
-        self.position_of(id).map(|at| self.places.number(at))
+        self.journal_index_of(id).map(|at| self.places.number(at))
     }
 
-    fn position_of(&self, id: NodeId) -> Option<JournalEntryIndex> {
+    fn journal_index_of(&self, id: NodeId) -> Option<JournalEntryIndex> {
         if self.places.end() == 0 { None } else { self.states.read().adopted.get(&id).copied() }
     }
 
@@ -392,7 +396,7 @@ impl InheritedInodes {
         let mut names = Vec::new();
         let mut number = ROOT.0;
         while id != self.top {
-            if let Some(at) = self.position_of(id) {
+            if let Some(at) = self.journal_index_of(id) {
                 number = self.places.number(at);
                 break;
             }
@@ -425,7 +429,7 @@ impl InheritedInodes {
 
     /// Notes that an inherited directory is deleted. Returns whether the journal listed it by its old number until now.
     pub(super) fn note_deleted(&self, id: NodeId) -> bool {
-        let Some(at) = self.position_of(id) else { return false };
+        let Some(at) = self.journal_index_of(id) else { return false };
         let state = &mut self.states.write().by_position[at as usize];
         std::mem::replace(state, InheritedDirectoryState::Deleted(id)) == InheritedDirectoryState::Adopted(id)
     }
@@ -433,7 +437,7 @@ impl InheritedInodes {
     /// Invalidates an inherited inode number, unless it has been resolved to a node already.
     pub(in crate::fuse) fn invalidate_if_unresolved(&self, number: u64) {
         if let Some(at) = self.places.find_by_inode_number(number) {
-            self.record_resolved_state(at, InheritedDirectoryState::Struck);
+            self.set_state_if_unresolved(at, InheritedDirectoryState::Struck);
         }
     }
 
@@ -441,14 +445,14 @@ impl InheritedInodes {
     pub(super) fn invalidate_name_unless_in_store(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.find_by_parent_and_name((parent, &encode(name))) {
             self.resolve_directory_and_ancestors(at, DirectoryResolveCause::Check);
-            self.record_resolved_state(at, InheritedDirectoryState::Struck);
+            self.set_state_if_unresolved(at, InheritedDirectoryState::Struck);
         }
     }
 
     /// Invalidates the unresolved directories whose parent's number `is_parent` accepts, and thus their descendants.
     pub(super) fn invalidate_unresolved_children(&self, is_parent: impl Fn(u64) -> bool) {
         for at in (0..self.places.end()).filter(|at| is_parent(self.places.parent_and_name(*at).0)) {
-            self.record_resolved_state(at, InheritedDirectoryState::Struck);
+            self.set_state_if_unresolved(at, InheritedDirectoryState::Struck);
         }
     }
 

@@ -33,7 +33,7 @@ use crate::store::{NOWHERE, NodeId, UserAndGroups};
 /// The file begins with the offset of its text. So one small write replaces the text atomically.
 const TEXT_OFFSET_HEADER_BYTES: u64 = 8;
 /// The lowest offset of the journal's lines. Before it are the list of backing files and the page of postponed lines.
-const MIN_TEXT_OFFSET: u64 = postponed::PAGE_END;
+const MIN_JOURNAL_TEXT_OFFSET: u64 = postponed::POSTPONED_PAGE_END;
 /// The journal is compacted when it has this many lines more than twice its valid ones.
 const EXCESS_LINES_BEFORE_REWRITE: usize = 4096;
 /// How many valid lines one step of the journal's compaction writes again. Look-ups wait meanwhile.
@@ -97,13 +97,13 @@ pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
 
 /// Whether the last daemon has ended its journal, as it does in a clean hand-over.
 pub(in crate::fuse) fn has_clean_hand_over_line(file: &File) -> bool {
-    read_text_tail(file, 128).is_ok_and(|text| lines::readdir_cookie_incarnation(&text).is_some())
+    read_text_tail(file, 128).is_ok_and(|text| lines::parse_readdir_cookie_daemon(&text).is_some())
 }
 
-/// Erases what is between the header and [`MIN_TEXT_OFFSET`], where a daemon up to version 0.7 had its text. That includes
+/// Erases what is between the header and [`MIN_JOURNAL_TEXT_OFFSET`], where a daemon up to version 0.7 had its text. That includes
 /// the page of buffered lines, so this must come before the first request.
-pub(in crate::fuse) fn erase_before_text(file: &File) -> std::io::Result<()> {
-    erase(file, TEXT_OFFSET_HEADER_BYTES..MIN_TEXT_OFFSET)
+pub(in crate::fuse) fn erase_old_format_journal_area(file: &File) -> std::io::Result<()> {
+    erase(file, TEXT_OFFSET_HEADER_BYTES..MIN_JOURNAL_TEXT_OFFSET)
 }
 
 fn erase(file: &File, bytes: std::ops::Range<u64>) -> std::io::Result<()> {
@@ -129,7 +129,7 @@ fn read_text_tail(file: &File, most_bytes: u64) -> std::io::Result<String> {
 
 impl Journal {
     pub(super) fn new(file: File) -> Self {
-        let length = file.metadata().map_or(0, |meta| meta.len()).max(MIN_TEXT_OFFSET);
+        let length = file.metadata().map_or(0, |meta| meta.len()).max(MIN_JOURNAL_TEXT_OFFSET);
         let unwritten = postponed::read_earlier_daemons_unwritten_lines(&file).unwrap_or_default();
         let mut journal = Journal {
             postponed: PostponedJournalLines::new(&file),
@@ -178,7 +178,7 @@ impl Journal {
     /// Drops the text before `begin`.
     fn drop_text_before(&mut self, begin: u64) {
         let replaced = self.file.write_all_at(&begin.to_le_bytes(), 0);
-        if let Err(e) = replaced.and_then(|()| erase(&self.file, MIN_TEXT_OFFSET..begin)) {
+        if let Err(e) = replaced.and_then(|()| erase(&self.file, MIN_JOURNAL_TEXT_OFFSET..begin)) {
             log::warn!("cannot update the list of open files for the next daemon ({e})");
         }
     }
@@ -189,13 +189,17 @@ impl InodeNumberMap {
         self.journal.as_ref().map(Mutex::lock)
     }
 
-    fn place_of(&self, id: NodeId, is_directory: bool) -> Option<JournalParentAndName<'static>> {
+    fn journal_parent_and_name_of(
+        &self,
+        id: NodeId,
+        is_directory: bool,
+    ) -> Option<JournalParentAndName<'static>> {
         let (parent, name) = self.tree.parent_and_name(id).ok()?;
         Some(JournalParentAndName::new(is_directory, self.number(parent).0, &name))
     }
 
-    fn line_of_directory(&self, id: NodeId) -> Option<InodeJournalLine<'static>> {
-        self.place_of(id, true).map(|place| InodeJournalLine::At(self.number(id).0, place))
+    fn journal_line_for_directory(&self, id: NodeId) -> Option<InodeJournalLine<'static>> {
+        self.journal_parent_and_name_of(id, true).map(|place| InodeJournalLine::At(self.number(id).0, place))
     }
 
     /// Writes the lines of the inherited directories at `positions` again, as part of the journal's compaction.
@@ -213,7 +217,7 @@ impl InodeNumberMap {
                     text.push_str(places.line(at));
                     journal.lines += 1;
                 }
-                InheritedDirectoryState::Adopted(id) => others.extend(self.line_of_directory(id)),
+                InheritedDirectoryState::Adopted(id) => others.extend(self.journal_line_for_directory(id)),
                 InheritedDirectoryState::Deleted(_) => {}
                 InheritedDirectoryState::Struck => continue,
             }
@@ -247,7 +251,7 @@ impl InodeNumberMap {
         }
         let directories = next_node_batch_after(&journal.directories, &mut rewrite.directory);
         let mut lines: Vec<InodeJournalLine<'_>> =
-            directories.iter().filter_map(|id| self.line_of_directory(*id)).collect();
+            directories.iter().filter_map(|id| self.journal_line_for_directory(*id)).collect();
         let mut is_whole = directories.len() < LINES_PER_REWRITE_STEP;
         if let Some(cached) = &mut journal.cached {
             let nodes = next_node_batch_after(cached, &mut rewrite.cached);
@@ -341,7 +345,7 @@ impl InodeNumberMap {
     }
 
     /// Writes to the journal that a user searches `dir` in a stand-in store, so that the real store can check it later.
-    pub(in crate::fuse) fn journal_stand_in_directory_search(&self, dir: NodeId, user: UserAndGroups) {
+    pub(in crate::fuse) fn journal_lookup_by_user(&self, dir: NodeId, user: UserAndGroups) {
         let Some(mut journal) = self.lock_journal() else { return };
         let line = journal.searches.add(self.number(dir).0, user);
         journal.write(line.as_slice());
@@ -354,7 +358,7 @@ impl InodeNumberMap {
             && !self.inherited.is_listed_by_inherited_number(id)
             && journal.directories.insert(id)
         {
-            let line = self.line_of_directory(id);
+            let line = self.journal_line_for_directory(id);
             journal.write(line.as_slice());
         }
     }
@@ -436,7 +440,7 @@ impl InodeNumberMap {
         journal.moving += 1;
         let changed = MutexGuard::unlocked(&mut journal, change);
         journal.moving -= 1;
-        let line = self.line_of_directory(id);
+        let line = self.journal_line_for_directory(id);
         journal.write(line.as_slice());
         self.compact_journal_if_outdated(&mut journal);
         changed
@@ -455,7 +459,7 @@ impl InodeNumberMap {
                 self.journal_directory_for_kernel(parent);
                 above = parent;
             }
-            if let Some(place) = self.place_of(id, false) {
+            if let Some(place) = self.journal_parent_and_name_of(id, false) {
                 journal.lock().write(&[InodeJournalLine::At(number, place)]);
             }
         }
@@ -484,7 +488,7 @@ mod tests {
         journal.write_unfinished_put_lines(&[InodeJournalLine::Gone(1)]);
         assert_eq!(
             (read(&file).unwrap().as_str(), file.metadata().unwrap().len()),
-            ("x 1\n", MIN_TEXT_OFFSET)
+            ("x 1\n", MIN_JOURNAL_TEXT_OFFSET)
         );
         Journal::new(file.try_clone().unwrap()).write(&[InodeJournalLine::Gone(2)]);
         assert_eq!(read(&file).unwrap(), "x 1\nx 2\n");

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::incarnation::Incarnation;
 use super::put_name::HashedKeyPath;
-use super::unfinished::{DirectoryMove, UnfinishedPutState};
+use super::unfinished::{OldAndNewDirectoryPath, UnfinishedPutState};
 use crate::percent::encode;
 use crate::store::UserAndGroups;
 
@@ -38,7 +38,7 @@ pub(super) fn clean_hand_over_line(cookies: Incarnation) -> String {
 }
 
 /// The daemon number with which readdir cookies are tagged. `None` unless the journal ends with a clean hand-over.
-pub(super) fn readdir_cookie_incarnation(text: &str) -> Option<Incarnation> {
+pub(super) fn parse_readdir_cookie_daemon(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
     last.strip_prefix(CLEAN_HAND_OVER_PREFIX)?.parse().ok().map(Incarnation)
 }
@@ -61,9 +61,9 @@ pub(super) enum InodeJournalLine<'a> {
     /// The state of a put through a temporary file. `None` says that it has ended.
     Put(HashedKeyPath, Option<UnfinishedPutState>),
     /// A directory is about to be renamed, so the unfinished puts below it may be under either path.
-    PutsMoving(DirectoryMove),
+    PutsMoving(OldAndNewDirectoryPath),
     /// A directory's rename has ended, and the unfinished puts below it are listed under their true path.
-    PutsSettled(DirectoryMove),
+    PutsSettled(OldAndNewDirectoryPath),
 }
 
 /// The numbers of all inodes that the kernel may have. The journal lists them only if the kernel lacks the FUSE epoch.
@@ -201,9 +201,9 @@ mod tests {
     #[test]
     fn who_lets_go_in_order_says_so_last() {
         let end = clean_hand_over_line(Incarnation::LAST);
-        assert_eq!(readdir_cookie_incarnation(&format!("x 1\n{end}")), Some(Incarnation::LAST));
+        assert_eq!(parse_readdir_cookie_daemon(&format!("x 1\n{end}")), Some(Incarnation::LAST));
         for cut in [end.trim_end(), &format!("{end}x 1\n"), "x 1\n", ""] {
-            assert_eq!(readdir_cookie_incarnation(cut), None, "{cut}");
+            assert_eq!(parse_readdir_cookie_daemon(cut), None, "{cut}");
         }
     }
 }

@@ -144,7 +144,7 @@ impl InodeNumberMap {
     }
 
     /// Invalidates the earlier daemons' numbers of unresolved directories that a removal has deleted from these tenants.
-    pub(super) fn invalidate_inherited_of_removed_tenants(&self, tenants: impl Iterator<Item = NodeId>) {
+    pub(super) fn invalidate_removed_inherited_dirs(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_unresolved_directories() {
             let emptied = tenants.filter(|dir| !self.removing.will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
@@ -154,7 +154,7 @@ impl InodeNumberMap {
     }
 
     /// The sequence number of the daemon whose readdir cookies are valid in a directory.
-    pub(super) fn readdir_cookie_incarnation(&self, dir: NodeId) -> Incarnation {
+    pub(super) fn daemon_of_readdir_cookies(&self, dir: NodeId) -> Incarnation {
         if dir == ROOT { self.incarnation } else { self.cookies }
     }
 
@@ -178,11 +178,11 @@ impl InodeNumberMap {
         if self.untagged_virtual_file_number(ino).is_some() {
             return Err(Error::new(Kind::NotPermitted, "this operation is not permitted inside .fencefs"));
         }
-        Some(self.node_or_nowhere(ino)).filter(|id| *id != NOWHERE).ok_or_else(earlier_daemon_error)
+        Some(self.node_or_invalid_id(ino)).filter(|id| *id != NOWHERE).ok_or_else(earlier_daemon_error)
     }
 
     /// The node of an inode number that is not a virtual file's, or [`NOWHERE`] if the number is no longer valid.
-    pub(super) fn node_or_nowhere(&self, ino: INodeNo) -> NodeId {
+    pub(super) fn node_or_invalid_id(&self, ino: INodeNo) -> NodeId {
         if ino.0 == ROOT.0 {
             return self.top;
         }
@@ -198,7 +198,7 @@ impl InodeNumberMap {
 
     /// Whether an inode number comes from an earlier daemon, and is no longer valid.
     pub(super) fn is_stale_from_earlier_daemon(&self, ino: INodeNo) -> bool {
-        self.untagged_virtual_file_number(ino).is_none() && self.node_or_nowhere(ino) == NOWHERE
+        self.untagged_virtual_file_number(ino).is_none() && self.node_or_invalid_id(ino) == NOWHERE
     }
 }
 
@@ -290,7 +290,7 @@ mod tests {
         let b = inodes.node(INodeNo(12)).unwrap();
         assert_eq!(fs.store.parent(b).ok(), fs.store.child(top, b"a"));
         inodes.journal_deleted_nodes(&[b]);
-        inodes.invalidate_inherited_of_removed_tenants([top].into_iter());
+        inodes.invalidate_removed_inherited_dirs([top].into_iter());
         assert!(inodes.is_stale_from_earlier_daemon(INodeNo(14)));
         let next = follow(&fs, &file, Some(make()));
         assert!((12..15).all(|number| next.is_stale_from_earlier_daemon(INodeNo(number))));

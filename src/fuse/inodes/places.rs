@@ -11,7 +11,7 @@ use hashbrown::DefaultHashBuilder;
 
 use super::lines::{InodeJournalLine, JournalParentAndName};
 use super::searches::LookupUsersByDirectory;
-use super::unfinished::{DirectoryMove, UnfinishedPuts};
+use super::unfinished::{OldAndNewDirectoryPath, UnfinishedPuts};
 use crate::long_step::{LongStep, LongStepKind};
 
 const LINES_PER_PROGRESS_REPORT: usize = 1 << 14;
@@ -51,7 +51,7 @@ impl JournalDirectoryEntry {
 
 /// What an earlier daemon's inode journal says besides the parents and names of directories.
 #[derive(Default)]
-pub(super) struct JournalFactsBesidesPlaces<'a> {
+pub(super) struct NonDirectoryJournalEntries<'a> {
     /// The files that were open.
     pub(super) files: HashMap<u64, JournalParentAndName<'a>>,
     /// The targets of the renames that the journal shows as begun but not ended.
@@ -62,11 +62,11 @@ pub(super) struct JournalFactsBesidesPlaces<'a> {
     pub(super) searches: LookupUsersByDirectory,
     pub(super) puts: UnfinishedPuts,
     /// The renames of directories that have a `PutsMoving` line but no `PutsSettled` line.
-    unsettled: Vec<DirectoryMove>,
+    unsettled: Vec<OldAndNewDirectoryPath>,
 }
 
 impl JournalDirectoryIndex {
-    pub(super) fn read(text: &str) -> (JournalDirectoryIndex, JournalFactsBesidesPlaces<'_>) {
+    pub(super) fn read(text: &str) -> (JournalDirectoryIndex, NonDirectoryJournalEntries<'_>) {
         let step = LongStep::begin(LongStepKind::Inheriting);
         let mut places = JournalDirectoryIndex {
             text: String::with_capacity(text.len()),
@@ -91,12 +91,12 @@ impl JournalDirectoryIndex {
             );
             step.advance(LINES_PER_PROGRESS_REPORT);
         }
-        let mut notes = JournalFactsBesidesPlaces::default();
+        let mut notes = NonDirectoryJournalEntries::default();
         for (line, end) in others {
             places.apply_non_directory_line(line, end, &mut notes);
         }
         notes.moving.retain(|number, _| places.find_by_inode_number(*number).is_some());
-        notes.puts.list_under_all_possible_paths(&notes.unsettled);
+        notes.puts.copy_puts_for_interrupted_renames(&notes.unsettled);
         (places, notes)
     }
 
@@ -105,7 +105,7 @@ impl JournalDirectoryIndex {
         &mut self,
         line: InodeJournalLine<'a>,
         end: JournalEntryIndex,
-        notes: &mut JournalFactsBesidesPlaces<'a>,
+        notes: &mut NonDirectoryJournalEntries<'a>,
     ) {
         match line {
             InodeJournalLine::At(number, place) => _ = notes.files.insert(number, place),
@@ -270,7 +270,7 @@ impl HashChains {
 
 /// A fuzz target: parses any text as a journal, and checks that its lines round-trip and that its index is consistent.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(in crate::fuse) fn check_round_trip(text: &str) {
+pub(in crate::fuse) fn check_journal_round_trip(text: &str) {
     for line in text.split_inclusive('\n').filter_map(InodeJournalLine::parse) {
         assert_eq!(InodeJournalLine::parse(&line.to_string()), Some(line));
     }
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     fn current(text: &str) -> String {
-        check_round_trip(text);
+        check_journal_round_trip(text);
         let (places, _) = JournalDirectoryIndex::read(text);
         (0..places.end()).filter(|at| places.is_current(*at)).map(|at| places.line(at)).collect()
     }

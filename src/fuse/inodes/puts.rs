@@ -13,7 +13,7 @@ use crate::fuse::inodes::journal::Journal;
 use crate::fuse::inodes::lines::InodeJournalLine;
 use crate::fuse::inodes::put_name::HashedKeyPath;
 use crate::fuse::inodes::unfinished::{
-    DirectoryMove, PutChange, TempFileDataLoss, UnfinishedPutState, UnfinishedPuts,
+    OldAndNewDirectoryPath, PutPathAndNewState, TempFileDataLoss, UnfinishedPutState, UnfinishedPuts,
 };
 use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
@@ -39,7 +39,10 @@ impl UnfinishedPutsAndRenames {
 }
 
 /// The paths of the directories, all read at the same moment.
-fn paths_of(tree: &KeyTree, dirs: impl Iterator<Item = NodeId>) -> Vec<Option<HashedKeyPath>> {
+fn hashed_paths_of_directories(
+    tree: &KeyTree,
+    dirs: impl Iterator<Item = NodeId>,
+) -> Vec<Option<HashedKeyPath>> {
     let keys = tree.keys_of_directories(dirs).into_iter();
     keys.map(|found| found.map(|(tenant, key)| HashedKeyPath::new(tenant.as_str(), key.as_bytes()))).collect()
 }
@@ -54,14 +57,14 @@ impl LockedUnfinishedPuts<'_> {
     /// The hashed path of a directory, or `None` if it is gone. Also moves the listed puts of directories renamed by now.
     fn path_of(&mut self, dir: NodeId) -> Option<HashedKeyPath> {
         let moving = self.puts.moving.iter().map(|(id, _)| *id);
-        let mut paths = paths_of(self.tree, moving.chain([dir])).into_iter();
+        let mut paths = hashed_paths_of_directories(self.tree, moving.chain([dir])).into_iter();
         let mut moves = Vec::new();
         for (_, listed) in &mut self.puts.moving {
             let now = paths.next().flatten().unwrap_or_else(|| listed.clone());
             moves.push((std::mem::replace(listed, now.clone()), now));
         }
         if moves.iter().any(|(from, to)| from != to) {
-            self.apply(self.puts.list.changes_for_directory_renames(&moves));
+            self.apply(self.puts.list.plan_moves_for_directory_renames(&moves));
         }
         paths.next().flatten()
     }
@@ -70,7 +73,7 @@ impl LockedUnfinishedPuts<'_> {
         Some(self.path_of(at.dir)?.join(&at.name))
     }
 
-    fn apply(&mut self, changes: Vec<PutChange>) {
+    fn apply(&mut self, changes: Vec<PutPathAndNewState>) {
         for (name, put) in &changes {
             self.puts.list.set(name.clone(), *put);
         }
@@ -85,7 +88,7 @@ impl LockedUnfinishedPuts<'_> {
     }
 
     /// Notes that the directory `id` is about to be renamed to `to`. Returns both paths, or `None` if one cannot be found.
-    fn begin_directory_rename(&mut self, id: NodeId, to: &EntryName) -> Option<DirectoryMove> {
+    fn begin_directory_rename(&mut self, id: NodeId, to: &EntryName) -> Option<OldAndNewDirectoryPath> {
         let to = self.hashed_path_of_entry(to)?;
         let from = self.path_of(id)?;
         self.puts.moving.push((id, from.clone()));
@@ -93,11 +96,11 @@ impl LockedUnfinishedPuts<'_> {
         Some((from, to))
     }
 
-    fn end_directory_rename(&mut self, id: NodeId, (from, to): DirectoryMove) {
+    fn end_directory_rename(&mut self, id: NodeId, (from, to): OldAndNewDirectoryPath) {
         let is_removed = self.path_of(id).is_none();
         let listed = self.puts.moving.extract_if(.., |(other, _)| *other == id).next();
         if let Some((_, listed)) = listed.filter(|_| is_removed) {
-            self.apply(self.puts.list.changes_to_list_under_both_paths(&(listed, to.clone())));
+            self.apply(self.puts.list.plan_copy_to_renamed_path(&(listed, to.clone())));
         }
         self.write_journal_lines(&[InodeJournalLine::PutsSettled((from, to))]);
     }
@@ -120,7 +123,7 @@ impl InodeNumberMap {
     /// otherwise queue behind one that waits for the store's index.
     fn lock_puts_and_hash_path(&self, at: &EntryName) -> Option<(LockedUnfinishedPuts<'_>, HashedKeyPath)> {
         let ended_moves = self.ended_moves.load(Ordering::Acquire);
-        let name = paths_of(&self.tree, [at.dir].into_iter()).pop()??.join(&at.name);
+        let name = hashed_paths_of_directories(&self.tree, [at.dir].into_iter()).pop()??.join(&at.name);
         let mut locked = self.lock_unfinished_puts();
         let may_have_moved =
             locked.puts.has_moving_directory() || self.ended_moves.load(Ordering::Acquire) != ended_moves;

@@ -100,10 +100,10 @@ impl UnfinishedPutState {
 }
 
 /// A put's new state. `None` says that it has ended.
-pub(super) type PutChange = (HashedKeyPath, Option<UnfinishedPutState>);
+pub(super) type PutPathAndNewState = (HashedKeyPath, Option<UnfinishedPutState>);
 
 /// A directory's path before and after a rename.
-pub(super) type DirectoryMove = (HashedKeyPath, HashedKeyPath);
+pub(super) type OldAndNewDirectoryPath = (HashedKeyPath, HashedKeyPath);
 
 /// The unfinished puts of a mount. Each has a sequence number, which rises with every change.
 #[derive(Debug, Default)]
@@ -149,13 +149,17 @@ impl UnfinishedPuts {
     }
 
     /// The changes that move the puts to their new paths, after their directories were renamed at the same time.
-    pub(super) fn changes_for_directory_renames(&self, moves: &[DirectoryMove]) -> Vec<PutChange> {
+    pub(super) fn plan_moves_for_directory_renames(
+        &self,
+        moves: &[OldAndNewDirectoryPath],
+    ) -> Vec<PutPathAndNewState> {
         let mut outer_first: Vec<_> = moves.iter().collect();
         outer_first.sort_by_key(|(from, _)| from.depth());
         let mut moved = BTreeMap::new();
         for (from, to) in outer_first {
             moved.extend(
-                self.below(from).map(|(name, put)| (name, (name.after_ancestor_rename(from, to), put))),
+                self.puts_below_directory(from)
+                    .map(|(name, put)| (name, (name.after_ancestor_rename(from, to), put))),
             );
         }
         let new: BTreeMap<_, _> = moved.values().map(|(name, put)| (name.clone(), Some(*put))).collect();
@@ -165,22 +169,24 @@ impl UnfinishedPuts {
     }
 
     /// The changes that list the puts under both paths, if it is unknown whether their directory has moved.
-    pub(super) fn changes_to_list_under_both_paths(&self, (from, to): &DirectoryMove) -> Vec<PutChange> {
-        let copies = self.below(from).map(|(name, put)| (name.after_ancestor_rename(from, to), put));
+    pub(super) fn plan_copy_to_renamed_path(
+        &self,
+        (from, to): &OldAndNewDirectoryPath,
+    ) -> Vec<PutPathAndNewState> {
+        let copies =
+            self.puts_below_directory(from).map(|(name, put)| (name.after_ancestor_rename(from, to), put));
         copies.map(|(name, put)| (name.clone(), Some(put.merged_pessimistically(self.get(&name))))).collect()
     }
 
     /// Lists the puts under every path that they may have after the renames which a crash has interrupted.
-    pub(super) fn list_under_all_possible_paths(&mut self, moves: &[DirectoryMove]) {
+    pub(super) fn copy_puts_for_interrupted_renames(&mut self, moves: &[OldAndNewDirectoryPath]) {
         // One of these directories may be inside another, and either may have moved first.
         for one in moves.iter().chain(moves) {
-            self.changes_to_list_under_both_paths(one)
-                .into_iter()
-                .for_each(|(name, put)| self.set(name, put));
+            self.plan_copy_to_renamed_path(one).into_iter().for_each(|(name, put)| self.set(name, put));
         }
     }
 
-    fn below<'a>(
+    fn puts_below_directory<'a>(
         &'a self,
         directory: &'a HashedKeyPath,
     ) -> impl Iterator<Item = (&'a HashedKeyPath, UnfinishedPutState)> {
@@ -287,7 +293,7 @@ mod tests {
     fn a_put_follows_the_innermost_directory_that_has_moved() {
         let mut puts = list_of(["a/f", "a/d/f", "b/f"]);
         let moves = [("a/d", "c"), ("a", "b"), ("b", "a")].map(|(from, to)| (name(from), name(to)));
-        puts.changes_for_directory_renames(&moves).into_iter().for_each(|(name, put)| puts.set(name, put));
+        puts.plan_moves_for_directory_renames(&moves).into_iter().for_each(|(name, put)| puts.set(name, put));
         assert_eq!(
             losses(&puts, ["b/f", "c/f", "a/f"]),
             [TempFileDataLoss::None, TempFileDataLoss::Possible, TempFileDataLoss::Certain].map(Some)
@@ -298,7 +304,7 @@ mod tests {
     #[test]
     fn after_a_crash_a_put_has_its_loss_under_every_possible_path() {
         let mut puts = list_of(["h/x/f", "gg/f", "g/x/f"]);
-        puts.list_under_all_possible_paths(
+        puts.copy_puts_for_interrupted_renames(
             &[("g", "h"), ("g/x", "g/y")].map(|(from, to)| (name(from), name(to))),
         );
         assert_eq!(losses(&puts, ["g/x/f", "g/y/f", "h/x/f", "h/y/f"]), [Some(TempFileDataLoss::Certain); 4]);

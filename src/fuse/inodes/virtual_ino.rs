@@ -24,7 +24,7 @@ pub(crate) enum VirtualFile {
     Socket = 8,
 }
 
-pub(crate) const NAMES: [(&[u8], VirtualFile); 7] = [
+pub(crate) const VIRTUAL_FILES_BY_NAME: [(&[u8], VirtualFile); 7] = [
     (b"control", VirtualFile::Control),
     (b"status", VirtualFile::Status),
     (b"metrics", VirtualFile::Metrics),
@@ -58,21 +58,21 @@ impl VirtualIno {
     }
 
     pub(crate) fn from_number(number: u64) -> Self {
-        let mut files = NAMES.into_iter().map(|(_, what)| what).chain([VirtualFile::Socket]);
+        let mut files = VIRTUAL_FILES_BY_NAME.into_iter().map(|(_, what)| what).chain([VirtualFile::Socket]);
         let what = files.find(|what| *what as u64 == number & 0xf).unwrap_or(VirtualFile::Directory);
         let twin = (number >> 40 & 0xff) << 4 | number >> 4 & 0xf;
         VirtualIno { what, scope: (number >> 8) as u32, twin: twin as u16 }
     }
 
     /// The inode number that programs see. It is the same for all the inodes that a control file has for its writers.
-    pub(crate) fn number_shared_by_aliases(self) -> u64 {
+    pub(crate) fn user_visible_inode_number(self) -> u64 {
         VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
     }
 
     /// The number that is unique to this one of a control file's inodes. `twin` fills the free bits around `scope`.
-    fn number_of_this_alias(self) -> u64 {
+    fn unique_kernel_inode_number(self) -> u64 {
         let twin = u64::from(self.twin);
-        self.number_shared_by_aliases() | twin >> 4 << 40 | (twin & 0xf) << 4
+        self.user_visible_inode_number() | twin >> 4 << 40 | (twin & 0xf) << 4
     }
 
     pub(crate) fn is_control(self) -> bool {
@@ -93,17 +93,17 @@ impl InodeNumberMap {
     pub(crate) fn classify_number(&self, ino: INodeNo) -> NodeOrVirtualInode {
         match self.untagged_virtual_file_number(ino) {
             Some(number) => NodeOrVirtualInode::Virtual(VirtualIno::from_number(number)),
-            None => NodeOrVirtualInode::Node(self.node_or_nowhere(ino)),
+            None => NodeOrVirtualInode::Node(self.node_or_invalid_id(ino)),
         }
     }
 
     pub(crate) fn virtual_ino(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.incarnation().tag_number_for_kernel(v.number_shared_by_aliases()))
+        INodeNo(self.incarnation().tag_number_for_kernel(v.user_visible_inode_number()))
     }
 
     /// The number by which the kernel knows a virtual inode.
-    pub(crate) fn kernel_ino_of_virtual_alias(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.incarnation().tag_number_for_kernel(v.number_of_this_alias()))
+    pub(crate) fn kernel_ino_of_virtual_file(&self, v: VirtualIno) -> INodeNo {
+        INodeNo(self.incarnation().tag_number_for_kernel(v.unique_kernel_inode_number()))
     }
 
     /// The value of [`VirtualIno::scope`] for a directory's `.fencefs`: its index slot, or 0 for the root of the mount.

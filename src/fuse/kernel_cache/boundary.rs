@@ -72,7 +72,7 @@ impl KernelCache {
     fn increment_fuse_epoch(&self) -> Result<()> {
         step!("boundary.epoch");
         match self.device() {
-            Some(device) => notify::raise_epoch(device.as_fd()),
+            Some(device) => notify::increment_dentry_epoch(device.as_fd()),
             // The mount is gone, so the kernel has nothing cached.
             None => Ok(()),
         }

@@ -32,7 +32,7 @@ fn directory_count_invalidated_at_start() -> usize {
     4096
 }
 
-pub(in crate::fuse) fn start_invalidating_inherited(
+pub(in crate::fuse) fn start_invalidating_inherited_dirs(
     cache: &Arc<KernelCache>,
     invalidator: Invalidator,
 ) -> Result<()> {

@@ -16,7 +16,7 @@ use crate::os::device::Number;
 use crate::workers::pool::Pool;
 
 /// The most tenants whose invalidation queues are worked off at once, each by one thread.
-const MAX_CONCURRENT_LANES: usize = 32;
+const MAX_INVALIDATION_THREADS: usize = 32;
 
 /// The most entries that are sent as one batch. Batching pays because each hand-off wakes two threads.
 const MAX_ENTRIES_PER_BATCH: usize = 16;
@@ -57,7 +57,7 @@ impl TenantInvalidationQueues {
         name: &str,
         run: impl Fn(Invalidation) + Send + Sync + 'static,
     ) -> Result<Arc<TenantInvalidationQueues>> {
-        let pool = Pool::start(name, MAX_CONCURRENT_LANES)?;
+        let pool = Pool::start(name, MAX_INVALIDATION_THREADS)?;
         Ok(Arc::new(TenantInvalidationQueues { waiting: Mutex::default(), run: Box::new(run), pool }))
     }
 

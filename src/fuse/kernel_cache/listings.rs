@@ -19,7 +19,7 @@ use super::KernelCache;
 use crate::store::NodeId;
 
 /// The size of a `fuse_dirent` without its name.
-const ENTRY_HEAD_BYTES: usize = 24;
+const FUSE_DIRENT_HEADER_BYTES: usize = 24;
 
 /// The listing that fills the kernel's cache: the first one since the directory's last change.
 #[derive(Clone, Copy)]
@@ -35,7 +35,7 @@ impl CacheFillingReaddir {
     /// Counts an entry's bytes as the kernel's `fuse_add_dirent_to_cache` does. An entry that is sent again counts once.
     fn count_dirent_bytes(&mut self, cookie: u64, name_bytes: usize) {
         if cookie > self.cookie {
-            let bytes = (ENTRY_HEAD_BYTES + name_bytes).next_multiple_of(8);
+            let bytes = (FUSE_DIRENT_HEADER_BYTES + name_bytes).next_multiple_of(8);
             let fits = self.page_bytes + bytes <= page_size();
             self.page_bytes = if fits { self.page_bytes + bytes } else { bytes };
             self.cookie = cookie;

@@ -34,14 +34,14 @@ use crate::sync::spawn;
 use crate::tables::SplitMap;
 
 /// One name in this many is noted, and the total is estimated from that sample.
-const SAMPLE_ONE_IN: u64 = 16;
+const MISSING_NAMES_PER_SAMPLE: u64 = 16;
 /// This many missing names are allowed however small the store is. The kernel frees them within 10 ms.
 const MIN_NEGATIVE_ENTRY_LIMIT: u64 = 8192;
 /// After this time the kernel may be asked again to drop its unused entries, even if it has not finished the last time.
 const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The least time between two drops of all unused entries, since one tenant's misses cost every tenant its cached names. A
 /// longer one would let a storm of misses leave more than the kernel frees within 20 ms.
-const PAUSE_BETWEEN_DROPS: Duration = Duration::from_millis(250);
+const PAUSE_BETWEEN_ENTRY_DROPS: Duration = Duration::from_millis(250);
 
 /// Estimates, from a sample, how many negative entries the kernel has cached.
 #[derive(Default)]
@@ -60,7 +60,7 @@ tables!(NegativeEntryTracker { sample });
 
 impl NegativeEntryTracker {
     fn hash_if_in_sample(&self, dir: impl Hash, name: &[u8]) -> Option<u64> {
-        Some(self.hasher.hash_one((dir, name))).filter(|hash| hash % SAMPLE_ONE_IN == 0)
+        Some(self.hasher.hash_one((dir, name))).filter(|hash| hash % MISSING_NAMES_PER_SAMPLE == 0)
     }
 }
 
@@ -84,7 +84,7 @@ impl KernelCache {
         let Some(hash) = self.misses.hash_if_in_sample(dir, name) else { return };
         let mut sample = self.misses.sample.lock();
         sample.insert(hash, ());
-        let names = sample.len() as u64 * SAMPLE_ONE_IN;
+        let names = sample.len() as u64 * MISSING_NAMES_PER_SAMPLE;
         drop(sample);
         if names > MIN_NEGATIVE_ENTRY_LIMIT
             && names > self.tree.key_count()
@@ -107,8 +107,8 @@ impl KernelCache {
         let target = self.device().zip(self.misses.mount.get().cloned());
         let is_dropping = Arc::clone(&self.misses.is_dropping);
         let started = spawn("fencefs-misses", move || {
-            let paused = dropped_at.lock().map_or(PAUSE_BETWEEN_DROPS, |at| at.elapsed());
-            std::thread::sleep(PAUSE_BETWEEN_DROPS.saturating_sub(paused));
+            let paused = dropped_at.lock().map_or(PAUSE_BETWEEN_ENTRY_DROPS, |at| at.elapsed());
+            std::thread::sleep(PAUSE_BETWEEN_ENTRY_DROPS.saturating_sub(paused));
             let dropped = std::mem::take(&mut *sample.lock());
             drop(dropped);
             if let Some((device, (mountpoint, connection))) = target

@@ -17,7 +17,7 @@
 //! - A key is evicted, its record has vanished from the store, or its expiry time moves closer
 //!   (`fencefs-events`, then `fencefs-late`): The key's attributes, and then its entry.
 //! - The daemon accepts a removal of everything in the mount (the request's thread): The listings, and then
-//!   all entries at once (`notify::raise_epoch`, which takes no lock in the kernel).
+//!   all entries at once (`notify::increment_dentry_epoch`, which takes no lock in the kernel).
 //! - The daemon accepts the removal of one tenant, or carries out any removal (`fencefs-removed`, then
 //!   `fencefs-late`): The unused entries below the tenant are pruned, which takes no lock. Each entry that is
 //!   in use loses its attributes first, and is then invalidated.
@@ -142,7 +142,7 @@ pub(super) fn ttl_if_kernel_can_invalidate(invalidation: FuseKernelFeature) -> D
     if kernel::lacks(invalidation) { ZERO_TTL } else { CACHE_TTL }
 }
 
-fn is_fence_closed(tenant_epoch: &TenantEpoch) -> bool {
+fn is_blocked_by_removal(tenant_epoch: &TenantEpoch) -> bool {
     tenant_epoch.fence.closed_towards().is_some()
 }
 
@@ -245,7 +245,7 @@ impl KernelCache {
     ///
     /// Each invalidation needs its directory's lock in the kernel, and gets it no more often than any one writer. So the
     /// writers must wait at a point where they hold no lock, or the queue would grow for as long as they write.
-    pub(super) fn run_after_links_and_backlog_invalidated(
+    pub(super) fn reply_after_invalidations(
         &self,
         tenant_epoch: &TenantEpoch,
         linked: Vec<EntryName>,
@@ -258,7 +258,7 @@ impl KernelCache {
         let values = linked.len().max(1);
         let own: Vec<_> = linked.into_iter().map(|at| (self.inodes.number(at.dir), at.name)).collect();
         let own = (!own.is_empty()).then_some(Invalidation::Entries(own));
-        if is_fence_closed(tenant_epoch) {
+        if is_blocked_by_removal(tenant_epoch) {
             // The directory may be locked for as long as the removal takes.
             own.into_iter().for_each(|entries| unawaited.push(lane, entries));
             return then();
@@ -283,7 +283,7 @@ impl KernelCache {
 
     /// Sets whether closes wait only for their own entries. A hand-over needs that, since it waits for closes and may
     /// hold requests that have locked directories. It ends soon, and the next daemon has the kernel forget every entry.
-    pub(super) fn pause_waiting_for_backlog(&self, is_paused: bool) {
+    pub(super) fn set_closes_skip_backlog(&self, is_paused: bool) {
         self.is_catching_up_paused.store(is_paused, Ordering::Relaxed);
     }
 
@@ -312,7 +312,7 @@ impl KernelCache {
 
     /// Whether a removal is under way in a node's tenant, and blocks changes there.
     pub(super) fn is_being_removed(&self, id: NodeId) -> bool {
-        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_fence_closed(&tenant_epoch))
+        self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| is_blocked_by_removal(&tenant_epoch))
     }
 
     /// Runs `then` once the kernel has forgotten a stale entry; at once if there is none.
@@ -390,7 +390,7 @@ impl KernelCache {
     }
 
     /// Call this after lowering a node's lookup count. If the kernel has dropped the inode, this deletes its cache state.
-    pub(super) fn drop_notes_if_inode_forgotten(&self, id: NodeId) {
+    pub(super) fn drop_state_if_inode_forgotten(&self, id: NodeId) {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().inherited_number_of(id) {
             Some(_) => !self.tree.exists(id),
@@ -506,7 +506,7 @@ mod tests {
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
             let reply = reply.clone();
-            fs.cache.run_after_links_and_backlog_invalidated(
+            fs.cache.reply_after_invalidations(
                 &tenant_epoch,
                 Vec::new(),
                 Box::new(move || reply.send(n).unwrap()),

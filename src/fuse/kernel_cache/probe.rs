@@ -11,7 +11,7 @@
 //! | Pruning | No FORGET comes (`removed.rs`). | Entries are invalidated one by one. |
 //! | Resending | The kernel refuses it. | Waiting calls fail at a hand-over. |
 //!
-//! The same filesystem shows the kernel's [`FuseKernelLimits`], which distributions change by backports.
+//! The same filesystem shows the kernel's [`FuseKernelBehavior`], which distributions change by backports.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -31,15 +31,15 @@ use crate::error::{Error, Result};
 use crate::fuse::CACHE_TTL;
 use crate::fuse::reply::negative_entry_attr;
 use crate::os::device::{self, Number};
-use crate::os::kernel::{self, FuseKernelFeature, FuseKernelLimits};
+use crate::os::kernel::{self, FuseKernelBehavior, FuseKernelFeature};
 use crate::os::{mounts, notify};
 
 const PROBE_FILE_NAME: &str = "file";
-const FILE_INODE: INodeNo = INodeNo(2);
+const PROBE_FILE_INODE: INodeNo = INodeNo(2);
 const MISSING_FILE_NAME: &str = "missing";
 
 /// The file's length, which is twice the kernel's default window for reading ahead.
-const FILE_BYTES: u32 = 256 << 10;
+const PROBE_FILE_BYTES: u32 = 256 << 10;
 
 /// Counts the requests that the kernel has sent to the probe's filesystem.
 #[derive(Default)]
@@ -57,7 +57,7 @@ fn attr_of(ino: INodeNo) -> FileAttr {
     let kind = if ino == INodeNo::ROOT { FileType::Directory } else { FileType::RegularFile };
     // Use another owner than the daemon's user, since the kernel asks for no ACL when the caller is the owner.
     let uid = rustix::process::geteuid().as_raw() ^ 1;
-    FileAttr { ino, kind, perm: 0o555, nlink: 1, size: FILE_BYTES.into(), uid, ..negative_entry_attr() }
+    FileAttr { ino, kind, perm: 0o555, nlink: 1, size: PROBE_FILE_BYTES.into(), uid, ..negative_entry_attr() }
 }
 
 impl Filesystem for CountingFilesystem {
@@ -69,12 +69,12 @@ impl Filesystem for CountingFilesystem {
 
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
         self.0.entries.fetch_add(1, Ordering::SeqCst);
-        let attr = if name == PROBE_FILE_NAME { attr_of(FILE_INODE) } else { negative_entry_attr() };
+        let attr = if name == PROBE_FILE_NAME { attr_of(PROBE_FILE_INODE) } else { negative_entry_attr() };
         reply.entry(&CACHE_TTL, &attr, Generation(0));
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        self.0.entries.fetch_add(u32::from(ino == FILE_INODE), Ordering::SeqCst);
+        self.0.entries.fetch_add(u32::from(ino == PROBE_FILE_INODE), Ordering::SeqCst);
         reply.attr(&CACHE_TTL, &attr_of(ino));
     }
 
@@ -108,12 +108,12 @@ impl Filesystem for CountingFilesystem {
 pub(in crate::fuse) fn probe_and_record_kernel_features() {
     match probe() {
         Ok((lacking, limits)) => {
-            lacking.into_iter().for_each(kernel::note_missing);
-            kernel::note_limits(limits);
+            lacking.into_iter().for_each(kernel::mark_feature_missing);
+            kernel::set_probed_fuse_behavior(limits);
         }
         Err(e) => {
             log::warn!("cannot test the kernel's cache, so misses are not cached: {e}");
-            kernel::note_missing(FuseKernelFeature::MissInvalidation);
+            kernel::mark_feature_missing(FuseKernelFeature::MissInvalidation);
         }
     }
 }
@@ -122,7 +122,7 @@ fn probe_error(e: impl Into<std::io::Error>) -> Error {
     Error::os("cannot use a filesystem for the test", e.into())
 }
 
-fn probe() -> Result<(Vec<FuseKernelFeature>, FuseKernelLimits)> {
+fn probe() -> Result<(Vec<FuseKernelFeature>, FuseKernelBehavior)> {
     let counts = Arc::new(RequestCounts::default());
     let counting = || CountingFilesystem(Arc::clone(&counts));
     let (session, root) = mount_without_mountpoint(counting()).or_else(|_| mount_and_detach(counting()))?;
@@ -142,8 +142,8 @@ fn probe() -> Result<(Vec<FuseKernelFeature>, FuseKernelLimits)> {
         fail::fail_point!("kernel.keeps_entries", |_| true);
         notifier.inval_entry(INodeNo::ROOT, name.as_ref()).is_ok()
     };
-    let inode = || notifier.inval_inode(FILE_INODE, -1, 0).is_ok();
-    let epoch = || notify::raise_epoch(device.as_fd()).is_ok();
+    let inode = || notifier.inval_inode(PROBE_FILE_INODE, -1, 0).is_ok();
+    let epoch = || notify::increment_dentry_epoch(device.as_fd()).is_ok();
     let results = [
         (FuseKernelFeature::MissInvalidation, asks_again(MISSING_FILE_NAME, &|| entry(MISSING_FILE_NAME))?),
         (
@@ -162,7 +162,7 @@ fn probe() -> Result<(Vec<FuseKernelFeature>, FuseKernelLimits)> {
     Ok((lacking, limits))
 }
 
-fn measure_kernel_limits(root: &OwnedFd, counts: &RequestCounts) -> Result<FuseKernelLimits> {
+fn measure_kernel_limits(root: &OwnedFd, counts: &RequestCounts) -> Result<FuseKernelBehavior> {
     let causes_request = |name: &str, count: &AtomicU32| -> Result<bool> {
         let before = count.load(Ordering::SeqCst);
         stat(root, name)?;
@@ -176,11 +176,11 @@ fn measure_kernel_limits(root: &OwnedFd, counts: &RequestCounts) -> Result<FuseK
         if let Ok(file) =
             rustix::fs::openat(root, PROBE_FILE_NAME, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())
         {
-            _ = rustix::io::read(file, vec![0; FILE_BYTES as usize].as_mut_slice());
+            _ = rustix::io::read(file, vec![0; PROBE_FILE_BYTES as usize].as_mut_slice());
         }
     })?;
-    let sends_long_reads = counts.longest_read_bytes.load(Ordering::SeqCst) == FILE_BYTES;
-    Ok(FuseKernelLimits { takes_long_names, sends_long_reads, asks_for_root_acl })
+    let sends_long_reads = counts.longest_read_bytes.load(Ordering::SeqCst) == PROBE_FILE_BYTES;
+    Ok(FuseKernelBehavior { takes_long_names, sends_long_reads, asks_for_root_acl })
 }
 
 fn stat(root: &OwnedFd, name: &str) -> Result<()> {

@@ -43,8 +43,7 @@ impl KernelCache {
         directories: &[(NodeId, Tenant)],
         known: Vec<NodeId>,
     ) {
-        self.inodes
-            .invalidate_inherited_of_removed_tenants(directories.iter().map(|(directory, _)| *directory));
+        self.inodes.invalidate_removed_inherited_dirs(directories.iter().map(|(directory, _)| *directory));
         self.drop_state_of_deleted_nodes(&known);
         for (directory, _) in directories {
             self.listed.lock().remove(directory);
@@ -154,7 +153,7 @@ impl KernelCache {
     }
 
     /// Counts a request as waiting for a removal to end, until the result is dropped.
-    pub(in crate::fuse) fn count_request_held_at_fence(&self) -> Arc<()> {
+    pub(in crate::fuse) fn count_request_awaiting_removal(&self) -> Arc<()> {
         Arc::clone(&self.fenced_requests)
     }
 

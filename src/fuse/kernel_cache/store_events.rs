@@ -24,7 +24,7 @@ pub(in crate::fuse) fn start_forwarding_store_events(
     let cache = Arc::downgrade(cache);
     let workers = Arc::downgrade(workers);
     // A removal may have millions of entries, and other tenants' events and removals must not wait for them.
-    let removals = Pool::on_demand("fencefs-removed", limits::REMOVALS_AT_ONCE);
+    let removals = Pool::with_threads_on_demand("fencefs-removed", limits::REMOVALS_AT_ONCE);
     let invalidator = Arc::new(Mutex::new(invalidator));
     spawn("fencefs-events", move || {
         while let Ok(event) = events.recv() {
@@ -46,7 +46,7 @@ pub(in crate::fuse) fn start_forwarding_store_events(
                     cache.invalidate_attributes_and_entry(parent, name, node)
                 }
                 Event::Opened => {
-                    workers.upgrade().iter().for_each(|workers| workers.fence_wait_queue().notify_change())
+                    workers.upgrade().iter().for_each(|workers| workers.removal_wait_queue().notify_change())
                 }
             }
         }

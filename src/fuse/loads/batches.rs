@@ -37,7 +37,7 @@ impl RecordLender {
         for name in &batch.keys {
             results.push(match self.published_node_unless_being_written(dir, name) {
                 Err(e) if e.kind() == Kind::WouldWait => return Err(e),
-                found => self.errno_counting_miss(dir, name, found).map(|_| false),
+                found => self.to_errno_and_count_miss(dir, name, found).map(|_| false),
             });
         }
         Ok(batch.encode_reply(&results))
@@ -45,15 +45,20 @@ impl RecordLender {
 
     /// Serves `FENCEFS_IOC_BORROW`, which sends the client a descriptor for each name's record. The eviction policy learns
     /// the order of those opens, so this stops at the first name that the client must open by its path.
-    pub(crate) fn serve_borrow_ioctl(&self, who: Caller, ino: INodeNo, argument: &[u8]) -> Result<Vec<u8>> {
+    pub(crate) fn serve_send_descriptors_ioctl(
+        &self,
+        who: Caller,
+        ino: INodeNo,
+        argument: &[u8],
+    ) -> Result<Vec<u8>> {
         let (batch, number) = load_ioctls::parse(argument)?;
-        let through = self.record_opener_if_may_borrow(who, ino)?;
+        let through = self.record_opener_if_caller_allowed(who, ino)?;
         let channel = self.channels.get(number)?;
         let (dir, credentials) = self.searchable_directory(who, ino)?;
         let opener = self.opens.processes.opener_for_eviction_order(who);
-        self.opens.activity.note(self.records.tenant_epoch_of(dir)?.number, Instant::now());
+        self.opens.activity.record_tenant_use(self.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
-            self.reader.lend_value(id, opener, through, |file: &File, attr| {
+            self.reader.open_value_to_pass_to_client(id, opener, through, |file: &File, attr| {
                 self.opens.check_descriptor_limit(who, file)?;
                 self.access.check_permission_with_attr(&credentials, id, file, attr, READ)
             })
@@ -71,7 +76,7 @@ impl RecordLender {
                 pace.of(|| self.published_node_unless_being_written(dir, name)?.map_or(Ok(None), lend));
             channel.is_cold.fetch_or(!pace.is_quick(), Ordering::Relaxed);
             results[place] =
-                self.errno_counting_miss(dir, name, lent).map(|file| files.push(file)).map(|()| false);
+                self.to_errno_and_count_miss(dir, name, lent).map(|file| files.push(file)).map(|()| false);
             if results[place] == Err(libc::EAGAIN) {
                 break;
             }
@@ -84,8 +89,9 @@ impl RecordLender {
         for id in names.iter().filter_map(|name| self.records.child(dir, name)) {
             let reader = Arc::clone(&self.reader);
             let through = Arc::clone(through);
-            self.workers
-                .run_as(PoolJobKind::Lookup, move || reader.prefetch_record_for_lending(id, &through));
+            self.workers.run_job_of_kind(PoolJobKind::Lookup, move || {
+                reader.prefetch_record_inode_and_acl(id, &through)
+            });
         }
     }
 
@@ -107,11 +113,11 @@ impl RecordLender {
         if !self.writes.staged_under_name(dir, name).is_empty() {
             return Err(Error::new(Kind::Locked, "the name is being written"));
         }
-        self.reader.value_in(dir, name)
+        self.reader.find_value_in_directory(dir, name)
     }
 
     /// Turns the result of a name's lookup into the ioctl's errno: ENOENT for a miss, which is counted, and else EAGAIN.
-    fn errno_counting_miss<T>(
+    fn to_errno_and_count_miss<T>(
         &self,
         dir: NodeId,
         name: &[u8],

@@ -24,45 +24,45 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::reply::Answer;
-use crate::os::lending::{self, LendingNamespace};
+use crate::os::lending::{self, IdmapUserNamespace};
 use crate::os::{Handles, process};
-use crate::store::refused_loans::DescriptorLoanRefusal;
+use crate::store::refused_loans::FdPassingRefusalReason;
 use crate::sync::{Mutex, spawn};
 
 /// How long a listening socket waits for the client that has asked for it.
-const CONNECT_WAIT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+const CLIENT_CONNECT_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The most sockets for passing descriptors that one tenant may have, and how many of them may be awaiting their clients.
-const MAX_CHANNELS_PER_TENANT: usize = 256;
-const MAX_UNCONNECTED_CHANNELS_PER_TENANT: usize = 16;
+const MAX_CLIENT_SOCKETS_PER_TENANT: usize = 256;
+const MAX_UNCONNECTED_SOCKETS_PER_TENANT: usize = 16;
 /// The most descriptors that a tenant's clients may have left unread in their sockets. The kernel counts them for the
 /// daemon's user, whose other processes cannot send descriptors once that count exceeds their limit on open files.
 const MAX_UNREAD_DESCRIPTORS_PER_TENANT: usize = 512;
 
 /// The sockets through which clients receive descriptors of records, and the means to open those records.
 #[derive(Default)]
-pub(super) struct LendingChannels {
+pub(super) struct DescriptorPassingSockets {
     /// Opens records through the private read-only mount for clients' descriptors. Set only if clients may get descriptors.
     handles: OnceLock<Arc<Handles>>,
     /// Each socket's tenant and setup stage, by the channel's number.
-    all: Mutex<HashMap<u64, (u32, ChannelSetupStage)>>,
+    all: Mutex<HashMap<u64, (u32, ClientSocketSetupStage)>>,
     /// Makes the count of unread descriptors and the send one step. It is taken before `all`.
     sending: Mutex<()>,
 }
 
-tables!(LendingChannels { all });
+tables!(DescriptorPassingSockets { all });
 
 #[derive(Clone)]
-enum ChannelSetupStage {
+enum ClientSocketSetupStage {
     /// The socket does not exist yet.
     Unbound,
     /// The socket exists, but does not listen yet.
     Bound,
     Listening,
-    Open(Arc<LendingChannel>),
+    Open(Arc<DescriptorPassingSocket>),
 }
 
 /// The daemon's end of a socket pair through which one client receives descriptors of records.
-pub(super) struct LendingChannel {
+pub(super) struct DescriptorPassingSocket {
     socket: OwnedFd,
     /// The number of descriptors in the last message, until that is known to be read.
     sent: AtomicUsize,
@@ -70,8 +70,8 @@ pub(super) struct LendingChannel {
     pub(super) is_cold: AtomicBool,
 }
 
-impl LendingChannel {
-    /// How many descriptors the client has yet to receive. The caller holds `LendingChannels::sending`.
+impl DescriptorPassingSocket {
+    /// How many descriptors the client has yet to receive. The caller holds `DescriptorPassingSockets::sending`.
     fn unread_descriptor_count(&self) -> usize {
         if self.sent.load(Ordering::Relaxed) > 0 && !lending::has_message_unread_by_peer(&self.socket) {
             self.sent.store(0, Ordering::Relaxed);
@@ -96,10 +96,10 @@ fn send(socket: &OwnedFd, files: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
         .map(drop)
 }
 
-impl LendingChannels {
-    pub(super) fn get(&self, number: u64) -> Result<Arc<LendingChannel>> {
+impl DescriptorPassingSockets {
+    pub(super) fn get(&self, number: u64) -> Result<Arc<DescriptorPassingSocket>> {
         match self.all.lock().get(&number) {
-            Some((_, ChannelSetupStage::Open(channel))) => Ok(Arc::clone(channel)),
+            Some((_, ClientSocketSetupStage::Open(channel))) => Ok(Arc::clone(channel)),
             _ => Err(Error::os("no such channel", Errno::NOTCONN)),
         }
     }
@@ -127,7 +127,7 @@ impl LendingChannels {
         let all = self.all.lock();
         let tenant = all.get(&number).map(|(tenant, _)| *tenant);
         let unread = all.values().map(|(of, stage)| match stage {
-            ChannelSetupStage::Open(channel) if Some(*of) == tenant => channel.unread_descriptor_count(),
+            ClientSocketSetupStage::Open(channel) if Some(*of) == tenant => channel.unread_descriptor_count(),
             _ => 0,
         });
         unread.sum()
@@ -136,22 +136,24 @@ impl LendingChannels {
     /// Picks a random number for a client's new socket, unless the tenant or the daemon has too many sockets.
     fn reserve_channel_number(&self, tenant: u32) -> Result<u64> {
         let mut all = self.all.lock();
-        all.retain(|_, (_, stage)| !matches!(stage, ChannelSetupStage::Open(channel) if channel.is_closed()));
+        all.retain(
+            |_, (_, stage)| !matches!(stage, ClientSocketSetupStage::Open(channel) if channel.is_closed()),
+        );
         let own = || all.values().filter(|(of, _)| *of == tenant);
-        if own().count() >= MAX_CHANNELS_PER_TENANT
-            || own().filter(|(_, stage)| !matches!(stage, ChannelSetupStage::Open(_))).count()
-                >= MAX_UNCONNECTED_CHANNELS_PER_TENANT
+        if own().count() >= MAX_CLIENT_SOCKETS_PER_TENANT
+            || own().filter(|(_, stage)| !matches!(stage, ClientSocketSetupStage::Open(_))).count()
+                >= MAX_UNCONNECTED_SOCKETS_PER_TENANT
             || all.len() as u64 >= process::descriptor_limit() / 8
         {
             return Err(Error::os("there are too many channels", Errno::BUSY));
         }
         let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
-        all.insert(high ^ low, (tenant, ChannelSetupStage::Unbound));
+        all.insert(high ^ low, (tenant, ClientSocketSetupStage::Unbound));
         Ok(high ^ low)
     }
 
     /// Records how far a client's socket is set up, or with `None` forgets the socket.
-    fn set_stage(&self, number: u64, stage: Option<ChannelSetupStage>) {
+    fn set_stage(&self, number: u64, stage: Option<ClientSocketSetupStage>) {
         let mut all = self.all.lock();
         let tenant = all.remove(&number).map(|(tenant, _)| tenant);
         all.extend(tenant.zip(stage).map(|entry| (number, entry)));
@@ -160,22 +162,25 @@ impl LendingChannels {
 
 impl RecordLender {
     /// Lets clients receive descriptors of records. Fails if no safe read-only mount of the store can be made for that.
-    pub(crate) fn start_lending(&self, users: &LendingNamespace) -> Result<()> {
+    pub(crate) fn enable_descriptor_passing(&self, users: &IdmapUserNamespace) -> Result<()> {
         if self.settings.kernel_options.iter().any(|option| option == "ro") {
             return Err(Error::new(Kind::Unsupported, "no socket can be made on a read-only mount"));
         }
         self.records
-            .create_lending_mount(users)
+            .create_mount_for_client_fds(users)
             .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
     /// The means to open records for a client, if the caller may receive descriptors. A refusal counts for `ino`'s tenant.
-    pub(super) fn record_opener_if_may_borrow(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
+    pub(super) fn record_opener_if_caller_allowed(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
-        if !lending::may_borrow(who.tid) {
-            self.reader.count_refused_loan(self.inodes.node_or_nowhere(ino), DescriptorLoanRefusal::Client);
-            return Err(Error::new(Kind::NotPermitted, DescriptorLoanRefusal::Client.describe()));
+        if !lending::may_receive_record_descriptor(who.tid) {
+            self.reader.count_refused_descriptor_request(
+                self.inodes.node_or_invalid_id(ino),
+                FdPassingRefusalReason::Client,
+            );
+            return Err(Error::new(Kind::NotPermitted, FdPassingRefusalReason::Client.describe()));
         }
         Ok(handles)
     }
@@ -183,7 +188,7 @@ impl RecordLender {
     /// Serves `FENCEFS_IOC_CONNECT`. It lists the socket first, so that a daemon hand-over waits for it or refuses it.
     pub(crate) fn serve_connect_ioctl(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let tenant_epoch = self
-            .record_opener_if_may_borrow(who, ino)
+            .record_opener_if_caller_allowed(who, ino)
             .and_then(|_| self.records.tenant_epoch_of(self.inodes.node(ino)?));
         let number = match tenant_epoch
             .and_then(|tenant_epoch| self.channels.reserve_channel_number(tenant_epoch.number))
@@ -198,7 +203,7 @@ impl RecordLender {
                 log::debug!("cannot make a channel: {e}");
                 Error::os("cannot make a channel", Errno::BUSY)
             }));
-            lender.channels.set_stage(number, Some(ChannelSetupStage::Listening));
+            lender.channels.set_stage(number, Some(ClientSocketSetupStage::Listening));
             let opened =
                 listener.ok().and_then(|listener| lender.accept_channel_client(number, &listener).ok());
             opened.unwrap_or_else(|| lender.channels.set_stage(number, None));
@@ -213,11 +218,11 @@ impl RecordLender {
         if self.gate.is_closed() {
             return Err(Error::new(Kind::Busy, "the mount is being handed over"));
         }
-        self.records.mark_store_as_lending()?;
+        self.records.save_descriptors_passed_flag()?;
         let listener =
             net::socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
                 .map_err(failed)?;
-        self.revoker.call_own_mount(listener.as_fd(), |directory| {
+        self.revoker.make_syscall_on_own_mount(listener.as_fd(), |directory| {
             // Bind through a clone of the mount, so that the socket does not make the mountpoint busy.
             let clone =
                 open_tree(CWD, directory, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
@@ -228,15 +233,16 @@ impl RecordLender {
     }
 
     fn accept_channel_client(&self, number: u64, listener: &OwnedFd) -> rustix::io::Result<()> {
-        if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&CONNECT_WAIT))? == 0 {
+        if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&CLIENT_CONNECT_TIMEOUT))? == 0 {
             return Err(Errno::TIMEDOUT);
         }
         let connection = net::accept_with(listener, SocketFlags::CLOEXEC)?;
         let (own, theirs) =
             net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         net::shutdown(&own, net::Shutdown::Read)?;
-        let channel = LendingChannel { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
-        self.channels.set_stage(number, Some(ChannelSetupStage::Open(Arc::new(channel))));
+        let channel =
+            DescriptorPassingSocket { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
+        self.channels.set_stage(number, Some(ClientSocketSetupStage::Open(Arc::new(channel))));
         send(&connection, &[theirs.as_fd()])
     }
 
@@ -244,8 +250,8 @@ impl RecordLender {
     pub(crate) fn channel_socket_attr(&self, name: &[u8], is_made: bool) -> Option<FileAttr> {
         let number = u64::from_str_radix(str::from_utf8(name).ok()?, 16).ok()?;
         match (&mut self.channels.all.lock().get_mut(&number)?.1, is_made) {
-            (stage @ ChannelSetupStage::Unbound, true) => *stage = ChannelSetupStage::Bound,
-            (ChannelSetupStage::Bound | ChannelSetupStage::Listening, false) => {}
+            (stage @ ClientSocketSetupStage::Unbound, true) => *stage = ClientSocketSetupStage::Bound,
+            (ClientSocketSetupStage::Bound | ClientSocketSetupStage::Listening, false) => {}
             _ => return None,
         }
         Some(self.virtual_files.virtual_attr(VirtualIno::socket(number as u32)))
@@ -253,10 +259,8 @@ impl RecordLender {
 
     /// Whether a client's socket is being bound in `.fencefs`. That causes FUSE requests which only this daemon can answer.
     pub(crate) fn is_binding_socket(&self) -> bool {
-        self.channels
-            .all
-            .lock()
-            .values()
-            .any(|(_, stage)| matches!(stage, ChannelSetupStage::Unbound | ChannelSetupStage::Bound))
+        self.channels.all.lock().values().any(|(_, stage)| {
+            matches!(stage, ClientSocketSetupStage::Unbound | ClientSocketSetupStage::Bound)
+        })
     }
 }

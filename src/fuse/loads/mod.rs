@@ -13,7 +13,7 @@ use crate::config::MountSettings;
 use crate::fuse::access::AccessControl;
 use crate::fuse::cut_off::DescriptorRevoker;
 use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::loads::channels::LendingChannels;
+use crate::fuse::loads::channels::DescriptorPassingSockets;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
@@ -28,7 +28,7 @@ use crate::workers::Workers;
 
 /// Serves the ioctls with which the client library loads values.
 pub(super) struct RecordLender {
-    channels: LendingChannels,
+    channels: DescriptorPassingSockets,
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
@@ -75,7 +75,7 @@ impl RecordLender {
         revoker: &Arc<DescriptorRevoker>,
     ) -> Arc<Self> {
         Arc::new(RecordLender {
-            channels: LendingChannels::default(),
+            channels: DescriptorPassingSockets::default(),
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),
             scheduler: Arc::clone(scheduler),

@@ -63,7 +63,7 @@ impl LookupCounter {
     /// mount loses its row for the node.
     pub(super) fn lower_count_and_clean_up(&self, id: NodeId, references: u64) {
         self.inodes.lower_lookup_count(id, references);
-        self.cache.drop_notes_if_inode_forgotten(id);
+        self.cache.drop_state_if_inode_forgotten(id);
     }
 
     pub(super) fn forget_all(self: &Arc<Self>, nodes: &[Forget]) {

@@ -5,7 +5,7 @@
 //! - A handler gets the filesystem only from `Dispatcher::begin_timed_request`. That function returns a guard, which counts
 //!   the request as being handled. If the request hangs, the daemon sees this count and wakes another event
 //!   loop.
-//! - A handler screens its request before it changes or answers anything, so that a fallback store can hold or refuse it.
+//! - A handler screens its request before it changes or answers anything, so that a stand-in store can hold or refuse it.
 //! - The event loop never invalidates a directory entry. An invalidation takes the directory's lock in the
 //!   kernel, and the holder of that lock may be waiting for the event loop. A request that needs an
 //!   invalidation therefore queues it together with its reply (`run_after_entry_invalidated`). The event loop may
@@ -15,7 +15,7 @@
 //! - A request avoids waiting while the kernel holds a directory's lock for it (`locked_dirs.rs`).
 //! - CREATE never waits for readers or for a new look-up. The kernel holds the directory's lock during a
 //!   CREATE, and another writer's close may need that lock for its invalidation. If the name changes
-//!   meanwhile, CREATE tries again at once with the file that has the name by then (`create_without_fresh_lookup` in
+//!   meanwhile, CREATE tries again at once with the file that has the name by then (`attempt_create` in
 //!   `opener/create.rs`).
 //! - SETATTR and FSYNC wait only briefly for the invalidation of an entry. The kernel holds the inode's lock
 //!   during these requests. An unlink or a rename may be waiting for that inode while it holds the
@@ -57,7 +57,7 @@ use fuser::{
 };
 
 use super::in_hand::{Dispatcher, RequestGuard};
-use crate::control::load_ioctls::{BORROW, CONNECT, LOOK_UP};
+use crate::control::load_ioctls::{BORROW_DESCRIPTORS, CONNECT_FD_CHANNEL, LOOK_UP};
 use crate::control::request_times::FuseOperation;
 use crate::control::stand_in::RequestKind;
 use crate::control::{find_ioctl, ioctl, link_ioctl, retain_ioctl};
@@ -67,7 +67,7 @@ use crate::fuse::access::entry::{ParentInodeAndName, ResolvedEntryName};
 use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::access::set_id;
 use crate::fuse::attributes::setattr::convert_fuse_time;
-use crate::fuse::attributes::xattr::kind_of_attribute;
+use crate::fuse::attributes::xattr::classify_xattr_name;
 use crate::fuse::caller::Caller;
 use crate::fuse::cut_off::CAPABILITY_XATTR;
 use crate::fuse::loads::RecordLender;
@@ -77,14 +77,14 @@ use crate::fuse::namespace::dirs::NewEntry;
 use crate::fuse::open_files::mapped_pages::WriteDataOrigin;
 use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::publisher::ValuePublisher;
-use crate::fuse::reply::{Answer, TimedAttr, errno};
+use crate::fuse::reply::{Answer, AttrWithTtl, errno};
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::resolver::readdir::ReaddirReply;
 use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
 use crate::fuse::stand_in::RequestTarget;
 use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::writes::OpenFileFlags;
-use crate::fuse::writes::ticket::{RetriedCallKind, RouteToInode};
+use crate::fuse::writes::ticket::{RetriedCallKind, RetryRouteToInode};
 use crate::key::RecordKind::{Directory, File, Symlink};
 use crate::store::space::growth::Allocation;
 use crate::store::{NOWHERE, NameCreationKind, SetAttr};
@@ -97,7 +97,7 @@ impl RequestGuard<'_> {
     /// The caller of a request for which the kernel has locked `dirs`.
     fn caller_with_locked_directories(&self, req: &Request, dirs: [INodeNo; 2]) -> DirectoryLockingRequest {
         let who = self.count_request_and_get_caller(req);
-        let may_retry = !self.tickets.has_ticket(who);
+        let may_retry = !self.tickets.is_caller_retrying(who);
         DirectoryLockingRequest {
             who: self.tickets.match_request_to_retry(who, RetriedCallKind::Other, NOWHERE),
             dirs,
@@ -120,7 +120,7 @@ impl RequestGuard<'_> {
         self.tickets.match_request_to_retry(
             self.count_request_and_get_caller(req),
             call,
-            self.inodes.node_or_nowhere(ino),
+            self.inodes.node_or_invalid_id(ino),
         )
     }
 
@@ -148,8 +148,8 @@ impl RequestGuard<'_> {
         }
     }
 
-    /// Calls `serve` for a LOOKUP of `name` in `ino`, or a GETATTR of `ino`, unless a fallback store holds or refuses it.
-    fn screen_for_stand_in_and_serve<R: Send + 'static>(
+    /// Calls `serve` for a LOOKUP of `name` in `ino`, or a GETATTR of `ino`, unless a stand-in store holds or refuses it.
+    fn screen_and_serve_path_walk<R: Send + 'static>(
         &self,
         who: Caller,
         ino: INodeNo,
@@ -173,8 +173,9 @@ impl RequestGuard<'_> {
         reply: ReplyEntry,
     ) {
         self.exempt_new_name_from_miss_count(locked.who, &at, NameCreationKind::Exclusive);
-        let backlog = matches!(what, NewEntry::Directory)
-            .then(|| self.store.mover().prework_of_mkdir(self.inodes.node_or_nowhere(at.parent), &at.name));
+        let backlog = matches!(what, NewEntry::Directory).then(|| {
+            self.store.mover().work_needed_before_mkdir(self.inodes.node_or_invalid_id(at.parent), &at.name)
+        });
         let plan = self.scheduler.plan_change_of_names(locked, &[&at]);
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make_entry(locked.who, &at, &what, mode);
         self.scheduler.schedule_under_dir_lock(
@@ -197,7 +198,7 @@ impl RequestGuard<'_> {
         remove: impl Fn(&DirectoryEditor, Caller, &ParentInodeAndName) -> Result<()> + Send + 'static,
     ) {
         let locked = self.caller_with_locked_directories(req, [name.parent; 2]);
-        self.cache.count_negative_entry(self.inodes.node_or_nowhere(name.parent), &name.name);
+        self.cache.count_negative_entry(self.inodes.node_or_invalid_id(name.parent), &name.name);
         let plan = SchedulingPlan {
             work: PoolJobKind::Free,
             ..self.scheduler.plan_change_of_names(locked, &[&name])
@@ -260,7 +261,7 @@ impl Filesystem for Dispatcher {
         let who = fs.count_request_and_get_caller(req);
         let request = ParentInodeAndName::new(parent, name);
         let serve = move |resolver: &Arc<NameResolver>, reply| resolver.lookup(who, request, reply);
-        fs.screen_for_stand_in_and_serve(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, serve);
+        fs.screen_and_serve_path_walk(who, parent, Some(name.as_bytes()), reply, ReplyEntry::error, serve);
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
@@ -278,7 +279,7 @@ impl Filesystem for Dispatcher {
             screen!(fs, req, reply, RequestKind::Getattr, RequestTarget::Inode(ino));
             return reply.answer(fs.resolver.attr_of_earlier_daemons_open_file(who, ino));
         }
-        fs.screen_for_stand_in_and_serve(who, ino, None, reply, ReplyAttr::error, move |resolver, reply| {
+        fs.screen_and_serve_path_walk(who, ino, None, reply, ReplyAttr::error, move |resolver, reply| {
             resolver.getattr(who, ino, fh, reply);
         });
     }
@@ -339,7 +340,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_timed_request("mknod", FuseOperation::Other, parent);
         if let Some(socket) = fs.lender.channel_socket_attr(name.as_bytes(), true) {
-            return reply.answer(Ok(TimedAttr::uncached(socket)));
+            return reply.answer(Ok(AttrWithTtl::uncached(socket)));
         }
         screen!(
             fs,
@@ -458,9 +459,9 @@ impl Filesystem for Dispatcher {
         let locked = fs.caller_with_locked_directories(req, [parent, newparent]);
         let [old, new] = [ParentInodeAndName::new(parent, name), ParentInodeAndName::new(newparent, newname)];
         fs.exempt_new_name_from_miss_count(locked.who, &new, NameCreationKind::Exclusive);
-        let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_nowhere(at.parent), &*at.name));
+        let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_invalid_id(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
-        let backlog = fs.store.mover().prework_of_rename(from.into(), to.into(), is_exchange);
+        let backlog = fs.store.mover().work_needed_before_rename(from.into(), to.into(), is_exchange);
         let mut plan = fs.scheduler.plan_change_of_names(locked, &[&old, &new]);
         let deferred = if is_exchange {
             None
@@ -501,14 +502,14 @@ impl Filesystem for Dispatcher {
         let opener = Arc::clone(&fs.opener);
         let who = fs.caller_of_possible_retry(req, RetriedCallKind::Open(flags), ino);
         if fs.inodes.is_stale_from_earlier_daemon(ino) {
-            return fs.opener.refuse_open_unless_scanner(
+            return fs.opener.refuse_open_unless_virus_scanner(
                 who,
                 NOWHERE,
                 fs.tickets.request_retry(who, NOWHERE),
                 reply,
             );
         }
-        if who.arrival != RouteToInode::First {
+        if who.arrival != RetryRouteToInode::First {
             // A retry does not wait for a hand-over, because only this daemon has the state from its first attempt.
             return fs.opener.open(who, ino, flags, reply);
         }
@@ -562,12 +563,12 @@ impl Filesystem for Dispatcher {
         if let Some(screen) = &fs.stand_in {
             screen.note_created(locked.who, &name);
         }
-        fs.store.namespace().note_value_created(locked.who.tid);
+        fs.store.namespace().mark_thread_as_value_creator(locked.who.tid);
         let opener = Arc::clone(&fs.opener);
         let create = move |reply| {
             opener.create(locked, name, ModeAndUmask { mode, umask }, OpenFileFlags(flags), reply)
         };
-        fs.scheduler.pass_create_through_hand_over_gate(locked, reply, create);
+        fs.scheduler.serve_or_hold_create_in_hand_over(locked, reply, create);
     }
 
     fn tmpfile(
@@ -585,7 +586,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, RequestKind::Tmpfile, RequestTarget::Inode(parent));
         let opener = Arc::clone(&fs.opener);
         let locked = fs.creating_caller_with_owner(req, parent, owner);
-        fs.store.namespace().note_value_created(locked.who.tid);
+        fs.store.namespace().mark_thread_as_value_creator(locked.who.tid);
         fs.gate.admit_or_hold_open(
             locked.who,
             HeldRequestKind::Open,
@@ -655,7 +656,7 @@ impl Filesystem for Dispatcher {
                 };
                 fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
                 // Create the next put's file here: an uncached writer sends no GETXATTR. Another loop serves it meanwhile.
-                if offset == 0 && !fs.opens.is_passthrough() {
+                if offset == 0 && !fs.opens.is_passthrough_enabled() {
                     fs.publisher.precreate_next_staging_file();
                 }
             }
@@ -757,7 +758,13 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin_timed_request("setxattr", FuseOperation::Other, ino);
-        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), RequestTarget::Inode(ino));
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::ChangeXattr(classify_xattr_name(name)),
+            RequestTarget::Inode(ino)
+        );
         let who = fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino);
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
@@ -816,7 +823,13 @@ impl Filesystem for Dispatcher {
         if let Some(refusal) = fs.revoker.passthrough_write_error(ino).filter(|_| name == CAPABILITY_XATTR) {
             return reply.error(errno(&refusal));
         }
-        screen!(fs, req, reply, RequestKind::ChangeXattr(kind_of_attribute(name)), RequestTarget::Inode(ino));
+        screen!(
+            fs,
+            req,
+            reply,
+            RequestKind::ChangeXattr(classify_xattr_name(name)),
+            RequestTarget::Inode(ino)
+        );
         let who = fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino);
         let name = name.as_bytes().to_vec();
         fs.attribute_editor
@@ -834,7 +847,7 @@ impl Filesystem for Dispatcher {
         _out_size: u32,
         reply: ReplyIoctl,
     ) {
-        let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT | BORROW);
+        let is_timed = matches!(cmd, link_ioctl::LINK | LOOK_UP | CONNECT_FD_CHANNEL | BORROW_DESCRIPTORS);
         let fs = if is_timed {
             self.begin_timed_request("ioctl", FuseOperation::Other, ino)
         } else {
@@ -858,27 +871,27 @@ impl Filesystem for Dispatcher {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.resolver, PoolJobKind::Lookup, reply, move |resolver| {
-                    resolver.find_batch(who, v, &argument)
+                    resolver.serve_find_keys_ioctl(who, v, &argument)
                 });
             }
             NodeOrVirtualInode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.attribute_editor, PoolJobKind::Change, reply, move |editor| {
-                    editor.retain_batch(who, v, &argument)
+                    editor.serve_timed_pin_ioctl(who, v, &argument)
                 });
             }
             NodeOrVirtualInode::Node(_) if cmd == link_ioctl::LINK => {
                 fs.directory_editor.link_batch(fs.caller_outside_retry(req), fh, in_data, reply)
             }
-            NodeOrVirtualInode::Node(_) if cmd == CONNECT => {
+            NodeOrVirtualInode::Node(_) if cmd == CONNECT_FD_CHANNEL => {
                 fs.lender.serve_connect_ioctl(fs.caller_outside_retry(req), ino, reply)
             }
-            NodeOrVirtualInode::Node(_) if cmd == BORROW => {
+            NodeOrVirtualInode::Node(_) if cmd == BORROW_DESCRIPTORS => {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.lender, PoolJobKind::Lookup, reply, move |lender| {
-                    lender.serve_borrow_ioctl(who, ino, &argument)
+                    lender.serve_send_descriptors_ioctl(who, ino, &argument)
                 });
             }
             NodeOrVirtualInode::Node(_) if cmd == LOOK_UP => {

@@ -33,8 +33,8 @@ use crate::fuse::resolver::NameResolver;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::stand_in::StandInScreen;
 use crate::fuse::takeover::gate::HandOverGate;
-use crate::fuse::takeover::held::HeldRequests;
-use crate::fuse::tickets::RetryTickets;
+use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
+use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
 use crate::workers::Workers;
@@ -58,7 +58,7 @@ pub(in crate::fuse) struct Fs {
     pub(crate) closer: Arc<FileCloser>,
     pub(crate) io: Arc<FileIo>,
     pub(crate) scheduler: Arc<RequestScheduler>,
-    pub(crate) tickets: Arc<RetryTickets>,
+    pub(crate) tickets: Arc<EstaleRetryTracker>,
     pub(crate) publisher: Arc<ValuePublisher>,
     pub(crate) access: Arc<AccessControl>,
     pub(crate) view: Arc<NodeView>,
@@ -105,14 +105,14 @@ impl Fs {
         let gate = Arc::new(HandOverGate::default());
         let retries = Arc::new(EstaleRetryTable::default());
         let locked = Arc::new(DirectoryLockRetryTracker::new());
-        let held = Arc::new(HeldRequests::default());
+        let held = Arc::new(RequestsHeldForNextDaemon::default());
         let lookups = LookupCounter::new(&store, &inodes, &cache, &workers, &gate);
         let view =
             NodeView::new(&store, &settings, &inodes, &cache, &opens, &writes, &retries, &locked, &lookups);
         let access = AccessControl::new(&store, &settings, &inodes, &view);
         let publisher = ValuePublisher::new(&store, &inodes, &cache, &workers, &opens, &writes, &gate);
         let tickets =
-            RetryTickets::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
+            EstaleRetryTracker::new(&inodes, &cache, &workers, &opens, &retries, &lookups, &view, &publisher);
         let scheduler = RequestScheduler::new(
             &store, &settings, &inodes, &cache, &workers, &opens, &writes, &gate, &retries, &locked, &view,
             &publisher, &tickets,
@@ -189,7 +189,7 @@ impl Fs {
         );
         let stand_in = store
             .disk()
-            .is_stand_in()
+            .is_stand_in_store()
             .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
         let event_loops = EventLoops::new(&workers, &opens, &gate);
         let hand_over = HandOver::new(

@@ -80,7 +80,7 @@ impl Dispatcher {
 
     /// DESTROY, which comes after the last request.
     pub(super) fn serve_destroy(&self) {
-        self.0.tickets.end_retries();
+        self.0.tickets.end_all_retries();
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     fn a_request_by_key_uses_its_tenants_share() {
         let (_dir, fs) = quiet();
         let top = fs.store.tenant_node(&Tenant::default_tenant()).unwrap();
-        let first = VirtualIno::directory(top.slot()).number_shared_by_aliases();
+        let first = VirtualIno::directory(top.slot()).user_visible_inode_number();
         let by_key = (first..).map(VirtualIno::from_number).find(|it| it.is_by_key()).unwrap();
         assert_eq!(
             fs.access.tenant_number(fs.inodes.virtual_ino(by_key)),

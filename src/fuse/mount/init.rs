@@ -58,7 +58,7 @@ impl Fs {
             log::info!("background requests stay at the library's limit");
         }
         if !passthrough::is_offered(config) {
-            kernel::note_missing(kernel::FuseKernelFeature::Passthrough);
+            kernel::mark_feature_missing(kernel::FuseKernelFeature::Passthrough);
         }
         let offered = self.settings.passthrough != Passthrough::Off
             && passthrough::negotiate(config, self.store.disk().may_be_on_stacked_filesystem());

@@ -28,7 +28,7 @@ use crate::control::removals::Removals;
 use crate::control::report::MountFacts;
 use crate::error::{Error, Kind, Result};
 use crate::os::kernel::{self, FuseKernelFeature};
-use crate::os::lending::LendingNamespace;
+use crate::os::lending::IdmapUserNamespace;
 use crate::os::mounts::{
     attach_or_replace_mount, connection_at, connection_number_of, create_detached_mount, detach_as_any_user,
 };
@@ -198,16 +198,18 @@ impl Mount {
     }
 
     /// Starts passing records' descriptors to clients, or notes for the status why it cannot. Called before [`Mount::run`].
-    pub(crate) fn set_lending(&self, users: Result<LendingNamespace>) {
-        let refusal =
-            users.and_then(|users| self.fs.lender.start_lending(&users)).err().map(|e| e.to_string());
+    pub(crate) fn start_descriptor_lending(&self, users: Result<IdmapUserNamespace>) {
+        let refusal = users
+            .and_then(|users| self.fs.lender.enable_descriptor_passing(&users))
+            .err()
+            .map(|e| e.to_string());
         refusal.iter().for_each(|why| log::info!("the client library gets no lent descriptors: {why}"));
         if let Some(serving) = &mut *self.fs.removals.serving.lock() {
             (serving.lending, serving.lending_off_reason) = (Some(refusal.is_none()), refusal);
         }
     }
 
-    pub(crate) fn tenant_declarer(&self) -> TenantsFileApplier {
+    pub(crate) fn tenants_file_applier(&self) -> TenantsFileApplier {
         TenantsFileApplier::new(&self.fs.store, &self.fs.inodes, &self.fs.cache)
     }
 
@@ -314,7 +316,7 @@ impl Mount {
             mount.fs.opener.set_backing_id_registry(backings);
         }
         mount.probe_passthrough()?;
-        if !mount.fs.opens.is_passthrough() {
+        if !mount.fs.opens.is_passthrough_enabled() {
             mount
                 .fs
                 .opens
@@ -328,7 +330,7 @@ impl Mount {
         mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
         let for_events = Invalidator::new(&mount.session);
         if mount.fs.inodes.follows_another_daemon() {
-            inherited::start_invalidating_inherited(&mount.fs.cache, Invalidator::new(&mount.session))?;
+            inherited::start_invalidating_inherited_dirs(&mount.fs.cache, Invalidator::new(&mount.session))?;
             mount.fs.tickets.adopt_previous_daemons_retries();
         }
         store_events::start_forwarding_store_events(&mount.fs.cache, &mount.fs.workers, for_events)?;
@@ -354,7 +356,7 @@ impl Mount {
             );
             return Ok(());
         }
-        let tried = if self.fs.opens.is_passthrough() {
+        let tried = if self.fs.opens.is_passthrough_enabled() {
             let file = self.fs.store.writer().create_unlinked_probe_file()?;
             match self.fs.opener.backing_id_registry() {
                 Some(backings) => backings.probe_passthrough(&self.session, &file),
@@ -393,10 +395,13 @@ impl Mount {
         let device = self.session.as_fd();
         let probes = [
             (FuseKernelFeature::Resend, notify::resend(device)),
-            (FuseKernelFeature::Epoch, notify::raise_epoch(device)),
+            (FuseKernelFeature::Epoch, notify::increment_dentry_epoch(device)),
             (FuseKernelFeature::Prune, notify::prune(device, &[])),
         ];
-        probes.into_iter().filter(|(_, sent)| sent.is_err()).for_each(|(f, _)| kernel::note_missing(f));
+        probes
+            .into_iter()
+            .filter(|(_, sent)| sent.is_err())
+            .for_each(|(f, _)| kernel::mark_feature_missing(f));
         let missing: Vec<String> = kernel::missing().into_iter().map(FuseKernelFeature::describe).collect();
         if !missing.is_empty() {
             let is_slower = kernel::lacks(FuseKernelFeature::Passthrough)
@@ -451,7 +456,7 @@ impl Mount {
         drop(over);
         fs.cache.disconnect();
         fs.publisher.publish_all_deferred();
-        fs.workers.fence_wait_queue().close_and_drop_jobs();
+        fs.workers.removal_wait_queue().close_and_drop_jobs();
         fs.virtual_files.end_waiters_at_unmount();
         fs.store.survivors().snapshot_open_files_at_mount_end();
         fs.opens.discard_all_pending_writes();

@@ -23,10 +23,10 @@ use crate::fuse::access::entry::{ParentInodeAndName, ResolvedEntryName};
 use crate::fuse::access::permissions::ModeAndUmask;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
-use crate::fuse::reply::TimedAttr;
+use crate::fuse::reply::AttrWithTtl;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::StagedFileVisibility;
-use crate::fuse::writes::table::NameGuard;
+use crate::fuse::writes::table::LockedNamesGuard;
 use crate::key::RecordKind;
 use crate::store::NodeId;
 
@@ -46,7 +46,7 @@ impl DirectoryEditor {
         name: &ParentInodeAndName,
         what: &NewEntry,
         mode: ModeAndUmask,
-    ) -> Result<TimedAttr> {
+    ) -> Result<AttrWithTtl> {
         let at = self.access.resolve_name_refusing_by_key(name)?;
         if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
@@ -84,7 +84,7 @@ impl DirectoryEditor {
         &'a self,
         names: &'a [&'a EntryName],
         own: Option<NodeId>,
-    ) -> NameGuard<'a, PendingWrite> {
+    ) -> LockedNamesGuard<'a, PendingWrite> {
         let guard = self.writes.lock_names(names, own);
         names
             .iter()
@@ -115,10 +115,10 @@ impl DirectoryEditor {
         } else if written.iter().all(|writing| writing.visibility(who) == StagedFileVisibility::Hidden) {
             return Err(Error::no_key());
         } else if is_unchecked {
-            self.access.check_sticky_staged(who, at.dir, &written)?;
+            self.access.check_sticky_for_staged_files(who, at.dir, &written)?;
         }
         written.iter().for_each(|writing| self.publisher.discard(writing));
-        self.publisher.note_put_renamed_or_unlinked(&at);
+        self.publisher.stop_tracking_temp_file(&at);
         self.cache.invalidate_listing(at.dir);
         Ok(())
     }

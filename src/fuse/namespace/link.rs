@@ -17,7 +17,7 @@ use crate::store::NodeId;
 
 impl DirectoryEditor {
     /// The write of an inode that O_TMPFILE has made, and that was never linked.
-    pub(super) fn unlinked_tmpfile_write(&self, id: NodeId) -> Option<Arc<PendingWrite>> {
+    pub(super) fn tmpfile_write_awaiting_link(&self, id: NodeId) -> Option<Arc<PendingWrite>> {
         let writing = self.opens.open_inode_of(id)?.writing.clone()?;
         (writing.state(|write| write.origin.is_some()) && !writing.integrity.is_published())
             .then_some(writing)
@@ -32,8 +32,8 @@ impl DirectoryEditor {
         reply: ReplyEntry,
     ) {
         let who = locked.who;
-        let id = self.inodes.node_or_nowhere(ino);
-        let Some(writing) = self.unlinked_tmpfile_write(id) else {
+        let id = self.inodes.node_or_invalid_id(ino);
+        let Some(writing) = self.tmpfile_write_awaiting_link(id) else {
             // Programs copy the file when a link into another directory gives EXDEV. Within one directory they expect no
             // EXDEV, and copy on EPERM (docs/clients.md names them).
             return reply.error(match (self.inodes.node(ino), self.inodes.node(new.parent)) {
@@ -64,9 +64,9 @@ impl DirectoryEditor {
         if writing.apply_event(WriteEvent::LinkBegun(to.clone())) == WriteAction::Refuse {
             return Err(gone());
         }
-        let linked = self.publish_as(who, writing, to);
+        let linked = self.publish_tmpfile_under_name(who, writing, to);
         if linked.is_ok() {
-            self.publisher.note_put_given_name(to);
+            self.publisher.note_temp_name_has_whole_file(to);
             self.cache.uncount_negative_entry(to.dir, &to.name);
         }
         if writing.apply_event(WriteEvent::LinkEnded) == WriteAction::Finish {
@@ -76,7 +76,7 @@ impl DirectoryEditor {
         linked.map_err(|e| writing.check_not_cancelled_by_removal().err().unwrap_or(e))
     }
 
-    fn publish_as(&self, who: Caller, writing: &PendingWrite, to: &EntryName) -> Result<()> {
+    fn publish_tmpfile_under_name(&self, who: Caller, writing: &PendingWrite, to: &EntryName) -> Result<()> {
         let client = self.opens.processes.opener_for_eviction_order(who);
         self.writer.name_unnamed_value(&mut writing.staged.lock(), to.dir, &to.name, client)?;
         // The stale entry that `publish` returns is ignored, since the caller tells the kernel of the new entry.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use fuser::{FileHandle, INodeNo, ReplyIoctl};
 
 use super::DirectoryEditor;
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::control::link_ioctl::{LinkBatch, TmpfileLink};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
@@ -21,7 +21,7 @@ use crate::os::kernel::longest_fuse_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 use crate::sync::Mutex;
-use crate::workers::SLOW_CHANGE_THRESHOLD;
+use crate::workers::SLOW_STORE_CHANGE_THRESHOLD;
 use crate::workers::pool::PoolJobKind;
 
 /// One call of `FENCEFS_IOC_LINK`, which gives names to many O_TMPFILE files.
@@ -55,8 +55,9 @@ impl DirectoryEditor {
             Err(e) => return reply.answer(Err(e)),
         };
         let own = Arc::clone(&call);
-        let run =
-            move |editor: &Arc<Self>, _: &_| may_wait().and_then(|()| editor.link_remaining_files(&own));
+        let run = move |editor: &Arc<Self>, _: &_| {
+            require_waiting_allowed().and_then(|()| editor.link_remaining_files(&own))
+        };
         let plan = SchedulingPlan { work: PoolJobKind::Change, waits: true, ..SchedulingPlan::READ };
         self.scheduler.schedule(self, plan, reply, run, move |editor, reply: ReplyIoctl, done| {
             let mut errors = call.errors.lock();
@@ -71,7 +72,7 @@ impl DirectoryEditor {
                 .filter(|(link, error)| **error == 0 || **error == libc::EEXIST && has_value(&link.name));
             let names = names.map(|(link, _)| EntryName::new(call.dir, &*link.name)).collect();
             let answer = call.batch.encode_reply(&errors);
-            editor.cache.run_after_links_and_backlog_invalidated(
+            editor.cache.reply_after_invalidations(
                 &call.through.tenant_epoch,
                 names,
                 Box::new(move || reply.answer(Ok(answer))),
@@ -106,7 +107,7 @@ impl DirectoryEditor {
     /// Links the files that have no result yet. Fails only if the request must run again, after a removal or a lost race.
     fn link_remaining_files(self: &Arc<Self>, call: &Arc<BatchLinkIoctlCall>) -> Result<()> {
         let done = call.errors.lock().len();
-        let pace = Pace::new(SLOW_CHANGE_THRESHOLD);
+        let pace = Pace::new(SLOW_STORE_CHANGE_THRESHOLD);
         let mut has_prepared = false;
         for (place, link) in call.batch.links.iter().enumerate().skip(done) {
             if !pace.is_quick() && !std::mem::replace(&mut has_prepared, true) {
@@ -136,10 +137,10 @@ impl DirectoryEditor {
 
     fn prepare_link(&self, call: &BatchLinkIoctlCall, link: &TmpfileLink) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
-        writing.await_answered_writes();
+        writing.wait_for_acknowledged_writes();
         // If the value is locked, its link has begun, and needs no preparation.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
-        self.writer.prepare_to_link(&mut staged, call.dir, &link.name)
+        self.writer.prepare_to_link_tmpfile(&mut staged, call.dir, &link.name)
     }
 
     fn link_one(&self, call: &BatchLinkIoctlCall, link: &TmpfileLink) -> Result<()> {
@@ -154,10 +155,10 @@ impl DirectoryEditor {
         TmpfileLink { inode, name }: &TmpfileLink,
     ) -> Result<Arc<PendingWrite>> {
         let writing = self
-            .unlinked_tmpfile_write(self.inodes.node(INodeNo(*inode))?)
+            .tmpfile_write_awaiting_link(self.inodes.node(INodeNo(*inode))?)
             .ok_or_else(not_callers_tmpfile_error)?;
         let origin = call.through.state(|write| write.origin);
-        if !writing.state(|write| rules::may_link_in_batch(write, origin, call.process)) {
+        if !writing.state(|write| rules::may_link_tmpfile_by_ioctl(write, origin, call.process)) {
             return Err(not_callers_tmpfile_error());
         }
         self.tree.require_epoch(&writing.tenant_epoch, call.batch.epoch)?;

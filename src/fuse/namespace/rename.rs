@@ -106,7 +106,7 @@ impl DirectoryEditor {
         deferred: Option<&PendingWrite>,
     ) {
         moved.into_iter().for_each(|entry| self.cache.queue_awaited_invalidation(entry));
-        deferred.inspect(|writing| self.publisher.finish_release_of_deferred(writing));
+        deferred.inspect(|writing| self.publisher.finish_postponed_release(writing));
     }
 
     fn rename_entry(&self, who: Caller, change: EntryRename) -> Result<()> {
@@ -115,7 +115,7 @@ impl DirectoryEditor {
         self.namespace.delete_entry_if_expired(to.dir, &to.name)?;
         // This includes writes that a removal has cancelled, so that their writer gets ESTALE.
         let mut staged = self.writes.staged_writes_at(from.dir, Some(&from.name)).into_iter();
-        let mut own = staged.rfind(|writing| self.is_published_by_rename(who, writing, how));
+        let mut own = staged.rfind(|writing| self.would_rename_publish_write(who, writing, how));
         if own.as_ref().is_some_and(|writing| !writing.state(WriteState::is_closed_awaiting_rename)) {
             require_blocking_allowed("a publication by rename")?;
         }
@@ -131,7 +131,11 @@ impl DirectoryEditor {
         }
         if how != RenameHow::Exchange {
             self.refuse_directory_with_staged_values(target)?;
-            self.access.check_sticky_staged(who, to.dir, &self.writes.creating_new_key(to.dir, &*to.name))?;
+            self.access.check_sticky_for_staged_files(
+                who,
+                to.dir,
+                &self.writes.writes_creating_new_key(to.dir, &*to.name),
+            )?;
         }
         let is_directory = source.is_some_and(|id| self.records.is_directory(id));
         if how == RenameHow::NoReplace {
@@ -170,7 +174,7 @@ impl DirectoryEditor {
         })?;
         self.update_pending_writes_after_rename(change);
         if !is_directory {
-            self.update_unfinished_puts_after_rename(change);
+            self.update_temp_files_after_rename(change);
         }
         // If another process had published a value under the old name, the caller's staged value now replaces it.
         own.map(|writing| self.publisher.publish(&writing, true)).transpose()?;
@@ -180,7 +184,7 @@ impl DirectoryEditor {
         Ok(())
     }
 
-    fn is_published_by_rename(&self, who: Caller, writing: &PendingWrite, how: RenameHow) -> bool {
+    fn would_rename_publish_write(&self, who: Caller, writing: &PendingWrite, how: RenameHow) -> bool {
         let Some(old) = writing.state(|write| write.inode.overwritten_node()) else {
             return writing.visibility(who) == StagedFileVisibility::Readable;
         };
@@ -212,7 +216,7 @@ impl DirectoryEditor {
             return Err(Error::new(Kind::Invalid, "a value that is still being written cannot be exchanged"));
         }
         self.set_name_of_staged_write(writing, change.to)?;
-        writing.staged.lock().note_renamed(self.opens.processes.opener_for_eviction_order(who));
+        writing.staged.lock().mark_as_renamed_by(self.opens.processes.opener_for_eviction_order(who));
         // The kernel moves the entry itself, so the stale entry that `publish` returns is ignored.
         match self.publisher.publish(writing, true) {
             Ok(_) => {}
@@ -234,17 +238,17 @@ impl DirectoryEditor {
             self.writer.move_staged_to_entry(&other.staged.lock(), change.to.dir, &change.to.name)?;
         }
         self.update_pending_writes_after_rename(change);
-        self.update_unfinished_puts_after_rename(change);
+        self.update_temp_files_after_rename(change);
         Ok(())
     }
 
-    fn update_unfinished_puts_after_rename(&self, EntryRename { from, to, how }: EntryRename) {
+    fn update_temp_files_after_rename(&self, EntryRename { from, to, how }: EntryRename) {
         if how == RenameHow::Exchange {
-            self.publisher.note_put_given_name(from)
+            self.publisher.note_temp_name_has_whole_file(from)
         } else {
-            self.publisher.note_put_renamed_or_unlinked(from)
+            self.publisher.stop_tracking_temp_file(from)
         }
-        self.publisher.note_put_given_name(to);
+        self.publisher.note_temp_name_has_whole_file(to);
     }
 
     fn set_name_of_staged_write(&self, writing: &PendingWrite, to: &EntryName) -> Result<()> {

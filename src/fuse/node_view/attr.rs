@@ -13,7 +13,7 @@ use crate::fuse::kernel_cache::invalidate::Invalidation;
 use crate::fuse::kernel_cache::ttl_if_kernel_can_invalidate;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::OpenInode;
-use crate::fuse::reply::{TimedAttr, fuse_attr_without_overrides, kind_of};
+use crate::fuse::reply::{AttrWithTtl, fuse_attr_without_overrides, fuse_file_type_of};
 use crate::fuse::writes::state::WriteState;
 use crate::fuse::{KERNEL_CLOCK_GRANULARITY, ZERO_TTL};
 use crate::key::RecordKind;
@@ -23,12 +23,12 @@ use crate::store::{NodeAttr, NodeId};
 
 impl NodeView {
     /// The attributes of a node as the caller sees them, and how long the kernel may cache them.
-    pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<TimedAttr> {
+    pub(crate) fn attr_of(&self, id: NodeId, who: Caller) -> Result<AttrWithTtl> {
         if let Some(open) = self.opens.open_inode_of(id) {
             let Some(own) = self.callers_overwrite_on_old_inode(who, &open) else {
                 return self.attr_of_open_inode(&open);
             };
-            if !own.state(|write| write.is_read_write) && self.content_attr(&open)?.size_bytes > 0 {
+            if !own.state(|write| write.is_read_write) && self.stat_open_value(&open)?.size_bytes > 0 {
                 // The kernel must not cache the overwrite's length, since readers need the old value's. See `attr_of_open_inode`.
                 self.cache.invalidate_attributes(id);
             }
@@ -38,7 +38,7 @@ impl NodeView {
         let may_change = self.cache.is_being_removed(id);
         if let Some(attr) = self.tree.attr(id)? {
             let ttl = if may_change { ZERO_TTL } else { self.cache_ttl(id) };
-            return Ok(TimedAttr { attr: self.file_attr(id, &attr), ttl });
+            return Ok(AttrWithTtl { attr: self.file_attr(id, &attr), ttl });
         }
         let lost = match (self.opens.open_inode_of(id), self.retries.valid_value_kept_open(who, id)) {
             // A removed directory may be a process's working directory. No lookup would follow an ESTALE for it.
@@ -55,7 +55,7 @@ impl NodeView {
                 self.tree.attr(successor)?.ok_or_else(Error::lost_race)?
             }
         };
-        Ok(TimedAttr::uncached(self.file_attr(id, &lost)))
+        Ok(AttrWithTtl::uncached(self.file_attr(id, &lost)))
     }
 
     /// The new value that the caller writes through the old value's inode, until its last close. While the inode still has
@@ -90,7 +90,7 @@ impl NodeView {
             .opens
             .open_inode_of(id)
             .filter(|open| open.has_readers())
-            .and_then(|open| self.content_attr(&open).ok());
+            .and_then(|open| self.stat_open_value(&open).ok());
         let written = || {
             os::stat(
                 &**self
@@ -106,8 +106,8 @@ impl NodeView {
     }
 
     /// The attributes of a written file, as those of the inode `id`.
-    pub(crate) fn attr_of_pending_write(&self, id: NodeId, writing: &PendingWrite) -> Result<TimedAttr> {
-        writing.file.file_after_write_unless_on_event_loop()?;
+    pub(crate) fn attr_of_pending_write(&self, id: NodeId, writing: &PendingWrite) -> Result<AttrWithTtl> {
+        writing.file.file_after_write_if_may_block()?;
         self.attr_of_write_without_waiting(id, writing)
     }
 
@@ -116,15 +116,15 @@ impl NodeView {
         &self,
         id: NodeId,
         writing: &PendingWrite,
-    ) -> Result<TimedAttr> {
+    ) -> Result<AttrWithTtl> {
         let attr =
             self.value_attr(id, writing.file.attr_without_waiting()?, self.tree.is_named(writing.node));
-        Ok(TimedAttr::uncached(attr))
+        Ok(AttrWithTtl::uncached(attr))
     }
 
     /// Attributes of an open inode, from its file.
-    pub(crate) fn attr_of_open_inode(&self, open: &OpenInode) -> Result<TimedAttr> {
-        let attr = self.content_attr(open)?;
+    pub(crate) fn attr_of_open_inode(&self, open: &OpenInode) -> Result<AttrWithTtl> {
+        let attr = self.stat_open_value(open)?;
         if self.overwrite_sharing_empty_inode(open.node, attr.size_bytes).is_some() {
             // After this invalidation the kernel still passes the answer to the caller, but does not apply it to the inode.
             self.cache.invalidate_attributes(open.node);
@@ -132,7 +132,7 @@ impl NodeView {
         let is_overwritten =
             !self.writes.overwrites_of(open.node, |w| w.is_staged() || w.uses_old_values_inode()).is_empty();
         let ttl = if open.has_writers() || is_overwritten { ZERO_TTL } else { self.cache_ttl(open.node) };
-        Ok(TimedAttr { attr: self.value_attr(open.node, attr, self.tree.is_named(open.node)), ttl })
+        Ok(AttrWithTtl { attr: self.value_attr(open.node, attr, self.tree.is_named(open.node)), ttl })
     }
 
     pub(crate) fn value_attr(&self, id: NodeId, attr: os::Attr, is_named: bool) -> FileAttr {
@@ -141,7 +141,7 @@ impl NodeView {
 
     /// Whether a directory was listed while a key is being created in it.
     pub(crate) fn is_listed_during_create(&self, dir: NodeId) -> bool {
-        self.cache.is_listed_during_create(dir, || !self.writes.creating_new_key(dir, None).is_empty())
+        self.cache.is_listed_during_create(dir, || !self.writes.writes_creating_new_key(dir, None).is_empty())
     }
 
     /// How long the kernel may cache a node, which is never past the node's expiry.
@@ -159,7 +159,7 @@ impl NodeView {
     }
 
     pub(crate) fn file_attr(&self, id: NodeId, node: &NodeAttr) -> FileAttr {
-        let kind = kind_of(node.kind);
+        let kind = fuse_file_type_of(node.kind);
         let mut attr = fuse_attr_without_overrides(self.inodes.number(id), kind, &node.attr);
         attr.nlink = node.links;
         let s = &self.settings;
@@ -175,10 +175,10 @@ impl NodeView {
     }
 
     /// The attributes of an open inode's value. If the value is only a part of its file, the length is that of the part.
-    pub(crate) fn content_attr(&self, open: &OpenInode) -> Result<Attr> {
-        let file = open.file.file_after_write_unless_on_event_loop()?;
+    pub(crate) fn stat_open_value(&self, open: &OpenInode) -> Result<Attr> {
+        let file = open.file.file_after_write_if_may_block()?;
         let Some(span) = open.span else { return os::stat(&**file) };
-        match self.record_copied_from_attached_value(open)? {
+        match self.record_copied_from_mooncake_value(open)? {
             Some(moved) => os::stat(&**moved),
             None => {
                 let attr = os::stat(&**file)?;
@@ -190,12 +190,12 @@ impl NodeView {
     }
 
     /// The record into which a Mooncake value was copied since its open. Readers switch to it, so they see edits in place.
-    pub(crate) fn record_copied_from_attached_value<'a>(
+    pub(crate) fn record_copied_from_mooncake_value<'a>(
         &self,
         open: &'a OpenInode,
     ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
-            && !self.records.is_attached(open.node)
+            && !self.records.is_in_legacy_directory(open.node)
             && self.tree.is_named(open.node)
             && let Some(value) = self.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {
@@ -212,12 +212,12 @@ impl NodeView {
         self.cache.queue_awaited_invalidation(Invalidation::Inode { ino });
     }
 
-    pub(crate) fn count_lookup_and_get_staged_attr(&self, writing: &PendingWrite) -> Result<TimedAttr> {
+    pub(crate) fn count_lookup_and_get_staged_attr(&self, writing: &PendingWrite) -> Result<AttrWithTtl> {
         self.lookups.with_raised_count(writing.node, || self.attr_of_pending_write(writing.node, writing))
     }
 
     /// The attributes of a node for an entry reply, which counts as a lookup of the node.
-    pub(crate) fn count_lookup_and_get_attr(&self, who: Caller, id: NodeId) -> Result<TimedAttr> {
+    pub(crate) fn count_lookup_and_get_attr(&self, who: Caller, id: NodeId) -> Result<AttrWithTtl> {
         let found = self.lookups.with_raised_count(id, || self.attr_of(id, who))?;
         if found.attr.kind == FileType::Directory {
             self.inodes.journal_directory_for_kernel(id);

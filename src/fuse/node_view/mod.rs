@@ -57,7 +57,7 @@ impl NodeView {
         lookups: &Arc<LookupCounter>,
     ) -> Arc<Self> {
         Arc::new(NodeView {
-            is_stand_in: store.disk().is_stand_in(),
+            is_stand_in: store.disk().is_stand_in_store(),
             lookups: Arc::clone(lookups),
             locked: Arc::clone(locked),
             retries: Arc::clone(retries),

@@ -103,7 +103,9 @@ impl NodeView {
             (RequestTargetFile::Staged(writing), _) => {
                 writing.check_not_cancelled_by_removal().map(|()| subject)
             }
-            (_, Some(open)) if !self.tree.is_named(id) => open.check_not_taken_by_removal().map(|()| subject),
+            (_, Some(open)) if !self.tree.is_named(id) => {
+                open.check_not_deleted_by_removal().map(|()| subject)
+            }
             _ => Ok(subject),
         }
     }
@@ -121,7 +123,7 @@ impl NodeView {
         let key = self.current_node_after_overwrites(who, id);
         match self.target_file_for_caller(who, key).file() {
             None if !self.records.is_directory_without_record(key) => {
-                match self.attributes.open_attribute_file(key) {
+                match self.attributes.open_record_for_attributes(key) {
                     Err(_) if self.current_node_after_overwrites(who, id) != key => Err(Error::lost_race()),
                     file => Ok(file?.map(Arc::new)),
                 }

@@ -18,7 +18,7 @@ struct TenantLastUse {
 pub(in crate::fuse) struct RecentTenantActivity(Mutex<[Option<TenantLastUse>; 2]>);
 
 impl RecentTenantActivity {
-    pub(in crate::fuse) fn note(&self, tenant: u32, now: Instant) {
+    pub(in crate::fuse) fn record_tenant_use(&self, tenant: u32, now: Instant) {
         let [latest, other] = &mut *self.0.lock();
         let before = latest.replace(TenantLastUse { tenant, at: now });
         if before.is_some_and(|before| before.tenant != tenant) {
@@ -39,10 +39,10 @@ mod tests {
     fn a_neighbour_counts_for_a_while_however_busy_the_tenant_is() {
         let activity = RecentTenantActivity::default();
         let begun = Instant::now();
-        activity.note(1, begun);
+        activity.record_tenant_use(1, begun);
         assert_eq!([1, 2].map(|tenant| activity.is_other_tenant_active(tenant, begun)), [false, true]);
         for _ in 0..3 {
-            activity.note(2, begun + TENANT_ACTIVE_PERIOD / 2);
+            activity.record_tenant_use(2, begun + TENANT_ACTIVE_PERIOD / 2);
         }
         assert!(activity.is_other_tenant_active(2, begun + TENANT_ACTIVE_PERIOD / 2));
         assert_eq!(

@@ -30,7 +30,7 @@ pub(crate) enum WriteDataOrigin {
 }
 
 /// An open inode's id in [`MappedPages`], once it has pages there. The lock around it orders writes and cache fills.
-pub(super) type TrackedInodeId = Option<u64>;
+pub(super) type MappedPagesInodeId = Option<u64>;
 
 #[derive(PartialEq, Eq, Hash)]
 struct InodePageId {
@@ -70,7 +70,7 @@ impl MappedPages {
     /// Records a READ that fills the page cache. The caller passes `data` to be copied if writes can bypass the daemon.
     pub(crate) fn note_cache_filling_read(
         &self,
-        tracked: &mut TrackedInodeId,
+        tracked: &mut MappedPagesInodeId,
         offset: u64,
         length: usize,
         data: Option<&[u8]>,
@@ -87,7 +87,7 @@ impl MappedPages {
     /// Records a WRITE before it happens, and returns the bytes to write. A write-back keeps only what the map has changed.
     pub(crate) fn record_write_and_merge_bytes<'a>(
         &self,
-        tracked: TrackedInodeId,
+        tracked: MappedPagesInodeId,
         file: &File,
         source: WriteDataOrigin,
         offset: u64,

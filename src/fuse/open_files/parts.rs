@@ -17,11 +17,11 @@ use crate::workers::shares::may_tenant_take_slot;
 /// Values are read ahead in parts of this length, which is that of the kernel's longest READ.
 pub(crate) const READ_AHEAD_PART_BYTES: u64 = 1 << 20;
 /// The most read-ahead parts that one reader has at a time.
-pub(crate) const MAX_PARTS_PER_READER: usize = 8;
+pub(crate) const MAX_READ_AHEAD_PARTS_PER_READER: usize = 8;
 /// A tenant's limit on read-ahead while another tenant is active. More would delay that tenant at the CPU and the drive.
 const READ_AHEAD_BYTES_UNDER_CONTENTION: u64 = 8 * READ_AHEAD_PART_BYTES;
 /// How long a part that was read ahead is kept after its reader's last request.
-pub(super) const IDLE_PART_LIFETIME: Duration = Duration::from_secs(1);
+pub(super) const IDLE_READ_AHEAD_LIFETIME: Duration = Duration::from_secs(1);
 
 /// Identifies the sequence of READ requests for which data is read ahead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,8 +120,10 @@ impl ReadAheadParts {
             claim.needed.push(Arc::clone(&entry.part));
         }
         // The more of the value the reader has consumed, the further the daemon reads ahead.
-        let end = reader.size_bytes.min(request.end.saturating_mul(MAX_PARTS_PER_READER as u64));
-        for start in (next..end).step_by(READ_AHEAD_PART_BYTES as usize).take(MAX_PARTS_PER_READER - 1) {
+        let end = reader.size_bytes.min(request.end.saturating_mul(MAX_READ_AHEAD_PARTS_PER_READER as u64));
+        for start in
+            (next..end).step_by(READ_AHEAD_PART_BYTES as usize).take(MAX_READ_AHEAD_PARTS_PER_READER - 1)
+        {
             if table.find(reader, start).is_none() {
                 let Some(at) = table.add(reader, start, allowed, now) else {
                     break;
@@ -133,7 +135,7 @@ impl ReadAheadParts {
     }
 
     /// Adds read-ahead parts for a whole value that has had no READ yet. `None` if they would exceed `allowed`.
-    pub(crate) fn add_all_of_value(
+    pub(crate) fn add_parts_for_whole_value(
         &self,
         reader: VersionedReadStream,
         allowed: TenantReadAheadLimits,
@@ -168,8 +170,9 @@ impl ReadAheadParts {
 impl ReadAheadPartTable {
     /// Drops consumed and expired parts. A part stays, and counts against the limits, while a thread or a request uses it.
     fn drop_spent_and_expired(&mut self, now: Instant) {
-        let is_wanted =
-            |entry: &ReadAheadPartEntry| !entry.is_spent && now < entry.last_request + IDLE_PART_LIFETIME;
+        let is_wanted = |entry: &ReadAheadPartEntry| {
+            !entry.is_spent && now < entry.last_request + IDLE_READ_AHEAD_LIFETIME
+        };
         self.0.retain(|entry| is_wanted(entry) || Arc::strong_count(&entry.part) > 1);
     }
 
@@ -261,7 +264,7 @@ mod tests {
         let small =
             |handle| VersionedReadStream { size_bytes: READ_AHEAD_PART_BYTES / 4, ..reader(1, handle) };
         assert_eq!(
-            (0..64).map_while(|handle| parts.add_all_of_value(small(handle), allowed, now)).count(),
+            (0..64).map_while(|handle| parts.add_parts_for_whole_value(small(handle), allowed, now)).count(),
             32
         );
     }
@@ -271,7 +274,7 @@ mod tests {
         let parts = ReadAheadParts::default();
         let claim = |(handle, mib): (u64, u64)| {
             let reader = VersionedReadStream { size_bytes: mib * READ_AHEAD_PART_BYTES, ..reader(1, handle) };
-            parts.add_all_of_value(reader, DEPTH, Instant::now()).map(|added| added.len())
+            parts.add_parts_for_whole_value(reader, DEPTH, Instant::now()).map(|added| added.len())
         };
         assert_eq!([(1, 5), (1, 5), (2, 4), (3, 3)].map(claim), [Some(5), Some(0), None, Some(3)]);
     }
@@ -299,7 +302,7 @@ mod tests {
         assert_eq!(count(parts.find_or_add_for_request(reader(1, 2), &FIRST, DEPTH, now)), 7);
         assert_eq!(count(parts.find_or_add_for_request(reader(1, 3), &FIRST, DEPTH, now)), 0);
         assert_eq!(
-            count(parts.find_or_add_for_request(reader(1, 4), &FIRST, DEPTH, now + IDLE_PART_LIFETIME)),
+            count(parts.find_or_add_for_request(reader(1, 4), &FIRST, DEPTH, now + IDLE_READ_AHEAD_LIFETIME)),
             7
         );
     }

@@ -8,7 +8,7 @@ use super::value_file::ValueFile;
 use crate::error::{Error, Result};
 use crate::fuse::caller::{Caller, CallerProcessCache};
 use crate::fuse::writes::rules::{
-    self, OpenFacts, RelationToWriter, StagedFileVisibility, StagedOpenPredicate,
+    self, RelationToWriter, StagedFileOpenFacts, StagedFileVisibility, StagedOpenPredicate,
 };
 use crate::fuse::writes::state::{
     FirstOpenIntent, LastCloseProgress, ReleaseFacts, SizeAndMtimeSample, TruncationTarget, WriteAction,
@@ -106,7 +106,7 @@ impl PendingWriteTable {
     }
 
     /// The writes of [`PendingWriteTable::staged_under_name`] that create a new key rather than overwrite one.
-    pub(crate) fn creating_new_key<'a>(
+    pub(crate) fn writes_creating_new_key<'a>(
         &self,
         dir: NodeId,
         name: impl Into<Option<&'a [u8]>>,
@@ -120,8 +120,9 @@ impl PendingWriteTable {
         flags: OpenFileFlags,
         writes: &[Arc<PendingWrite>],
     ) -> Option<&Arc<PendingWrite>> {
-        let joins =
-            |writing: &&Arc<PendingWrite>| writing.evaluate_open_rule(rules::joins_overwrite, who, flags);
+        let joins = |writing: &&Arc<PendingWrite>| {
+            writing.evaluate_open_rule(rules::open_joins_staged_overwrite, who, flags)
+        };
         let whole =
             writes.iter().filter(|writing| !writing.is_for_new_key() && !writing.integrity.has_failed());
         whole.filter(joins).max_by_key(|writing| writing.state(|write| write.thread == who.tid))
@@ -173,7 +174,7 @@ impl PendingWrite {
     }
 
     /// Waits until every WRITE that the daemon has acknowledged is in the file, or the value has failed.
-    pub(crate) fn await_answered_writes(&self) {
+    pub(crate) fn wait_for_acknowledged_writes(&self) {
         self.file.file_after_write_blocking();
     }
 
@@ -199,7 +200,7 @@ impl PendingWrite {
 
     pub(crate) fn callers_relation_to_openers(&self, who: Caller) -> RelationToWriter {
         let process = self.processes.verified_process(who);
-        let known = self.state(|write| rules::relation(write, process));
+        let known = self.state(|write| rules::relation_without_ancestry(write, process));
         known.unwrap_or_else(|| {
             if self.descends_from_opener(who) {
                 RelationToWriter::Descendant
@@ -255,7 +256,7 @@ impl PendingWrite {
 
     /// Whether the file looks like a database's journal, and its openers are all exiting. Their file locks may be released
     /// before their closes arrive, and the next process that takes the lock looks for the journal.
-    pub(crate) fn is_journal_with_exiting_openers(&self) -> bool {
+    pub(crate) fn is_db_journal_with_exiting_openers(&self) -> bool {
         self.state(|write| write.intent == FirstOpenIntent::Journal && write.is_staged())
             && self.is_any_opener_running() == Some(false)
     }
@@ -265,7 +266,7 @@ impl PendingWrite {
         self.state(|write| {
             write.is_closed_awaiting_rename()
                 || write.is_staged() && write.last_close != LastCloseProgress::NotInSight
-        }) || self.is_journal_with_exiting_openers()
+        }) || self.is_db_journal_with_exiting_openers()
     }
 
     /// Whether the last close is publishing or discarding the value right now.
@@ -274,7 +275,7 @@ impl PendingWrite {
     }
 
     /// Marks the first `flushes` FLUSH requests as not final, if no RELEASE came within [`FLUSH_TO_RELEASE_TIMEOUT`].
-    pub(crate) fn mark_flushes_not_final(&self, flushes: u32) {
+    pub(crate) fn mark_still_open_if_no_release(&self, flushes: u32) {
         if self.flushed_at.lock().elapsed() > FLUSH_TO_RELEASE_TIMEOUT {
             self.apply_event(WriteEvent::StillOpen { flushes });
         }
@@ -314,7 +315,8 @@ impl PendingWrite {
         flags: OpenFileFlags,
     ) -> bool {
         let process = self.processes.verified_process(who);
-        let opens = [false, true].map(|is_empty| OpenFacts { flags, process, thread: who.tid, is_empty });
+        let opens =
+            [false, true].map(|is_empty| StagedFileOpenFacts { flags, process, thread: who.tid, is_empty });
         let [with_data, when_empty] = self.state(|write| opens.map(|open| rule(write, open)));
         if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
     }

@@ -5,10 +5,10 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::parts::{IDLE_PART_LIFETIME, READ_AHEAD_PART_BYTES};
+use super::parts::{IDLE_READ_AHEAD_LIFETIME, READ_AHEAD_PART_BYTES};
 
 /// How far out of order a sequential reader's READs may arrive. The kernel sends several at once, to different threads.
-const MOST_REORDERED_BYTES: u64 = 4 * READ_AHEAD_PART_BYTES;
+const MAX_READ_REORDER_BYTES: u64 = 4 * READ_AHEAD_PART_BYTES;
 /// The kernel asks for this much by itself when a program reads only a header, or touches one mapped page.
 const HEADER_ONLY_READ_BYTES: u64 = 256 << 10;
 /// A request with O_DIRECT of up to this length is rarely followed by more of the same call.
@@ -25,7 +25,7 @@ pub(crate) enum ReadPattern {
 
 /// Whether a reader's requests come from O_DIRECT calls, or fill the kernel's page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadOrigin {
+pub(crate) enum ReadCachingMode {
     Direct,
     Cache,
     /// The requests fill a page cache whose widened read-ahead window reads 1 MiB for one page fault.
@@ -34,10 +34,10 @@ pub(crate) enum ReadOrigin {
 
 /// Follows the requests of one descriptor with O_DIRECT, or those that fill one inode's cache.
 #[derive(Default)]
-pub(crate) struct SequentialReadDetector(Mutex<SequentialRun>);
+pub(crate) struct SequentialReadDetector(Mutex<SequentialReadProgress>);
 
 #[derive(Default)]
-struct SequentialRun {
+struct SequentialReadProgress {
     reached: u64,
     last_request: Option<Instant>,
     has_paused: bool,
@@ -47,26 +47,26 @@ impl SequentialReadDetector {
     pub(crate) fn note_and_classify_request(
         &self,
         request: &Range<u64>,
-        origin: ReadOrigin,
+        origin: ReadCachingMode,
         now: Instant,
     ) -> ReadPattern {
-        let fills_cache = origin != ReadOrigin::Direct;
+        let fills_cache = origin != ReadCachingMode::Direct;
         let mut progress = self.0.lock();
         if request.start == 0 {
-            *progress = SequentialRun::default();
+            *progress = SequentialReadProgress::default();
         }
         let bytes = request.end - request.start;
-        let slack = if fills_cache { progress.reached.max(2 * bytes).min(MOST_REORDERED_BYTES) } else { 0 };
+        let slack = if fills_cache { progress.reached.max(2 * bytes).min(MAX_READ_REORDER_BYTES) } else { 0 };
         if request.start.abs_diff(progress.reached) > slack {
             return ReadPattern::Random;
         }
         progress.reached = request.end;
         progress.has_paused |=
-            progress.last_request.replace(now).is_some_and(|last| now >= last + IDLE_PART_LIFETIME);
+            progress.last_request.replace(now).is_some_and(|last| now >= last + IDLE_READ_AHEAD_LIFETIME);
         let is_long = match origin {
-            ReadOrigin::Direct => bytes > SHORT_DIRECT_READ_BYTES,
-            ReadOrigin::Cache => request.end > HEADER_ONLY_READ_BYTES,
-            ReadOrigin::WideCache => request.end > READ_AHEAD_PART_BYTES,
+            ReadCachingMode::Direct => bytes > SHORT_DIRECT_READ_BYTES,
+            ReadCachingMode::Cache => request.end > HEADER_ONLY_READ_BYTES,
+            ReadCachingMode::WideCache => request.end > READ_AHEAD_PART_BYTES,
         };
         if is_long && !progress.has_paused { ReadPattern::Load } else { ReadPattern::InOrder }
     }
@@ -74,11 +74,11 @@ impl SequentialReadDetector {
 
 #[cfg(test)]
 mod tests {
-    use super::ReadOrigin::{Cache, Direct, WideCache};
+    use super::ReadCachingMode::{Cache, Direct, WideCache};
     use super::ReadPattern::{InOrder, Load, Random};
     use super::*;
 
-    fn patterns<const N: usize>(origin: ReadOrigin, bytes: u64, steps: [u64; N]) -> [ReadPattern; N] {
+    fn patterns<const N: usize>(origin: ReadCachingMode, bytes: u64, steps: [u64; N]) -> [ReadPattern; N] {
         let progress = SequentialReadDetector::default();
         let now = Instant::now();
         steps.map(|step| progress.note_and_classify_request(&(step * bytes..(step + 1) * bytes), origin, now))
@@ -104,7 +104,7 @@ mod tests {
             progress.note_and_classify_request(
                 &(part * READ_AHEAD_PART_BYTES..(part + 1) * READ_AHEAD_PART_BYTES),
                 Direct,
-                begun + IDLE_PART_LIFETIME * pauses,
+                begun + IDLE_READ_AHEAD_LIFETIME * pauses,
             )
         };
         assert_eq!([(0, 0), (1, 1), (2, 1), (0, 2)].map(read), [Load, InOrder, InOrder, Load]);

@@ -31,6 +31,6 @@ impl WriteRequest {
 
     /// Whether a write of `length` bytes has O_DIRECT and covers a whole block, which then bypasses the page cache.
     pub(crate) fn bypasses_page_cache(&self, length: usize) -> bool {
-        self.has_open_flag(libc::O_DIRECT) && !direct::whole_blocks(self.offset, length).is_empty()
+        self.has_open_flag(libc::O_DIRECT) && !direct::range_of_whole_blocks(self.offset, length).is_empty()
     }
 }

@@ -16,14 +16,14 @@ use super::pending_write::PendingWrite;
 use crate::fuse::caller::Caller;
 use crate::fuse::writes::OpenFileFlags;
 use crate::fuse::writes::rules::StagedFileVisibility;
-use crate::fuse::writes::ticket::{EstaleRetryTicket, RouteToInode};
+use crate::fuse::writes::ticket::{EstaleRetryTicket, RetryRouteToInode};
 use crate::key::RecordKind;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::{self, NodeId};
 use crate::sync::Mutex;
 
 /// How long the daemon expects a thread's retry after ESTALE, unless another request of that thread ends the wait.
-pub(crate) const RETRY_TICKET_LIFETIME: Duration = Duration::from_secs(5);
+pub(crate) const ESTALE_RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The retries after ESTALE that the daemon expects from the kernel, by thread id.
 #[derive(Default)]
@@ -70,7 +70,7 @@ impl EstaleRetryTable {
 
     /// The value that the lookup of the caller's retry has found, if that is `id`.
     pub(crate) fn value_kept_open(&self, who: Caller, id: NodeId) -> Option<ValueKeptOpenForRetry> {
-        (who.arrival != RouteToInode::First)
+        (who.arrival != RetryRouteToInode::First)
             .then(|| self.with_callers_retry(who, |r| r.kept_open.clone()))?
             .filter(|kept_open| kept_open.node == id)
     }
@@ -92,11 +92,13 @@ impl EstaleRetryTable {
     pub(crate) fn opens_being_retried(&self) -> Vec<(u32, OpenFileFlags)> {
         let threads = self.threads.lock();
         let pending = threads.iter().filter(|(_, retry)| Instant::now() < retry.until);
-        pending.filter_map(|(tid, retry)| Some((*tid, retry.ticket.flags_of_open_in_path_walk()?))).collect()
+        pending
+            .filter_map(|(tid, retry)| Some((*tid, retry.ticket.open_flags_while_walking_path()?)))
+            .collect()
     }
 
     /// Takes the overwrite that was opened in advance for the caller's retry, if `id` is its inode.
-    pub(crate) fn take_reserved_open(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
+    pub(crate) fn take_open_prepared_for_retry(&self, who: Caller, id: NodeId) -> Option<OpenedFile> {
         self.with_callers_retry(who, |retry| retry.reserved.take_if(|reserved| reserved.node() == id))
     }
 
@@ -118,7 +120,7 @@ impl EstaleRetryTable {
     ) -> Option<OpenedFile> {
         let retry = ThreadEstaleRetry {
             ticket,
-            until: Instant::now() + RETRY_TICKET_LIFETIME,
+            until: Instant::now() + ESTALE_RETRY_TIMEOUT,
             reserved,
             kept_open: None,
         };

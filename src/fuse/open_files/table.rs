@@ -16,7 +16,7 @@ use crate::fuse::caller::{Caller, CallerProcessCache};
 use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
 use crate::fuse::open_files::activity::RecentTenantActivity;
 use crate::fuse::open_files::batch::{ReadAheadBatchMember, UnreadDirectIoFiles};
-use crate::fuse::open_files::mapped_pages::{MappedPages, TrackedInodeId};
+use crate::fuse::open_files::mapped_pages::{MappedPages, MappedPagesInodeId};
 use crate::fuse::open_files::parts::{ReadAheadParts, ReadStreamId};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::progress::SequentialReadDetector;
@@ -51,12 +51,12 @@ pub(crate) struct OpenInode {
     pub(crate) backing: Option<RegisteredBackingFile>,
     /// The write that created this inode, if the inode has been open ever since.
     pub(crate) writing: Option<Arc<PendingWrite>>,
-    pub(crate) uses: InodeUsage,
+    pub(crate) uses: OpenInodeUsage,
 }
 
 /// The counts and flags of an open inode that change while it is open.
 #[derive(Default)]
-pub(crate) struct InodeUsage {
+pub(crate) struct OpenInodeUsage {
     opens: AtomicU32,
     /// Handles that only read.
     readers: AtomicU32,
@@ -66,8 +66,8 @@ pub(crate) struct InodeUsage {
     pub(crate) was_edited: AtomicBool,
     /// The inode's value was empty when it was opened, and is protected from eviction as a possible lock file.
     pub(crate) is_protected: AtomicBool,
-    pub(crate) cached_pages: Mutex<TrackedInodeId>,
-    pub(crate) cut: RevocationProgress,
+    pub(crate) cached_pages: Mutex<MappedPagesInodeId>,
+    pub(crate) cut: DescriptorRevocationState,
     /// Follows the requests that fill the inode's cache.
     pub(crate) fills: SequentialReadDetector,
     /// Whether the record was missing from the store's page cache at the first request that filled the inode's cache.
@@ -76,7 +76,7 @@ pub(crate) struct InodeUsage {
 
 /// How far the daemon has come in revoking an inode's descriptors after its value was discarded (`cut_off/`).
 #[derive(Default)]
-pub(crate) struct RevocationProgress {
+pub(crate) struct DescriptorRevocationState {
     /// The inode has had a handle that can read.
     pub(crate) is_readable: AtomicBool,
     /// The value's state, set once the thread that watches the growth of written files has discarded the value.
@@ -95,12 +95,12 @@ impl OpenInode {
     }
 
     /// Fails if a removal has deleted the inode's value, or is about to.
-    pub(crate) fn check_not_taken_by_removal(&self) -> Result<()> {
+    pub(crate) fn check_not_deleted_by_removal(&self) -> Result<()> {
         self.tenant_epoch.fence.admits(self.tenant_epoch.epoch)
     }
 
     /// Refuses to edit a `record` that a rename has copied since the inode was opened: the kernel would go on using the old copy.
-    pub(crate) fn require_record_unchanged(&self, record: &File) -> Result<()> {
+    pub(crate) fn require_same_record_file(&self, record: &File) -> Result<()> {
         if self.span.is_some() || os::stat(&**self.file.file_without_waiting())?.ino == os::stat(record)?.ino
         {
             return Ok(());
@@ -175,7 +175,7 @@ impl Handle {
         if self.edits.is_some() {
             self.open.note_in_place_edit();
         }
-        self.file.file_after_write_unless_on_event_loop()
+        self.file.file_after_write_if_may_block()
     }
 
     /// The handle's place among the O_DIRECT files that its thread has opened. `number` is the handle's own number.
@@ -206,7 +206,7 @@ impl Handle {
     pub(crate) fn check_not_cancelled_by_removal(&self) -> Result<()> {
         match (&self.writing, self.edits) {
             (Some(writing), _) => writing.check_not_cancelled_by_removal(),
-            (None, Some(_)) => self.open.check_not_taken_by_removal(),
+            (None, Some(_)) => self.open.check_not_deleted_by_removal(),
             (None, None) => Ok(()),
         }
     }
@@ -274,7 +274,7 @@ impl OpenFileTable {
     pub(in crate::fuse) fn check_descriptor_limit(&self, who: Caller, file: &File) -> Result<()> {
         let client = self.client_of_caller(who);
         let mut tables = self.tables.lock();
-        tables.clients.free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
+        tables.clients.count_free_descriptors(file).and_then(|free| tables.clients.may_open(client, free))
     }
 
     pub(crate) fn client_of_caller(&self, who: Caller) -> FileOpenerIdentity {
@@ -284,7 +284,7 @@ impl OpenFileTable {
         }
     }
 
-    pub(crate) fn is_passthrough(&self) -> bool {
+    pub(crate) fn is_passthrough_enabled(&self) -> bool {
         self.passthrough.load(Ordering::Relaxed)
     }
 
@@ -383,7 +383,7 @@ impl OpenFileTable {
             );
         }
         files.into_values().map(|file| os::unlinked_bytes(&**file)).sum::<u64>()
-            + records.deleted_but_lent_bytes(tenant)
+            + records.deleted_bytes_open_in_clients(tenant)
     }
 
     pub(crate) fn open_node_ids(&self) -> Vec<NodeId> {

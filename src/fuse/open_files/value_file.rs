@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex};
 
 use super::parts::overlap;
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::error::Result;
 use crate::os::{self, Attr};
 
@@ -82,11 +82,11 @@ impl ValueFile {
     }
 
     /// Returns the file once it has all acknowledged writes. Rather than block the event loop, it fails for a retry.
-    pub(crate) fn file_after_write_unless_on_event_loop(&self) -> Result<&Arc<File>> {
+    pub(crate) fn file_after_write_if_may_block(&self) -> Result<&Arc<File>> {
         self.file_after_matching_write(|_| true)
     }
 
-    /// Like [`Self::file_after_write_unless_on_event_loop`], but waits only for a write that overlaps `range`.
+    /// Like [`Self::file_after_write_if_may_block`], but waits only for a write that overlaps `range`.
     pub(crate) fn file_after_overlapping_write(&self, range: &Range<u64>) -> Result<&Arc<File>> {
         self.file_after_matching_write(|change| !overlap(change, range).is_empty())
     }
@@ -105,7 +105,7 @@ impl ValueFile {
 
     fn file_after_matching_write(&self, matters: impl Fn(&ChangedByteRange) -> bool) -> Result<&Arc<File>> {
         if self.has_matching_write_in_flight(&matters) {
-            may_wait()?;
+            require_waiting_allowed()?;
             self.wait_for_matching_write(matters);
         }
         Ok(&self.file)
@@ -136,7 +136,7 @@ mod tests {
         file.file_after_write_blocking().set_len(100).unwrap();
         let _write = file.begin_write_behind(written).unwrap();
         assert!(
-            at_once(|| file.file_after_write_unless_on_event_loop()).is_err()
+            at_once(|| file.file_after_write_if_may_block()).is_err()
                 && file.begin_write_behind(0..1).is_none()
         );
         let reads = ranges.map(|range| at_once(|| file.file_after_overlapping_write(&range)).is_err());

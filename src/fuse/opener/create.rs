@@ -38,7 +38,7 @@ impl FileOpener {
         let who = locked.who;
         let plan = self.scheduler.plan_under_dir_lock(locked);
         let run = move |opener: &Arc<Self>, reply: &_| {
-            opener.create_without_fresh_lookup(
+            opener.attempt_create(
                 OpenRequest { who, flags, reply },
                 &opener.access.resolve_name_to_change(who, &name)?,
                 mode,
@@ -57,7 +57,7 @@ impl FileOpener {
 
     /// One attempt at a CREATE. It never asks for a fresh lookup, since the kernel holds the directory's lock, which an
     /// invalidation may need. If the name has come to mean another node, the error makes the scheduler repeat the attempt.
-    pub(super) fn create_without_fresh_lookup(
+    pub(super) fn attempt_create(
         self: &Arc<Self>,
         op: OpenRequest,
         named: &ResolvedEntryName,
@@ -97,7 +97,7 @@ impl FileOpener {
         let verdicts = create_verdict_per_write(op, &written);
 
         // 1. Join a staged value.
-        if let Some(open) = self.inode_to_join(op, &written, &verdicts) {
+        if let Some(open) = self.inode_of_staged_value_to_join(op, &written, &verdicts) {
             return self.lookups.with_raised_count(open.node, || self.join_staged(op, &open));
         }
         // 2. Open the published value. This follows the join, since a staged value may have been published just now.
@@ -105,7 +105,7 @@ impl FileOpener {
             return self.open_published(op, id);
         }
         // 3. Stage a separate value on the inode of another writer's empty file, which may be a lock file.
-        if let Some(made) = self.inode_to_share(&verdicts) {
+        if let Some(made) = self.inode_to_stage_separate_value_on(&verdicts) {
             return self
                 .lookups
                 .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
@@ -114,7 +114,7 @@ impl FileOpener {
         let is_temporary = self.publisher.defers_temp_files()
             && written.is_empty()
             && !named.by_key
-            && rules::is_temporary(&at.name, op.flags);
+            && rules::looks_like_temporary_file(&at.name, op.flags);
         let staged = match written.first() {
             Some(first) => self.stage_replacement(
                 op.who,
@@ -156,7 +156,7 @@ impl FileOpener {
     }
 
     /// The open inode of a staged value that the CREATE joins: a new key's value, or else the caller's own overwrite.
-    fn inode_to_join(
+    fn inode_of_staged_value_to_join(
         &self,
         op: OpenRequest,
         written: &[Arc<PendingWrite>],
@@ -170,7 +170,10 @@ impl FileOpener {
             .and_then(|id| self.opens.open_inode_of(id))
     }
 
-    fn inode_to_share(&self, verdicts: &[(NodeId, StagedOpenVerdict)]) -> Option<Arc<OpenInode>> {
+    fn inode_to_stage_separate_value_on(
+        &self,
+        verdicts: &[(NodeId, StagedOpenVerdict)],
+    ) -> Option<Arc<OpenInode>> {
         first_with_verdict(verdicts, StagedOpenVerdict::StageOnInode)
             .and_then(|id| self.opens.open_inode_of(id))
     }
@@ -212,7 +215,7 @@ impl FileOpener {
     ) -> Result<OpenedFile> {
         self.writer.publish(&mut staged, false)?;
         self.cache.invalidate_listing(named.at.dir);
-        self.forget_negative_entry(named);
+        self.invalidate_path_if_by_key(named);
         self.open_published_and_count_lookup(
             OpenRequest { flags: op.flags.without_truncation(), ..op },
             staged.node(),
@@ -240,7 +243,7 @@ impl FileOpener {
             };
         }
         self.writes.index_by_name(writing.node);
-        self.publisher.note_put_created(at, op.flags);
+        self.publisher.note_temp_file_created(at, op.flags);
         Ok(opened)
     }
 
@@ -254,7 +257,7 @@ impl FileOpener {
     }
 
     /// After a create through `by-key`, invalidates the negative entry that the kernel may have cached for the key's path.
-    fn forget_negative_entry(&self, named: &ResolvedEntryName) {
+    fn invalidate_path_if_by_key(&self, named: &ResolvedEntryName) {
         if named.by_key {
             self.cache.queue_entry_invalidation(named.at.dir, named.at.name.clone());
         }

@@ -97,7 +97,7 @@ impl FileOpener {
     /// Registers a file with the kernel for passthrough. Where that fails, the daemon copies from then on.
     fn register_passthrough_backing(&self, op: OpenRequest, file: &File) -> Option<RegisteredBackingFile> {
         let backing = match op.reply {
-            _ if !self.opens.is_passthrough() => return None,
+            _ if !self.opens.is_passthrough_enabled() => return None,
             OpenReply::Open(r) => RegisteredBackingFile::register(self.backings.get(), r, file),
             OpenReply::Create(r) => RegisteredBackingFile::register(self.backings.get(), r, file),
             #[cfg(test)]
@@ -198,7 +198,7 @@ impl FileOpener {
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
         if edits {
-            self.publisher.note_put_edited_in_place(open.node, UnfinishedPutState::after_reopen);
+            self.publisher.note_temp_file_edited_in_place(open.node, UnfinishedPutState::after_reopen);
         }
         if edits || attr.nlink == 0 {
             // The kernel's cached attributes may miss writes through a map, or have the length of the key's newer value.
@@ -234,12 +234,12 @@ impl FileOpener {
         // Set before `cache_flags` runs, so that a revocation either knows of this reader or sees its READs.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // An O_TMPFILE file needs no FLUSH, since no close publishes it.
-        let is_unnamed = !self.publisher.always_syncs()
+        let is_unnamed = !self.publisher.has_fsync_durability()
             && handle.writing.as_ref().is_some_and(|w| w.state(WriteState::is_unnamed));
         let needs_flush = op.flags.writes() && !is_unnamed;
         // Added before `cache_flags` runs, so that an overwrite waits for every reader that may use the page cache.
         let fh = FileHandle(self.opens.add_handle(&handle, needs_flush));
-        self.opens.activity.note(handle.open.tenant_epoch.number, Instant::now());
+        self.opens.activity.record_tenant_use(handle.open.tenant_epoch.number, Instant::now());
         let reads_through_daemon = op.flags.reads() && handle.open.backing.is_none();
         if reads_through_daemon && op.flags.has(libc::O_DIRECT) && handle.writing.is_none() {
             self.opens.unread.add(handle.read_ahead_batch_member(fh.0));
@@ -259,7 +259,7 @@ impl FileOpener {
         let open = &handle.open;
         // Cached pages may be stale if the file can also be changed by passthrough, or has lost its key.
         let is_passed_by =
-            || self.opens.is_passthrough() && open.span.is_none() || !self.tree.is_named(open.node);
+            || self.opens.is_passthrough_enabled() && open.span.is_none() || !self.tree.is_named(open.node);
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.is_overwriting_through_old_inode() => FopenFlags::FOPEN_DIRECT_IO,
@@ -287,7 +287,7 @@ impl FileOpener {
             // The daemon must see a write with O_DSYNC, since its sync publishes the value and is noted in the record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
-            || self.capacity.needs_grant(open.node)
+            || self.capacity.must_reserve_before_growth(open.node)
     }
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a

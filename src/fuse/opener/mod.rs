@@ -1,6 +1,6 @@
 //! `FileOpener` decides which value an open or a create gets, and makes its handle.
 //! It owns the backing ids, and the options that say how the kernel uses a handle.
-//! It may call the components `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `RetryTickets`,
+//! It may call the components `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `EstaleRetryTracker`,
 //! `ValuePublisher`, `AccessControl`, `NodeView` and `LookupCounter`.
 
 mod create;
@@ -31,7 +31,7 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
 use crate::fuse::takeover::backings::BackingFileRegistry;
 use crate::fuse::takeover::gate::HandOverGate;
-use crate::fuse::tickets::RetryTickets;
+use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::attributes::AttributeWriter;
 use crate::store::editing::ValueEditor;
@@ -40,7 +40,7 @@ use crate::store::lifetimes::KeyLifetimes;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
@@ -60,7 +60,7 @@ pub(super) struct FileOpener {
     virtual_files: Arc<VirtualFiles>,
     closer: Arc<FileCloser>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<RetryTickets>,
+    tickets: Arc<EstaleRetryTracker>,
     publisher: Arc<ValuePublisher>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
@@ -80,7 +80,7 @@ pub(super) struct FileOpener {
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
 }
@@ -114,7 +114,7 @@ impl FileOpener {
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
         publisher: &Arc<ValuePublisher>,
-        tickets: &Arc<RetryTickets>,
+        tickets: &Arc<EstaleRetryTracker>,
         scheduler: &Arc<RequestScheduler>,
         closer: &Arc<FileCloser>,
         virtual_files: &Arc<VirtualFiles>,

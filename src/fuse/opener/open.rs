@@ -41,7 +41,7 @@ use crate::fuse::scheduler::schedule::{RunOn, SchedulingPlan};
 use crate::fuse::writes::OpenFileFlags;
 use crate::fuse::writes::rules::{self, StagedFileVisibility, StagedOpenVerdict};
 use crate::fuse::writes::state::{WriteState, WrittenInode};
-use crate::fuse::writes::ticket::RouteToInode;
+use crate::fuse::writes::ticket::RetryRouteToInode;
 use crate::os;
 use crate::store::NodeId;
 use crate::workers::pool::PoolJobKind;
@@ -67,14 +67,15 @@ impl FileOpener {
             }
         };
         let changes = flags.writes() || flags.truncates();
-        if let Some(overwrites) = (!changes).then(|| self.overwrites_to_await(who, id)).flatten() {
+        if let Some(overwrites) = (!changes).then(|| self.overwrites_reader_must_wait_for(who, id)).flatten()
+        {
             return self.reply_estale_after_overwrites(overwrites, who, id, reply);
         }
         let on = match () {
             () if self.reader.must_read_whole_value_before_open(id, changes) => RunOn::Pool,
             () if !changes => RunOn::LoopIfCached,
             // An overwrite that the kernel retries after ESTALE may wait for the old value's readers.
-            () if flags.truncates() && who.arrival == RouteToInode::Found
+            () if flags.truncates() && who.arrival == RetryRouteToInode::Found
                 || self.reader.is_change_likely_to_block(id) =>
             {
                 RunOn::Pool
@@ -86,16 +87,22 @@ impl FileOpener {
             self,
             SchedulingPlan { on, work, waits: true, after: self.scheduler.writes_to_await(id) },
             OpenReply::Open(reply),
-            move |opener, reply| opener.open_looked_up(OpenRequest { who, flags, reply }, id),
+            move |opener, reply| opener.open_node_found_by_lookup(OpenRequest { who, flags, reply }, id),
             move |opener, reply, done| match (opener.end_or_request_estale_retry(who, id, done), reply) {
-                (Err(e), OpenReply::Open(reply)) => opener.refuse_open_unless_scanner(who, id, e, reply),
+                (Err(e), OpenReply::Open(reply)) => {
+                    opener.refuse_open_unless_virus_scanner(who, id, e, reply)
+                }
                 (done, reply) => reply.answer(done),
             },
         );
     }
 
     /// Opens the node that a lookup has led to. The kernel retries only once, so a key that is gone at the retry is ENOENT.
-    pub(super) fn open_looked_up(self: &Arc<Self>, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
+    pub(super) fn open_node_found_by_lookup(
+        self: &Arc<Self>,
+        op: OpenRequest,
+        id: NodeId,
+    ) -> Result<OpenedFile> {
         let who = op.who;
         let only_reads = !op.flags.writes();
         let kept_open = self.retries.value_kept_open(who, id).filter(|_| only_reads);
@@ -108,7 +115,7 @@ impl FileOpener {
                 .current_or_last_name(id)
                 .is_some_and(|at| self.records.child(at.dir, &at.name).is_none())
         };
-        let writes_by_path = !only_reads && who.arrival != RouteToInode::ByDescriptor;
+        let writes_by_path = !only_reads && who.arrival != RetryRouteToInode::ByDescriptor;
         match self.open_node(op, id) {
             Ok(opened) => self.truncate_for_read_only_open(op, opened),
             // The key's next value can vanish too. A writer gets no ENOENT but tries again, since it may create the key.
@@ -119,7 +126,7 @@ impl FileOpener {
             Err(_) if kept_open.is_some_and(|kept_open| kept_open.is_removed()) => {
                 not_found("the key was deleted by a removal")
             }
-            Err(_) if who.arrival == RouteToInode::AfterMiss && only_reads && has_no_key() => {
+            Err(_) if who.arrival == RetryRouteToInode::AfterMiss && only_reads && has_no_key() => {
                 not_found("the key was created after it was looked up")
             }
             Err(e) => Err(e),
@@ -161,8 +168,8 @@ impl FileOpener {
 
     pub(super) fn open_node(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let OpenRequest { who, flags, .. } = op;
-        if who.arrival == RouteToInode::Found
-            && let Some(reserved) = self.retries.take_reserved_open(who, id)
+        if who.arrival == RetryRouteToInode::Found
+            && let Some(reserved) = self.retries.take_open_prepared_for_retry(who, id)
         {
             self.lookups.lower_count_and_clean_up(id, 1);
             return Ok(reserved.mark_overwrite_known_to_kernel());
@@ -175,10 +182,10 @@ impl FileOpener {
                 .is_some()
         };
         match (&open, &written, who.arrival) {
-            (Some(open), Some(ReopenTarget::Replacement(writing)), RouteToInode::ByDescriptor) => {
+            (Some(open), Some(ReopenTarget::Replacement(writing)), RetryRouteToInode::ByDescriptor) => {
                 return self.join_overwrite_on_old_inode(op, open, writing);
             }
-            (_, Some(ReopenTarget::InPlace), RouteToInode::ByDescriptor) => {
+            (_, Some(ReopenTarget::InPlace), RetryRouteToInode::ByDescriptor) => {
                 return self.open_for_in_place_edit(op, id);
             }
             // Only while the value is unpublished. Afterwards it opens like any other, even if its close is still running.
@@ -199,24 +206,24 @@ impl FileOpener {
                     return self.join_overwrite_on_old_inode(op, open, own);
                 }
                 // The caller's overwrite uses an inode whose value another overwrite has since replaced.
-                (WrittenInode::Shared { .. }, _) if who.arrival == RouteToInode::First => {
+                (WrittenInode::Shared { .. }, _) if who.arrival == RetryRouteToInode::First => {
                     return self.join_overwrite_on_new_inode(op, own);
                 }
                 (WrittenInode::Own { .. }, _)
-                    if who.arrival == RouteToInode::First
+                    if who.arrival == RetryRouteToInode::First
                         && own.evaluate_open_rule(rules::truncating_thread_joins_write, who, flags) =>
                 {
                     return self.join_overwrite_ahead_of_retry(op, own);
                 }
                 // Ask for a retry, whose lookup leads to the overwrite's own inode.
-                (WrittenInode::Own { .. }, _) if who.arrival == RouteToInode::First => {
+                (WrittenInode::Own { .. }, _) if who.arrival == RetryRouteToInode::First => {
                     return Err(Error::stale_inode());
                 }
                 _ => {}
             }
         }
-        let may_reopen = written.is_some() && who.arrival == RouteToInode::First;
-        if flags.truncates() && self.unpublished_file(who, id).is_none() {
+        let may_reopen = written.is_some() && who.arrival == RetryRouteToInode::First;
+        if flags.truncates() && self.unpublished_file_for_reopen(who, id).is_none() {
             return self.open_truncating_existing_key(op, id, may_reopen);
         }
         if may_reopen { Err(Error::stale_inode()) } else { self.open_for_in_place_edit(op, id) }
@@ -227,7 +234,7 @@ impl FileOpener {
         if op.who.tid == 0
             || !op.flags.writes()
             || op.is_create()
-            || open.check_not_taken_by_removal().is_err()
+            || open.check_not_deleted_by_removal().is_err()
         {
             return None;
         }
@@ -261,7 +268,7 @@ impl FileOpener {
         let attr = self.view.attr_of_open_inode(open)?.attr;
         let open = self.publisher.count_open_if_still_open(open)?;
         let may_map_old = rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), attr.size);
-        if may_map_old && op.who.arrival == RouteToInode::First && writing.is_staged() {
+        if may_map_old && op.who.arrival == RetryRouteToInode::First && writing.is_staged() {
             return self.join_overwrite_on_new_inode(op, writing);
         }
         self.join_overwrite(op, writing)?;
@@ -300,15 +307,15 @@ impl FileOpener {
         if writing.try_share_with_truncating_open(op.who, op.flags) {
             return Ok(());
         }
-        if op.who.arrival != RouteToInode::ByDescriptor
-            && !writing.evaluate_open_rule(rules::joins_overwrite, op.who, op.flags)
+        if op.who.arrival != RetryRouteToInode::ByDescriptor
+            && !writing.evaluate_open_rule(rules::open_joins_staged_overwrite, op.who, op.flags)
         {
             return Err(Error::lost_race());
         }
         // The overwrite may be published by now. O_TRUNC must still empty it, so the truncation is done here.
         writing.add_joining_handle(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
-            let emptied = self.capacity.truncate_and_adjust_grant(
+            let emptied = self.capacity.truncate_and_adjust_space_grant(
                 writing.node,
                 writing.file.file_after_write_blocking(),
                 0,
@@ -348,11 +355,11 @@ impl FileOpener {
 
     /// Adds a handle to an open inode whose value is not published yet.
     pub(super) fn join_staged(&self, op: OpenRequest, open: &Arc<OpenInode>) -> Result<OpenedFile> {
-        open.check_not_taken_by_removal()?;
+        open.check_not_deleted_by_removal()?;
         let writing = open.writing.clone().ok_or_else(Error::lost_race)?;
         let open = self.publisher.count_open_if_still_open(open)?;
         if op.flags.reads() {
-            self.survivors.note_readable(
+            self.survivors.mark_staged_open_for_reading(
                 writing.node,
                 &writing.integrity,
                 writing.file.file_without_waiting(),
@@ -379,7 +386,7 @@ impl FileOpener {
                 return Ok(opened);
             }
             // The inode has lost its key. After a last close, or an unlink in `by-key`, a cached path may still lead to it.
-            open.check_not_taken_by_removal()?;
+            open.check_not_deleted_by_removal()?;
             let is_whole = open.writing.as_ref().is_none_or(|writing| writing.integrity.is_published());
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::stale_inode)?;
             return self.add_read_or_edit_handle(op, open, HandleAccess::Read);
@@ -402,10 +409,11 @@ impl FileOpener {
     }
 
     /// The file of an inode without a published value, for a caller that opens it again through a descriptor.
-    fn unpublished_file(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
-        let open = (who.arrival == RouteToInode::ByDescriptor).then(|| self.opens.open_inode_of(id))??;
+    fn unpublished_file_for_reopen(&self, who: Caller, id: NodeId) -> Option<Arc<std::fs::File>> {
+        let open =
+            (who.arrival == RetryRouteToInode::ByDescriptor).then(|| self.opens.open_inode_of(id))??;
         let is_usable = open.span.is_none()
-            && open.check_not_taken_by_removal().is_ok()
+            && open.check_not_deleted_by_removal().is_ok()
             && (!self.tree.is_named(id) || self.tree.is_unpublished_value(id));
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
@@ -423,14 +431,14 @@ impl FileOpener {
             Some((file, _)) => file,
             None => {
                 let kept_open = self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file);
-                let unlinked = kept_open.or_else(|| self.unpublished_file(who, id));
+                let unlinked = kept_open.or_else(|| self.unpublished_file_for_reopen(who, id));
                 let file = Arc::new(os::reopen_to_write(&*unlinked.ok_or_else(Error::stale_inode)?)?);
                 self.editor.begin_edit_of_unlinked_value(id, &file)?;
                 file
             }
         };
         let open = || {
-            self.opens.open_inode_of(id).map_or(Ok(()), |open| open.require_record_unchanged(&file))?;
+            self.opens.open_inode_of(id).map_or(Ok(()), |open| open.require_same_record_file(&file))?;
             if op.flags.truncates() {
                 os::truncate(&*file, 0)?;
             }
@@ -441,7 +449,7 @@ impl FileOpener {
             let open = self.count_inode_open(op, id, &file, None, !self.reader.keeps_checksums())?;
             if open.backing.is_some() && self.reader.keeps_checksums() {
                 // A passthrough map can change the file unseen, even after the last close, so it gets no checksum.
-                self.reader.note_untracked_writes_possible(id);
+                self.reader.disable_checksum_for_value(id);
             }
             self.add_read_or_edit_handle(op, open, HandleAccess::Edit(Arc::clone(&file)))
         };

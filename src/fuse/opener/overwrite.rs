@@ -92,14 +92,14 @@ use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::{self, OverwriteInodeChoice, OverwriteOpenFacts, OverwriteRequestKind};
 use crate::fuse::writes::state::{LastCloseProgress, TruncationTarget, WriteEvent, WriteState, WrittenInode};
-use crate::fuse::writes::ticket::RouteToInode;
+use crate::fuse::writes::ticket::RetryRouteToInode;
 use crate::key::RecordKind;
 use crate::os::{self, Attr};
 use crate::store::{NodeId, Owner, Staged};
 
 /// How long an overwrite and the readers of the same inode wait for each other. A busy host may be slow to run them.
 const SHARED_INODE_READERS_TIMEOUT: Duration = Duration::from_secs(1);
-const READERS_POLL: Duration = Duration::from_micros(200);
+const READER_CLOSE_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// An open value. `span` is the value's range in `file`, if the file holds more than this value.
 pub(super) struct OpenValue {
@@ -129,8 +129,11 @@ impl FileOpener {
 
     /// Opens the value that has replaced the node `id` under its key.
     pub(super) fn open_value_that_replaced(&self, op: OpenRequest, id: NodeId) -> Result<OpenValue> {
-        let absent =
-            if op.who.arrival == RouteToInode::ByDescriptor { Error::no_key } else { Error::stale_inode };
+        let absent = if op.who.arrival == RetryRouteToInode::ByDescriptor {
+            Error::no_key
+        } else {
+            Error::stale_inode
+        };
         let next = self
             .value_of_node(self.tree.replacing_node_of_same_kind(id).ok_or_else(absent)?)?
             .ok_or_else(Error::lost_race)?;
@@ -174,7 +177,7 @@ impl FileOpener {
             is_cached: self
                 .opens
                 .open_inode_of(id)
-                .map_or(!self.opens.is_passthrough() || old.span.is_some(), |o| o.backing.is_none()),
+                .map_or(!self.opens.is_passthrough_enabled() || old.span.is_some(), |o| o.backing.is_none()),
             is_only_read: is_read && self.writes.overwrites_of(old.node, WriteState::is_staged).is_empty(),
             is_replaced: old.node != id,
             may_reopen,
@@ -204,7 +207,7 @@ impl FileOpener {
                 && !other.integrity.has_failed()
                 && other.evaluate_open_rule(rules::truncating_thread_joins_write, op.who, op.flags)
         };
-        op.who.arrival == RouteToInode::First
+        op.who.arrival == RetryRouteToInode::First
             && !op.is_create()
             && self.view.writes_under_name_of(old.node).iter().any(shares)
             && !self.tree.is_unpublished_value(old.node)
@@ -220,7 +223,7 @@ impl FileOpener {
         let is_read = || readers.iter().any(|number| self.opens.handle(*number).is_some());
         while is_read() && Instant::now() < until {
             require_blocking_allowed("waiting for readers")?;
-            std::thread::sleep(READERS_POLL);
+            std::thread::sleep(READER_CLOSE_POLL_INTERVAL);
         }
         // A caller in a foreign PID namespace never gets an inode of its own, so it is refused only if it may map the file.
         let why = "the key is being read, and this overwrite cannot get an inode of its own";
@@ -229,7 +232,11 @@ impl FileOpener {
     }
 
     /// The overwrites that a reader's open waits for, if there are any.
-    pub(super) fn overwrites_to_await(&self, who: Caller, id: NodeId) -> Option<Vec<Arc<PendingWrite>>> {
+    pub(super) fn overwrites_reader_must_wait_for(
+        &self,
+        who: Caller,
+        id: NodeId,
+    ) -> Option<Vec<Arc<PendingWrite>>> {
         let overwrites = self
             .writes
             .overwrites_of(id, |write| rules::reader_must_wait_for_overwrite(write, who.tid, who.arrival));
@@ -238,8 +245,8 @@ impl FileOpener {
             .and_then(|_| self.opens.open_inode_of(id))
             .filter(|open| open.staged_write().is_none())?;
         self.view
-            .content_attr(&open)
-            .is_ok_and(|value| value.size_bytes > rules::MOST_PID_FILE_BYTES)
+            .stat_open_value(&open)
+            .is_ok_and(|value| value.size_bytes > rules::MAX_PID_FILE_BYTES)
             .then_some(overwrites)
     }
 
@@ -257,7 +264,7 @@ impl FileOpener {
                 &overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(),
                 SHARED_INODE_READERS_TIMEOUT,
             );
-            opener.refuse_open_unless_scanner(who, id, opener.tickets.request_retry(who, id), reply);
+            opener.refuse_open_unless_virus_scanner(who, id, opener.tickets.request_retry(who, id), reply);
         });
     }
 
@@ -300,7 +307,7 @@ impl FileOpener {
         let open = self.count_inode_open(op, id, &old.file, old.span, !op.flags.is_read_write())?;
         let may_map_old =
             rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), old.attr.size_bytes);
-        if may_map_old && op.who.arrival != RouteToInode::ByDescriptor {
+        if may_map_old && op.who.arrival != RetryRouteToInode::ByDescriptor {
             // A reader has opened the inode since the wait for its readers.
             return Err(Error::lost_race());
         }
@@ -384,7 +391,7 @@ impl FileOpener {
             self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
         {
             if !self.records.is_directory(now)
-                && let Ok(Some(file)) = self.attributes.open_attribute_file(now)
+                && let Ok(Some(file)) = self.attributes.open_record_for_attributes(now)
             {
                 self.access.check_open_permission(op.who, now, &file, op.flags)?;
             }

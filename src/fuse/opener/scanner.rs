@@ -35,7 +35,7 @@ use crate::store::NodeId;
 
 impl FileOpener {
     /// Answers an OPEN of `id` with the error `e`, unless fanotify makes the open for a virus scanner.
-    pub(crate) fn refuse_open_unless_scanner(
+    pub(crate) fn refuse_open_unless_virus_scanner(
         self: &Arc<Self>,
         who: Caller,
         id: NodeId,
@@ -49,20 +49,20 @@ impl FileOpener {
         let opener = Arc::clone(self);
         self.workers.run_job_that_waits_for_request(move || {
             match calling_thread::is_in_read_syscall(who.tid) {
-                true => opener.open_for_scanner(who, id, reply),
+                true => opener.open_for_virus_scanner(who, id, reply),
                 false => reply.answer(Err(e)),
             }
         });
     }
 
     /// Gives a virus scanner the content of an inode that is already open. For any other inode, the handle's reads fail.
-    fn open_for_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
+    fn open_for_virus_scanner(self: &Arc<Self>, who: Caller, id: NodeId, reply: OpenReply) {
         self.tickets.end_retry(who);
         let opened = self.publisher.count_inode_open(id, None).and_then(|open| {
             if let Some(writing) = open.staged_write() {
                 self.has_scanner.store(true, Ordering::Relaxed);
                 writing.apply_event(WriteEvent::Scanned);
-                self.survivors.note_readable(
+                self.survivors.mark_staged_open_for_reading(
                     writing.node,
                     &writing.integrity,
                     writing.file.file_without_waiting(),

@@ -54,7 +54,11 @@ fn replace(fs: &TestFs, value: u32, renames: bool) {
 fn open_inode(fs: &Arc<TestFs>, who: Caller, id: NodeId, flags: i32) -> Result<OpenedFile> {
     let who = fs.tickets.match_request_to_retry(who, RetriedCallKind::Open(OpenFileFlags(flags)), id);
     let op = OpenRequest { who, flags: OpenFileFlags(flags), reply: &OpenReply::Nobody };
-    fs.opener.end_or_request_estale_retry(who, id, retry_on_lost_race(|| fs.opener.open_looked_up(op, id)))
+    fs.opener.end_or_request_estale_retry(
+        who,
+        id,
+        retry_on_lost_race(|| fs.opener.open_node_found_by_lookup(op, id)),
+    )
 }
 
 /// Does what the kernel does for open(2), with its one retry. `looked` runs between each lookup and its OPEN.
@@ -189,7 +193,7 @@ const STRANGER: Caller = Caller::new(0, 0, u32::MAX - 2);
 fn half_written(fs: &Arc<TestFs>) -> Arc<OpenInode> {
     let flags = OpenFileFlags(libc::O_WRONLY | libc::O_CREAT | libc::O_TRUNC);
     let op = OpenRequest { who: MAKER, flags, reply: &OpenReply::Nobody };
-    let made = fs.opener.create_without_fresh_lookup(
+    let made = fs.opener.attempt_create(
         op,
         &fs.access.resolve_name_to_change(MAKER, &key()).unwrap(),
         ModeAndUmask { mode: 0o644, umask: 0 },

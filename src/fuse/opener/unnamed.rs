@@ -43,7 +43,7 @@ use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::ROOT;
 
 /// How long the kernel may cache a new file's attributes: long enough for the permission check that ends its open.
-const ATTR_TTL: Duration = Duration::from_millis(50);
+const TMPFILE_ATTR_TTL: Duration = Duration::from_millis(50);
 
 impl FileOpener {
     /// Serves TMPFILE, for which the kernel does not lock the directory.
@@ -88,7 +88,7 @@ impl FileOpener {
         );
         writing.apply_event(WriteEvent::Unnamed(TmpfileOrigin { dir, uid: op.who.uid }));
         let mut opened = self.open_staged_on_new_inode(op, &writing)?;
-        opened.ttl = ATTR_TTL;
+        opened.ttl = TMPFILE_ATTR_TTL;
         Ok(opened)
     }
 }

@@ -36,28 +36,28 @@ use crate::workers::pool::PoolJobKind;
 /// How long a closed temporary file waits for its rename, at least. It waits at most twice as long.
 const TEMP_FILE_RENAME_TIMEOUT: Duration = Duration::from_millis(50);
 /// The most closed temporary files that wait for their rename at once. Each keeps a descriptor open.
-const MAX_DEFERRED_VALUES: usize = 256;
+const MAX_TEMP_FILES_AWAITING_RENAME: usize = 256;
 
 /// The closed temporary files that stay staged until their rename publishes them.
 #[derive(Default)]
 pub(super) struct DeferredPublications {
     is_enabled: AtomicBool,
-    list: Mutex<DeferredList>,
+    list: Mutex<DeferredPublicationList>,
 }
 
 tables!(DeferredPublications { list });
 
 #[derive(Default)]
-struct DeferredList {
-    entries: HashMap<NodeId, DeferredValue>,
+struct DeferredPublicationList {
+    entries: HashMap<NodeId, TempFileAwaitingRename>,
     has_timer: bool,
     /// The pool is publishing overdue values. Only one such job runs at a time, so that a hung disk blocks only one thread.
     is_publishing: bool,
 }
 
-tables!(DeferredList { entries });
+tables!(DeferredPublicationList { entries });
 
-struct DeferredValue {
+struct TempFileAwaitingRename {
     writing: Arc<PendingWrite>,
     closed_at: Instant,
     /// The value's last handle, if its RELEASE was answered already. Its cleanup follows the publication.
@@ -81,8 +81,8 @@ impl ValuePublisher {
         attr: &Attr,
     ) -> Result<bool> {
         let may_defer = writing.state(WriteState::may_await_rename)
-            && self.is_alone_under_name(writing)
-            && self.deferred.list.lock().entries.len() < MAX_DEFERRED_VALUES
+            && self.is_only_file_with_its_name(writing)
+            && self.deferred.list.lock().entries.len() < MAX_TEMP_FILES_AWAITING_RENAME
             && !self.gate.is_closed();
         if !may_defer
             || !self.writer.reserve_for_deferred_publication(&mut writing.staged.lock(), attr)?
@@ -92,24 +92,28 @@ impl ValuePublisher {
         }
         stall!("close.deferred");
         let mut list = self.deferred.list.lock();
-        let entry = DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        let entry = TempFileAwaitingRename {
+            writing: Arc::clone(writing),
+            closed_at: Instant::now(),
+            released: None,
+        };
         list.entries.insert(writing.node, entry);
         if !std::mem::replace(&mut list.has_timer, true) {
             let publisher = Arc::downgrade(self);
-            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue());
+            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue_temp_files());
         }
         Ok(true)
     }
 
     /// Whether no published key and no other staged value has the name that `writing` will be published under.
-    fn is_alone_under_name(&self, writing: &PendingWrite) -> bool {
+    fn is_only_file_with_its_name(&self, writing: &PendingWrite) -> bool {
         let at = writing.target_name();
         self.writes.staged_writes_at(at.dir, Some(&at.name)).len() == 1
             && self.records.child(at.dir, &at.name).is_none()
     }
 
     /// The timer's task: publishes the values whose rename is overdue. Returns the next pause, or `None` if no value waits.
-    fn publish_overdue(self: Arc<Self>) -> Option<Duration> {
+    fn publish_overdue_temp_files(self: Arc<Self>) -> Option<Duration> {
         let due = self.deferred.older_than(TEMP_FILE_RENAME_TIMEOUT);
         let mut list = self.deferred.list.lock();
         list.has_timer = !list.entries.is_empty();
@@ -118,7 +122,7 @@ impl ValuePublisher {
             return pause;
         }
         drop(list);
-        Arc::clone(&self).workers.run_as(PoolJobKind::Free, move || {
+        Arc::clone(&self).workers.run_job_of_kind(PoolJobKind::Free, move || {
             stall!("close.overdue");
             self.publish_deferred(&due);
             self.deferred.list.lock().is_publishing = false;
@@ -127,16 +131,19 @@ impl ValuePublisher {
     }
 
     /// Keeps the last handle of a closed temporary file until its rename, or a timeout, publishes the file.
-    pub(crate) fn keep_released_deferred_handle(
+    pub(crate) fn keep_handle_until_publication(
         self: &Arc<Self>,
         writing: &Arc<PendingWrite>,
         handle: Arc<Handle>,
     ) {
-        let new =
-            || DeferredValue { writing: Arc::clone(writing), closed_at: Instant::now(), released: None };
+        let new = || TempFileAwaitingRename {
+            writing: Arc::clone(writing),
+            closed_at: Instant::now(),
+            released: None,
+        };
         self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
         // The value may have been published since the RELEASE arrived.
-        self.finish_release_of_deferred(writing);
+        self.finish_postponed_release(writing);
     }
 
     /// Takes the caller's closed temporary file at a rename's source out of `closing`, the writes that the rename awaits.
@@ -150,7 +157,7 @@ impl ValuePublisher {
             write.is_closed_awaiting_rename() && write.name.dir == dir && *write.name.name == *name
         };
         let is_renamed = |writing: &Arc<PendingWrite>| {
-            writing.state(is_source) && writing.is_opener(who) && self.is_alone_under_name(writing)
+            writing.state(is_source) && writing.is_opener(who) && self.is_only_file_with_its_name(writing)
         };
         closing.iter().position(is_renamed).map(|at| closing.swap_remove(at))
     }
@@ -161,7 +168,7 @@ impl ValuePublisher {
             if writing.state(WriteState::is_closed_awaiting_rename) {
                 self.publish_logging_errors(writing);
             }
-            self.finish_release_of_deferred(writing);
+            self.finish_postponed_release(writing);
         }
     }
 
@@ -171,7 +178,7 @@ impl ValuePublisher {
     }
 
     /// Does the postponed work of a temporary file's RELEASE, once the file is published or discarded.
-    pub(crate) fn finish_release_of_deferred(self: &Arc<Self>, writing: &PendingWrite) {
+    pub(crate) fn finish_postponed_release(self: &Arc<Self>, writing: &PendingWrite) {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
         let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
         let publisher = Arc::clone(self);
@@ -181,17 +188,17 @@ impl ValuePublisher {
                 || (),
             )
         };
-        if self.disk.has_ample_room() && self.workers.may_change_on_event_loop() {
+        if self.disk.has_ample_free_space() && self.workers.may_change_on_event_loop() {
             finish()
         } else {
-            self.workers.run_as(PoolJobKind::Free, finish)
+            self.workers.run_job_of_kind(PoolJobKind::Free, finish)
         }
     }
 
     /// Creates the staging file for the next temporary file in advance, unless that could block the event loop.
     pub(crate) fn precreate_next_staging_file(&self) {
         if self.defers_temp_files() && self.workers.may_change_on_event_loop() {
-            self.writer.prepare_next_temporary();
+            self.writer.precreate_file_for_next_value();
         }
     }
 
@@ -202,7 +209,7 @@ impl ValuePublisher {
     /// Serves FSYNCDIR: publishes the closed temporary files and syncs the store's filesystem. Not for the event loop.
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
         self.publish_all_deferred();
-        self.horizon.sync_filesystem_and_advance()
+        self.horizon.sync_filesystem_and_save_time()
     }
 
     pub(crate) fn set_defers_temp_files(&self, defers: bool) {

@@ -24,7 +24,10 @@ impl ValuePublisher {
             {
                 log::warn!("cannot update the record of a value that was edited in place: {e}");
             }
-            self.note_put_edited_in_place(handle.open.node, UnfinishedPutState::after_writers_last_close);
+            self.note_temp_file_edited_in_place(
+                handle.open.node,
+                UnfinishedPutState::after_writers_last_close,
+            );
             handle.open.uses.edits.fetch_sub(1, Ordering::Release);
             self.end_inode_open(&handle.open);
             return None;
@@ -67,7 +70,7 @@ impl ValuePublisher {
             let at = writing.target_name();
             self.cache.count_negative_entry(at.dir, &at.name);
         }
-        self.note_put_last_close(writing);
+        self.note_temp_file_last_close(writing);
         open.inspect(|open| self.end_inode_open(open));
         writing.apply_event(WriteEvent::Closed);
         published.unwrap_or_default()
@@ -100,7 +103,7 @@ impl ValuePublisher {
         }
         let key = self.records.child(at.dir, &at.name);
         if key.is_some_and(|key| {
-            key != handle.open.node && !writing.state(|w| rules::is_empty_write_dropped_for(w, key))
+            key != handle.open.node && !writing.state(|w| rules::empty_write_yields_to_value(w, key))
         }) {
             // The key has a newer value than this inode's, and the writer's truncation applies to that newer value.
             return Ok(None);

@@ -45,12 +45,12 @@ impl ValuePublisher {
     }
 
     /// Notes that an open has created a file. If it is a temporary file, its state is tracked until its rename.
-    pub(crate) fn note_put_created(&self, at: &EntryName, flags: OpenFileFlags) {
+    pub(crate) fn note_temp_file_created(&self, at: &EntryName, flags: OpenFileFlags) {
         self.update_unfinished_put(at, |before| Some(UnfinishedPutState::after_create(before, flags.0)));
     }
 
     /// Notes that a temporary file's close is about to succeed. After an overwrite, the file lacks no earlier data.
-    pub(crate) fn note_put_closed(&self, writing: &PendingWrite, size_bytes: u64) {
+    pub(crate) fn note_temp_file_closed(&self, writing: &PendingWrite, size_bytes: u64) {
         // Recording the last close in this same update saves most puts a line in the journal that the next daemon reads.
         let has_left = writing.state(WriteState::is_closed_awaiting_rename)
             && writing.claim_removal_from_unfinished_puts();
@@ -66,7 +66,7 @@ impl ValuePublisher {
     }
 
     /// Notes the last close of a newly created temporary file, so that it no longer counts as having a writer.
-    pub(super) fn note_put_last_close(&self, writing: &PendingWrite) {
+    pub(super) fn note_temp_file_last_close(&self, writing: &PendingWrite) {
         if writing.is_for_new_key() && writing.claim_removal_from_unfinished_puts() {
             self.update_unfinished_put(&writing.target_name(), |put| {
                 put.map(UnfinishedPutState::after_writers_last_close)
@@ -75,7 +75,7 @@ impl ValuePublisher {
     }
 
     /// Applies `change` to the tracked state of a published temporary file, at an open or close that edits it in place.
-    pub(crate) fn note_put_edited_in_place(
+    pub(crate) fn note_temp_file_edited_in_place(
         &self,
         id: NodeId,
         change: fn(UnfinishedPutState) -> UnfinishedPutState,
@@ -86,12 +86,12 @@ impl ValuePublisher {
     }
 
     /// Notes that a rename or a link has given a file this name. If the name is a temporary one, the file counts as whole.
-    pub(crate) fn note_put_given_name(&self, to: &EntryName) {
+    pub(crate) fn note_temp_name_has_whole_file(&self, to: &EntryName) {
         self.update_unfinished_put(to, |_| Some(UnfinishedPutState::WHOLE_AND_CLOSED));
     }
 
     /// Stops tracking the temporary file of this name, because a program has renamed or unlinked it.
-    pub(crate) fn note_put_renamed_or_unlinked(&self, at: &EntryName) {
+    pub(crate) fn stop_tracking_temp_file(&self, at: &EntryName) {
         self.update_unfinished_put(at, |_| None);
     }
 
@@ -116,7 +116,7 @@ impl ValuePublisher {
         let lacks_part = match own {
             _ if self.records.is_directory(id) => false,
             _ if loss == TempFileDataLoss::Certain => true,
-            Some(own) => has_hole(own.file.file_after_write_unless_on_event_loop()?)?,
+            Some(own) => has_hole(own.file.file_after_write_if_may_block()?)?,
             None => {
                 self.reader.open_without_hit(id, None)?.map_or(Ok(false), |value| has_hole(&value.file))?
             }
@@ -128,7 +128,7 @@ impl ValuePublisher {
             self.namespace.unlink(at.dir, &at.name)?;
         }
         self.writes.staged_under_name(at.dir, &*at.name).iter().for_each(|writing| self.discard(writing));
-        self.note_put_renamed_or_unlinked(at);
+        self.stop_tracking_temp_file(at);
         self.cache.invalidate_listing(at.dir);
         self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
         let why = "a temporary file was not renamed, since an earlier part of it was dropped";

@@ -19,7 +19,7 @@ use crate::fuse::takeover::gate::HandOverGate;
 use crate::store::attributes::AttributeWriter;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::reading::ValueReader;
@@ -45,7 +45,7 @@ pub(super) struct ValuePublisher {
     tree: Arc<KeyTree>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     counters: Arc<SharedCounters>,
     store_settings: Arc<StoreSettings>,
 }

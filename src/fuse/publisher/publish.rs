@@ -13,25 +13,25 @@ use crate::store::NodeId;
 
 impl ValuePublisher {
     /// Whether every close and every change of a name syncs.
-    pub(crate) fn always_syncs(&self) -> bool {
+    pub(crate) fn has_fsync_durability(&self) -> bool {
         self.store_settings.durability == Durability::Fsync
     }
 
     /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes `false`
     /// for `still_open`, which also ends the writing of a value that is published already.
     pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<StaleEntry> {
-        if writing.state(WriteState::may_have_lost_pages) {
+        if writing.state(WriteState::may_have_lost_mapped_writes) {
             let e = Error::new(Kind::Locked, "the file was mapped while another process overwrote it too");
             return Err(e).inspect_err(|e| self.discard_with_error(writing, e));
         }
         if writing.state(|write| write.is_synced && write.is_staged()) {
-            writing.await_answered_writes();
+            writing.wait_for_acknowledged_writes();
             let written_out = writing.staged.lock().write_out();
             written_out.inspect_err(|e| self.discard_with_error(writing, e))?;
         }
-        let mut staged = self.writes.lock_to_publish(writing.node, &writing.staged);
-        writing.await_answered_writes();
-        if !still_open && staged.is_staged() && self.must_drop_empty_value_for_newer_data(writing)? {
+        let mut staged = self.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
+        writing.wait_for_acknowledged_writes();
+        if !still_open && staged.is_staged() && self.empty_value_yields_to_newer_data(writing)? {
             staged.discard();
         }
         if !staged.is_staged() {
@@ -70,7 +70,7 @@ impl ValuePublisher {
         let created_here = self.opens.open_inode_of(writing.node).is_some() && is_created_by_path;
         let stale = (replaced.is_some() || !created_here).then_some(at);
         if writing.state(|write| write.is_synced)
-            && !self.always_syncs()
+            && !self.has_fsync_durability()
             && let Err(e) =
                 self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)
         {
@@ -89,10 +89,10 @@ impl ValuePublisher {
     }
 
     /// Whether an empty value must be dropped because its key has received data since the value was opened.
-    fn must_drop_empty_value_for_newer_data(&self, writing: &PendingWrite) -> Result<bool> {
+    fn empty_value_yields_to_newer_data(&self, writing: &PendingWrite) -> Result<bool> {
         let at = writing.target_name();
         let yields = |key: &NodeId| {
-            writing.state(|write| rules::is_empty_write_dropped_for(write, *key)) && writing.is_empty()
+            writing.state(|write| rules::empty_write_yields_to_value(write, *key)) && writing.is_empty()
         };
         match self.records.child(at.dir, &at.name).filter(yields).map_or(Ok(None), |key| self.tree.attr(key))
         {

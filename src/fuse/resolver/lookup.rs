@@ -13,7 +13,7 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::kernel_cache::ttl_if_kernel_can_invalidate;
 use crate::fuse::open_files::pending_write::{PendingWrite, PendingWriteTable};
 use crate::fuse::open_files::retried_lookups::ValueKeptOpenForRetry;
-use crate::fuse::reply::{Answer, TimedAttr, negative_entry_attr};
+use crate::fuse::reply::{Answer, AttrWithTtl, negative_entry_attr};
 use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
 use crate::fuse::writes::rules::StagedFileVisibility;
 use crate::fuse::writes::ticket::RetriedCallKind;
@@ -26,19 +26,19 @@ use crate::store::{NOWHERE, NodeId};
 
 impl NameResolver {
     pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
-        self.scheduler.run_walk_after_retry_obstacle(self, who.tid, Some(request.parent), move |resolver| {
-            resolver.lookup_without_waiting(who, request, reply)
+        self.scheduler.run_path_walk_when_unblocked(self, who.tid, Some(request.parent), move |resolver| {
+            resolver.dispatch_lookup(who, request, reply)
         });
     }
 
-    fn lookup_without_waiting(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
+    fn dispatch_lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
         let ParentInodeAndName { parent, name } = request;
         match self.inodes.classify_number(parent) {
             NodeOrVirtualInode::Node(dir) if self.inodes.is_reserved_name(dir, &name) => {
                 let attr = self
                     .virtual_files
                     .virtual_attr(VirtualIno::directory(self.inodes.tenant_slot_of_directory(dir)));
-                reply.answer(Ok(TimedAttr::uncached(attr)));
+                reply.answer(Ok(AttrWithTtl::uncached(attr)));
             }
             NodeOrVirtualInode::Node(dir) => {
                 self.lookup_store_entry(who, EntryName { dir, name }, CACHE_TTL, reply)
@@ -52,13 +52,13 @@ impl NameResolver {
             }
             NodeOrVirtualInode::Virtual(v) => {
                 if let Some(socket) = self.lender.channel_socket_attr(&name, false) {
-                    return reply.answer(Ok(TimedAttr::uncached(socket)));
+                    return reply.answer(Ok(AttrWithTtl::uncached(socket)));
                 }
-                match self.revoker.lookup_alias(&name) {
+                match self.revoker.lookup_temporary_inode_alias(&name) {
                     Some(Ok((attr, generation))) => reply.entry(&ZERO_TTL, &attr, generation),
                     Some(Err(e)) => reply.answer(Err(e)),
                     None => reply
-                        .answer(self.virtual_files.lookup_virtual(who, v, &name).map(TimedAttr::uncached)),
+                        .answer(self.virtual_files.lookup_virtual(who, v, &name).map(AttrWithTtl::uncached)),
                 }
             }
         }
@@ -66,7 +66,7 @@ impl NameResolver {
 
     /// Answers the LOOKUP of a name. The kernel may cache the answer for at most `ttl`.
     fn lookup_store_entry(self: &Arc<Self>, who: Caller, at: EntryName, ttl: Duration, reply: ReplyEntry) {
-        let mut unseen = self.writes.creating_new_key(at.dir, &*at.name);
+        let mut unseen = self.writes.writes_creating_new_key(at.dir, &*at.name);
         unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == StagedFileVisibility::Hidden);
         let look = move |resolver: &Arc<Self>| {
             let plan = SchedulingPlan {
@@ -99,9 +99,9 @@ impl NameResolver {
     }
 
     /// The entry that this caller sees under a name. If there is one, its node's lookup count is raised.
-    pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<TimedAttr> {
+    pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<AttrWithTtl> {
         self.inodes.resolve_inherited_directory_name(dir, name);
-        let creating = self.writes.creating_new_key(dir, name);
+        let creating = self.writes.writes_creating_new_key(dir, name);
         let visible =
             creating.iter().rfind(|writing| writing.visibility(who) != StagedFileVisibility::Hidden);
         match visible.map(|writing| self.view.count_lookup_and_get_staged_attr(writing)) {
@@ -124,7 +124,7 @@ impl NameResolver {
         }
         let ttl = ttl.min(ttl_if_kernel_can_invalidate(FuseKernelFeature::MissInvalidation));
         // An expired key stays until the daemon deletes it. Its changes invalidate no negative entry, so cache none.
-        Ok(TimedAttr {
+        Ok(AttrWithTtl {
             attr: negative_entry_attr(),
             ttl: if self.tree.is_absent_rather_than_hidden(dir, name) { ttl } else { ZERO_TTL },
         })
@@ -136,7 +136,7 @@ impl NameResolver {
         who: Caller,
         dir: NodeId,
         name: &[u8],
-    ) -> Result<TimedAttr> {
+    ) -> Result<AttrWithTtl> {
         let Some(call) = self.tickets.begin_retry_lookup(who, dir, name) else {
             return self.resolve(who, dir, name);
         };
@@ -168,7 +168,7 @@ impl NameResolver {
             FileType::Symlink => RecordKind::Symlink,
             _ => return Ok(seen),
         };
-        let node = (!seen.is_negative_entry()).then(|| self.inodes.node_or_nowhere(seen.attr.ino));
+        let node = (!seen.is_negative_entry()).then(|| self.inodes.node_or_invalid_id(seen.attr.ino));
         let keep_open = |id| {
             self.keep_value_open_for_retry(who, id, kind)
                 .inspect_err(|_| self.lookups.lower_count_and_clean_up(id, 1))
@@ -192,13 +192,13 @@ impl NameResolver {
             let tenant_epoch = Arc::clone(&open.tenant_epoch);
             return Ok(Some(ValueKeptOpenForRetry { node, kind, file, tenant_epoch, staged: Some(seen) }));
         }
-        if self.records.is_attached(node) || self.reader.needs_verification_before_use(node) {
+        if self.records.is_in_legacy_directory(node) || self.reader.needs_verification_before_use(node) {
             return Ok(None);
         }
         match self
             .records
             .tenant_epoch_of(node)
-            .and_then(|tenant_epoch| Ok((tenant_epoch, self.attributes.open_attribute_file(node)?)))
+            .and_then(|tenant_epoch| Ok((tenant_epoch, self.attributes.open_record_for_attributes(node)?)))
         {
             Ok((tenant_epoch, file)) => Ok(file.map(|file| ValueKeptOpenForRetry {
                 node,
@@ -234,12 +234,12 @@ impl NameResolver {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.scheduler.run_walk_after_retry_obstacle(self, who.tid, None, move |resolver| {
-            resolver.getattr_without_waiting(who, ino, fh, reply)
+        self.scheduler.run_path_walk_when_unblocked(self, who.tid, None, move |resolver| {
+            resolver.dispatch_getattr(who, ino, fh, reply)
         });
     }
 
-    fn getattr_without_waiting(
+    fn dispatch_getattr(
         self: &Arc<Self>,
         who: Caller,
         ino: INodeNo,
@@ -289,9 +289,9 @@ impl NameResolver {
         self: &Arc<Self>,
         who: Caller,
         ino: INodeNo,
-    ) -> Result<TimedAttr> {
+    ) -> Result<AttrWithTtl> {
         match self.inodes.inherited().node_of_open_file(ino.0).map(|id| self.view.attr_of(id, who)) {
-            Some(Ok(found)) => Ok(TimedAttr::uncached(FileAttr { ino, ..found.attr })),
+            Some(Ok(found)) => Ok(AttrWithTtl::uncached(FileAttr { ino, ..found.attr })),
             Some(Err(e)) if e.is_of_disk() => Err(e),
             _ => Err(self.tickets.request_retry(who, NOWHERE)),
         }

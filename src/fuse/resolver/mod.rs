@@ -1,5 +1,5 @@
 //! `NameResolver` answers look-ups, listings and GETATTR. It owns no state, and may call the components `RecordLender`,
-//! `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `RetryTickets`, `AccessControl`, `NodeView` and
+//! `DescriptorRevoker`, `VirtualFiles`, `RequestScheduler`, `EstaleRetryTracker`, `AccessControl`, `NodeView` and
 //! `LookupCounter`.
 
 mod find;
@@ -20,7 +20,7 @@ use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::Scheduled;
-use crate::fuse::tickets::RetryTickets;
+use crate::fuse::tickets::EstaleRetryTracker;
 use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
@@ -38,7 +38,7 @@ pub(super) struct NameResolver {
     revoker: Arc<DescriptorRevoker>,
     virtual_files: Arc<VirtualFiles>,
     scheduler: Arc<RequestScheduler>,
-    tickets: Arc<RetryTickets>,
+    tickets: Arc<EstaleRetryTracker>,
     access: Arc<AccessControl>,
     view: Arc<NodeView>,
     lookups: Arc<LookupCounter>,
@@ -77,14 +77,14 @@ impl NameResolver {
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
         access: &Arc<AccessControl>,
-        tickets: &Arc<RetryTickets>,
+        tickets: &Arc<EstaleRetryTracker>,
         scheduler: &Arc<RequestScheduler>,
         virtual_files: &Arc<VirtualFiles>,
         revoker: &Arc<DescriptorRevoker>,
         lender: &Arc<RecordLender>,
     ) -> Arc<Self> {
         Arc::new(NameResolver {
-            is_stand_in: store.disk().is_stand_in(),
+            is_stand_in: store.disk().is_stand_in_store(),
             lender: Arc::clone(lender),
             revoker: Arc::clone(revoker),
             virtual_files: Arc::clone(virtual_files),

@@ -25,7 +25,7 @@ use crate::error::Result;
 use crate::fuse::access::by_key::encoded_name_if_listable;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
-use crate::fuse::reply::{TimedAttr, errno, kind_of, negative_entry_attr};
+use crate::fuse::reply::{AttrWithTtl, errno, fuse_file_type_of, negative_entry_attr};
 use crate::fuse::writes::rules::StagedFileVisibility;
 use crate::fuse::writes::state::WriteEvent;
 use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
@@ -34,7 +34,7 @@ use crate::store::{ListEntry, NodeId};
 use crate::workers::pool::PoolJobKind;
 
 /// The most entries that a listing takes from the index at a time.
-const MOST_ENTRIES_PER_READDIR: usize = 128;
+const LISTING_BATCH_ENTRIES: usize = 128;
 
 /// The reply to READDIR, or to READDIRPLUS, which looks each entry up.
 pub(crate) enum ReaddirReply {
@@ -104,10 +104,10 @@ impl NameResolver {
                     || offset == 0
                     || resolver.tree.may_any_key_expire()
                     || matches!(resolver.inodes.classify_number(ino), NodeOrVirtualInode::Virtual(v) if v.is_by_key())
-                    || dir.is_some_and(|dir| !resolver.writes.creating_new_key(dir, None).is_empty());
+                    || dir.is_some_and(|dir| !resolver.writes.writes_creating_new_key(dir, None).is_empty());
                 let lister = Arc::clone(resolver);
                 let list = move || lister.answer_listing(who, ino, offset, reply);
-                if is_slow { resolver.workers.run_as(PoolJobKind::Lookup, list) } else { list() }
+                if is_slow { resolver.workers.run_job_of_kind(PoolJobKind::Lookup, list) } else { list() }
             },
         );
     }
@@ -128,7 +128,7 @@ impl NameResolver {
         if !page.entries.is_empty() || self.cache.end_listing(dir, who.tid, page.at) {
             return page.reply.send(listed);
         }
-        Arc::clone(&self).workers.run_as(PoolJobKind::Lookup, move || {
+        Arc::clone(&self).workers.run_job_of_kind(PoolJobKind::Lookup, move || {
             self.cache.drop_first_page_of_listing(ino);
             page.reply.send(listed);
         });
@@ -155,7 +155,7 @@ impl NameResolver {
                 )
             }
             NodeOrVirtualInode::Virtual(v) if v.is_by_key() => {
-                let keys = self.access.pathless_keys_directory(v)?;
+                let keys = self.access.directory_of_keys_without_path(v)?;
                 self.tree.note_listed(keys);
                 // Changes of these keys invalidate nothing, so the kernel must cache no listing of them.
                 self.cache.drop_first_page_of_listing(ino);
@@ -176,7 +176,7 @@ impl NameResolver {
             }
         };
         // The root's cookies are invalid under the next daemon, since each start may find the tenants in another order.
-        let cookies = self.inodes.readdir_cookie_incarnation(dir);
+        let cookies = self.inodes.daemon_of_readdir_cookies(dir);
         let by_key = self.inodes.untagged_virtual_file_number(ino).is_some();
         let mut at = if offset < FIRST_COOKIE {
             offset
@@ -212,7 +212,7 @@ impl NameResolver {
                 }
             };
             // Skip an entry that has vanished meanwhile.
-            let Some(TimedAttr { attr, ttl }) = seen.ok().filter(|seen| !seen.is_negative_entry()) else {
+            let Some(AttrWithTtl { attr, ttl }) = seen.ok().filter(|seen| !seen.is_negative_entry()) else {
                 return false;
             };
             if by_key {
@@ -222,12 +222,12 @@ impl NameResolver {
                 reply.add_entry_or_report_full(cookie, &shown, &attr, if by_key { ZERO_TTL } else { ttl });
             if is_full {
                 // The entry did not fit, so the kernel will send no FORGET for it.
-                self.lookups.lower_count_and_clean_up(self.inodes.node_or_nowhere(attr.ino), 1);
+                self.lookups.lower_count_and_clean_up(self.inodes.node_or_invalid_id(attr.ino), 1);
             }
             is_full
         };
         loop {
-            let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), MOST_ENTRIES_PER_READDIR)?;
+            let batch = self.tree.list(dir, at.max(FIRST_COOKIE - 1), LISTING_BATCH_ENTRIES)?;
             for ListEntry { cookie, node, kind, name, expired } in batch.iter() {
                 while let Some(entry) = early.next_if(|entry| entry.cookie <= cookie) {
                     // An unpublished entry with the same cookie was published just now, and is added below.
@@ -237,12 +237,12 @@ impl NameResolver {
                         return Ok(());
                     }
                 }
-                if !expired && add(cookie, node, kind_of(kind), name) {
+                if !expired && add(cookie, node, fuse_file_type_of(kind), name) {
                     return Ok(());
                 }
                 at = cookie;
             }
-            if batch.len() < MOST_ENTRIES_PER_READDIR {
+            if batch.len() < LISTING_BATCH_ENTRIES {
                 _ = early.any(|entry| add(entry.cookie, entry.node, FileType::RegularFile, &entry.name));
                 return Ok(());
             }
@@ -251,16 +251,16 @@ impl NameResolver {
 
     /// Attributes for an entry that exists but cannot be read. The kernel lists an entry with an impossible size, caches
     /// nothing, and sends FORGET (`parse_dirplusfile`). Inode number 0 would do that too, but older C libraries skip it.
-    fn attr_for_unreadable_entry(&self, node: NodeId, bare: FileAttr) -> Result<TimedAttr> {
+    fn attr_for_unreadable_entry(&self, node: NodeId, bare: FileAttr) -> Result<AttrWithTtl> {
         self.lookups.with_raised_count(node, || {
-            Ok(TimedAttr::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare }))
+            Ok(AttrWithTtl::uncached(FileAttr { size: u64::MAX, nlink: 1, ..bare }))
         })
     }
 
     /// Notes that a directory is listed, and returns its unpublished new files that this caller may see, in cookie order.
     fn note_listing_and_get_unpublished(&self, who: Caller, id: NodeId) -> Vec<UnpublishedDirEntry> {
         self.cache.note_listing_cached(id);
-        let created = self.writes.creating_new_key(id, None);
+        let created = self.writes.writes_creating_new_key(id, None);
         let mut early = BTreeMap::new();
         if !created.is_empty() {
             self.cache.drop_listing_read_during_create(id);

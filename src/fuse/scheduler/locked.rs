@@ -12,16 +12,16 @@ use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::locked_dirs::{
-    DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage, LockingRequestRetry, RequestHoldCause,
+    DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage, LockingRequestRetry, RequestWaitCause,
 };
 use crate::fuse::reply::errno;
 use crate::fuse::takeover::gate::HeldRequestKind;
 use crate::fuse::writes::ticket::RetriedCallKind;
-use crate::store::{NOWHERE, NameChangePrework, ROOT};
+use crate::store::{NOWHERE, ROOT, WorkBeforeMkdirOrRename};
 use crate::workers::pool::PoolJobKind;
 
 /// The timeout of a mkdir's or rename's wait for preparatory work. It is endless in effect, as each step makes progress.
-const BACKLOG_WAIT: Duration = Duration::from_secs(365 * 24 * 3600);
+const NAME_CHANGE_PREWORK_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl RequestScheduler {
     /// Like [`Self::schedule`], but tries to wait for a removal or the preparatory `backlog` without the kernel's locks.
@@ -30,7 +30,7 @@ impl RequestScheduler {
         &self,
         component: &Arc<Component>,
         locked: DirectoryLockingRequest,
-        backlog: Option<NameChangePrework>,
+        backlog: Option<WorkBeforeMkdirOrRename>,
         plan: SchedulingPlan,
         reply: R,
         run: impl Run<Component, R, T>,
@@ -41,7 +41,7 @@ impl RequestScheduler {
             self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
         // A call that got ESTALE from the previous daemon looks new but has no retry left. It may queue for `--fence-wait`.
         let may_be_inherited = self.inodes.follows_another_daemon()
-            && self.locked.age() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
+            && self.locked.time_since_creation() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
         let is_retry = stage.is_some();
         if may_retry && let Some(backlog) = backlog {
@@ -50,7 +50,7 @@ impl RequestScheduler {
                 reply,
                 Err(self.request_retry_to_unlock_dirs(
                     locked,
-                    EstaleRetryStage::Sent(RequestHoldCause::Backlog(backlog)),
+                    EstaleRetryStage::Sent(RequestWaitCause::Backlog(backlog)),
                 )),
             );
         }
@@ -62,7 +62,7 @@ impl RequestScheduler {
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
                 let stale = component.scheduler().request_retry_to_unlock_dirs(
                     locked,
-                    EstaleRetryStage::Sent(RequestHoldCause::Fence(dir)),
+                    EstaleRetryStage::Sent(RequestWaitCause::Fence(dir)),
                 );
                 answer(component, reply, Err(stale));
             }
@@ -87,13 +87,13 @@ impl RequestScheduler {
         let Some(backlog) = backlog else { return self.schedule(component, plan, reply, run, answer) };
         self.park_until_obstacle_clears(
             component,
-            RequestHoldCause::Backlog(backlog),
+            RequestWaitCause::Backlog(backlog),
             move |component, _| component.scheduler().schedule(component, plan, reply, run, answer),
         );
     }
 
     /// Serves a CREATE, or has it wait while a hand-over blocks opens, without its directory's lock if it can.
-    pub(crate) fn pass_create_through_hand_over_gate(
+    pub(crate) fn serve_or_hold_create_in_hand_over(
         &self,
         locked: DirectoryLockingRequest,
         reply: ReplyCreate,
@@ -105,7 +105,7 @@ impl RequestScheduler {
         }
         let opener = Caller { call: locked.call, ..locked.who };
         // To wait unlocked, the retry needs a thread id to be recognised by, and must send a request before it takes the
-        // lock. A call that has reached a fallback store's daemon may have used its retry on the way there.
+        // lock. A call that has reached a stand-in store's daemon may have used its retry on the way there.
         let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
         if !self.gate.is_closed() || !can_wait_unlocked {
             return self.gate.admit_or_hold_open(
@@ -132,7 +132,7 @@ impl RequestScheduler {
     }
 
     /// Runs a LOOKUP in `parent`, or a GETATTR. If it begins an ESTALE retry, it first waits for what blocked the call.
-    pub(crate) fn run_walk_after_retry_obstacle<Component: Scheduled>(
+    pub(crate) fn run_path_walk_when_unblocked<Component: Scheduled>(
         &self,
         component: &Arc<Component>,
         tid: u32,
@@ -172,32 +172,33 @@ impl RequestScheduler {
     fn park_until_obstacle_clears<Component: Scheduled>(
         &self,
         component: &Arc<Component>,
-        mut obstacle: RequestHoldCause,
+        mut obstacle: RequestWaitCause,
         then: impl FnOnce(&Arc<Component>, EstaleRetryStage) + Send + 'static,
     ) {
-        let wait = if matches!(obstacle, RequestHoldCause::Fence(_)) {
+        let wait = if matches!(obstacle, RequestWaitCause::Fence(_)) {
             self.settings.fence_wait
         } else {
-            BACKLOG_WAIT
+            NAME_CHANGE_PREWORK_TIMEOUT
         };
         let component = Arc::clone(component);
         let mut then = Some(then);
         let attempt = move |is_last: bool| {
             let scheduler = component.scheduler();
             let is_cleared = match &mut obstacle {
-                RequestHoldCause::Fence(dir) => {
-                    !scheduler.inodes.node(*dir).is_ok_and(|dir| scheduler.tree.is_fenced(dir))
-                }
+                RequestWaitCause::Fence(dir) => !scheduler
+                    .inodes
+                    .node(*dir)
+                    .is_ok_and(|dir| scheduler.tree.does_tenant_refuse_changes(dir)),
                 // An error counts as cleared: the request then runs, and reports the error itself.
-                RequestHoldCause::Backlog(backlog) => {
-                    scheduler.workers.fence_wait_queue().notify_change();
-                    scheduler.mover.do_prework_step(backlog).unwrap_or(true)
+                RequestWaitCause::Backlog(backlog) => {
+                    scheduler.workers.removal_wait_queue().notify_change();
+                    scheduler.mover.do_step_before_mkdir_or_rename(backlog).unwrap_or(true)
                 }
             };
             let stage = if is_cleared { EstaleRetryStage::Walking } else { EstaleRetryStage::TimedOut };
             then.take_if(|_| is_cleared || is_last).map(|then| then(&component, stage)).is_some()
         };
-        let fences = self.workers.fence_wait_queue();
+        let fences = self.workers.removal_wait_queue();
         // Passing an outdated change count makes the first attempt run at once.
         fences.park(fences.change_count().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
     }
@@ -226,14 +227,14 @@ impl RequestScheduler {
             let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(*parent) else { continue };
             // A directory's rename is slow because it counts the entries below the directory.
             let is_slow = |id| {
-                self.reader.is_large(id)
+                self.reader.is_slow_to_delete(id)
                     || self.reader.is_change_likely_to_block(id)
                     || names.len() > 1 && self.records.is_directory(id)
             };
             if plan.on != RunOn::Pool && self.records.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
-            plan.after.extend(self.closing_writes_at_or_directly_in(dir, name));
+            plan.after.extend(self.closing_writes_of_name_or_children(dir, name));
         }
         plan
     }

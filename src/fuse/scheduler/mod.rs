@@ -1,6 +1,6 @@
 //! `RequestScheduler` decides when and on which thread the work of a higher component runs.
 //! It is the only component that changes `DirectoryLockRetryTracker`.
-//! It may call the components `RetryTickets`, `ValuePublisher` and `NodeView`.
+//! It may call the components `EstaleRetryTracker`, `ValuePublisher` and `NodeView`.
 
 mod locked;
 mod pending_close;
@@ -19,7 +19,7 @@ use crate::fuse::open_files::retried_lookups::EstaleRetryTable;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::takeover::gate::HandOverGate;
-use crate::fuse::tickets::RetryTickets;
+use crate::fuse::tickets::EstaleRetryTracker;
 use crate::store::moving::RecordMover;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
@@ -29,7 +29,7 @@ use crate::workers::Workers;
 /// Runs a request after the closes, writes and removals that it must wait for.
 pub(super) struct RequestScheduler {
     is_stand_in: bool,
-    tickets: Arc<RetryTickets>,
+    tickets: Arc<EstaleRetryTracker>,
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
     locked: Arc<DirectoryLockRetryTracker>,
@@ -70,10 +70,10 @@ impl RequestScheduler {
         locked: &Arc<DirectoryLockRetryTracker>,
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
-        tickets: &Arc<RetryTickets>,
+        tickets: &Arc<EstaleRetryTracker>,
     ) -> Arc<Self> {
         Arc::new(RequestScheduler {
-            is_stand_in: store.disk().is_stand_in(),
+            is_stand_in: store.disk().is_stand_in_store(),
             tickets: Arc::clone(tickets),
             publisher: Arc::clone(publisher),
             view: Arc::clone(view),

@@ -16,9 +16,9 @@ use crate::workers::pool::PoolJobKind;
 use crate::workers::proc_task;
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
-const FIRST_LAST_CLOSE_WAIT: Duration = Duration::from_millis(1);
+const INITIAL_WAIT_FOR_LAST_CLOSE: Duration = Duration::from_millis(1);
 /// The longest total wait for a last close.
-const MOST_LAST_CLOSE_WAIT: Duration = Duration::from_secs(1);
+const MAX_WAIT_FOR_LAST_CLOSE: Duration = Duration::from_secs(1);
 
 impl RequestScheduler {
     /// The writes that a request about a node must await: those being closed, and its own if a WRITE is still in flight.
@@ -51,7 +51,7 @@ impl RequestScheduler {
     }
 
     /// The writes that may be closing under a name, or in the directory of that name. They would block an unlink or rmdir.
-    pub(super) fn closing_writes_at_or_directly_in(
+    pub(super) fn closing_writes_of_name_or_children(
         &self,
         dir: NodeId,
         name: &[u8],
@@ -77,13 +77,13 @@ impl RequestScheduler {
         let component = Arc::clone(component);
         self.workers.run_job_that_waits_for_request(move || {
             for writing in &closing {
-                writing.await_answered_writes();
+                writing.wait_for_acknowledged_writes();
             }
             closing.retain(|writing| writing.may_be_closing() || !writing.is_staged());
             let scheduler = component.scheduler();
             scheduler.wait_for_close(&closing);
             let component = Arc::clone(&component);
-            scheduler.workers.run_as(PoolJobKind::Lookup, move || then(&component));
+            scheduler.workers.run_job_of_kind(PoolJobKind::Lookup, move || then(&component));
         });
     }
 
@@ -93,24 +93,24 @@ impl RequestScheduler {
         self.publisher.publish_deferred(closing);
         closing
             .iter()
-            .filter(|writing| writing.is_journal_with_exiting_openers())
+            .filter(|writing| writing.is_db_journal_with_exiting_openers())
             .for_each(|w| self.publisher.publish_logging_errors(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
-        let deadline = Instant::now() + MOST_LAST_CLOSE_WAIT;
+        let deadline = Instant::now() + MAX_WAIT_FOR_LAST_CLOSE;
         let mut busy = None;
-        let mut wait = FIRST_LAST_CLOSE_WAIT;
+        let mut wait = INITIAL_WAIT_FOR_LAST_CLOSE;
         while !self.writes.wait_until_unstaged(&nodes, wait) && Instant::now() < deadline {
             wait *= 2;
             let busy = busy.get_or_insert_with(proc_task::event_loops);
             busy.retain(|event_loop| {
-                !self.workers.standby().is_standing_by(event_loop) && event_loop.may_have_request()
+                !self.workers.event_loop_standby().is_standing_by(event_loop) && event_loop.may_have_request()
             });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
                 return closing
                     .iter()
                     .zip(flushes)
-                    .for_each(|(writing, seen)| writing.mark_flushes_not_final(seen));
+                    .for_each(|(writing, seen)| writing.mark_still_open_if_no_release(seen));
             }
         }
     }
@@ -130,8 +130,8 @@ impl RequestScheduler {
         let Some(writing) = self.unfinished_write_behind(fh) else { return then(component) };
         let component = Arc::clone(component);
         // `PoolJobKind::Free` fits, since the request may be a RELEASE, and the awaited write needs no more space.
-        self.workers.run_as(PoolJobKind::Free, move || {
-            writing.await_answered_writes();
+        self.workers.run_job_of_kind(PoolJobKind::Free, move || {
+            writing.wait_for_acknowledged_writes();
             drop(writing);
             then(&component);
         });

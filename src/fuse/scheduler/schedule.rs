@@ -66,14 +66,14 @@ impl<Component, R, T, F: FnOnce(&Arc<Component>, R, Result<T>) + Send + 'static>
 }
 
 /// How often a request that loses races is tried: a tenth of a second in all.
-const MOST_RACE_TRIES: u32 = 128;
+const MAX_TRIES_AFTER_LOST_RACE: u32 = 128;
 /// After this many tries the request pauses between tries, since the thread that won the race may not be scheduled.
 const RACE_TRIES_WITHOUT_PAUSE: u32 = 8;
 const RACE_RETRY_PAUSE: Duration = Duration::from_micros(10);
 
 /// Repeats an attempt while it loses a race. Not for the event loop.
 pub(crate) fn retry_on_lost_race<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
-    for tries in 1..MOST_RACE_TRIES {
+    for tries in 1..MAX_TRIES_AFTER_LOST_RACE {
         match attempt() {
             Err(e) if e.is_repeatable() => {
                 std::thread::sleep(RACE_RETRY_PAUSE * tries.saturating_sub(RACE_TRIES_WITHOUT_PAUSE))
@@ -102,9 +102,9 @@ impl RequestScheduler {
             });
         }
         // Replacing or deleting a value of an attached Mooncake directory syncs the file that holds it.
-        let may_sync = self.publisher.always_syncs() || self.store_settings.attach.is_some();
+        let may_sync = self.publisher.has_fsync_durability() || self.store_settings.attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
-        let seen = self.workers.fence_wait_queue().change_count();
+        let seen = self.workers.removal_wait_queue().change_count();
         let done = match on {
             RunOn::LoopIfCached => Some(at_once(|| run(component, &reply))),
             RunOn::Loop if self.workers.may_change_on_event_loop() => {
@@ -131,33 +131,33 @@ impl RequestScheduler {
             unanswered.is_none()
         });
         if is_fenced {
-            return self.wait_for_fence(seen, deadline, attempt);
+            return self.park_until_removal_ends(seen, deadline, attempt);
         }
         let component = Arc::clone(component);
-        let slow = is_slow.then(|| self.workers.begin_slow_change());
-        self.workers.run_as(work, move || {
+        let slow = is_slow.then(|| self.workers.keep_changes_off_event_loop());
+        self.workers.run_job_of_kind(work, move || {
             let _slow = slow;
             let scheduler = component.scheduler();
-            let seen = scheduler.workers.fence_wait_queue().change_count();
+            let seen = scheduler.workers.removal_wait_queue().change_count();
             let is_done = if on == RunOn::Loop {
                 scheduler.workers.disk_wait_history().of(|| attempt(!waits))
             } else {
                 attempt(!waits)
             };
             if !is_done {
-                scheduler.wait_for_fence(seen, deadline, attempt);
+                scheduler.park_until_removal_ends(seen, deadline, attempt);
             }
         });
     }
 
     /// Queues a request that a removal has blocked, for retries. The kernel may hold a directory's lock for it meanwhile.
-    fn wait_for_fence(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
-        let fenced = self.cache.count_request_held_at_fence();
+    fn park_until_removal_ends(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
+        let fenced = self.cache.count_request_awaiting_removal();
         let counted = move |is_last| {
             let _fenced = &fenced;
             attempt(is_last)
         };
-        self.workers.fence_wait_queue().park(seen, deadline, Box::new(counted));
+        self.workers.removal_wait_queue().park(seen, deadline, Box::new(counted));
     }
 
     /// Runs a request once, on the pool.
@@ -169,7 +169,7 @@ impl RequestScheduler {
         run: impl FnOnce(&Arc<Component>) -> Result<T> + Send + 'static,
     ) {
         let component = Arc::clone(component);
-        self.workers.run_as(work, move || reply.answer(run(&component)));
+        self.workers.run_job_of_kind(work, move || reply.answer(run(&component)));
     }
 }
 

@@ -24,7 +24,7 @@ use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
-use crate::fuse::takeover::held::HeldRequests;
+use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::os::kernel::{self, FuseKernelFeature};
@@ -38,9 +38,9 @@ use crate::workers::Workers;
 pub(super) use subject::RequestTarget;
 
 /// How many created names are remembered. A program unlinks its temporary file right after the write has failed.
-const MOST_REMEMBERED_CREATES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const MAX_REMEMBERED_CREATES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-type CreatedName = (NodeId, Box<[u8]>);
+type CreatedFileDirAndName = (NodeId, Box<[u8]>);
 
 enum ScreeningVerdict {
     Serve,
@@ -53,11 +53,11 @@ enum ScreeningVerdict {
 /// Holds or refuses the requests that a stand-in, the fallback for the real store, cannot answer. Other mounts have none.
 pub(super) struct StandInScreen {
     /// The names of recently created files, including those whose write has failed.
-    created: Mutex<LruCache<CreatedName, ()>>,
+    created: Mutex<LruCache<CreatedFileDirAndName, ()>>,
     /// The threads that were answered with ESTALE, and whose next request waits.
     retrying: Mutex<HashSet<u32>>,
     access: Arc<AccessControl>,
-    held: Arc<HeldRequests>,
+    held: Arc<RequestsHeldForNextDaemon>,
     workers: Arc<Workers>,
     cache: Arc<KernelCache>,
     inodes: Arc<InodeNumberMap>,
@@ -82,11 +82,11 @@ impl StandInScreen {
         inodes: &Arc<InodeNumberMap>,
         cache: &Arc<KernelCache>,
         workers: &Arc<Workers>,
-        held: &Arc<HeldRequests>,
+        held: &Arc<RequestsHeldForNextDaemon>,
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
         Arc::new(StandInScreen {
-            created: Mutex::new(LruCache::new(MOST_REMEMBERED_CREATES)),
+            created: Mutex::new(LruCache::new(MAX_REMEMBERED_CREATES)),
             retrying: Mutex::default(),
             access: Arc::clone(access),
             held: Arc::clone(held),
@@ -94,7 +94,7 @@ impl StandInScreen {
             cache: Arc::clone(cache),
             inodes: Arc::clone(inodes),
             settings: Arc::clone(settings),
-            stand_in_state: Arc::clone(store.stand_in_state()),
+            stand_in_state: Arc::clone(store.stand_in_transfer()),
             tree: Arc::clone(store.tree()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),
@@ -141,7 +141,7 @@ impl StandInScreen {
         asked: RequestKind<'_>,
         about: RequestTarget<'_>,
     ) -> ScreeningVerdict {
-        let subject = self.subject_in_stand_in(who, about);
+        let subject = self.classify_request_target(who, about);
         match (look_up_treatment(&self.disk, asked, subject), subject, about) {
             (StandInTreatment::Serve | StandInTreatment::Warn, ..) => ScreeningVerdict::Serve,
             (StandInTreatment::Refuse, ..) => ScreeningVerdict::Fail(Errno::ENOSPC),
@@ -161,11 +161,12 @@ impl StandInScreen {
         }
     }
 
-    /// The entry of this name, if its put was refused: the fallback store saw a CREATE for it, but has no such file.
+    /// The entry of this name, if its put was refused: the stand-in store saw a CREATE for it, but has no such file.
     fn entry_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Option<EntryName> {
         let at = self.access.resolve_name_to_change(who, name).ok()?.at;
         let was_created = self.created.lock().contains(&(at.dir, at.name.clone()));
-        (was_created && self.subject_in_stand_in(who, RequestTarget::Name(name)) == RequestTargetKind::Unseen)
+        (was_created
+            && self.classify_request_target(who, RequestTarget::Name(name)) == RequestTargetKind::Unseen)
             .then_some(at)
     }
 

@@ -1,4 +1,4 @@
-//! Classifies the file or name in a request, so that the rules for a fallback store (`control/stand_in.rs`) can be applied.
+//! Classifies the file or name in a request, so that the rules for a stand-in store (`control/stand_in.rs`) can be applied.
 
 use fuser::INodeNo;
 
@@ -21,13 +21,13 @@ pub(in crate::fuse) enum RequestTarget<'a> {
 }
 
 impl StandInScreen {
-    pub(super) fn subject_in_stand_in(&self, who: Caller, about: RequestTarget<'_>) -> RequestTargetKind {
+    pub(super) fn classify_request_target(&self, who: Caller, about: RequestTarget<'_>) -> RequestTargetKind {
         match about {
-            RequestTarget::Inode(ino) => self.subject_of_inode(ino),
-            RequestTarget::Name(name) => self.subject_of_name(name),
-            RequestTarget::NewName(name, kind) => match self.subject_of_name(name) {
+            RequestTarget::Inode(ino) => self.classify_inode(ino),
+            RequestTarget::Name(name) => self.classify_name(name),
+            RequestTarget::NewName(name, kind) => match self.classify_name(name) {
                 RequestTargetKind::Unseen | RequestTargetKind::Other
-                    if self.may_be_irreplaceable_in_store(who, name, kind) =>
+                    if self.may_be_protected_in_real_store(who, name, kind) =>
                 {
                     RequestTargetKind::Protected
                 }
@@ -36,7 +36,7 @@ impl StandInScreen {
         }
     }
 
-    fn subject_of_inode(&self, ino: INodeNo) -> RequestTargetKind {
+    fn classify_inode(&self, ino: INodeNo) -> RequestTargetKind {
         let is_directory = match self.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => self.records.is_directory(id),
             NodeOrVirtualInode::Virtual(v) if v.is_by_key() => true,
@@ -44,20 +44,20 @@ impl StandInScreen {
             NodeOrVirtualInode::Virtual(v) if v.needs_ledger() => return RequestTargetKind::LedgerFile,
             NodeOrVirtualInode::Virtual(_) => return RequestTargetKind::Other,
         };
-        subject_of(is_directory, self.is_in_never_evicting_tenant(ino))
+        classify_existing_node(is_directory, self.is_in_never_evicting_tenant(ino))
     }
 
-    fn subject_of_name(&self, name: &ParentInodeAndName) -> RequestTargetKind {
-        let child = self.records.child(self.inodes.node_or_nowhere(name.parent), &name.name);
+    fn classify_name(&self, name: &ParentInodeAndName) -> RequestTargetKind {
+        let child = self.records.child(self.inodes.node_or_invalid_id(name.parent), &name.name);
         match child {
             Some(id) => {
                 let tenant = self.records.tenant_epoch_of(id);
-                subject_of(
+                classify_existing_node(
                     self.records.is_directory(id),
                     tenant.is_ok_and(|it| self.never_evicts(&it.tenant)),
                 )
             }
-            None if !self.may_be_key_in_store(name) => RequestTargetKind::Other,
+            None if !self.may_be_key_in_real_store(name) => RequestTargetKind::Other,
             None if self.is_in_never_evicting_tenant(name.parent) => RequestTargetKind::Unevictable,
             None => RequestTargetKind::Unseen,
         }
@@ -65,7 +65,7 @@ impl StandInScreen {
 
     /// Whether the real store may have an entry of this name that the caller must not replace. While that store is being
     /// opened, this reads the drive, also on the event loop. Another loop takes over if the read is slow.
-    fn may_be_irreplaceable_in_store(
+    fn may_be_protected_in_real_store(
         &self,
         who: Caller,
         name: &ParentInodeAndName,
@@ -76,8 +76,8 @@ impl StandInScreen {
             .real_store_may_forbid_replacing(entry.at.dir, &entry.at.name, kind, || who.credentials())
     }
 
-    /// Whether the real store could have a key of this name. The fallback store itself has all tenants and `.fencefs`.
-    fn may_be_key_in_store(&self, name: &ParentInodeAndName) -> bool {
+    /// Whether the real store could have a key of this name. The stand-in store itself has all tenants and `.fencefs`.
+    fn may_be_key_in_real_store(&self, name: &ParentInodeAndName) -> bool {
         match self.inodes.classify_number(name.parent) {
             NodeOrVirtualInode::Node(dir) => dir != ROOT && !self.inodes.is_reserved_name(dir, &name.name),
             NodeOrVirtualInode::Virtual(v) => v.is_by_key(),
@@ -102,8 +102,8 @@ impl StandInScreen {
     }
 }
 
-/// Classifies a file or directory that exists in the fallback store, for the rules that hold or refuse requests.
-fn subject_of(is_directory: bool, never_evicts: bool) -> RequestTargetKind {
+/// Classifies a file or directory that exists in the stand-in store, for the rules that hold or refuse requests.
+fn classify_existing_node(is_directory: bool, never_evicts: bool) -> RequestTargetKind {
     match (is_directory, never_evicts) {
         (true, true) => RequestTargetKind::UnevictableDirectory,
         (true, false) => RequestTargetKind::Directory,

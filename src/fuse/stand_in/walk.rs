@@ -42,18 +42,18 @@ impl StandInScreen {
         });
     }
 
-    /// Creates the directory of this name in the fallback store, if the real store has one or a program still uses one.
+    /// Creates the directory of this name in the stand-in store, if the real store has one or a program still uses one.
     fn mirror_directory_for_lookup(&self, who: Caller, name: &ParentInodeAndName) {
         let Ok(dir) = self.inodes.node(name.parent) else { return };
-        self.note_granted_dir_search(who, dir);
+        self.record_permitted_dir_search(who, dir);
         self.inodes.resolve_inherited_directory_name(dir, &name.name);
         if let Err(e) = self.stand_in_state.make_directory_if_in_real_store(dir, &name.name) {
             log::debug!("cannot give the stand-in a directory of the store: {e}");
         }
     }
 
-    /// Notes that the fallback store has let this caller search `dir`, since the real store's directory may be stricter.
-    fn note_granted_dir_search(&self, who: Caller, dir: NodeId) {
+    /// Notes that the stand-in store has let this caller search `dir`, since the real store's directory may be stricter.
+    fn record_permitted_dir_search(&self, who: Caller, dir: NodeId) {
         let settings = &self.settings;
         // With these options, the stored owners and modes do not decide.
         if settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
@@ -63,7 +63,7 @@ impl StandInScreen {
         let user = UserAndGroups::of(&credentials);
         // Skip callers with a capability, which the real store honours too. One whom the mode denies must have one.
         if !credentials.can_bypass_search_permission() && self.stand_in_state.may_search(&user, dir) {
-            self.inodes.journal_stand_in_directory_search(dir, user);
+            self.inodes.journal_lookup_by_user(dir, user);
         }
     }
 
@@ -84,7 +84,7 @@ impl StandInScreen {
             Some(PathWalkPurpose::RemoveDirectory) => RequestKind::Rmdir,
             Some(PathWalkPurpose::Unlink) => RequestKind::Unlink,
             // The caller's system call is unknown and may be an unlink, so it must wait.
-            None if self.subject_in_stand_in(who, about) == RequestTargetKind::Unseen => {
+            None if self.classify_request_target(who, about) == RequestTargetKind::Unseen => {
                 return ScreeningVerdict::Hold;
             }
             Some(PathWalkPurpose::Other) | None => asked,

@@ -21,15 +21,15 @@ const HIGHEST_BACKING_ID: u32 = i32::MAX as u32;
 /// The index of the word that says whether the table lists all backing IDs. Word 0 is the inode journal's header.
 const COMPLETENESS_WORD_INDEX: usize = 1;
 /// Marks the table of backing IDs as complete. No journal text that an older daemon left there can look like it.
-const NOTES_COMPLETE_MAGIC: u64 = 0xffba_c41d_0000_0001;
+const ID_TABLE_COMPLETE_MAGIC: u64 = 0xffba_c41d_0000_0001;
 /// The index of the table's word with the backing ID that was registered last.
 const LAST_ID_WORD_INDEX: usize = 2;
 /// The index of the table's word with the count of the slots that were ever used.
 const USED_SLOTS_WORD_INDEX: usize = 3;
-const FIRST_SLOT: usize = 4;
+const FIRST_SLOT_WORD_INDEX: usize = 4;
 
 /// After a daemon that recorded no backing IDs, at least this many are released, since the IDs may have just wrapped.
-const LEAST_IDS_TRIED_WITHOUT_NOTES: u32 = 1 << 16;
+const MIN_IDS_TO_RELEASE_IF_UNKNOWN: u32 = 1 << 16;
 
 /// How many steps lead upwards from one backing ID to another, wrapping around after the highest.
 pub(super) fn wrapping_id_distance(from: u32, to: u32) -> u32 {
@@ -68,10 +68,10 @@ impl BackingIdRange {
     }
 
     /// Ends an open-ended range just before `first`, which is the first backing ID of this daemon.
-    fn with_open_end_before(self, first: u32) -> BackingIdRange {
+    fn close_open_range_before(self, first: u32) -> BackingIdRange {
         match self {
             BackingIdRange::UNKNOWN => BackingIdRange {
-                oldest: id_steps_before(first, (first - 1).max(LEAST_IDS_TRIED_WITHOUT_NOTES)),
+                oldest: id_steps_before(first, (first - 1).max(MIN_IDS_TO_RELEASE_IF_UNKNOWN)),
                 newest: id_steps_before(first, 1),
             },
             BackingIdRange { oldest, newest: BackingIdRange::OPEN_ENDED } if oldest == first => {
@@ -108,21 +108,21 @@ tables!(SharedBackingIdTable { free, inherited });
 impl SharedBackingIdTable {
     /// Maps the table from the inode journal's `file`. This daemon must have rewritten the journal's text already.
     pub(super) fn open(file: &File, was_served: bool) -> Result<SharedBackingIdTable> {
-        let shared = SharedAtomicMapping::map(file, postponed::PAGE_START)?;
+        let shared = SharedAtomicMapping::map(file, postponed::POSTPONED_PAGE_START)?;
         let words = shared.words();
-        if words[COMPLETENESS_WORD_INDEX].load(SeqCst) != NOTES_COMPLETE_MAGIC {
-            journal::erase_before_text(file)
+        if words[COMPLETENESS_WORD_INDEX].load(SeqCst) != ID_TABLE_COMPLETE_MAGIC {
+            journal::erase_old_format_journal_area(file)
                 .map_err(|e| Error::os("cannot clear the list of passthrough files", e))?;
             if was_served {
-                words[FIRST_SLOT].store(BackingIdRange::UNKNOWN.to_word(), SeqCst);
+                words[FIRST_SLOT_WORD_INDEX].store(BackingIdRange::UNKNOWN.to_word(), SeqCst);
                 words[USED_SLOTS_WORD_INDEX].store(1, SeqCst);
             }
-            words[COMPLETENESS_WORD_INDEX].store(NOTES_COMPLETE_MAGIC, SeqCst);
+            words[COMPLETENESS_WORD_INDEX].store(ID_TABLE_COMPLETE_MAGIC, SeqCst);
         }
         let mut free = Vec::new();
         let mut inherited = Vec::new();
         let used = words[USED_SLOTS_WORD_INDEX].load(SeqCst) as usize;
-        for (at, word) in words.iter().enumerate().skip(FIRST_SLOT).take(used) {
+        for (at, word) in words.iter().enumerate().skip(FIRST_SLOT_WORD_INDEX).take(used) {
             match BackingIdRange::from_word(word.load(SeqCst)) {
                 Some(note) => inherited.push(BackingIdSlot { at, note }),
                 None => free.push(at),
@@ -143,8 +143,9 @@ impl SharedBackingIdTable {
     /// Reserves a slot for a file that is about to get a backing ID. If none is left, the next daemon tries all IDs.
     pub(super) fn reserve_slot(&self) -> Option<BackingIdSlot> {
         let reused = self.free.lock().pop();
-        let at = reused
-            .unwrap_or_else(|| FIRST_SLOT + self.word(USED_SLOTS_WORD_INDEX).fetch_add(1, SeqCst) as usize);
+        let at = reused.unwrap_or_else(|| {
+            FIRST_SLOT_WORD_INDEX + self.word(USED_SLOTS_WORD_INDEX).fetch_add(1, SeqCst) as usize
+        });
         let Some(word) = self.shared.words().get(at) else {
             self.word(COMPLETENESS_WORD_INDEX).store(0, SeqCst);
             return None;
@@ -179,10 +180,10 @@ impl SharedBackingIdTable {
     }
 
     /// Takes the ranges of backing IDs that earlier daemons left, the shortest first. `first` is this daemon's first ID.
-    pub(super) fn take_inherited(&self, first: u32) -> Vec<BackingIdSlot> {
+    pub(super) fn take_earlier_daemons_ranges(&self, first: u32) -> Vec<BackingIdSlot> {
         let mut slots = std::mem::take(&mut *self.inherited.lock());
         for slot in &mut slots {
-            let ended = slot.note.with_open_end_before(first);
+            let ended = slot.note.close_open_range_before(first);
             self.replace_range(slot, ended);
         }
         slots.sort_by_key(|slot| slot.note.count());

@@ -19,7 +19,7 @@ use super::backing_notes::{
 };
 use crate::error::Result;
 use crate::fuse::passthrough;
-use crate::os::backing::Registrar;
+use crate::os::backing::BackingFileRegistrar;
 use crate::os::device::close_backing;
 use crate::sync::spawn;
 
@@ -47,7 +47,7 @@ impl RegisteredBackingFile {
     /// Registers a file with the kernel for passthrough, and records its backing ID in `backings` for the next daemon.
     pub(in crate::fuse) fn register(
         backings: Option<&Arc<BackingFileRegistry>>,
-        reply: &impl Registrar,
+        reply: &impl BackingFileRegistrar,
         file: &File,
     ) -> std::io::Result<RegisteredBackingFile> {
         let mut noted = backings.and_then(|all| Some((Arc::clone(all), all.notes.reserve_slot()?)));
@@ -112,7 +112,7 @@ impl BackingFileRegistry {
     /// Releases the backing files of earlier daemons on a thread, since freeing their blocks may wait for the disk. Files
     /// that programs have open stay usable. `first` is the first backing ID of this daemon.
     pub(in crate::fuse) fn release_inherited(self: &Arc<Self>, first: u32) -> Result<()> {
-        let slots = self.notes.take_inherited(first);
+        let slots = self.notes.take_earlier_daemons_ranges(first);
         if slots.is_empty() {
             return Ok(());
         }
@@ -184,7 +184,7 @@ mod tests {
         notes.free_own_slot(register(&notes, last));
         let mut numbers = Vec::new();
         let mut release = |number| (numbers.len() < most).then(|| numbers.push(number));
-        let mut slots = notes.take_inherited(first).into_iter();
+        let mut slots = notes.take_earlier_daemons_ranges(first).into_iter();
         _ = slots.try_for_each(|slot| release_ids_in_range(&notes, slot, first, &mut release));
         numbers
     }
@@ -233,7 +233,7 @@ mod tests {
         let old = SharedBackingIdTable::open(&file, false).unwrap();
         let open = register(&old, 1);
         let next = SharedBackingIdTable::open(&file, true).unwrap();
-        next.take_inherited(2).into_iter().for_each(|slot| next.clear_slot(slot));
+        next.take_earlier_daemons_ranges(2).into_iter().for_each(|slot| next.clear_slot(slot));
         register(&SharedBackingIdTable::open(&file, true).unwrap(), 3);
         old.free_own_slot(open);
         assert_eq!(tried(&file, 4, 4, 99), [3]);

@@ -13,7 +13,7 @@ use rustix::event::{PollFd, PollFlags};
 use rustix::io::Errno;
 
 use super::take::ConnectionInfo;
-use crate::channels::memory::JOURNAL_MEMFD;
+use crate::channels::memory::INODE_JOURNAL_MEMFD;
 use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::Incarnation;
@@ -67,7 +67,7 @@ impl Connection {
             .map_err(|e| Error::os("cannot read the FUSE handshake from the kernel", e))?;
         first_message.truncate(length);
         let next = Incarnation::default();
-        let known = memory_file(JOURNAL_MEMFD)?;
+        let known = memory_file(INODE_JOURNAL_MEMFD)?;
         // The supervisor holds this lock as long as it lives, so that no second supervisor keeps the connection.
         lock_exclusive(&known)?;
         let abort = open_fusectl_abort_file(number);
@@ -99,7 +99,7 @@ impl Connection {
     ) -> Connection {
         let ConnectionInfo { incarnation, connection: number, first_message, .. } = handed;
         let abort = open_fusectl_abort_file(number);
-        let next = incarnation.following();
+        let next = incarnation.next_with_wraparound();
         Connection {
             device,
             mount: None,
@@ -125,7 +125,7 @@ impl Connection {
         if !self.is_alive() || (self.answer.is_none() && !is_first) {
             return None;
         }
-        self.next = incarnation.following();
+        self.next = incarnation.next_with_wraparound();
         Some(self.info_for(incarnation))
     }
 
@@ -134,7 +134,7 @@ impl Connection {
         let mut handed = self.hand()?;
         if handed.incarnation == Incarnation::default() {
             handed.incarnation = self.next;
-            self.next = self.next.following();
+            self.next = self.next.next_with_wraparound();
         }
         Some(handed)
     }
@@ -174,11 +174,11 @@ impl Connection {
 
     /// Whether the daemon has let go of the connection in a clean hand-over, or is about to.
     pub fn was_let_go(&self) -> bool {
-        Connection::is_let_go(&self.known)
+        Connection::journal_shows_clean_hand_over(&self.known)
     }
 
     /// Whether the daemon has released its connection in a clean hand-over, as the last line of its inode journal says.
-    pub(crate) fn is_let_go(known: &File) -> bool {
+    pub(crate) fn journal_shows_clean_hand_over(known: &File) -> bool {
         journal::has_clean_hand_over_line(known)
     }
 

@@ -120,7 +120,7 @@ impl HandOverGate {
     /// Leaves the held requests to the next daemon, and tells it which calls have used their retry. If the kernel
     /// `resends` the requests, they get no answer. Otherwise they are sent into its retry. No loop may read from the
     /// kernel any more.
-    pub(crate) fn leave_held_to_next_daemon(&self, inodes: &InodeNumberMap, resends: bool) {
+    pub(crate) fn leave_held_opens_to_next_daemon(&self, inodes: &InodeNumberMap, resends: bool) {
         for HeldOpen { who, waiter, finish } in self.take_held_requests(|_| true) {
             if let RetriedCallKind::Open(flags) = who.call
                 && (!resends || waiter == HeldRequestKind::Retry)

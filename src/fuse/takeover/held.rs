@@ -11,7 +11,7 @@ use crate::os::kernel::{self, FuseKernelFeature};
 use crate::sync::spawn;
 
 /// How often to look for callers that were killed. The kernel lets no signal end a request that a daemon has read.
-const SIGNAL_POLL: Duration = Duration::from_millis(100);
+const CALLER_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 struct HeldRequest {
     tid: u32,
@@ -19,20 +19,20 @@ struct HeldRequest {
 }
 
 #[derive(Default)]
-struct HeldQueue {
+struct HeldRequestQueue {
     requests: Vec<HeldRequest>,
     is_polled: bool,
 }
 
-tables!(HeldQueue { requests });
+tables!(HeldRequestQueue { requests });
 
 /// The requests that a temporary stand-in store leaves unanswered until the real store's daemon takes over.
 #[derive(Default)]
-pub(in crate::fuse) struct HeldRequests(Arc<Mutex<HeldQueue>>);
+pub(in crate::fuse) struct RequestsHeldForNextDaemon(Arc<Mutex<HeldRequestQueue>>);
 
-tables!(HeldRequests { 0 });
+tables!(RequestsHeldForNextDaemon { 0 });
 
-impl HeldRequests {
+impl RequestsHeldForNextDaemon {
     /// Holds the request of a thread. `fail` answers it with an error.
     pub(in crate::fuse) fn hold(&self, tid: u32, fail: impl FnOnce(Errno) + Send + 'static) {
         let mut state = self.0.lock();
@@ -57,9 +57,9 @@ impl HeldRequests {
 }
 
 /// Ends the requests of callers that a signal has asked to stop, for as long as any request is held.
-fn interrupt_signalled_callers(state: &Mutex<HeldQueue>) {
+fn interrupt_signalled_callers(state: &Mutex<HeldRequestQueue>) {
     loop {
-        std::thread::sleep(SIGNAL_POLL);
+        std::thread::sleep(CALLER_SIGNAL_POLL_INTERVAL);
         let mut state = state.lock();
         for held in state.requests.extract_if(.., |held| calling_thread::is_asked_to_stop(held.tid)) {
             (held.fail)(Errno::EINTR);

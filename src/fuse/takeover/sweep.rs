@@ -22,7 +22,7 @@ const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(2);
 const SECOND_INVALIDATION_DELAY: Duration = Duration::from_secs(1);
 
 /// Drops the mount's unused entries and the attributes of `inodes`, which are all numbers that the kernel may have.
-pub(super) fn sweep_kernel_cache(
+pub(super) fn invalidate_cache_without_epoch(
     device: &OwnedFd,
     mountpoint: &Path,
     connection: u32,

@@ -26,7 +26,7 @@ use crate::fuse::inodes::{journal, lines};
 use crate::os::{device, notify};
 use std::path::Path;
 
-const MOST_INIT_REPLY_BYTES: usize = 4096;
+const MAX_INIT_REPLY_BYTES: usize = 4096;
 
 /// What a daemon is told of the connection that it gets. Its text form stands on the daemon's command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,10 +100,10 @@ impl ConnectionInfo {
             Error::os("cannot take the mount over: the supervisor's list of inodes cannot be opened", e)
         })?;
         if self.answer.is_some() {
-            let forgotten = notify::raise_epoch(own.as_fd()).or_else(|e| {
+            let forgotten = notify::increment_dentry_epoch(own.as_fd()).or_else(|e| {
                 let text =
                     journal::read(&known).map_err(|e| Error::os("cannot read the list of inodes", e))?;
-                sweep::sweep_kernel_cache(
+                sweep::invalidate_cache_without_epoch(
                     &own,
                     mountpoint.ok_or(e)?,
                     self.connection,
@@ -138,7 +138,7 @@ impl ConnectionInfo {
         kernel.send(&self.first_message).map_err(failed)?;
         let session = Session::from_fd(fs, ours.into(), config.acl, config).map_err(failed)?;
         kernel.set_nonblocking(true).map_err(failed)?;
-        let mut answer = vec![0; MOST_INIT_REPLY_BYTES];
+        let mut answer = vec![0; MAX_INIT_REPLY_BYTES];
         let length = kernel.recv(&mut answer).map_err(failed)?;
         answer.truncate(length);
         Ok((session, answer))
@@ -257,7 +257,7 @@ const INIT_REPLY_HIGH_FLAGS: std::ops::Range<usize> = 48..52;
 /// The bytes of an answer to INIT that hold the stacking depth. The first daemon's depth stays, and suits later ones.
 const INIT_REPLY_STACK_DEPTH: std::ops::Range<usize> = 52..56;
 /// Minor versions of the FUSE protocol that have the same messages, and differ only in features that a daemon must ask for.
-const COMPATIBLE_MINORS: std::ops::RangeInclusive<u32> = 40..=44;
+const COMPATIBLE_FUSE_MINOR_VERSIONS: std::ops::RangeInclusive<u32> = 40..=44;
 
 /// Whether a daemon that gives this `answer` to INIT can take over from a daemon that answered `first`.
 fn are_init_replies_compatible(first: &[u8], answer: &[u8]) -> bool {
@@ -267,7 +267,7 @@ fn are_init_replies_compatible(first: &[u8], answer: &[u8]) -> bool {
         for range in [INIT_REPLY_MINOR_VERSION, INIT_REPLY_BACKGROUND_LIMITS, INIT_REPLY_STACK_DEPTH] {
             rest.get_mut(range)?.fill(0);
         }
-        COMPATIBLE_MINORS.contains(&minor).then_some(rest)
+        COMPATIBLE_FUSE_MINOR_VERSIONS.contains(&minor).then_some(rest)
     };
     first == answer || split(first).is_some_and(|first| Some(first) == split(answer))
 }

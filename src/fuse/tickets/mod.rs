@@ -1,4 +1,4 @@
-//! `RetryTickets` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE.
+//! `EstaleRetryTracker` issues and ends *retry tickets*, by which the daemon recognises a thread's retry after ESTALE.
 //! It owns their timer, and is the only component that adds or drops a ticket in `EstaleRetryTable`.
 //! It may call the components `ValuePublisher`, `NodeView` and `LookupCounter`.
 
@@ -14,18 +14,18 @@ use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::retried_lookups::{
-    EstaleRetryTable, RETRY_TICKET_LIFETIME, ValueKeptOpenForRetry,
+    ESTALE_RETRY_TIMEOUT, EstaleRetryTable, ValueKeptOpenForRetry,
 };
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::writes::state::WriteAction;
-use crate::fuse::writes::ticket::{EstaleRetryTicket, RetriedCallKind, RouteToInode};
+use crate::fuse::writes::ticket::{EstaleRetryTicket, RetriedCallKind, RetryRouteToInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::store::{self, NodeId};
 use crate::workers::Workers;
 
 /// Follows each system call that got ESTALE through the kernel's single retry.
-pub(super) struct RetryTickets {
+pub(super) struct EstaleRetryTracker {
     is_timer_set: AtomicBool,
     publisher: Arc<ValuePublisher>,
     view: Arc<NodeView>,
@@ -37,9 +37,9 @@ pub(super) struct RetryTickets {
     inodes: Arc<InodeNumberMap>,
 }
 
-tables!(RetryTickets { retries } except { publisher, view, lookups, opens, workers, cache, inodes });
+tables!(EstaleRetryTracker { retries } except { publisher, view, lookups, opens, workers, cache, inodes });
 
-impl RetryTickets {
+impl EstaleRetryTracker {
     #[expect(clippy::too_many_arguments, reason = "one for each part that the component uses")]
     pub(super) fn new(
         inodes: &Arc<InodeNumberMap>,
@@ -51,7 +51,7 @@ impl RetryTickets {
         view: &Arc<NodeView>,
         publisher: &Arc<ValuePublisher>,
     ) -> Arc<Self> {
-        Arc::new(RetryTickets {
+        Arc::new(EstaleRetryTracker {
             is_timer_set: AtomicBool::new(false),
             publisher: Arc::clone(publisher),
             view: Arc::clone(view),
@@ -65,7 +65,7 @@ impl RetryTickets {
     }
 
     /// Whether the caller's system call got ESTALE before, and so may have used the kernel's one retry.
-    pub(super) fn has_ticket(&self, who: Caller) -> bool {
+    pub(super) fn is_caller_retrying(&self, who: Caller) -> bool {
         self.retries.with_callers_retry(who, |_| Some(())).is_some()
     }
 
@@ -79,11 +79,11 @@ impl RetryTickets {
             })
             .is_some()
         {
-            self.drop_ticket(who);
+            self.forget_callers_retry(who);
         }
         Caller {
             call,
-            arrival: ticket.map_or(RouteToInode::First, |ticket| ticket.route_to_inode(id)),
+            arrival: ticket.map_or(RetryRouteToInode::First, |ticket| ticket.route_to_inode(id)),
             ..who
         }
     }
@@ -100,7 +100,7 @@ impl RetryTickets {
             Some((retry.ticket.call, retry.ticket.record_lookup(&EntryName::new(dir, name)) || who.tid == 0))
         })?;
         if !is_covered {
-            self.drop_ticket(who);
+            self.forget_callers_retry(who);
         }
         is_covered.then_some(call)
     }
@@ -133,7 +133,7 @@ impl RetryTickets {
         id: NodeId,
         reserved: Option<OpenedFile>,
     ) -> Error {
-        self.issue_ticket(
+        self.register_expected_retry(
             who.tid,
             EstaleRetryTicket::new(who.call, id, self.view.current_or_last_name(id)),
             reserved,
@@ -144,7 +144,7 @@ impl RetryTickets {
     /// Expects the retries of the opens that the previous daemon answered with ESTALE when it handed the mount over.
     pub(super) fn adopt_previous_daemons_retries(self: &Arc<Self>) {
         for (tid, flags) in &self.inodes.inherited().refused_opens {
-            self.issue_ticket(
+            self.register_expected_retry(
                 *tid,
                 EstaleRetryTicket::new(RetriedCallKind::Open(OpenFileFlags(*flags)), store::NOWHERE, None),
                 None,
@@ -152,19 +152,24 @@ impl RetryTickets {
         }
     }
 
-    fn issue_ticket(self: &Arc<Self>, tid: u32, ticket: EstaleRetryTicket, reserved: Option<OpenedFile>) {
+    fn register_expected_retry(
+        self: &Arc<Self>,
+        tid: u32,
+        ticket: EstaleRetryTicket,
+        reserved: Option<OpenedFile>,
+    ) {
         self.undo_reserved_open(self.retries.insert(tid, ticket, reserved));
         self.start_expiry_timer();
     }
 
     /// Stops tracking the ESTALE retry of a call that has its final answer.
     pub(super) fn end_retry(&self, who: Caller) {
-        if who.arrival != RouteToInode::First {
-            self.drop_ticket(who);
+        if who.arrival != RetryRouteToInode::First {
+            self.forget_callers_retry(who);
         }
     }
 
-    fn drop_ticket(&self, who: Caller) {
+    fn forget_callers_retry(&self, who: Caller) {
         self.undo_reserved_open(self.retries.remove(who.tid));
     }
 
@@ -193,11 +198,11 @@ impl RetryTickets {
     }
 
     /// Forgets all expected ESTALE retries and undoes their reserved opens, when the mount ends.
-    pub(super) fn end_retries(&self) {
-        self.drop_expired_tickets(Instant::now() + RETRY_TICKET_LIFETIME);
+    pub(super) fn end_all_retries(&self) {
+        self.forget_expired_retries(Instant::now() + ESTALE_RETRY_TIMEOUT);
     }
 
-    fn drop_expired_tickets(&self, due: Instant) {
+    fn forget_expired_retries(&self, due: Instant) {
         self.retries.take_expired(due).into_iter().for_each(|retry| self.undo_reserved_open(retry.reserved));
     }
 
@@ -210,21 +215,21 @@ impl RetryTickets {
         let attempt = Box::new(move |is_due| {
             if let Some(tickets) = tickets.upgrade().filter(|_| is_due) {
                 tickets.is_timer_set.store(false, Ordering::SeqCst);
-                tickets.drop_expired_tickets(Instant::now());
+                tickets.forget_expired_retries(Instant::now());
                 tickets.start_expiry_timer();
             }
             is_due
         });
-        self.workers.fence_wait_queue().park(
-            self.workers.fence_wait_queue().change_count(),
-            Instant::now() + RETRY_TICKET_LIFETIME,
+        self.workers.removal_wait_queue().park(
+            self.workers.removal_wait_queue().change_count(),
+            Instant::now() + ESTALE_RETRY_TIMEOUT,
             attempt,
         );
     }
 
     /// Chooses the error for a request whose inode may have lost its key. A call by path gets ESTALE, for a new lookup.
     pub(super) fn error_for_replaced_inode(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
-        match who.arrival == RouteToInode::ByDescriptor {
+        match who.arrival == RetryRouteToInode::ByDescriptor {
             _ if !self.view.is_lost_key_error(id, &e) => e,
             // A caller that has the inode open means that inode, and not the key.
             true if self.opens.open_inode_of(id).is_some() => e,

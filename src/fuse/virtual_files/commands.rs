@@ -31,7 +31,7 @@ use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::os::calling_thread;
 
 /// The longest pause between two checks of a write that waits for a removal. It is short enough to notice a hand-over.
-const MOST_REMOVAL_POLL_PAUSE: Duration = Duration::from_millis(100);
+const MAX_REMOVAL_POLL_PAUSE: Duration = Duration::from_millis(100);
 
 type CommandsDoneCallback = Box<dyn FnOnce(&Arc<VirtualFiles>, Result<()>) + Send>;
 
@@ -46,7 +46,7 @@ struct RunningCommandBatch {
 
 impl VirtualFiles {
     /// Runs command lines, adds their replies to the open file, and calls `finish`. Do not call this on the event loop.
-    pub(super) fn run_lines(
+    pub(super) fn run_command_lines(
         self: &Arc<Self>,
         file: VirtualIno,
         fh: FileHandle,
@@ -57,7 +57,7 @@ impl VirtualFiles {
         // The kernel has accepted the write, so the mount is not read-only.
         let restrictions = MountRestrictions { is_confined: lines.is_confined, is_read_only: false };
         let batch = ControlCommandBatch::new(lines.text, lines_before, restrictions);
-        self.continue_lines(RunningCommandBatch {
+        self.continue_command_batch(RunningCommandBatch {
             batch,
             who: lines.who,
             file,
@@ -66,20 +66,20 @@ impl VirtualFiles {
         });
     }
 
-    fn continue_lines(self: &Arc<Self>, mut running: RunningCommandBatch) {
+    fn continue_command_batch(self: &Arc<Self>, mut running: RunningCommandBatch) {
         let facts = |asker: &Requester| self.mount_facts(asker.tenant.as_ref());
         match running.batch.run(&self.removals, facts, self.control_requester(running.who, running.file)) {
             Ok(Some(wait)) => self.poll_removal_wait(running, Arc::new(wait)),
-            done => self.finish_lines(running, done.map(drop)),
+            done => self.finish_command_batch(running, done.map(drop)),
         }
     }
 
-    fn finish_lines(self: &Arc<Self>, running: RunningCommandBatch, done: Result<()>) {
+    fn finish_command_batch(self: &Arc<Self>, running: RunningCommandBatch, done: Result<()>) {
         let replies = running.batch.into_replies();
         let awaited = replies.removals.clone();
         self.streams.add_replies(
             running.fh.0,
-            ControlFileUser { uid: running.who.uid, file: running.file.number_shared_by_aliases() },
+            ControlFileUser { uid: running.who.uid, file: running.file.user_visible_inode_number() },
             replies,
         );
         for generation in awaited {
@@ -93,8 +93,8 @@ impl VirtualFiles {
         if let Some(outcome) = wait.outcome().or_else(|| self.check_signal_or_hand_over(running.who, &wait)) {
             let files = Arc::clone(self);
             return self.workers.run(move || match running.batch.add_reply_after_wait(&wait, outcome) {
-                Ok(()) => files.continue_lines(running),
-                Err(e) => files.finish_lines(running, Err(e)),
+                Ok(()) => files.continue_command_batch(running),
+                Err(e) => files.finish_command_batch(running, Err(e)),
             });
         }
         if wait.claim_due_ledger_query() {
@@ -104,7 +104,7 @@ impl VirtualFiles {
                 .questions
                 .run(move || drop(wait.upgrade().inspect(|wait| wait.query_ledger(&removals))));
         }
-        let due = Instant::now() + wait.pause_before_next_query().min(MOST_REMOVAL_POLL_PAUSE);
+        let due = Instant::now() + wait.pause_before_next_query().min(MAX_REMOVAL_POLL_PAUSE);
         let mut parked = Some((Arc::clone(self), running, wait));
         let check = move |_| {
             if let Some((files, running, wait)) = parked.take() {

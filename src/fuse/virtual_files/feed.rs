@@ -40,15 +40,15 @@ use crate::key::{RecordKind, Tenant};
 use crate::os::access::{Credentials, READ, SEARCH};
 use crate::os::calling_thread::has_signal;
 use crate::scope::{Generation, Scope};
-use crate::store::{Eviction, FeedEvent, NodeAttr};
+use crate::store::{EventsFileEntry, EvictedKeyEvent, NodeAttr};
 use crate::sync::spawn;
 
 /// The most events that are queued for the feed's thread. Further events are dropped, for all readers.
-const MOST_QUEUED_EVENTS: usize = 16_384;
+const MAX_QUEUED_FEED_EVENTS: usize = 16_384;
 /// How often one user may have the same `.fencefs/events` open at once.
-const MOST_READERS_PER_USER: usize = 64;
+const MAX_FEED_READERS_PER_USER: usize = 64;
 /// How often a read that waits for an event checks whether its caller has a signal.
-const SIGNAL_POLL: Duration = Duration::from_millis(250);
+const READER_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Bounds the queue between the store and the feed's thread.
 #[derive(Default)]
@@ -61,7 +61,7 @@ struct EventQueueCounts {
 impl EventQueueCounts {
     /// Counts one more queued event, unless the queue is full.
     fn try_count_queued_event(&self) -> bool {
-        let add = |queued| (queued < MOST_QUEUED_EVENTS).then_some(queued + 1);
+        let add = |queued| (queued < MAX_QUEUED_FEED_EVENTS).then_some(queued + 1);
         self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 }
@@ -73,10 +73,10 @@ impl VirtualFiles {
         let handle = self.streams.new_handle();
         let mut readers = self.streams.feed.0.lock();
         if readers.values().filter(|r| r.who.uid == who.uid && r.tenant == tenant).count()
-            >= MOST_READERS_PER_USER
+            >= MAX_FEED_READERS_PER_USER
         {
             let why = format!(
-                "user {} already has the events file open {MOST_READERS_PER_USER} times, which is the limit",
+                "user {} already has the events file open {MAX_FEED_READERS_PER_USER} times, which is the limit",
                 who.uid
             );
             return Err(Error::new(Kind::Busy, why));
@@ -94,7 +94,7 @@ impl VirtualFiles {
     pub(super) fn close_feed(&self, handle: u64) {
         let mut readers = self.streams.feed.0.lock();
         if readers.remove(&handle).is_some() && readers.is_empty() {
-            self.events.set_feed(None);
+            self.events.set_events_file_sink(None);
         }
     }
 
@@ -109,16 +109,18 @@ impl VirtualFiles {
                 thread_counts.queued.fetch_sub(1, Ordering::Relaxed);
                 let Some(files) = files.upgrade() else { return };
                 match event {
-                    FeedEvent::Evicted(eviction) => files.send_eviction_event(&eviction),
-                    FeedEvent::Removed(scope, generation) => files.send_removal_event(&scope, generation),
-                    FeedEvent::End => files.update_readers(|reader| reader.has_ended = true),
+                    EventsFileEntry::Evicted(eviction) => files.send_eviction_event(&eviction),
+                    EventsFileEntry::Removed(scope, generation) => {
+                        files.send_removal_event(&scope, generation)
+                    }
+                    EventsFileEntry::End => files.update_readers(|reader| reader.has_ended = true),
                 }
                 if let count @ 1.. = thread_counts.dropped.swap(0, Ordering::Relaxed) {
-                    files.update_readers(|reader| reader.backlog.count_missed(count));
+                    files.update_readers(|reader| reader.backlog.add_missed_count(count));
                 }
             }
         })?;
-        self.events.set_feed(Some(Box::new(move |event| {
+        self.events.set_events_file_sink(Some(Box::new(move |event| {
             if !counts.try_count_queued_event() || sender.send(event).is_err() {
                 counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
@@ -144,10 +146,10 @@ impl VirtualFiles {
         }
     }
 
-    fn send_eviction_event(&self, eviction: &Eviction) {
+    fn send_eviction_event(&self, eviction: &EvictedKeyEvent) {
         // A reader that learns of the eviction must not find the key in the kernel's cache any more.
         self.cache.invalidate_attributes(eviction.node);
-        let may_list = self.list_permission_check(eviction);
+        let may_list = self.build_may_list_key_predicate(eviction);
         let line = eviction_line(eviction);
         self.update_readers(|reader| {
             if reader.tenant.as_ref().is_none_or(|own| *own == eviction.tenant) && may_list(&reader.who) {
@@ -165,7 +167,10 @@ impl VirtualFiles {
     }
 
     /// Returns a test of whether a user could list the evicted key: read its directory, and search the directories above.
-    fn list_permission_check(&self, eviction: &Eviction) -> impl Fn(&Credentials) -> bool + use<> {
+    fn build_may_list_key_predicate(
+        &self,
+        eviction: &EvictedKeyEvent,
+    ) -> impl Fn(&Credentials) -> bool + use<> {
         let daemon = Caller::new(0, 0, 0);
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
@@ -215,6 +220,6 @@ impl VirtualFiles {
             }
             true
         };
-        self.streams.reads.park(seen, Instant::now() + SIGNAL_POLL, Box::new(attempt));
+        self.streams.reads.park(seen, Instant::now() + READER_SIGNAL_POLL_INTERVAL, Box::new(attempt));
     }
 }

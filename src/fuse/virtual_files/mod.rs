@@ -42,7 +42,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::access::AccessControl;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::inodes::virtual_ino::{NAMES, VirtualFile, VirtualIno};
+use crate::fuse::inodes::virtual_ino::{VIRTUAL_FILES_BY_NAME, VirtualFile, VirtualIno};
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::request::FileHandleOffset;
@@ -139,8 +139,11 @@ impl VirtualFiles {
 
     /// The attributes of a virtual file. Its owner, and who may write to `control`, follow the directory above `.fencefs`.
     pub(super) fn virtual_attr(&self, v: VirtualIno) -> FileAttr {
-        let dir =
-            if v.scope == 0 { Ok(self.inodes.mount_root_node()) } else { self.tree.node_in_slot(v.scope) };
+        let dir = if v.scope == 0 {
+            Ok(self.inodes.mount_root_node())
+        } else {
+            self.tree.tenant_node_in_slot(v.scope)
+        };
         let above = dir.and_then(|d| self.tree.attr(d)).ok().flatten().map(|a| a.attr).unwrap_or_default();
         let is_root_scope = v.scope == 0 && self.settings.tenant.is_none();
         let (kind, mode) = match v.what {
@@ -168,7 +171,7 @@ impl VirtualFiles {
         };
         // An open file is never empty: sendfile(2) would copy nothing and report success. With a size it reads through the
         // page cache, which is refused, and programs fall back to read(2).
-        let size_bytes = match (v.what, self.streams.longest_unread_length(v.number_shared_by_aliases())) {
+        let size_bytes = match (v.what, self.streams.longest_unread_length(v.user_visible_inode_number())) {
             (VirtualFile::Events, _) | (VirtualFile::Control, Some(_)) => MAX_UNREAD_REPLY_BYTES,
             // Programs such as tail(1) believe the size of a file that they have opened.
             (_, open) => open.map_or(0, |bytes| bytes.max(1)),
@@ -185,9 +188,9 @@ impl VirtualFiles {
         let (_, mut file) = found.ok_or_else(no_such_file)?;
         if file.is_control() {
             file.twin =
-                self.streams.twins.lock().choose_inode_for_lookup(who.tid, file.number_shared_by_aliases());
+                self.streams.twins.lock().choose_inode_for_lookup(who.tid, file.user_visible_inode_number());
         }
-        Ok(FileAttr { ino: self.inodes.kernel_ino_of_virtual_alias(file), ..self.virtual_attr(file) })
+        Ok(FileAttr { ino: self.inodes.kernel_ino_of_virtual_file(file), ..self.virtual_attr(file) })
     }
 
     /// Whether this `.fencefs` has the file. Only a tenant's has `by-key`, and only the root's has `fleet`.
@@ -203,7 +206,8 @@ impl VirtualFiles {
     pub(super) fn directory_entries(&self, dir: VirtualIno) -> Vec<(&'static [u8], VirtualIno)> {
         let mut rows: Vec<(&[u8], VirtualIno)> = vec![(b".", dir), (b"..", dir.parent_directory())];
         if dir.what == VirtualFile::Directory {
-            let files = NAMES.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
+            let files =
+                VIRTUAL_FILES_BY_NAME.iter().map(|(name, what)| (*name, VirtualIno { what: *what, ..dir }));
             rows.extend(files.filter(|(_, v)| self.exists_in_its_fencefs_dir(*v)));
         }
         rows
@@ -241,32 +245,32 @@ impl VirtualFiles {
                 let mut requests = self.removals.requests()?;
                 requests
                     .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
-                Some(to_json_lines(report::each_with_awaited_hosts(&self.removals, &requests)?))
+                Some(to_json_lines(report::requests_json_with_awaited_hosts(&self.removals, &requests)?))
             }
             VirtualFile::Fleet => Some(to_json_lines(report::fleet_file_lines(&self.removals)?)),
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
         };
-        let handle = self.streams.open(who.tid, v.number_shared_by_aliases(), text);
+        let handle = self.streams.open(who.tid, v.user_visible_inode_number(), text);
         if writes
             && v.is_control()
             && !self.streams.twins.lock().try_add_writer(
                 who.tid,
                 handle,
-                v.number_shared_by_aliases(),
+                v.user_visible_inode_number(),
                 v.twin,
             )
         {
             self.streams.close(handle);
             return Err(Error::stale_inode());
         }
-        self.cache.force_nonzero_cached_size(self.inodes.kernel_ino_of_virtual_alias(v));
+        self.cache.force_nonzero_cached_size(self.inodes.kernel_ino_of_virtual_file(v));
         Ok(FileHandle(handle))
     }
 
     /// The facts about this mount for the status. With a `tenant`, only that tenant's unlinked bytes are counted.
     pub(super) fn mount_facts(&self, tenant: Option<&Tenant>) -> MountFacts {
         MountFacts {
-            passthrough: self.opens.is_passthrough(),
+            passthrough: self.opens.is_passthrough_enabled(),
             unlinked_bytes: self.opens.bytes_of_open_unlinked_files(&self.survivors, &self.records, tenant),
             tells_clients_apart: namespace::numbers_every_process(),
         }
@@ -293,7 +297,7 @@ impl VirtualFiles {
             return self.streams.read_at(fh.0, offset, size, reply);
         }
         let who = who.with_host_ids();
-        self.run_unfinished_line_then(who, v, fh, move |files, ended| match ended {
+        self.run_unterminated_command_then(who, v, fh, move |files, ended| match ended {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's control file shows only that tenant's status, which is empty if the tenant is gone.
@@ -302,7 +306,7 @@ impl VirtualFiles {
                 let fresh = || status().unwrap_or_default();
                 files.streams.read_replies(
                     fh.0,
-                    ControlFileUser { uid: who.uid, file: v.number_shared_by_aliases() },
+                    ControlFileUser { uid: who.uid, file: v.user_visible_inode_number() },
                     size,
                     waits,
                     fresh,
@@ -325,7 +329,7 @@ impl VirtualFiles {
         if v.what == VirtualFile::Events {
             return reply.poll(self.streams.feed.poll(fh.0, notifier));
         }
-        self.run_unfinished_line_then(who.with_host_ids(), v, fh, move |files, _| {
+        self.run_unterminated_command_then(who.with_host_ids(), v, fh, move |files, _| {
             reply.poll(files.streams.poll(fh.0, events, notifier))
         });
     }
@@ -347,7 +351,7 @@ impl VirtualFiles {
         if !process::same_process(who.tid, opener) {
             return reply.ok();
         }
-        self.run_unfinished_line_then(who, v, fh, move |_, ended| {
+        self.run_unterminated_command_then(who, v, fh, move |_, ended| {
             reply.answer(ended.inspect_err(log_command_failure_at_close))
         });
     }
@@ -358,15 +362,16 @@ impl VirtualFiles {
         for begun in self.streams.close(fh.0) {
             let files = Arc::clone(self);
             self.workers.run(move || {
-                files
-                    .run_lines(v, fh, begun, |_, ended| drop(ended.inspect_err(log_command_failure_at_close)))
+                files.run_command_lines(v, fh, begun, |_, ended| {
+                    drop(ended.inspect_err(log_command_failure_at_close))
+                })
             });
         }
         reply.ok();
     }
 
     /// Runs the caller's command line that has no newline yet, if there is one, and then calls `then` with the result.
-    fn run_unfinished_line_then(
+    fn run_unterminated_command_then(
         self: &Arc<Self>,
         who: Caller,
         v: VirtualIno,
@@ -377,7 +382,7 @@ impl VirtualFiles {
         let files = Arc::clone(self);
         self.workers.run(move || {
             // Use the writer's container as it was found at the write, since it cannot be looked up during a close.
-            files.run_lines(
+            files.run_command_lines(
                 v,
                 fh,
                 PendingCommandText { who: Caller { ids: begun.who.ids, ..who }, ..begun },
@@ -412,7 +417,7 @@ impl VirtualFiles {
             if lines.text.is_empty() {
                 return reply.written(length);
             }
-            files.run_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
+            files.run_command_lines(v, fh, lines, move |_, done| reply.answer(done.map(|()| length)));
         });
     }
 

@@ -51,8 +51,8 @@ use super::VirtualFiles;
 use super::feed_readers::FeedReaders;
 use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
-use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_line};
-use crate::control::command::{count_newlines, ends_in_unterminated_wait, whole_lines};
+use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_reply};
+use crate::control::command::{count_newlines, has_wait_line_without_newline, whole_lines};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -70,7 +70,7 @@ pub(super) struct ControlFileUser {
 }
 
 /// For how many pairs of user and control file the latest replies are kept.
-const MOST_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+const MAX_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// How long a read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reader.
 const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -139,11 +139,11 @@ impl OpenVirtualFiles {
     pub(super) fn new(incarnation: Incarnation, timer: &Arc<Timer>) -> OpenVirtualFiles {
         let reads = ParkedJobQueue::new("fencefs-line", 1, timer);
         let waits = ParkedJobQueue::new("fencefs-waits", 1, timer);
-        let questions = Pool::on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
+        let questions = Pool::with_threads_on_demand("fencefs-query", limits::QUESTIONS_AT_ONCE);
         let tables = OpenVirtualFileTables {
             next: 0,
             streams: HashMap::new(),
-            latest: LruCache::new(MOST_USERS_WITH_KEPT_REPLIES),
+            latest: LruCache::new(MAX_USERS_WITH_KEPT_REPLIES),
         };
         OpenVirtualFiles {
             tables: Arc::new(Mutex::new(tables)),
@@ -228,7 +228,7 @@ impl OpenVirtualFiles {
             written.text.splice(..0, begun.text);
             written.is_confined |= begun.is_confined;
         }
-        if ends_in_unterminated_wait(&written.text) {
+        if has_wait_line_without_newline(&written.text) {
             return written;
         }
         let rest = written.text.split_off(whole_lines(&written.text));
@@ -390,11 +390,11 @@ impl VirtualFiles {
     /// Sends the reply that reports a removal's result. It lacks the member `quarantined` if that cannot be learnt.
     fn send_removal_result(&self, request: &crate::ledger::Request) {
         let mut done = self.removals.done_here(request);
-        match crate::control::leftovers::leftover_files_reply_members(&self.removals, request, None) {
+        match crate::control::leftovers::undeleted_files_reply_fields(&self.removals, request, None) {
             Ok(left) => done.extend(left),
             Err(e) => log::warn!("cannot tell what removal {} has left: {e}", request.generation),
         }
-        self.streams.add_removal_result(request.generation, &removal_outcome_line(request, done));
+        self.streams.add_removal_result(request.generation, &removal_outcome_reply(request, done));
     }
 }
 
@@ -402,7 +402,7 @@ impl VirtualFiles {
 pub(in crate::fuse) fn subscribe_to_removal_results(files: &Arc<VirtualFiles>) {
     let weak = Arc::downgrade(files);
     let timer = Arc::downgrade(files.workers.timer());
-    let reporter = Arc::new(Pool::on_demand("fencefs-outcome", 1));
+    let reporter = Arc::new(Pool::with_threads_on_demand("fencefs-outcome", 1));
     files.removals.on_outcome(move |generation| {
         let files = weak.clone();
         let reporter = Arc::clone(&reporter);
@@ -464,13 +464,13 @@ mod tests {
     #[test]
     fn the_latest_replies_are_kept_however_many_have_asked() {
         let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
-        let asked = MOST_USERS_WITH_KEPT_REPLIES.get() as u64 + 10;
+        let asked = MAX_USERS_WITH_KEPT_REPLIES.get() as u64 + 10;
         for file in (0..asked).chain([20]) {
             streams.add_replies(0, asker(0, file), waiting(&format!("{file}\n"), &[]));
         }
         streams.add_replies(0, asker(0, asked), waiting("last\n", &[]));
         let tables = streams.tables.lock();
-        assert_eq!(tables.latest.len(), MOST_USERS_WITH_KEPT_REPLIES.get());
+        assert_eq!(tables.latest.len(), MAX_USERS_WITH_KEPT_REPLIES.get());
         assert_eq!(tables.latest.peek(&asker(0, asked)).unwrap().text, b"last\n");
         assert!(tables.latest.contains(&asker(0, 20)) && !tables.latest.contains(&asker(0, 10)));
     }

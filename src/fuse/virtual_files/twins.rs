@@ -13,10 +13,10 @@ use lru::LruCache;
 
 /// How many inodes one control file can have in the kernel.
 pub(super) const INODES_PER_CONTROL_FILE: u16 = 1 << 12;
-const MOST_REMEMBERED_RETRY_THREADS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
+const MAX_THREADS_AWAITING_OPEN_RETRY: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// The kernel retries an open only once, and a hand-over to a new daemon uses that retry up. So for this long afterwards,
 /// every look-up of a control file gets an extra inode, and no open needs ESTALE.
-const ALWAYS_TWIN_AFTER_HAND_OVER: Duration = Duration::from_secs(5);
+const EXTRA_INODE_PERIOD_AFTER_HAND_OVER: Duration = Duration::from_secs(5);
 
 pub(super) struct ControlFileWriterInodes {
     /// For each handle that is open for writing: its control file, and the index of its inode among that file's inodes.
@@ -31,10 +31,10 @@ tables!(ControlFileWriterInodes { writers, sent_back });
 
 impl ControlFileWriterInodes {
     pub(super) fn new(follows_hand_over: bool) -> ControlFileWriterInodes {
-        let unsettled = if follows_hand_over { ALWAYS_TWIN_AFTER_HAND_OVER } else { Duration::ZERO };
+        let unsettled = if follows_hand_over { EXTRA_INODE_PERIOD_AFTER_HAND_OVER } else { Duration::ZERO };
         ControlFileWriterInodes {
             writers: HashMap::new(),
-            sent_back: LruCache::new(MOST_REMEMBERED_RETRY_THREADS),
+            sent_back: LruCache::new(MAX_THREADS_AWAITING_OPEN_RETRY),
             last: 0,
             settles_at: Instant::now() + unsettled,
         }

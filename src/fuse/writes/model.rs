@@ -17,9 +17,9 @@ use super::state::{
     FlushFacts, LastCloseProgress, ReleaseFacts, SizeAndMtimeSample, TmpfileOrigin, TruncationTarget,
     WriteAction, WriteEvent, WritePhase, WriteState, WrittenInode,
 };
-use super::ticket::{EstaleRetryTicket, RetriedCallKind, RouteToInode};
+use super::ticket::{EstaleRetryTicket, RetriedCallKind, RetryRouteToInode};
 use super::{EntryName, OpenFileFlags};
-use crate::os::process::{ClosingProgram, Process};
+use crate::os::process::{FileClosingProgram, Process};
 use crate::store::NodeId;
 
 const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
@@ -293,7 +293,8 @@ impl Machine {
     ) -> bool {
         let is_empty = (self.is_empty(node) || self.has(Fault::ThreadsAlwaysShare))
             && !self.has(Fault::ThreadsNeverShare);
-        let open = rules::OpenFacts { flags, process: self.process(who), thread: thread(who), is_empty };
+        let open =
+            rules::StagedFileOpenFacts { flags, process: self.process(who), thread: thread(who), is_empty };
         rule(self.write(node), open)
     }
 
@@ -330,7 +331,7 @@ impl Machine {
     fn relation(&self, who: usize, node: usize) -> RelationToWriter {
         let descends = self.0.tasks[who].is_fork && self.write(node).is_opener(self.process(who - 1));
         let by_ancestors = if descends { RelationToWriter::Descendant } else { RelationToWriter::Stranger };
-        rules::relation(self.write(node), self.process(who)).unwrap_or(by_ancestors)
+        rules::relation_without_ancestry(self.write(node), self.process(who)).unwrap_or(by_ancestors)
     }
 
     fn sees(&self, who: usize, node: usize) -> bool {
@@ -433,7 +434,7 @@ impl Machine {
             return self.step(old as usize, WriteEvent::Touched);
         }
         let data = self.0.keys[key].filter(|value| is_empty && !self.is_empty(*value));
-        if data.is_some_and(|value| rules::is_empty_write_dropped_for(self.write(node), id(value)))
+        if data.is_some_and(|value| rules::empty_write_yields_to_value(self.write(node), id(value)))
             && !self.has(Fault::EmptyCloseAlwaysWins)
         {
             return self.discard(node);
@@ -473,16 +474,16 @@ impl Machine {
         self.0.tasks[who].reserved.take().into_iter().for_each(|node| self.discard(node));
     }
 
-    fn arrive(&mut self, who: usize, call: RetriedCallKind, inode: usize) -> RouteToInode {
-        let Some(ticket) = self.0.tasks[who].ticket.clone() else { return RouteToInode::First };
+    fn arrive(&mut self, who: usize, call: RetriedCallKind, inode: usize) -> RetryRouteToInode {
+        let Some(ticket) = self.0.tasks[who].ticket.clone() else { return RetryRouteToInode::First };
         if ticket.matches_request(call, id(inode), Some(&name(self.0.nodes[inode].key))) {
             return ticket.route_to_inode(id(inode));
         }
         if self.has(Fault::TicketOutlivesCall) {
-            return RouteToInode::ByDescriptor;
+            return RetryRouteToInode::ByDescriptor;
         }
         self.drop_ticket(who);
-        RouteToInode::First
+        RetryRouteToInode::First
     }
 
     fn request_retry<T>(
@@ -554,7 +555,7 @@ impl Machine {
         match (with(StagedOpenVerdict::Join), self.0.keys[key], with(StagedOpenVerdict::StageOnInode)) {
             (Some(node), ..) => file(node, self.join(who, node, flags)),
             (None, Some(old), _) => {
-                self.open(who, old, flags, RouteToInode::First, OverwriteRequestKind::Create)
+                self.open(who, old, flags, RetryRouteToInode::First, OverwriteRequestKind::Create)
             }
             (None, None, Some(node)) => file(node, self.stage_on_inode(who, node, flags)),
             (None, None, None) => {
@@ -579,20 +580,20 @@ impl Machine {
         who: usize,
         inode: usize,
         flags: OpenFileFlags,
-        arrival: RouteToInode,
+        arrival: RetryRouteToInode,
         via: OverwriteRequestKind,
     ) -> Result<File, &'static str> {
         let file = |inode, value| Ok(File { inode, value, flags, opener: who });
         let call = RetriedCallKind::Open(flags);
         let Node { key, is_removed, .. } = self.0.nodes[inode].clone();
-        if arrival == RouteToInode::Found
+        if arrival == RetryRouteToInode::Found
             && self.0.tasks[who].reserved.take_if(|node| *node == inode).is_some()
         {
             self.step(inode, WriteEvent::Claimed);
             return file(inode, inode);
         }
         if is_removed {
-            return if arrival == RouteToInode::Found && !flags.writes() {
+            return if arrival == RetryRouteToInode::Found && !flags.writes() {
                 Err("ENOENT")
             } else {
                 self.request_retry(who, call, inode)
@@ -600,7 +601,7 @@ impl Machine {
         }
         if self.is_staged(inode) {
             let arrival =
-                if self.has(Fault::OpenProvesLookup) { RouteToInode::ByDescriptor } else { arrival };
+                if self.has(Fault::OpenProvesLookup) { RetryRouteToInode::ByDescriptor } else { arrival };
             return match rules::decide_open_of_staged_file(
                 self.write(inode),
                 flags,
@@ -616,7 +617,7 @@ impl Machine {
                 StagedOpenVerdict::Join | StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
                     file(inode, self.stage_on_inode(who, inode, flags))
                 }
-                StagedOpenVerdict::Retry if arrival == RouteToInode::AfterMiss && !flags.writes() => {
+                StagedOpenVerdict::Retry if arrival == RetryRouteToInode::AfterMiss && !flags.writes() => {
                     Err("ENOENT")
                 }
                 StagedOpenVerdict::Retry => self.request_retry(who, call, inode),
@@ -625,11 +626,11 @@ impl Machine {
         }
         let is_whole =
             self.0.nodes[inode].write.as_ref().is_none_or(|write| write.phase == WritePhase::Published);
-        let is_kept = self.0.keys[key] == Some(inode) || arrival == RouteToInode::Found;
+        let is_kept = self.0.keys[key] == Some(inode) || arrival == RetryRouteToInode::Found;
         if !flags.truncates() {
             let is_shared = !flags.writes() && self.files().any(|file| file.inode == inode);
             return match () {
-                () if !flags.writes() && !is_whole && arrival != RouteToInode::First => Err("ENOENT"),
+                () if !flags.writes() && !is_whole && arrival != RetryRouteToInode::First => Err("ENOENT"),
                 () if is_kept || is_shared && rules::may_read_unlinked(arrival, is_whole) => {
                     file(inode, inode)
                 }
@@ -644,7 +645,7 @@ impl Machine {
         };
         let is_joined = |node: &usize| {
             self.write(*node).inode.overwritten_node().is_some()
-                && self.apply_rule(rules::joins_overwrite, who, *node, flags)
+                && self.apply_rule(rules::open_joins_staged_overwrite, who, *node, flags)
         };
         match self.staged_at(key).into_iter().find(is_joined).map(|own| (own, self.write(own).inode)) {
             Some((own, WrittenInode::Shared { old })) if old == id(inode) => {
@@ -653,7 +654,7 @@ impl Machine {
             Some((own, _)) if via == OverwriteRequestKind::Create => {
                 return file(own, self.join(who, own, flags));
             }
-            Some((own, _)) if arrival == RouteToInode::First => {
+            Some((own, _)) if arrival == RetryRouteToInode::First => {
                 let retry = self.request_retry(who, call, inode);
                 self.0.tasks[who].reserved = Some(self.join(who, own, flags));
                 return retry;
@@ -719,7 +720,7 @@ impl Machine {
             }
             None => value.is_torn &= !(is_opener || task.has_written),
         }
-        let program = ClosingProgram {
+        let program = FileClosingProgram {
             name: if task.is_renamed { "worker" } else { "python" }.to_owned(),
             is_fork: task.is_fork
                 && !task.has_execed

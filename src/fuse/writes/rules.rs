@@ -82,15 +82,15 @@
 
 use super::OpenFileFlags;
 use super::state::{FirstOpenIntent, TmpfileOrigin, TruncationTarget, WritePhase, WriteState};
-use super::ticket::RouteToInode;
+use super::ticket::RetryRouteToInode;
 use crate::key::is_temporary_name;
 use crate::os::process::Process;
 use crate::store::NodeId;
 
 /// The greatest length of a value that may be a pid file: enough for a process id, a host name and a time.
-pub(crate) const MOST_PID_FILE_BYTES: u64 = 512;
+pub(crate) const MAX_PID_FILE_BYTES: u64 = 512;
 /// The least length of a pool file, in which an engine keeps its whole cache. A memory-mapped lock file is shorter.
-const LEAST_POOL_FILE_BYTES: u64 = 1 << 20;
+const MIN_CACHE_POOL_FILE_BYTES: u64 = 1 << 20;
 
 /// How a calling process is related to the processes that opened a written file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -106,7 +106,7 @@ pub(crate) enum RelationToWriter {
 }
 
 /// The relation of a process to a write. `None` if that depends on the process's ancestors, which are costly to read.
-pub(crate) fn relation(write: &WriteState, process: Process) -> Option<RelationToWriter> {
+pub(crate) fn relation_without_ancestry(write: &WriteState, process: Process) -> Option<RelationToWriter> {
     match () {
         () if process == Process::UNKNOWN => Some(RelationToWriter::Unknown),
         () if write.is_opener(process) => Some(RelationToWriter::Opener),
@@ -143,7 +143,7 @@ pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bo
 
 /// Whether a staged file is an engine's cache pool: it is open for reading too, and was given a large length in advance.
 pub(crate) fn is_presized_read_write_file(write: &WriteState) -> bool {
-    write.is_read_write && write.sized_bytes >= LEAST_POOL_FILE_BYTES
+    write.is_read_write && write.sized_bytes >= MIN_CACHE_POOL_FILE_BYTES
 }
 
 /// Whether a staged file makes a create with O_EXCL fail. Even a hidden file does, since it may be a lock with content, as
@@ -153,7 +153,7 @@ pub(crate) fn fails_exclusive_create(write: &WriteState, seen: StagedFileVisibil
 }
 
 /// Whether a new file outside `by-key` is taken for a temporary file. O_EXCL is no sign: LMCache opens `KEY.tmp` without it.
-pub(crate) fn is_temporary(name: &[u8], flags: OpenFileFlags) -> bool {
+pub(crate) fn looks_like_temporary_file(name: &[u8], flags: OpenFileFlags) -> bool {
     flags.writes() && !flags.reads() && is_temporary_name(name)
 }
 
@@ -189,7 +189,7 @@ pub(crate) fn decide_concurrent_create(
 
 /// What the rules need to know about one more open of a file that is being written.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct OpenFacts {
+pub(crate) struct StagedFileOpenFacts {
     pub(crate) flags: OpenFileFlags,
     pub(crate) process: Process,
     pub(crate) thread: u32,
@@ -197,30 +197,33 @@ pub(crate) struct OpenFacts {
 }
 
 /// A yes-or-no rule about an open of a file that is being written.
-pub(crate) type StagedOpenPredicate = fn(&WriteState, OpenFacts) -> bool;
+pub(crate) type StagedOpenPredicate = fn(&WriteState, StagedFileOpenFacts) -> bool;
 
 /// Whether a process that has the file open opens it again with O_TRUNC, while another of its threads may be writing it.
-fn is_other_threads_put(write: &WriteState, OpenFacts { flags, process, thread, .. }: OpenFacts) -> bool {
+fn is_truncating_open_by_other_thread(
+    write: &WriteState,
+    StagedFileOpenFacts { flags, process, thread, .. }: StagedFileOpenFacts,
+) -> bool {
     let is_alone = thread == write.thread && !write.is_shared_by_threads;
     flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
 }
 
 /// Whether another thread's O_TRUNC joins a value. It does while the value is empty, so that threads can write one file in
 /// parts. Later the open begins a separate value, so that it truncates no written data.
-pub(crate) fn truncating_thread_joins_write(write: &WriteState, open: OpenFacts) -> bool {
-    is_other_threads_put(write, open) && open.is_empty && write.can_another_thread_join()
+pub(crate) fn truncating_thread_joins_write(write: &WriteState, open: StagedFileOpenFacts) -> bool {
+    is_truncating_open_by_other_thread(write, open) && open.is_empty && write.can_another_thread_join()
 }
 
 /// Whether another thread's O_TRUNC of a new key begins a separate value. It does not if the file is open for reading too,
 /// or a shell has duplicated and closed its descriptor, since such a file is opened again on purpose.
-pub(crate) fn truncating_thread_starts_new_value(write: &WriteState, open: OpenFacts) -> bool {
+pub(crate) fn truncating_thread_starts_new_value(write: &WriteState, open: StagedFileOpenFacts) -> bool {
     let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
     let is_put = write.intent == FirstOpenIntent::Plain
         && !write.is_unnamed()
         && !write.is_read_write
         && !is_moved
         && !open.flags.reads();
-    is_put && is_other_threads_put(write, open) && !truncating_thread_joins_write(write, open)
+    is_put && is_truncating_open_by_other_thread(write, open) && !truncating_thread_joins_write(write, open)
 }
 
 /// Decides an OPEN of a staged file's inode. The OPEN does not prove that the caller may see the file, since CREATE fills a
@@ -229,7 +232,7 @@ pub(crate) fn decide_open_of_staged_file(
     write: &WriteState,
     flags: OpenFileFlags,
     who: RelationToWriter,
-    arrival: RouteToInode,
+    arrival: RetryRouteToInode,
     is_empty: bool,
 ) -> StagedOpenVerdict {
     if write.is_unnamed() {
@@ -245,12 +248,12 @@ pub(crate) fn decide_open_of_staged_file(
         return if flags.writes() || is_empty { as_create } else { StagedOpenVerdict::Miss };
     }
     if visibility(write, who, is_empty) == StagedFileVisibility::Readable
-        || arrival == RouteToInode::ByDescriptor
+        || arrival == RetryRouteToInode::ByDescriptor
     {
         return StagedOpenVerdict::Join;
     }
     let saw_name_only = write.intent == FirstOpenIntent::Exclusive && who == RelationToWriter::Stranger;
-    match (arrival == RouteToInode::Found, flags.writes()) {
+    match (arrival == RetryRouteToInode::Found, flags.writes()) {
         (true, true) => as_create,
         (false, true) if saw_name_only && is_empty => as_create,
         (true, false) => StagedOpenVerdict::Miss,
@@ -261,26 +264,30 @@ pub(crate) fn decide_open_of_staged_file(
 
 /// Whether `process` may link an O_TMPFILE file by the batch ioctl. It must have made the file, with the same user and
 /// directory (`origin`) as the ioctl's own file. In a foreign PID namespace, only the user and the directory decide.
-pub(crate) fn may_link_in_batch(write: &WriteState, origin: Option<TmpfileOrigin>, process: Process) -> bool {
+pub(crate) fn may_link_tmpfile_by_ioctl(
+    write: &WriteState,
+    origin: Option<TmpfileOrigin>,
+    process: Process,
+) -> bool {
     origin.is_some() && write.origin == origin && write.openers.first().is_some_and(|maker| maker.is(process))
 }
 
 /// Whether a reader may open an inode that is still open but has lost its key. A discarded value is incomplete, so it may
 /// be reached only through a descriptor or by the lookup of the caller's own retry.
-pub(crate) fn may_read_unlinked(arrival: RouteToInode, is_whole: bool) -> bool {
-    matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::Found)
-        || arrival != RouteToInode::First && is_whole
+pub(crate) fn may_read_unlinked(arrival: RetryRouteToInode, is_whole: bool) -> bool {
+    matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::Found)
+        || arrival != RetryRouteToInode::First && is_whole
 }
 
 /// Whether a reader of a replaced inode that nobody has open gets the key's present value. The kernel will not retry such
 /// an open again: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
-pub(crate) fn reader_gets_replacement_value(arrival: RouteToInode) -> bool {
-    matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::AfterMiss)
+pub(crate) fn reader_gets_replacement_value(arrival: RetryRouteToInode) -> bool {
+    matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::AfterMiss)
 }
 
 /// Whether another open of a key gets the overwrite that the caller's process has staged.
-pub(crate) fn joins_overwrite(write: &WriteState, open: OpenFacts) -> bool {
-    if is_other_threads_put(write, open) {
+pub(crate) fn open_joins_staged_overwrite(write: &WriteState, open: StagedFileOpenFacts) -> bool {
+    if is_truncating_open_by_other_thread(write, open) {
         return truncating_thread_joins_write(write, open);
     }
     write.phase == WritePhase::Staged
@@ -309,7 +316,7 @@ pub(crate) fn rename_publishes_overwrite(
 
 /// Whether an empty staged value is dropped in favour of `value`, which the key has at the last close. On ext4 a truncation
 /// takes effect at the open, and what others write afterwards stays.
-pub(crate) fn is_empty_write_dropped_for(write: &WriteState, value: NodeId) -> bool {
+pub(crate) fn empty_write_yields_to_value(write: &WriteState, value: NodeId) -> bool {
     match write.truncation {
         TruncationTarget::OfNothing => true,
         TruncationTarget::Of(old) => old != value,
@@ -319,9 +326,13 @@ pub(crate) fn is_empty_write_dropped_for(write: &WriteState, value: NodeId) -> b
 
 /// Whether a reader's open should wait for an overwrite on the same inode, whose length would cut the reader's map,
 /// sendfile(2) and copy_file_range(2) short. A caller in a foreign PID namespace may be the writer, so never waits.
-pub(crate) fn reader_must_wait_for_overwrite(write: &WriteState, thread: u32, arrival: RouteToInode) -> bool {
+pub(crate) fn reader_must_wait_for_overwrite(
+    write: &WriteState,
+    thread: u32,
+    arrival: RetryRouteToInode,
+) -> bool {
     let is_another = thread != write.thread && thread != 0 && write.thread != 0;
-    write.uses_old_values_inode() && write.is_staged() && is_another && arrival == RouteToInode::First
+    write.uses_old_values_inode() && write.is_staged() && is_another && arrival == RetryRouteToInode::First
 }
 
 /// Whether an overwriter that shares the old inode could map the old value. With passthrough, a map shows the backing file.
@@ -337,7 +348,7 @@ pub(crate) fn writer_could_mmap_old_value(
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OverwriteOpenFacts {
     pub(crate) flags: OpenFileFlags,
-    pub(crate) arrival: RouteToInode,
+    pub(crate) arrival: RetryRouteToInode,
     pub(crate) via: OverwriteRequestKind,
     /// The length of the old value, or of a value that is staged on its inode and mapped.
     pub(crate) old_bytes: u64,
@@ -384,11 +395,11 @@ pub(crate) fn choose_overwrite_inode(facts: OverwriteOpenFacts) -> OverwriteInod
         is_replaced,
         may_reopen,
     } = facts;
-    let may_be_pid_file = old_bytes <= MOST_PID_FILE_BYTES
+    let may_be_pid_file = old_bytes <= MAX_PID_FILE_BYTES
         && !(flags.is_read_write() || is_cached || is_only_read || is_replaced);
     let needs_inode = old_bytes > 0 && !may_be_pid_file;
-    let can_retry = !matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::Found);
-    let has_no_inode = arrival == RouteToInode::Found || via == OverwriteRequestKind::AnonymousOpen;
+    let can_retry = !matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::Found);
+    let has_no_inode = arrival == RetryRouteToInode::Found || via == OverwriteRequestKind::AnonymousOpen;
     match via {
         OverwriteRequestKind::Create if needs_inode => OverwriteInodeChoice::OwnInode,
         OverwriteRequestKind::Open if needs_inode && can_retry => OverwriteInodeChoice::RetryToOwnInode,
@@ -418,12 +429,12 @@ mod tests {
         O_WRONLY | O_EXCL,
         O_RDWR | O_EXCL,
     ];
-    const ARRIVALS: [RouteToInode; 5] = [
-        RouteToInode::First,
-        RouteToInode::ByDescriptor,
-        RouteToInode::AfterLookup,
-        RouteToInode::Found,
-        RouteToInode::AfterMiss,
+    const ARRIVALS: [RetryRouteToInode; 5] = [
+        RetryRouteToInode::First,
+        RetryRouteToInode::ByDescriptor,
+        RetryRouteToInode::AfterLookup,
+        RetryRouteToInode::Found,
+        RetryRouteToInode::AfterMiss,
     ];
 
     #[test]
@@ -466,11 +477,14 @@ mod tests {
             {
                 let verdict = decide_open_of_staged_file(&created(first), flags, who, arrival, false);
                 let case = format!("{first:o}, {flags:?}, {who:?}, {arrival:?}: {verdict:?}");
-                let has_retried = matches!(arrival, RouteToInode::ByDescriptor | RouteToInode::Found);
+                let has_retried =
+                    matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::Found);
                 assert!(verdict != StagedOpenVerdict::Retry || !has_retried, "{case}");
                 let appends = flags.writes() && !flags.truncates();
                 assert!(
-                    verdict != StagedOpenVerdict::Join || appends || arrival == RouteToInode::ByDescriptor,
+                    verdict != StagedOpenVerdict::Join
+                        || appends
+                        || arrival == RetryRouteToInode::ByDescriptor,
                     "{case}"
                 );
             }
@@ -487,8 +501,12 @@ mod tests {
             (O_RDWR | O_TRUNC, O_WRONLY | O_TRUNC, 7, false),
             (O_WRONLY | O_EXCL, O_WRONLY | O_TRUNC, 7, false),
         ] {
-            let open =
-                |is_empty| OpenFacts { flags: OpenFileFlags(second), process: OPENER, thread, is_empty };
+            let open = |is_empty| StagedFileOpenFacts {
+                flags: OpenFileFlags(second),
+                process: OPENER,
+                thread,
+                is_empty,
+            };
             let got = [true, false]
                 .map(|is_empty| truncating_thread_starts_new_value(&created(first), open(is_empty)));
             assert_eq!(got, [false, is_separate], "{first:o}, {second:o}, {thread}");
@@ -505,7 +523,7 @@ mod tests {
         ] {
             let mut write = created(O_WRONLY);
             write.truncation = truncation;
-            assert_eq!(is_empty_write_dropped_for(&write, NodeId(5)), yields, "{truncation:?}");
+            assert_eq!(empty_write_yields_to_value(&write, NodeId(5)), yields, "{truncation:?}");
         }
     }
 
@@ -538,8 +556,9 @@ mod tests {
             (O_RDONLY, OPENER, 1, false, false),
             (O_WRONLY, OTHER, 2, false, false),
         ] {
-            let open = |is_empty| OpenFacts { flags: OpenFileFlags(flags), process, thread, is_empty };
-            let joins = |is_empty| joins_overwrite(&created(O_WRONLY), open(is_empty));
+            let open =
+                |is_empty| StagedFileOpenFacts { flags: OpenFileFlags(flags), process, thread, is_empty };
+            let joins = |is_empty| open_joins_staged_overwrite(&created(O_WRONLY), open(is_empty));
             assert_eq!([true, false].map(joins), [when_empty, with_data], "{flags:o}");
         }
     }
@@ -550,7 +569,7 @@ mod tests {
             let [is_cached, is_only_read, is_replaced, may_reopen, maps] =
                 [1, 2, 4, 8, 16].map(|b| bits & b != 0);
             let flags = OpenFileFlags(O_TRUNC | if maps { O_RDWR } else { O_WRONLY });
-            let arrival = RouteToInode::First;
+            let arrival = RetryRouteToInode::First;
             let via = OverwriteRequestKind::Open;
             let facts = OverwriteOpenFacts {
                 flags,
@@ -573,7 +592,7 @@ mod tests {
                 choose_overwrite_inode(OverwriteOpenFacts { via: OverwriteRequestKind::Create, ..facts });
             assert_eq!(created == OverwriteInodeChoice::OwnInode, needs_inode, "{facts:?}");
             let retried = choose_overwrite_inode(OverwriteOpenFacts {
-                arrival: RouteToInode::Found,
+                arrival: RetryRouteToInode::Found,
                 may_reopen: false,
                 ..facts
             });

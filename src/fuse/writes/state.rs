@@ -67,7 +67,7 @@
 //! 6.15 to learn of the signal.
 
 use super::{EntryName, OpenFileFlags};
-use crate::os::process::{ClosingProgram, Process};
+use crate::os::process::{FileClosingProgram, Process};
 use crate::store::NodeId;
 
 /// The state of a written file, from the open that stages it to its last RELEASE.
@@ -119,7 +119,7 @@ pub(crate) struct WriteState {
     /// The opener that closed the file first, while it was empty. It may be a shell that sets up a redirection.
     shell: Option<PossibleRedirectingShell>,
     /// Set when a signal has ended a process that had the file open, until a normal close cancels that.
-    kill: Option<WriterKill>,
+    kill: Option<WriterKilledBySignal>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -207,11 +207,11 @@ enum SharingWithOtherProcess {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct PossibleRedirectingShell {
     process: Process,
-    program: ClosingProgram,
+    program: FileClosingProgram,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct WriterKill {
+struct WriterKilledBySignal {
     content: SizeAndMtimeSample,
     /// Only helper processes were killed: they neither opened the file nor were seen to write, and got TERM, INT or HUP.
     is_of_helpers: bool,
@@ -233,7 +233,7 @@ pub(crate) struct FlushFacts {
     /// The signal that is ending the process.
     pub(crate) signal: Option<i32>,
     /// The closing program. It is read only if there is a signal, or for the first close of an empty file.
-    pub(crate) program: Option<ClosingProgram>,
+    pub(crate) program: Option<FileClosingProgram>,
     pub(crate) content: SizeAndMtimeSample,
     /// A write, sync or allocation has failed, which the close must report.
     pub(crate) has_failed_call: bool,
@@ -415,7 +415,7 @@ impl WriteState {
     }
 
     /// Whether mapped writes may be lost: values on one inode share a page cache, so resizing or mapping one harms another.
-    pub(crate) fn may_have_lost_pages(&self) -> bool {
+    pub(crate) fn may_have_lost_mapped_writes(&self) -> bool {
         self.is_staged() && self.is_mapped && self.is_crowded
     }
 
@@ -527,14 +527,14 @@ impl WriteState {
         let has_written = flush.process.is_among(&self.heirs);
         let is_empty = flush.content.size_bytes == 0;
         self.flushed_bytes = Some(flush.content.size_bytes);
-        match flush.signal.filter(|_| !self.is_stopped_redirection(&flush)) {
+        match flush.signal.filter(|_| !self.is_stopped_redirected_command(&flush)) {
             Some(_) if is_opener && self.intent == FirstOpenIntent::Journal => return WriteAction::Publish,
             // A forked worker that merely held a copy of the descriptor.
             Some(_) if !is_opener && is_empty && flush.program.as_ref().is_some_and(|p| p.is_fork) => {}
             Some(signal) => {
                 let is_helper = !is_opener && !has_written && is_termination_signal(signal);
                 let is_of_helpers = is_helper && self.kill.is_none_or(|kill| kill.is_of_helpers);
-                self.kill = Some(WriterKill { content: flush.content, is_of_helpers });
+                self.kill = Some(WriterKilledBySignal { content: flush.content, is_of_helpers });
             }
             None if is_opener => {
                 self.kill = None;
@@ -564,7 +564,7 @@ impl WriteState {
     }
 
     /// Whether the closing process writes the file as a shell redirection, and was stopped as `tail -f` normally is.
-    fn is_stopped_redirection(&self, flush: &FlushFacts) -> bool {
+    fn is_stopped_redirected_command(&self, flush: &FlushFacts) -> bool {
         let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
         let is_another_program = command.name != shell.program.name;
         let has_execed = match flush.process.is(shell.process) {
@@ -582,7 +582,7 @@ impl WriteState {
         // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it. So its opener died in open(2).
         let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
         if self.flushed_bytes != Some(content.size_bytes) && is_opener_killed.unwrap_or(is_unopened) {
-            self.kill = Some(WriterKill { content, is_of_helpers: false });
+            self.kill = Some(WriterKilledBySignal { content, is_of_helpers: false });
         }
         self.handles = self.handles.saturating_sub(1);
         if self.is_open() {
@@ -641,9 +641,9 @@ pub(super) mod tests {
     }
 
     /// A program by its name. `+` marks a fork that has executed nothing, `>` one whose standard output is the file.
-    fn program(text: &str) -> Option<ClosingProgram> {
+    fn program(text: &str) -> Option<FileClosingProgram> {
         let name = text.trim_end_matches(['+', '>']).to_owned();
-        Some(ClosingProgram { name, is_fork: text.contains('+'), has_file_as_output: text.contains('>') })
+        Some(FileClosingProgram { name, is_fork: text.contains('+'), has_file_as_output: text.contains('>') })
     }
 
     fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> WriteEvent {

@@ -43,9 +43,9 @@ struct WriteTableRow<F> {
 }
 
 /// Unlocks its names when it is dropped.
-pub(crate) struct NameGuard<'a, F>(&'a WriteTable<F>, &'a [&'a EntryName]);
+pub(crate) struct LockedNamesGuard<'a, F>(&'a WriteTable<F>, &'a [&'a EntryName]);
 
-impl<F> Drop for NameGuard<'_, F> {
+impl<F> Drop for LockedNamesGuard<'_, F> {
     fn drop(&mut self) {
         self.0.inner.lock().locked.retain(|name, _| !self.1.contains(&name));
         self.0.changed.notify_all();
@@ -160,17 +160,21 @@ impl<F> WriteTable<F> {
         &'a self,
         names: &'a [&'a EntryName],
         own: Option<NodeId>,
-    ) -> NameGuard<'a, F> {
+    ) -> LockedNamesGuard<'a, F> {
         let mut inner = self.inner.lock();
         while names.iter().any(|name| inner.locked.contains_key(*name)) {
             self.changed.wait(&mut inner);
         }
         inner.locked.extend(names.iter().map(|&name| (name.clone(), own)));
-        NameGuard(self, names)
+        LockedNamesGuard(self, names)
     }
 
     /// Locks the `value` of a write for its publication. Waits while another request has locked the write's name.
-    pub(crate) fn lock_to_publish<'a, T>(&self, node: NodeId, value: &'a Mutex<T>) -> MutexGuard<'a, T> {
+    pub(crate) fn lock_value_once_name_is_free<'a, T>(
+        &self,
+        node: NodeId,
+        value: &'a Mutex<T>,
+    ) -> MutexGuard<'a, T> {
         loop {
             let value = value.lock();
             let mut inner = self.inner.lock();

@@ -20,7 +20,7 @@ pub(crate) enum RetriedCallKind {
 
 /// How a request has reached its inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum RouteToInode {
+pub(crate) enum RetryRouteToInode {
     /// The request is not part of a retry after ESTALE.
     First,
     /// The kernel has retried the call after ESTALE without a lookup, so the call names a descriptor (`/dev/fd/N`).
@@ -94,18 +94,18 @@ impl EstaleRetryTicket {
     }
 
     /// How a request that is part of this retry has reached `inode`.
-    pub(crate) fn route_to_inode(&self, inode: NodeId) -> RouteToInode {
+    pub(crate) fn route_to_inode(&self, inode: NodeId) -> RetryRouteToInode {
         match self.walk {
-            RetryWalkProgress::NotStarted if inode == self.inode => RouteToInode::ByDescriptor,
-            RetryWalkProgress::NotStarted => RouteToInode::First,
-            RetryWalkProgress::Ended { found: Some(found), .. } if found == inode => RouteToInode::Found,
-            RetryWalkProgress::Ended { found: None, .. } => RouteToInode::AfterMiss,
-            RetryWalkProgress::Ended { .. } | RetryWalkProgress::UnderWay => RouteToInode::AfterLookup,
+            RetryWalkProgress::NotStarted if inode == self.inode => RetryRouteToInode::ByDescriptor,
+            RetryWalkProgress::NotStarted => RetryRouteToInode::First,
+            RetryWalkProgress::Ended { found: Some(found), .. } if found == inode => RetryRouteToInode::Found,
+            RetryWalkProgress::Ended { found: None, .. } => RetryRouteToInode::AfterMiss,
+            RetryWalkProgress::Ended { .. } | RetryWalkProgress::UnderWay => RetryRouteToInode::AfterLookup,
         }
     }
 
     /// The flags of the retried call, if it is an open whose new path walk has not ended.
-    pub(crate) fn flags_of_open_in_path_walk(&self) -> Option<OpenFileFlags> {
+    pub(crate) fn open_flags_while_walking_path(&self) -> Option<OpenFileFlags> {
         match (self.call, &self.walk) {
             (RetriedCallKind::Open(flags), RetryWalkProgress::NotStarted | RetryWalkProgress::UnderWay) => {
                 Some(flags)
@@ -146,22 +146,34 @@ mod tests {
         let new_a = ("a", 11);
         let b = ("b", 20);
         for (case, refused, lookups, (opened, inode), arrival) in [
-            ("/dev/fd/N", OVERWRITE, vec![], a, RouteToInode::ByDescriptor),
-            ("by path", OVERWRITE, vec![("a", Some(11))], new_a, RouteToInode::Found),
-            ("revalidated", OVERWRITE, vec![("a", None), ("a", Some(11))], new_a, RouteToInode::Found),
-            ("entry filled in place", OVERWRITE, vec![("a", None)], new_a, RouteToInode::AfterMiss),
+            ("/dev/fd/N", OVERWRITE, vec![], a, RetryRouteToInode::ByDescriptor),
+            ("by path", OVERWRITE, vec![("a", Some(11))], new_a, RetryRouteToInode::Found),
+            ("revalidated", OVERWRITE, vec![("a", None), ("a", Some(11))], new_a, RetryRouteToInode::Found),
+            ("entry filled in place", OVERWRITE, vec![("a", None)], new_a, RetryRouteToInode::AfterMiss),
             (
                 "its permission check",
                 RetriedCallKind::Inspect,
                 vec![("a", Some(11))],
                 new_a,
-                RouteToInode::Found,
+                RetryRouteToInode::Found,
             ),
-            ("fstat, then a cached name", RetriedCallKind::Inspect, vec![], b, RouteToInode::First),
-            ("fstat, then a lookup", RetriedCallKind::Inspect, vec![("b", Some(20))], b, RouteToInode::First),
-            ("a miss, then a cached name", OVERWRITE, vec![("a", None)], b, RouteToInode::First),
-            ("a miss, then a lookup", OVERWRITE, vec![("a", None), ("b", Some(20))], b, RouteToInode::First),
-            ("other flags", READ, vec![("a", None), ("a", Some(11))], new_a, RouteToInode::First),
+            ("fstat, then a cached name", RetriedCallKind::Inspect, vec![], b, RetryRouteToInode::First),
+            (
+                "fstat, then a lookup",
+                RetriedCallKind::Inspect,
+                vec![("b", Some(20))],
+                b,
+                RetryRouteToInode::First,
+            ),
+            ("a miss, then a cached name", OVERWRITE, vec![("a", None)], b, RetryRouteToInode::First),
+            (
+                "a miss, then a lookup",
+                OVERWRITE,
+                vec![("a", None), ("b", Some(20))],
+                b,
+                RetryRouteToInode::First,
+            ),
+            ("other flags", READ, vec![("a", None), ("a", Some(11))], new_a, RetryRouteToInode::First),
         ] {
             let mut ticket = EstaleRetryTicket::new(refused, NodeId(10), Some(name("a")));
             let survives = lookups.into_iter().all(|(at, found)| {
@@ -172,7 +184,7 @@ mod tests {
             let is_covered =
                 survives && ticket.matches_request(OVERWRITE, NodeId(inode), Some(&name(opened)));
             assert_eq!(
-                if is_covered { ticket.route_to_inode(NodeId(inode)) } else { RouteToInode::First },
+                if is_covered { ticket.route_to_inode(NodeId(inode)) } else { RetryRouteToInode::First },
                 arrival,
                 "{case}"
             );

@@ -59,7 +59,7 @@ impl EtcdLedger {
             Range::one(&self.keys.last_seen_key(storage)),
             self.keys.range_of_kind("floor"),
             self.keys.acks_of(storage),
-            Range::one(&self.keys.baseline(&Scope::Global)),
+            Range::one(&self.keys.epoch_baseline_key(&Scope::Global)),
         ]
     }
 
@@ -69,14 +69,14 @@ impl EtcdLedger {
         let mut marks = BTreeMap::new();
         for entry in &floors.kvs {
             let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
-            let (floor, mark) = rows::to_floor(entry)?;
+            let (floor, mark) = rows::parse_highest_requested(entry)?;
             requested.push((scope, floor));
             marks.insert(floor.highest(), mark);
         }
-        let acked = self.parse_watermarks(acked)?.remove(&storage).unwrap_or_default();
+        let acked = self.parse_acknowledged_generations(acked)?.remove(&storage).unwrap_or_default();
         let pending = rules::pending_removals(&requested, &acked);
         let row = row.first_entry().map(rows::parse_row::<StorageRow>).transpose()?;
-        let baseline = rows::baseline(baseline)?;
+        let baseline = rows::parse_epoch_baseline_row(baseline)?;
         Ok(StorageProgress {
             highest: rows::parse_generation_or_zero(seq)?,
             acked,
@@ -90,8 +90,8 @@ impl EtcdLedger {
 
     fn check_and_cache_progress(&self, storage: Uuid, found: &[RangeResponse; 7]) -> Result<StorageProgress> {
         let [row, retired, seq, seen, floors, _, baseline] = found;
-        let member = Member::require_active(self.member(storage, row, retired)?, storage)?;
-        if let Some(own) = self.own_token(storage) {
+        let member = Member::require_active(self.parse_registration(storage, row, retired)?, storage)?;
+        if let Some(own) = self.own_registration_token(storage) {
             require_token(storage, member.token, own)?;
             self.note_removals_before_joining(row, floors)?;
         }
@@ -100,11 +100,11 @@ impl EtcdLedger {
         let mut same = Compare::unchanged_since_read(&self.keys.storage(storage), row);
         same.extend(Compare::unchanged_since_read(&self.keys.highest_generation_key(), seq));
         same.extend(Compare::unchanged_since_read(&self.keys.last_seen_key(storage), seen));
-        same.extend(Compare::unchanged_since_read(&self.keys.baseline(&Scope::Global), baseline));
+        same.extend(Compare::unchanged_since_read(&self.keys.epoch_baseline_key(&Scope::Global), baseline));
         if let Some(last) = floors.kvs.iter().max_by_key(|entry| entry.mod_revision) {
             same.extend(Compare::same_revision_and_value(last));
         }
-        if self.own_token(storage).is_some() {
+        if self.own_registration_token(storage).is_some() {
             self.standings.lock().insert(storage, (same, standing.clone()));
         }
         Ok(standing)
@@ -116,7 +116,7 @@ impl EtcdLedger {
         };
         let first = rows::parse_row::<StorageRow>(row)?.first;
         let mut before = Applied::default();
-        for (scope, latest) in self.latest_removals(floors)?.scopes() {
+        for (scope, latest) in self.latest_removals(floors)?.generations_by_scope() {
             // A removal after this store joined (`first`) is pending or applied here. It may hide one from before.
             before.advance(&scope, latest.min(first));
         }
@@ -129,7 +129,7 @@ impl EtcdLedger {
         let mut removed = Applied::default();
         for entry in &floors.kvs {
             if let Some(scope) = self.parse_key("floor", entry, keys::to_scope) {
-                removed.advance(&scope, rows::to_floor(entry)?.0.highest());
+                removed.advance(&scope, rows::parse_highest_requested(entry)?.0.highest());
             }
         }
         Ok(removed)
@@ -149,7 +149,7 @@ impl EtcdLedger {
         }
     }
 
-    pub(super) fn request_has_mark(&self, generation: Generation, mark: Uuid) -> Result<bool> {
+    pub(super) fn request_has_nonce(&self, generation: Generation, mark: Uuid) -> Result<bool> {
         let [found] = self.read_keys([&self.keys.generation_key("req", generation)])?;
         let row = found.first_entry().map(rows::parse_row::<RequestRow>).transpose()?;
         Ok(row.is_some_and(|row| row.nonce == mark))
@@ -169,14 +169,14 @@ impl EtcdLedger {
                 &self.keys.ack(storage, &Scope::Global),
                 &mark,
                 &session_key,
-                &self.keys.floor(scope),
+                &self.keys.highest_requested_key(scope),
             ])?;
-            Member::require_active(self.member(storage, &found, &retired)?, storage)?;
+            Member::require_active(self.parse_registration(storage, &found, &retired)?, storage)?;
             let mut compare = vec![
                 Compare::has_mod_revision(&mine, found.first_mod_revision()),
                 Compare::has_mod_revision(&mark, own.first_mod_revision()),
             ];
-            let own_token = self.own_token(storage);
+            let own_token = self.own_registration_token(storage);
             if let (Some(token), Some(entry)) = (own_token, found.first_entry()) {
                 require_token(storage, rows::parse_row::<StorageRow>(entry)?.token, token)?;
                 let Some(session) = session.first_entry() else {
@@ -192,11 +192,11 @@ impl EtcdLedger {
             marks.advance(&Scope::Global, rows::parse_generation_or_zero(&global)?);
             marks.advance(scope, rows::parse_generation_or_zero(&own)?);
             // A copy of a store may still have to apply a request that etcd has dropped. The `floor` key proves its scope.
-            let floor = floor.first_entry().map(rows::to_floor).transpose()?;
+            let floor = floor.first_entry().map(rows::parse_highest_requested).transpose()?;
             let is_floor = floor.is_some_and(|(floor, _)| floor.highest() == generation);
             let is_owed = is_floor && !marks.covers(scope, generation);
             if !is_owed
-                && !rules::ack_raises_watermark(
+                && !rules::check_ack_is_new(
                     scope,
                     generation,
                     rows::parse_generation_or_zero(&seq)?,
@@ -290,7 +290,7 @@ impl EtcdLedger {
             after = page.kvs.last().map_or(after, |entry| entry.key.0.clone());
             some.retain(|(id, _)| !is_round || *id <= start);
             let scopes = settled.iter().map(|(_, of, _)| of.clone()).collect();
-            let marks = self.read_watermarks(some.iter().map(|(id, _)| *id), &scopes)?;
+            let marks = self.read_acknowledged_generations(some.iter().map(|(id, _)| *id), &scopes)?;
             for (id, first) in &some {
                 let has_done = |of: &Scope, g| marks.get(id).is_some_and(|marks| marks.covers(of, g));
                 settled.retain(|(generation, of, _)| generation <= first || has_done(of, *generation));
@@ -335,7 +335,7 @@ impl EtcdLedger {
     }
 
     /// Reads what the storages have acknowledged globally and for `scopes`. All would take a key per storage and tenant.
-    pub(super) fn read_watermarks(
+    pub(super) fn read_acknowledged_generations(
         &self,
         storages: impl Iterator<Item = Uuid>,
         scopes: &BTreeSet<Scope>,
@@ -349,11 +349,14 @@ impl EtcdLedger {
             let found = self.read_all(some.to_vec())?;
             all.kvs.extend(found.into_iter().flat_map(|found| found.kvs));
         }
-        self.parse_watermarks(&all)
+        self.parse_acknowledged_generations(&all)
     }
 
     /// Parses `ack` keys into the highest generation that each storage has acknowledged for each scope.
-    pub(super) fn parse_watermarks(&self, found: &RangeResponse) -> Result<BTreeMap<Uuid, Applied>> {
+    pub(super) fn parse_acknowledged_generations(
+        &self,
+        found: &RangeResponse,
+    ) -> Result<BTreeMap<Uuid, Applied>> {
         let mut marks = BTreeMap::<Uuid, Applied>::new();
         for entry in &found.kvs {
             let named = self.parse_key("ack", entry, |name| {
@@ -384,7 +387,7 @@ impl EtcdLedger {
         entry: &KeyValue,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Option<T> {
-        let named = self.keys.after_kind(kind, &entry.key.0).and_then(parse);
+        let named = self.keys.strip_prefix_and_kind(kind, &entry.key.0).and_then(parse);
         if named.is_none() {
             self.note_foreign_key(entry);
         }

@@ -252,7 +252,7 @@ impl Client {
     }
 
     /// Fails at once if the last call reached no endpoint. The regular polls find out when the cluster is back.
-    pub(super) fn require_answering(&self) -> Result<(), EtcdCallError> {
+    pub(super) fn fail_if_known_unreachable(&self) -> Result<(), EtcdCallError> {
         match self.state.lock().silent_since.map(|since| since.elapsed()) {
             None => Ok(()),
             Some(silent) => Err(self.unreachable_error(silent, "nothing".to_owned())),

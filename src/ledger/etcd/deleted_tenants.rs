@@ -30,7 +30,11 @@ struct DeletedTenant<'a> {
 
 impl EtcdLedger {
     /// Builds each tenant name's lowest epoch from the `floor` and `baseline` keys of one read. A `floor` key makes it 0.
-    pub(super) fn to_baseline(&self, floors: &RangeResponse, baselines: &RangeResponse) -> Result<Baseline> {
+    pub(super) fn parse_epoch_baseline(
+        &self,
+        floors: &RangeResponse,
+        baselines: &RangeResponse,
+    ) -> Result<Baseline> {
         let mut baseline = Baseline::default();
         for entry in &baselines.kvs {
             match self.parse_key("baseline", entry, keys::to_scope) {
@@ -49,7 +53,7 @@ impl EtcdLedger {
 
     /// Drops the etcd keys of all deleted tenants but the latest ones. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_deleted_tenants(&self, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        let key = self.keys.baseline(&Scope::Global);
+        let key = self.keys.epoch_baseline_key(&Scope::Global);
         let [floors, baselines, open, current] = self.read([
             self.keys.range_of_kind("floor"),
             self.keys.range_of_kind("baseline"),
@@ -60,7 +64,7 @@ impl EtcdLedger {
         if floors.len() <= limits::KEPT_DELETED_TENANTS {
             return Ok(());
         }
-        let Some(mut in_use) = self.all_tenants_if_baseline_followed()? else { return Ok(()) };
+        let Some(mut in_use) = self.tenants_in_use_if_all_known()? else { return Ok(()) };
         for entry in &open.kvs {
             in_use
                 .extend(self.parse_incomplete_request(entry)?.and_then(|(_, scope)| scope.tenant().cloned()));
@@ -70,10 +74,13 @@ impl EtcdLedger {
         if deleted.is_empty() {
             return Ok(());
         }
-        let mut generation = rows::baseline(&current)?.map(|row| row.generation).unwrap_or_default();
+        let mut generation =
+            rows::parse_epoch_baseline_row(&current)?.map(|row| row.generation).unwrap_or_default();
         let mut unchanged = Compare::unchanged_since_read(&key, &current);
         in_use.retain(|tenant| !floors.contains_key(tenant) && !named.contains_key(tenant));
-        let name = |tenant| Op::put(&self.keys.baseline(&Scope::Tenant(tenant)), row::to_text(&generation));
+        let name = |tenant| {
+            Op::put(&self.keys.epoch_baseline_key(&Scope::Tenant(tenant)), row::to_text(&generation))
+        };
         for part in Vec::from_iter(in_use.into_iter().map(name)).chunks(limits::ETCD_MARKS_AT_ONCE) {
             if !self.commit_if_unchanged(unchanged.clone(), part.to_vec())? {
                 return Ok(());
@@ -84,9 +91,9 @@ impl EtcdLedger {
             for DeletedTenant { latest, scope, floor } in part {
                 generation = generation.max(*latest);
                 let revision = floor.map(|entry| entry.mod_revision).unwrap_or_default();
-                unchanged.push(Compare::has_mod_revision(&self.keys.floor(scope), revision));
-                change.push(Op::delete(&self.keys.floor(scope)));
-                change.push(Op::delete(&self.keys.baseline(scope)));
+                unchanged.push(Compare::has_mod_revision(&self.keys.highest_requested_key(scope), revision));
+                change.push(Op::delete(&self.keys.highest_requested_key(scope)));
+                change.push(Op::delete(&self.keys.epoch_baseline_key(scope)));
             }
             let text = row::to_text(&BaselineRow { generation, mark: Uuid::new_v4() });
             change.push(Op::put(&key, text.as_str()));
@@ -99,7 +106,7 @@ impl EtcdLedger {
     }
 
     /// Every tenant of the fleet. `None` if they are not all known, or a member's release is too old for dropping tenants.
-    fn all_tenants_if_baseline_followed(&self) -> Result<Option<BTreeSet<Tenant>>> {
+    fn tenants_in_use_if_all_known(&self) -> Result<Option<BTreeSet<Tenant>>> {
         let [storages] = self.read_paged(["storage"])?;
         let mut members = Vec::new();
         for entry in &storages.kvs {
@@ -113,7 +120,11 @@ impl EtcdLedger {
     }
 
     /// Deletes a storage's acknowledgements for tenants that etcd has dropped. Stops early once `goes_on` returns `false`.
-    pub(crate) fn drop_acknowledgements(&self, storage: Uuid, goes_on: &dyn Fn() -> bool) -> Result<()> {
+    pub(crate) fn drop_acks_of_dropped_tenants(
+        &self,
+        storage: Uuid,
+        goes_on: &dyn Fn() -> bool,
+    ) -> Result<()> {
         let [floors, acks] = self.read([self.keys.range_of_kind("floor"), self.keys.acks_of(storage)])?;
         let floors = self.entries_by_tenant("floor", &floors);
         let mut unused = Vec::from_iter(self.entries_by_tenant(&format!("ack/{storage}"), &acks));
@@ -147,7 +158,7 @@ fn choose_tenants_to_drop<'a>(
 ) -> Result<Vec<DeletedTenant<'a>>> {
     let mut deleted = Vec::new();
     for (tenant, entry) in floors.iter().filter(|(tenant, _)| !in_use.contains(tenant)) {
-        let latest = rows::to_floor(entry)?.0.highest();
+        let latest = rows::parse_highest_requested(entry)?.0.highest();
         deleted.push(DeletedTenant { latest, scope: Scope::Tenant(tenant.clone()), floor: Some(*entry) });
     }
     deleted.sort_by_key(|tenant| tenant.latest);

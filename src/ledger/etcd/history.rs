@@ -15,12 +15,12 @@ use crate::scope::{Generation, Scope};
 
 /// The storages and the scopes whose acknowledgements must be read from etcd.
 #[derive(Default)]
-struct WatermarkQuery {
+struct AcknowledgementsToRead {
     storages: BTreeSet<Uuid>,
     scopes: BTreeSet<Scope>,
 }
 
-impl WatermarkQuery {
+impl AcknowledgementsToRead {
     fn add(&mut self, scope: &Scope, storages: Vec<Uuid>) {
         if !storages.is_empty() {
             self.scopes.insert(scope.clone());
@@ -105,8 +105,8 @@ impl EtcdLedger {
         let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
         // For a complete request only the retired targets are looked up, since all others have acknowledged it.
-        let mut here = WatermarkQuery::default();
-        let mut gone = WatermarkQuery::default();
+        let mut here = AcknowledgementsToRead::default();
+        let mut gone = AcknowledgementsToRead::default();
         for made in &made {
             let scope = made.row.scope()?;
             let targets = members.targets_of_generation(made.generation);
@@ -117,8 +117,8 @@ impl EtcdLedger {
                 here.add(&scope, there);
             }
         }
-        let mut marks = self.read_watermarks(here.storages.into_iter(), &here.scopes)?;
-        marks.extend(self.read_watermarks(gone.storages.into_iter(), &gone.scopes)?);
+        let mut marks = self.read_acknowledged_generations(here.storages.into_iter(), &here.scopes)?;
+        marks.extend(self.read_acknowledged_generations(gone.storages.into_iter(), &gone.scopes)?);
         made.into_iter().map(|made| rows::derive_request_state(made, &members, &marks)).collect()
     }
 

@@ -58,13 +58,13 @@ impl EtcdLedger {
             *of == storage && tenants == *recorded && at.elapsed() < self.intervals_without_jitter().renew
         };
         if is_final {
-            self.client.require_answering()?;
+            self.client.fail_if_known_unreachable()?;
         } else if last.as_ref().is_some_and(is_known) {
             return Ok(());
         }
         *last = None;
         let key = self.keys.tenant_list_stamp_key(storage);
-        let [found, bump] = self.read_keys([&key, &self.keys.last_bump_key()])?;
+        let [found, bump] = self.read_keys([&key, &self.keys.last_generation_bump_key()])?;
         let wanted = tenant_list_stamp(rows::parse_bump_generation(&bump)?, &tenants, is_final);
         if text_of(&found) != Some(&wanted) {
             self.write_tenants(storage, &tenants, Op::put(&key, wanted))?;
@@ -75,7 +75,7 @@ impl EtcdLedger {
 
     /// Makes etcd's list equal to `tenants`, then writes `stamp` to mark it valid. Between transactions it is invalid.
     fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
-        let record = |tenant: &Tenant| match self.keys.tenant_holding_key(storage, tenant) {
+        let record = |tenant: &Tenant| match self.keys.storage_has_tenant_key(storage, tenant) {
             key if tenants.contains(tenant) => Op::put(&key, ""),
             key => Op::delete(&key),
         };
@@ -87,13 +87,13 @@ impl EtcdLedger {
         change.push(stamp);
         change
             .chunks(limits::ETCD_MARKS_AT_ONCE)
-            .try_for_each(|part| self.commit_as_member(storage, part.to_vec()))
+            .try_for_each(|part| self.commit_if_still_registered(storage, part.to_vec()))
     }
 
     fn tenants_of(&self, storage: Uuid) -> Result<BTreeSet<Tenant>> {
         let kind = format!("has/{storage}");
         let [found] = self.read_paged([&kind])?;
-        let names = found.kvs.iter().filter_map(|entry| self.keys.after_kind(&kind, &entry.key.0));
+        let names = found.kvs.iter().filter_map(|entry| self.keys.strip_prefix_and_kind(&kind, &entry.key.0));
         Ok(names.filter_map(|name| keys::to_scope(name)?.tenant().cloned()).collect())
     }
 
@@ -106,11 +106,11 @@ impl EtcdLedger {
             .filter_map(|entry| self.storage_in_key("storage", entry))
             .filter(|id| *id != own)
             .collect();
-        let [bump] = self.read_keys([&self.keys.last_bump_key()])?;
+        let [bump] = self.read_keys([&self.keys.last_generation_bump_key()])?;
         let bumped = rows::parse_bump_generation(&bump)?;
         let keys_of = |id: &Uuid| {
             [
-                self.keys.tenant_holding_key(*id, tenant),
+                self.keys.storage_has_tenant_key(*id, tenant),
                 self.keys.tenant_list_stamp_key(*id),
                 self.keys.session(*id),
             ]
@@ -127,14 +127,14 @@ impl EtcdLedger {
         }
         // Test that etcd takes writes. While it does not, as when it is full, the other hosts cannot record new tenants.
         if !others.is_empty() {
-            self.commit_as_member(own, vec![self.heartbeat_put_op(own)])?;
+            self.commit_if_still_registered(own, vec![self.heartbeat_put_op(own)])?;
         }
         Ok(false)
     }
 
     /// Every tenant that a member has. `None` if one of them may have others without etcd's knowledge.
     pub(super) fn tenants_of_all(&self, members: &[Uuid]) -> Result<Option<BTreeSet<Tenant>>> {
-        let [bump] = self.read_keys([&self.keys.last_bump_key()])?;
+        let [bump] = self.read_keys([&self.keys.last_generation_bump_key()])?;
         let bumped = rows::parse_bump_generation(&bump)?;
         let keys_of = |id: &Uuid| [self.keys.tenant_list_stamp_key(*id), self.keys.session(*id)];
         for part in members.chunks(limits::ETCD_QUESTIONS / 2) {
@@ -151,7 +151,7 @@ impl EtcdLedger {
             lists
                 .kvs
                 .iter()
-                .filter_map(|entry| to_tenant(self.keys.after_kind("has", &entry.key.0)?))
+                .filter_map(|entry| to_tenant(self.keys.strip_prefix_and_kind("has", &entry.key.0)?))
                 .collect(),
         ))
     }
@@ -165,7 +165,7 @@ impl EtcdLedger {
         if found.first_entry().map(|entry| &entry.value.0[..]) == text.as_ref().map(String::as_bytes) {
             return Ok(());
         }
-        self.commit_as_member(
+        self.commit_if_still_registered(
             storage,
             vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))],
         )
@@ -178,9 +178,11 @@ impl EtcdLedger {
         named.map(|(storage, entry)| Ok((storage, rows::parse_row(entry)?))).collect()
     }
 
-    fn commit_as_member(&self, storage: Uuid, change: Vec<Op>) -> Result<()> {
-        let token = self.own_token(storage).ok_or_else(|| not_a_member_error(storage))?;
-        self.commit_if_token(storage, token, change)?.then_some(()).ok_or_else(|| not_a_member_error(storage))
+    fn commit_if_still_registered(&self, storage: Uuid, change: Vec<Op>) -> Result<()> {
+        let token = self.own_registration_token(storage).ok_or_else(|| not_a_member_error(storage))?;
+        self.commit_if_token_matches(storage, token, change)?
+            .then_some(())
+            .ok_or_else(|| not_a_member_error(storage))
     }
 }
 

@@ -81,7 +81,7 @@ impl EtcdKeyNames {
         self.with_prefix("seq")
     }
 
-    pub(super) fn last_bump_key(&self) -> String {
+    pub(super) fn last_generation_bump_key(&self) -> String {
         self.with_prefix("bump")
     }
 
@@ -113,11 +113,11 @@ impl EtcdKeyNames {
         self.with_prefix(&format!("rid/{}", encode(request.as_bytes())))
     }
 
-    pub(super) fn floor(&self, scope: &Scope) -> String {
+    pub(super) fn highest_requested_key(&self, scope: &Scope) -> String {
         self.with_prefix(&format!("floor/{}", scope_name(scope)))
     }
 
-    pub(super) fn baseline(&self, scope: &Scope) -> String {
+    pub(super) fn epoch_baseline_key(&self, scope: &Scope) -> String {
         self.with_prefix(&format!("baseline/{}", scope_name(scope)))
     }
 
@@ -125,7 +125,7 @@ impl EtcdKeyNames {
         self.with_prefix(&format!("ack/{id}/{}", scope_name(scope)))
     }
 
-    pub(super) fn tenant_holding_key(&self, id: Uuid, tenant: &Tenant) -> String {
+    pub(super) fn storage_has_tenant_key(&self, id: Uuid, tenant: &Tenant) -> String {
         self.with_prefix(&format!("has/{id}/{}", scope_name(&Scope::Tenant(tenant.clone()))))
     }
 
@@ -160,7 +160,7 @@ impl EtcdKeyNames {
     }
 
     /// The part of a key after the prefix and `{kind}/`.
-    pub(super) fn after_kind<'k>(&self, kind: &str, key: &'k [u8]) -> Option<&'k str> {
+    pub(super) fn strip_prefix_and_kind<'k>(&self, kind: &str, key: &'k [u8]) -> Option<&'k str> {
         self.after_prefix(key)?.strip_prefix(kind)?.strip_prefix('/')
     }
 }
@@ -210,15 +210,15 @@ mod tests {
         assert_eq!(keys.highest_generation_key(), "fleet/a/seq");
         assert_eq!(keys.request_id_key("a b/%"), "fleet/a/rid/a%20b%2F%25");
         assert_eq!(keys.generation_key("req", Generation(7)), "fleet/a/req/00000000000000000007");
-        assert_eq!(keys.floor(&Scope::Global), "fleet/a/floor/g");
+        assert_eq!(keys.highest_requested_key(&Scope::Global), "fleet/a/floor/g");
         assert_eq!(keys.ack(id, &tenant("a_b")), format!("fleet/a/ack/{id}/t/a_b"));
         assert_eq!(
-            keys.after_kind("ack", keys.ack(id, &Scope::Global).as_bytes()),
+            keys.strip_prefix_and_kind("ack", keys.ack(id, &Scope::Global).as_bytes()),
             Some(format!("{id}/g").as_str())
         );
-        assert_eq!(keys.after_kind("req", b"fleet/a/requests"), None);
-        assert_eq!(keys.after_kind("req", b"fleet/b/req/1"), None);
-        assert_eq!(keys.after_kind("req", b"fleet/a/req/\xff"), None);
+        assert_eq!(keys.strip_prefix_and_kind("req", b"fleet/a/requests"), None);
+        assert_eq!(keys.strip_prefix_and_kind("req", b"fleet/b/req/1"), None);
+        assert_eq!(keys.strip_prefix_and_kind("req", b"fleet/a/req/\xff"), None);
     }
 
     #[test]

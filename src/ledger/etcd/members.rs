@@ -69,9 +69,9 @@ impl EtcdLedger {
         let mut has_tried = false;
         let has_joined = self.retry_until_committed(|| {
             let [found, retired, highest, bump, earlier] =
-                self.read_keys([&mine, &gone, &seq, &self.keys.last_bump_key(), &session_key])?;
+                self.read_keys([&mine, &gone, &seq, &self.keys.last_generation_bump_key(), &session_key])?;
             let bumped = rows::parse_bump_generation(&bump)?;
-            let before = self.member(storage, &found, &retired)?;
+            let before = self.parse_registration(storage, &found, &retired)?;
             if has_tried && before.as_ref().is_some_and(|m| m.token == next && !m.retired) {
                 return Ok(Some(true));
             }
@@ -86,7 +86,7 @@ impl EtcdLedger {
                 Compare::has_mod_revision(&gone, retired.first_mod_revision()),
             ];
             if let IdentityClaimMode::IfVacant { silent_session } = claim {
-                if self.may_be_running(&earlier, silent_session)? {
+                if self.may_another_daemon_be_running(&earlier, silent_session)? {
                     return Ok(Some(false));
                 }
                 compare.push(Compare::has_mod_revision(&session_key, earlier.first_mod_revision()));
@@ -135,7 +135,7 @@ impl EtcdLedger {
     }
 
     /// All members, cached under `mver`, the member list's revision. The caller's commit must compare it to see a change.
-    pub(super) fn members_at(&self, mver: Int) -> Result<Arc<Members>> {
+    pub(super) fn members_at_revision(&self, mver: Int) -> Result<Arc<Members>> {
         if let Some((of, members)) = &*self.members.lock()
             && *of == mver
         {
@@ -156,14 +156,14 @@ impl EtcdLedger {
     }
 
     /// Whether a session may be another running daemon's. It is not if it names the ledger file that this one has locked.
-    fn may_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
+    fn may_another_daemon_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
         let Some(entry) = session.first_entry() else { return Ok(false) };
         Ok(entry.mod_revision != silent_session && rows::parse_row::<SessionRow>(entry)?.lock != self.lock)
     }
 
     /// The registration of another daemon that has taken this storage's identity since this daemon registered. A restored
     /// ledger also has a different token, but in an older revision, and does not count.
-    pub(super) fn displacing_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
+    pub(super) fn registration_by_other_daemon(&self, storage: Uuid) -> Result<Option<Registration>> {
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
         let last = self.last_registration(storage)?;
         Ok(last.filter(|last| last.token != session.token && last.revision > session.previous_revision))
@@ -177,7 +177,7 @@ impl EtcdLedger {
     }
 
     /// The token with which this process registered the storage, or `None` if it has no session for the storage.
-    pub(super) fn own_token(&self, storage: Uuid) -> Option<Token> {
+    pub(super) fn own_registration_token(&self, storage: Uuid) -> Option<Token> {
         self.sessions.lock().get(&storage).map(|session| session.token)
     }
 
@@ -185,7 +185,7 @@ impl EtcdLedger {
     /// removals do not depend on the session.
     pub(super) fn keep_session_alive(&self, storage: Uuid) {
         let trouble = self.write_trouble.now();
-        match self.renew_if_due(storage) {
+        match self.renew_session_if_due(storage) {
             Err(e) if trouble.is_some_and(|known| known.kind == e.kind()) => {
                 log::debug!("cannot renew this daemon's session yet: {e}");
             }
@@ -195,7 +195,7 @@ impl EtcdLedger {
     }
 
     /// Renews the lease, recounts the fleet and writes the heartbeat, if these are due and no other thread does so.
-    pub(super) fn renew_if_due(&self, storage: Uuid) -> Result<()> {
+    pub(super) fn renew_session_if_due(&self, storage: Uuid) -> Result<()> {
         let Some(_renewing) = self.renewing.try_lock() else { return Ok(()) };
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(()) };
         let pace = self.jittered_intervals();
@@ -246,7 +246,7 @@ impl EtcdLedger {
     }
 
     fn write_heartbeat(&self, storage: Uuid, token: Token) -> Result<()> {
-        self.commit_if_token(storage, token, vec![self.heartbeat_put_op(storage)])?;
+        self.commit_if_token_matches(storage, token, vec![self.heartbeat_put_op(storage)])?;
         if let Some(session) = self.sessions.lock().get_mut(&storage) {
             session.last_heartbeat = Instant::now();
         }
@@ -254,7 +254,12 @@ impl EtcdLedger {
     }
 
     /// Commits `change` only if the storage is still registered with `token`, as another daemon may have its identity now.
-    pub(super) fn commit_if_token(&self, storage: Uuid, token: Token, change: Vec<Op>) -> Result<bool> {
+    pub(super) fn commit_if_token_matches(
+        &self,
+        storage: Uuid,
+        token: Token,
+        change: Vec<Op>,
+    ) -> Result<bool> {
         let key = self.keys.storage(storage);
         let [found] = self.read_keys([&key])?;
         let Some(entry) = found.first_entry() else { return Ok(false) };
@@ -270,9 +275,11 @@ impl EtcdLedger {
     /// if etcd is known to be unreachable.
     pub(super) fn end_session(&self, storage: Uuid) {
         let session = self.sessions.lock().remove(&storage);
-        let Some(session) = session.filter(|_| self.client.require_answering().is_ok()) else { return };
+        let Some(session) = session.filter(|_| self.client.fail_if_known_unreachable().is_ok()) else {
+            return;
+        };
         let change = vec![Op::delete(&self.keys.session(storage)), self.heartbeat_put_op(storage)];
-        if let Err(e) = self.commit_if_token(storage, session.token, change) {
+        if let Err(e) = self.commit_if_token_matches(storage, session.token, change) {
             log::warn!("cannot end this daemon's session: {e}");
         }
     }
@@ -294,9 +301,9 @@ impl EtcdLedger {
     /// # Errors
     /// [`Kind::Stale`] if another daemon has registered the storage since.
     pub(super) fn begin_session(&self, storage: Uuid) -> Result<()> {
-        let Some(token) = self.own_token(storage) else { return Ok(()) };
+        let Some(token) = self.own_registration_token(storage) else { return Ok(()) };
         let session = self.grant_session(token)?;
-        if self.commit_if_token(storage, token, vec![self.session_put_op(storage, &session)])?
+        if self.commit_if_token_matches(storage, token, vec![self.session_put_op(storage, &session)])?
             && let Some(kept) = self.sessions.lock().get_mut(&storage)
         {
             *kept = DaemonSession { previous_revision: kept.previous_revision, ..session };

@@ -101,8 +101,11 @@ impl Membership {
         }
         let mut unfinished = self.unfinished.write();
         let identity = self.storage.identity();
-        if let Some(other) = self.ledger.displacing_registration(identity)? {
-            self.storage.require_up_to_date(&*self.ledger, &self.ledger.read_storage_progress(identity)?)?;
+        if let Some(other) = self.ledger.registration_by_other_daemon(identity)? {
+            self.storage.require_ledger_not_rolled_back(
+                &*self.ledger,
+                &self.ledger.read_storage_progress(identity)?,
+            )?;
             self.take_new_identity(&mut unfinished, &other.host)?;
         }
         self.ledger.poll_storage_progress(self.storage.identity())
@@ -189,7 +192,7 @@ fn keep_renewing_session(ledger: &Weak<EtcdLedger>) {
         let pace = ledger.intervals_without_jitter();
         let mut pause = pace.poll;
         if let Some(storage) = ledger.sole_storage_with_session()
-            && let Err(e) = ledger.renew_if_due(storage)
+            && let Err(e) = ledger.renew_session_if_due(storage)
         {
             log::debug!("cannot renew this daemon's session: {e}");
             pause = pace.renew;

@@ -43,7 +43,7 @@ use self::rows::Members;
 use self::wire::{Compare, Int};
 use super::baseline::Baseline;
 use super::fleet::{Census, StorageProgress, StorageStatus};
-use super::local::{HistoryLimits, KEPT_HISTORY};
+use super::local::{DEFAULT_HISTORY_LIMITS, HistoryLimits};
 use super::markers::Applied;
 use super::request::{Request, RequestName, Submitted};
 use super::trouble::{Lasting, Trouble};
@@ -104,7 +104,7 @@ impl EtcdLedger {
             client: Client::new(settings)?,
             keys: EtcdKeyNames::for_prefix(&settings.prefix),
             name: format!("etcd://{}/{}", settings.endpoints.join(","), settings.prefix),
-            kept: KEPT_HISTORY,
+            kept: DEFAULT_HISTORY_LIMITS,
             ledger_id: OnceLock::new(),
             sessions: Mutex::default(),
             members: Mutex::default(),
@@ -126,7 +126,7 @@ impl EtcdLedger {
     }
 
     #[cfg(test)]
-    pub(super) fn keeping(settings: &EtcdSettings, kept: HistoryLimits) -> Result<EtcdLedger> {
+    pub(super) fn with_history_limits(settings: &EtcdSettings, kept: HistoryLimits) -> Result<EtcdLedger> {
         Ok(EtcdLedger { kept, ..EtcdLedger::new(settings)? })
     }
 }
@@ -159,7 +159,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn bumped(&self) -> Result<Generation> {
-        let [bump] = self.read_keys([&self.keys.last_bump_key()])?;
+        let [bump] = self.read_keys([&self.keys.last_generation_bump_key()])?;
         rows::parse_bump_generation(&bump)
     }
 
@@ -170,11 +170,11 @@ impl Ledger for EtcdLedger {
     fn baseline(&self) -> Result<Baseline> {
         let [floors, baselines] =
             self.read([self.keys.range_of_kind("floor"), self.keys.range_of_kind("baseline")])?;
-        self.to_baseline(&floors, &baselines)
+        self.parse_epoch_baseline(&floors, &baselines)
     }
 
     fn is_request(&self, generation: Generation, mark: Uuid) -> Result<bool> {
-        self.request_has_mark(generation, mark)
+        self.request_has_nonce(generation, mark)
     }
 
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
@@ -209,7 +209,7 @@ impl Ledger for EtcdLedger {
     }
 
     fn storages(&self) -> Result<Vec<StorageStatus>> {
-        Ok(self.roster_with_watermarks()?.into_iter().map(|entry| entry.status).collect())
+        Ok(self.list_stores_with_acks()?.into_iter().map(|entry| entry.status).collect())
     }
 
     fn census(&self) -> Option<Census> {
@@ -230,7 +230,7 @@ impl Ledger for EtcdLedger {
 
     /// Fails at once if etcd is known to be unreachable, because the status calls this and must not wait.
     fn highest(&self) -> Result<Generation> {
-        self.client.require_answering()?;
+        self.client.fail_if_known_unreachable()?;
         let [seq] = self.read_keys([&self.keys.highest_generation_key()])?;
         rows::parse_generation_or_zero(&seq)
     }
@@ -262,10 +262,10 @@ pub(super) fn fuzz(bytes: &[u8]) {
     let ranges = transaction.unwrap_or_default().into_iter().filter_map(|response| response.response_range);
     for found in ranges.chain(serde_json::from_slice::<RangeResponse>(bytes)) {
         drop(rows::parse_generation_or_zero(&found));
-        drop(rows::member(&found, &RangeResponse::default()));
-        drop(rows::member(&RangeResponse::default(), &found));
+        drop(rows::parse_registration(&found, &RangeResponse::default()));
+        drop(rows::parse_registration(&RangeResponse::default(), &found));
         for entry in &found.kvs {
-            drop(rows::to_floor(entry));
+            drop(rows::parse_highest_requested(entry));
             drop(
                 rows::parse_row::<rows::RequestRow>(entry)
                     .map(|row| row.request(crate::scope::Generation(1))),

@@ -20,7 +20,7 @@ pub(crate) struct FleetRemovals {
 
 impl FleetRemovals {
     /// The generation up to which no removal is missing.
-    pub(crate) fn complete_through_generation(&self) -> Generation {
+    pub(crate) fn highest_generation(&self) -> Generation {
         self.version.0
     }
 }
@@ -31,9 +31,12 @@ impl EtcdLedger {
         &self,
         known: Option<&FleetRemovals>,
     ) -> Result<Option<FleetRemovals>> {
-        let [sequence, baseline] =
-            self.read_keys([&self.keys.highest_generation_key(), &self.keys.baseline(&Scope::Global)])?;
-        let version = (rows::parse_generation_or_zero(&sequence)?, rows::baseline(&baseline)?);
+        let [sequence, baseline] = self.read_keys([
+            &self.keys.highest_generation_key(),
+            &self.keys.epoch_baseline_key(&Scope::Global),
+        ])?;
+        let version =
+            (rows::parse_generation_or_zero(&sequence)?, rows::parse_epoch_baseline_row(&baseline)?);
         if known.is_some_and(|known| known.version == version) {
             return Ok(None);
         }
@@ -45,6 +48,10 @@ impl EtcdLedger {
         // The fleet's size sets the pace of the polls.
         self.fleet_size.store(usize::try_from(storages.count.0).unwrap_or(0), Ordering::Relaxed);
         let removed = self.latest_removals(&floors)?;
-        Ok(Some(FleetRemovals { version, removed, baseline: self.to_baseline(&floors, &baselines)? }))
+        Ok(Some(FleetRemovals {
+            version,
+            removed,
+            baseline: self.parse_epoch_baseline(&floors, &baselines)?,
+        }))
     }
 }

@@ -33,7 +33,9 @@ impl EtcdLedger {
         self.retry_until_committed(|| {
             let [found, retired, highest, seen, session] =
                 self.read_keys([&mine, &gone, &seq, &seen_key, &session_key])?;
-            if Member::require_registered(self.member(storage, &found, &retired)?, storage)?.retired {
+            if Member::require_registered(self.parse_registration(storage, &found, &retired)?, storage)?
+                .retired
+            {
                 return Ok(Some(()));
             }
             let entry = found.first_entry().ok_or_else(|| corrupt("a member's entry is missing"))?;
@@ -42,7 +44,8 @@ impl EtcdLedger {
             {
                 return Err(daemon_running_error(storage, &host));
             }
-            let seen_ms = seen.first_entry().map(rows::milliseconds).transpose()?.unwrap_or(registered_ms);
+            let seen_ms =
+                seen.first_entry().map(rows::parse_timestamp_ms).transpose()?.unwrap_or(registered_ms);
             // The requests up to `last` stop waiting for this storage, and it is not a target of later ones.
             let last = rows::parse_generation_or_zero(&highest)?;
             let retired_ms = now_ms();
@@ -70,7 +73,10 @@ impl EtcdLedger {
             ];
             step!("ledger.forget");
             Ok(self
-                .commit_if_unchanged(compare, [change, self.ops_to_delete_content_keys(storage)].concat())?
+                .commit_if_unchanged(
+                    compare,
+                    [change, self.delete_tenant_and_file_lists_ops(storage)].concat(),
+                )?
                 .then_some(()))
         })?;
         self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
@@ -83,13 +89,13 @@ impl EtcdLedger {
     }
 
     /// A storage's registration, from its `storage` and `retired` keys. If it has neither, its `gone` key is read.
-    pub(super) fn member(
+    pub(super) fn parse_registration(
         &self,
         storage: Uuid,
         row: &RangeResponse,
         retired: &RangeResponse,
     ) -> Result<Option<Member>> {
-        if let Some(member) = rows::member(row, retired)? {
+        if let Some(member) = rows::parse_registration(row, retired)? {
             return Ok(Some(member));
         }
         let [gone] = self.read_keys([&self.keys.long_retired_storage_key(storage)])?;
@@ -106,7 +112,7 @@ impl EtcdLedger {
         Ok(missed.min().map_or(standing.highest, |first| Generation(first.0.saturating_sub(1))))
     }
 
-    fn ops_to_delete_content_keys(&self, storage: Uuid) -> Vec<Op> {
+    fn delete_tenant_and_file_lists_ops(&self, storage: Uuid) -> Vec<Op> {
         vec![
             Op::DeleteRange(self.keys.range_of_kind(&format!("has/{storage}"))),
             Op::delete(&self.keys.undeleted_files_key(storage)),
@@ -117,8 +123,8 @@ impl EtcdLedger {
     /// keys, which remain if an older release retired it.
     fn delete_redundant_keys_of_retired(&self, storage: Uuid) -> Result<()> {
         let [acked] = self.read([self.keys.acks_of(storage)])?;
-        let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
-        let mut change = self.ops_to_delete_content_keys(storage);
+        let acked = self.parse_acknowledged_generations(&acked)?.remove(&storage).unwrap_or_default();
+        let mut change = self.delete_tenant_and_file_lists_ops(storage);
         for (tenant, generation) in acked.tenants {
             if generation <= acked.global {
                 change.push(Op::delete(&self.keys.ack(storage, &Scope::Tenant(tenant))));
@@ -145,7 +151,7 @@ impl EtcdLedger {
         let oldest = oldest.first_entry().and_then(|entry| self.generation_in_key("req", entry));
         retired.retain(|(.., row)| row.first == row.last || oldest.is_some_and(|oldest| row.last < oldest));
         for (_, storage, _) in retired.into_iter().take(limits::DROPPED_AT_ONCE) {
-            let mut change = self.ops_to_delete_content_keys(storage);
+            let mut change = self.delete_tenant_and_file_lists_ops(storage);
             change.push(Op::delete(&self.keys.retired(storage)));
             change.push(Op::put(&self.keys.long_retired_storage_key(storage), ""));
             change.push(Op::DeleteRange(self.keys.acks_of(storage)));

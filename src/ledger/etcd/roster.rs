@@ -7,16 +7,16 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::rows::{self, RetiredRow, StorageRow};
 use crate::error::Result;
-use crate::ledger::fleet::{Presence, RosterEntry, StorageStatus};
+use crate::ledger::fleet::{FleetStoreListing, Presence, StorageStatus};
 use crate::ledger::local::now_ms;
 use crate::ledger::markers::Applied;
 
 impl EtcdLedger {
     /// Every current or retired store of the fleet, with the highest generation that it has acknowledged for each scope.
-    pub(crate) fn roster_with_watermarks(&self) -> Result<Vec<RosterEntry>> {
-        let mut roster = self.roster()?;
+    pub(crate) fn list_stores_with_acks(&self) -> Result<Vec<FleetStoreListing>> {
+        let mut roster = self.list_stores()?;
         let [acked] = self.read_paged(["ack"])?;
-        let mut acked = self.parse_watermarks(&acked)?;
+        let mut acked = self.parse_acknowledged_generations(&acked)?;
         for entry in &mut roster {
             entry.status.acked = acked.remove(&entry.status.storage).unwrap_or_default();
         }
@@ -24,7 +24,7 @@ impl EtcdLedger {
     }
 
     /// Every current or retired store of the fleet. `acked` is left empty, since it would take a key for each tenant.
-    pub(crate) fn roster(&self) -> Result<Vec<RosterEntry>> {
+    pub(crate) fn list_stores(&self) -> Result<Vec<FleetStoreListing>> {
         let [storages, retired, sessions, seen] =
             self.read_paged(["storage", "retired", "session", "seen"])?;
         let now_ms = now_ms();
@@ -33,7 +33,7 @@ impl EtcdLedger {
         let mut last = BTreeMap::new();
         for entry in &seen.kvs {
             if let Some(storage) = self.storage_in_key("seen", entry) {
-                last.insert(storage, rows::milliseconds(entry)?);
+                last.insert(storage, rows::parse_timestamp_ms(entry)?);
             }
         }
         let mut members = Vec::new();
@@ -61,7 +61,7 @@ impl EtcdLedger {
             };
             let neighbours = running_on.get(row.host.as_str()).filter(|_| !is_here);
             let successor = neighbours.into_iter().flatten().find(|(_, new)| replaces(new, row, seen_ms));
-            roster.push(RosterEntry { status, replaced_by: successor.map(|(storage, _)| *storage) });
+            roster.push(FleetStoreListing { status, replaced_by: successor.map(|(storage, _)| *storage) });
         }
         for entry in &retired.kvs {
             let Some(storage) = self.storage_in_key("retired", entry) else { continue };
@@ -74,7 +74,7 @@ impl EtcdLedger {
                 last_contact_ms: row.seen_ms,
                 acked: Applied::default(),
             };
-            roster.push(RosterEntry { status, replaced_by: None });
+            roster.push(FleetStoreListing { status, replaced_by: None });
         }
         Ok(roster)
     }
@@ -85,7 +85,7 @@ impl EtcdLedger {
         let Some(own) = self.sole_storage_with_session() else { return Ok(Vec::new()) };
         let is_new = self.sessions.lock().get(&own).is_some_and(|session| session.is_storages_first_join());
         let mut found = Vec::new();
-        for RosterEntry { status, replaced_by } in self.roster()? {
+        for FleetStoreListing { status, replaced_by } in self.list_stores()? {
             let is_absent_here = status.presence == Presence::Absent && status.host == self.host;
             if replaced_by == Some(own) || (is_new && is_absent_here) {
                 found.push(status);

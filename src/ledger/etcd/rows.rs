@@ -16,7 +16,7 @@ use crate::ledger::Token;
 use crate::ledger::markers::Applied;
 use crate::ledger::request::{Request, RequestState};
 use crate::ledger::row;
-use crate::ledger::rules::{Floor, Member};
+use crate::ledger::rules::{HighestRequested, Member};
 use crate::scope::{Generation, Mode, Scope};
 
 /// The value of `storage/{id}`: a member's registration.
@@ -180,7 +180,7 @@ pub(super) fn parse_generation_or_zero(found: &RangeResponse) -> Result<Generati
 }
 
 /// Parses a key's value as a time in milliseconds since 1970.
-pub(super) fn milliseconds(entry: &KeyValue) -> Result<u64> {
+pub(super) fn parse_timestamp_ms(entry: &KeyValue) -> Result<u64> {
     value_text(entry)?.parse().map_err(|_| corrupt(format!("{} does not hold a timestamp", key_name(entry))))
 }
 
@@ -190,16 +190,16 @@ pub(super) fn parse_bump_generation(found: &RangeResponse) -> Result<Generation>
 }
 
 /// Parses the key `baseline/g`, the lowest epoch of unknown tenant names, if the fleet has that key.
-pub(super) fn baseline(found: &RangeResponse) -> Result<Option<BaselineRow>> {
+pub(super) fn parse_epoch_baseline_row(found: &RangeResponse) -> Result<Option<BaselineRow>> {
     found.first_entry().map(parse_row).transpose()
 }
 
 /// Encodes a scope's `floor` key: the generations of its last physical and logical request, and the later one's random ID.
-pub(super) fn floor_text(floor: Floor, mark: Uuid) -> String {
+pub(super) fn encode_highest_requested(floor: HighestRequested, mark: Uuid) -> String {
     format!("{} {} {mark}", keys::encode_generation(floor.physical), keys::encode_generation(floor.logical))
 }
 
-pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
+pub(super) fn parse_highest_requested(entry: &KeyValue) -> Result<(HighestRequested, Uuid)> {
     let text = value_text(entry)?;
     let mut parts = text.split(' ');
     let mut part = || parts.next();
@@ -207,13 +207,13 @@ pub(super) fn to_floor(entry: &KeyValue) -> Result<(Floor, Uuid)> {
         let physical = keys::decode_generation(part()?.as_bytes())?;
         let logical = keys::decode_generation(part()?.as_bytes())?;
         let mark = Uuid::parse_str(part()?).ok()?;
-        part().is_none().then_some((Floor { physical, logical }, mark))
+        part().is_none().then_some((HighestRequested { physical, logical }, mark))
     })();
     floor.ok_or_else(|| corrupt(format!("{} does not hold two numbers and a UUID", key_name(entry))))
 }
 
 /// A storage's registration, from its `storage` and `retired` keys.
-pub(super) fn member(storage: &RangeResponse, retired: &RangeResponse) -> Result<Option<Member>> {
+pub(super) fn parse_registration(storage: &RangeResponse, retired: &RangeResponse) -> Result<Option<Member>> {
     if let Some(entry) = retired.first_entry() {
         let token = parse_row::<RetiredRow>(entry)?.token;
         return Ok(Some(Member { token, retired: true }));
@@ -224,14 +224,14 @@ pub(super) fn member(storage: &RangeResponse, retired: &RangeResponse) -> Result
 
 /// The ledger's highest generation when a storage joined, and when it was retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct MembershipGenerations {
+struct JoinAndRetireGenerations {
     first: Generation,
     last: Option<Generation>,
 }
 
 /// Every current or retired storage, with the generations that it is a target of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Members(BTreeMap<Uuid, MembershipGenerations>);
+pub(super) struct Members(BTreeMap<Uuid, JoinAndRetireGenerations>);
 
 impl Members {
     pub(super) fn from_rows(
@@ -243,19 +243,19 @@ impl Members {
         for (id, entry) in storages.kvs.iter().filter_map(|entry| Some((name("storage", entry)?, entry))) {
             members.insert(
                 id,
-                MembershipGenerations { first: parse_row::<StorageRow>(entry)?.first, last: None },
+                JoinAndRetireGenerations { first: parse_row::<StorageRow>(entry)?.first, last: None },
             );
         }
         for (id, entry) in retired.kvs.iter().filter_map(|entry| Some((name("retired", entry)?, entry))) {
             let RetiredRow { first, last, .. } = parse_row(entry)?;
-            members.insert(id, MembershipGenerations { first, last: Some(last) });
+            members.insert(id, JoinAndRetireGenerations { first, last: Some(last) });
         }
         Ok(Members(members))
     }
 
     /// The storages that must apply the request of this generation, in order of their identity.
     pub(super) fn targets_of_generation(&self, generation: Generation) -> Vec<Uuid> {
-        let is_target = |stay: &MembershipGenerations| {
+        let is_target = |stay: &JoinAndRetireGenerations| {
             stay.first < generation && stay.last.is_none_or(|last| generation <= last)
         };
         self.0.iter().filter(|(_, stay)| is_target(stay)).map(|(id, _)| *id).collect()
@@ -313,8 +313,8 @@ mod tests {
     use super::super::wire::{Bytes, Int};
     use super::*;
 
-    fn stay(first: u64, last: Option<u64>) -> MembershipGenerations {
-        MembershipGenerations { first: Generation(first), last: last.map(Generation) }
+    fn stay(first: u64, last: Option<u64>) -> JoinAndRetireGenerations {
+        JoinAndRetireGenerations { first: Generation(first), last: last.map(Generation) }
     }
 
     fn id(n: u128) -> Uuid {
@@ -382,11 +382,11 @@ mod tests {
             let found = holding(bad);
             let entry = found.first_entry().unwrap();
             assert_eq!(parse_generation_or_zero(&found).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
-            assert_eq!(to_floor(entry).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
+            assert_eq!(parse_highest_requested(entry).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
             assert_eq!(parse_row::<StorageRow>(entry).unwrap_err().kind(), INVALID_DATA_ERROR_KIND);
         }
-        let floor = Floor { physical: Generation(3), logical: Generation(u64::MAX) };
-        let kept = holding(floor_text(floor, id(7)).as_bytes());
-        assert_eq!(to_floor(kept.first_entry().unwrap()).unwrap(), (floor, id(7)));
+        let floor = HighestRequested { physical: Generation(3), logical: Generation(u64::MAX) };
+        let kept = holding(encode_highest_requested(floor, id(7)).as_bytes());
+        assert_eq!(parse_highest_requested(kept.first_entry().unwrap()).unwrap(), (floor, id(7)));
     }
 }

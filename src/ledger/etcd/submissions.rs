@@ -28,7 +28,7 @@ impl EtcdLedger {
         let submitted = self.retry_until_committed(|| {
             // The last commit may have succeeded although it seemed to fail, if the client sent it twice.
             if let Some(generation) = tried
-                && self.request_has_mark(generation, nonce)?
+                && self.request_has_nonce(generation, nonce)?
             {
                 return Ok(Some(Submitted { request: self.request_by_generation(generation)?, fresh: true }));
             }
@@ -37,7 +37,7 @@ impl EtcdLedger {
                 &self.keys.highest_generation_key(),
                 &self.keys.members_version_key(),
                 &rid,
-                &self.keys.floor(scope),
+                &self.keys.highest_requested_key(scope),
             ])?;
             if let Some(id) = id
                 && used.first_entry().is_some()
@@ -45,7 +45,7 @@ impl EtcdLedger {
                 return rules::answer_repeated_submission(self.request_by_id(id)?, scope, mode).map(Some);
             }
             let generation = Generation(rows::parse_generation_or_zero(&seq)?.0 + 1);
-            let members = self.members_at(mver.first_mod_revision())?;
+            let members = self.members_at_revision(mver.first_mod_revision())?;
             let now_ms = now_ms();
             let row = RequestRow::new(scope, mode, id, nonce, now_ms);
             let targets = members.targets_of_generation(generation);
@@ -55,14 +55,21 @@ impl EtcdLedger {
                 Compare::has_mod_revision(&self.keys.highest_generation_key(), seq.first_mod_revision()),
                 Compare::has_mod_revision(&self.keys.members_version_key(), mver.first_mod_revision()),
                 // A scope's `floor` key changes only together with `seq`. This comparison guards against edits by hand.
-                Compare::has_mod_revision(&self.keys.floor(scope), floor.first_mod_revision()),
+                Compare::has_mod_revision(
+                    &self.keys.highest_requested_key(scope),
+                    floor.first_mod_revision(),
+                ),
             ];
-            let (mut raised, _) = floor.first_entry().map(rows::to_floor).transpose()?.unwrap_or_default();
+            let (mut raised, _) =
+                floor.first_entry().map(rows::parse_highest_requested).transpose()?.unwrap_or_default();
             raised.raise(mode, generation);
             let mut change = vec![
                 Op::put(&self.keys.highest_generation_key(), encode_generation(generation)),
                 Op::put(&self.keys.generation_key("req", generation), row::to_text(&row)),
-                Op::put(&self.keys.floor(scope), rows::floor_text(raised, nonce)),
+                Op::put(
+                    &self.keys.highest_requested_key(scope),
+                    rows::encode_highest_requested(raised, nonce),
+                ),
             ];
             if id.is_some() {
                 compare.push(Compare::has_mod_revision(&rid, used.first_mod_revision()));
@@ -109,7 +116,7 @@ impl EtcdLedger {
     /// [`Kind::NotFound`] if there is no ledger at the prefix.
     pub fn bump(&self) -> Result<(Generation, Generation)> {
         let seq_key = self.keys.highest_generation_key();
-        let bump_key = self.keys.last_bump_key();
+        let bump_key = self.keys.last_generation_bump_key();
         self.retry_until_committed(|| {
             let [seq, bump] = self.read_keys([&seq_key, &bump_key])?;
             if self.ledger_id.get().is_none() {
@@ -131,13 +138,13 @@ impl EtcdLedger {
     /// Drops the oldest complete requests, then the oldest ids: a few of each, so that no submission pays for all. If two
     /// hosts try this at the same time, only one commits.
     fn drop_oldest_complete_requests(&self) -> Result<()> {
-        let oldest = self.oldest_over_limit("done", self.kept.requests)?;
+        let oldest = self.oldest_entries_over_limit("done", self.kept.requests)?;
         if !oldest.is_empty() {
             let requests = oldest.iter().map(|(generation, _)| self.keys.generation_key("req", *generation));
             let requests = self.read_all(requests.map(|key| Range::one(&key)).collect())?;
             self.drop_requests(&oldest, &requests)?;
         }
-        let oldest = self.oldest_over_limit("past", self.kept.ids)?;
+        let oldest = self.oldest_entries_over_limit("past", self.kept.ids)?;
         if oldest.is_empty() {
             return Ok(());
         }
@@ -174,7 +181,7 @@ impl EtcdLedger {
     }
 
     /// The oldest keys of a kind that exceed the limit `most`, but no more than [`limits::DROPPED_AT_ONCE`].
-    fn oldest_over_limit(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
+    fn oldest_entries_over_limit(&self, kind: &str, most: u64) -> Result<Vec<(Generation, KeyValue)>> {
         let [found] = self.read([self.keys.range_of_kind(kind).with_limit(limits::DROPPED_AT_ONCE)])?;
         let all = u64::try_from(found.count.0).unwrap_or(0);
         let excess = usize::try_from(all.saturating_sub(most)).unwrap_or(usize::MAX);

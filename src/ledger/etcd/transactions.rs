@@ -200,7 +200,7 @@ impl EtcdLedger {
     }
 
     /// The number of keys of each kind, by the first part of their names.
-    pub(crate) fn keys_by_kind(&self) -> std::collections::BTreeMap<String, usize> {
+    pub(crate) fn count_keys_by_kind(&self) -> std::collections::BTreeMap<String, usize> {
         let mut kinds =
             std::collections::BTreeMap::from(super::keys::KEY_KINDS.map(|kind| (kind.to_owned(), 0)));
         for (key, _) in self.dump_for_a_test() {

@@ -23,15 +23,15 @@ impl EtcdLedger {
         let first =
             rows::parse_row::<StorageRow>(row.first_entry().ok_or_else(|| not_a_member_error(storage))?)?
                 .first;
-        let acked = self.parse_watermarks(&acked)?.remove(&storage).unwrap_or_default();
+        let acked = self.parse_acknowledged_generations(&acked)?.remove(&storage).unwrap_or_default();
         let mut lowered = Vec::new();
-        for (scope, generation) in scopes_above(&acked, first) {
+        for (scope, generation) in scopes_removed_after(&acked, first) {
             if !disk.has_finished_removal(&scope, generation) {
                 let own = applied.of(&scope).max(first);
                 lowered.push((scope, own));
             }
         }
-        self.put_watermarks(storage, &lowered)?;
+        self.write_acknowledged_generations(storage, &lowered)?;
         Ok(lowered.len())
     }
 
@@ -42,20 +42,24 @@ impl EtcdLedger {
         applied: &Applied,
         first: Generation,
     ) -> Result<()> {
-        self.put_watermarks(storage, &scopes_above(applied, first))?;
+        self.write_acknowledged_generations(storage, &scopes_removed_after(applied, first))?;
         self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
         Ok(())
     }
 
-    fn put_watermarks(&self, storage: Uuid, watermarks: &[(Scope, Generation)]) -> Result<()> {
-        let token = self.own_token(storage).ok_or_else(|| not_a_member_error(storage))?;
+    fn write_acknowledged_generations(
+        &self,
+        storage: Uuid,
+        watermarks: &[(Scope, Generation)],
+    ) -> Result<()> {
+        let token = self.own_registration_token(storage).ok_or_else(|| not_a_member_error(storage))?;
         for part in watermarks.chunks(limits::ETCD_MARKS_AT_ONCE) {
             // A poll reads the acknowledgements again only if the heartbeat key `seen` has changed.
             let mut change = vec![self.heartbeat_put_op(storage)];
             for (scope, generation) in part {
                 change.push(Op::put(&self.keys.ack(storage, scope), encode_generation(*generation)));
             }
-            if !self.commit_if_token(storage, token, change)? {
+            if !self.commit_if_token_matches(storage, token, change)? {
                 return Err(not_a_member_error(storage));
             }
         }
@@ -64,7 +68,7 @@ impl EtcdLedger {
 }
 
 /// The scopes whose generation in `marks` is above `first`, each with that generation.
-fn scopes_above(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
+fn scopes_removed_after(marks: &Applied, first: Generation) -> Vec<(Scope, Generation)> {
     let mut all = vec![(Scope::Global, marks.global)];
     for (tenant, generation) in &marks.tenants {
         all.push((Scope::Tenant(tenant.clone()), *generation));

@@ -40,7 +40,7 @@ pub(in crate::ledger) struct EtcdBench {
 
 impl EtcdBench {
     pub(in crate::ledger) fn at(settings: EtcdSettings, kept: HistoryLimits) -> EtcdBench {
-        let ledger = Arc::new(EtcdLedger::keeping(&settings, kept).unwrap());
+        let ledger = Arc::new(EtcdLedger::with_history_limits(&settings, kept).unwrap());
         EtcdBench { settings, kept, ledger }
     }
 }
@@ -51,7 +51,7 @@ impl Conforming for EtcdBench {
     }
 
     fn reopen(&mut self) {
-        self.ledger = Arc::new(EtcdLedger::keeping(&self.settings, self.kept).unwrap());
+        self.ledger = Arc::new(EtcdLedger::with_history_limits(&self.settings, self.kept).unwrap());
     }
 }
 
@@ -62,7 +62,7 @@ pub(super) fn each(test: impl Fn(&mut dyn Conforming)) {
 
 pub(super) fn each_keeping(kept: HistoryLimits, test: impl Fn(&mut dyn Conforming)) {
     println!("of the store's own ledger:");
-    test(&mut Bench::keeping(kept));
+    test(&mut Bench::with_history_limits(kept));
     if let Some(server) = EtcdServer::shared() {
         println!("of the ledger in etcd:");
         test(&mut EtcdBench::at(server.settings(), kept));

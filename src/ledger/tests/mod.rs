@@ -73,10 +73,10 @@ struct Bench {
 
 impl Bench {
     fn new() -> Bench {
-        Bench::keeping(HistoryLimits { requests: 1000, ids: 1000 })
+        Bench::with_history_limits(HistoryLimits { requests: 1000, ids: 1000 })
     }
 
-    fn keeping(kept: HistoryLimits) -> Bench {
+    fn with_history_limits(kept: HistoryLimits) -> Bench {
         let mut bench =
             Bench { dir: tempfile::tempdir().unwrap(), storage: Uuid::new_v4(), database: None, kept };
         found(&bench.path(), bench.storage);
@@ -98,7 +98,7 @@ impl Bench {
     }
 
     fn ledger(&self) -> LocalLedger {
-        LocalLedger::keeping(self.database(), self.kept)
+        LocalLedger::with_history_limits(self.database(), self.kept)
     }
 
     /// Registers a new storage, and returns its identity.
@@ -122,7 +122,7 @@ pub(crate) fn rows_by_table(storage: &StorageFile) -> BTreeMap<String, usize> {
     let mut rows = in_file.unwrap();
     let asked = storage.last_requests().len();
     let tenants = storage.applied().tenants.len() + storage.removals_before_joining().tenants.len();
-    rows.insert("(memory)".to_owned(), asked + tenants + storage.baseline().named.len());
+    rows.insert("(memory)".to_owned(), asked + tenants + storage.epoch_baseline().named.len());
     rows
 }
 

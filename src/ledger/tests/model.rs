@@ -80,7 +80,7 @@ fn a_ledger_does_what_a_list_would() {
     }
     // The other seeds run only on the local ledger, because a step takes far longer in etcd.
     for seed in 3..=6 {
-        run(&mut Bench::keeping(KEPT), seed, 150);
+        run(&mut Bench::with_history_limits(KEPT), seed, 150);
     }
 }
 

@@ -43,7 +43,7 @@ fn a_ledger_has_room_for_its_next_growth() {
 }
 
 fn bench_of_requests(kept: u64) -> Bench {
-    Bench::keeping(HistoryLimits { requests: kept, ids: 1000 })
+    Bench::with_history_limits(HistoryLimits { requests: kept, ids: 1000 })
 }
 
 #[test]

@@ -16,7 +16,7 @@ use crate::store::quotas::pins::CountedPins;
 use crate::store::record_file::{RecordLookup, key_not_found_error};
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
-use crate::store::removal::kept_directories::KEEP_DIRECTORIES;
+use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 
 pub(crate) use crate::store::disk::user_attributes::CLIENT_PIN_XATTR;
 pub use crate::store::disk::user_attributes::copy_attributes;
@@ -52,7 +52,7 @@ impl AttributeWriter {
         if is_dir {
             return self.set_dir_attr(id, set);
         }
-        self.mover.copy_attached_value_into_store(id)?;
+        self.mover.copy_mooncake_value_into_store(id)?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let locked = self.records.lock_key_to_change(id)?.ok_or_else(|| key_not_found_error(&place.key))?;
@@ -60,7 +60,7 @@ impl AttributeWriter {
         let opened = self.records.open_record_or_drop_key(&locked)?;
         let (file, _) = opened.ok_or_else(|| key_not_found_error(&place.key))?;
         if set.mode.or(set.uid).or(set.gid).is_some() {
-            self.lifetimes.set_known_reader(id, None);
+            self.lifetimes.cache_read_permission(id, None);
         }
         apply(&file, set)?;
         if set.mtime == SetTime::Keep {
@@ -71,12 +71,12 @@ impl AttributeWriter {
     }
 
     /// Reads a short attribute that the mount keeps on the directory of a node's tenant.
-    pub(crate) fn tenant_attribute(&self, id: NodeId, name: &str) -> Result<Option<Vec<u8>>> {
+    pub(crate) fn read_tenant_dir_xattr(&self, id: NodeId, name: &str) -> Result<Option<Vec<u8>>> {
         self.records.tenant_epoch_of(id)?.top.with(|top| os::xattr_get(top, name, 8))
     }
 
-    /// Durably sets or removes an attribute that [`AttributeWriter::tenant_attribute`] reads.
-    pub(crate) fn set_tenant_attribute(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
+    /// Durably sets or removes an attribute that [`AttributeWriter::read_tenant_dir_xattr`] reads.
+    pub(crate) fn set_tenant_dir_xattr(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
         crate::at_once::require_blocking_allowed("a sync")?;
         self.records.tenant_epoch_of(id)?.top.with(|top| {
             match value {
@@ -89,16 +89,16 @@ impl AttributeWriter {
 
     /// Returns whether removals keep a tenant's directories and delete only its values.
     pub(crate) fn removals_keep_directories(&self, tenant_dir: NodeId) -> Result<bool> {
-        Ok(self.tenant_attribute(tenant_dir, KEEP_DIRECTORIES)?.is_some())
+        Ok(self.read_tenant_dir_xattr(tenant_dir, KEEP_DIRECTORIES_XATTR)?.is_some())
     }
 
     /// Sets, durably, whether removals keep a tenant's directories.
     pub(crate) fn set_removals_keep_directories(&self, tenant_dir: NodeId, keeps: bool) -> Result<()> {
         if !self.records.is_tenant_dir(tenant_dir) {
-            let why = format!("only a tenant's directory has {KEEP_DIRECTORIES}");
+            let why = format!("only a tenant's directory has {KEEP_DIRECTORIES_XATTR}");
             return Err(Error::new(Kind::NotPermitted, why));
         }
-        self.set_tenant_attribute(tenant_dir, KEEP_DIRECTORIES, keeps.then_some(b"1"))
+        self.set_tenant_dir_xattr(tenant_dir, KEEP_DIRECTORIES_XATTR, keeps.then_some(b"1"))
     }
 
     fn set_dir_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
@@ -110,7 +110,7 @@ impl AttributeWriter {
             if set.mode.or(set.uid).or(set.gid).is_some() {
                 self.mover.create_missing_subdirectory_records(id)?;
             }
-            self.change_record_and_recount(id, |file| set_directory_record_attr(file, set))?
+            self.change_record_and_update_usage(id, |file| set_directory_record_attr(file, set))?
         };
         let mut index = self.index.lock();
         let dir = index.dir_mut(id)?;
@@ -128,35 +128,35 @@ impl AttributeWriter {
 
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root
     /// and for tenant directories.
-    pub(crate) fn open_attribute_file(&self, id: NodeId) -> Result<Option<File>> {
+    pub(crate) fn open_record_for_attributes(&self, id: NodeId) -> Result<Option<File>> {
         if id == crate::store::index::ROOT || self.index.lock().is_tenant_dir(id.slot()) {
             return Ok(None);
         }
-        self.lock_attribute_file(id).map(|(_, file)| Some(file))
+        self.lock_key_and_open_record(id).map(|(_, file)| Some(file))
     }
 
-    fn lock_attribute_file(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
+    fn lock_key_and_open_record(&self, id: NodeId) -> Result<(LockedKey<'_>, File)> {
         let is_dir = self.index.lock().linked(id)?.dir.is_some();
         if is_dir {
             return self.mover.lock_directory_record(id);
         }
         let gone = || Error::new(Kind::NotFound, "no such key any more");
         let locked = self.records.lock_key(id)?.ok_or_else(gone)?;
-        let opened = self.records.open_linked(&locked)?;
+        let opened = self.records.open_value_of_locked_key(&locked)?;
         let file = opened.ok_or_else(|| key_not_found_error(&locked.place.key))?.file;
         Ok((locked, file))
     }
 
     /// Runs `change` on the record of a key or subdirectory, and measures the record's space again. The key is locked
     /// meanwhile, so `change` must not evict. A value in a Mooncake directory must be copied into the store first.
-    pub(crate) fn change_record_and_recount<T>(
+    pub(crate) fn change_record_and_update_usage<T>(
         &self,
         id: NodeId,
         change: impl FnOnce(&File) -> Result<T>,
     ) -> Result<T> {
-        let (locked, file) = self.lock_attribute_file(id)?;
+        let (locked, file) = self.lock_key_and_open_record(id)?;
         self.records.delete_rename_leftover_record(&locked.tenant_epoch, &locked.place)?;
-        let done = change(&file).inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?;
+        let done = change(&file).inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?;
         self.meter.recount(id, &file)?;
         Ok(done)
     }
@@ -170,7 +170,7 @@ impl AttributeWriter {
             |file, mut record| {
                 if pinned && !record.pinned {
                     // A value that is protected until a deadline already counts as protected, but not yet as pinned.
-                    let is_retained = self.index.lock().retained_until(id).is_some();
+                    let is_retained = self.index.lock().pinned_until(id).is_some();
                     let counted =
                         if is_retained { CountedPins::Pins } else { CountedPins::PinsAndRetentions };
                     let bytes = os::stat(file)?.allocated_bytes();
@@ -202,7 +202,7 @@ impl AttributeWriter {
             self.lifetimes.mark_store_as_having_retentions()?;
         }
         self.change_value_record_under_lock(id, "only values can be retained, not directories", |file, _| {
-            self.lifetimes.retain_record(id, file, seconds)
+            self.lifetimes.protect_from_eviction_for(id, file, seconds)
         })
     }
 
@@ -243,7 +243,7 @@ impl AttributeWriter {
         refusal: &'static str,
         change: impl FnOnce(&File, Record) -> Result<T>,
     ) -> Result<T> {
-        self.mover.copy_attached_value_into_store(id)?;
+        self.mover.copy_mooncake_value_into_store(id)?;
         let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
         if place.kind == RecordKind::Directory {
             return Err(Error::new(Kind::IsDirectory, refusal));
@@ -254,7 +254,7 @@ impl AttributeWriter {
         match self.records.open_record(&tenant_epoch, place, false)? {
             RecordLookup::Record(file, _, record) => {
                 let done = change(&file, record)
-                    .inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?;
+                    .inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?;
                 // The changed metadata may take a block of its own.
                 self.meter.recount(id, &file)?;
                 Ok(done)
@@ -276,7 +276,7 @@ impl AttributeWriter {
         if !self.lifetimes.ttls().is_any_ttl_in_use() {
             return Ok(false);
         }
-        self.open_attribute_file(id)?.map_or(Ok(false), |file| Ok(own_ttl(&file)?.is_some()))
+        self.open_record_for_attributes(id)?.map_or(Ok(false), |file| Ok(own_ttl(&file)?.is_some()))
     }
 
     /// Durably sets the time to live of a linked value. With `None`, the tenant's time to live applies to it.

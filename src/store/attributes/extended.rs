@@ -18,7 +18,7 @@ impl AttributeWriter {
         attribute: (&str, &[u8]),
         mode: XattrMode,
     ) -> Result<()> {
-        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
+        let _reservation = self.reserve_space_for_xattr(id, attribute.1)?;
         self.write_xattr_without_accounting(file, attribute, mode)?;
         self.meter.recount(id, file)
     }
@@ -32,11 +32,13 @@ impl AttributeWriter {
     ) -> Result<()> {
         // Reserving may evict, so it runs without the key's lock. Check the key first, so as not to evict in vain.
         drop(self.records.lock_key_to_change(id)?.ok_or_else(Error::no_key)?);
-        let _reservation = self.reserve_for_attribute(id, attribute.1)?;
-        self.change_record_and_recount(id, |file| self.write_xattr_without_accounting(file, attribute, mode))
+        let _reservation = self.reserve_space_for_xattr(id, attribute.1)?;
+        self.change_record_and_update_usage(id, |file| {
+            self.write_xattr_without_accounting(file, attribute, mode)
+        })
     }
 
-    fn reserve_for_attribute(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
+    fn reserve_space_for_xattr(&self, id: NodeId, value: &[u8]) -> Result<Reservation<'_>> {
         let bytes = (value.len() as u64).next_multiple_of(4096);
         let needs = SpaceRequest { bytes, key: false, is_content: false };
         self.capacity.reserve(&*self.records.tenant_epoch_of(id)?, needs, Some(id))

@@ -1,7 +1,7 @@
 //! `AttributeWriter` changes what a record says about its key: the owner, mode, times, extended attributes, pin, retention
 //! (protection from eviction until a deadline) and time to live. It owns no state.
 //!
-//! It may call `RecordMover`, `Capacity`, `KeyLifetimes`, and the lower-level components among its fields.
+//! It may call `RecordMover`, `SpaceAllocator`, `KeyLifetimes`, and the lower-level components among its fields.
 
 pub mod change;
 mod extended;
@@ -9,9 +9,9 @@ mod sync;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
@@ -20,18 +20,18 @@ use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
 use crate::store::records::Records;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 
 /// Changes the attributes of keys and directories.
 pub(crate) struct AttributeWriter {
     mover: Arc<RecordMover>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     writes: Arc<OpenWriteTable>,
     root: Arc<StoreRoot>,
@@ -39,12 +39,12 @@ pub(crate) struct AttributeWriter {
 
 impl AttributeWriter {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        capacity: &Arc<Capacity>,
+        capacity: &Arc<SpaceAllocator>,
         mover: &Arc<RecordMover>,
     ) -> Self {
         AttributeWriter {

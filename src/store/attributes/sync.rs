@@ -13,15 +13,15 @@ impl AttributeWriter {
     /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
     /// the next start trusts it.
     pub(crate) fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {
-        if self.disk.is_durable() || self.horizon.covers_file_creation(file) {
+        if self.disk.syncs_every_change() || self.horizon.was_created_before_last_sync(file) {
             let sync = |file: &File| if data_only { os::sync_data(file) } else { os::sync_file(file) };
             return self.horizon.sync_record_or_mark_damaged(id.0, file, sync);
         }
-        if !self.root.notes_syncs || self.records.is_attached(id) {
+        if !self.root.notes_syncs || self.records.is_in_legacy_directory(id) {
             return self
                 .horizon
                 .sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))
-                .and_then(|()| self.horizon.sync_filesystem_and_advance());
+                .and_then(|()| self.horizon.sync_filesystem_and_save_time());
         }
         if !is_marked_synced(file)? {
             self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;

@@ -3,25 +3,25 @@
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum DescriptorLoanRefusal {
+pub(crate) enum FdPassingRefusalReason {
     Private,
     Client,
     Attached,
     Unverified,
 }
 
-impl DescriptorLoanRefusal {
+impl FdPassingRefusalReason {
     /// Describes the reason in words, for messages to users.
     pub(crate) fn describe(self) -> &'static str {
         match self {
-            DescriptorLoanRefusal::Private => {
+            FdPassingRefusalReason::Private => {
                 "the value was stored without read permission for others, as under umask 077"
             }
-            DescriptorLoanRefusal::Client => {
+            FdPassingRefusalReason::Client => {
                 "the client has CAP_DAC_READ_SEARCH or CAP_LEASE, or the daemon cannot see it"
             }
-            DescriptorLoanRefusal::Attached => "the value is in the attached directory",
-            DescriptorLoanRefusal::Unverified => "the value's checksum was not verified since a crash",
+            FdPassingRefusalReason::Attached => "the value is in the attached directory",
+            FdPassingRefusalReason::Unverified => "the value's checksum was not verified since a crash",
         }
     }
 }
@@ -37,22 +37,22 @@ pub(crate) struct RefusedLoans {
 }
 
 impl RefusedLoans {
-    pub(super) fn count(&mut self, why: DescriptorLoanRefusal) {
+    pub(super) fn count(&mut self, why: FdPassingRefusalReason) {
         match why {
-            DescriptorLoanRefusal::Private => self.private += 1,
-            DescriptorLoanRefusal::Client => self.client += 1,
-            DescriptorLoanRefusal::Attached => self.legacy += 1,
-            DescriptorLoanRefusal::Unverified => self.unverified += 1,
+            FdPassingRefusalReason::Private => self.private += 1,
+            FdPassingRefusalReason::Client => self.client += 1,
+            FdPassingRefusalReason::Attached => self.legacy += 1,
+            FdPassingRefusalReason::Unverified => self.unverified += 1,
         }
     }
 
     /// The reasons for which the daemon has refused at least once to pass a record's descriptor to a client.
-    pub(crate) fn reasons(&self) -> impl Iterator<Item = DescriptorLoanRefusal> {
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = FdPassingRefusalReason> {
         let all = [
-            (DescriptorLoanRefusal::Private, self.private),
-            (DescriptorLoanRefusal::Client, self.client),
-            (DescriptorLoanRefusal::Attached, self.legacy),
-            (DescriptorLoanRefusal::Unverified, self.unverified),
+            (FdPassingRefusalReason::Private, self.private),
+            (FdPassingRefusalReason::Client, self.client),
+            (FdPassingRefusalReason::Attached, self.legacy),
+            (FdPassingRefusalReason::Unverified, self.unverified),
         ];
         all.into_iter().filter(|(_, count)| *count > 0).map(|(why, _)| why)
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
-use super::refused_loans::{DescriptorLoanRefusal, RefusedLoans};
+use super::refused_loans::{FdPassingRefusalReason, RefusedLoans};
 use crate::os::Timespec;
 use crate::store::evict::Slot;
 use crate::tables::SparseArray;
@@ -104,14 +104,14 @@ impl TrafficByTenant {
     pub(in crate::store) fn count_put(&mut self, tenant: u32, slot: Slot, size_bytes: u64) {
         self.count_written(tenant, size_bytes);
         let (word, bit) = unread_word_and_mask(slot);
-        *self.unread.at_mut(word) |= bit;
+        *self.unread.get_mut_or_default(word) |= bit;
     }
 
     pub(in crate::store) fn count_refused_retention(&mut self, tenant: u32) {
         self.by_tenant_number.entry(tenant).or_default().refused_retentions += 1;
     }
 
-    pub(in crate::store) fn count_refused_loan(&mut self, tenant: u32, why: DescriptorLoanRefusal) {
+    pub(in crate::store) fn count_refused_fd_passing(&mut self, tenant: u32, why: FdPassingRefusalReason) {
         self.by_tenant_number.entry(tenant).or_default().refused_loans.count(why);
     }
 
@@ -153,7 +153,7 @@ impl TrafficByTenant {
         let (word, bit) = unread_word_and_mask(slot);
         let was_set = self.unread.get(word).is_some_and(|bits| bits & bit != 0);
         if was_set {
-            *self.unread.at_mut(word) &= !bit;
+            *self.unread.get_mut_or_default(word) &= !bit;
         }
         was_set
     }

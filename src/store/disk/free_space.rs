@@ -143,7 +143,9 @@ impl Disk {
         let space = sample()?;
         let surely_free_bytes =
             space.available_bytes.saturating_sub(self.late_space.written_bytes_still_shown_free());
-        if surely_free_bytes >= free_floor(&space).saturating_add(margin) || !self.has_subvolumes {
+        if surely_free_bytes >= free_bytes_kept_by_eviction(&space).saturating_add(margin)
+            || !self.has_subvolumes
+        {
             return Ok(space);
         }
         crate::at_once::require_blocking_allowed("a sync")?;
@@ -160,18 +162,18 @@ impl Disk {
     }
 
     /// Returns whether the disk is so full that a passthrough write may have failed without the daemon noticing.
-    pub(in crate::store) fn is_full(&self) -> bool {
+    pub(in crate::store) fn is_nearly_out_of_space(&self) -> bool {
         self.measure_space_without_blocking()
             .is_some_and(|space| space.available_bytes < limits::FULL_DISK_BYTES)
     }
 
     /// Returns whether the disk may be full although it shows room. btrfs shows recent writes only after a sync.
     pub(in crate::store) fn may_overreport_free_space(&self) -> bool {
-        self.has_subvolumes && !self.has_ample_room()
+        self.has_subvolumes && !self.has_ample_free_space()
     }
 
     /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.
-    pub(crate) fn has_ample_room(&self) -> bool {
+    pub(crate) fn has_ample_free_space(&self) -> bool {
         self.headroom.token_if_space_is_ample().is_some()
     }
 }
@@ -183,17 +185,17 @@ pub(in crate::store) fn free_bytes_to_keep_for_growth(space: &FsSpace, bytes: u6
 }
 
 /// Bytes of the backing filesystem that eviction keeps free.
-pub(crate) fn free_floor(space: &FsSpace) -> u64 {
+pub(crate) fn free_bytes_kept_by_eviction(space: &FsSpace) -> u64 {
     (space.total_bytes / 20).clamp(4 * limits::FULL_DISK_BYTES, limits::FREE_FLOOR_BYTES)
 }
 
 /// With less free space than this, the disk could fill up before the next free-space check. It is at most half the
 /// floor that eviction keeps free.
 pub(in crate::store) fn nearly_full_threshold_bytes(space: &FsSpace) -> u64 {
-    (free_floor(space) / 2).min(limits::STAGED_RUSH_BYTES)
+    (free_bytes_kept_by_eviction(space) / 2).min(limits::STAGED_RUSH_BYTES)
 }
 
 /// The number of inodes that eviction tries to keep free.
-pub(crate) fn free_inodes_floor(space: &FsSpace) -> u64 {
+pub(crate) fn free_inodes_kept_by_eviction(space: &FsSpace) -> u64 {
     (space.total_inodes / 50).min(limits::FREE_FLOOR_INODES)
 }

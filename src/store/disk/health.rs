@@ -41,12 +41,12 @@ pub(crate) struct DiskFailure {
     pub(crate) since_ms: u64,
 }
 
-/// The drive that an in-memory fallback store replaces. It may be sound, if its store cannot serve for another reason.
+/// The drive that an in-memory stand-in store replaces. It may be sound, if its store cannot serve for another reason.
 #[derive(Debug)]
 pub(crate) struct MissingDrive {
     /// Where the drive should be mounted.
     pub(crate) path: String,
-    /// Whether the real store has served this mount before, so that the fallback store knows its tenants' epochs.
+    /// Whether the real store has served this mount before, so that the stand-in store knows its tenants' epochs.
     pub(crate) knows_epochs: bool,
     failure: Mutex<(StandInCause, DiskFailure)>,
 }
@@ -107,9 +107,9 @@ tables!(DiskHealthState { damaged });
 #[derive(Default)]
 pub(in crate::store) struct DiskHealth {
     state: Mutex<DiskHealthState>,
-    /// Set if this is the fallback store that serves while the real store is being opened (`store/stand_in/`).
+    /// Set if this is the stand-in store that serves while the real store is being opened (`store/stand_in/`).
     pub(in crate::store) opening: OnceLock<StoreBeingOpened>,
-    /// Set if this is the fallback store that serves in place of an unusable drive.
+    /// Set if this is the stand-in store that serves in place of an unusable drive.
     pub(in crate::store) missing_drive: OnceLock<MissingDrive>,
     is_failed: AtomicBool,
     has_loss: AtomicBool,
@@ -122,11 +122,11 @@ pub(in crate::store) struct DiskHealth {
 tables!(DiskHealth { state, opening });
 
 impl DiskHealth {
-    pub(in crate::store) fn is_stand_in(&self) -> bool {
+    pub(in crate::store) fn is_stand_in_store(&self) -> bool {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
-    /// In the fallback for a store that is being opened, notes in that store's file `superseded` that a key will change.
+    /// In the stand-in for a store that is being opened, notes in that store's file `superseded` that a key will change.
     pub(in crate::store) fn list_key_as_superseded(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         self.opening.get().map_or(Ok(()), |store| store.list_key_as_superseded(tenant, key))
     }
@@ -227,7 +227,7 @@ impl DiskHealth {
     }
 
     /// Returns whether a file created at `born` existed during a writeback error whose damaged values are not deleted yet.
-    pub(super) fn writeback_loss_affects_file_born_at(&self, born: Timespec) -> bool {
+    pub(super) fn may_have_lost_file_born_at(&self, born: Timespec) -> bool {
         self.state.lock().loss.as_ref().is_some_and(|loss| loss.until.is_none_or(|until| born < until))
     }
 
@@ -272,7 +272,7 @@ impl DiskHealth {
         self.update(|state| state.damaged.remove(&value));
     }
 
-    pub(in crate::store) fn note_checked(&self) {
+    pub(in crate::store) fn set_last_check_time_to_now(&self) {
         self.state.lock().checked_at = Some(Instant::now());
     }
 
@@ -326,11 +326,11 @@ mod tests {
         health.mark_failed_by_writeback_error(&error);
         assert!(!health.mark_working_unless_newer_error(known, recovered));
         health.clear_loss_unless_newer_error(known);
-        assert!(health.is_failed() && health.writeback_loss_affects_file_born_at(late));
+        assert!(health.is_failed() && health.may_have_lost_file_born_at(late));
 
         assert!(health.mark_working_unless_newer_error(health.error_sequence_number(), recovered));
         assert!(health.require_working().is_ok());
-        assert_eq!([early, late].map(|born| health.writeback_loss_affects_file_born_at(born)), [true, false]);
+        assert_eq!([early, late].map(|born| health.may_have_lost_file_born_at(born)), [true, false]);
         health.clear_loss_unless_newer_error(health.error_sequence_number());
         assert!(!health.has_unresolved_writeback_loss());
         assert_eq!(health.status().failures, 1);

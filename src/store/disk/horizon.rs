@@ -35,15 +35,15 @@ use crate::sync::Mutex;
 
 /// The data directory's attribute that holds the time of the last sync (seconds and nanoseconds), followed by an id that
 /// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
-const HORIZON_XATTR: &str = "user.fencefs.horizon";
-/// Replaces the page cache's id in [`HORIZON_XATTR`] after a writeback error. Older versions take it for a power loss.
+const LAST_SYNC_TIME_XATTR: &str = "user.fencefs.horizon";
+/// Replaces the page cache's id in [`LAST_SYNC_TIME_XATTR`] after a writeback error. Older versions take it for a power loss.
 const WRITEBACK_ERROR_CACHE_ID: &str = "write-error";
 /// A time of the last sync that lies in the infinite future, so that all values count as durable. It is stored by a daemon
 /// that syncs every value before publishing it.
-const HORIZON_COVERING_ALL_VALUES: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
+const ALWAYS_SYNCED_TIME: Timespec = Timespec { sec: i64::MAX, nsec: 0 };
 
 #[derive(Debug, Clone, Copy)]
-struct HorizonTimes {
+struct LastAndNextSyncTimes {
     /// The time of the last sync, as stored on the disk. `None` in a new store, or if an old version stored none.
     noted: Option<Timespec>,
     /// While a sync is running, the time that will be stored when it finishes. At other times, equal to `noted`.
@@ -51,8 +51,8 @@ struct HorizonTimes {
 }
 
 /// The time up to which published values are on the disk, and the state of the syncs that advance it.
-pub(crate) struct SyncHorizon {
-    times: Mutex<HorizonTimes>,
+pub(crate) struct LastSyncTracker {
+    times: Mutex<LastAndNextSyncTimes>,
     /// The latest creation time of a value that was published. A sync covers it even if the clock is now earlier.
     newest: Mutex<Timespec>,
     /// Set only if this start follows a power loss: the time of the last sync before it. Files created since that time may
@@ -78,30 +78,30 @@ pub(crate) struct SyncHorizon {
 /// The id that changes when the page cache of the data directory's filesystem is lost.
 fn page_cache_lifetime_id(data: &Dir) -> Result<String> {
     let dev = os::stat(data)?.dev;
-    let instance = os::mount_instance(dev).map_or(String::new(), |number| format!(" {number}"));
+    let instance = os::superblock_instance_id(dev).map_or(String::new(), |number| format!(" {number}"));
     Ok(os::process::life_of_cache(dev) + &instance)
 }
 
-fn parse_horizon_xattr(text: &[u8]) -> Option<(Timespec, &str)> {
+fn parse_last_sync_xattr(text: &[u8]) -> Option<(Timespec, &str)> {
     let (time, cache_id) = std::str::from_utf8(text).ok()?.split_once(' ')?;
     let (sec, nsec) = time.split_once('.')?;
     Some((Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? }, cache_id))
 }
 
-impl SyncHorizon {
+impl LastSyncTracker {
     /// Reads the stored time of the last sync, and detects whether the page cache was lost since. `unclean` means that the
     /// last daemon did not stop cleanly.
-    pub(in crate::store) fn load_from_disk(disk: &Arc<Disk>, unclean: bool) -> Result<SyncHorizon> {
+    pub(in crate::store) fn load_from_disk(disk: &Arc<Disk>, unclean: bool) -> Result<LastSyncTracker> {
         let data: &Dir = disk.data_dir();
-        let text = os::xattr_get(data, HORIZON_XATTR, 256)?;
-        let noted = text.as_deref().and_then(parse_horizon_xattr);
+        let text = os::xattr_get(data, LAST_SYNC_TIME_XATTR, 256)?;
+        let noted = text.as_deref().and_then(parse_last_sync_xattr);
         let mut is_copy = false;
         let mut is_cut_off = false;
         if let Some((at, then)) = noted {
             // If the data directory was created after the sync time that is stored on it, the store must have been copied.
             // A time in the future says only that the clock was set back.
             let born = os::born(data)?;
-            is_copy = at != HORIZON_COVERING_ALL_VALUES && born > at && born <= Timespec::now();
+            is_copy = at != ALWAYS_SYNCED_TIME && born > at && born <= Timespec::now();
             let now = page_cache_lifetime_id(data)?;
             // A copy of the store may be on another device, but that does not mean that data was lost: the copying
             // read through the page cache, so it got the unsynced data too. For a copy, only a reboot counts as a
@@ -109,7 +109,7 @@ impl SyncHorizon {
             // Older versions stored fewer words, so only the words that both ids have are compared.
             let mut words = then.split(' ').zip(now.split(' ')).take(if is_copy { 1 } else { usize::MAX });
             let is_same = words.all(|(then, now)| then == now);
-            is_cut_off = unclean && at != HORIZON_COVERING_ALL_VALUES && !is_same;
+            is_cut_off = unclean && at != ALWAYS_SYNCED_TIME && !is_same;
         }
         let follows_write_error = is_cut_off && noted.is_some_and(|(_, id)| id == WRITEBACK_ERROR_CACHE_ID);
         let synced_dir = data.open_dir(".")?;
@@ -119,9 +119,9 @@ impl SyncHorizon {
             log::debug!("a writeback error from before this start: {e}");
         }
         let noted = noted.map(|(at, _)| at);
-        Ok(SyncHorizon {
+        Ok(LastSyncTracker {
             disk: Arc::clone(disk),
-            times: Mutex::new(HorizonTimes { noted, next: noted.unwrap_or_default() }),
+            times: Mutex::new(LastAndNextSyncTimes { noted, next: noted.unwrap_or_default() }),
             newest: Mutex::default(),
             torn_from: noted.filter(|_| is_cut_off),
             is_copy,
@@ -134,7 +134,7 @@ impl SyncHorizon {
     }
 
     /// Notes that a value is edited in place, so that the next periodic sync is not skipped and finds any writeback error.
-    pub(in crate::store) fn note_edit(&self) {
+    pub(in crate::store) fn note_unsynced_edit(&self) {
         self.behind.store(true, Ordering::Relaxed);
     }
 
@@ -144,22 +144,22 @@ impl SyncHorizon {
     }
 
     /// Returns whether this start follows a power loss, or another loss of the page cache.
-    pub(in crate::store) fn follows_power_loss(&self) -> bool {
+    pub(in crate::store) fn started_after_power_loss(&self) -> bool {
         self.torn_from.is_some()
     }
 
     /// Returns whether the last daemon left values that a writeback error may have damaged.
-    pub(in crate::store) fn follows_write_error(&self) -> bool {
+    pub(in crate::store) fn started_after_write_error(&self) -> bool {
         self.follows_write_error
     }
 
     /// Returns whether a file was created before the last sync, so that a start after a power loss would trust it.
-    pub(in crate::store) fn covers_file_creation(&self, file: &File) -> bool {
-        os::born(file).is_ok_and(|born| self.covers_time(born))
+    pub(in crate::store) fn was_created_before_last_sync(&self, file: &File) -> bool {
+        os::born(file).is_ok_and(|born| self.is_before_last_sync(born))
     }
 
     /// Returns whether `time` is before the stored time of the last sync.
-    pub(in crate::store) fn covers_time(&self, time: Timespec) -> bool {
+    pub(in crate::store) fn is_before_last_sync(&self, time: Timespec) -> bool {
         self.times.lock().noted.is_some_and(|at| time < at)
     }
 
@@ -174,26 +174,24 @@ impl SyncHorizon {
     }
 
     /// After recovery, stores the time before which values are durable. It is infinite if this daemon syncs each put.
-    pub(in crate::store) fn store_for_durability_mode(&self, was_unclean: bool) -> Result<()> {
+    pub(in crate::store) fn write_initial_sync_time(&self, was_unclean: bool) -> Result<()> {
         let noted = self.times.lock().noted;
         match noted {
             // This daemon does not sync each put, but the stored sync time is missing or says that all values are on the
             // disk. Durably store the present time before the first put, so that new files do not count as durable.
-            None | Some(HORIZON_COVERING_ALL_VALUES) if !self.disk.is_durable() => {
-                self.store_horizon_durably(Timespec::now())
+            None | Some(ALWAYS_SYNCED_TIME) if !self.disk.syncs_every_change() => {
+                self.save_sync_time_durably(Timespec::now())
             }
-            Some(at) if !self.disk.is_durable() => self.write_horizon(at),
+            Some(at) if !self.disk.syncs_every_change() => self.write_sync_time(at),
             // This daemon syncs each put, but the last daemon may have left unsynced values in the page cache. Sync those
             // values before storing a sync time that says that all values are on the disk.
-            _ if was_unclean && noted != Some(HORIZON_COVERING_ALL_VALUES) => {
-                self.sync_filesystem_and_advance()
-            }
-            _ => self.store_horizon_durably(HORIZON_COVERING_ALL_VALUES),
+            _ if was_unclean && noted != Some(ALWAYS_SYNCED_TIME) => self.sync_filesystem_and_save_time(),
+            _ => self.save_sync_time_durably(ALWAYS_SYNCED_TIME),
         }
     }
 
     /// Returns whether the power loss before this start may have torn a file.
-    pub(in crate::store) fn may_be_torn(&self, file: &File) -> Result<bool> {
+    pub(in crate::store) fn may_be_torn_by_power_loss(&self, file: &File) -> Result<bool> {
         let Some(from) = self.torn_from else { return Ok(false) };
         let made = if self.is_copy { os::stat(file)?.mtime } else { os::born(file)? };
         Ok(made >= from && !is_marked_synced(file)?)
@@ -213,7 +211,7 @@ impl SyncHorizon {
 
     /// Returns whether a writeback error may have damaged a published value. For a value that has changed since the last
     /// sync this asks the kernel, which may know of an error that no sync has reported yet.
-    pub(in crate::store) fn may_be_damaged_asking_kernel(
+    pub(in crate::store) fn check_for_writeback_damage(
         &self,
         value: ValueId,
         file: &File,
@@ -227,7 +225,7 @@ impl SyncHorizon {
         self.may_be_damaged_by_known_errors(value, file, attr)
     }
 
-    /// Like [`SyncHorizon::may_be_damaged_asking_kernel`], but considers only the errors reported so far. Makes no system call on a sound disk.
+    /// Like [`LastSyncTracker::check_for_writeback_damage`], but considers only the errors reported so far. Makes no system call on a sound disk.
     pub(in crate::store) fn may_be_damaged_by_known_errors(
         &self,
         value: ValueId,
@@ -244,7 +242,7 @@ impl SyncHorizon {
         let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
         let born = os::born(file)?;
         Ok(born.max(attr.mtime) >= from
-            && health.writeback_loss_affects_file_born_at(born)
+            && health.may_have_lost_file_born_at(born)
             && !is_marked_synced(file)?)
     }
 
@@ -272,10 +270,10 @@ impl SyncHorizon {
         self.must_sync_file_born_at(os::born(file)?)
     }
 
-    /// [`SyncHorizon::must_sync_before_publishing`] for a file that was created at `born`, by its filesystem's clock.
+    /// [`LastSyncTracker::must_sync_before_publishing`] for a file that was created at `born`, by its filesystem's clock.
     pub(in crate::store) fn must_sync_file_born_at(&self, born: Timespec) -> Result<bool> {
         self.disk.health().require_working()?;
-        if self.disk.is_durable() {
+        if self.disk.syncs_every_change() {
             return Ok(true);
         }
         let mut newest = self.newest.lock();
@@ -289,36 +287,39 @@ impl SyncHorizon {
     }
 
     /// Predicts whether a file created at about the time `created` must be synced before it is published. Unlike
-    /// [`SyncHorizon::must_sync_before_publishing`], this needs no system call.
+    /// [`LastSyncTracker::must_sync_before_publishing`], this needs no system call.
     pub(crate) fn predicts_sync_before_publishing(&self, created: Timespec) -> bool {
         created < self.times.lock().next
     }
 
     /// Syncs the filesystem and stores the time of that sync. Callers that arrive during a sync share the next one. Fails
     /// after a writeback error, until the values that may be damaged are deleted.
-    pub(crate) fn sync_filesystem_and_advance(&self) -> Result<()> {
+    pub(crate) fn sync_filesystem_and_save_time(&self) -> Result<()> {
         let before = self.begun.load(Ordering::SeqCst);
         let mut last_success = self.last_success.lock();
         if *last_success > before {
             return Ok(());
         }
-        let last = Some(self.times.lock().next).filter(|last| *last != HORIZON_COVERING_ALL_VALUES);
-        self.sync_and_store_horizon(&mut last_success, last.unwrap_or_default().max(self.next_horizon()))
+        let last = Some(self.times.lock().next).filter(|last| *last != ALWAYS_SYNCED_TIME);
+        self.sync_and_save_given_time(
+            &mut last_success,
+            last.unwrap_or_default().max(self.timestamp_for_next_sync()),
+        )
     }
 
     /// Returns whether the clock was set back by more than the time between two syncs.
     pub(in crate::store) fn is_ahead_of_clock(&self) -> bool {
         let soon = Timespec::now().sec.saturating_add(limits::SYNC_INTERVAL.as_secs().cast_signed());
-        self.times.lock().noted.is_some_and(|at| at != HORIZON_COVERING_ALL_VALUES && at.sec > soon)
+        self.times.lock().noted.is_some_and(|at| at != ALWAYS_SYNCED_TIME && at.sec > soon)
     }
 
     /// Replaces a stored sync time that is ahead of the clock by the present. Between two syncs it calls `flag` with the
     /// present time. `flag` must mark as synced the values that were created between that time and the old sync time.
-    pub(in crate::store) fn move_back_to_present(
+    pub(in crate::store) fn reset_future_sync_time_to_now(
         &self,
         flag: impl FnOnce(Timespec) -> Result<()>,
     ) -> Result<()> {
-        self.sync_filesystem_and_advance()?;
+        self.sync_filesystem_and_save_time()?;
         let covered = self.times.lock().next;
         let mut newest = self.newest.lock();
         if *newest < covered {
@@ -326,24 +327,24 @@ impl SyncHorizon {
         }
         drop(newest);
         flag(Timespec::now())?;
-        self.sync_and_store_horizon(&mut self.last_success.lock(), self.next_horizon())
+        self.sync_and_save_given_time(&mut self.last_success.lock(), self.timestamp_for_next_sync())
     }
 
     /// The time to store for the next sync: now, or later if a published value's creation time is ahead of the clock.
-    fn next_horizon(&self) -> Timespec {
+    fn timestamp_for_next_sync(&self) -> Timespec {
         let newest = *self.newest.lock();
         let now = Timespec::now();
         if newest < now { now } else { Timespec { sec: newest.sec.saturating_add(1), nsec: 0 } }
     }
 
     /// Syncs the filesystem, then stores that values from before `at` are durable. The caller holds `last_success`.
-    fn sync_and_store_horizon(&self, last_success: &mut u64, at: Timespec) -> Result<()> {
+    fn sync_and_save_given_time(&self, last_success: &mut u64, at: Timespec) -> Result<()> {
         if self.disk.health().has_unresolved_writeback_loss() {
-            self.store_write_error();
+            self.persist_writeback_error();
             return Err(lost_writes_error());
         }
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let next = if self.disk.is_durable() { HORIZON_COVERING_ALL_VALUES } else { at };
+        let next = if self.disk.syncs_every_change() { ALWAYS_SYNCED_TIME } else { at };
         self.behind.store(false, Ordering::Relaxed);
         // Set `next`, the coming sync time, before syncing. It will also cover files that are still open and get more data
         // after this sync, so a publication syncs any file created before `next` by itself. If the sync time is moving
@@ -351,7 +352,7 @@ impl SyncHorizon {
         let mut times = self.times.lock();
         times.next = times.next.max(next);
         drop(times);
-        let done = self.sync_filesystem().and_then(|()| self.store_horizon_durably(next));
+        let done = self.sync_filesystem().and_then(|()| self.save_sync_time_durably(next));
         match done {
             Ok(()) => *last_success = number,
             Err(_) => self.behind.store(true, Ordering::Relaxed),
@@ -365,7 +366,7 @@ impl SyncHorizon {
         let _no_other_sync = self.last_success.lock();
         let now = Timespec::now();
         if self.disk.health().has_unresolved_writeback_loss() {
-            self.store_write_error();
+            self.persist_writeback_error();
             // Files that are still being written may have lost data too. Their own sync at publication reports that.
             let mut times = self.times.lock();
             times.next = times.next.max(now);
@@ -382,14 +383,14 @@ impl SyncHorizon {
     fn sync_filesystem(&self) -> Result<()> {
         self.synced_dir.sync_filesystem().inspect_err(|e| {
             self.disk.health().mark_failed_by_writeback_error(e);
-            self.store_write_error();
+            self.persist_writeback_error();
         })
     }
 
     /// Tells the next start of a writeback error. The attribute need not reach the disk: if it does not, the page cache
     /// is lost before that start, which then deletes recent values as after a power loss. The caller holds `last_success`.
-    fn store_write_error(&self) {
-        let Some(at) = self.times.lock().noted.filter(|at| *at != HORIZON_COVERING_ALL_VALUES) else {
+    fn persist_writeback_error(&self) {
+        let Some(at) = self.times.lock().noted.filter(|at| *at != ALWAYS_SYNCED_TIME) else {
             return;
         };
         if let Err(e) = self.write_attribute(at, WRITEBACK_ERROR_CACHE_ID) {
@@ -397,23 +398,23 @@ impl SyncHorizon {
         }
     }
 
-    fn store_horizon_durably(&self, at: Timespec) -> Result<()> {
-        if self.times.lock().noted != Some(HORIZON_COVERING_ALL_VALUES) || at != HORIZON_COVERING_ALL_VALUES {
-            self.write_horizon(at)?;
+    fn save_sync_time_durably(&self, at: Timespec) -> Result<()> {
+        if self.times.lock().noted != Some(ALWAYS_SYNCED_TIME) || at != ALWAYS_SYNCED_TIME {
+            self.write_sync_time(at)?;
             self.disk.data_dir().sync()?;
         }
-        *self.times.lock() = HorizonTimes { noted: Some(at), next: at };
+        *self.times.lock() = LastAndNextSyncTimes { noted: Some(at), next: at };
         Ok(())
     }
 
-    fn write_horizon(&self, at: Timespec) -> Result<()> {
+    fn write_sync_time(&self, at: Timespec) -> Result<()> {
         self.write_attribute(at, &page_cache_lifetime_id(self.disk.data_dir())?)
     }
 
     fn write_attribute(&self, at: Timespec, cache_id: &str) -> Result<()> {
         let text = format!("{}.{} {cache_id}", at.sec, at.nsec);
         self.disk.spare_blocks().release_and_retry_if_disk_full(|| {
-            os::xattr_set(self.disk.data_dir(), HORIZON_XATTR, text.as_bytes(), XattrMode::Set)
+            os::xattr_set(self.disk.data_dir(), LAST_SYNC_TIME_XATTR, text.as_bytes(), XattrMode::Set)
         })
     }
 }

@@ -161,7 +161,7 @@ impl Disk {
     }
 
     /// Returns whether every change is synced before it is reported (`--durability fsync`).
-    pub(super) fn is_durable(&self) -> bool {
+    pub(super) fn syncs_every_change(&self) -> bool {
         self.is_durable
     }
 
@@ -177,7 +177,7 @@ impl Disk {
         &self.health
     }
 
-    pub(super) fn join_read_ahead(&self) {
+    pub(super) fn join_read_ahead_thread(&self) {
         self.read_ahead.join();
     }
 

@@ -62,7 +62,7 @@ impl CachedShards {
 impl OpenShardDirCache {
     /// Returns the cached shard directory, unless it has been deleted since it was opened.
     pub(in crate::store) fn get(&self, id: ShardId) -> Result<Option<Arc<Dir>>> {
-        let Some(dir) = self.get_unchecked(id) else { return Ok(None) };
+        let Some(dir) = self.get_even_if_deleted(id) else { return Ok(None) };
         if dir.attr()?.named {
             return Ok(Some(dir));
         }
@@ -71,7 +71,7 @@ impl OpenShardDirCache {
     }
 
     /// Returns the cached shard directory without a system call. If it was deleted, no file can be created in it.
-    pub(in crate::store) fn get_unchecked(&self, id: ShardId) -> Option<Arc<Dir>> {
+    pub(in crate::store) fn get_even_if_deleted(&self, id: ShardId) -> Option<Arc<Dir>> {
         self.0.lock().as_ref().and_then(|kept| kept.dirs.get(&id).cloned())
     }
 

@@ -39,7 +39,7 @@ impl Disk {
         mode: XattrMode,
     ) -> Result<()> {
         let written = os::xattr_set(file, name, value, mode);
-        if !written.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace) || self.is_full() {
+        if !written.as_ref().is_err_and(|e| e.kind() == Kind::NoSpace) || self.is_nearly_out_of_space() {
             return written;
         }
         Err(Error::new(

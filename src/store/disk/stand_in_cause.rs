@@ -1,8 +1,8 @@
-//! Why a fallback store serves instead of the real one. The cause decides the status, the metric, the alert and the advice.
+//! Why a stand-in store serves instead of the real one. The cause decides the status, the metric, the alert and the advice.
 
 use crate::error::{Error, Kind};
 
-/// What keeps the real store from serving, so that an in-memory fallback store serves instead.
+/// What keeps the real store from serving, so that an in-memory stand-in store serves instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StandInCause {
     /// The store is being opened.

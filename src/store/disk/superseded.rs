@@ -1,4 +1,4 @@
-//! The file `superseded`, in which the fallback store lists the keys that it writes or unlinks while the real store opens.
+//! The file `superseded`, in which the stand-in store lists the keys that it writes or unlinks while the real store opens.
 //!
 //! The file lies in the real store, so that the next daemon to open that store deletes its older values of those keys.
 
@@ -22,7 +22,7 @@ const MAX_SUPERSEDED_KEYS_PER_TENANT: usize = 4096;
 
 pub(in crate::store) type KeysByTenant = BTreeMap<Tenant, HashSet<Key>>;
 
-/// A store that another process is opening, as seen by the fallback store that serves meanwhile.
+/// A store that another process is opening, as seen by the stand-in store that serves meanwhile.
 #[derive(Debug)]
 pub(in crate::store) struct StoreBeingOpened {
     pub(in crate::store) path: PathBuf,
@@ -30,7 +30,7 @@ pub(in crate::store) struct StoreBeingOpened {
     pub(in crate::store) layout: Option<(Shards, Applied)>,
     /// The store also serves a Mooncake directory, whose values have no records.
     pub(in crate::store) has_attached: bool,
-    /// Held while the fallback store creates its own copy of one of the real store's directories.
+    /// Held while the stand-in store creates its own copy of one of the real store's directories.
     pub(in crate::store) learning: Mutex<()>,
     listed: Mutex<KeysByTenant>,
 }
@@ -75,7 +75,7 @@ impl StoreBeingOpened {
         let mut options = File::options();
         options.append(true).create(true).mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let mut file = options.open(&list).map_err(failed)?;
-        file.write_all(format_entry(tenant, key).as_bytes()).map_err(failed)?;
+        file.write_all(format_superseded_key_line(tenant, key).as_bytes()).map_err(failed)?;
         os::sync_data(&file)?;
         Dir::open_root(&self.path)?.sync()?;
         self.listed.lock().entry(tenant.clone()).or_default().insert(key.clone());
@@ -85,11 +85,11 @@ impl StoreBeingOpened {
 
 /// Formats a line of the file. It starts with a newline and ends with `;`, so a truncated entry neither names another key
 /// nor spoils the next entry. Version 0.6 reads the 0 as the writer's user ID.
-fn format_entry(tenant: &Tenant, key: &Key) -> String {
+fn format_superseded_key_line(tenant: &Tenant, key: &Key) -> String {
     format!("\n{tenant}/{} 0;", encode(key.as_bytes()))
 }
 
-fn parse_entry(line: &str) -> Option<(Tenant, Key)> {
+fn parse_superseded_key_line(line: &str) -> Option<(Tenant, Key)> {
     let (name, _ids) = line.strip_suffix(';')?.split_once(' ')?;
     let (tenant, key) = name.split_once('/')?;
     Some((Tenant::new(tenant.as_bytes()).ok()?, Key::new(decode(key.as_bytes())?).ok()?))
@@ -98,7 +98,9 @@ fn parse_entry(line: &str) -> Option<(Tenant, Key)> {
 /// Parses the content of the file `superseded`, and skips damaged entries.
 pub(in crate::store) fn parse_superseded_keys(content: &[u8]) -> KeysByTenant {
     let mut keys = KeysByTenant::new();
-    for (tenant, key) in String::from_utf8_lossy(content).split(['\n', '\0']).filter_map(parse_entry) {
+    for (tenant, key) in
+        String::from_utf8_lossy(content).split(['\n', '\0']).filter_map(parse_superseded_key_line)
+    {
         keys.entry(tenant).or_default().insert(key);
     }
     keys
@@ -112,7 +114,7 @@ mod tests {
     fn an_entry_that_was_cut_off_is_skipped() {
         let tenant = Tenant::default_tenant();
         let key = Key::new(b"a b;\n/c".to_vec()).unwrap();
-        let whole = format_entry(&tenant, &key);
+        let whole = format_superseded_key_line(&tenant, &key);
         assert_eq!(whole, "\ndefault/a%20b%3B%0A%2Fc 0;");
         let listed = KeysByTenant::from([(tenant, [key].into())]);
         assert_eq!(
@@ -131,8 +133,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let tenant = Tenant::default_tenant();
         let key = |n: usize| Key::new(n.to_string().into_bytes()).unwrap();
-        let list: String =
-            (0..MAX_SUPERSEDED_KEYS_PER_TENANT).map(|n| format_entry(&tenant, &key(n))).collect();
+        let list: String = (0..MAX_SUPERSEDED_KEYS_PER_TENANT)
+            .map(|n| format_superseded_key_line(&tenant, &key(n)))
+            .collect();
         std::fs::write(dir.path().join(layout::SUPERSEDED_KEYS_FILE), list).unwrap();
         let store = StoreBeingOpened::new(dir.path(), None, false);
         assert_eq!(

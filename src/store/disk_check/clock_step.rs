@@ -20,18 +20,18 @@ use crate::store::index::NodeState;
 
 impl DiskCheck {
     /// Returns whether the clock was set back behind the last sync's time, and that time can be corrected now.
-    pub(in crate::store) fn is_horizon_ahead_of_clock(&self) -> bool {
+    pub(in crate::store) fn is_last_sync_time_in_future(&self) -> bool {
         self.root.notes_syncs && self.horizon.is_ahead_of_clock() && !self.disk.is_disk_failed()
     }
 
     /// Moves the time before which values count as durable back to the present. Opens every value, while requests go on.
-    pub(in crate::store) fn move_horizon_back_to_clock(&self) -> Result<()> {
-        self.horizon.move_back_to_present(|now| {
+    pub(in crate::store) fn correct_future_sync_time(&self) -> Result<()> {
+        self.horizon.reset_future_sync_time_to_now(|now| {
             for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
                 if self.removing.is_stopping() {
                     return Err(Error::new(Kind::Busy, "the store is being closed"));
                 }
-                self.disk.health().note_checked();
+                self.disk.health().set_last_check_time_to_now();
                 match self.mark_synced_if_born_after(id, now) {
                     // The value is gone.
                     Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => {}
@@ -43,7 +43,7 @@ impl DiskCheck {
     }
 
     fn mark_synced_if_born_after(&self, id: NodeId, now: Timespec) -> Result<()> {
-        if self.records.is_attached(id) || self.tree.is_hidden_by_removal(id) {
+        if self.records.is_in_legacy_directory(id) || self.tree.is_hidden_by_removal(id) {
             return Ok(());
         }
         self.attributes.change_value_record_under_lock(
@@ -51,7 +51,7 @@ impl DiskCheck {
             "a directory has no value",
             |file: &File, record| {
                 let born = os::born(file)?;
-                if record.synced || born < now || !self.horizon.covers_time(born) {
+                if record.synced || born < now || !self.horizon.is_before_last_sync(born) {
                     return Ok(());
                 }
                 self.disk.update_record_xattr(file, &Record { synced: true, ..record })

@@ -1,7 +1,7 @@
 //! `DiskCheck` probes and syncs the disk, corrects the last sync's time if the clock was set back, and deletes the values
 //! that a disk error has damaged. It owns the thread that does so.
 //!
-//! It may call `AttributeWriter`, `KeyTree`, `Removing`, `Capacity` and `Records`.
+//! It may call `AttributeWriter`, `KeyTree`, `Removing`, `SpaceAllocator` and `Records`.
 
 mod clock_step;
 mod probes;
@@ -9,16 +9,16 @@ mod probes;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
 use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::report::events::StoreEventChannels;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::tree::KeyTree;
 
 /// Checks the store's disk, and acts on its errors.
@@ -26,10 +26,10 @@ pub(crate) struct DiskCheck {
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
@@ -38,9 +38,9 @@ pub(crate) struct DiskCheck {
 
 impl DiskCheck {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
-        capacity: &Arc<Capacity>,
+        capacity: &Arc<SpaceAllocator>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         attributes: &Arc<AttributeWriter>,

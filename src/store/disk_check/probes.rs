@@ -49,7 +49,7 @@ fn is_value(node: &Node) -> bool {
 impl DiskCheck {
     /// Starts the thread that checks the disk periodically, and after an error.
     pub(in crate::store) fn start_disk_check(self: &Arc<Self>) -> Result<()> {
-        self.disk.health().note_checked();
+        self.disk.health().set_last_check_time_to_now();
         let disk_check = Arc::downgrade(self);
         let signal = Arc::clone(self.disk.health().checker_wake_signal());
         let run = move || {
@@ -67,8 +67,8 @@ impl DiskCheck {
                     health.take_check_request()
                         || is_sync_due && disk_check.horizon.has_unsynced_publications(),
                 );
-                if disk_check.is_horizon_ahead_of_clock()
-                    && let Err(e) = disk_check.move_horizon_back_to_clock()
+                if disk_check.is_last_sync_time_in_future()
+                    && let Err(e) = disk_check.correct_future_sync_time()
                 {
                     log::info!("the clock was set back, and each put is synced until the next attempt: {e}");
                 }
@@ -78,12 +78,12 @@ impl DiskCheck {
                     disk_check.invalidate_values_in_kernel_cache();
                 }
                 pause = if health.is_failed() {
-                    limits::FAILED_DISK_INTERVAL
+                    limits::FAILED_DISK_PROBE_INTERVAL
                 } else {
                     limits::DISK_PROBE_INTERVAL
                 };
                 drop(disk_check);
-                signal.sleep_ignoring_wakeups(limits::DISK_CHECK_REST);
+                signal.sleep_ignoring_wakeups(limits::MIN_PAUSE_BETWEEN_DISK_CHECKS);
             }
         };
         start_thread("fencefs-horizon", run)
@@ -116,7 +116,7 @@ impl DiskCheck {
             }
         }
         if syncs || needs_recovery || probed.is_err() {
-            let synced = self.horizon.sync_filesystem_and_advance();
+            let synced = self.horizon.sync_filesystem_and_save_time();
             if !health.is_failed() {
                 self.errors.note_task_outcome(SYNCING, &synced);
             }
@@ -130,11 +130,11 @@ impl DiskCheck {
         if let Some(failure) = health.status().failure.filter(|_| !needs_recovery) {
             self.set_last_disk_error(&failure.cause, true);
         }
-        health.note_checked();
+        health.set_last_check_time_to_now();
     }
 
     /// Requests a probe of the disk, and waits until a check has ended. Returns false if the checks have stopped.
-    pub(crate) fn await_probe(&self) -> bool {
+    pub(crate) fn request_and_await_disk_check(&self) -> bool {
         let health = self.disk.health();
         let began = Instant::now();
         health.checker_wake_signal().wake();
@@ -182,7 +182,7 @@ impl DiskCheck {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }
             self.disk.health().require_working()?;
-            self.disk.health().note_checked();
+            self.disk.health().set_last_check_time_to_now();
             outcome = outcome.and(self.delete_if_possibly_damaged(id));
         }
         let message = format!(
@@ -210,7 +210,7 @@ impl DiskCheck {
         })
     }
 
-    /// The disk's health for the status. A fallback store reports the drive that it replaces as a failed disk.
+    /// The disk's health for the status. A stand-in store reports the drive that it replaces as a failed disk.
     pub(crate) fn disk_status(&self) -> DiskStatus {
         let status = self.disk.health().status();
         let failure = self.disk.missing_drive().map(|drive| drive.failure()).or(status.failure);

@@ -34,7 +34,7 @@ impl ValueEditor {
         opener: Option<Opener>,
         reads: bool,
     ) -> Result<Option<(Arc<File>, Attr)>> {
-        let begun = self.flag_record_and_open_for_writing(id, opener)?;
+        let begun = self.open_and_mark_as_edited(id, opener)?;
         if let Some((_, attr)) = begun.as_ref().filter(|_| reads) {
             self.hits.note_read_write_open(id, attr.mtime);
         }
@@ -43,14 +43,14 @@ impl ValueEditor {
 
     /// Flags a record as being edited and opens it for writing. Also used for a truncation by path, and for a
     /// writer that outlived the last daemon.
-    pub(in crate::store) fn flag_record_and_open_for_writing(
+    pub(in crate::store) fn open_and_mark_as_edited(
         &self,
         id: NodeId,
         opener: Option<Opener>,
     ) -> Result<Option<(Arc<File>, Attr)>> {
         self.disk.health().require_working()?;
         self.reader.verify_checksum_before_first_use(id)?;
-        self.mover.copy_attached_value_into_store(id)?;
+        self.mover.copy_mooncake_value_into_store(id)?;
         let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(None) };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
@@ -62,13 +62,13 @@ impl ValueEditor {
                 Ok(None)
             }
             RecordLookup::Record(file, attr, _)
-                if self.horizon.may_be_damaged_asking_kernel(id.0, &file, &attr)? =>
+                if self.horizon.check_for_writeback_damage(id.0, &file, &attr)? =>
             {
                 drop(locked);
                 self.records.drop_if_damaged_by_write_error(id).map(|()| None)
             }
             RecordLookup::Record(file, attr, mut record) => {
-                self.horizon.note_edit();
+                self.horizon.note_unsynced_edit();
                 self.writes.count_edit(id);
                 if !record.editing {
                     record.editing = true;
@@ -121,11 +121,11 @@ impl ValueEditor {
         // Release the space that was promised to the open value (its grant) only now. Before the call above, the tenant's
         // usage did not include everything that was written.
         let mut index = self.index.lock();
-        index.end_grant(id);
+        index.release_promised_space(id);
         // The value can be evicted from now on.
         index.waiting.wake(None);
         if ended.is_err() {
-            index.schedule_recount_after_error(id);
+            index.remeasure_later_after_error(id);
         }
         ended
     }
@@ -142,7 +142,7 @@ impl ValueEditor {
             (index.add_writers(id, -1), linked)
         };
         // Writers that need space wait for values listed as edited, so unlist this one only now that it is evictable.
-        self.writes.forget_edited(id);
+        self.writes.remove_editor(id);
         if left? > 0 {
             return Ok(());
         }
@@ -153,7 +153,7 @@ impl ValueEditor {
             self.index.lock().set_unlinked_bytes(id, bytes);
             return Ok(());
         }
-        if self.capacity.evict_overgrown(id, os::stat(file)?.allocated_bytes()) {
+        if self.capacity.evict_if_grown_past_quota(id, os::stat(file)?.allocated_bytes()) {
             return Ok(());
         }
         if (self.records.is_pinned(id) || self.lifetimes.retention_seconds_left(id).is_some())
@@ -162,7 +162,7 @@ impl ValueEditor {
             log::debug!("a value lost its pin after its last close: {e}");
         }
         stall!("edit.settle");
-        let finalized = self.finalize_record(id, file, streamed_sum);
+        let finalized = self.store_final_length_and_checksum(id, file, streamed_sum);
         if finalized.is_err() {
             self.run_state.invalidate_checkpoint();
         }
@@ -170,7 +170,7 @@ impl ValueEditor {
     }
 
     /// Writes a record's current length and checksum into its metadata, and clears its editing flag.
-    fn finalize_record(
+    fn store_final_length_and_checksum(
         &self,
         id: NodeId,
         file: &File,
@@ -202,11 +202,11 @@ impl ValueEditor {
                 Some(_) => self.reader.checksum_without_key_lock(id, file).map(|s| s.value),
                 None => None,
             };
-            if self.disk.is_durable() {
+            if self.disk.syncs_every_change() {
                 self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
             }
             let written = self.disk.write_complete_value_xattr(file, &record);
-            match written.and_then(|()| self.capacity.reserve_beyond_grant(id, file, &attr)) {
+            match written.and_then(|()| self.capacity.reserve_blocks_beyond_space_grant(id, file, &attr)) {
                 // The disk or the tenant is full, but the edit has already taken effect. Store the metadata without
                 // the checksum, which may need a new block and is optional.
                 Err(e) if e.is_full_disk() || e.kind() == Kind::TenantQuota => {
@@ -225,11 +225,11 @@ impl ValueEditor {
     /// edit in place for this.
     pub(crate) fn truncate(&self, id: NodeId, size_bytes: u64) -> Result<()> {
         let (file, _) = self
-            .flag_record_and_open_for_writing(id, None)?
+            .open_and_mark_as_edited(id, None)?
             .ok_or_else(|| Error::new(Kind::NotFound, "no such key any more"))?;
         let done = self
             .capacity
-            .truncate_and_adjust_grant(id, &file, size_bytes, || os::truncate(&file, size_bytes));
+            .truncate_and_adjust_space_grant(id, &file, size_bytes, || os::truncate(&file, size_bytes));
         self.end_edit(id, &file)?;
         done
     }
@@ -239,7 +239,7 @@ impl ValueEditor {
     pub(crate) fn enforce_limits_at_edit_close(&self, id: NodeId, file: &File) -> Result<()> {
         self.writes.note_editor_flushed(id);
         self.capacity.require_edited_value_within_quota(id)?;
-        self.capacity.refuse_overgrown(id, os::stat(file)?.allocated_bytes())?;
+        self.capacity.require_edited_size_within_quota(id, os::stat(file)?.allocated_bytes())?;
         self.attributes.unpin_and_fail_if_over_pin_limit(id, file)
     }
 }

@@ -8,9 +8,9 @@ pub(super) mod unlinked;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
@@ -20,7 +20,7 @@ use crate::store::open_writes::OpenWriteTable;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::root::run_state::StartupRecoveryState;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 
 /// Edits values in place.
 pub(crate) struct ValueEditor {
@@ -28,12 +28,12 @@ pub(crate) struct ValueEditor {
     mover: Arc<RecordMover>,
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     writes: Arc<OpenWriteTable>,
     run_state: Arc<StartupRecoveryState>,
@@ -42,11 +42,11 @@ pub(crate) struct ValueEditor {
 impl ValueEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        capacity: &Arc<Capacity>,
+        capacity: &Arc<SpaceAllocator>,
         hits: &Arc<HitCounter>,
         reader: &Arc<ValueReader>,
         mover: &Arc<RecordMover>,

@@ -18,7 +18,7 @@ use crate::sync::Mutex;
 
 /// A summary of the records in one epoch directory that are proven to belong to its tenant.
 #[derive(Debug)]
-pub struct Evidence {
+pub struct OwnershipChecksums {
     shards: Shards,
     known: Mutex<ProvenRecordHashSums>,
 }
@@ -69,7 +69,7 @@ impl ShardListingComparison {
     fn group_of(&self, entry: &DirEntry) -> Option<(usize, Digest)> {
         let digest = Digest::parse(&entry.name).filter(|_| entry.kind == EntryType::File)?;
         let is_here = self.shards.of(digest) == self.number;
-        is_here.then(|| (usize::from(group_of(digest)) % self.sums.len(), digest))
+        is_here.then(|| (usize::from(digest_prefix_of(digest)) % self.sums.len(), digest))
     }
 
     /// Returns whether the shard holds exactly the records that are already proven to be the tenant's.
@@ -97,7 +97,7 @@ fn nanoseconds(time: Timespec) -> i64 {
     time.sec.saturating_mul(1_000_000_000).saturating_add(i64::from(time.nsec))
 }
 
-fn group_of(digest: Digest) -> u16 {
+fn digest_prefix_of(digest: Digest) -> u16 {
     (digest.to_u128() >> 112) as u16
 }
 
@@ -107,16 +107,16 @@ fn hash_digest_and_inode(digest: Digest, inode: u64) -> u64 {
     mixed(mixed(mixed(digest.low()) ^ digest.high()) ^ inode)
 }
 
-impl Evidence {
+impl OwnershipChecksums {
     /// Creates empty ownership checksums, which prove no record to be the tenant's yet.
-    pub(in crate::store) fn new(shards: Shards) -> Evidence {
-        Evidence { shards, known: Mutex::default() }
+    pub(in crate::store) fn new(shards: Shards) -> OwnershipChecksums {
+        OwnershipChecksums { shards, known: Mutex::default() }
     }
 
     fn update_group_sum(&self, digest: Digest, to: impl FnOnce(u64) -> u64) {
         let mut known = self.known.lock();
-        let sum = to(known.sum(group_of(digest)));
-        known.set(group_of(digest), sum);
+        let sum = to(known.sum(digest_prefix_of(digest)));
+        known.set(digest_prefix_of(digest), sum);
         known.unchanged_since.remove(&self.shards.of(digest));
         known.changes = known.changes.saturating_add(1);
         known.in_use = true;
@@ -134,15 +134,15 @@ impl Evidence {
 
     /// The numbers of the groups in `shard`. A group is the records whose digests share their first 16 bits, and has one
     /// checksum.
-    fn groups_in_shard(&self, shard: u16) -> impl Iterator<Item = u16> + use<> {
+    fn digest_prefixes_in_shard(&self, shard: u16) -> impl Iterator<Item = u16> + use<> {
         let count = 1 << 16 >> self.shards.bits();
         (0..count).map(move |n| (u32::from(shard) * count + n) as u16)
     }
 
     /// Returns the checksum over all records of a shard that are proven to be the tenant's.
-    pub(in crate::store) fn shard_sum(&self, shard: u16) -> u64 {
+    pub(in crate::store) fn checksum_of_shard(&self, shard: u16) -> u64 {
         let known = self.known.lock();
-        self.groups_in_shard(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
+        self.digest_prefixes_in_shard(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
     }
 
     /// Returns whether a shard still has the ctime that it had when a listing found only proven records.
@@ -156,7 +156,7 @@ impl Evidence {
         shard: u16,
         entries: &[DirEntry],
     ) -> ShardListingComparison {
-        let sums = vec![0_u64; self.groups_in_shard(shard).count()];
+        let sums = vec![0_u64; self.digest_prefixes_in_shard(shard).count()];
         let mut listed = ShardListingComparison {
             shards: self.shards,
             number: shard,
@@ -175,7 +175,7 @@ impl Evidence {
         }
         let known = self.known.lock();
         let same = |(group, sum): (u16, &u64)| known.sum(group) == *sum;
-        listed.are_known = self.groups_in_shard(shard).zip(&listed.sums).map(same).collect();
+        listed.are_known = self.digest_prefixes_in_shard(shard).zip(&listed.sums).map(same).collect();
         listed
     }
 
@@ -191,13 +191,15 @@ impl Evidence {
         times: ShardChangeAndListingTimes,
     ) {
         let shard = listed.number;
-        if listed.has_others || self.shard_sum(shard) != before {
+        if listed.has_others || self.checksum_of_shard(shard) != before {
             return;
         }
         let changed = nanoseconds(times.changed);
         let at = nanoseconds(times.listed);
         let mut known = self.known.lock();
-        self.groups_in_shard(shard).zip(&listed.sums).for_each(|(group, sum)| known.set(group, *sum));
+        self.digest_prefixes_in_shard(shard)
+            .zip(&listed.sums)
+            .for_each(|(group, sum)| known.set(group, *sum));
         if at.saturating_sub(changed) > limits::CLOCK_STEP.as_nanos() as i64 {
             known.unchanged_since.insert(shard, changed);
         }
@@ -212,7 +214,7 @@ impl Evidence {
     ) {
         let listed = self.compare_with_listing(shard, entries);
         if listed.has_exactly_proven_records() {
-            self.store_sums_of_proven_listing(&listed, self.shard_sum(shard), times);
+            self.store_sums_of_proven_listing(&listed, self.checksum_of_shard(shard), times);
         }
     }
 
@@ -250,7 +252,7 @@ impl Evidence {
     }
 }
 
-/// Consumes the sums that [`Evidence::encode`] wrote from the front of `rest`. Returns `None` if they are
+/// Consumes the sums that [`OwnershipChecksums::encode`] wrote from the front of `rest`. Returns `None` if they are
 /// truncated.
 pub(in crate::store) fn decode_group_sums(rest: &mut &[u8]) -> Option<HashMap<u16, u64>> {
     let count = u32::from_le_bytes(take_first_bytes(rest)?);
@@ -280,7 +282,7 @@ mod tests {
 
     #[test]
     fn a_sum_covers_the_records_that_are_known_and_no_others() {
-        for evidence in BOTH.map(Evidence::new) {
+        for evidence in BOTH.map(OwnershipChecksums::new) {
             let a = entry(1, 10);
             let b = entry(2, 11);
             for (digest, inode) in [(1, 10), (2, 11), (3, 12)] {
@@ -303,7 +305,7 @@ mod tests {
     /// A change by another program invalidates the checksum of one group only, however many records the shard has.
     #[test]
     fn what_others_have_changed_has_no_more_than_its_own_group_looked_into() {
-        let evidence = Evidence::new(Shards::FEW);
+        let evidence = OwnershipChecksums::new(Shards::FEW);
         let mut entries: Vec<_> = (0..256_u128).map(|n| entry(n << 112, n as u64)).collect();
         (0..256_u128).for_each(|n| evidence.add_record(Digest::from_u128(n << 112), n as u64));
         entries[7].inode += 1;
@@ -316,14 +318,14 @@ mod tests {
 
     #[test]
     fn a_shard_is_listed_again_once_anybody_has_changed_it() {
-        for evidence in BOTH.map(Evidence::new) {
+        for evidence in BOTH.map(OwnershipChecksums::new) {
             let digest = Digest::from_u128(1);
             let at = |sec| Timespec { sec, nsec: 7 };
             evidence.add_record(digest, 10);
             let learn = |changed, listed| {
                 evidence.store_sums_of_proven_listing(
                     &evidence.compare_with_listing(0, &[entry(1, 10)]),
-                    evidence.shard_sum(0),
+                    evidence.checksum_of_shard(0),
                     ShardChangeAndListingTimes { changed, listed },
                 );
             };
@@ -346,7 +348,7 @@ mod tests {
 
     #[test]
     fn shards_are_looked_through_once_much_has_changed_and_nothing_changes_any_more() {
-        let evidence = Evidence::new(Shards::FEW);
+        let evidence = OwnershipChecksums::new(Shards::FEW);
         assert!(!evidence.take_verification_due());
         let add = |n: u128| evidence.add_record(Digest::from_u128(n << 112), 1);
         (0..200).for_each(add);

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use super::evidence::Evidence;
+use super::evidence::OwnershipChecksums;
 use super::fence::Fence;
 use super::relocation::Relocation;
 use crate::format::layout::Shards;
@@ -36,7 +36,7 @@ pub struct TenantEpoch {
     /// The tenant's counters, shared by all its epochs.
     pub counters: Arc<Counters>,
     /// Checksums over the records in `dir` that are proven to be the tenant's, so that a removal need not open them.
-    pub known: Arc<Evidence>,
+    pub known: Arc<OwnershipChecksums>,
     /// The records that a directory rename has yet to move to their new keys.
     pub relocation: Relocation,
 }
@@ -80,7 +80,7 @@ impl TenantEpoch {
             fence,
             durable_shards: Mutex::default(),
             counters: Arc::default(),
-            known: Arc::new(Evidence::new(shards)),
+            known: Arc::new(OwnershipChecksums::new(shards)),
             relocation: Relocation::default(),
         }
     }

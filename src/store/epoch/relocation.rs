@@ -24,7 +24,7 @@ pub struct Relocation(Mutex<Option<DirectoryRenamePlan>>);
 pub(in crate::store) struct DirectoryRenamePlan {
     rename: DirectoryRename,
     /// The rename's remaining steps (moves), each with the records that it must move. The first is the *current* move.
-    moves: Vec<(Move, RecordsToMove)>,
+    moves: Vec<(Move, UnmovedRecordsByFinalDigest)>,
     /// How many records the rename gives a longer key. Each may need one more block.
     lengthened: u64,
     /// The obsolete records that the rename's current step will overwrite, by the digest of the key that replaces each.
@@ -43,7 +43,7 @@ pub(in crate::store) struct ObsoleteRecordAtRenameTarget {
 
 /// The records that one step of a directory rename has yet to move. Maps the digest of each record's final key to that
 /// key and the record's kind.
-type RecordsToMove = BTreeMap<Digest, (Key, RecordKind)>;
+type UnmovedRecordsByFinalDigest = BTreeMap<Digest, (Key, RecordKind)>;
 
 /// Where a record is stored while a directory rename has not yet moved it to the key that the index has for it.
 pub(in crate::store) struct UnmovedRecordLocation {
@@ -59,7 +59,8 @@ pub(in crate::store) struct UnmovedRecordLocation {
 impl DirectoryRenamePlan {
     /// Creates the plan for `rename`, with no records yet.
     pub(in crate::store) fn new(rename: DirectoryRename) -> Result<DirectoryRenamePlan> {
-        let moves = rename.moves()?.into_iter().map(|one| (one, RecordsToMove::new())).collect();
+        let moves =
+            rename.moves()?.into_iter().map(|one| (one, UnmovedRecordsByFinalDigest::new())).collect();
         Ok(DirectoryRenamePlan { rename, moves, lengthened: 0, surplus: BTreeMap::new() })
     }
 
@@ -94,13 +95,13 @@ impl DirectoryRenamePlan {
 
 impl Relocation {
     /// Starts tracking the moves of a directory rename.
-    pub(in crate::store) fn begin(&self, plan: DirectoryRenamePlan) {
+    pub(in crate::store) fn begin_directory_rename(&self, plan: DirectoryRenamePlan) {
         *self.0.lock() = Some(plan);
     }
 
     /// Returns whether a directory rename is unfinished: records must still be moved, or the attribute that describes the
     /// rename must still be removed.
-    pub(in crate::store) fn is_under_way(&self) -> bool {
+    pub(in crate::store) fn has_unfinished_directory_rename(&self) -> bool {
         self.0.lock().is_some()
     }
 
@@ -116,7 +117,7 @@ impl Relocation {
     }
 
     /// Returns the current step of an unfinished directory rename, which takes records from one path to another.
-    pub(in crate::store) fn current_move(&self) -> Option<Move> {
+    pub(in crate::store) fn current_rename_step(&self) -> Option<Move> {
         Some(self.0.lock().as_ref()?.moves.first()?.0.clone())
     }
 
@@ -130,7 +131,7 @@ impl Relocation {
     }
 
     /// Begins the next step of a directory rename, or ends the rename after the last.
-    pub(in crate::store) fn advance_to_next_move(&self) {
+    pub(in crate::store) fn advance_to_next_rename_step(&self) {
         match &mut *self.0.lock() {
             Some(DirectoryRenamePlan { rename, moves, .. }) if moves.len() > 1 => {
                 moves.remove(0);
@@ -190,7 +191,7 @@ impl Relocation {
 
     /// Sets or clears the note that an obsolete record lies at a key's new path. The note is set only if the current step
     /// of the directory rename has yet to move the key's real record, which will then overwrite the obsolete one.
-    pub(in crate::store) fn set_obsolete_record(
+    pub(in crate::store) fn set_obsolete_record_at_target(
         &self,
         digest: Digest,
         record: Option<ObsoleteRecordAtRenameTarget>,
@@ -203,7 +204,10 @@ impl Relocation {
     }
 
     /// Returns the obsolete record at a key's new path, if a directory rename has yet to move the key's record over it.
-    pub(in crate::store) fn obsolete_record(&self, digest: Digest) -> Option<ObsoleteRecordAtRenameTarget> {
+    pub(in crate::store) fn obsolete_record_at_target(
+        &self,
+        digest: Digest,
+    ) -> Option<ObsoleteRecordAtRenameTarget> {
         self.0.lock().as_ref()?.surplus.get(&digest).cloned()
     }
 

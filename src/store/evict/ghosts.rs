@@ -11,7 +11,7 @@ use crate::tables::{ChunkedQueue, SplitMap};
 
 /// The most entries that one eviction drops from the history of evicted keys. A removal of many keys can put millions of
 /// entries over the history's limit at once.
-const MAX_GHOSTS_DROPPED_PER_EVICTION: usize = 1024;
+const MAX_HISTORY_DROPS_PER_EVICTION: usize = 1024;
 /// The most times that one fingerprint can be in the ring, since its count is stored in three bits.
 const MAX_FINGERPRINT_OCCURRENCES: u8 = 7;
 const FREQUENCY_BITS: u32 = 5;
@@ -67,7 +67,7 @@ impl EvictedKeyHistory {
     /// Records an evicted key's use count, and drops the oldest entries beyond `most`. The new entry is kept even if `most`
     /// is 0, so that a value that is overwritten can pass its use count to the new value.
     pub(super) fn remember(&mut self, key: u64, frequency: u8, most: usize) {
-        for _ in 0..(self.ring.len() + 1).saturating_sub(most.max(1)).min(MAX_GHOSTS_DROPPED_PER_EVICTION) {
+        for _ in 0..(self.ring.len() + 1).saturating_sub(most.max(1)).min(MAX_HISTORY_DROPS_PER_EVICTION) {
             if let Some(oldest) = self.ring.pop_front() {
                 self.uncount_fingerprint(oldest);
             }

@@ -102,7 +102,7 @@ impl<T: Copy + Default> SlotLinkTable<T> {
 
     /// Replaces the value of a slot that is in a list, without moving it.
     pub(super) fn set(&mut self, slot: Slot, value: T) {
-        self.entries.at_mut(slot as usize).value = value;
+        self.entries.get_mut_or_default(slot as usize).value = value;
     }
 
     /// Inserts a slot that is in no list.
@@ -111,16 +111,18 @@ impl<T: Copy + Default> SlotLinkTable<T> {
         debug_assert!(self.entry(slot).is_none(), "a slot is in one list at most");
         let (colder, hotter) = match at {
             ListInsertPosition::HotEnd => (list.hot, NIL),
-            ListInsertPosition::ColderThan(hotter) => (self.entries.at_mut(hotter as usize).colder, hotter),
+            ListInsertPosition::ColderThan(hotter) => {
+                (self.entries.get_mut_or_default(hotter as usize).colder, hotter)
+            }
         };
-        *self.entries.at_mut(slot as usize) = LinkEntry { colder, hotter, value };
+        *self.entries.get_mut_or_default(slot as usize) = LinkEntry { colder, hotter, value };
         match colder {
             NIL => list.cold = slot,
-            colder => self.entries.at_mut(colder as usize).hotter = slot,
+            colder => self.entries.get_mut_or_default(colder as usize).hotter = slot,
         }
         match hotter {
             NIL => list.hot = slot,
-            hotter => self.entries.at_mut(hotter as usize).colder = slot,
+            hotter => self.entries.get_mut_or_default(hotter as usize).colder = slot,
         }
         self.len += 1;
     }
@@ -130,11 +132,11 @@ impl<T: Copy + Default> SlotLinkTable<T> {
         let Some(&LinkEntry { colder, hotter, .. }) = self.entry(slot) else { return };
         match colder {
             NIL => list.cold = hotter,
-            colder => self.entries.at_mut(colder as usize).hotter = hotter,
+            colder => self.entries.get_mut_or_default(colder as usize).hotter = hotter,
         }
         match hotter {
             NIL => list.hot = colder,
-            hotter => self.entries.at_mut(hotter as usize).colder = colder,
+            hotter => self.entries.get_mut_or_default(hotter as usize).colder = colder,
         }
         list.skip_ranges.on_unlink(slot, colder, hotter);
         self.cursors.retain(|cursor| {
@@ -143,7 +145,7 @@ impl<T: Copy + Default> SlotLinkTable<T> {
             }
             Arc::strong_count(cursor) > 1
         });
-        self.entries.at_mut(slot as usize).hotter = NOT_IN_LIST;
+        self.entries.get_mut_or_default(slot as usize).hotter = NOT_IN_LIST;
         self.len -= 1;
     }
 

@@ -116,7 +116,7 @@ pub type Later = Box<dyn FnOnce() -> Vec<(Slot, Heat)> + Send>;
 
 #[cfg(feature = "failpoints")]
 impl census::Census for Box<dyn Policy> {
-    fn count_rows(&self, name: &str, sizes: &mut census::RowCountsByTable) {
+    fn count_rows(&self, name: &str, sizes: &mut census::LengthsByFieldPath) {
         self.count_tables(name, sizes);
     }
 }
@@ -141,7 +141,7 @@ pub trait Policy: Send {
 
     /// Adds the number of rows in each of the policy's tables to `sizes`, for the test that no table keeps growing.
     #[cfg(feature = "failpoints")]
-    fn count_tables(&self, _name: &str, _sizes: &mut census::RowCountsByTable) {}
+    fn count_tables(&self, _name: &str, _sizes: &mut census::LengthsByFieldPath) {}
 
     /// Whether [`Policy::touch`] changes the order.
     fn moves(&self) -> bool {

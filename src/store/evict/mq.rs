@@ -71,13 +71,13 @@ impl MultiQueuePolicy {
     }
 
     /// The queue that a key of this frequency enters when it is used.
-    fn queue_of(&self, frequency: u8) -> u8 {
+    fn queue_for_frequency(&self, frequency: u8) -> u8 {
         (frequency.max(1).ilog2() as u8).min(self.options.queues - 1)
     }
 
     /// The state of a key that has just reached this frequency.
     fn entry_for_just_used_key(&self, frequency: u8) -> QueueEntry {
-        QueueEntry { placed_at: self.clock, frequency, queue: self.queue_of(frequency) }
+        QueueEntry { placed_at: self.clock, frequency, queue: self.queue_for_frequency(frequency) }
     }
 
     /// Returns the length, in clock ticks, of a period that grows with the store: `percent` accesses for every 100 keys.
@@ -131,7 +131,7 @@ impl MultiQueuePolicy {
 
 impl Policy for MultiQueuePolicy {
     #[cfg(feature = "failpoints")]
-    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::RowCountsByTable) {
+    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::LengthsByFieldPath) {
         crate::tables::census::Census::count_rows(self, name, sizes);
     }
 
@@ -160,7 +160,7 @@ impl Policy for MultiQueuePolicy {
     fn touch(&mut self, slot: Slot, after: Option<Slot>) {
         let Some(old) = self.links.get(slot) else { return };
         let is_correlated = old.frequency > 1
-            && old.queue == self.queue_of(old.frequency)
+            && old.queue == self.queue_for_frequency(old.frequency)
             && self.age(old) < self.period_ticks(CORRELATED_HIT_PERIOD_PERCENT);
         let (entry, ticks) = match is_correlated {
             true => (old, MIN_TICKS_PER_USE),

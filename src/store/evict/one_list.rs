@@ -42,7 +42,7 @@ impl SingleListPolicy {
 
 impl Policy for SingleListPolicy {
     #[cfg(feature = "failpoints")]
-    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::RowCountsByTable) {
+    fn count_tables(&self, name: &str, sizes: &mut crate::tables::census::LengthsByFieldPath) {
         crate::tables::census::Census::count_rows(self, name, sizes);
     }
 

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use super::node_id::NodeId;
 use super::protected_keys::ReserveProtectedKeys;
-use super::runs::{AccessRunsByProcess, KeyAccess, TenantNumberAndSize, Use};
-use super::young::{RecentlyClosedKeys, YoungKeyReason};
+use super::runs::{KeyAccess, KeySequencesByProcess, TenantNumberAndSize, Use};
+use super::young::{EvictLastReason, RecentlyClosedKeys};
 use super::{Admission, Heat, Later, Passed, Policy, SearchScope, Slot, VictimSearch, VictimVerdict, Walk};
 
 /// The eviction order of every linked value and symlink.
@@ -20,7 +20,7 @@ pub struct Order {
     /// protection, it is evicted before any key of the policy.
     protected: ReserveProtectedKeys,
     young: RecentlyClosedKeys,
-    runs: AccessRunsByProcess,
+    runs: KeySequencesByProcess,
     uses: u64,
 }
 
@@ -41,13 +41,13 @@ impl Order {
             policy,
             protected: ReserveProtectedKeys::default(),
             young: RecentlyClosedKeys::default(),
-            runs: AccessRunsByProcess::default(),
+            runs: KeySequencesByProcess::default(),
             uses: 0,
         }
     }
 
     /// Describes tenant `number` as if it owned every key of the store, for callers that do not know its key count.
-    fn as_sole_tenant(&self, number: u32) -> TenantNumberAndSize {
+    fn tenant_sized_as_whole_store(&self, number: u32) -> TenantNumberAndSize {
         TenantNumberAndSize { number, keys: self.len() }
     }
 
@@ -87,7 +87,7 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.record_open(self.as_sole_tenant(0), id, by, is_linked);
+        self.record_open(self.tenant_sized_as_whole_store(0), id, by, is_linked);
     }
 
     /// Records that a key of a tenant was opened or touched.
@@ -114,7 +114,7 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.record_close_and_publication(self.as_sole_tenant(tenant), id, key, by, is_linked);
+        self.record_close_and_publication(self.tenant_sized_as_whole_store(tenant), id, key, by, is_linked);
     }
 
     /// Records that a value of `tenant` was closed and published, so that it is evicted last for a moment. Unlike
@@ -129,7 +129,7 @@ impl Order {
     ) {
         let after = self.record_publication_or_rename(tenant, id, key, by, is_linked);
         if self.policy.gives() {
-            self.young.insert(id.slot(), tenant.number, YoungKeyReason::Closed, after, Instant::now());
+            self.young.insert(id.slot(), tenant.number, EvictLastReason::Closed, after, Instant::now());
         }
     }
 
@@ -137,7 +137,7 @@ impl Order {
     pub(in crate::store) fn evict_last_until_renamed(&mut self, slot: Slot, tenant: u32) {
         if self.policy.gives() {
             let after = self.young.predecessor(slot);
-            self.young.insert(slot, tenant, YoungKeyReason::Temporary, after, Instant::now());
+            self.young.insert(slot, tenant, EvictLastReason::Temporary, after, Instant::now());
         }
     }
 
@@ -151,7 +151,7 @@ impl Order {
         _size_bytes: Option<u64>,
         is_linked: impl Fn(NodeId) -> bool,
     ) {
-        self.record_publication_or_rename(self.as_sole_tenant(0), id, key, by, is_linked);
+        self.record_publication_or_rename(self.tenant_sized_as_whole_store(0), id, key, by, is_linked);
     }
 
     /// Records that a value of a tenant was published or renamed. If the value is placed next to the key that the same
@@ -173,11 +173,11 @@ impl Order {
     /// Turns just-closed keys, which are evicted last, into normal candidates for eviction: those that are old enough, and
     /// the oldest ones if the scope has too many. Call it before searching `scope`, which has `keys` keys, for a victim.
     pub fn grow_up(&mut self, scope: SearchScope, keys: u64, is_linked: impl Fn(u32, NodeId) -> bool) {
-        self.unprotect_some_young_keys(scope, keys, usize::MAX, is_linked);
+        self.end_post_close_protections(scope, keys, usize::MAX, is_linked);
     }
 
     /// Makes up to `most` just-closed keys normal candidates for eviction. Returns `false` if more may be due.
-    pub(in crate::store) fn unprotect_some_young_keys(
+    pub(in crate::store) fn end_post_close_protections(
         &mut self,
         scope: SearchScope,
         keys: u64,
@@ -302,7 +302,7 @@ impl Order {
     pub fn postpone(&mut self, slot: Slot, tenant: u32) {
         self.return_to_policy(slot);
         if self.move_to_back(slot) {
-            self.young.insert(slot, tenant, YoungKeyReason::Closed, None, Instant::now());
+            self.young.insert(slot, tenant, EvictLastReason::Closed, None, Instant::now());
         }
     }
 

@@ -66,7 +66,7 @@ pub(super) struct KeyAccess {
 }
 
 impl KeyAccess {
-    fn run_owner(&self) -> ProcessAndTenant {
+    fn process_and_tenant(&self) -> ProcessAndTenant {
         ProcessAndTenant { process: self.by.opener.process(), tenant: self.tenant.number }
     }
 }
@@ -78,8 +78,8 @@ struct ProcessAndTenant {
     tenant: u32,
 }
 
-struct KeyAccessRun {
-    /// The value of [`AccessRunsByProcess::clock`] when the process used the first key of this sequence.
+struct KeySequence {
+    /// The value of [`KeySequencesByProcess::clock`] when the process used the first key of this sequence.
     began: u64,
     last: KeyAccess,
     keys: HashSet<NodeId>,
@@ -87,9 +87,9 @@ struct KeyAccessRun {
     queues: [Vec<NodeId>; MAX_QUEUES as usize],
 }
 
-impl KeyAccessRun {
-    fn new(began: u64, first: KeyAccess) -> KeyAccessRun {
-        KeyAccessRun { began, last: first, keys: HashSet::new(), queues: Default::default() }
+impl KeySequence {
+    fn new(began: u64, first: KeyAccess) -> KeySequence {
+        KeySequence { began, last: first, keys: HashSet::new(), queues: Default::default() }
     }
 
     /// Guesses whether a new inference request begins with `next`. The signs are a pause, a read after a publication (a
@@ -100,7 +100,7 @@ impl KeyAccessRun {
     }
 
     /// Returns whether this sequence of keys must end before the use `next`, because it is too old or too long. `clock` is
-    /// the current `AccessRunsByProcess::clock`, and `store_keys` is the number of keys in the store.
+    /// the current `KeySequencesByProcess::clock`, and `store_keys` is the number of keys in the store.
     fn is_too_old_or_long_for(&self, next: &KeyAccess, clock: u64, store_keys: usize) -> bool {
         if next.id == self.last.id && next.publishes {
             // The last key is published again, as when a temporary file is renamed. That is not a new use.
@@ -118,25 +118,25 @@ impl KeyAccessRun {
 
 /// For each process and tenant, the current sequence of keys that the process has used in a row.
 #[derive(Default)]
-pub(super) struct AccessRunsByProcess {
-    runs: HashMap<ProcessAndTenant, KeyAccessRun>,
+pub(super) struct KeySequencesByProcess {
+    runs: HashMap<ProcessAndTenant, KeySequence>,
     /// How many keys have been placed in the eviction order so far. This count measures the age of a sequence of keys.
     clock: u64,
 }
 
-tables!(AccessRunsByProcess { runs });
+tables!(KeySequencesByProcess { runs });
 
-impl AccessRunsByProcess {
+impl KeySequencesByProcess {
     /// Adds a use to its process's sequence of keys, or begins a new one. Returns whether the sequence already had the key.
     pub(super) fn record_access(&mut self, access: &KeyAccess, store_keys: usize) -> bool {
-        let client = access.run_owner();
+        let client = access.process_and_tenant();
         if self.runs.len() >= limits::RUNS && !self.runs.contains_key(&client) {
             let idlest = self.runs.iter().min_by_key(|(_, run)| run.last.by.at).map(|(client, _)| *client);
             idlest.and_then(|client| self.runs.remove(&client));
         }
-        let run = self.runs.entry(client).or_insert_with(|| KeyAccessRun::new(self.clock, *access));
+        let run = self.runs.entry(client).or_insert_with(|| KeySequence::new(self.clock, *access));
         if run.is_too_old_or_long_for(access, self.clock, store_keys) {
-            *run = KeyAccessRun::new(self.clock, *access);
+            *run = KeySequence::new(self.clock, *access);
         }
         run.last = *access;
         let is_repeat = !run.keys.insert(access.id);
@@ -157,7 +157,7 @@ impl AccessRunsByProcess {
         queue: u8,
         is_in_queue: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let keys = self.runs.get_mut(&access.run_owner())?.queues.get_mut(usize::from(queue))?;
+        let keys = self.runs.get_mut(&access.process_and_tenant())?.queues.get_mut(usize::from(queue))?;
         while keys.pop_if(|id| *id == access.id || !is_in_queue(*id)).is_some() {}
         let predecessor = keys.last().copied();
         keys.push(access.id);
@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn runs_are_bounded_in_length_and_number() {
-        let mut runs = AccessRunsByProcess::default();
+        let mut runs = KeySequencesByProcess::default();
         let mut at = Instant::now();
         let mut put = |process, key| {
             at += Duration::from_micros(1);

@@ -2,7 +2,7 @@
 //! key can go.
 //!
 //! A key stops being young when it is renamed, or after [`limits::YOUNG`]. A temporary file is known to await a rename, so
-//! it stays young for [`limits::RENAME_AWAITED`], and comes after all other young keys. A start recognises such a file by
+//! it stays young for [`limits::TEMP_FILE_EVICTION_GRACE`], and comes after all other young keys. A start recognises such a file by
 //! its name, and makes it young again. If more than half of all keys are young, those first in line stop being young early.
 //!
 //! The policy orders young keys like any others. When a search for a victim meets one, the key is *parked*: taken out of
@@ -20,38 +20,38 @@ use crate::tables::SplitMap;
 
 /// Why a key is evicted last for now: it was just closed, or has a temporary name. An earlier variant is evicted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum YoungKeyReason {
+pub(super) enum EvictLastReason {
     Closed,
     Temporary,
 }
 
-impl YoungKeyReason {
+impl EvictLastReason {
     fn protection_duration(self) -> Duration {
         match self {
-            YoungKeyReason::Closed => limits::YOUNG,
-            YoungKeyReason::Temporary => limits::RENAME_AWAITED,
+            EvictLastReason::Closed => limits::YOUNG,
+            EvictLastReason::Temporary => limits::TEMP_FILE_EVICTION_GRACE,
         }
     }
 
     /// How many of a scope's `keys` may be protected as just closed. Above that number, a key of this kind loses its
     /// protection early. A few temporary files are always protected: a large one may have evicted nearly all other keys,
     /// and still awaits its rename.
-    fn max_young_keys_among(self, keys: u64) -> u64 {
+    fn max_protected_keys_among(self, keys: u64) -> u64 {
         match self {
-            YoungKeyReason::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
-            YoungKeyReason::Closed => keys / 2,
-            YoungKeyReason::Temporary => (keys / 2).max(limits::FEWEST_WITH_YOUNG),
+            EvictLastReason::Closed if keys < limits::FEWEST_WITH_YOUNG => 0,
+            EvictLastReason::Closed => keys / 2,
+            EvictLastReason::Temporary => (keys / 2).max(limits::FEWEST_WITH_YOUNG),
         }
     }
 }
 
 /// A key's position in the queues of recently closed keys: the reason for its protection, and a sequence number.
-type YoungQueuePosition = (YoungKeyReason, u64);
+type RecentlyClosedQueuePosition = (EvictLastReason, u64);
 
 /// The eviction state of a key written too recently to be a normal victim.
 #[derive(Debug, Clone, Copy)]
-struct YoungEntry {
-    position: YoungQueuePosition,
+struct RecentlyClosedKey {
+    position: RecentlyClosedQueuePosition,
     tenant: u32,
     since: Instant,
     /// The key that the same process used before this one, next to which this key is placed in the eviction order.
@@ -64,9 +64,9 @@ struct YoungEntry {
 /// The recently closed keys. INVARIANT: each is once in `all` and once in its tenant's queue, under its position.
 #[derive(Debug, Default)]
 pub(super) struct RecentlyClosedKeys {
-    entries: SplitMap<Slot, YoungEntry>,
-    all: BTreeMap<YoungQueuePosition, Slot>,
-    by_tenant: HashMap<u32, BTreeMap<YoungQueuePosition, Slot>>,
+    entries: SplitMap<Slot, RecentlyClosedKey>,
+    all: BTreeMap<RecentlyClosedQueuePosition, Slot>,
+    by_tenant: HashMap<u32, BTreeMap<RecentlyClosedQueuePosition, Slot>>,
     last_sequence: u64,
     parked: usize,
 }
@@ -78,14 +78,14 @@ impl RecentlyClosedKeys {
         &mut self,
         slot: Slot,
         tenant: u32,
-        youth: YoungKeyReason,
+        youth: EvictLastReason,
         after: Option<NodeId>,
         now: Instant,
     ) {
         self.remove(slot);
         self.last_sequence += 1;
         let position = (youth, self.last_sequence);
-        self.entries.insert(slot, YoungEntry { position, tenant, since: now, after, parked: None });
+        self.entries.insert(slot, RecentlyClosedKey { position, tenant, since: now, after, parked: None });
         self.all.insert(position, slot);
         self.by_tenant.entry(tenant).or_default().insert(position, slot);
     }
@@ -98,7 +98,7 @@ impl RecentlyClosedKeys {
     /// Ends a recently closed key's protection. If the key had been taken out of the policy, returns what is needed to put
     /// it back: its rank, and the key that the same process used before it.
     pub(super) fn remove(&mut self, slot: Slot) -> Option<(Heat, Option<NodeId>)> {
-        let YoungEntry { position, tenant, after, parked, .. } = self.entries.remove(&slot)?;
+        let RecentlyClosedKey { position, tenant, after, parked, .. } = self.entries.remove(&slot)?;
         self.all.remove(&position);
         if let Some(queue) = self.by_tenant.get_mut(&tenant) {
             queue.remove(&position);
@@ -148,22 +148,22 @@ impl RecentlyClosedKeys {
         keys: u64,
         now: Instant,
     ) -> Option<(Slot, u32)> {
-        let first_from = |queue: &BTreeMap<YoungQueuePosition, Slot>, youth| {
+        let first_from = |queue: &BTreeMap<RecentlyClosedQueuePosition, Slot>, youth| {
             let (_, slot) = queue.range((youth, 0)..).next()?;
             self.entries.get(slot).map(|entry| (*slot, entry))
         };
-        let first = |queue| first_from(queue, YoungKeyReason::Closed);
-        let is_old = |(_, entry): &(Slot, &YoungEntry)| {
+        let first = |queue| first_from(queue, EvictLastReason::Closed);
+        let is_old = |(_, entry): &(Slot, &RecentlyClosedKey)| {
             let (youth, _) = entry.position;
             now.saturating_duration_since(entry.since) > youth.protection_duration()
         };
-        let too_many = |queue: &&BTreeMap<YoungQueuePosition, Slot>| {
+        let too_many = |queue: &&BTreeMap<RecentlyClosedQueuePosition, Slot>| {
             queue
                 .keys()
                 .next()
-                .is_some_and(|(youth, _)| queue.len() as u64 > youth.max_young_keys_among(keys))
+                .is_some_and(|(youth, _)| queue.len() as u64 > youth.max_protected_keys_among(keys))
         };
-        let mut oldest = [YoungKeyReason::Closed, YoungKeyReason::Temporary]
+        let mut oldest = [EvictLastReason::Closed, EvictLastReason::Temporary]
             .into_iter()
             .filter_map(|youth| first_from(&self.all, youth));
         let old = oldest.find(is_old);
@@ -171,7 +171,7 @@ impl RecentlyClosedKeys {
         expired.map(|(slot, entry)| (slot, entry.tenant))
     }
 
-    fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<YoungQueuePosition, Slot>> {
+    fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<RecentlyClosedQueuePosition, Slot>> {
         scope.map_or(Some(&self.all), |tenant| self.by_tenant.get(&tenant))
     }
 
@@ -210,7 +210,7 @@ mod tests {
         let mut young = RecentlyClosedKeys::default();
         let begin = Instant::now();
         for (slot, tenant) in [(7, 1), (3, 2), (5, 1), (9, 1)] {
-            young.insert(slot, tenant, YoungKeyReason::Closed, None, begin);
+            young.insert(slot, tenant, EvictLastReason::Closed, None, begin);
         }
         assert_eq!((of(&young, None), of(&young, Some(1))), (vec![7, 3, 5, 9], vec![7, 5, 9]));
         assert_eq!(young.next_key_to_unprotect(None, 8, begin), None, "half of all");
@@ -219,7 +219,7 @@ mod tests {
         assert_eq!(young.next_key_to_unprotect(Some(2), 4, begin), None);
         assert_eq!(young.next_key_to_unprotect(Some(2), 3, begin), Some((3, 2)), "in a store of few keys");
         let later = begin + limits::YOUNG + Duration::from_millis(1);
-        young.insert(4, 2, YoungKeyReason::Closed, None, later);
+        young.insert(4, 2, EvictLastReason::Closed, None, later);
         assert_eq!(young.next_key_to_unprotect(Some(2), 1000, later), Some((7, 1)), "in any scope");
         for slot in [7, 3, 5, 9] {
             young.remove(slot);
@@ -232,12 +232,12 @@ mod tests {
     fn a_temporary_file_outlasts_other_young_keys_but_not_its_own_time() {
         let mut young = RecentlyClosedKeys::default();
         let begin = Instant::now();
-        young.insert(1, 1, YoungKeyReason::Temporary, None, begin);
-        young.insert(2, 1, YoungKeyReason::Closed, None, begin);
+        young.insert(1, 1, EvictLastReason::Temporary, None, begin);
+        young.insert(2, 1, EvictLastReason::Closed, None, begin);
         assert_eq!(of(&young, Some(1)), [2, 1]);
         assert_eq!(young.next_key_to_unprotect(None, 3, begin), Some((2, 1)), "too many are young");
-        let later = begin + limits::RENAME_AWAITED;
-        young.insert(2, 1, YoungKeyReason::Closed, None, later);
+        let later = begin + limits::TEMP_FILE_EVICTION_GRACE;
+        young.insert(2, 1, EvictLastReason::Closed, None, later);
         assert_eq!(young.next_key_to_unprotect(None, 1000, later), None);
         assert_eq!(young.next_key_to_unprotect(None, 1000, later + Duration::from_millis(1)), Some((1, 1)));
     }
@@ -247,10 +247,10 @@ mod tests {
         let mut young = RecentlyClosedKeys::default();
         let now = Instant::now();
         for slot in 1..=4 {
-            young.insert(slot, 1, YoungKeyReason::Temporary, None, now);
+            young.insert(slot, 1, EvictLastReason::Temporary, None, now);
             assert_eq!(young.next_key_to_unprotect(None, slot.into(), now), None);
         }
-        young.insert(5, 1, YoungKeyReason::Temporary, None, now);
+        young.insert(5, 1, EvictLastReason::Temporary, None, now);
         assert_eq!(young.next_key_to_unprotect(None, 9, now), Some((1, 1)));
         assert_eq!(young.next_key_to_unprotect(None, 10, now), None);
     }
@@ -260,8 +260,8 @@ mod tests {
         let mut young = RecentlyClosedKeys::default();
         let now = Instant::now();
         let heat = Heat::new(1, 3);
-        young.insert(1, 1, YoungKeyReason::Closed, Some(NodeId(8)), now);
-        young.insert(2, 1, YoungKeyReason::Closed, None, now);
+        young.insert(1, 1, EvictLastReason::Closed, Some(NodeId(8)), now);
+        young.insert(2, 1, EvictLastReason::Closed, None, now);
         young.mark_out_of_policy(1, heat);
         young.mark_out_of_policy(6, heat);
         assert_eq!((young.keys_out_of_policy(), young.count_out_of_policy()), (vec![(1, heat)], 1));

@@ -9,18 +9,18 @@
 use std::time::Instant;
 
 use crate::config::limits;
-use crate::store::index::waiting::{PutQueuePosition, RoomDivisionAmongPuts};
+use crate::store::index::waiting::{FreeSpaceSplitAmongPuts, PutQueuePosition};
 use crate::store::metering::tally::{UnevictableBytesTally, UnevictableReason};
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 /// The state of one limit at the moment when a put checks it.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct LimitState {
+pub(in crate::store) struct LimitStateForPut {
     pub(in crate::store) level: EvictionGoal,
     pub(in crate::store) used: u64,
     /// What the put adds, in the limit's unit.
     pub(in crate::store) adds: u64,
-    pub(in crate::store) standing: RoomDivisionAmongPuts,
+    pub(in crate::store) standing: FreeSpaceSplitAmongPuts,
     /// The bytes that the put cannot evict. `None` if the limit is not a quota in bytes, or if nothing is in the put's way.
     pub(in crate::store) tally: Option<UnevictableBytesTally>,
     /// The share of the store that is guaranteed to the writing tenant. A put that fits into it may exceed this limit.
@@ -116,14 +116,14 @@ pub(super) fn amount_still_to_free(
     used: u64,
     target: u64,
     adds: u64,
-    standing: RoomDivisionAmongPuts,
+    standing: FreeSpaceSplitAmongPuts,
 ) -> u64 {
     let beside_others = used.saturating_add(standing.of_others).saturating_sub(target);
     used.saturating_sub(target).max(beside_others.min(adds.saturating_sub(standing.freed)))
 }
 
-impl LimitState {
-    pub(in crate::store) fn lacks_room(&self) -> bool {
+impl LimitStateForPut {
+    pub(in crate::store) fn lacks_space_for_put(&self) -> bool {
         amount_still_to_free(self.used, self.level.target, self.adds, self.standing) > 0
     }
 
@@ -148,11 +148,11 @@ impl LimitState {
 
 /// The limit that a put of `bytes` must deal with next, and how. `None` admits the put.
 pub(in crate::store) fn next_limit_and_remedy(
-    states: &[LimitState],
+    states: &[LimitStateForPut],
     bytes: u64,
     has_reserve: bool,
-) -> Option<(&LimitState, FullLimitRemedy)> {
-    for obstacle in UnevictableReason::FIRMEST_FIRST {
+) -> Option<(&LimitStateForPut, FullLimitRemedy)> {
+    for obstacle in UnevictableReason::STRONGEST_FIRST {
         let mut blocked = states.iter().filter(|state| state.missing_bytes(bytes, obstacle) > 0);
         let state = match obstacle {
             // A value that is too large for both quotas gets the store's error.
@@ -174,18 +174,24 @@ pub(in crate::store) fn next_limit_and_remedy(
         };
         return Some((state, remedy));
     }
-    states.iter().find(|state| state.lacks_room()).map(|state| (state, FullLimitRemedy::Evict))
+    states.iter().find(|state| state.lacks_space_for_put()).map(|state| (state, FullLimitRemedy::Evict))
 }
 
 /// The limit to evict for, after [`next_limit_and_remedy`] has chosen `state`. What a tenant frees for its own quota counts
 /// for the store too, so the first limit that lacks room comes first.
-pub(in crate::store) fn level_to_evict_for(states: &[LimitState], state: &LimitState) -> EvictionGoal {
-    states.iter().find(|state| state.lacks_room()).unwrap_or(state).level
+pub(in crate::store) fn first_eviction_goal(
+    states: &[LimitStateForPut],
+    state: &LimitStateForPut,
+) -> EvictionGoal {
+    states.iter().find(|state| state.lacks_space_for_put()).unwrap_or(state).level
 }
 
 /// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
 /// may also exceed the store's quota within its reserve, and any limit where only pins with a deadline are in its way.
-pub(in crate::store) fn after_eviction(limit: CapacityLimit, end: EvictionOutcome) -> PutStepAfterEviction {
+pub(in crate::store) fn put_step_after_eviction(
+    limit: CapacityLimit,
+    end: EvictionOutcome,
+) -> PutStepAfterEviction {
     match end {
         _ if limit.is_of_disk() => PutStepAfterEviction::Pass,
         EvictionOutcome::MayPass => PutStepAfterEviction::Pass,
@@ -199,7 +205,7 @@ pub(in crate::store) fn after_eviction(limit: CapacityLimit, end: EvictionOutcom
 /// free its room.
 pub(in crate::store) fn waits_for_deletion_or_earlier_put(
     limit: CapacityLimit,
-    states: &[LimitState],
+    states: &[LimitStateForPut],
     is_deleting: bool,
 ) -> bool {
     is_deleting || states.iter().any(|state| state.level.limit == limit && state.standing.ahead > 0)
@@ -223,7 +229,7 @@ pub(in crate::store) fn waiting_put_deadline(
     awaits_another: bool,
 ) -> Instant {
     let begun = advanced_at.map_or(first_slept_at, |at| at.max(first_slept_at));
-    begun + if awaits_another { limits::VICTIM_WAIT } else { limits::ROOM_WAIT }
+    begun + if awaits_another { limits::VICTIM_DELETION_TIMEOUT } else { limits::PUT_FREE_SPACE_TIMEOUT }
 }
 
 #[cfg(test)]
@@ -242,17 +248,17 @@ mod tests {
 
     fn tally(content: Content) -> UnevictableBytesTally {
         UnevictableBytesTally::default()
-            .with_obstacles(0, |obstacle| content[..=obstacle as usize].iter().sum())
+            .with_bytes_per_reason(0, |obstacle| content[..=obstacle as usize].iter().sum())
     }
 
-    fn room(limit: CapacityLimit, size: u64, content: Content, bytes: u64) -> LimitState {
+    fn room(limit: CapacityLimit, size: u64, content: Content, bytes: u64) -> LimitStateForPut {
         let level = EvictionGoal { limit, size, target: size.saturating_sub(bytes) };
         let used = content.iter().sum();
-        let standing = RoomDivisionAmongPuts::default();
-        LimitState { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
+        let standing = FreeSpaceSplitAmongPuts::default();
+        LimitStateForPut { level, used, adds: bytes, standing, tally: Some(tally(content)), reserve: None }
     }
 
-    fn remedy(limits: &[LimitState], bytes: u64) -> Option<FullLimitRemedy> {
+    fn remedy(limits: &[LimitStateForPut], bytes: u64) -> Option<FullLimitRemedy> {
         next_limit_and_remedy(limits, bytes, false).map(|(_, remedy)| remedy)
     }
 
@@ -282,8 +288,10 @@ mod tests {
             for (size, bytes) in (0..=16).flat_map(|size| [(size, 1), (size, 3)]) {
                 let exact = room(CapacityLimit::Quota, size, content, bytes);
                 let sum = |obstacle| tally(content).unevictable(obstacle);
-                let bounded = LimitState {
-                    tally: Some(UnevictableBytesTally::default().with_obstacles(exact.level.target, sum)),
+                let bounded = LimitStateForPut {
+                    tally: Some(
+                        UnevictableBytesTally::default().with_bytes_per_reason(exact.level.target, sum),
+                    ),
                     ..exact
                 };
                 for (room, has_reserve) in [(exact, false), (bounded, true)] {
@@ -320,18 +328,19 @@ mod tests {
         for content in contents(2).filter(|content| content.iter().sum::<u64>() > 1) {
             let full = room(CapacityLimit::Quota, 2, content, 1);
             let reserve = Some(WriterReserveState { bytes: 1, tally: UnevictableBytesTally::default() });
-            assert_eq!(remedy(&[LimitState { reserve, ..full }], 1), Some(FullLimitRemedy::Evict));
+            assert_eq!(remedy(&[LimitStateForPut { reserve, ..full }], 1), Some(FullLimitRemedy::Evict));
 
             let mut retained = UnevictableBytesTally::default();
             retained.retained = content[0];
-            let retained = retained.with_obstacles(0, |obstacle| tally(content).unevictable(obstacle));
-            let decided = remedy(&[LimitState { tally: Some(retained), ..full }], 1);
+            let retained = retained.with_bytes_per_reason(0, |obstacle| tally(content).unevictable(obstacle));
+            let decided = remedy(&[LimitStateForPut { tally: Some(retained), ..full }], 1);
             assert_eq!(
                 decided,
                 by_trying(content, 2 + content[0], 1, false).or(Some(FullLimitRemedy::Evict))
             );
 
-            let lowered = LimitState { level: EvictionGoal { target: full.used, ..full.level }, ..full };
+            let lowered =
+                LimitStateForPut { level: EvictionGoal { target: full.used, ..full.level }, ..full };
             assert_eq!(remedy(&[lowered], 2), (content[0] > 0).then_some(FullLimitRemedy::Refuse));
         }
     }
@@ -341,8 +350,10 @@ mod tests {
         for content in contents(2) {
             for (size, ahead) in (1..=8).flat_map(|size| (1..=3).map(move |ahead| (size, ahead))) {
                 let alone = room(CapacityLimit::Quota, size, content, 1);
-                let behind =
-                    LimitState { standing: RoomDivisionAmongPuts { ahead, ..alone.standing }, ..alone };
+                let behind = LimitStateForPut {
+                    standing: FreeSpaceSplitAmongPuts { ahead, ..alone.standing },
+                    ..alone
+                };
                 let fits_beside =
                     |bytes| tally(content).unevictable(UnevictableReason::Passing) + bytes < size;
                 let must_wait = fits_beside(0) && !fits_beside(ahead);
@@ -367,11 +378,11 @@ mod tests {
     #[test]
     fn only_a_put_that_advances_gets_more_time() {
         let begin = Instant::now();
-        let later = begin + limits::ROOM_WAIT;
+        let later = begin + limits::PUT_FREE_SPACE_TIMEOUT;
         assert_eq!(waiting_put_deadline(begin, None, false), later);
-        assert_eq!(waiting_put_deadline(begin, Some(later), false), later + limits::ROOM_WAIT);
-        assert_eq!(waiting_put_deadline(later, Some(begin), false), later + limits::ROOM_WAIT);
-        assert_eq!(waiting_put_deadline(begin, None, true), begin + limits::VICTIM_WAIT);
+        assert_eq!(waiting_put_deadline(begin, Some(later), false), later + limits::PUT_FREE_SPACE_TIMEOUT);
+        assert_eq!(waiting_put_deadline(later, Some(begin), false), later + limits::PUT_FREE_SPACE_TIMEOUT);
+        assert_eq!(waiting_put_deadline(begin, None, true), begin + limits::VICTIM_DELETION_TIMEOUT);
     }
 
     /// A quota that is full of keys of one byte, and the puts that want room under it.
@@ -399,7 +410,7 @@ mod tests {
         }
 
         fn lacking(&self, put: CrowdPut) -> u64 {
-            let standing = self.queue.divide_free_room(
+            let standing = self.queue.divide_free_space(
                 put.place.unwrap_or(PutQueuePosition::LAST),
                 ExactlyCountedLimit::StoreBytes,
                 self.used,
@@ -424,20 +435,20 @@ mod tests {
             let place =
                 put.place.unwrap_or_else(|| self.queue.join(0, Usage { bytes: put.bytes, keys: 1 }, false));
             self.puts[number].place = Some(place);
-            self.queue.record_room_needed(
+            self.queue.record_space_needed(
                 place,
                 ExactlyCountedLimit::StoreBytes,
                 self.used,
                 Crowd::SIZE - put.bytes,
             );
             if self.evictable == 0 {
-                self.queue.take_room_from_later_puts(place, ExactlyCountedLimit::StoreBytes, lacking);
+                self.queue.take_space_from_later_puts(place, ExactlyCountedLimit::StoreBytes, lacking);
                 return;
             }
             self.used -= 1;
             self.evictable -= 1;
             self.puts[number].evicted += 1;
-            self.queue.credit_freed_room(place, 0, Usage { bytes: 1, keys: 1 });
+            self.queue.credit_freed_space(place, 0, Usage { bytes: 1, keys: 1 });
         }
     }
 

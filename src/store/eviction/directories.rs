@@ -18,11 +18,11 @@
 
 use std::time::Instant;
 
-use super::Evicting;
+use super::Evictor;
 use crate::config::limits;
 use crate::error::Result;
 use crate::store::Event;
-use crate::store::disk::free_space::{free_floor, free_inodes_floor};
+use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
 use crate::store::index::directory_tally::{DirectoryStorageCost, DirectoryTally};
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::node::KernelForgetStage;
@@ -45,16 +45,18 @@ impl NearlyFullLimits {
     fn allowed_empty_directories(self, cost: DirectoryStorageCost) -> usize {
         let blocks = |bytes: u64| (bytes / GRANT_BLOCK_BYTES) as usize;
         let allowed = match (cost, self.full_quota) {
-            (DirectoryStorageCost::Memory, Some(_)) => limits::KEPT_DIRECTORIES.max(self.keys as usize),
+            (DirectoryStorageCost::Memory, Some(_)) => {
+                limits::MIN_EMPTY_DIRECTORIES_KEPT.max(self.keys as usize)
+            }
             (DirectoryStorageCost::Inode | DirectoryStorageCost::Block, _) if self.lacks_inodes => {
-                limits::KEPT_DIRECTORIES
+                limits::MIN_EMPTY_DIRECTORIES_KEPT
             }
             (DirectoryStorageCost::Block, Some(quota)) => {
-                blocks(quota / 20).max(blocks(quota / 4).min(limits::KEPT_DIRECTORIES))
+                blocks(quota / 20).max(blocks(quota / 4).min(limits::MIN_EMPTY_DIRECTORIES_KEPT))
             }
             (DirectoryStorageCost::Inode, _) | (_, None) => usize::MAX,
         };
-        allowed.min(limits::EMPTY_DIRECTORIES)
+        allowed.min(limits::MAX_EMPTY_DIRECTORIES_KEPT)
     }
 
     /// The number of empty directories to reclaim: those over the allowance, plus an eighth of the allowance, so that the
@@ -66,17 +68,18 @@ impl NearlyFullLimits {
     }
 }
 
-impl Evicting {
+impl Evictor {
     /// Deletes each tenant's empty directories beyond those it may keep. Returns whether the time slice ended first.
-    pub(in crate::store) fn reclaim_directories(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn reclaim_excess_empty_directories(&self, turn: TimeSlice) -> bool {
         let space = self.quotas.sample_disk(0).ok();
         let lacks_inodes = space.is_some_and(|space| {
-            space.available_inodes < 2 * free_inodes_floor(&space) + self.disk.min_free_inodes(&space)
+            space.available_inodes
+                < 2 * free_inodes_kept_by_eviction(&space) + self.disk.min_free_inodes(&space)
         });
         // Other programs can fill the disk for a while, and that must not cost a program the directories it relies on.
         let least_disk_bytes = space
-            .map_or(u64::MAX, |space| free_floor(&space))
-            .min(4 * limits::KEPT_DIRECTORIES as u64 * GRANT_BLOCK_BYTES);
+            .map_or(u64::MAX, |space| free_bytes_kept_by_eviction(&space))
+            .min(4 * limits::MIN_EMPTY_DIRECTORIES_KEPT as u64 * GRANT_BLOCK_BYTES);
         let mut surplus = Vec::new();
         let index = self.index.lock();
         for (tenant, tally) in tenants_with_reclaimable_dirs(&index) {
@@ -105,7 +108,7 @@ impl Evicting {
 
     /// Removes empty directories when a write would otherwise fail for a quota, since no key can be evicted. Returns whether
     /// any were removed.
-    pub(in crate::store) fn reclaim_directories_for_room(&self, limit: CapacityLimit) -> bool {
+    pub(in crate::store) fn reclaim_directories_for_space(&self, limit: CapacityLimit) -> bool {
         let tenant = self.tenant_with_most_empty_directories(limit);
         tenant.is_some_and(|tenant| {
             self.reclaim_empty_directories_of_tenant(
@@ -164,11 +167,12 @@ impl Evicting {
         count: usize,
         turn: TimeSlice,
     ) -> usize {
-        let mut candidates = self.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_SAMPLE);
+        let mut candidates =
+            self.index.lock().empty_directories(tenant, cost, limits::DIRECTORY_RECLAIM_SAMPLE_SIZE);
         candidates.sort_unstable();
         let mut reclaimed = 0;
-        for candidate in candidates.iter().take(count.min(limits::DIRECTORY_SAMPLE / 2)) {
-            match self.reclaim_if_unused(candidate.id) {
+        for candidate in candidates.iter().take(count.min(limits::DIRECTORY_RECLAIM_SAMPLE_SIZE / 2)) {
+            match self.reclaim_directory_if_unused(candidate.id) {
                 Ok(went) => reclaimed += usize::from(went),
                 Err(e) => log::debug!("cannot reclaim an empty directory now: {e}"),
             }
@@ -179,7 +183,7 @@ impl Evicting {
         reclaimed
     }
 
-    fn reclaim_if_unused(&self, id: NodeId) -> Result<bool> {
+    fn reclaim_directory_if_unused(&self, id: NodeId) -> Result<bool> {
         let mut index = self.index.lock();
         let node = index.linked(id)?;
         let parent = index.parent_of(node);
@@ -215,5 +219,5 @@ fn tenants_with_reclaimable_dirs(index: &Index) -> impl Iterator<Item = (&Tenant
         .directories
         .iter()
         .filter_map(|(number, tally)| Some((index.tenants.get(*number as usize)?, tally)));
-    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_fence_closed(tenant.home.number))
+    all.filter(|(tenant, _)| !tenant.never_evicts() && !index.is_tenant_closed_by_removal(tenant.home.number))
 }

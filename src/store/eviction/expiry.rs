@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Evicting;
+use super::Evictor;
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::os::Timespec;
@@ -11,7 +11,7 @@ use crate::store::index::NodeId;
 use crate::store::index::expiry::time_between;
 use crate::store::threads::turn::TimeSlice;
 
-impl Evicting {
+impl Evictor {
     /// Deletes the key of this name if it has expired, so that the name can be created again.
     pub(in crate::store) fn delete_entry_if_expired(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         if !self.lifetimes.ttls().is_any_ttl_in_use() {
@@ -45,7 +45,7 @@ impl Evicting {
         for id in &due {
             let closed = {
                 let index = self.index.lock();
-                index.linked(*id).is_ok_and(|node| index.is_fence_closed(node.tenant))
+                index.linked(*id).is_ok_and(|node| index.is_tenant_closed_by_removal(node.tenant))
             };
             // Skip a tenant that a removal has closed, since the removal deletes the key. `Busy` only means that the store
             // is stopping, so it is not logged.

@@ -1,4 +1,4 @@
-//! `Evicting` chooses and deletes keys and empty directories, for a limit, a command or expiry. It owns the state of
+//! `Evictor` chooses and deletes keys and empty directories, for a limit, a command or expiry. It owns the state of
 //! the evictions that are under way. An eviction takes its victim's key lock, so nothing that may evict is called
 //! while a key's lock is held.
 //!
@@ -17,7 +17,7 @@ mod watermarks;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
@@ -33,7 +33,7 @@ use crate::store::report::sizing::SharedHitRatioEstimator;
 use crate::sync::{Condvar, Mutex};
 
 /// Evicts and expires keys.
-pub(crate) struct Evicting {
+pub(crate) struct Evictor {
     relief: Mutex<relief::DiskShortageHistory>,
     /// By tenant, the bytes that its puts evicted from its own reserve beyond their need. Later puts evict so much less.
     swap_credits: Mutex<BytesByTenant>,
@@ -54,17 +54,17 @@ pub(crate) struct Evicting {
     settings: Arc<StoreSettings>,
 }
 
-tables!(Evicting { swap_credits, unfinished } except { lifetimes, meter, quotas, records, disk, index, writes, errors, sizing, settings });
+tables!(Evictor { swap_credits, unfinished } except { lifetimes, meter, quotas, records, disk, index, writes, errors, sizing, settings });
 
-impl Evicting {
+impl Evictor {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
     ) -> Self {
-        Evicting {
+        Evictor {
             relief: Mutex::default(),
             swap_credits: Mutex::default(),
             departed: Condvar::new(),

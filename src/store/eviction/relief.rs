@@ -13,9 +13,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::Evicting;
+use super::Evictor;
 use crate::config::limits;
-use crate::store::disk::free_space::free_floor;
+use crate::store::disk::free_space::free_bytes_kept_by_eviction;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 /// If other programs fill the disk no faster than this, the store keeps evicting to make room for them, and never pauses.
@@ -43,7 +43,7 @@ pub(in crate::store) struct DiskShortageHistory {
 
 /// One measurement of who uses the disk.
 #[derive(Debug, Clone, Copy, Default)]
-struct DiskUse {
+struct DiskUseMeasurement {
     /// Other programs' use.
     others_bytes: u64,
     /// By how much `others_bytes` may be too low, because the store was deleting or writing during the measurement.
@@ -57,8 +57,8 @@ struct DiskUse {
 impl DiskShortageHistory {
     /// Returns the most bytes to evict now, or 0 during a pause. `defended_bytes` is the free space that eviction tries
     /// to keep.
-    fn most_to_evict(&mut self, found: DiskUse, defended_bytes: u64, now: Instant) -> u64 {
-        let DiskUse { others_bytes, doubt_bytes, coming_bytes, written_bytes } = found;
+    fn most_to_evict(&mut self, found: DiskUseMeasurement, defended_bytes: u64, now: Instant) -> u64 {
+        let DiskUseMeasurement { others_bytes, doubt_bytes, coming_bytes, written_bytes } = found;
         let most_others_bytes = others_bytes.saturating_add(doubt_bytes);
         // Decide whether the last shortage is over. A quiet period alone does not prove that: eviction frees a margin,
         // and a program that keeps filling the disk needs a while to use it up. So other programs must also have grown
@@ -105,10 +105,10 @@ pub(in crate::store) enum DiskEvictionPurpose {
     Allocation,
 }
 
-impl Evicting {
+impl Evictor {
     /// Returns `level` with its target raised, if need be, so that eviction stops once it no longer relieves the disk.
     /// Only the limits on the disk's bytes and inodes are affected.
-    pub(in crate::store) fn cap_level_to_useful_eviction(
+    pub(in crate::store) fn cap_goal_to_useful_eviction(
         &self,
         level: EvictionGoal,
         purpose: DiskEvictionPurpose,
@@ -151,15 +151,15 @@ impl Evicting {
             return u64::MAX;
         }
         let others = space.total_bytes.saturating_sub(space.available_bytes).saturating_sub(own);
-        let defended = free_floor(&space).max(limits::RELIEF_LEAST_BYTES);
+        let defended = free_bytes_kept_by_eviction(&space).max(limits::RELIEF_LEAST_BYTES);
         let used = self.index.lock().charged().bytes;
-        let found = DiskUse {
+        let found = DiskUseMeasurement {
             others_bytes: others,
             doubt_bytes: before.0.abs_diff(after.0) + after.2,
             coming_bytes: self.disk.evicted_bytes_not_yet_freed(),
             written_bytes: written,
         };
-        let in_quota = self.quotas.learned_sizes().bytes_of(None).unwrap_or(u64::MAX);
+        let in_quota = self.quotas.learned_filesystem_quotas().bytes_of(None).unwrap_or(u64::MAX);
         let mut relief = self.relief.lock();
         let times = relief.futile_rounds;
         let most = relief.most_to_evict(found, defended, Instant::now());
@@ -202,8 +202,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn of_others(others_bytes: u64) -> DiskUse {
-        DiskUse { others_bytes, ..DiskUse::default() }
+    fn of_others(others_bytes: u64) -> DiskUseMeasurement {
+        DiskUseMeasurement { others_bytes, ..DiskUseMeasurement::default() }
     }
 
     #[test]
@@ -233,7 +233,11 @@ mod tests {
     fn what_was_written_and_given_up_is_not_others() {
         let mut relief = DiskShortageHistory::default();
         let now = Instant::now();
-        relief.most_to_evict(DiskUse { written_bytes: 300 * MIB, ..of_others(100 * MIB) }, 16 * MIB, now);
+        relief.most_to_evict(
+            DiskUseMeasurement { written_bytes: 300 * MIB, ..of_others(100 * MIB) },
+            16 * MIB,
+            now,
+        );
         assert_eq!(relief.most_to_evict(of_others(400 * MIB), 16 * MIB, now), u64::MAX);
         // Growth beyond the 300 MiB that the store wrote must be another program's, so eviction pauses.
         assert_eq!(relief.most_to_evict(of_others(500 * MIB), 16 * MIB, now), 0);
@@ -244,11 +248,11 @@ mod tests {
         let now = Instant::now();
         let mut relief = DiskShortageHistory::default();
         relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now);
-        let late = DiskUse { coming_bytes: 300 * MIB, ..of_others(400 * MIB) };
+        let late = DiskUseMeasurement { coming_bytes: 300 * MIB, ..of_others(400 * MIB) };
         assert_eq!((relief.most_to_evict(late, 16 * MIB, now), relief.futile_rounds), (0, 0));
         assert_eq!(relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
         // A victim that the disk has freed but the index still counts makes other programs' use seem that much smaller.
-        relief.most_to_evict(DiskUse { doubt_bytes: 100 * MIB, ..of_others(0) }, 16 * MIB, now);
+        relief.most_to_evict(DiskUseMeasurement { doubt_bytes: 100 * MIB, ..of_others(0) }, 16 * MIB, now);
         assert_eq!(relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
         assert_eq!((relief.most_to_evict(of_others(400 * MIB), 16 * MIB, now), relief.futile_rounds), (0, 1));
     }

@@ -38,7 +38,7 @@
 //! - If a tenant's reserve equals its quota, background eviction never makes room in that tenant in advance.
 //!   Once the tenant is full, each of its writes waits until fencefs has evicted keys for that write.
 
-use super::Evicting;
+use super::Evictor;
 use super::admission::EvictionOutcome;
 use super::relief::DiskEvictionPurpose;
 use super::victims::{EvictionRequester, VictimChooser};
@@ -50,7 +50,7 @@ use crate::store::index::waiting::PutQueuePosition;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal, percent};
 use crate::store::threads::turn::TimeSlice;
 
-/// The result of [`Evicting::evict_to_level`].
+/// The result of [`Evictor::evict_to_goal`].
 pub(in crate::store) struct EvictionResult {
     pub(in crate::store) keys: u64,
     pub(in crate::store) end: EvictionOutcome,
@@ -58,7 +58,7 @@ pub(in crate::store) struct EvictionResult {
     pub(super) most_left: u64,
 }
 
-impl Evicting {
+impl Evictor {
     /// Evicts until `percent` of the quota is used. Returns the number of keys evicted.
     pub(crate) fn evict_to_percent(&self, to_percent: u8) -> u64 {
         self.evict_down_to(percent(self.quotas.quota_bytes(), to_percent))
@@ -68,33 +68,33 @@ impl Evicting {
     pub(in crate::store) fn evict_down_to(&self, bytes: u64) -> u64 {
         let level =
             EvictionGoal { limit: CapacityLimit::Quota, size: self.quotas.quota_bytes(), target: bytes };
-        self.evict_to_level(level, EvictionRequester::Command).keys
+        self.evict_to_goal(level, EvictionRequester::Command).keys
     }
 
     /// Evicts up to `count` keys, choosing only keys whose deletion frees an inode on the store's disk. Returns the number
     /// of keys freed, including those that concurrent evictors have deleted towards the same target.
-    pub(in crate::store) fn evict_keys(&self, count: usize, by: EvictionRequester) -> u64 {
+    pub(in crate::store) fn evict_keys_to_free_inodes(&self, count: usize, by: EvictionRequester) -> u64 {
         let index = self.index.lock();
         let used = CapacityLimit::Inodes.used(&index);
         let target = used.saturating_sub(count as u64);
         let level = EvictionGoal { target, ..self.quotas.eviction_goal_of(&index, CapacityLimit::Inodes) };
         drop(index);
-        let level = self.cap_level_to_useful_eviction(level, DiskEvictionPurpose::Writing);
-        let evicted = self.evict_to_level(level, by);
+        let level = self.cap_goal_to_useful_eviction(level, DiskEvictionPurpose::Writing);
+        let evicted = self.evict_to_goal(level, by);
         if evicted.end == EvictionOutcome::Enough { used.saturating_sub(level.target) } else { evicted.keys }
     }
 
     /// Evicts until the limit's use is down to `level.target`, or nothing more can be evicted.
-    pub(in crate::store) fn evict_to_level(
+    pub(in crate::store) fn evict_to_goal(
         &self,
         level: EvictionGoal,
         by: EvictionRequester,
     ) -> EvictionResult {
-        self.evict_to_level_in_time_slice(level, by, TimeSlice::endless())
+        self.evict_to_goal_in_time_slice(level, by, TimeSlice::endless())
     }
 
-    /// Like [`Evicting::evict_to_level`], but stops when the time slice `turn` is over.
-    pub(super) fn evict_to_level_in_time_slice(
+    /// Like [`Evictor::evict_to_goal`], but stops when the time slice `turn` is over.
+    pub(super) fn evict_to_goal_in_time_slice(
         &self,
         level: EvictionGoal,
         by: EvictionRequester,
@@ -108,17 +108,19 @@ impl Evicting {
         let mut keys = 0;
         let end = loop {
             match victims.claim_next(turn) {
-                Ok(victim) => match self.evict_and_count_wait(victim.id, reason, by.tenant().is_some()) {
-                    Ok(true) => {
-                        keys += 1;
-                        victims.note_evicted(&victim);
+                Ok(victim) => {
+                    match self.evict_and_update_counters(victim.id, reason, by.tenant().is_some()) {
+                        Ok(true) => {
+                            keys += 1;
+                            victims.note_evicted(&victim);
+                        }
+                        Ok(false) => {}
+                        Err(_) => victims.stuck.push(victim.id),
                     }
-                    Ok(false) => {}
-                    Err(_) => victims.stuck.push(victim.id),
-                },
+                }
                 Err(end @ (EvictionOutcome::Enough | EvictionOutcome::MayPass)) => break end,
                 Err(end) if by.tenant().is_none() => break end,
-                Err(_) if self.reclaim_directories_for_room(level.limit) => {}
+                Err(_) if self.reclaim_directories_for_space(level.limit) => {}
                 Err(end) => {
                     let index = self.index.lock();
                     let lacking = by.amount_still_to_free(&index, level);
@@ -126,7 +128,7 @@ impl Evicting {
                         // Room has just come. The put must check the limit again, since another put may take it.
                         break EvictionOutcome::Enough;
                     }
-                    let may_pass = level.is_blocked_only_by_retained_keys(&index, lacking, by.usage_to_add());
+                    let may_pass = level.is_blocked_only_by_timed_pins(&index, lacking, by.usage_to_add());
                     break if may_pass { EvictionOutcome::MayPass } else { end };
                 }
             }
@@ -154,7 +156,7 @@ impl Evicting {
         let _batch = self.records.begin_legacy_eviction_batch();
         for victim in keys.into_iter().filter_map(|id| self.claim_victim_above_reserve(id, place)) {
             // The error is ignored, because the ordinary eviction that follows skips a key that cannot be deleted.
-            drop(self.evict_and_count_wait(victim.id, Reason::Quota, true));
+            drop(self.evict_and_update_counters(victim.id, Reason::Quota, true));
         }
     }
 }

@@ -3,14 +3,14 @@
 //! A quota and `--max-keys` must be met, so for those a put evicts as much as is lacking. Another program can make the disk
 //! short by any amount, so for the disk a put evicts only as much as it adds.
 
-use super::Evicting;
+use super::Evictor;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::quotas::limit::CapacityLimit;
 
 /// What one publication may still evict from its tenant's reserve, for one limit.
 pub(super) struct OwnReserveEvictionBudget<'a> {
-    evicting: &'a Evicting,
+    evicting: &'a Evictor,
     tenant: u32,
     limit: CapacityLimit,
     /// The amount that may still be evicted, in the limit's unit.
@@ -20,7 +20,7 @@ pub(super) struct OwnReserveEvictionBudget<'a> {
 impl<'a> OwnReserveEvictionBudget<'a> {
     /// Computes the budget of a put that `adds` this much. `short` is by how much the limit is exceeded, including the put.
     pub(super) fn new(
-        evicting: &'a Evicting,
+        evicting: &'a Evictor,
         tenant: u32,
         limit: CapacityLimit,
         adds: Usage,
@@ -59,7 +59,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
     }
 }
 
-impl Evicting {
+impl Evictor {
     /// Forgets the bytes that a deleted tenant's puts evicted beyond their need, because a new tenant may get its number.
     pub(in crate::store) fn forget_tenant(&self, number: u32) {
         self.swap_credits.lock().remove(&number);

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::Evicting;
+use super::Evictor;
 use crate::error::{Error, Result};
 use crate::os::Timespec;
 use crate::store::counters::Reason;
@@ -10,21 +10,21 @@ use crate::store::disk::AppliedDiskChange;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Node, NodeId};
 use crate::store::records::lookup::LockedKey;
-use crate::store::report::errors::About;
+use crate::store::report::errors::ErrorSubject;
 
-impl Evicting {
+impl Evictor {
     /// Evicts one value, and returns whether it did. If the value has changed since it was chosen, it is kept and the
     /// result is `false`.
     pub(in crate::store) fn evict(&self, id: NodeId, reason: Reason) -> Result<bool> {
-        self.evict_and_count_wait(id, reason, false)
+        self.evict_and_update_counters(id, reason, false)
     }
 
-    /// Like [`Evicting::evict`]. If a client's operation `waited` for the eviction, the counters record it as an inline
+    /// Like [`Evictor::evict`]. If a client's operation `waited` for the eviction, the counters record it as an inline
     /// eviction.
-    pub(super) fn evict_and_count_wait(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
+    pub(super) fn evict_and_update_counters(&self, id: NodeId, reason: Reason, waited: bool) -> Result<bool> {
         let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(false) };
         let evicted = self.evict_unless_changed(id, &tenant_epoch, reason);
-        self.records.count_deleted_records_still_open(1);
+        self.records.account_for_open_deleted_records(1);
         if evicted.is_err() && tenant_epoch.fence.admits(tenant_epoch.epoch).is_err() {
             // A removal has closed the tenant and will delete the victim, so do not count a failed eviction.
             return evicted.map(|_| false);
@@ -37,7 +37,7 @@ impl Evicting {
             counters.iter().for_each(|counters| _ = counters.eviction_errors.fetch_add(1, Ordering::Relaxed));
             let sentence = format!("cannot evict: {e}");
             log::warn!("{sentence}");
-            self.errors.note_error_about(About::Keys(tenant_epoch.tenant.clone()), sentence);
+            self.errors.note_error_about(ErrorSubject::Keys(tenant_epoch.tenant.clone()), sentence);
         }
         evicted.map(|bytes| bytes.is_some())
     }
@@ -111,14 +111,14 @@ impl Evicting {
         let bytes = node.blocks * 512;
         let report = self.events.build_eviction_event(&index, id, reason);
         index.traffic.count_eviction(locked.tenant_epoch.number, id.slot(), bytes, modified);
-        index.credit_victims_room_to_waiting_put(id);
+        index.credit_victim_space_to_put(id);
         index.unlink_for_later(id, Timespec::now())?;
         drop(index);
         if matches!(reason, Reason::Expired | Reason::Command) {
             self.sizing.record_unlink(locked.place.name);
         }
         self.events.send_entry_gone(parent, &name, id);
-        self.events.publish(report);
+        self.events.publish_to_events_file(report);
         Ok(bytes)
     }
 }

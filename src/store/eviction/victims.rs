@@ -9,7 +9,7 @@
 
 use std::time::Instant;
 
-use super::Evicting;
+use super::Evictor;
 use super::admission::{EvictionOutcome, amount_still_to_free};
 use super::swap::OwnReserveEvictionBudget;
 use crate::at_once::require_blocking_allowed;
@@ -19,13 +19,13 @@ use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::victims::{Search, VictimSearchExclusions};
 use crate::store::index::waiting::PutQueuePosition;
 use crate::store::index::{Index, NodeId};
-use crate::store::metering::tally::RoomRequest;
+use crate::store::metering::tally::PutNeedingSpace;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 use crate::store::threads::turn::TimeSlice;
 
 /// Under a limit on the number of keys, a tenant's share of empty keys is at least this many (or a quarter of the limit,
 /// if less), so that a tiny tenant has room for its lock files.
-const MIN_TENANT_SHARE_OF_EMPTY_KEYS: u64 = 64;
+const MIN_EMPTY_KEYS_ALLOWED_PER_TENANT: u64 = 64;
 
 /// The most victims that a put chooses before it evicts the first.
 const MAX_VICTIMS_CHOSEN_AT_ONCE: usize = 256;
@@ -68,14 +68,14 @@ impl EvictionRequester {
     /// How much must still be freed under a limit for this evictor.
     pub(super) fn amount_still_to_free(self, index: &Index, level: EvictionGoal) -> u64 {
         let used = level.limit.used(index);
-        let standing = level.limit.standing_among_waiting_puts(index, self.queue_place(), used);
+        let standing = level.limit.free_space_split_for_put(index, self.queue_place(), used);
         amount_still_to_free(used, level.target, level.limit.amount_in(self.usage_to_add()), standing)
     }
 }
 
 /// A key that no other evictor chooses until this is dropped. Dropping it locks the index.
 pub(super) struct ClaimedVictim<'a> {
-    evicting: &'a Evicting,
+    evicting: &'a Evictor,
     pub(super) id: NodeId,
     bytes: u64,
     is_from_reserve: bool,
@@ -83,7 +83,7 @@ pub(super) struct ClaimedVictim<'a> {
 
 impl<'a> ClaimedVictim<'a> {
     fn claim(
-        evicting: &'a Evicting,
+        evicting: &'a Evictor,
         index: &mut Index,
         id: NodeId,
         is_from_reserve: bool,
@@ -109,7 +109,7 @@ impl Drop for ClaimedVictim<'_> {
 
 /// Chooses the victims of one eviction, one at a time.
 pub(super) struct VictimChooser<'a> {
-    evicting: &'a Evicting,
+    evicting: &'a Evictor,
     level: EvictionGoal,
     by: EvictionRequester,
     payers: Vec<u32>,
@@ -137,7 +137,7 @@ enum VictimChoice {
 }
 
 impl<'a> VictimChooser<'a> {
-    pub(super) fn new(evicting: &'a Evicting, level: EvictionGoal, by: EvictionRequester) -> Self {
+    pub(super) fn new(evicting: &'a Evictor, level: EvictionGoal, by: EvictionRequester) -> Self {
         let index = evicting.index.lock();
         let payers = evicting.tenants_over_their_share(&index, level);
         let is_bounded = level.limit.is_of_disk() || by == EvictionRequester::Command;
@@ -149,7 +149,7 @@ impl<'a> VictimChooser<'a> {
     /// beyond the end of `turn`.
     pub(super) fn claim_next(&mut self, turn: TimeSlice) -> Result<ClaimedVictim<'a>, EvictionOutcome> {
         let evicting = self.evicting;
-        let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_WAIT);
+        let deadline = Instant::now() + turn.time_left().min(limits::VICTIM_DELETION_TIMEOUT);
         // An evictor that finds no victim waits only for the keys being deleted now, since new ones may never stop coming.
         let mut awaited = None;
         loop {
@@ -171,7 +171,7 @@ impl<'a> VictimChooser<'a> {
                 VictimChoice::Again => continue,
                 VictimChoice::Wait => {}
                 VictimChoice::NoVictim(EvictionOutcome::RoomComes)
-                    if self.takes_room_of_later_puts(&mut index, lacking) =>
+                    if self.try_take_space_from_later_puts(&mut index, lacking) =>
                 {
                     continue;
                 }
@@ -194,12 +194,12 @@ impl<'a> VictimChooser<'a> {
 
     /// Takes over the space that later puts have freed, if nothing is being evicted and only the space set aside for other
     /// puts is lacking. Returns whether it got any.
-    fn takes_room_of_later_puts(&self, index: &mut Index, lacking: u64) -> bool {
+    fn try_take_space_from_later_puts(&self, index: &mut Index, lacking: u64) -> bool {
         let limit = self.level.limit;
-        let Some(account) = limit.waiting_puts_account() else { return false };
+        let Some(account) = limit.as_exactly_counted_limit() else { return false };
         self.level.usage_above_target(index) == 0
             && index.keys_being_evicted(limit.tenant()).next().is_none()
-            && index.waiting.take_room_from_later_puts(self.by.queue_place(), account, lacking)
+            && index.waiting.take_space_from_later_puts(self.by.queue_place(), account, lacking)
     }
 
     fn find_victim(&mut self, index: &mut Index) -> VictimChoice {
@@ -217,23 +217,21 @@ impl<'a> VictimChooser<'a> {
         let search = self.evicting.next_victim(index, self.level, self.by, &mut self.payers, except);
         match (search, self.by) {
             (Search::Nothing, EvictionRequester::Writer { tenant, replaces, .. }) => {
-                self.find_victim_in_reserve(index, RoomRequest { tenant, replaces })
+                self.find_victim_in_own_reserve(index, PutNeedingSpace { tenant, replaces })
             }
             _ => self.choice_from_search_result(index, search, false),
         }
     }
 
     /// Looks for a victim among the keys within the writing tenant's own reserve (its guaranteed share of the store).
-    fn find_victim_in_reserve(&mut self, index: &mut Index, put: RoomRequest) -> VictimChoice {
+    fn find_victim_in_own_reserve(&mut self, index: &mut Index, put: PutNeedingSpace) -> VictimChoice {
         let level = self.level;
         let adds = self.by.usage_to_add();
         let spares_reserve = match level.limit {
             CapacityLimit::Quota => index.fits_reserve(put.tenant, adds.bytes),
-            CapacityLimit::MaxKeys => level.is_blocked_only_by_retained_keys(
-                index,
-                self.by.amount_still_to_free(index, level),
-                adds,
-            ),
+            CapacityLimit::MaxKeys => {
+                level.is_blocked_only_by_timed_pins(index, self.by.amount_still_to_free(index, level), adds)
+            }
             _ => false,
         };
         if spares_reserve {
@@ -281,7 +279,7 @@ impl<'a> VictimChooser<'a> {
         match search {
             Search::Found(id) => VictimChoice::Take { id, is_from_reserve },
             Search::Again => VictimChoice::Again,
-            Search::Nothing if self.is_behind_other_puts(index) => {
+            Search::Nothing if self.is_blocked_by_other_puts(index) => {
                 VictimChoice::NoVictim(EvictionOutcome::RoomComes)
             }
             Search::Nothing => {
@@ -291,7 +289,7 @@ impl<'a> VictimChooser<'a> {
     }
 
     /// Returns whether the lacking room is set aside for other puts, or an earlier overwrite protects its old value.
-    fn is_behind_other_puts(&self, index: &Index) -> bool {
+    fn is_blocked_by_other_puts(&self, index: &Index) -> bool {
         let mut overwrites = index.waiting.positions_of_overwrites(self.level.limit.tenant());
         self.level.usage_above_target(index) == 0 || overwrites.any(|place| place < self.by.queue_place())
     }
@@ -305,9 +303,9 @@ impl<'a> VictimChooser<'a> {
     }
 }
 
-impl Evicting {
+impl Evictor {
     fn outcome_without_victim(&self, index: &Index, limit: CapacityLimit) -> EvictionOutcome {
-        if self.meter.may_room_become_available_soon(index, limit) {
+        if self.meter.may_space_be_freed_soon(index, limit) {
             EvictionOutcome::RoomComes
         } else {
             EvictionOutcome::Lacking
@@ -319,7 +317,7 @@ impl Evicting {
     /// `used_before` is the use of the quota from which `bytes` was computed.
     pub(in crate::store) fn choose_victims_above_reserves(
         &self,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         bytes: u64,
         used_before: u64,
     ) -> Result<Vec<NodeId>, EvictionOutcome> {
@@ -376,14 +374,14 @@ impl Evicting {
     pub(in crate::store) fn must_fail_for_max_keys(
         &self,
         level: EvictionGoal,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         adds: Usage,
     ) -> bool {
         let mut index = self.index.lock();
         let mut payers = self.tenants_over_their_share(&index, level);
         let by = EvictionRequester::writer(put.tenant, put.replaces);
         let lacking = level.usage_above_target(&index);
-        let needed = lacking.min(level.amount_to_free_beyond_retained(&index, lacking, adds));
+        let needed = lacking.min(level.amount_to_free_beyond_timed_pins(&index, lacking, adds));
         let mut chosen = Vec::new();
         while (chosen.len() as u64) < needed {
             let except = VictimSearchExclusions {
@@ -397,7 +395,7 @@ impl Evicting {
             match search {
                 Search::Found(id) => chosen.push(id),
                 Search::Again => return false,
-                Search::Nothing => return !self.meter.may_room_become_available_soon(&index, level.limit),
+                Search::Nothing => return !self.meter.may_space_be_freed_soon(&index, level.limit),
             }
         }
         false
@@ -489,8 +487,9 @@ impl Evicting {
             return (tenant.charged_bytes() + open).saturating_sub(quota);
         }
         let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quotas.quota_bytes().max(1));
-        let share =
-            u64::try_from(share).unwrap_or(u64::MAX).max(MIN_TENANT_SHARE_OF_EMPTY_KEYS.min(level.size / 4));
+        let share = u64::try_from(share)
+            .unwrap_or(u64::MAX)
+            .max(MIN_EMPTY_KEYS_ALLOWED_PER_TENANT.min(level.size / 4));
         index.empty_key_count(tenant).saturating_sub(share)
     }
 }

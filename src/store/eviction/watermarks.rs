@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use super::Evicting;
+use super::Evictor;
 use super::admission::EvictionOutcome;
 use super::relief::DiskEvictionPurpose;
 use super::victims::EvictionRequester;
@@ -24,15 +24,15 @@ pub(super) struct UnfinishedEvictions {
 
 tables!(UnfinishedEvictions { evictions });
 
-impl Evicting {
+impl Evictor {
     /// Brings each limit that is above its high watermark down to the low one, however long that takes.
     pub(in crate::store) fn evict_to_watermarks(&self) {
-        self.evict_in_background(TimeSlice::endless());
+        self.run_background_eviction_round(TimeSlice::endless());
     }
 
     /// One round of background eviction. The tenants' limits share the time slice `turn`, and each limit of the store gets
     /// a slice of its own. Returns whether work is left.
-    pub(in crate::store) fn evict_in_background(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn run_background_eviction_round(&self, turn: TimeSlice) -> bool {
         let mut unfinished = std::mem::take(&mut *self.unfinished.lock());
         let has_skipped_tenants = self.evict_for_tenants(&mut unfinished, turn);
         for limit in [CapacityLimit::Quota, CapacityLimit::MaxKeys] {
@@ -65,7 +65,8 @@ impl Evicting {
         let with_quota = index.tenants.iter().filter(|t| t.live && t.quota_bytes.is_some());
         let mut limits: Vec<_> = with_quota.map(|t| CapacityLimit::TenantQuota(t.home.number)).collect();
         let exists = |number| index.tenants.get(number as usize).is_some_and(|tenant| tenant.live);
-        let with_owner_quota = self.quotas.learned_sizes().prune_and_list_tenants(Instant::now(), exists);
+        let with_owner_quota =
+            self.quotas.learned_filesystem_quotas().prune_and_list_tenants(Instant::now(), exists);
         limits.extend(with_owner_quota.into_iter().map(CapacityLimit::OwnerQuota));
         limits
     }
@@ -108,8 +109,8 @@ impl Evicting {
             level.target = level.target.max(limit.used(&index).saturating_sub(left));
         }
         drop(index);
-        let evicted = self.evict_to_level_in_time_slice(
-            self.cap_level_to_useful_eviction(level, DiskEvictionPurpose::Writing),
+        let evicted = self.evict_to_goal_in_time_slice(
+            self.cap_goal_to_useful_eviction(level, DiskEvictionPurpose::Writing),
             EvictionRequester::Keeper,
             turn,
         );

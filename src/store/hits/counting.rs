@@ -106,7 +106,7 @@ impl HitCounter {
 
     /// Updates the state of a client thread. If the table of threads is full and drops another thread to make room, the
     /// dropped thread's pending miss is counted.
-    pub(in crate::store) fn with_thread<T>(
+    pub(in crate::store) fn update_client_thread<T>(
         &self,
         tid: u32,
         change: impl FnOnce(&mut ClientThread) -> T,
@@ -131,7 +131,7 @@ impl HitCounter {
             Arc::clone(&tenant_epoch.counters)
         };
         let entry = self.pending_hits.hasher.hash_one((dir, name));
-        self.with_thread(tid, |thread| {
+        self.update_client_thread(tid, |thread| {
             let is_repeated = thread.miss.as_ref().is_some_and(|miss| miss.entry == entry);
             let earlier = thread.miss.replace(PendingMiss { entry, is_repeated, tenant });
             self.count_pending_miss(earlier.filter(|_| !is_repeated));
@@ -162,7 +162,7 @@ impl HitCounter {
         how: NameCreationKind,
     ) {
         let entry = self.pending_hits.hasher.hash_one((dir, name));
-        self.with_thread(tid, |thread| {
+        self.update_client_thread(tid, |thread| {
             self.count_pending_miss(
                 thread.miss.take().filter(|miss| miss.entry != entry || miss.is_repeated),
             );

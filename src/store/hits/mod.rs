@@ -10,7 +10,7 @@ mod sampling;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
@@ -32,7 +32,7 @@ pub(crate) struct HitCounter {
 tables!(HitCounter { pending_hits, clients } except { quotas, index, sizing, settings });
 
 impl HitCounter {
-    pub(super) fn new(base: &SharedStoreComponents, quotas: &Arc<Quotas>) -> Self {
+    pub(super) fn new(base: &SharedStoreParts, quotas: &Arc<Quotas>) -> Self {
         HitCounter {
             pending_hits: UndecidedHitsAndMisses::default(),
             clients: ClientThreads::default(),

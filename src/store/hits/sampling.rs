@@ -27,7 +27,7 @@ impl HitCounter {
 
     /// Tells the hit-ratio estimator that a value was opened for reading.
     pub(in crate::store) fn sample_hit(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) {
-        if let Some(access) = self.access_for_estimator(index, id, digest) {
+        if let Some(access) = self.key_use_for_estimator(index, id, digest) {
             self.sizing.0.lock().record_hit(access);
         }
     }
@@ -40,8 +40,8 @@ impl HitCounter {
         digest: Digest,
         replaces: bool,
     ) {
-        if let Some(access) = self.access_for_estimator(index, id, digest) {
-            self.sizing.0.lock().put(access, replaces);
+        if let Some(access) = self.key_use_for_estimator(index, id, digest) {
+            self.sizing.0.lock().record_written_value(access, replaces);
         }
     }
 
@@ -54,12 +54,12 @@ impl HitCounter {
         to: Digest,
         replaces: bool,
     ) {
-        if let Some(access) = self.access_for_estimator(index, id, to) {
+        if let Some(access) = self.key_use_for_estimator(index, id, to) {
             self.sizing.0.lock().record_rename(from.low(), access, replaces);
         }
     }
 
-    fn access_for_estimator(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) -> Option<KeyUse> {
+    fn key_use_for_estimator(&self, index: IndexLockGuard<'_>, id: NodeId, digest: Digest) -> Option<KeyUse> {
         let node = index.linked(id).ok().filter(|node| node.kind == RecordKind::File)?;
         let tenant = index.tenant_of(id).ok()?;
         // Simulate a capacity halfway between the low and high watermarks, since that is a full store's average usage.

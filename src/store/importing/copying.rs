@@ -177,21 +177,21 @@ impl Importer {
             );
         }
         step!("import.sync");
-        self.horizon.sync_filesystem_and_advance()?;
+        self.horizon.sync_filesystem_and_save_time()?;
         Ok(import.into_summary())
     }
 }
 
 /// A record to import. It is kept small, because all rows are in memory before the first copy.
-pub(super) struct ImportRow {
+pub(super) struct RecordToImport {
     storage_key: StorageKey,
     layout: Layout,
     bytes: u64,
     mtime: Timespec,
 }
 
-impl ImportRow {
-    fn compare_by_age(&self, other: &ImportRow) -> cmp::Ordering {
+impl RecordToImport {
+    fn compare_by_age(&self, other: &RecordToImport) -> cmp::Ordering {
         (self.mtime, &self.storage_key).cmp(&(other.mtime, &other.storage_key))
     }
 }
@@ -205,16 +205,20 @@ struct ImportJob<'a> {
 
 impl ImportJob<'_> {
     /// Lists the records to import, oldest first, which is also their eviction order.
-    fn list_records_oldest_first(&self, progress: ImportProgress<'_>) -> Result<Vec<ImportRow>> {
+    fn list_records_oldest_first(&self, progress: ImportProgress<'_>) -> Result<Vec<RecordToImport>> {
         let rows = Mutex::new(Vec::new());
         self.for_each_importable_record(progress, &|row| rows.lock().push(row))?;
         let mut rows = rows.into_inner();
-        rows.sort_unstable_by(ImportRow::compare_by_age);
+        rows.sort_unstable_by(RecordToImport::compare_by_age);
         Ok(rows)
     }
 
     /// Scans the Mooncake directory again, and reports each record that is new or changed since `rows` was listed.
-    fn report_changes_since_listing(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
+    fn report_changes_since_listing(
+        &self,
+        rows: &[RecordToImport],
+        progress: ImportProgress<'_>,
+    ) -> Result<()> {
         let changed = Mutex::new(Vec::new());
         self.for_each_importable_record(progress, &|row| {
             let planned = rows.binary_search_by(|known| known.compare_by_age(&row)).map(|at| &rows[at]);
@@ -229,13 +233,13 @@ impl ImportJob<'_> {
     fn for_each_importable_record(
         &self,
         progress: ImportProgress<'_>,
-        show: &(dyn Fn(ImportRow) + Sync),
+        show: &(dyn Fn(RecordToImport) + Sync),
     ) -> Result<()> {
         let visit = |entry| {
             step!("import.plan");
             match entry {
                 TreeEntry::Record(LegacyFile { storage_key, layout, tenant, key, value, attr }) => {
-                    let row = ImportRow { storage_key, layout, bytes: value.bytes, mtime: attr.mtime };
+                    let row = RecordToImport { storage_key, layout, bytes: value.bytes, mtime: attr.mtime };
                     let longest = self.importer.disk.longest_key(&tenant);
                     if key.as_bytes().len() > longest {
                         return self.report_issue(&row, ImportIssue::KeyTooLong { longest });
@@ -246,7 +250,7 @@ impl ImportJob<'_> {
             }
             Ok(())
         };
-        self.tree.walk(&self.walkers(), &visit, &mut |count| progress("entries", count, None))
+        self.tree.walk(&self.parallel_walk_settings(), &visit, &mut |count| progress("entries", count, None))
     }
 
     fn report_rejected_entry(&self, Rejected { path, at, why }: Rejected) {
@@ -254,7 +258,7 @@ impl ImportJob<'_> {
         self.summary.lock().findings.push(ImportFinding { path, at, owner: None, what });
     }
 
-    fn tenant_and_key_of(&self, row: &ImportRow) -> Result<(Tenant, Key)> {
+    fn tenant_and_key_of(&self, row: &RecordToImport) -> Result<(Tenant, Key)> {
         let owner = self.tree.tenants().owner(&row.storage_key);
         owner.map_err(|why| Error::new(Kind::Invalid, why.to_string()))
     }
@@ -269,38 +273,40 @@ impl ImportJob<'_> {
     }
 
     /// Returns the tenant's time to live in seconds if `row` is older than that, and so would expire at once.
-    fn exceeded_ttl(&self, tenant: &Tenant, row: &ImportRow) -> Option<u64> {
+    fn ttl_if_already_expired(&self, tenant: &Tenant, row: &RecordToImport) -> Option<u64> {
         let ttl_seconds = self.importer.tree.tenant_limits(tenant).ok()?.ttl_seconds;
         ttl_seconds.filter(|seconds| time_between(row.mtime, Timespec::now()).as_secs() >= *seconds)
     }
 
     /// Fails if the missing values do not fit without eviction. Runs before anything is copied.
-    fn check_capacity(&self, rows: &[ImportRow]) -> Result<()> {
+    fn check_capacity(&self, rows: &[RecordToImport]) -> Result<()> {
         let mut all = Usage::default();
         let mut tenants = BTreeMap::<Tenant, Usage>::new();
         for row in rows {
             let (tenant, key) = self.tenant_and_key_of(row)?;
-            if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
+            if self.existing_value(&tenant, &key)?.is_none()
+                && self.ttl_if_already_expired(&tenant, row).is_none()
+            {
                 for usage in [&mut all, tenants.entry(tenant).or_default()] {
                     usage.bytes += estimate_allocated_bytes(row.bytes);
                     usage.keys += 1;
                 }
             }
         }
-        self.importer.quotas.check_below_watermarks(None, all).map_err(add_no_room_advice)?;
+        self.importer.quotas.check_below_watermarks(None, all).map_err(add_no_space_advice)?;
         for (tenant, usage) in tenants {
             if let Ok(tenant_epoch) = self.importer.records.tenant_epoch(&tenant) {
                 self.importer
                     .quotas
                     .check_below_watermarks(Some(&tenant_epoch), usage)
-                    .map_err(add_no_room_advice)?;
+                    .map_err(add_no_space_advice)?;
             }
         }
         Ok(())
     }
 
     /// Creates the missing tenants, with the owner and mode of the Mooncake directory.
-    fn make_tenants(&self, rows: &[ImportRow]) -> Result<()> {
+    fn make_tenants(&self, rows: &[RecordToImport]) -> Result<()> {
         let attr = self.tree.fsdir().attr()?;
         let Owner { mode, uid, gid } = owner_of_copy(&self.importer.disk, &attr);
         let mut seen = BTreeSet::new();
@@ -315,7 +321,7 @@ impl ImportJob<'_> {
         Ok(())
     }
 
-    fn walkers(&self) -> ParallelWalkSettings<'_> {
+    fn parallel_walk_settings(&self) -> ParallelWalkSettings<'_> {
         ParallelWalkSettings::without_pausing_for_clients(
             limits::IMPORT_THREADS,
             self.importer.removing.stop_flag(),
@@ -324,29 +330,31 @@ impl ImportJob<'_> {
         .with_max_threads(limits::IMPORT_THREADS)
     }
 
-    fn copy_all(&self, rows: &[ImportRow], progress: ImportProgress<'_>) -> Result<()> {
+    fn copy_all(&self, rows: &[RecordToImport], progress: ImportProgress<'_>) -> Result<()> {
         // Add all parent directories to the index before copying any value. That way, if a path is both a value's key
         // and a directory, the directory gets the path, as it would after a restart.
         for row in rows {
             let (tenant, key) = self.tenant_and_key_of(row)?;
-            if self.existing_value(&tenant, &key)?.is_none() && self.exceeded_ttl(&tenant, row).is_none() {
+            if self.existing_value(&tenant, &key)?.is_none()
+                && self.ttl_if_already_expired(&tenant, row).is_none()
+            {
                 self.add_parent_directories(&tenant, &key)?;
             }
         }
-        let chunks: Vec<&[ImportRow]> = rows.chunks(limits::IMPORTED_AT_ONCE).collect();
-        let copy = |chunk: &&[ImportRow], walker: &WalkThread<'_>| {
+        let chunks: Vec<&[RecordToImport]> = rows.chunks(limits::IMPORTED_AT_ONCE).collect();
+        let copy = |chunk: &&[RecordToImport], walker: &WalkThread<'_>| {
             for row in *chunk {
                 if walker.should_stop() {
                     return Ok(());
                 }
-                self.import_row(row)
+                self.import_record(row)
                     .map_err(|e| e.context(format!("cannot import {}", self.display_path(row))))?;
             }
             walker.add_progress(chunk.len() as u64);
             Ok(())
         };
         let total = rows.len() as u64;
-        self.walkers().map(&chunks, copy, &mut |n| progress("keys", n, Some(total))).map(drop)
+        self.parallel_walk_settings().map(&chunks, copy, &mut |n| progress("keys", n, Some(total))).map(drop)
     }
 
     fn add_parent_directories(&self, tenant: &Tenant, key: &Key) -> Result<()> {
@@ -361,7 +369,7 @@ impl ImportJob<'_> {
     }
 
     /// Imports one value, unless the store already has it.
-    fn import_row(&self, row: &ImportRow) -> Result<()> {
+    fn import_record(&self, row: &RecordToImport) -> Result<()> {
         let (tenant, key) = self.tenant_and_key_of(row)?;
         let Some((file, found)) = self.tree.open_record(row.layout, &row.storage_key)? else {
             return self.report_issue(row, ImportIssue::Changed);
@@ -380,13 +388,16 @@ impl ImportJob<'_> {
                 return self.report_issue(row, ImportIssue::Differs);
             }
         }
-        if let Some(seconds) = self.exceeded_ttl(&tenant, row) {
+        if let Some(seconds) = self.ttl_if_already_expired(&tenant, row) {
             return self.report_issue(row, ImportIssue::Expired { seconds });
         }
         let tenant_epoch = self.importer.records.tenant_epoch(&tenant)?;
         let more =
             Usage { bytes: estimate_allocated_bytes(found.value.bytes), keys: u64::from(existing.is_none()) };
-        self.importer.quotas.check_below_watermarks(Some(&tenant_epoch), more).map_err(add_no_room_advice)?;
+        self.importer
+            .quotas
+            .check_below_watermarks(Some(&tenant_epoch), more)
+            .map_err(add_no_space_advice)?;
         let (parent, name) = self.importer.tree.parent_and_name_of_key(&tenant, &key)?;
         let owner = owner_of_copy(&self.importer.disk, &found.attr);
         let mut staged = self.importer.writer.stage(parent, &name, RecordKind::File, owner)?;
@@ -408,24 +419,24 @@ impl ImportJob<'_> {
 
     /// Opens a value of the store without counting that as a use for eviction. Returns `None` if its record is missing
     /// or invalid.
-    fn open_existing(&self, id: NodeId) -> Result<Option<ExistingKey>> {
+    fn open_existing(&self, id: NodeId) -> Result<Option<ExistingStoreValue>> {
         self.importer.reader.verify_checksum_before_first_use(id)?;
         let Some(locked) = self.importer.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
         let opened = self.importer.records.open_record_or_drop_key(&locked)?;
         let pinned = self.importer.records.is_pinned(id);
-        Ok(opened.map(|(file, _)| ExistingKey { file, kind: place.kind, pinned }))
+        Ok(opened.map(|(file, _)| ExistingStoreValue { file, kind: place.kind, pinned }))
     }
 
-    fn source_path(&self, row: &ImportRow) -> Vec<u8> {
+    fn source_path(&self, row: &RecordToImport) -> Vec<u8> {
         self.tree.path_of(row.layout, &row.storage_key)
     }
 
-    fn display_path(&self, row: &ImportRow) -> String {
+    fn display_path(&self, row: &RecordToImport) -> String {
         self.tree.display_path(&self.source_path(row))
     }
 
-    fn report_issue(&self, row: &ImportRow, what: ImportIssue) -> Result<()> {
+    fn report_issue(&self, row: &RecordToImport, what: ImportIssue) -> Result<()> {
         let path = self.source_path(row).into();
         let owner = Some(self.tenant_and_key_of(row)?);
         let at = row.layout.place().map(|place| place.key_at);
@@ -446,7 +457,7 @@ impl ImportJob<'_> {
 }
 
 /// The store's current value for a key that is being imported.
-struct ExistingKey {
+struct ExistingStoreValue {
     file: File,
     kind: RecordKind,
     pinned: bool,
@@ -457,7 +468,7 @@ fn estimate_allocated_bytes(bytes: u64) -> u64 {
     bytes.next_multiple_of(ASSUMED_BLOCK_BYTES)
 }
 
-fn add_no_room_advice(e: Error) -> Error {
+fn add_no_space_advice(e: Error) -> Error {
     e.context("nothing is evicted for an import; make room, or give the store a larger quota (--size)")
 }
 

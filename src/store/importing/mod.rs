@@ -7,9 +7,9 @@ pub(crate) mod ranks;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
@@ -30,7 +30,7 @@ pub(crate) struct Importer {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     run_state: Arc<StartupRecoveryState>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Importer {
 impl Importer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         removing: &Arc<Removing>,

@@ -17,7 +17,7 @@ pub(crate) struct ImportSourceDirs {
 
 impl ImportSourceDirs {
     /// Opens the directory of each SGLang worker (rank) in `top`, so that one that is in use stops the import at once.
-    pub(crate) fn open_with_rank_dirs(top: Tree) -> Result<ImportSourceDirs> {
+    pub(crate) fn open_with_sglang_rank_dirs(top: Tree) -> Result<ImportSourceDirs> {
         Ok(ImportSourceDirs { ranks: top.open_sglang_rank_dirs()?, top })
     }
 

@@ -15,7 +15,7 @@ use crate::store::evict::{Opener, Order, Slot, TenantNumberAndSize, Use};
 
 /// Returns whether a key of `tenant` may be placed next to node `id` in the eviction order, as the next key that the same
 /// process has used. Node `id` must be linked, unpinned and in that tenant.
-fn may_precede_in_run(nodes: &NodeTable, tenant: u32, id: NodeId) -> bool {
+fn is_linked_unpinned_key_of_tenant(nodes: &NodeTable, tenant: u32, id: NodeId) -> bool {
     let is_linked = |node: &Node| node.state == NodeState::Linked && node.generation == id.generation();
     nodes.get(id.slot() as usize).is_some_and(|node| is_linked(node) && node.tenant == tenant && !node.pinned)
 }
@@ -38,13 +38,13 @@ impl Index {
     }
 
     /// Returns the eviction order, together with the closure that its methods take as `is_linked`. The closure tells
-    /// whether a node is a linked, unpinned key of `tenant` ([`may_precede_in_run`]).
-    fn order_and_predecessor_check(
+    /// whether a node is a linked, unpinned key of `tenant` ([`is_linked_unpinned_key_of_tenant`]).
+    fn eviction_order_and_link_check(
         &mut self,
         tenant: u32,
     ) -> (&mut Order, impl Fn(NodeId) -> bool + use<'_>) {
         let nodes = &self.nodes;
-        (&mut self.order, move |id| may_precede_in_run(nodes, tenant, id))
+        (&mut self.order, move |id| is_linked_unpinned_key_of_tenant(nodes, tenant, id))
     }
 
     /// The number and the key count of a node's tenant, for the eviction order.
@@ -78,7 +78,7 @@ impl Index {
     pub fn opened(&mut self, id: NodeId, opener: Option<Opener>, _size_bytes: Option<u64>) {
         let by = self.key_use_by_opener(id, opener);
         let tenant = self.tenant_number_and_key_count(id);
-        let (order, is_linked) = self.order_and_predecessor_check(tenant.number);
+        let (order, is_linked) = self.eviction_order_and_link_check(tenant.number);
         order.record_open(tenant, id, by, is_linked);
     }
 
@@ -88,7 +88,7 @@ impl Index {
             let by = self.key_use_by_opener(id, opener);
             let key = self.key_hash(id.slot());
             let tenant = self.tenant_number_and_key_count(id);
-            let (order, is_linked) = self.order_and_predecessor_check(tenant.number);
+            let (order, is_linked) = self.eviction_order_and_link_check(tenant.number);
             order.record_publication_or_rename(tenant, id, key, by, is_linked);
             self.newest = Some(id);
         }
@@ -105,31 +105,31 @@ impl Index {
             let by = self.key_use_by_opener(id, opener);
             let key = self.key_hash(id.slot());
             let tenant = self.tenant_number_and_key_count(id);
-            let (order, is_linked) = self.order_and_predecessor_check(tenant.number);
+            let (order, is_linked) = self.eviction_order_and_link_check(tenant.number);
             order.record_close_and_publication(tenant, id, key, by, is_linked);
             if is_temporary_name(&self.at(id.slot()).name) {
                 self.order.evict_last_until_renamed(id.slot(), tenant.number);
             }
             self.newest = Some(id);
-            self.schedule_recount_if_overallocated(id, size_bytes.unwrap_or(u64::MAX));
+            self.remeasure_later_if_overallocated(id, size_bytes.unwrap_or(u64::MAX));
             // Just-closed keys are evicted last. End that for up to two of them at each close, so that they do not pile up
             // while nothing is evicted.
             let nodes = &self.nodes;
-            self.order.unprotect_some_young_keys(None, u64::MAX, 2, |tenant, id| {
-                may_precede_in_run(nodes, tenant, id)
+            self.order.end_post_close_protections(None, u64::MAX, 2, |tenant, id| {
+                is_linked_unpinned_key_of_tenant(nodes, tenant, id)
             });
         }
     }
 
     /// Makes the values that were protected after their close, and are now old enough, normal candidates for eviction. Call
     /// it before searching `tenant` for a victim; `None` means all tenants. Returns `false` if it must be called again.
-    pub(super) fn unprotect_due_young_keys(&mut self, tenant: Option<u32>) -> bool {
+    pub(super) fn end_due_post_close_protections(&mut self, tenant: Option<u32>) -> bool {
         let keys = tenant
             .and_then(|t| self.tenants.get(t as usize))
             .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
         let nodes = &self.nodes;
-        self.order.unprotect_some_young_keys(tenant, keys, limits::VISITED_AT_ONCE, |tenant, id| {
-            may_precede_in_run(nodes, tenant, id)
+        self.order.end_post_close_protections(tenant, keys, limits::NODES_VISITED_PER_LOCK, |tenant, id| {
+            is_linked_unpinned_key_of_tenant(nodes, tenant, id)
         })
     }
 }

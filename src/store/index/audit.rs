@@ -43,14 +43,14 @@ pub(in crate::store) struct RecomputedTotals {
 
 impl RecomputedTotals {
     pub(super) fn add(&mut self, node: &Node) {
-        self.apply_node_amounts(node, |sum, n| *sum += n);
+        self.add_or_subtract_node(node, |sum, n| *sum += n);
     }
 
     fn subtract(&mut self, node: &Node) {
-        self.apply_node_amounts(node, |sum, n| *sum -= n);
+        self.add_or_subtract_node(node, |sum, n| *sum -= n);
     }
 
-    fn apply_node_amounts(&mut self, node: &Node, count: impl Fn(&mut u64, u64)) {
+    fn add_or_subtract_node(&mut self, node: &Node, count: impl Fn(&mut u64, u64)) {
         if node.state != NodeState::Linked {
             return;
         }

@@ -35,7 +35,7 @@ impl CheckedIndexLock {
     ) -> impl Iterator<Item = NodeId> {
         let mut next = 2;
         self.iterate_locking_per_batch(move |index, found| {
-            let slots = next as Slot..index.nodes.len().min(next + limits::VISITED_AT_ONCE) as Slot;
+            let slots = next as Slot..index.nodes.len().min(next + limits::NODES_VISITED_PER_LOCK) as Slot;
             next = slots.end as usize;
             found.extend(slots.filter(|slot| select(index.at(*slot))).map(|slot| index.id_of(slot)));
             next == index.nodes.len()
@@ -52,7 +52,7 @@ impl CheckedIndexLock {
         self.iterate_locking_per_batch(move |index, found| {
             let Ok(dir) = index.dir(dir) else { return true };
             let mut entries = dir.children.behind(last_cookie);
-            for (cookie, slot) in entries.by_ref().take(limits::VISITED_AT_ONCE) {
+            for (cookie, slot) in entries.by_ref().take(limits::NODES_VISITED_PER_LOCK) {
                 last_cookie = cookie;
                 found.extend(select(index.at(slot)).then(|| index.id_of(slot)));
             }
@@ -78,7 +78,7 @@ impl CheckedIndexLock {
             let mut slots = Vec::new();
             let has_ended = index.order.list_next_slots(&mut walk, limits::ORDERED_AT_ONCE, &mut slots);
             for (slot, heat) in slots {
-                let bits = seen.at_mut(slot as usize / 64);
+                let bits = seen.get_mut_or_default(slot as usize / 64);
                 let bit = 1 << (slot % 64);
                 if std::mem::replace(bits, *bits | bit) & bit == 0 {
                     found.extend(describe(index, index.id_of(slot), heat));

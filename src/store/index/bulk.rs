@@ -16,7 +16,7 @@ use crate::long_step::{LongStep, LongStepKind};
 use crate::os::FileHandle;
 use crate::store::evict::{Heat, Slot};
 use crate::store::threads::pipeline;
-use crate::tables::{ChunkedVec, SplitTable, ThreadTableShare};
+use crate::tables::{ChunkedVec, SplitTable, SubtablesForOneThread};
 
 /// A thread reports its progress each time it has gone through this many names.
 const NAMES_PER_PROGRESS_REPORT: usize = 1 << 16;
@@ -99,7 +99,7 @@ impl BulkLoadSlotAllocator {
 
     /// How many slots the next group should have, so that the table of nodes can take it without a copy.
     pub(in crate::store) fn group_size(&self) -> usize {
-        ChunkedVec::<Node>::room_in_chunk(self.next)
+        ChunkedVec::<Node>::entries_until_chunk_is_full(self.next)
     }
 
     /// Returns an empty group for the slots that were taken since the previous call.
@@ -167,9 +167,9 @@ pub(in crate::store) struct BulkLoad<'a> {
 type LoadedDirectoryListing = (Slot, Children, u64);
 
 /// A job of a bulk load's last step: building all directory listings, or filling one part of the table of names.
-enum FinishTask<'a> {
+enum BulkLoadFinishTask<'a> {
     Listings(Vec<ListingPosition>),
-    Names(ThreadTableShare<'a, Slot>),
+    Names(SubtablesForOneThread<'a, Slot>),
 }
 
 fn inconsistent_nodes_error(what: &'static str) -> Error {
@@ -257,9 +257,9 @@ impl<'a> BulkLoad<'a> {
         self.index.names.iter().for_each(|slot| names.insert_unique(hash_of(slot), *slot, hash_of));
         let step = LongStep::begin(LongStepKind::Indexing);
         let mut listings = Vec::new();
-        let work = |task: FinishTask<'_>| match task {
-            FinishTask::Listings(positions) => listings_of(positions),
-            FinishTask::Names(mut share) => {
+        let work = |task: BulkLoadFinishTask<'_>| match task {
+            BulkLoadFinishTask::Listings(positions) => build_directory_listings(positions),
+            BulkLoadFinishTask::Names(mut share) => {
                 for (hashes, from) in
                     hashes.chunks(NAMES_PER_PROGRESS_REPORT).zip((first..).step_by(NAMES_PER_PROGRESS_REPORT))
                 {
@@ -277,9 +277,9 @@ impl<'a> BulkLoad<'a> {
             }
         };
         let threads = pipeline::threads_for(hashes.len() as u64);
-        names.fill_in_parallel_shares(threads.max(1), |shares| {
-            let mut tasks = std::iter::once(FinishTask::Listings(positions))
-                .chain(shares.into_iter().map(FinishTask::Names));
+        names.fill_subtables_in_parallel(threads.max(1), |shares| {
+            let mut tasks = std::iter::once(BulkLoadFinishTask::Listings(positions))
+                .chain(shares.into_iter().map(BulkLoadFinishTask::Names));
             let take = |found: Vec<LoadedDirectoryListing>| {
                 listings.extend(found);
                 Ok(())
@@ -297,7 +297,7 @@ impl<'a> BulkLoad<'a> {
     /// Whether a value is listed both at its path and in its tenant's directory for the keys that no path can name.
     fn has_key_twice(&self, listings: &[LoadedDirectoryListing]) -> bool {
         let index = &*self.index;
-        let pathless = listings.iter().filter(|(dir, ..)| index.is_pathless_dir(*dir));
+        let pathless = listings.iter().filter(|(dir, ..)| index.is_dir_for_non_path_keys(*dir));
         pathless.flat_map(|(_, children, _)| children.slots()).any(|slot| {
             let node = index.at(slot);
             let top = index.tenants[node.tenant as usize].node;
@@ -316,7 +316,7 @@ impl Drop for BulkLoad<'_> {
     }
 }
 
-fn listings_of(mut positions: Vec<ListingPosition>) -> Result<Vec<LoadedDirectoryListing>> {
+fn build_directory_listings(mut positions: Vec<ListingPosition>) -> Result<Vec<LoadedDirectoryListing>> {
     positions.sort_unstable();
     let listing = |entries: &[ListingPosition]| {
         let mut children = Children::default();

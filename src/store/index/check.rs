@@ -215,7 +215,7 @@ impl Index {
             _ => {}
         }
         found.extend(self.deadlines.check_node_invariants(id, is_key && !node.pinned));
-        if node.state != NodeState::Linked || self.is_pathless_dir(slot) {
+        if node.state != NodeState::Linked || self.is_dir_for_non_path_keys(slot) {
             return;
         }
         if self.entry(node.parent, &node.name) != Some(id) {
@@ -225,7 +225,7 @@ impl Index {
         if listed != Some(slot) {
             found.push(format!("node {slot} is not listed by its directory"));
         }
-        if is_key && self.find_pathless_or_path_counterpart(self.parent_of(node), &node.name).is_some() {
+        if is_key && self.find_key_in_alternate_location(self.parent_of(node), &node.name).is_some() {
             found.push(format!("the key of node {slot} has two nodes"));
         }
     }

@@ -40,11 +40,11 @@ impl Index {
 
     /// Credits a victim's space to the waiting put that chose the victim. Call it and unlink the victim without releasing
     /// the index lock in between, so that no other put sees the space as free.
-    pub(in crate::store) fn credit_victims_room_to_waiting_put(&mut self, id: NodeId) {
+    pub(in crate::store) fn credit_victim_space_to_put(&mut self, id: NodeId) {
         let Some(&place) = self.departures.victims.get(&id) else { return };
         let Ok(node) = self.linked(id) else { return };
         let tenant = node.tenant;
         let freed = Usage { bytes: node.blocks * 512, keys: 1 };
-        self.waiting.credit_freed_room(place, tenant, freed);
+        self.waiting.credit_freed_space(place, tenant, freed);
     }
 }

@@ -98,19 +98,20 @@ impl Index {
     pub(super) fn update_empty_directory_tally(&mut self, slot: Slot) {
         self.tally_changed_directory(slot, self.at(slot).blocks * 512);
         if let Some(dir) = &mut self.nodes[slot as usize].dir {
-            dir.kept_until = dir.kept_until.map(|until| until.min(Instant::now() + limits::DIRECTORY_IDLE));
+            dir.kept_until =
+                dir.kept_until.map(|until| until.min(Instant::now() + limits::EMPTY_DIRECTORY_GRACE_PERIOD));
         }
     }
 
     /// If the node is a directory, notes that it was just used, which keeps it from being reclaimed for a while.
     pub(in crate::store) fn note_directory_use(&mut self, slot: Slot) {
-        self.protect_directory_from_reclaim(slot, limits::DIRECTORY_IDLE);
+        self.protect_directory_from_reclaim(slot, limits::EMPTY_DIRECTORY_GRACE_PERIOD);
     }
 
     /// Keeps a new, empty directory from being reclaimed before the put that follows. Its first entry ends that.
     pub(in crate::store) fn protect_new_directory_from_reclaim(&mut self, id: NodeId) {
         if self.dir(id).is_ok_and(|dir| dir.children.is_empty()) {
-            self.protect_directory_from_reclaim(id.slot(), limits::NEW_DIRECTORY_IDLE);
+            self.protect_directory_from_reclaim(id.slot(), limits::NEW_DIRECTORY_GRACE_PERIOD);
         }
     }
 

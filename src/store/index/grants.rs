@@ -31,14 +31,14 @@ impl Index {
     }
 
     /// Releases the space that was promised to a node's open file, unless the node still has a writer.
-    pub(in crate::store) fn end_grant(&mut self, id: NodeId) {
+    pub(in crate::store) fn release_promised_space(&mut self, id: NodeId) {
         if !self.grants.is_empty() && !self.get(id).is_ok_and(|node| node.writers > 0) {
             self.grants.remove(&id);
         }
     }
 
     /// Returns the space that has been granted to open files but is not yet counted in usage.
-    pub(in crate::store) fn granted_uncounted_usage(&self) -> Usage {
+    pub(in crate::store) fn usage_promised_to_open_files(&self) -> Usage {
         let adds_key = |id| self.is_staged(id) && self.value_replaced_by_staged(id).is_none();
         self.grants.iter().fold(Usage::default(), |sum, (&id, grant)| Usage {
             bytes: sum.bytes.saturating_add(grant.bytes.saturating_sub(self.counted_bytes(id))),
@@ -49,7 +49,7 @@ impl Index {
     /// All usage that counts against the store's quota: records, publications in progress, and space promised to files.
     pub(in crate::store) fn usage_against_store_quota(&self) -> Usage {
         let charged = self.charged();
-        let granted = self.granted_uncounted_usage();
+        let granted = self.usage_promised_to_open_files();
         Usage {
             bytes: (charged.bytes + self.reserved_bytes).saturating_add(granted.bytes),
             keys: charged.keys + self.reserved_keys + granted.keys,
@@ -60,12 +60,12 @@ impl Index {
     /// files. A staged value that will replace another, as after O_TRUNC, is charged only for what it needs beyond the old
     /// value's size. If several staged values will replace the same value, the old size is subtracted only once.
     pub(in crate::store) fn bytes_against_tenant_quota(&self, number: u32) -> u64 {
-        self.bytes_against_quota_in_mode(number, self.tenants[number as usize].evict)
+        self.quota_usage_in_eviction_mode(number, self.tenants[number as usize].evict)
     }
 
     /// What [`Index::bytes_against_tenant_quota`] would return if the tenant had this mode of eviction.
-    pub(in crate::store) fn bytes_against_quota_in_mode(&self, number: u32, evict: TenantEviction) -> u64 {
-        let by_key = self.grants_by_key(number);
+    pub(in crate::store) fn quota_usage_in_eviction_mode(&self, number: u32, evict: TenantEviction) -> u64 {
+        let by_key = self.promised_bytes_by_key(number);
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
@@ -79,7 +79,7 @@ impl Index {
     }
 
     /// Sums the space promised to a tenant's open files, by the value that each will replace, or else by the file itself.
-    pub(in crate::store) fn grants_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
+    pub(in crate::store) fn promised_bytes_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
             let bytes = by_key.entry(self.value_replaced_by_staged(id).unwrap_or(id)).or_default();

@@ -35,7 +35,7 @@ impl Index {
     }
 
     /// Prefetches what [`Index::hide`] changes for these nodes into the processor's cache, so that cache misses overlap.
-    pub(in crate::store) fn prefetch_nodes_to_hide(&self, ids: &[NodeId]) {
+    pub(in crate::store) fn prefetch_nodes_for_removal(&self, ids: &[NodeId]) {
         let slots = ids.iter().map(|id| id.slot());
         self.nodes.prefetch_into_cpu_cache(slots.clone());
         black_box(slots.clone().filter(|&slot| self.order.contains(slot)).count());

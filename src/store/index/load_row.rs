@@ -96,7 +96,7 @@ pub(in crate::store) fn link_recovered_node(
     }
     index.get_mut(id)?.content.unverified = row.has_flag(FLAG_UNVERIFIED);
     if row.has_flag(FLAG_ATTACHED) {
-        index.mark_attached(id)?;
+        index.mark_served_from_legacy_dir(id)?;
     }
     Ok(id)
 }

@@ -12,7 +12,7 @@ use crate::tables::ChunkedVec;
 
 /// A deleted record that a client may have open. While it is listed, its tenant's number is not reused.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct LentDeletedRecord {
+pub(in crate::store) struct MaybeOpenDeletedRecord {
     pub(in crate::store) handle: FileHandle,
     pub(in crate::store) tenant: u32,
     /// The node that the record had. If the record is open through the mount too, that open is counted under this node.
@@ -20,22 +20,22 @@ pub(in crate::store) struct LentDeletedRecord {
 }
 
 #[derive(Default)]
-pub(in crate::store) struct Loans {
+pub(in crate::store) struct DeletedRecordsClientsMayHold {
     /// Whether any daemon has ever passed the descriptor of one of this store's records to a client.
     pub(in crate::store) has_lent: bool,
     /// The deleted records that have yet to be checked for whether a client keeps them open.
-    pub(in crate::store) deleted: ChunkedVec<LentDeletedRecord>,
+    pub(in crate::store) deleted: ChunkedVec<MaybeOpenDeletedRecord>,
     /// Like `deleted`, for the records that a removal deletes. Those stay in the trash for a while.
-    pub(in crate::store) removed: ChunkedVec<LentDeletedRecord>,
+    pub(in crate::store) removed: ChunkedVec<MaybeOpenDeletedRecord>,
     /// The deleted records that were found to be still open, by the node that counts their bytes.
-    pub(in crate::store) kept_open: HashMap<NodeId, LentDeletedRecord>,
+    pub(in crate::store) kept_open: HashMap<NodeId, MaybeOpenDeletedRecord>,
     /// The records in `kept_open` whose last open through the mount has ended since the last check. Most are now gone.
     pub(in crate::store) closed: HashSet<NodeId>,
 }
 
-tables!(Loans { deleted, removed, kept_open, closed });
+tables!(DeletedRecordsClientsMayHold { deleted, removed, kept_open, closed });
 
-impl Loans {
+impl DeletedRecordsClientsMayHold {
     /// Whether no deleted record needs to be polled for its last close.
     pub(in crate::store) fn has_nothing_to_poll(&self) -> bool {
         self.removed.len() == 0 && self.kept_open.is_empty()
@@ -44,7 +44,11 @@ impl Loans {
 
 impl Index {
     /// Lists a record that is deleted, or that a removal will delete, for a later check of whether it is still open.
-    pub(in crate::store) fn track_deleted_lent_record(&mut self, loan: LentDeletedRecord, is_removed: bool) {
+    pub(in crate::store) fn queue_check_if_still_open(
+        &mut self,
+        loan: MaybeOpenDeletedRecord,
+        is_removed: bool,
+    ) {
         if self.loans.has_lent && loan.handle.is_known() {
             self.tenant_numbers.count_nodes(loan.tenant, 1);
             if is_removed { &mut self.loans.removed } else { &mut self.loans.deleted }.push(loan);
@@ -52,7 +56,7 @@ impl Index {
     }
 
     /// Releases a deleted record's hold on its tenant's number. Call it after taking it from `deleted` or `removed`.
-    pub(in crate::store) fn release_loans_tenant_number(&mut self, loan: LentDeletedRecord) {
+    pub(in crate::store) fn release_tenant_number_of_record(&mut self, loan: MaybeOpenDeletedRecord) {
         self.tenant_numbers.uncount_node(loan.tenant);
     }
 }

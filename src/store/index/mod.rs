@@ -54,7 +54,7 @@ use expiry::Deadlines;
 pub use node::{Content, DirAttr, Directory, FIRST_COOKIE, NOWHERE, Node, NodeState, ROOT, Source};
 use open_nodes::OpenNodeAccounting;
 use overwritten::OverwrittenNodeRedirects;
-use shadows::AttachedUsage;
+use shadows::AttachedLegacyDirUsage;
 
 /// The in-memory tree of tenants, directories and keys. INVARIANT: `usage` is the sum of the tenants' usage and the trash.
 /// A tenant's usage is the sum of its linked nodes and of what a removal has yet to delete. [`Index::check`] verifies both.
@@ -94,12 +94,12 @@ pub struct Index {
     /// The keys that have a time to live.
     pub(super) deadlines: Deadlines,
     /// The keys that are protected from eviction until a deadline, and their deadlines.
-    pub(super) retentions: retentions::RetentionDeadlines,
+    pub(super) retentions: retentions::TimedPinDeadlines,
     /// The values whose size on disk must be measured again, because the filesystem may free blocks that it allocated
     /// ahead.
     pub(super) recounts: recounts::BlockRecountSchedule,
     /// The part of the usage that lies in the attached directory, a legacy cache that the store serves in place.
-    pub(super) attached: AttachedUsage,
+    pub(super) attached: AttachedLegacyDirUsage,
     /// The nodes whose files are open, linked or not.
     pub(super) open: HashMap<NodeId, OpenNodeAccounting>,
     /// Maps overwritten nodes that are still referenced to their replacements.
@@ -109,7 +109,7 @@ pub struct Index {
     /// By tenant, the bytes of files that are unlinked but still open, and of files that are being written.
     pub(super) open_bytes: open_nodes::OpenFileBytesByTenant,
     /// Deleted records that clients may still have open through descriptors that the daemon passed to them.
-    pub(super) loans: loans::Loans,
+    pub(super) loans: loans::DeletedRecordsClientsMayHold,
     /// The hashes of the names that the client library's batched look-ups have missed lately. Like the kernel's negative
     /// entries, they keep a repeated miss from being counted again.
     pub(super) missed: LruCache<u64, ()>,
@@ -186,7 +186,7 @@ impl Index {
             deadlines: Deadlines::default(),
             retentions: Default::default(),
             recounts: recounts::BlockRecountSchedule::default(),
-            attached: AttachedUsage::default(),
+            attached: AttachedLegacyDirUsage::default(),
             open: HashMap::new(),
             overwritten: OverwrittenNodeRedirects::default(),
             unlinked_bytes: 0,
@@ -209,7 +209,7 @@ impl Index {
 
     /// Looks up `name` in `parent`. Also finds the key if the index keeps it among the tenant's keys that no path can name.
     pub fn child(&self, parent: NodeId, name: &[u8]) -> Option<NodeId> {
-        self.entry(parent.slot(), name).or_else(|| self.find_pathless_or_path_counterpart(parent, name))
+        self.entry(parent.slot(), name).or_else(|| self.find_key_in_alternate_location(parent, name))
     }
 
     /// Adds a pending node, which is not linked and has no references.
@@ -301,12 +301,12 @@ impl Index {
 
     /// Unlinks a node from its directory. It remains an orphan while it has references or writers.
     pub fn unlink(&mut self, id: NodeId, now: Timespec) -> Result<()> {
-        self.unmark_attached(id)?;
+        self.unmark_served_from_legacy_dir(id)?;
         let slot = id.slot();
         let Node { blocks, handle, tenant, .. } = self.nodes[slot as usize];
         self.set_unlinked_bytes(id, blocks * 512);
-        self.track_deleted_lent_record(
-            loans::LentDeletedRecord { handle, tenant, node: id },
+        self.queue_check_if_still_open(
+            loans::MaybeOpenDeletedRecord { handle, tenant, node: id },
             self.is_hidden_by_removal(id),
         );
         self.set_blocks(id, 0)?;
@@ -397,11 +397,11 @@ impl Index {
         let pinned = self.is_pinned_for_ever(id);
         let dir = node.dir.as_ref().map(|d| Directory::new(d.attr, d.recorded));
         let life = self.deadlines.expiry_data_of(id);
-        let until = self.retained_until(id);
+        let until = self.pinned_until(id);
         let copy = self.add_pending(parent, name, tenant, kind, dir);
         self.link(copy, blocks, now)?;
         self.set_pinned(copy, pinned)?;
-        self.set_retained(copy, until)?;
+        self.set_pinned_until(copy, until)?;
         if let Some(life) = life {
             self.note_life(copy, life);
         }
@@ -505,7 +505,7 @@ impl Index {
             let count = self.keys_with_bytes.entry(tenant).or_default();
             *count = *count + u64::from(new > 0) - u64::from(old > 0);
         }
-        if self.is_attached(id) {
+        if self.is_served_from_legacy_dir(id) {
             self.attached.served.bytes = self.attached.served.bytes - old + new;
         }
         self.nodes[id.slot() as usize].blocks = blocks;
@@ -526,7 +526,7 @@ impl Index {
 
     /// Schedules measuring a linked value's disk usage again if it has more blocks than `size_bytes` needs, because the
     /// filesystem may free the extra blocks later.
-    pub(in crate::store) fn schedule_recount_if_overallocated(&mut self, id: NodeId, size_bytes: u64) {
+    pub(in crate::store) fn remeasure_later_if_overallocated(&mut self, id: NodeId, size_bytes: u64) {
         let Ok(node) = self.linked(id) else { return };
         if node.dir.is_none() && crate::os::has_excess_blocks(node.blocks, size_bytes) {
             self.recounts.schedule_first(id, std::time::Instant::now());
@@ -534,7 +534,7 @@ impl Index {
     }
 
     /// Schedules measuring a linked node again, because after an error it is unknown whether its record has changed.
-    pub(in crate::store) fn schedule_recount_after_error(&mut self, id: NodeId) {
+    pub(in crate::store) fn remeasure_later_after_error(&mut self, id: NodeId) {
         if self.linked(id).is_ok() {
             self.recounts.schedule_first(id, std::time::Instant::now());
         }

@@ -18,7 +18,7 @@ pub(crate) type RetentionEndUnixSeconds = u32;
 /// The keys that are protected from eviction until a deadline. INVARIANT: each slot is a linked, pinned key, `queue` has it
 /// once, and the usage sums are those of the slots ([`Index::check_retentions`]).
 #[derive(Debug, Default)]
-pub(in crate::store) struct RetentionDeadlines {
+pub(in crate::store) struct TimedPinDeadlines {
     until: SplitMap<Slot, RetentionEndUnixSeconds>,
     /// For some of the keys, a user who is known to have read permission.
     readers: SplitMap<Slot, Arc<Credentials>>,
@@ -27,9 +27,9 @@ pub(in crate::store) struct RetentionDeadlines {
     total: Usage,
 }
 
-tables!(RetentionDeadlines { until, readers, queue, by_tenant });
+tables!(TimedPinDeadlines { until, readers, queue, by_tenant });
 
-impl RetentionDeadlines {
+impl TimedPinDeadlines {
     /// When a key's protection from eviction ends, if it is protected until a deadline.
     pub(in crate::store) fn of(&self, slot: Slot) -> Option<RetentionEndUnixSeconds> {
         if self.queue.is_empty() { None } else { self.until.get(&slot).copied() }
@@ -101,13 +101,13 @@ impl Index {
     }
 
     /// When a linked node's protection from eviction ends, if it is protected until a deadline.
-    pub(in crate::store) fn retained_until(&self, id: NodeId) -> Option<RetentionEndUnixSeconds> {
+    pub(in crate::store) fn pinned_until(&self, id: NodeId) -> Option<RetentionEndUnixSeconds> {
         self.linked(id).ok().and_then(|_| self.retentions.of(id.slot()))
     }
 
     /// Changes when a key's protection from eviction ends, which changes no sums. Does nothing if it has no deadline.
     pub(in crate::store) fn set_retention_deadline(&mut self, id: NodeId, until: RetentionEndUnixSeconds) {
-        if let Some(old) = self.retained_until(id) {
+        if let Some(old) = self.pinned_until(id) {
             self.retentions.queue.remove(&(old, id.slot()));
             self.retentions.queue.insert((until, id.slot()));
             self.retentions.until.insert(id.slot(), until);
@@ -115,8 +115,8 @@ impl Index {
     }
 
     /// Sets or forgets the user who is known to have read permission for a key that is pinned until a deadline.
-    pub(in crate::store) fn set_known_reader(&mut self, id: NodeId, who: Option<&Arc<Credentials>>) {
-        if self.retained_until(id).is_none() {
+    pub(in crate::store) fn cache_read_permission(&mut self, id: NodeId, who: Option<&Arc<Credentials>>) {
+        if self.pinned_until(id).is_none() {
             return;
         }
         if let Some(who) = who {
@@ -127,7 +127,7 @@ impl Index {
     }
 
     /// Returns whether a node is a key that is pinned until a deadline, and that `who` is known to be allowed to read.
-    pub(in crate::store) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
+    pub(in crate::store) fn has_cached_read_permission(&self, id: NodeId, who: &Credentials) -> bool {
         self.retentions.readers.get(&id.slot()).is_some_and(|known| **known == *who)
             && self.linked(id).is_ok()
     }
@@ -135,7 +135,7 @@ impl Index {
     /// Checks the table's invariant, and returns a sentence if it is violated.
     pub(super) fn check_retentions(&self) -> Option<String> {
         let table = &self.retentions;
-        let mut sums = RetentionDeadlines::default();
+        let mut sums = TimedPinDeadlines::default();
         for &(until, slot) in &table.queue {
             let node = self.linked(self.id_of(slot)).ok().filter(|node| node.pinned);
             let Some(node) = node.filter(|_| table.of(slot) == Some(until)) else {

@@ -15,7 +15,7 @@ use crate::store::index::{Index, NodeId};
 
 /// The usage of an attached directory, which is a legacy cache whose files the store serves in place.
 #[derive(Debug, Default)]
-pub(in crate::store) struct AttachedUsage {
+pub(in crate::store) struct AttachedLegacyDirUsage {
     /// The usage of the values served from the directory.
     pub(in crate::store) served: Usage,
     /// The legacy files that a newer record of their key hides, by tenant number.
@@ -27,7 +27,7 @@ pub(in crate::store) struct AttachedUsage {
     pub(in crate::store) is_on_other_filesystem: bool,
 }
 
-tables!(AttachedUsage { shadows, transactions });
+tables!(AttachedLegacyDirUsage { shadows, transactions });
 
 /// The bytes allocated to one tenant's outdated legacy files: by key, and in all.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(in crate::store) struct OutdatedLegacyFileBytes {
     bytes: u64,
 }
 
-impl AttachedUsage {
+impl AttachedLegacyDirUsage {
     /// Drops the list of a deleted tenant's outdated legacy files, unless the list still has entries.
     pub(super) fn forget_tenant(&mut self, number: u32) {
         if self.shadows.get(&number).is_some_and(|shadows| shadows.by_key.is_empty()) {
@@ -58,7 +58,7 @@ impl AttachedUsage {
 
 impl Index {
     /// Whether a linked value is served from a file of the attached legacy directory, and not from a record.
-    pub(in crate::store) fn is_attached(&self, id: NodeId) -> bool {
+    pub(in crate::store) fn is_served_from_legacy_dir(&self, id: NodeId) -> bool {
         self.linked(id).is_ok_and(|n| n.content.source == Source::Attached)
     }
 
@@ -71,9 +71,9 @@ impl Index {
     }
 
     /// Marks a newly linked value as served from the attached directory.
-    pub(in crate::store) fn mark_attached(&mut self, id: NodeId) -> Result<()> {
+    pub(in crate::store) fn mark_served_from_legacy_dir(&mut self, id: NodeId) -> Result<()> {
         let bytes = self.linked(id)?.blocks * 512;
-        if !self.is_attached(id) {
+        if !self.is_served_from_legacy_dir(id) {
             self.get_mut(id)?.content.source = Source::Attached;
             self.attached.served.add(Usage { bytes, keys: 1 });
         }
@@ -81,9 +81,9 @@ impl Index {
     }
 
     /// Marks a linked value as no longer served from the attached directory. Returns whether it was.
-    pub(in crate::store) fn unmark_attached(&mut self, id: NodeId) -> Result<bool> {
+    pub(in crate::store) fn unmark_served_from_legacy_dir(&mut self, id: NodeId) -> Result<bool> {
         let bytes = self.linked(id)?.blocks * 512;
-        let was = self.is_attached(id);
+        let was = self.is_served_from_legacy_dir(id);
         if was {
             self.get_mut(id)?.content.source = Source::Record;
             self.attached.served.subtract(Usage { bytes, keys: 1 });
@@ -94,7 +94,7 @@ impl Index {
     /// Call it when a record replaces a value that is served from the attached directory: counts the value's legacy files
     /// as outdated from now on. Returns whether the value was attached, and so has legacy files to delete.
     pub(in crate::store) fn mark_legacy_files_outdated(&mut self, id: NodeId) -> Result<bool> {
-        if !self.unmark_attached(id)? {
+        if !self.unmark_served_from_legacy_dir(id)? {
             return Ok(false);
         }
         let node = self.linked(id)?;

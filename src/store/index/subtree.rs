@@ -25,7 +25,7 @@ pub(in crate::store) struct EmptyDirectorySnapshot {
 
 impl CheckedIndexLock {
     /// Fails if a directory rename would affect a key that no path can name, which the index keeps outside the tree.
-    pub(in crate::store) fn refuse_rename_of_pathless_keys(
+    pub(in crate::store) fn refuse_rename_of_non_path_keys(
         &self,
         number: u32,
         rename: &DirectoryRename,
@@ -61,7 +61,7 @@ impl Index {
         let now = Instant::now();
         let mut kept = HashSet::new();
         // In reverse, each directory comes after its entries.
-        for id in self.subtree(top, limits::VISITED_AT_ONCE).unwrap_or_default().into_iter().rev() {
+        for id in self.subtree(top, limits::NODES_VISITED_PER_LOCK).unwrap_or_default().into_iter().rev() {
             let node = self.at(id.slot());
             if node.dir.as_ref().is_some_and(|dir| {
                 dir.arrivals > 0 || !dir.is_idle(now) || node.may_be_directory_in_kernel_cache()
@@ -123,7 +123,8 @@ impl Index {
         let tenant_epoch = &self.tenants[node.tenant as usize].home;
         if tenant_epoch.relocation.has_obsolete_records() {
             let digest = RecordPath::new(tenant_epoch, self.key_of(id.slot())?, node.kind).digest;
-            blocks += tenant_epoch.relocation.obsolete_record(digest).map_or(0, |surplus| surplus.blocks);
+            blocks +=
+                tenant_epoch.relocation.obsolete_record_at_target(digest).map_or(0, |surplus| surplus.blocks);
         }
         if node.blocks == blocks { Ok(()) } else { self.set_blocks(id, blocks) }
     }
@@ -156,9 +157,10 @@ impl Index {
     ) -> Result<bool> {
         let Ok(node) = self.linked(id) else { return Ok(false) };
         let relocation = &self.tenants[node.tenant as usize].home.relocation;
-        let own =
-            node.blocks.saturating_sub(relocation.obsolete_record(place.digest).map_or(0, |old| old.blocks));
-        relocation.set_obsolete_record(
+        let own = node
+            .blocks
+            .saturating_sub(relocation.obsolete_record_at_target(place.digest).map_or(0, |old| old.blocks));
+        relocation.set_obsolete_record_at_target(
             place.digest,
             Some(ObsoleteRecordAtRenameTarget { key: key.clone(), blocks }),
         );

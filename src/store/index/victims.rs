@@ -98,7 +98,7 @@ impl Index {
     }
 
     /// Protects a linked key from eviction until `until`, or for `None` ends that protection. A permanent pin stays.
-    pub(in crate::store) fn set_retained(
+    pub(in crate::store) fn set_pinned_until(
         &mut self,
         id: NodeId,
         until: Option<RetentionEndUnixSeconds>,
@@ -167,7 +167,7 @@ impl Index {
         except: VictimSearchExclusions<'_>,
     ) -> Search {
         if tenant.and_then(|number| self.tenants.get(number as usize)).is_some_and(TenantEntry::never_evicts)
-            || tenant.is_some_and(|number| self.is_fence_closed(number))
+            || tenant.is_some_and(|number| self.is_tenant_closed_by_removal(number))
         {
             return Search::Nothing;
         }
@@ -183,7 +183,10 @@ impl Index {
         let judge = |index: &Index, slot| {
             let id = index.id_of(slot);
             let node = index.at(slot);
-            if node.pinned || tenant.is_some_and(|t| node.tenant != t) || index.is_fence_closed(node.tenant) {
+            if node.pinned
+                || tenant.is_some_and(|t| node.tenant != t)
+                || index.is_tenant_closed_by_removal(node.tenant)
+            {
                 return VictimVerdict::Passed;
             }
             let goes = !index.is_written_or_protected(id)
@@ -207,7 +210,7 @@ impl Index {
             (tenant.is_none() || except.keeps_reserve && index.at(slot).blocks > 0)
                 && index.is_protected_by_reserve_after_loss(slot, gone_bytes)
         };
-        if !self.unprotect_due_young_keys(tenant) {
+        if !self.end_due_post_close_protections(tenant) {
             return Search::Again;
         }
         let most = if tenant.is_none() || except.keeps_reserve { limits::ASKED_OF_ASIDE } else { usize::MAX };
@@ -222,7 +225,7 @@ impl Index {
         let mut in_use = Vec::new();
         let mut passed = 0;
         let found = self.order.victim(tenant, &mut |slot| {
-            if passed == limits::VISITED_AT_ONCE {
+            if passed == limits::NODES_VISITED_PER_LOCK {
                 return VictimVerdict::Goes;
             }
             let is_young = self.order.is_young(slot);
@@ -245,7 +248,7 @@ impl Index {
             self.order.set_aside(slot, tenant);
         }
         young.into_iter().for_each(|slot| self.order.hold_young(slot));
-        if passed == limits::VISITED_AT_ONCE && found.slot.is_some() {
+        if passed == limits::NODES_VISITED_PER_LOCK && found.slot.is_some() {
             in_use.into_iter().for_each(|slot| _ = self.order.move_to_back(slot));
             return Search::Again;
         }
@@ -299,7 +302,7 @@ impl Index {
     }
 
     /// Whether a removal in progress has closed the tenant to changes.
-    pub(in crate::store) fn is_fence_closed(&self, number: u32) -> bool {
+    pub(in crate::store) fn is_tenant_closed_by_removal(&self, number: u32) -> bool {
         self.tenants.get(number as usize).is_some_and(|t| t.home.fence.closed_towards().is_some())
     }
 }

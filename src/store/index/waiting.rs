@@ -39,7 +39,7 @@ impl PutQueuePosition {
 
 /// How the room under one limit is divided between one put and the other waiting puts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::store) struct RoomDivisionAmongPuts {
+pub(in crate::store) struct FreeSpaceSplitAmongPuts {
     /// The free room that is set aside for other puts.
     pub(in crate::store) of_others: u64,
     /// The bytes or keys that will be added by the earlier puts that still lack room under this limit.
@@ -50,7 +50,7 @@ pub(in crate::store) struct RoomDivisionAmongPuts {
 
 /// How much room one waiting put needs under one limit, and how much it has freed itself.
 #[derive(Debug, Clone, Copy)]
-struct RoomNeededAndFreed {
+struct SpaceNeededAndFreed {
     account: ExactlyCountedLimit,
     /// The most room that is set aside for the put. It is more than the put adds only if usage is already above the limit.
     need: u64,
@@ -65,7 +65,7 @@ struct WaitingPut {
     adds: Usage,
     /// The put overwrites a value, which nobody can evict until the put has ended.
     is_overwrite: bool,
-    shares: [RoomNeededAndFreed; 3],
+    shares: [SpaceNeededAndFreed; 3],
     /// When this put or an earlier one last made progress, by freeing room or by being admitted.
     advanced_at: Option<Instant>,
     /// Room may have become free since the put last checked for it.
@@ -74,17 +74,17 @@ struct WaitingPut {
 }
 
 impl WaitingPut {
-    fn share(&self, account: ExactlyCountedLimit) -> Option<&RoomNeededAndFreed> {
+    fn need_under_limit(&self, account: ExactlyCountedLimit) -> Option<&SpaceNeededAndFreed> {
         self.shares.iter().find(|share| share.account == account)
     }
 
-    fn share_mut(&mut self, account: ExactlyCountedLimit) -> Option<&mut RoomNeededAndFreed> {
+    fn need_under_limit_mut(&mut self, account: ExactlyCountedLimit) -> Option<&mut SpaceNeededAndFreed> {
         self.shares.iter_mut().find(|share| share.account == account)
     }
 
-    fn lacks_room_in_store(&self) -> bool {
+    fn lacks_space_under_store_limits(&self) -> bool {
         let of_store =
-            |share: &&RoomNeededAndFreed| share.account != ExactlyCountedLimit::Tenant(self.tenant);
+            |share: &&SpaceNeededAndFreed| share.account != ExactlyCountedLimit::Tenant(self.tenant);
         self.shares.iter().filter(of_store).any(|share| share.ceiling.is_some())
     }
 
@@ -113,7 +113,7 @@ impl WaitingPutQueue {
     ) -> PutQueuePosition {
         let place = PutQueuePosition(self.arrivals);
         self.arrivals += 1;
-        let share = |account: ExactlyCountedLimit| RoomNeededAndFreed {
+        let share = |account: ExactlyCountedLimit| SpaceNeededAndFreed {
             account,
             need: account.amount_in(adds),
             freed: 0,
@@ -145,7 +145,7 @@ impl WaitingPutQueue {
     }
 
     /// Records that a put lacks room until the usage under `account` has fallen from `used` to `target`.
-    pub(in crate::store) fn record_room_needed(
+    pub(in crate::store) fn record_space_needed(
         &mut self,
         place: PutQueuePosition,
         account: ExactlyCountedLimit,
@@ -153,18 +153,23 @@ impl WaitingPutQueue {
         target: u64,
     ) {
         let Some(put) = self.get_mut(place).filter(|put| account.amount_in(put.adds) > 0) else { return };
-        if let Some(share) = put.share_mut(account).filter(|share| share.ceiling.is_none()) {
+        if let Some(share) = put.need_under_limit_mut(account).filter(|share| share.ceiling.is_none()) {
             share.need = share.need.max(used.saturating_sub(target));
             share.ceiling = Some(target.saturating_add(share.need));
         }
     }
 
     /// Credits a waiting put with the room that it has freed by evicting a key of `tenant`, up to its need.
-    pub(in crate::store) fn credit_freed_room(&mut self, place: PutQueuePosition, tenant: u32, freed: Usage) {
+    pub(in crate::store) fn credit_freed_space(
+        &mut self,
+        place: PutQueuePosition,
+        tenant: u32,
+        freed: Usage,
+    ) {
         let Some(at) = self.position(place) else { return };
         let mut has_gained = false;
         for account in ExactlyCountedLimit::all_for_tenant(tenant) {
-            let Some(share) = self.puts[at].share_mut(account) else { continue };
+            let Some(share) = self.puts[at].need_under_limit_mut(account) else { continue };
             let gain = account.amount_in(freed).min(share.need - share.freed);
             share.freed += gain;
             has_gained |= gain > 0;
@@ -178,7 +183,7 @@ impl WaitingPutQueue {
     ///
     /// A put calls this when it finds nothing to evict. Two puts could otherwise each keep a part of the room that
     /// only one of them can have.
-    pub(in crate::store) fn take_room_from_later_puts(
+    pub(in crate::store) fn take_space_from_later_puts(
         &mut self,
         place: PutQueuePosition,
         account: ExactlyCountedLimit,
@@ -186,10 +191,10 @@ impl WaitingPutQueue {
     ) -> bool {
         let Some(at) = self.position(place) else { return false };
         let Some((put, later)) = self.puts[at..].split_first_mut() else { return false };
-        let Some(share) = put.share_mut(account) else { return false };
+        let Some(share) = put.need_under_limit_mut(account) else { return false };
         let wanted = amount.min(share.need - share.freed);
         let mut taken = 0;
-        for other in later.iter_mut().rev().filter_map(|other| other.share_mut(account)) {
+        for other in later.iter_mut().rev().filter_map(|other| other.need_under_limit_mut(account)) {
             let part = other.freed.min(wanted - taken);
             other.freed -= part;
             taken += part;
@@ -199,13 +204,13 @@ impl WaitingPutQueue {
     }
 
     /// Divides the free room under `account`, whose usage is `used`, between the put at `place` and the other puts.
-    pub(in crate::store) fn divide_free_room(
+    pub(in crate::store) fn divide_free_space(
         &self,
         place: PutQueuePosition,
         account: ExactlyCountedLimit,
         used: u64,
-    ) -> RoomDivisionAmongPuts {
-        let shares = || self.puts.iter().filter_map(|put| Some((put, put.share(account)?)));
+    ) -> FreeSpaceSplitAmongPuts {
+        let shares = || self.puts.iter().filter_map(|put| Some((put, put.need_under_limit(account)?)));
         let freed = shares().find(|(put, _)| put.place == place).map_or(0, |(_, share)| share.freed);
         let mut set_aside: u64 = shares().map(|(_, share)| share.freed).sum();
         let mut ahead = 0;
@@ -215,7 +220,7 @@ impl WaitingPutQueue {
             set_aside += free.min(share.need - share.freed);
             ahead += account.amount_in(put.adds);
         }
-        RoomDivisionAmongPuts { of_others: set_aside - freed, ahead, freed }
+        FreeSpaceSplitAmongPuts { of_others: set_aside - freed, ahead, freed }
     }
 
     /// The bytes and keys that the waiting puts of a tenant will add. For `None`, those of all waiting puts.
@@ -238,20 +243,21 @@ impl WaitingPutQueue {
 
     /// Wakes the puts that a change in this tenant may help, or for `None` all of them.
     pub(in crate::store) fn wake(&mut self, tenant: Option<u32>) {
-        let may_gain =
-            |put: &WaitingPut| tenant.is_none_or(|it| it == put.tenant) || put.lacks_room_in_store();
+        let may_gain = |put: &WaitingPut| {
+            tenant.is_none_or(|it| it == put.tenant) || put.lacks_space_under_store_limits()
+        };
         self.puts.iter_mut().filter(|put| may_gain(put)).for_each(WaitingPut::wake);
     }
 
     /// Records that a put has just checked for room, so that it may sleep until the next change.
-    pub(in crate::store) fn mark_room_checked(&mut self, place: PutQueuePosition) {
+    pub(in crate::store) fn mark_space_checked(&mut self, place: PutQueuePosition) {
         if let Some(put) = self.get_mut(place) {
             put.has_news = false;
         }
     }
 
     /// The condition variable for a waiting put to sleep on. `None` if room may have been freed since its last check.
-    pub(in crate::store) fn condvar_unless_room_changed(
+    pub(in crate::store) fn condvar_unless_space_was_freed(
         &self,
         place: PutQueuePosition,
     ) -> Option<Arc<Condvar>> {

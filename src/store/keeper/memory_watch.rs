@@ -9,7 +9,7 @@ use crate::os::memory::{self, MemoryLimit};
 /// Below this many keys, the index takes less memory than the rest of the daemon, so nothing is measured.
 const MIN_KEYS_TO_MEASURE_MEMORY: u64 = 1 << 16;
 /// The memory is measured again once the keys have grown by one part in this many.
-const REMEASURE_KEY_GROWTH_DIVISOR: u64 = 16;
+const REMEASURE_AFTER_ONE_IN_N_NEW_KEYS: u64 = 16;
 /// The share of its memory limit that the daemon of a full store should stay below, in percent. The rest is for the
 /// eviction policy's history of evicted keys, and for the peak during a start.
 const SAFE_MEMORY_USE_PERCENT: u64 = 75;
@@ -27,7 +27,7 @@ impl MemoryWatch {
         if usage.keys < self.due_at_keys.max(MIN_KEYS_TO_MEASURE_MEMORY) {
             return;
         }
-        self.due_at_keys = usage.keys + usage.keys / REMEASURE_KEY_GROWTH_DIVISOR;
+        self.due_at_keys = usage.keys + usage.keys / REMEASURE_AFTER_ONE_IN_N_NEW_KEYS;
         let by_quota = keeper.quotas.quota_bytes() / (usage.bytes / usage.keys).max(1);
         let keys_when_full = by_quota.min(keeper.settings.quota.max_keys.unwrap_or(u64::MAX));
         let (Some(used_bytes), Some(limit)) = (memory::anonymous_bytes(), memory::limit()) else { return };

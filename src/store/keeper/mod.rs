@@ -8,9 +8,9 @@ mod rounds;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::eviction::Evicting;
+use crate::store::eviction::Evictor;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::metering::SpaceMeter;
@@ -35,7 +35,7 @@ pub(crate) struct BackgroundKeeper {
     survivors: Arc<InheritedOpenFileTracker>,
     mover: Arc<RecordMover>,
     removing: Arc<Removing>,
-    evicting: Arc<Evicting>,
+    evicting: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
@@ -50,12 +50,12 @@ pub(crate) struct BackgroundKeeper {
 impl BackgroundKeeper {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        evicting: &Arc<Evicting>,
+        evicting: &Arc<Evictor>,
         removing: &Arc<Removing>,
         mover: &Arc<RecordMover>,
         survivors: &Arc<InheritedOpenFileTracker>,

@@ -20,7 +20,7 @@ impl BackgroundKeeper {
         self.quotas.warn_of_small_disk();
         self.quotas.warn_of_small_quota();
         let keeper = Arc::downgrade(self);
-        let signal = Arc::clone(self.quotas.keeper_signal());
+        let signal = Arc::clone(self.quotas.background_eviction_signal());
         let run = move || {
             let mut pause = Duration::ZERO;
             let mut directories_due = Instant::now();
@@ -41,23 +41,23 @@ impl BackgroundKeeper {
                 let mut next_round = keeper.lifetimes.end_due_retentions(TimeSlice::begin());
                 next_round =
                     next_round.min(keeper.evicting.scan_deadlines_and_delete_expired(TimeSlice::begin()));
-                next_round = next_round.min(keeper.meter.recount_due(TimeSlice::begin()));
+                next_round = next_round.min(keeper.meter.remeasure_due_values(TimeSlice::begin()));
                 let mut is_work_left = false;
                 if Instant::now() >= directories_due {
-                    keeper.quotas.follow_disk_size();
+                    keeper.quotas.update_limits_for_disk_size();
                     keeper.tenants.retry_unapplied_limits();
                     memory.measure_and_warn_if_due(&keeper);
-                    is_work_left = keeper.evicting.reclaim_directories(TimeSlice::begin());
+                    is_work_left = keeper.evicting.reclaim_excess_empty_directories(TimeSlice::begin());
                     if !is_work_left {
-                        directories_due = Instant::now() + limits::DIRECTORY_POLL;
+                        directories_due = Instant::now() + limits::DIRECTORY_RECLAIM_INTERVAL;
                     }
                 }
-                is_work_left |= keeper.records.count_deleted_open_in_time_slice(TimeSlice::begin());
-                is_work_left |= keeper.evicting.evict_in_background(TimeSlice::begin());
+                is_work_left |= keeper.records.probe_deleted_in_time_slice(TimeSlice::begin());
+                is_work_left |= keeper.evicting.run_background_eviction_round(TimeSlice::begin());
                 keeper.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::begin());
                 keeper.disk.shards().close_all_if_expired(Instant::now());
                 keeper.disk.delete_idle_precreated_files(false);
-                keeper.recovery.save_order_when_due();
+                keeper.recovery.save_eviction_order_if_due();
                 keeper.survivors.poll_open_files_when_due();
                 keeper.verify_idle_tenants_when_due();
                 let poll =
@@ -72,7 +72,7 @@ impl BackgroundKeeper {
     #[cfg(feature = "failpoints")]
     pub(crate) fn drop_precreated_files_and_wake(&self) {
         self.disk.delete_idle_precreated_files(true);
-        self.quotas.wake_keeper();
+        self.quotas.wake_background_eviction();
     }
 
     /// Periodically starts a thread that verifies that idle tenants' records are their own, so their next removal is quick.
@@ -83,7 +83,7 @@ impl BackgroundKeeper {
             let keeper = (!due.is_empty()).then(|| Arc::clone(self))?;
             Some(move || {
                 os::process::stand_back(limits::LOOK_NICE);
-                due.iter().for_each(|tenant_epoch| keeper.removing.refresh_ownership_evidence(tenant_epoch));
+                due.iter().for_each(|tenant_epoch| keeper.removing.refresh_ownership_checksums(tenant_epoch));
             })
         });
     }

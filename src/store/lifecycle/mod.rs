@@ -7,7 +7,7 @@ mod running;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
 use crate::store::lifetimes::KeyLifetimes;
@@ -21,7 +21,7 @@ use crate::store::removal::Removing;
 use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tenants::TenantEditor;
 use crate::store::write_watch::WriteWatch;
@@ -35,7 +35,7 @@ pub(crate) struct Lifecycle {
     survivors: Arc<InheritedOpenFileTracker>,
     mover: Arc<RecordMover>,
     removing: Arc<Removing>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
@@ -50,12 +50,12 @@ pub(crate) struct Lifecycle {
 impl Lifecycle {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        capacity: &Arc<Capacity>,
+        capacity: &Arc<SpaceAllocator>,
         removing: &Arc<Removing>,
         mover: &Arc<RecordMover>,
         survivors: &Arc<InheritedOpenFileTracker>,

@@ -7,9 +7,9 @@ use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::Pending;
 use crate::os::Timespec;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::evict;
 use crate::store::index::Index;
 use crate::store::index::check::CheckedIndexLock;
@@ -36,11 +36,11 @@ pub(in crate::store) struct StartupDiskFindings {
 }
 
 /// Marks the store as open on disk, and builds the parts that all its components share, such as the disk and the index.
-pub(in crate::store) fn mark_open_and_build_components(
+pub(in crate::store) fn mark_open_and_build_shared_parts(
     root: StoreRoot,
     settings: &StoreSettings,
     pending: &[Pending],
-) -> Result<(SharedStoreComponents, StartupDiskFindings)> {
+) -> Result<(SharedStoreParts, StartupDiskFindings)> {
     let attached = attach(&root, settings.attach.as_ref(), pending)?;
     let data = root.open_or_create_data_dir()?;
     let has_room = root.has_room_to_start(&data)?;
@@ -65,10 +65,10 @@ pub(in crate::store) fn mark_open_and_build_components(
     disk.detect_quota_hidden_from_statfs();
     let run_state = StartupRecoveryState::open(disk.data_dir(), stop.is_some())?;
     if has_room {
-        root.spare.release_and_retry_if_disk_full(|| run_state.mark_open(disk.data_dir()))?;
+        root.spare.release_and_retry_if_disk_full(|| run_state.mark_store_open_on_disk(disk.data_dir()))?;
     }
-    let base = SharedStoreComponents {
-        horizon: Arc::new(SyncHorizon::load_from_disk(&disk, run_state.was_unclean())?),
+    let base = SharedStoreParts {
+        horizon: Arc::new(LastSyncTracker::load_from_disk(&disk, run_state.was_last_stop_unclean())?),
         disk,
         index: Arc::new(CheckedIndexLock::new(Index::new(order, root_attr))),
         writes: Arc::new(OpenWriteTable::new()),

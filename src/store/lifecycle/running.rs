@@ -15,16 +15,16 @@ impl Lifecycle {
         has_room: bool,
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<()> {
-        self.records.load_lending_mark()?;
+        self.records.load_descriptors_passed_flag()?;
         self.tenants.load_tenants()?;
-        self.quotas.follow_disk_size();
+        self.quotas.update_limits_for_disk_size();
         let (undeleted, open) = self.recovery.recover(stop, progress)?;
         self.survivors.adopt_open_files_and_finish_edits(open);
         if !has_room {
             self.evict_until_store_can_be_marked_open()?;
         }
         memory::release_free_pages();
-        self.recovery.resume_horizon_and_report_losses()?;
+        self.recovery.save_sync_time_and_report_losses()?;
         self.lifetimes.ttls().restart_deadline_scan();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
         if let Err(e) = self.removing.count_usage_of_undeleted_records(undeleted) {
@@ -32,8 +32,8 @@ impl Lifecycle {
         }
         self.run_state.note_ready();
         self.disk_check.start_disk_check()?;
-        self.watch.start_watch()?;
-        self.quotas.wake_keeper();
+        self.watch.start_sampling_thread()?;
+        self.quotas.wake_background_eviction();
         Ok(())
     }
 
@@ -43,12 +43,12 @@ impl Lifecycle {
         let data = self.disk.data_dir();
         let mark_open = || {
             take_clean_stop_mark(data)?;
-            self.run_state.mark_open(data)?;
+            self.run_state.mark_store_open_on_disk(data)?;
             // The rest of the start creates files too.
             data.create_unnamed_file().map(drop)
         };
         self.capacity
-            .evict_until_room_for(mark_open)
+            .evict_until_step_succeeds(mark_open)
             .map_err(|e| if e.is_full_disk() { e.context(NO_ROOM_TO_START_MESSAGE) } else { e })?;
         self.root.record_whether_closed_cleanly(false);
         Ok(())
@@ -58,14 +58,14 @@ impl Lifecycle {
     pub(crate) fn close(&self) -> Result<()> {
         self.stop_periodic_threads();
         self.disk.delete_idle_precreated_files(true);
-        self.survivors.end_polls();
+        self.survivors.stop_polling_open_files();
         self.disk_check.delete_values_with_write_errors()?;
         self.mover
             .advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
         if !self.meter.recount_all_scheduled() {
             self.run_state.invalidate_checkpoint();
         }
-        self.recovery.join_order_writer();
+        self.recovery.join_eviction_order_writer();
         self.removing.ownership_proof_task().join();
         self.recovery.save_clean_stop_state()?;
         self.recovery.clear_unclean_stop_mark()?;
@@ -75,7 +75,7 @@ impl Lifecycle {
 
     /// Stops the periodic threads: those that evict and expire keys, watch the size of open files, and check the disk.
     pub(crate) fn stop_periodic_threads(&self) {
-        self.quotas.keeper_signal().stop();
+        self.quotas.background_eviction_signal().stop();
         self.writes.stop_sampling_loop();
         self.disk.health().checker_wake_signal().stop();
     }

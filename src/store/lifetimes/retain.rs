@@ -14,7 +14,12 @@ use crate::store::index::tenant_entry::Usage;
 
 impl KeyLifetimes {
     /// Protects a linked value from eviction for at least `seconds`, or ends that for 0. The caller holds the key's lock.
-    pub(in crate::store) fn retain_record(&self, id: NodeId, file: &File, seconds: u64) -> Result<()> {
+    pub(in crate::store) fn protect_from_eviction_for(
+        &self,
+        id: NodeId,
+        file: &File,
+        seconds: u64,
+    ) -> Result<()> {
         let changed = match seconds {
             0 => self.end_retention(id, file),
             _ => self.extend_retention(id, file, retention_end_after(seconds)),
@@ -29,21 +34,21 @@ impl KeyLifetimes {
         }
         // Update the index before the record, so that the tenant's limit is checked and used up under one lock.
         let mut index = self.index.lock();
-        let old = index.retained_until(id);
+        let old = index.pinned_until(id);
         let tenant = index.linked(id)?.tenant;
         if old >= Some(until) || index.is_pinned_for_ever(id) {
             return Ok(());
         }
         if old.is_none() {
-            self.require_room_to_retain(
+            self.require_within_timed_pin_limit(
                 &mut index,
                 tenant,
                 Usage { bytes: attr.allocated_bytes(), keys: 1 },
             )?;
         }
-        index.set_retained(id, Some(until))?;
+        index.set_pinned_until(id, Some(until))?;
         drop(index);
-        let undo = |e| self.index.lock().set_retained(id, old).and(Err(e));
+        let undo = |e| self.index.lock().set_pinned_until(id, old).and(Err(e));
         self.write_retention_end(file, Some(until)).or_else(undo)?;
         // Only the write shows whether the attribute takes a block, which a tenant that never evicts must have room for.
         let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
@@ -63,7 +68,7 @@ impl KeyLifetimes {
     ) -> Result<bool> {
         let until = retention_end_after(seconds);
         let mut index = self.index.lock();
-        let Some(old) = index.retained_until(id) else { return Ok(false) };
+        let Some(old) = index.pinned_until(id) else { return Ok(false) };
         if old < until {
             index.set_retention_deadline(id, until);
             drop(index);
@@ -84,24 +89,24 @@ impl KeyLifetimes {
     }
 
     /// Remembers that `who` may read a value that is pinned until a deadline. Pass `None` when its permissions change.
-    pub(crate) fn set_known_reader(&self, id: NodeId, who: Option<&Arc<Credentials>>) {
+    pub(crate) fn cache_read_permission(&self, id: NodeId, who: Option<&Arc<Credentials>>) {
         if self.has_had_retentions() {
-            self.index.lock().set_known_reader(id, who);
+            self.index.lock().cache_read_permission(id, who);
         }
     }
 
     /// Returns whether the index alone shows that a value is there, and that `who` may read it.
-    pub(crate) fn is_known_reader(&self, id: NodeId, who: &Credentials) -> bool {
+    pub(crate) fn has_cached_read_permission(&self, id: NodeId, who: &Credentials) -> bool {
         if !self.has_had_retentions() || self.disk.health().may_have_lost_value(id.0) {
             return false;
         }
         let index = self.index.lock();
-        index.is_known_reader(id, who) && !index.is_hidden_by_removal(id)
+        index.has_cached_read_permission(id, who) && !index.is_hidden_by_removal(id)
     }
 
     /// For how many more seconds a linked value is protected from eviction, if its protection has a deadline.
     pub(crate) fn retention_seconds_left(&self, id: NodeId) -> Option<u32> {
-        self.index.lock().retained_until(id).and_then(seconds_left)
+        self.index.lock().pinned_until(id).and_then(seconds_left)
     }
 
     /// For how many more seconds a staged or unlinked file is to be protected from eviction, according to its attribute.

@@ -36,14 +36,14 @@ const LOW_WATERMARK_MARGIN_PERCENT: u8 = 5;
 
 /// The seconds by which a test has advanced the clock that ends the keys' timed protection from eviction.
 #[cfg(test)]
-pub(in crate::store) static SKIPPED_SECONDS: std::sync::atomic::AtomicU32 =
+pub(in crate::store) static TEST_CLOCK_ADVANCE_SECONDS: std::sync::atomic::AtomicU32 =
     std::sync::atomic::AtomicU32::new(0);
 
 /// The wall clock's current second.
 pub(in crate::store) fn now() -> RetentionEndUnixSeconds {
     let seconds = Timespec::now().sec;
     #[cfg(test)]
-    let seconds = seconds + i64::from(SKIPPED_SECONDS.load(Ordering::Relaxed));
+    let seconds = seconds + i64::from(TEST_CLOCK_ADVANCE_SECONDS.load(Ordering::Relaxed));
     seconds.clamp(0, RetentionEndUnixSeconds::MAX.into()) as RetentionEndUnixSeconds
 }
 
@@ -105,7 +105,7 @@ impl KeyLifetimes {
     }
 
     /// Fails, and counts the refusal, if pinning `more` until a deadline would exceed the limits of tenant `number`.
-    pub(in crate::store) fn require_room_to_retain(
+    pub(in crate::store) fn require_within_timed_pin_limit(
         &self,
         index: &mut Index,
         number: u32,
@@ -172,7 +172,7 @@ impl KeyLifetimes {
             return Duration::MAX;
         }
         while self.end_batch_of_retentions() && !turn.is_over() {}
-        if self.read_unread_deadlines(turn) {
+        if self.read_queued_expiry_deadlines(turn) {
             return Duration::ZERO;
         }
         let next = self.index.lock().retentions.earliest_deadline();
@@ -186,7 +186,7 @@ impl KeyLifetimes {
         let mut index = self.index.lock();
         let due = index.retentions.expired_slots(now(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
-        ended.retain(|id| index.set_retained(*id, None).is_ok());
+        ended.retain(|id| index.set_pinned_until(*id, None).is_ok());
         IndexLockGuard::unlock_fair(index);
         // Pinned keys are not in the expiry queue, so the background thread must read these keys' TTL deadlines again.
         self.ttls().queue_keys_for_deadline_read(&ended);
@@ -201,10 +201,10 @@ impl KeyLifetimes {
         bytes: u64,
     ) -> Result<()> {
         let mut index = self.index.lock();
-        let Some(node) = index.retained_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
+        let Some(node) = index.pinned_until(id).map(|_| index.at(id.slot())) else { return Ok(()) };
         let tenant = node.tenant;
         let more = Usage { bytes: bytes.saturating_sub(node.blocks * 512), keys: 0 };
-        let Err(e) = self.require_room_to_retain(&mut index, tenant, more) else { return Ok(()) };
+        let Err(e) = self.require_within_timed_pin_limit(&mut index, tenant, more) else { return Ok(()) };
         drop(index);
         log::info!("a value grew in place and is no longer retained: {e}");
         self.end_retention(id, file)
@@ -213,23 +213,23 @@ impl KeyLifetimes {
     /// Ends a linked key's protection from eviction before its deadline, in the record and in the index.
     pub(in crate::store) fn end_retention(&self, id: NodeId, file: &File) -> Result<()> {
         self.write_retention_end(file, None)?;
-        self.index.lock().set_retained(id, None)
+        self.index.lock().set_pinned_until(id, None)
     }
 }
 
 impl EvictionGoal {
     /// Returns whether only keys pinned until a deadline block a put that `adds` this usage and must still free `lacking`.
-    pub(in crate::store) fn is_blocked_only_by_retained_keys(
+    pub(in crate::store) fn is_blocked_only_by_timed_pins(
         &self,
         index: &Index,
         lacking: u64,
         adds: Usage,
     ) -> bool {
-        self.amount_to_free_beyond_retained(index, lacking, adds) == 0
+        self.amount_to_free_beyond_timed_pins(index, lacking, adds) == 0
     }
 
     /// How much a put that `adds` this usage and lacks `lacking` must free until only keys with a timed pin are in its way.
-    pub(in crate::store) fn amount_to_free_beyond_retained(
+    pub(in crate::store) fn amount_to_free_beyond_timed_pins(
         &self,
         index: &Index,
         lacking: u64,
@@ -238,13 +238,13 @@ impl EvictionGoal {
         // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
         let excess =
             self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
-        lacking.max(excess).saturating_sub(index.retained_amount_under_limit(self.limit))
+        lacking.max(excess).saturating_sub(index.timed_pin_usage_under_limit(self.limit))
     }
 }
 
 impl Index {
     /// How much of a limit the keys pinned until a deadline use. A put may exceed the limit by that much, rather than fail.
-    pub(in crate::store) fn retained_amount_under_limit(&self, limit: CapacityLimit) -> u64 {
+    pub(in crate::store) fn timed_pin_usage_under_limit(&self, limit: CapacityLimit) -> u64 {
         let tenant = limit.tenant().and_then(|number| self.tenants.get(number as usize));
         if tenant.is_some_and(TenantEntry::never_evicts) {
             return 0;

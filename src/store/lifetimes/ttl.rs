@@ -157,7 +157,7 @@ impl KeyLifetimes {
         let expired = index.has_expired(id, Timespec::now());
         drop(index);
         if is_next {
-            self.quotas.wake_keeper();
+            self.quotas.wake_background_eviction();
         }
         Ok(expired)
     }
@@ -234,7 +234,7 @@ impl KeyLifetimes {
     /// index.
     pub(in crate::store) fn is_expired_on_disk(&self, locked: &LockedKey<'_>) -> Result<bool> {
         let id = locked.id;
-        if self.records.is_attached(id) {
+        if self.records.is_in_legacy_directory(id) {
             return Ok(false);
         }
         match self.records.open_record_or_drop_key(locked)? {
@@ -251,7 +251,7 @@ impl KeyLifetimes {
     }
 
     /// Reads the TTL deadlines of keys whose timed pin has ended, for one time slice. Returns whether some may be left.
-    pub(super) fn read_unread_deadlines(&self, turn: TimeSlice) -> bool {
+    pub(super) fn read_queued_expiry_deadlines(&self, turn: TimeSlice) -> bool {
         loop {
             let Some(id) = self.ttls.unread.lock().pop() else { return false };
             self.read_deadline(id);
@@ -265,7 +265,9 @@ impl KeyLifetimes {
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
         match tenant_epoch.dir.open_file(place.current_location_during_rename(tenant_epoch).path(), false)? {
-            Some(file) if !self.records.is_attached(id) => self.update_deadline_after_change(id, &file),
+            Some(file) if !self.records.is_in_legacy_directory(id) => {
+                self.update_deadline_after_change(id, &file)
+            }
             _ => Ok(()),
         }
     }

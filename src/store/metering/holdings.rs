@@ -28,10 +28,10 @@ use super::samples::sum_bytes_by_tenant;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
-use crate::store::disk::free_space::{free_bytes_to_keep_for_growth, free_floor};
+use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_bytes_to_keep_for_growth};
 use crate::store::index::open_nodes::BytesByTenant;
 use crate::store::quotas::limit::percent;
-use crate::store::report::errors::About;
+use crate::store::report::errors::ErrorSubject;
 
 /// A lack of room for open files. A tenant *pays* for a shortage by having its writes refused or discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,8 +122,8 @@ impl OpenFileSpaceSnapshot {
     /// a margin for fast writers.
     pub(in crate::store) fn is_disk_short(&self) -> bool {
         self.space.is_some_and(|space| {
-            let kept_free =
-                2 * free_floor(&space) + free_bytes_to_keep_for_growth(&space, self.written_bytes);
+            let kept_free = 2 * free_bytes_kept_by_eviction(&space)
+                + free_bytes_to_keep_for_growth(&space, self.written_bytes);
             space.available_bytes < kept_free.saturating_add(self.watermark_bytes)
         })
     }
@@ -148,7 +148,8 @@ impl OpenFileSpaceSnapshot {
         match shortage {
             OpenFileSpaceShortage::AboveQuota => {
                 // A store as large as its disk always lacks space, so writes up to the size of the free margin are exempt.
-                let passing = self.space.map_or(0, |space| free_floor(&space)).min(own.written_bytes);
+                let passing =
+                    self.space.map_or(0, |space| free_bytes_kept_by_eviction(&space)).min(own.written_bytes);
                 own.is_above_quota() && is_store_short
                     || own.open_bytes() - passing > own.quota_bytes && self.is_disk_short()
             }
@@ -161,7 +162,7 @@ impl OpenFileSpaceSnapshot {
                         > self.quota_bytes
             }
             OpenFileSpaceShortage::Reserves => self.space.is_some_and(|space| {
-                let floor = free_floor(&space);
+                let floor = free_bytes_kept_by_eviction(&space);
                 let of_others = self.reserve_bytes - own.reserve_bytes;
                 // Files being written can be discarded when a reserve grows. Deleted files cannot, so they must leave
                 // room for all unused reserves.
@@ -185,7 +186,7 @@ impl SpaceMeter {
         written: &BytesByTenant,
         space: Option<FsSpace>,
     ) -> OpenFileSpaceSnapshot {
-        self.records.release_closed_loans();
+        self.records.uncount_closed_deleted_records();
         let index = self.index.lock();
         let quota_bytes = self.quotas.quota_bytes();
         let unlinked = &index.open_bytes.unlinked;
@@ -254,7 +255,7 @@ impl SpaceMeter {
             format_size(own.written_bytes),
             format_size(own.unlinked_bytes)
         );
-        self.errors.note_error_about(About::Keys(tenant), sentence.clone());
+        self.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
         let is_own_quota =
             shortage == OpenFileSpaceShortage::AboveQuota && holdings.open_bytes() <= holdings.quota_bytes;
         Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)

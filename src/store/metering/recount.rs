@@ -36,14 +36,14 @@ impl Index {
                 && node.parent != ROOT.slot()
                 && node.dir.as_ref().is_none_or(|dir| dir.recorded)
         });
-        is_recorded && !self.is_attached(id) && !self.is_hidden_by_removal(id)
+        is_recorded && !self.is_served_from_legacy_dir(id) && !self.is_hidden_by_removal(id)
     }
 }
 
 impl SpaceMeter {
     /// Updates the counted size of a published value from its file.
     pub(in crate::store) fn recount(&self, id: NodeId, file: &File) -> Result<()> {
-        let attr = os::stat(file).inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?;
+        let attr = os::stat(file).inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?;
         self.recount_from_attr(id, &attr)
     }
 
@@ -53,9 +53,9 @@ impl SpaceMeter {
         let Ok(node) = index.linked(id) else { return Ok(()) };
         let tenant = node.tenant;
         index.set_record_blocks(id, attr.blocks)?;
-        index.schedule_recount_if_overallocated(id, attr.size_bytes);
+        index.remeasure_later_if_overallocated(id, attr.size_bytes);
         if self.quotas.is_above_high_watermark(&index, tenant) {
-            self.quotas.wake_keeper();
+            self.quotas.wake_background_eviction();
         }
         Ok(())
     }
@@ -87,7 +87,7 @@ impl SpaceMeter {
     }
 
     /// Measures the values whose disk usage is due for a recheck, for one time slice. Returns the time until the next.
-    pub(in crate::store) fn recount_due(&self, turn: TimeSlice) -> Duration {
+    pub(in crate::store) fn remeasure_due_values(&self, turn: TimeSlice) -> Duration {
         let now = Instant::now();
         loop {
             let due = self.index.lock().recounts.take_due(now, 1);

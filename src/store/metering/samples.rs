@@ -65,23 +65,23 @@ pub(in crate::store) fn sum_bytes_by_tenant<'a>(
 }
 
 impl SpaceMeter {
-    /// Has the size of a published value sampled while it is edited through `file`, until `OpenWriteTable::forget_edited`.
+    /// Has the size of a published value sampled while it is edited through `file`, until `OpenWriteTable::remove_editor`.
     pub(in crate::store) fn start_sampling_edited_value(&self, id: NodeId, file: &Arc<File>) {
         self.writes.add_editor(id, file);
-        self.wake_write_watch();
+        self.wake_file_size_sampler();
     }
 
     /// Wakes the thread that samples the sizes of written files. If it was idle, also wakes the background eviction thread,
     /// which polls more often while values are being written.
-    pub(in crate::store) fn wake_write_watch(&self) {
-        if self.writes.wake_write_watch() {
-            self.quotas.wake_keeper();
+    pub(in crate::store) fn wake_file_size_sampler(&self) {
+        if self.writes.wake_file_size_sampler() {
+            self.quotas.wake_background_eviction();
         }
     }
 
     /// The facts about a file of `bytes` that may grow to `most_bytes`, with defaults for everything else.
     pub(in crate::store) fn default_growth_facts(&self, bytes: u64, most_bytes: u64) -> FileGrowthFacts {
-        let is_in_stand_in = self.disk.health().is_stand_in();
+        let is_in_stand_in = self.disk.health().is_stand_in_store();
         FileGrowthFacts { bytes, most_bytes, is_in_stand_in, ..FileGrowthFacts::default() }
     }
 

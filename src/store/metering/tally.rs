@@ -28,7 +28,7 @@ pub(in crate::store) enum UnevictableReason {
 }
 
 impl UnevictableReason {
-    pub(in crate::store) const FIRMEST_FIRST: [UnevictableReason; 6] = [
+    pub(in crate::store) const STRONGEST_FIRST: [UnevictableReason; 6] = [
         UnevictableReason::Protected,
         UnevictableReason::InUse,
         UnevictableReason::KeptDirectories,
@@ -48,7 +48,7 @@ pub(in crate::store) struct UnevictableBytesTally {
     /// The bytes that the reserves of other tenants protect from eviction, beyond those tenants' pinned bytes.
     reserves: u64,
     /// For each [`UnevictableReason`], the further bytes that a put cannot evict for that reason or a stronger one.
-    in_the_way: [u64; UnevictableReason::FIRMEST_FIRST.len()],
+    in_the_way: [u64; UnevictableReason::STRONGEST_FIRST.len()],
 }
 
 impl UnevictableBytesTally {
@@ -69,7 +69,7 @@ impl UnevictableBytesTally {
                     - with_retained
             }
         };
-        let retained = index.retained_amount_under_limit(limit);
+        let retained = index.timed_pin_usage_under_limit(limit);
         UnevictableBytesTally {
             pinned: with_retained - retained,
             retained,
@@ -80,13 +80,13 @@ impl UnevictableBytesTally {
 
     /// Adds the bytes that one put cannot evict; `unevictable` gives all that stay for a reason or a stronger one. Once
     /// that sum is at most `harmless_bytes`, it is reused for the stronger reasons, since some are slow to count.
-    pub(in crate::store) fn with_obstacles(
+    pub(in crate::store) fn with_bytes_per_reason(
         mut self,
         harmless_bytes: u64,
         unevictable: impl Fn(UnevictableReason) -> u64,
     ) -> UnevictableBytesTally {
         let mut harmless = None;
-        for obstacle in UnevictableReason::FIRMEST_FIRST.into_iter().rev() {
+        for obstacle in UnevictableReason::STRONGEST_FIRST.into_iter().rev() {
             let bytes = harmless.unwrap_or_else(|| unevictable(obstacle));
             harmless = (bytes <= harmless_bytes).then_some(bytes);
             self.in_the_way[obstacle as usize] =
@@ -108,7 +108,7 @@ impl UnevictableBytesTally {
 
 /// The operation that needs room.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::store) struct RoomRequest {
+pub(in crate::store) struct PutNeedingSpace {
     pub(in crate::store) tenant: u32,
     pub(in crate::store) replaces: Option<NodeId>,
 }
@@ -119,11 +119,13 @@ impl SpaceMeter {
         &self,
         index: &Index,
         limit: CapacityLimit,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         harmless_bytes: u64,
     ) -> UnevictableBytesTally {
         UnevictableBytesTally::from_totals(index, limit, Some(put.tenant))
-            .with_obstacles(harmless_bytes, |obstacle| self.unevictable_bytes(index, limit, put, obstacle))
+            .with_bytes_per_reason(harmless_bytes, |obstacle| {
+                self.unevictable_bytes(index, limit, put, obstacle)
+            })
     }
 
     /// The most bytes that one value can allocate: the quota less the permanent pins, or a reserve's room if larger.
@@ -144,7 +146,7 @@ impl SpaceMeter {
         &self,
         index: &Index,
         limit: CapacityLimit,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         obstacle: UnevictableReason,
     ) -> u64 {
         let of_tenant = self.unevictable_by_tenant(index, put, obstacle);
@@ -172,18 +174,18 @@ impl SpaceMeter {
         &self,
         index: &Index,
         tenant: u32,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         obstacle: UnevictableReason,
     ) -> u64 {
         let spared = LazyCell::new(|| self.values_skipped_by_eviction(index, put, obstacle));
         let is_evictable = |id| index.linked(id).is_ok_and(|node| !node.pinned) && !spared.contains(&id);
-        let grants = index.grants_by_key(tenant).into_iter().filter(|(id, _)| is_evictable(*id));
+        let grants = index.promised_bytes_by_key(tenant).into_iter().filter(|(id, _)| is_evictable(*id));
         grants.map(|(id, bytes)| bytes.min(index.counted_bytes(id))).sum()
     }
 
     /// Returns whether eviction can free `bytes` for `put` from keys that nothing protects, not even for a moment. The
     /// writer's own tenant is counted first and usually has enough, so few puts visit the other tenants.
-    pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: RoomRequest, bytes: u64) -> bool {
+    pub(in crate::store) fn can_evict_freely(&self, index: &Index, put: PutNeedingSpace, bytes: u64) -> bool {
         let unevictable = self.unevictable_by_tenant(index, put, UnevictableReason::Surplus);
         let (earlier, from_writer) = index.tenants.split_at(put.tenant as usize);
         let mut found_bytes = 0;
@@ -202,7 +204,7 @@ impl SpaceMeter {
     fn unevictable_by_tenant(
         &self,
         index: &Index,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         obstacle: UnevictableReason,
     ) -> impl Fn(&TenantEntry) -> u64 {
         let spared = self.values_skipped_by_eviction(index, put, obstacle);
@@ -212,7 +214,7 @@ impl SpaceMeter {
             let is_other = number != put.tenant;
             let keeps_all = obstacle >= UnevictableReason::InUse && tenant.never_evicts()
                 || obstacle >= UnevictableReason::Surplus && is_other && tenant.reserve_bytes > 0
-                || obstacle >= UnevictableReason::Passing && index.is_fence_closed(number);
+                || obstacle >= UnevictableReason::Passing && index.is_tenant_closed_by_removal(number);
             if keeps_all {
                 return tenant.charged_bytes();
             }
@@ -232,7 +234,7 @@ impl SpaceMeter {
     fn values_skipped_by_eviction(
         &self,
         index: &Index,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         obstacle: UnevictableReason,
     ) -> HashSet<NodeId> {
         let mut spared: HashSet<NodeId> = put.replaces.into_iter().collect();
@@ -247,11 +249,7 @@ impl SpaceMeter {
     }
 
     /// Returns whether a value under the limit is being published or evicted, or is closed and not yet released.
-    pub(in crate::store) fn may_room_become_available_soon(
-        &self,
-        index: &Index,
-        limit: CapacityLimit,
-    ) -> bool {
+    pub(in crate::store) fn may_space_be_freed_soon(&self, index: &Index, limit: CapacityLimit) -> bool {
         let is_under_limit = |id| {
             index
                 .linked(id)

@@ -28,8 +28,8 @@ use super::holdings::{OpenFileSpaceShortage, OpenFileSpaceSnapshot};
 use super::samples::FileGrowthFacts;
 use crate::config::limits;
 
-/// The largest file that the fallback store accepts: enough for an inference engine's settings file, but not for values.
-pub(in crate::store) const MAX_STAND_IN_FILE_BYTES: u64 = 16 << 10;
+/// The largest file that the stand-in store accepts: enough for an inference engine's settings file, but not for values.
+pub(in crate::store) const MAX_STAND_IN_STORE_FILE_BYTES: u64 = 16 << 10;
 
 /// The occasion on which a growing file is checked.
 #[derive(Debug, Clone, Copy)]
@@ -87,7 +87,7 @@ pub(in crate::store) fn decide_whether_file_may_grow(
 ) -> FileGrowthVerdict {
     use FileGrowthVerdict::{Discard, Proceed, Refuse, Withhold};
     let too_large = match () {
-        () if file.is_in_stand_in && file.bytes > MAX_STAND_IN_FILE_BYTES => {
+        () if file.is_in_stand_in && file.bytes > MAX_STAND_IN_STORE_FILE_BYTES => {
             Some(GrowthRefusalCause::NoDrive)
         }
         () if file.is_granted => return Proceed,

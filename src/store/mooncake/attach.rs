@@ -107,7 +107,7 @@ impl AttachedMooncakeDir {
         let cannot = |e: Error| e.context(format!("cannot attach {}", settings.dir.display()));
         let mut tree =
             Tree::open_to_serve(&settings.dir, &settings.fsdir, TenantMap::new(rules)?).map_err(cannot)?;
-        tree.share_spare_blocks_with_packs(&root.spare);
+        tree.set_spare_disk_blocks(&root.spare);
         let path = tree.path();
         let store = &root.path;
         let nested = if path.starts_with(store) {
@@ -143,7 +143,7 @@ impl AttachedMooncakeDir {
     ) -> Result<()> {
         let packs = self.tree.packs();
         let tidy = || {
-            let (whole, others) = packs.list_complete_and_rejected()?;
+            let (whole, others) = packs.list_usable_and_rejected_packs()?;
             for pack in whole {
                 step!("attach.retire");
                 let gone = gone.get(&pack);
@@ -173,9 +173,9 @@ pub(in crate::store) fn attach(
     pending: &[Pending],
 ) -> Result<Option<AttachedMooncakeDir>> {
     let attached = settings.map(|s| AttachedMooncakeDir::open(s, root)).transpose()?;
-    let noted = read_saved_attachment_settings(root)?;
+    let noted = read_saved_mooncake_dir_settings(root)?;
     let note =
-        attached.as_ref().zip(settings).map(|(a, s)| encode_attachment_settings(a.tree.path(), &s.tenants));
+        attached.as_ref().zip(settings).map(|(a, s)| encode_mooncake_dir_settings(a.tree.path(), &s.tenants));
     if noted == note {
         return Ok(attached);
     }
@@ -206,7 +206,7 @@ pub(in crate::store) fn attach(
 }
 
 /// Encodes which Mooncake directory is served with the store: its path and the sorted `--map-tenant` rules, joined by NUL.
-fn encode_attachment_settings(path: &Path, tenants: &[OsString]) -> Vec<u8> {
+fn encode_mooncake_dir_settings(path: &Path, tenants: &[OsString]) -> Vec<u8> {
     let mut words: Vec<&[u8]> = tenants.iter().map(|word| word.as_bytes()).collect();
     words.sort_unstable();
     words.dedup();
@@ -221,6 +221,6 @@ fn as_mount_options(note: &[u8]) -> String {
     words.fold(path, |all, word| format!("{all} --map-tenant {word}"))
 }
 
-fn read_saved_attachment_settings(root: &StoreRoot) -> Result<Option<Vec<u8>>> {
+fn read_saved_mooncake_dir_settings(root: &StoreRoot) -> Result<Option<Vec<u8>>> {
     read_root_file(&root.dir, layout::ATTACHED, layout::ATTACHED)
 }

@@ -18,7 +18,7 @@ impl AttachedMooncakeDir {
 
     /// Returns whether fencefs leaves `entry` on disk and counts it as rejected. That holds for every rejected entry
     /// except a record that another of the same key supersedes, and an empty staging directory.
-    pub(in crate::store) fn is_rejected_and_kept_on_disk(&self, entry: &TreeEntry) -> Result<bool> {
+    pub(in crate::store) fn counts_as_rejected_entry(&self, entry: &TreeEntry) -> Result<bool> {
         Ok(match entry {
             TreeEntry::Record(_) | TreeEntry::Rejected(Rejected { why: Why::Shadow { .. }, .. }) => false,
             TreeEntry::Rejected(Rejected { why: Why::Staging, .. }) => !self.is_staging_empty()?,
@@ -30,7 +30,7 @@ impl AttachedMooncakeDir {
     /// damaged ones too.
     pub(in crate::store) fn delete_scope_from_buckets(&self, scope: &Scope) -> Result<()> {
         let packs = self.tree.packs();
-        let (whole, others) = packs.list_complete_and_rejected()?;
+        let (whole, others) = packs.list_usable_and_rejected_packs()?;
         if scope.tenant().is_none() {
             let damaged = others.iter().filter_map(|rejected| match rejected.why {
                 Why::NoIndex(pack) | Why::NoValues(pack) => Some(pack),

@@ -10,7 +10,7 @@ use std::thread::ThreadId;
 use super::packs::MooncakePackFiles;
 use crate::error::Result;
 use crate::format::legacy::{Pack, Place};
-use crate::sync::{Mutex, turn};
+use crate::sync::{Mutex, scheduled_thread_id};
 
 /// Once a thread has deferred this many bytes, the values are deleted without waiting for its batch to end. If more
 /// evicted bytes stayed on disk, the free-space check would conclude that another program is filling the disk.
@@ -19,12 +19,12 @@ const MAX_DEFERRED_BYTES_PER_THREAD: u64 = 8 << 20;
 const MIN_COUNTED_BYTES_PER_VALUE: u64 = 4096;
 
 #[derive(Debug, Default)]
-pub(in crate::store) struct DeferredBucketDeletions(Mutex<DeferredDeletions>);
+pub(in crate::store) struct DeferredBucketDeletions(Mutex<DeferredDeletionState>);
 
 tables!(DeferredBucketDeletions { 0 });
 
 #[derive(Debug, Default)]
-struct DeferredDeletions {
+struct DeferredDeletionState {
     values: BTreeMap<Pack, BTreeSet<Place>>,
     /// The threads that are in a batch of evictions, each with the bytes of the values whose deletion it has deferred.
     batches: HashMap<(ThreadId, usize), u64>,
@@ -33,10 +33,10 @@ struct DeferredDeletions {
     has_failed: bool,
 }
 
-tables!(DeferredDeletions { values, batches });
+tables!(DeferredDeletionState { values, batches });
 
 fn this_thread() -> (ThreadId, usize) {
-    (std::thread::current().id(), turn())
+    (std::thread::current().id(), scheduled_thread_id())
 }
 
 impl DeferredBucketDeletions {

@@ -117,7 +117,7 @@ impl Why {
     pub fn leaves_a_value(&self) -> bool {
         match self {
             Why::Unread(_, part) => *part == Part::Values,
-            Why::BadIndex(_, why) if bucket::unknown_field(*why).is_some() => true,
+            Why::BadIndex(_, why) if bucket::unknown_protobuf_field_number(*why).is_some() => true,
             // A pool without a usable index may still hold values. A bucket without one does not count, because
             // Mooncake would delete that bucket instead of serving it.
             Why::NoIndex(pack) | Why::BadIndex(pack, _) => *pack == Pack::Pool,
@@ -179,7 +179,7 @@ impl fmt::Display for Why {
                  the Mooncake that wrote them, or write them again through a mount)",
                 Pack::Pool.descriptor()
             ),
-            Why::BadIndex(pack, why) => match bucket::unknown_field(*why) {
+            Why::BadIndex(pack, why) => match bucket::unknown_protobuf_field_number(*why) {
                 Some(field) => write!(
                     f,
                     "its index {} may come from a newer Mooncake: it has an unknown field, number {field} (serve the values with that Mooncake, \

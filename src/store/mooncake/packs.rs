@@ -25,7 +25,7 @@ pub(super) const LOCK_FILE: &str = ".mooncake_local_disk.lock";
 
 /// A value in the index of a Mooncake file with many values. The fields are in sort order: by key, then oldest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct IndexedValue {
+struct PackedValueLocation {
     /// The hash of the storage key.
     digest: u128,
     pack: Pack,
@@ -43,7 +43,7 @@ pub(super) enum PackEntry {
 
 /// Where an entry lies: in Mooncake's directory of per-key files (the fsdir), or in the storage directory above that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FsdirOrParent {
+pub(super) enum RecordsDirOrParent {
     Fsdir,
     /// Mooncake's storage directory, if the per-key files are in a subdirectory of it.
     Parent,
@@ -51,20 +51,20 @@ pub(super) enum FsdirOrParent {
 
 const PARENT_PREFIX: &[u8] = b"../";
 
-impl FsdirOrParent {
+impl RecordsDirOrParent {
     /// Returns the path of this directory's entry `name`, relative to Mooncake's directory of per-key files (the fsdir).
     pub(super) fn path_of(self, name: &[u8]) -> Vec<u8> {
         match self {
-            FsdirOrParent::Fsdir => name.to_vec(),
-            FsdirOrParent::Parent => [PARENT_PREFIX, name].concat(),
+            RecordsDirOrParent::Fsdir => name.to_vec(),
+            RecordsDirOrParent::Parent => [PARENT_PREFIX, name].concat(),
         }
     }
 
     /// Splits a path relative to the directory of per-key files into the directory that it starts in, and the rest.
-    pub(super) fn split(path: &[u8]) -> (FsdirOrParent, &[u8]) {
+    pub(super) fn split(path: &[u8]) -> (RecordsDirOrParent, &[u8]) {
         match path.strip_prefix(PARENT_PREFIX) {
-            Some(rest) => (FsdirOrParent::Parent, rest),
-            None => (FsdirOrParent::Fsdir, path),
+            Some(rest) => (RecordsDirOrParent::Parent, rest),
+            None => (RecordsDirOrParent::Fsdir, path),
         }
     }
 }
@@ -73,13 +73,13 @@ impl FsdirOrParent {
 #[derive(Debug)]
 pub(in crate::store) struct MooncakePackFiles {
     pub(super) dir: Dir,
-    location: FsdirOrParent,
+    location: RecordsDirOrParent,
     /// Whether a mount serves the directory in place, so that fencefs may change its files. An import only reads them.
     in_place: bool,
     /// Disk blocks that the store keeps allocated for emergencies. They are freed if a full disk prevents a change to a
     /// bucket. Set when the directory is attached.
     pub(super) spare: SpareDiskBlocks,
-    known: OnceLock<Box<[IndexedValue]>>,
+    known: OnceLock<Box<[PackedValueLocation]>>,
     /// Deleted values whose bytes are still in their bucket, because they are open or freeing them failed.
     pub(super) unfreed: Mutex<BTreeMap<Pack, Vec<Packed>>>,
 }
@@ -96,7 +96,7 @@ pub(super) fn read_error(e: io::Error) -> Error {
 }
 
 impl MooncakePackFiles {
-    pub(super) fn new(dir: Dir, location: FsdirOrParent, in_place: bool) -> MooncakePackFiles {
+    pub(super) fn new(dir: Dir, location: RecordsDirOrParent, in_place: bool) -> MooncakePackFiles {
         MooncakePackFiles {
             dir,
             location,
@@ -121,8 +121,8 @@ impl MooncakePackFiles {
     }
 
     /// Returns whether these files are in Mooncake's directory of per-key files (the fsdir) itself, not in its parent.
-    pub(super) fn are_in_fsdir(&self) -> bool {
-        self.location == FsdirOrParent::Fsdir
+    pub(super) fn are_in_records_dir(&self) -> bool {
+        self.location == RecordsDirOrParent::Fsdir
     }
 
     /// The path of a file of many values, or of its index, relative to Mooncake's directory of per-key files.
@@ -131,7 +131,7 @@ impl MooncakePackFiles {
     }
 
     /// Returns, in order, the usable files of many values with their indexes, and a rejection for every other such file.
-    pub(super) fn list_complete_and_rejected(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
+    pub(super) fn list_usable_and_rejected_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let mut parts = BTreeMap::<Pack, (bool, bool)>::new();
         for entry in entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File) {
             match Pack::of(&entry.name) {
@@ -230,7 +230,7 @@ impl MooncakePackFiles {
             let mut found = Vec::new();
             let mut show = |value| {
                 if let PackEntry::Value(sequence, Packed { key, place }) = value {
-                    found.push(IndexedValue { digest: xxh3_128(&key), pack: *pack, sequence, place });
+                    found.push(PackedValueLocation { digest: xxh3_128(&key), pack: *pack, sequence, place });
                 }
                 Ok(())
             };
@@ -252,7 +252,7 @@ impl MooncakePackFiles {
         let known = self.known.get()?;
         let digest = xxh3_128(storage_key);
         let at = known.binary_search_by(|value| digest.cmp(&value.digest)).ok()?;
-        let IndexedValue { pack, place, .. } = known[at];
+        let PackedValueLocation { pack, place, .. } = known[at];
         Some((pack, place))
     }
 

@@ -28,7 +28,7 @@ const PUNCH_HOLE_FLAGS: i32 = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_
 
 /// The result of deleting values from a bucket.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::store) struct DeletedValues {
+pub(in crate::store) struct BucketDeletionOutcome {
     /// The number of values deleted.
     pub(in crate::store) values: u64,
     /// Whether a selected value, deleted now or earlier, is still open and so still takes disk space.
@@ -43,7 +43,7 @@ impl MooncakePackFiles {
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
-    ) -> Result<DeletedValues> {
+    ) -> Result<BucketDeletionOutcome> {
         self.delete_values_with_partial_outcome(pack, tidy, is_selected)?.outcome
     }
 
@@ -55,19 +55,19 @@ impl MooncakePackFiles {
         pack: Pack,
         tidy: bool,
         is_selected: &dyn Fn(&Packed) -> bool,
-    ) -> Result<AppliedDiskChange<DeletedValues>> {
+    ) -> Result<AppliedDiskChange<BucketDeletionOutcome>> {
         // Holding this lock throughout ensures that only one bucket is changed at a time.
         let mut unfreed = self.unfreed.lock();
         let (Some((index, of_index)), Some((_, attr))) =
             (self.open(pack, Part::Index)?, self.open(pack, Part::Values)?)
         else {
-            return Ok(AppliedDiskChange { outcome: Ok(DeletedValues::default()) });
+            return Ok(AppliedDiskChange { outcome: Ok(BucketDeletionOutcome::default()) });
         };
         // Leave a bucket with a damaged index unchanged.
         let Ok(parsed) =
             bucket::read_index_with_key_positions(&index, attr.size_bytes).map_err(read_error)?
         else {
-            return Ok(AppliedDiskChange { outcome: Ok(DeletedValues::default()) });
+            return Ok(AppliedDiskChange { outcome: Ok(BucketDeletionOutcome::default()) });
         };
         let (gone, kept): (Vec<_>, Vec<_>) =
             parsed.entries.into_iter().partition(|(value, _)| is_selected(value));
@@ -78,11 +78,11 @@ impl MooncakePackFiles {
             let finished = self.unlink_files(pack)?;
             unfreed.remove(&pack);
             return Ok(AppliedDiskChange {
-                outcome: finished.outcome.map(|()| DeletedValues { values, is_open: false }),
+                outcome: finished.outcome.map(|()| BucketDeletionOutcome { values, is_open: false }),
             });
         }
         if !tidy && gone.is_empty() && !unfreed.get(&pack).is_some_and(|left| left.iter().any(is_selected)) {
-            return Ok(AppliedDiskChange { outcome: Ok(DeletedValues::default()) });
+            return Ok(AppliedDiskChange { outcome: Ok(BucketDeletionOutcome::default()) });
         }
         // From here on, an error may leave the values deleted from the index with their bytes still in the bucket. List
         // them as unfreed first, so that a later call frees their space.
@@ -119,7 +119,7 @@ impl MooncakePackFiles {
         if left.is_empty() {
             unfreed.remove(&pack);
         }
-        Ok(AppliedDiskChange { outcome: Ok(DeletedValues { values, is_open }) })
+        Ok(AppliedDiskChange { outcome: Ok(BucketDeletionOutcome { values, is_open }) })
     }
 
     /// Replaces a bucket's index with a new index that lists only the values in `kept`.
@@ -213,7 +213,7 @@ impl MooncakePackFiles {
 
     /// Fails if the filesystem cannot punch holes, which deleting a value from a bucket needs.
     pub(in crate::store) fn require_hole_punching_support(&self) -> Result<()> {
-        let (packs, _) = self.list_complete_and_rejected()?;
+        let (packs, _) = self.list_usable_and_rejected_packs()?;
         let Some(pack) = packs.first() else { return Ok(()) };
         let file = match self.dir.open_file(pack.name(Part::Values), true) {
             Ok(Some(file)) => file,

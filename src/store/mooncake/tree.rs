@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use super::entry::{Layout, LegacyFile, Rejected, TreeEntry, Why};
 use super::packs::{
-    FsdirOrParent, LOCK_FILE, MooncakePackFiles, PackEntry, attr_of_packed_value, entries_of, read_error,
+    LOCK_FILE, MooncakePackFiles, PackEntry, RecordsDirOrParent, attr_of_packed_value, entries_of, read_error,
 };
 use super::recognise;
 use super::tenant_map::TenantMap;
@@ -65,15 +65,15 @@ impl Tree {
     pub fn open_to_serve(dir: &Path, fsdir: &Path, tenants: TenantMap) -> Result<Tree> {
         let tree = Tree::open_storage(dir, fsdir, tenants.clone(), true)?;
         tree.packs.require_hole_punching_support()?;
-        if find_fsdir(&tree.path, fsdir)?.is_some() || tree.path.ends_with(fsdir) {
+        if find_per_key_records_dir(&tree.path, fsdir)?.is_some() || tree.path.ends_with(fsdir) {
             return Ok(tree);
         }
-        create_fsdir(&tree.fsdir, fsdir)?;
+        create_per_key_records_dir(&tree.fsdir, fsdir)?;
         Tree::open_storage(dir, fsdir, tenants, true)
     }
 
     /// Passes on the store's spare disk blocks, which are freed if a full disk prevents a change to a Mooncake file.
-    pub(super) fn share_spare_blocks_with_packs(&mut self, spare: &SpareDiskBlocks) {
+    pub(super) fn set_spare_disk_blocks(&mut self, spare: &SpareDiskBlocks) {
         self.packs.spare = spare.clone();
     }
 
@@ -81,16 +81,16 @@ impl Tree {
         let storage_path = dir
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot find the legacy directory {}", dir.display()), e))?;
-        let Some((fsdir, fsdir_path)) = find_fsdir(&storage_path, fsdir_name)? else {
-            return Tree::open_without_fsdir(storage_path, fsdir_name, tenants, in_place);
+        let Some((fsdir, fsdir_path)) = find_per_key_records_dir(&storage_path, fsdir_name)? else {
+            return Tree::open_without_per_key_dir(storage_path, fsdir_name, tenants, in_place);
         };
         let storage = Dir::open_unmarked(&storage_path)?;
         let parent = if is_same_directory(&fsdir, &storage)? { None } else { Some(storage) };
         let (packs, unread_parent_packs) = if parent.is_some() {
-            choose_packs(&fsdir_path, &storage_path, in_place)?
+            choose_pack_files_to_read(&fsdir_path, &storage_path, in_place)?
         } else {
             // The directory of per-key files is the storage directory itself, whose buckets must not be listed twice.
-            (open_packs(&storage_path, FsdirOrParent::Fsdir, in_place)?, None)
+            (open_packs(&storage_path, RecordsDirOrParent::Fsdir, in_place)?, None)
         };
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(storage_path.display()))?;
         Ok(Tree {
@@ -107,16 +107,16 @@ impl Tree {
 
     /// Opens a storage directory that has no subdirectory of per-key files (fsdir), and uses the directory itself as that.
     /// It must have readable files of many values or, for an import, the directories of SGLang's GPU workers.
-    fn open_without_fsdir(
+    fn open_without_per_key_dir(
         path: PathBuf,
         fsdir_name: &Path,
         tenants: TenantMap,
         in_place: bool,
     ) -> Result<Tree> {
-        let packs = open_packs(&path, FsdirOrParent::Fsdir, in_place)?;
+        let packs = open_packs(&path, RecordsDirOrParent::Fsdir, in_place)?;
         let storage = Dir::open_unmarked(&path)?;
         let mooncake_lock = packs.lock_out_mooncake().map_err(|e| e.context(path.display()))?;
-        let (readable, rejected) = packs.list_complete_and_rejected()?;
+        let (readable, rejected) = packs.list_usable_and_rejected_packs()?;
         if readable.is_empty()
             && let Some(Rejected { path: name, why, .. }) = rejected.first()
         {
@@ -163,7 +163,7 @@ impl Tree {
     /// Returns the readable files of many values (packs), and a rejection for every other such file or index.
     fn list_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let list = || {
-            let (packs, mut others) = self.packs.list_complete_and_rejected()?;
+            let (packs, mut others) = self.packs.list_usable_and_rejected_packs()?;
             if let Some(parent_packs) = &self.unread_parent_packs {
                 others.extend(parent_packs.list_all_as_rejected()?);
             }
@@ -174,18 +174,18 @@ impl Tree {
 
     /// Lists the directories, in or beside that of the per-key files, that hold the values of another Mooncake storage.
     fn list_nested_storage_dirs(&self) -> Result<Vec<Rejected>> {
-        let mut nested = self.list_nested_storage_dirs_in(&self.fsdir, FsdirOrParent::Fsdir)?;
+        let mut nested = self.list_nested_storage_dirs_in(&self.fsdir, RecordsDirOrParent::Fsdir)?;
         if let Some(parent) = &self.parent {
-            nested.extend(self.list_nested_storage_dirs_in(parent, FsdirOrParent::Parent)?);
+            nested.extend(self.list_nested_storage_dirs_in(parent, RecordsDirOrParent::Parent)?);
         }
         Ok(nested)
     }
 
-    fn list_nested_storage_dirs_in(&self, dir: &Dir, location: FsdirOrParent) -> Result<Vec<Rejected>> {
+    fn list_nested_storage_dirs_in(&self, dir: &Dir, location: RecordsDirOrParent) -> Result<Vec<Rejected>> {
         let mut nested = Vec::new();
         for entry in entries_of(dir).map_err(|e| e.context(self.path.display()))? {
             let path = location.path_of(&entry.name);
-            let has_values = self.has_foreign_values(dir, location, &entry);
+            let has_values = self.holds_values_of_other_storage(dir, location, &entry);
             if has_values.map_err(|e| e.context(self.display_path(&path)))? {
                 nested.push(Rejected { path: path.into(), at: None, why: Why::Unlike });
             }
@@ -194,18 +194,23 @@ impl Tree {
     }
 
     /// Returns whether an entry of `dir`, which is at `location`, holds the values of another storage directory.
-    fn has_foreign_values(&self, dir: &Dir, location: FsdirOrParent, entry: &DirEntry) -> Result<bool> {
+    fn holds_values_of_other_storage(
+        &self,
+        dir: &Dir,
+        location: RecordsDirOrParent,
+        entry: &DirEntry,
+    ) -> Result<bool> {
         let has_shard_name = recognise::is_shard_dir_name(&entry.name);
         let leads_to_fsdir = || self.fsdir_name.iter().any(|part| part.as_bytes() == entry.name);
         match location {
-            FsdirOrParent::Fsdir if entry.name == STAGING.as_bytes() => Ok(false),
+            RecordsDirOrParent::Fsdir if entry.name == STAGING.as_bytes() => Ok(false),
             // If the per-key files are in the storage directory itself, a name like `01` may be another storage.
-            FsdirOrParent::Fsdir if has_shard_name && self.parent.is_none() => {
+            RecordsDirOrParent::Fsdir if has_shard_name && self.parent.is_none() => {
                 recognise::is_nested_storage_dir(dir, entry, &self.fsdir_name)
             }
-            FsdirOrParent::Fsdir if has_shard_name => Ok(false),
-            FsdirOrParent::Parent if leads_to_fsdir() => Ok(false),
-            FsdirOrParent::Fsdir | FsdirOrParent::Parent => {
+            RecordsDirOrParent::Fsdir if has_shard_name => Ok(false),
+            RecordsDirOrParent::Parent if leads_to_fsdir() => Ok(false),
+            RecordsDirOrParent::Fsdir | RecordsDirOrParent::Parent => {
                 recognise::holds_other_storage_values(dir, entry, &self.fsdir_name)
             }
         }
@@ -230,8 +235,8 @@ impl Tree {
 
     /// Converts a path relative to the subdirectory of per-key files into one relative to Mooncake's storage directory.
     pub(in crate::store) fn path_relative_to_storage_dir(&self, at: &[u8]) -> PathBuf {
-        match FsdirOrParent::split(at) {
-            (FsdirOrParent::Fsdir, rest) if self.parent.is_some() => {
+        match RecordsDirOrParent::split(at) {
+            (RecordsDirOrParent::Fsdir, rest) if self.parent.is_some() => {
                 self.fsdir_name.join(OsStr::from_bytes(rest))
             }
             (_, rest) => OsStr::from_bytes(rest).into(),
@@ -250,9 +255,11 @@ impl Tree {
     pub fn display_path(&self, at: &[u8]) -> String {
         // The directory's path ends in "." if it is the storage directory itself. Collecting the components drops that dot.
         let path: PathBuf = self.path.components().collect();
-        let (location, rest) = FsdirOrParent::split(at);
+        let (location, rest) = RecordsDirOrParent::split(at);
         match (location, path.parent()) {
-            (FsdirOrParent::Parent, Some(parent)) => format!("{}/{}", parent.display(), rest.escape_ascii()),
+            (RecordsDirOrParent::Parent, Some(parent)) => {
+                format!("{}/{}", parent.display(), rest.escape_ascii())
+            }
             _ => format!("{}/{}", path.display(), at.escape_ascii()),
         }
     }
@@ -266,7 +273,7 @@ impl Tree {
         progress: &mut dyn FnMut(u64),
     ) -> Result<()> {
         let mut entries = entries_of(&self.fsdir).map_err(|e| e.context(self.path.display()))?;
-        if self.packs.are_in_fsdir() {
+        if self.packs.are_in_records_dir() {
             let is_of_packs = |name: &[u8]| Pack::of(name).is_some() || name == LOCK_FILE.as_bytes();
             entries.retain(|entry| entry.kind != EntryType::File || !is_of_packs(&entry.name));
         }
@@ -388,7 +395,7 @@ impl Tree {
 }
 
 /// Opens the subdirectory `fsdir` of per-key files in the storage directory at `path`, if any. Also returns its path.
-fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
+fn find_per_key_records_dir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
     let Some(inside) = fsdir.to_str().filter(|name| !name.is_empty() && !fsdir.is_absolute()) else {
         return Ok(None);
     };
@@ -402,7 +409,7 @@ fn find_fsdir(path: &Path, fsdir: &Path) -> Result<Option<(Dir, PathBuf)>> {
 }
 
 /// Durably creates Mooncake's subdirectory for per-key files, with the owner and mode of the storage directory.
-fn create_fsdir(storage: &Dir, name: &Path) -> Result<()> {
+fn create_per_key_records_dir(storage: &Dir, name: &Path) -> Result<()> {
     let attr = storage.attr()?;
     let fsdir = storage.ensure_dir(name.as_os_str().as_bytes(), attr.mode & 0o777)?;
     os::chown(&fsdir, Some(attr.uid), Some(attr.gid))?;
@@ -414,18 +421,18 @@ fn is_same_directory(a: &Dir, b: &Dir) -> Result<bool> {
     Ok(identity(a)? == identity(b)?)
 }
 
-fn open_packs(dir: &Path, location: FsdirOrParent, in_place: bool) -> Result<MooncakePackFiles> {
+fn open_packs(dir: &Path, location: RecordsDirOrParent, in_place: bool) -> Result<MooncakePackFiles> {
     Ok(MooncakePackFiles::new(Dir::open_unmarked(dir)?, location, in_place))
 }
 
 /// Returns the files of many values to read, and those only to report. The ones in `parent` are read if `fsdir` has none.
-fn choose_packs(
+fn choose_pack_files_to_read(
     fsdir: &Path,
     parent: &Path,
     in_place: bool,
 ) -> Result<(MooncakePackFiles, Option<MooncakePackFiles>)> {
-    let in_fsdir = open_packs(fsdir, FsdirOrParent::Fsdir, in_place)?;
-    let in_parent = open_packs(parent, FsdirOrParent::Parent, in_place)?;
+    let in_fsdir = open_packs(fsdir, RecordsDirOrParent::Fsdir, in_place)?;
+    let in_parent = open_packs(parent, RecordsDirOrParent::Parent, in_place)?;
     Ok(if in_fsdir.is_empty()? { (in_parent, None) } else { (in_fsdir, Some(in_parent)) })
 }
 

@@ -52,7 +52,8 @@ impl RecordMover {
     /// Creates a record for each subdirectory of `id` that has none. Call it before changing the owner or mode of
     /// `id`: after a crash, a directory without a record gets its parent's owner and mode.
     pub(in crate::store) fn create_missing_subdirectory_records(&self, id: NodeId) -> Result<()> {
-        let is_long = |dir: &Directory| dir.subdirs > 0 && dir.children.len() > limits::VISITED_AT_ONCE;
+        let is_long =
+            |dir: &Directory| dir.subdirs > 0 && dir.children.len() > limits::NODES_VISITED_PER_LOCK;
         if is_long(self.index.lock().dir(id)?) {
             require_blocking_allowed("a search of a large directory")?;
         }

@@ -28,14 +28,14 @@ use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::mooncake::entry::LegacyFile;
 use crate::store::quotas::reservation::SpaceRequest;
 use crate::store::record_file::RecordPath;
-use crate::store::records::place::SourceFile;
+use crate::store::records::place::RenameSourceFile;
 
 /// How often copying a value from Mooncake's files into the store is attempted, if changes to its key keep interrupting it.
-const MAX_MIGRATION_ATTEMPTS: u32 = 16;
+const MAX_MOONCAKE_COPY_ATTEMPTS: u32 = 16;
 
 /// One attempt to copy a value from the attached Mooncake directory into a record of the store.
 #[derive(Clone, Copy)]
-struct AttachedValueCopyAttempt<'a> {
+struct MooncakeValueCopyAttempt<'a> {
     id: NodeId,
     tenant_epoch: &'a Arc<TenantEpoch>,
     place: &'a RecordPath,
@@ -50,13 +50,15 @@ struct AttachedValueCopyAttempt<'a> {
 impl RecordMover {
     /// Copies a value from the Mooncake directory that is served in place into a record of the store. Does nothing if the
     /// node is gone or its value is not in that directory.
-    pub(crate) fn copy_attached_value_into_store(&self, id: NodeId) -> Result<()> {
-        for _ in 0..MAX_MIGRATION_ATTEMPTS {
-            let Some(attached) = self.records.attached().filter(|_| self.records.is_attached(id)) else {
+    pub(crate) fn copy_mooncake_value_into_store(&self, id: NodeId) -> Result<()> {
+        for _ in 0..MAX_MOONCAKE_COPY_ATTEMPTS {
+            let Some(attached) =
+                self.records.attached_legacy_dir().filter(|_| self.records.is_in_legacy_directory(id))
+            else {
                 return Ok(());
             };
             require_blocking_allowed("copying an attached value")?;
-            if self.try_copy_attached_value(attached, id)? {
+            if self.try_copy_mooncake_value(attached, id)? {
                 return Ok(());
             }
         }
@@ -65,7 +67,7 @@ impl RecordMover {
 
     /// Makes one attempt to copy a value from the Mooncake directory into the store. Returns `false` if the key changed
     /// meanwhile and the caller should retry.
-    fn try_copy_attached_value(&self, attached: &AttachedMooncakeDir, id: NodeId) -> Result<bool> {
+    fn try_copy_mooncake_value(&self, attached: &AttachedMooncakeDir, id: NodeId) -> Result<bool> {
         let Ok((tenant_epoch, place)) = self.records.tenant_epoch_and_record_path(id) else {
             return Ok(true);
         };
@@ -80,7 +82,7 @@ impl RecordMover {
         let staged = self.capacity.run_with_evict_and_retry(tenant_epoch.number, || {
             self.disk.staging().create_file(&name, 0o600)
         })?;
-        let migration = AttachedValueCopyAttempt {
+        let migration = MooncakeValueCopyAttempt {
             id,
             tenant_epoch: &tenant_epoch,
             place: &place,
@@ -89,7 +91,7 @@ impl RecordMover {
             staged: &staged,
             name: &name,
         };
-        let done = self.fill_and_place_staged_copy(attached, migration);
+        let done = self.write_and_publish_staged_copy(attached, migration);
         if !matches!(done, Ok(true)) {
             // Delete the staged copy. If the attempt failed after its rename, the name is already gone and this does
             // nothing.
@@ -98,12 +100,12 @@ impl RecordMover {
         done
     }
 
-    fn fill_and_place_staged_copy(
+    fn write_and_publish_staged_copy(
         &self,
         attached: &AttachedMooncakeDir,
-        migration: AttachedValueCopyAttempt<'_>,
+        migration: MooncakeValueCopyAttempt<'_>,
     ) -> Result<bool> {
-        let AttachedValueCopyAttempt { id, tenant_epoch, place, source, found, staged, name } = migration;
+        let MooncakeValueCopyAttempt { id, tenant_epoch, place, source, found, staged, name } = migration;
         let passing = self.reader.new_checksum();
         let copy = || {
             // This closure may run again after an eviction, so discard any bytes that an earlier attempt has copied.
@@ -138,7 +140,7 @@ impl RecordMover {
             os::sync_file(staged)?;
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(false) };
-        let unchanged = self.records.is_attached(id) && locked.place.digest == place.digest && {
+        let unchanged = self.records.is_in_legacy_directory(id) && locked.place.digest == place.digest && {
             let again = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
             again.is_some_and(|(_, again)| is_same_unchanged_file(&again, found))
         };
@@ -149,7 +151,7 @@ impl RecordMover {
         // the index knowing of it.
         let os::Attr { blocks, ino, .. } = os::stat(staged)?;
         step!("migrate.rename");
-        let source = SourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
+        let source = RenameSourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
         self.records.rename_into_shard(source, tenant_epoch, place, &shard, false)?;
         {
             let mut index = self.index.lock();
@@ -158,7 +160,7 @@ impl RecordMover {
         }
         attached.migrated.fetch_add(1, Ordering::Relaxed);
         step!("migrate.renamed");
-        if self.disk.is_durable() {
+        if self.disk.syncs_every_change() {
             // The new record must be durable before the copy in the Mooncake directory is deleted.
             shard.sync()?;
         }

@@ -2,7 +2,7 @@
 //! rename, copies values from an attached Mooncake directory into the store, and creates the records of directories that
 //! exist only in the index. It owns no state.
 //!
-//! It may call `ValueReader`, `Removing`, `Capacity`, `Quotas` and `Records`.
+//! It may call `ValueReader`, `Removing`, `SpaceAllocator`, `Quotas` and `Records`.
 
 pub(super) mod backlog;
 pub(super) mod copy;
@@ -13,34 +13,34 @@ mod relocation;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::quotas::Quotas;
 use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 
 /// Moves the records of renamed directories, and creates a record for a key that must have one before it is changed.
 pub(crate) struct RecordMover {
     reader: Arc<ValueReader>,
     removing: Arc<Removing>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
 }
 
 impl RecordMover {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
-        capacity: &Arc<Capacity>,
+        capacity: &Arc<SpaceAllocator>,
         removing: &Arc<Removing>,
         reader: &Arc<ValueReader>,
     ) -> Self {

@@ -16,7 +16,7 @@ use crate::store::removal::ownership::{EpochDir, Visitor};
 use crate::store::threads::walkers::ParallelWalkSettings;
 
 /// The directory rename that an epoch directory's attribute records.
-pub(in crate::store) enum EpochDirRenameXattr {
+pub(in crate::store) enum StoredDirectoryRename {
     /// An unfinished rename, whose records have yet to be moved.
     Pending(DirectoryRename),
     /// A rename from an earlier epoch, whose keys a removal has deleted. It must not be applied.
@@ -24,7 +24,7 @@ pub(in crate::store) enum EpochDirRenameXattr {
     Unreadable(Error),
 }
 
-impl EpochDirRenameXattr {
+impl StoredDirectoryRename {
     /// Reads the attribute in which the directory of `epoch` records an unfinished directory rename. `at.dir` must be
     /// freshly opened, because it may be listed here.
     pub(in crate::store) fn read(
@@ -35,7 +35,7 @@ impl EpochDirRenameXattr {
         let Some(bytes) = os::xattr_get(at.dir, XATTR, MAX_BYTES)? else { return Ok(None) };
         let (rename, noted_in) = match DirectoryRename::decode_with_epoch(&bytes) {
             Ok(decoded) => decoded,
-            Err(e) => return Ok(Some(EpochDirRenameXattr::Unreadable(e))),
+            Err(e) => return Ok(Some(StoredDirectoryRename::Unreadable(e))),
         };
         let is_pending = match noted_in {
             Some(noted_in) => noted_in == epoch,
@@ -49,9 +49,9 @@ impl EpochDirRenameXattr {
             }
         };
         Ok(Some(if is_pending {
-            EpochDirRenameXattr::Pending(rename)
+            StoredDirectoryRename::Pending(rename)
         } else {
-            EpochDirRenameXattr::Leftover
+            StoredDirectoryRename::Leftover
         }))
     }
 }
@@ -73,7 +73,7 @@ fn has_rename_moved_any_record(
     let Some(current) = rename.moves()?.into_iter().next() else { return Ok(false) };
     let digest = Digest::of(at.tenant, current.to.as_bytes(), RecordKind::Directory);
     let has_target = at.dir.stat(format!("{}/{digest}", at.shards.path(digest)))?.is_some();
-    let search = RenameProgressVisitor {
+    let search = MovedRecordFinder {
         unmade_target: (!has_target).then_some(current.to),
         found: AtomicBool::new(false),
     };
@@ -84,12 +84,12 @@ fn has_rename_moved_any_record(
 /// Finds out whether a directory rename has already moved any record. Either of these proves it: a directory's record
 /// that still stores its key from before the rename (`origin`), or a record below a target directory that has no record
 /// of its own.
-struct RenameProgressVisitor {
+struct MovedRecordFinder {
     unmade_target: Option<Key>,
     found: AtomicBool,
 }
 
-impl Visitor for RenameProgressVisitor {
+impl Visitor for MovedRecordFinder {
     fn record(&self, _: &Dir, _: &DirEntry, file: &File, kind: RecordKind) -> Result<()> {
         let Some(record) = record_of(file) else { return Ok(()) };
         let is_below = |target| record.key.behind(target).is_some_and(|rest| !rest.is_empty());

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::RecordMover;
-use super::noted_rename::EpochDirRenameXattr;
+use super::noted_rename::StoredDirectoryRename;
 use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
 use crate::format::renamed_directory::{DirectoryRename, MAX_BYTES, Target, XATTR};
@@ -85,7 +85,9 @@ impl RecordMover {
         turn: TimeSlice,
     ) {
         match self.move_renamed_records_in_time_slice(tenant_epoch, most, turn) {
-            Ok(()) if tenant_epoch.relocation.is_under_way() => self.quotas.wake_keeper(),
+            Ok(()) if tenant_epoch.relocation.has_unfinished_directory_rename() => {
+                self.quotas.wake_background_eviction()
+            }
             Ok(()) => {}
             Err(e) => log::info!(
                 "cannot yet move the records of a renamed directory of tenant {}: {e}",
@@ -98,7 +100,7 @@ impl RecordMover {
     pub(in crate::store) fn advance_all_directory_renames(&self, most: usize, turn: TimeSlice) {
         let tenant_epochs: Vec<_> = {
             let index = self.index.lock();
-            let moving = index.tenants.iter().filter(|t| t.home.relocation.is_under_way());
+            let moving = index.tenants.iter().filter(|t| t.home.relocation.has_unfinished_directory_rename());
             moving.map(|t| Arc::clone(&t.home)).collect()
         };
         tenant_epochs.iter().for_each(|tenant_epoch| self.advance_directory_rename(tenant_epoch, most, turn));
@@ -115,12 +117,16 @@ impl RecordMover {
             }
             let noted = tenant_epoch.dir.with(|dir| {
                 let at = EpochDir::of(tenant_epoch, dir);
-                EpochDirRenameXattr::read(&at, tenant_epoch.epoch, &self.removing.walkers_at_start())
+                StoredDirectoryRename::read(
+                    &at,
+                    tenant_epoch.epoch,
+                    &self.removing.walk_settings_for_startup(),
+                )
             })?;
             let rename = match noted {
                 None => continue,
-                Some(EpochDirRenameXattr::Pending(rename)) => rename,
-                Some(EpochDirRenameXattr::Leftover) => {
+                Some(StoredDirectoryRename::Pending(rename)) => rename,
+                Some(StoredDirectoryRename::Leftover) => {
                     log::warn!(
                         "discarding a directory rename that predates a removal of tenant {}",
                         tenant_epoch.tenant
@@ -128,7 +134,7 @@ impl RecordMover {
                     self.disk.remove_pending_rename_xattrs(std::slice::from_ref(tenant_epoch))?;
                     continue;
                 }
-                Some(EpochDirRenameXattr::Unreadable(e)) => {
+                Some(StoredDirectoryRename::Unreadable(e)) => {
                     log::warn!(
                         "cannot read an unfinished directory rename of tenant {}, so the directory may \
                          have its old name: {e}",
@@ -148,7 +154,7 @@ impl RecordMover {
                     tenant_epoch.tenant
                 );
             }
-            tenant_epoch.relocation.begin(DirectoryRenamePlan::new(rename)?);
+            tenant_epoch.relocation.begin_directory_rename(DirectoryRenamePlan::new(rename)?);
             if target != Target::Replaced {
                 continue;
             }
@@ -194,7 +200,7 @@ impl RecordMover {
             });
             for top in nodes.filter(|id| *id != NOWHERE) {
                 let subtree = self.index.lock().subtree(top, usize::MAX)?;
-                self.records.each_record(&subtree, |key, kind| {
+                self.records.for_each_record_key_and_kind(&subtree, |key, kind| {
                     let moved = later.iter().rfold(key, |key, one| one.undo(&key, kind).unwrap_or(key));
                     let old = current.undo(&moved, kind).map(|key| RecordPath::new(tenant_epoch, key, kind));
                     let on_disk = match old {
@@ -205,7 +211,7 @@ impl RecordMover {
                     Ok(())
                 })?;
             }
-            tenant_epoch.relocation.begin(plan);
+            tenant_epoch.relocation.begin_directory_rename(plan);
         }
         Ok(())
     }

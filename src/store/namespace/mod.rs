@@ -9,10 +9,10 @@ pub(super) mod rename;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::eviction::Evicting;
+use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
@@ -31,7 +31,7 @@ pub(crate) struct NamespaceEditor {
     writer: Arc<ValueWriter>,
     mover: Arc<RecordMover>,
     hits: Arc<HitCounter>,
-    evicting: Arc<Evicting>,
+    evicting: Arc<Evictor>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -46,11 +46,11 @@ pub(crate) struct NamespaceEditor {
 impl NamespaceEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        evicting: &Arc<Evicting>,
+        evicting: &Arc<Evictor>,
         hits: &Arc<HitCounter>,
         mover: &Arc<RecordMover>,
         writer: &Arc<ValueWriter>,

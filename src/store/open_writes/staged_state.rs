@@ -116,7 +116,7 @@ impl StagedState {
             return self.note_deallocation(range.offset);
         }
         let is_adjacent = range.offset <= self.preallocated_bytes.load(Ordering::Acquire);
-        if is_adjacent && !self.may_have_met_full_disk(size_before, headroom) {
+        if is_adjacent && !self.may_have_lost_write_to_full_disk(size_before, headroom) {
             self.preallocated_bytes.fetch_max(range.offset.saturating_add(range.length), Ordering::AcqRel);
         }
     }
@@ -183,7 +183,7 @@ impl StagedState {
     }
 
     /// Returns whether a passthrough write to a value of this length may have failed on a full disk, unnoticed.
-    pub(in crate::store) fn may_have_met_full_disk(
+    pub(in crate::store) fn may_have_lost_write_to_full_disk(
         &self,
         size_bytes: u64,
         headroom: &FreeSpaceSampleState,

@@ -15,7 +15,7 @@ use crate::store::threads::worker::WakeSignal;
 use crate::sync::Mutex;
 
 /// How long the thread that samples file sizes sleeps while nothing is written: the next writer wakes it.
-const IDLE_SLEEP: Duration = Duration::from_secs(3600);
+const SAMPLER_IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 /// A callback by which the mount disables the open descriptors of a discarded value. It gets the value's node and state,
 /// and whether the value's room is needed. It returns whether the file may be truncated now, which is so if no working
@@ -175,7 +175,7 @@ impl OpenWriteTable {
         self.written.lock().staged.remove(name);
     }
 
-    pub(in crate::store) fn forget_edited(&self, id: NodeId) {
+    pub(in crate::store) fn remove_editor(&self, id: NodeId) {
         let mut written = self.written.lock();
         if let Some(edited) = written.edited.get_mut(&id) {
             edited.editors = edited.editors.saturating_sub(1);
@@ -231,7 +231,7 @@ impl OpenWriteTable {
     /// The values that are being edited in place.
     pub(in crate::store) fn in_place_edits(&self) -> Vec<InPlaceEdit> {
         let now = Instant::now();
-        let is_recent = |at| now < at + limits::ROOM_WAIT;
+        let is_recent = |at| now < at + limits::PUT_FREE_SPACE_TIMEOUT;
         let written = self.written.lock();
         written
             .edited
@@ -304,7 +304,7 @@ impl OpenWriteTable {
     }
 
     /// Wakes the thread that samples the sizes of written files. Returns whether it was idle.
-    pub(in crate::store) fn wake_write_watch(&self) -> bool {
+    pub(in crate::store) fn wake_file_size_sampler(&self) -> bool {
         let was_at_rest = !self.sampling.swap(true, Ordering::SeqCst);
         if was_at_rest {
             self.signal.wake();
@@ -314,7 +314,7 @@ impl OpenWriteTable {
 
     /// Marks the thread that samples file sizes as idle if nothing is being written, so that the next writer wakes it.
     /// Returns whether it is idle.
-    pub(in crate::store) fn mark_watch_idle_if_no_writes(&self) -> bool {
+    pub(in crate::store) fn mark_sampler_idle_if_no_writes(&self) -> bool {
         stall!("watch.rest");
         self.sampling.store(false, Ordering::SeqCst);
         // Check the table only after clearing `sampling`. A writer that arrived while the flag was set sent no
@@ -336,11 +336,11 @@ impl OpenWriteTable {
             let asked = !sampling && self.has_recent_writes();
             let writing = !self.written.lock().is_empty();
             idle_samples = if writing || asked { 0 } else { idle_samples + 1 };
-            sampling = idle_samples < limits::IDLE_LOOKS || !self.mark_watch_idle_if_no_writes();
+            sampling = idle_samples < limits::IDLE_LOOKS || !self.mark_sampler_idle_if_no_writes();
             let wait = match self.is_near_quota.load(Ordering::Relaxed) {
                 true => limits::STAGED_POLL_NEAR,
                 false if sampling => limits::STAGED_POLL,
-                false => IDLE_SLEEP,
+                false => SAMPLER_IDLE_SLEEP,
             };
             // Sleep for a multiple of the last sample's duration, so that sampling never uses a whole processor.
             if !self.signal.wait(wait.max(took * limits::LOOKS_REST)) {
@@ -381,9 +381,9 @@ mod tests {
         assert_eq!(state(), (1, false, false));
         writes.fail_edit(KEY);
         writes.note_unpinned_for_growth(KEY);
-        writes.forget_edited(KEY);
+        writes.remove_editor(KEY);
         assert_eq!(state(), (1, true, true));
-        writes.forget_edited(KEY);
+        writes.remove_editor(KEY);
         assert_eq!(state(), (0, false, false));
     }
 
@@ -401,10 +401,10 @@ mod tests {
     #[test]
     fn the_watch_is_woken_once_and_rests_only_when_nothing_is_written() {
         let writes = with_editors(1);
-        assert_eq!([writes.wake_write_watch(), writes.wake_write_watch()], [true, false]);
-        assert!(!writes.mark_watch_idle_if_no_writes() && writes.has_recent_writes());
-        writes.forget_edited(KEY);
-        assert!(writes.mark_watch_idle_if_no_writes() && !writes.has_recent_writes());
-        assert!(writes.wake_write_watch());
+        assert_eq!([writes.wake_file_size_sampler(), writes.wake_file_size_sampler()], [true, false]);
+        assert!(!writes.mark_sampler_idle_if_no_writes() && writes.has_recent_writes());
+        writes.remove_editor(KEY);
+        assert!(writes.mark_sampler_idle_if_no_writes() && !writes.has_recent_writes());
+        assert!(writes.wake_file_size_sampler());
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::sync::Mutex;
 
 /// How long the store stays at the size at which a filesystem quota refused it. That quota may be raised or freed up.
-const LEARNED_SIZE_LIFETIME: Duration = Duration::from_secs(600);
+const LEARNED_FS_QUOTA_LIFETIME: Duration = Duration::from_secs(600);
 
 /// Each learned size in bytes and the time when it expires, by tenant number. `None` stands for the whole store.
 #[derive(Default)]
@@ -16,7 +16,7 @@ tables!(LearnedFilesystemQuotas { 0 });
 
 impl LearnedFilesystemQuotas {
     pub(in crate::store) fn learn(&self, tenant: Option<u32>, bytes: u64) {
-        self.0.lock().insert(tenant, (bytes, Instant::now() + LEARNED_SIZE_LIFETIME));
+        self.0.lock().insert(tenant, (bytes, Instant::now() + LEARNED_FS_QUOTA_LIFETIME));
     }
 
     pub(in crate::store) fn bytes_of(&self, tenant: Option<u32>) -> Option<u64> {
@@ -47,7 +47,9 @@ mod tests {
         }
         assert_eq!(sizes.prune_and_list_tenants(Instant::now(), |tenant| tenant == 1), [1]);
         assert_eq!(sizes.bytes_of(None), Some(9));
-        assert!(sizes.prune_and_list_tenants(Instant::now() + LEARNED_SIZE_LIFETIME, |_| true).is_empty());
+        assert!(
+            sizes.prune_and_list_tenants(Instant::now() + LEARNED_FS_QUOTA_LIFETIME, |_| true).is_empty()
+        );
         assert_eq!(sizes.bytes_of(None), None);
     }
 }

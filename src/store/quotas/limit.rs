@@ -21,10 +21,10 @@ use super::Quotas;
 use crate::error::Result;
 use crate::os::FsSpace;
 use crate::store::counters::Reason;
-use crate::store::disk::free_space::{free_floor, free_inodes_floor};
+use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
-use crate::store::index::waiting::{ExactlyCountedLimit, PutQueuePosition, RoomDivisionAmongPuts};
+use crate::store::index::waiting::{ExactlyCountedLimit, FreeSpaceSplitAmongPuts, PutQueuePosition};
 
 /// Room reserved for closed but unpublished values cannot be evicted, so it may take at most 1/16 of any limit.
 pub(super) const RESERVATION_LIMIT_DIVISOR: u64 = 16;
@@ -64,7 +64,7 @@ impl CapacityLimit {
 
     /// The account in which room under this limit is set aside for waiting puts. The disk's room cannot be set aside,
     /// since any write takes it.
-    pub(in crate::store) fn waiting_puts_account(self) -> Option<ExactlyCountedLimit> {
+    pub(in crate::store) fn as_exactly_counted_limit(self) -> Option<ExactlyCountedLimit> {
         match self {
             CapacityLimit::TenantQuota(number) => Some(ExactlyCountedLimit::Tenant(number)),
             CapacityLimit::Quota => Some(ExactlyCountedLimit::StoreBytes),
@@ -74,14 +74,14 @@ impl CapacityLimit {
     }
 
     /// How the other waiting puts affect the put at `place` in the queue, while `used` of this limit is in use.
-    pub(in crate::store) fn standing_among_waiting_puts(
+    pub(in crate::store) fn free_space_split_for_put(
         self,
         index: &Index,
         place: PutQueuePosition,
         used: u64,
-    ) -> RoomDivisionAmongPuts {
-        self.waiting_puts_account()
-            .map(|account| index.waiting.divide_free_room(place, account, used))
+    ) -> FreeSpaceSplitAmongPuts {
+        self.as_exactly_counted_limit()
+            .map(|account| index.waiting.divide_free_space(place, account, used))
             .unwrap_or_default()
     }
 
@@ -157,7 +157,7 @@ impl EvictionGoal {
 
     /// Sets the eviction target so that `room` bytes or keys of the limit are left free, but so that at most `step` must be
     /// evicted now. Background eviction frees any remainder later.
-    pub(in crate::store) fn with_target_leaving_room(
+    pub(in crate::store) fn with_target_leaving_free(
         self,
         index: &Index,
         room: u64,
@@ -189,13 +189,14 @@ impl Quotas {
         let keys = CapacityLimit::Inodes.used_by_published_records(&index);
         drop(index);
         let space = self.disk.measure_space_syncing_if_low(margin)?;
-        let kept_free = free_floor(&space).saturating_add(self.disk.min_free_deficit(&space));
+        let kept_free =
+            free_bytes_kept_by_eviction(&space).saturating_add(self.disk.min_free_deficit(&space));
         let bytes = bytes.saturating_add(space.available_bytes).saturating_sub(kept_free);
         let bytes = bytes.min(self.learned_sizes.bytes_of(None).unwrap_or(u64::MAX));
         // btrfs has no fixed number of inodes, and reports none.
         let free_inodes = if space.total_inodes == 0 { u64::MAX } else { space.available_inodes };
         self.most_disk_bytes.store(bytes, Ordering::Relaxed);
-        let kept_inodes = free_inodes_floor(&space) + self.disk.min_free_inodes(&space);
+        let kept_inodes = free_inodes_kept_by_eviction(&space) + self.disk.min_free_inodes(&space);
         let keys = keys.saturating_add(free_inodes).saturating_sub(kept_inodes);
         self.most_disk_keys.store(keys, Ordering::Relaxed);
         Ok(space)

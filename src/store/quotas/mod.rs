@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::{BytesOrDiskPercent, StoreSettings};
 use crate::error::{Error, Kind};
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::open_writes::OpenWriteTable;
@@ -47,7 +47,7 @@ tables!(Quotas { learned_sizes } except { sizes, records, disk, index, writes, e
 
 impl Quotas {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quota: BytesOrDiskPercent,
         disk_bytes: u64,
@@ -82,17 +82,17 @@ impl Quotas {
     }
 
     /// The signal that the background keeper thread waits on between its rounds of eviction and expiry.
-    pub(super) fn keeper_signal(&self) -> &Arc<WakeSignal> {
+    pub(super) fn background_eviction_signal(&self) -> &Arc<WakeSignal> {
         &self.keeper
     }
 
     /// Wakes the background keeper thread, so that its next round of eviction and expiry starts now.
-    pub(super) fn wake_keeper(&self) {
+    pub(super) fn wake_background_eviction(&self) {
         self.keeper.wake();
     }
 
     /// The sizes that the store keeps to since a quota of its filesystem has refused a write.
-    pub(in crate::store) fn learned_sizes(&self) -> &learned_sizes::LearnedFilesystemQuotas {
+    pub(in crate::store) fn learned_filesystem_quotas(&self) -> &learned_sizes::LearnedFilesystemQuotas {
         &self.learned_sizes
     }
 }

@@ -42,7 +42,7 @@ impl<'a> Reservation<'a> {
     }
 
     /// Keeps the room reserved until [`StagedValueReservation::end`].
-    pub(in crate::store) fn into_reserved_room(self) -> StagedValueReservation {
+    pub(in crate::store) fn into_staged_value_reservation(self) -> StagedValueReservation {
         let reservation = std::mem::ManuallyDrop::new(self);
         StagedValueReservation {
             tenant: reservation.tenant,

@@ -81,12 +81,12 @@ impl Quotas {
         sizes.min_free = mount.min_free;
         self.disk.set_min_free_inodes_percent(mount.min_free_inodes_percent);
         self.apply_quota_and_min_free(&sizes);
-        self.wake_keeper();
+        self.wake_background_eviction();
     }
 
     /// Sets the quota for the rest of the mount. Refuses one below the reserved or the pinned bytes.
     pub(in crate::store) fn set_quota(&self, quota: BytesOrDiskPercent) -> Result<()> {
-        self.follow_disk_size();
+        self.update_limits_for_disk_size();
         let (bytes, option) = {
             let sizes = self.sizes.lock();
             (quota.bytes_of(sizes.disk_bytes), sizes.option)
@@ -110,7 +110,7 @@ impl Quotas {
             self.apply_quota_and_min_free(&sizes);
         }
         self.warn_of_small_disk();
-        self.wake_keeper();
+        self.wake_background_eviction();
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl Quotas {
     }
 
     /// Brings the quota and `--min-free` up to date with the size of the filesystem and with the reserves.
-    pub(in crate::store) fn follow_disk_size(&self) {
+    pub(in crate::store) fn update_limits_for_disk_size(&self) {
         let total = self.disk.data_dir().space().map_or(0, |space| space.total_bytes);
         let mut sizes = self.sizes.lock();
         // A ZFS dataset's size varies with its pool's use, and each change of the quota resets the hit-ratio estimates.

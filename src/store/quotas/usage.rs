@@ -12,7 +12,7 @@ use crate::store::index::tenant_entry::Usage;
 
 impl Quotas {
     /// Returns whether a closed value may keep a reservation: all reservations must stay a small part of each limit.
-    pub(in crate::store) fn may_keep_reserved(
+    pub(in crate::store) fn may_closed_value_keep_reservation(
         &self,
         tenant_epoch: &TenantEpoch,
         needs: SpaceRequest,
@@ -91,7 +91,7 @@ impl Quotas {
         let quota = self.quota_bytes();
         if let Ok(space) = self.disk.data_dir().space()
             && space.total_bytes < quota
-            && !self.disk.health().is_stand_in()
+            && !self.disk.health().is_stand_in_store()
         {
             log::warn!(
                 "the quota of {} is more than the {} of the store's disk, so the disk's size is the limit",

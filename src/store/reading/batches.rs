@@ -5,16 +5,16 @@ use std::fs::File;
 use super::ValueReader;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
-use crate::os::lending::MAPPED_ID;
+use crate::os::lending::ONLY_IDMAPPED_UID;
 use crate::os::{Attr, Handles};
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
-use crate::store::refused_loans::DescriptorLoanRefusal;
+use crate::store::refused_loans::FdPassingRefusalReason;
 
 impl ValueReader {
     /// Finds the value `name` in `dir`, without a read of the disk unless the index may be wrong about it. Fails for a
     /// directory, a symbolic link, or a key that is no valid path.
-    pub(crate) fn value_in(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
+    pub(crate) fn find_value_in_directory(&self, dir: NodeId, name: &[u8]) -> Result<Option<NodeId>> {
         let index = self.index.lock();
         let Some(id) = index.child(dir, name).filter(|id| !index.is_hidden_by_removal(*id)) else {
             return Ok(None);
@@ -35,7 +35,7 @@ impl ValueReader {
     /// Opens a value's record `through` the private read-only mount, to pass its descriptor to a client, if `may_read`
     /// allows
     /// that. Only a success counts as a hit.
-    pub(crate) fn lend_value(
+    pub(crate) fn open_value_to_pass_to_client(
         &self,
         id: NodeId,
         opener: Option<Opener>,
@@ -45,24 +45,24 @@ impl ValueReader {
         let refused = || Error::new(Kind::Unsupported, "the value must be opened by its path");
         // Do not verify checksums here: a batch would take so long that its client would consider the drive stalled.
         if self.must_read_whole_value_before_open(id, false) {
-            self.count_refused_loan(id, DescriptorLoanRefusal::Unverified);
+            self.count_refused_descriptor_request(id, FdPassingRefusalReason::Unverified);
             return Err(refused());
         }
         let Some((locked, value)) = self.open_validated_and_locked(id)? else { return Ok(None) };
-        if self.records.is_attached(id) {
-            self.count_refused_loan(id, DescriptorLoanRefusal::Attached);
+        if self.records.is_in_legacy_directory(id) {
+            self.count_refused_descriptor_request(id, FdPassingRefusalReason::Attached);
             return Err(refused());
         }
-        if value.attr.uid == *MAPPED_ID || self.index.lock().linked(id)?.writers > 0 {
+        if value.attr.uid == *ONLY_IDMAPPED_UID || self.index.lock().linked(id)?.writers > 0 {
             return Err(refused());
         }
         may_read(&value.file, value.attr)?;
         // Once the record is deleted, only its file handle can tell whether a client still has it open.
-        let handle = self.records.note_handle(id, &value.file);
+        let handle = self.records.save_file_handle_in_node(id, &value.file);
         let opened = through.open(handle);
         // On the private idmapped mount for clients' descriptors, the daemon has only the permissions of "others".
         if opened.as_ref().is_err_and(|e| e.errno() == libc::EACCES) {
-            self.count_refused_loan(id, DescriptorLoanRefusal::Private);
+            self.count_refused_descriptor_request(id, FdPassingRefusalReason::Private);
         }
         let lent = opened?.ok_or_else(refused)?;
         self.count_open(&locked, &value, opener, true);
@@ -70,14 +70,14 @@ impl ValueReader {
     }
 
     /// Counts a refusal to pass a record's descriptor to a client, for the tenant of a value or directory.
-    pub(crate) fn count_refused_loan(&self, id: NodeId, why: DescriptorLoanRefusal) {
+    pub(crate) fn count_refused_descriptor_request(&self, id: NodeId, why: FdPassingRefusalReason) {
         if let Ok(tenant_epoch) = self.records.tenant_epoch_of(id) {
-            self.index.lock().traffic.count_refused_loan(tenant_epoch.number, why);
+            self.index.lock().traffic.count_refused_fd_passing(tenant_epoch.number, why);
         }
     }
 
     /// Reads a record's inode and ACL block into the kernel's cache, so that opening it for a client need not wait.
-    pub(crate) fn prefetch_record_for_lending(&self, id: NodeId, through: &Handles) {
+    pub(crate) fn prefetch_record_inode_and_acl(&self, id: NodeId, through: &Handles) {
         let handle = || self.index.lock().get(id).map(|node| node.handle).unwrap_or_default();
         // Reading the attributes stores the file handle as a side effect, if the record's path is not cached.
         if !handle().is_known() {

@@ -15,16 +15,21 @@ use crate::store::records::open::OpenValue;
 impl ValueReader {
     /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has expired.
     pub(crate) fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        self.open_and_count(id, opener, true)
+        self.open_and_count_use(id, opener, true)
     }
 
     /// Opens a value for a purpose other than a get, such as an overwrite. The open counts as a use in the eviction
     /// order, but not as a hit.
     pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        self.open_and_count(id, opener, false)
+        self.open_and_count_use(id, opener, false)
     }
 
-    fn open_and_count(&self, id: NodeId, opener: Option<Opener>, is_hit: bool) -> Result<Option<OpenValue>> {
+    fn open_and_count_use(
+        &self,
+        id: NodeId,
+        opener: Option<Opener>,
+        is_hit: bool,
+    ) -> Result<Option<OpenValue>> {
         let Some((locked, value)) = self.open_validated_and_locked(id)? else { return Ok(None) };
         self.count_open(&locked, &value, opener, is_hit);
         Ok(Some(value))
@@ -40,9 +45,9 @@ impl ValueReader {
         }
         self.verify_checksum_before_first_use(id)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
-        let Some(value) = self.records.open_linked(&locked)? else { return Ok(None) };
-        if !self.records.is_attached(id)
-            && self.horizon.may_be_damaged_asking_kernel(id.0, &value.file, &value.attr)?
+        let Some(value) = self.records.open_value_of_locked_key(&locked)? else { return Ok(None) };
+        if !self.records.is_in_legacy_directory(id)
+            && self.horizon.check_for_writeback_damage(id.0, &value.file, &value.attr)?
         {
             drop(locked);
             return self.records.drop_if_damaged_by_write_error(id).map(|()| None);
@@ -73,7 +78,7 @@ impl ValueReader {
 
     /// Returns whether a value is so large that deleting it takes milliseconds, since its cached pages are
     /// dropped one by one.
-    pub(crate) fn is_large(&self, id: NodeId) -> bool {
+    pub(crate) fn is_slow_to_delete(&self, id: NodeId) -> bool {
         const LARGE_BYTES: u64 = 16 << 20;
         self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > LARGE_BYTES)
     }
@@ -99,7 +104,7 @@ impl ValueReader {
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to copy
     /// it from the attached Mooncake directory into the store.
     pub(crate) fn must_read_whole_value_before_open(&self, id: NodeId, writes: bool) -> bool {
-        self.needs_verification_before_use(id) || (writes && self.records.is_attached(id))
+        self.needs_verification_before_use(id) || (writes && self.records.is_in_legacy_directory(id))
     }
 
     /// The target of a symbolic link.

@@ -39,6 +39,6 @@ impl ValueReader {
             return Ok(None);
         }
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
-        self.records.open_linked(&locked)
+        self.records.open_value_of_locked_key(&locked)
     }
 }

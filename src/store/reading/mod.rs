@@ -10,9 +10,9 @@ mod verify;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
@@ -28,7 +28,7 @@ pub(crate) struct ValueReader {
     lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     writes: Arc<OpenWriteTable>,
     run_state: Arc<StartupRecoveryState>,
@@ -37,7 +37,7 @@ pub(crate) struct ValueReader {
 
 impl ValueReader {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         lifetimes: &Arc<KeyLifetimes>,
         tree: &Arc<KeyTree>,

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
-use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum, read_sum};
+use crate::store::disk::checksum::{
+    ChecksumComputedWithoutLock, StreamingChecksum, read_file_checksum_and_length,
+};
 use crate::store::index::NodeId;
 use crate::store::record_file::RecordLookup;
 
@@ -18,7 +20,7 @@ impl ValueReader {
 
     /// Notes that a value may change without the daemon's knowledge, as through a writable mapping. Its
     /// record never gets a checksum.
-    pub(crate) fn note_untracked_writes_possible(&self, id: NodeId) {
+    pub(crate) fn disable_checksum_for_value(&self, id: NodeId) {
         if let Ok(node) = self.index.lock().get_mut(id) {
             node.content.unseen = true;
         }
@@ -26,7 +28,8 @@ impl ValueReader {
 
     /// Returns whether the next use of a value must first verify its checksum, which reads all of it and may take long.
     pub(crate) fn needs_verification_before_use(&self, id: NodeId) -> bool {
-        self.run_state.was_unclean() && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
+        self.run_state.was_last_stop_unclean()
+            && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
     /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be read.
@@ -39,7 +42,7 @@ impl ValueReader {
             return None;
         }
         let edits = self.writes.edit_count_of(id);
-        match read_sum(file) {
+        match read_file_checksum_and_length(file) {
             Ok((value, size_bytes)) => Some(ChecksumComputedWithoutLock { value, size_bytes, edits }),
             Err(e) => {
                 log::warn!("cannot compute a value's checksum, so it has none: {e}");
@@ -77,7 +80,7 @@ impl ValueReader {
             // Release the key's lock during the read. The last attempt keeps it, so that no edit can disturb the read.
             let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
             let is_sound = match record.checksum {
-                Some(expected) => read_sum(&file)?.0 == expected,
+                Some(expected) => read_file_checksum_and_length(&file)?.0 == expected,
                 None => true,
             };
             if is_sound {

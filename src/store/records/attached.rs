@@ -14,7 +14,7 @@ use crate::store::mooncake::entry::{Layout, LegacyFile};
 /// For a value that is packed into one file with others, takes a shared lock on its byte range, so that the range
 /// is not reused while `file` is open. Returns whether the value is safe to read, which is always so for a value
 /// with a file of its own.
-fn lock_byte_range_if_packed(file: &File, found: &LegacyFile) -> bool {
+fn lock_value_range_in_shared_file(file: &File, found: &LegacyFile) -> bool {
     let Layout::Packed(_, place) = found.layout else { return true };
     let Span { offset, bytes } = found.value;
     os::lock_range(file, RangeLock::Shared, offset, bytes).is_ok_and(|is_free| is_free)
@@ -24,11 +24,13 @@ fn lock_byte_range_if_packed(file: &File, found: &LegacyFile) -> bool {
 impl Records {
     /// Opens the value of a locked key in the attached legacy directory. If the file is gone or
     /// invalid, removes the key from the index and returns `None`.
-    pub(super) fn open_attached(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
+    pub(super) fn open_legacy_value(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
-        let Some(attached) = self.attached() else { return Ok(None) };
+        let Some(attached) = self.attached_legacy_dir() else { return Ok(None) };
         let found = attached.tree.find(&tenant_epoch.tenant, &place.key)?;
-        if let Some((file, found)) = found.filter(|(file, found)| lock_byte_range_if_packed(file, found)) {
+        if let Some((file, found)) =
+            found.filter(|(file, found)| lock_value_range_in_shared_file(file, found))
+        {
             let attr = Attr { size_bytes: found.value.bytes, ..found.attr };
             return Ok(Some(OpenValue { file, attr, span: Some(found.value) }));
         }

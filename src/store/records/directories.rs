@@ -12,12 +12,12 @@ use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::{Index, NodeId};
 
 /// A guard that keeps a directory from being removed while a value is published into it.
-pub(in crate::store) struct DirectoryRemovalGuard<'a> {
+pub(in crate::store) struct RmdirBlockingGuard<'a> {
     index: &'a CheckedIndexLock,
     directory: NodeId,
 }
 
-impl Drop for DirectoryRemovalGuard<'_> {
+impl Drop for RmdirBlockingGuard<'_> {
     fn drop(&mut self) {
         // The directory is missing only if a removal (`remove-all`) has deleted it.
         if let Ok(dir) = self.index.lock().dir_mut(self.directory) {
@@ -31,11 +31,11 @@ impl Records {
     pub(in crate::store) fn protect_parent_from_rmdir(
         &self,
         pending: NodeId,
-    ) -> Result<DirectoryRemovalGuard<'_>> {
+    ) -> Result<RmdirBlockingGuard<'_>> {
         let mut index = self.index.lock();
         let directory = index.parent_of(index.get(pending)?);
         index.dir_mut(directory)?.arrivals += 1;
-        Ok(DirectoryRemovalGuard { index: &self.index, directory })
+        Ok(RmdirBlockingGuard { index: &self.index, directory })
     }
 
     /// Removes an empty directory if `condition` holds under the index lock. Returns whether it was removed.
@@ -71,7 +71,7 @@ impl Records {
 
     /// Calls `visit` with the key and kind of each node's record. The caller must keep the keys from changing
     /// during the call. The index is unlocked between batches, so that other tenants can use it.
-    pub(in crate::store) fn each_record(
+    pub(in crate::store) fn for_each_record_key_and_kind(
         &self,
         nodes: &[NodeId],
         mut visit: impl FnMut(Key, RecordKind) -> Result<()>,
@@ -103,7 +103,7 @@ impl Records {
             let record = tenant_epoch.new_record_metadata(RecordKind::Directory, place.key.clone());
             self.disk.write_record_xattr(&file, &record)?;
             let shard = self.ensure_shard(tenant_epoch, place.digest)?;
-            if self.disk.is_durable() {
+            if self.disk.syncs_every_change() {
                 os::sync_file(&file)?;
             }
             let Attr { blocks, ino, .. } = os::stat(&file)?;
@@ -115,7 +115,7 @@ impl Records {
                 index.set_blocks(id, blocks)?;
                 index.dir_mut(id)?.recorded = true;
             }
-            if self.disk.is_durable() {
+            if self.disk.syncs_every_change() {
                 shard.sync()?;
             }
             Ok(file)

@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, OwnedFd};
 
 use super::Records;
 use super::lookup::LockedKey;
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::error::Result;
 use crate::os::{self, Attr, FileHandle, Handles};
 use crate::store::disk::record_file::{RecordPath, RecordValidationResult, validate_record_file};
@@ -24,7 +24,7 @@ use crate::store::index::node::FileChangeHash;
 
 impl Records {
     #[cfg(test)]
-    pub(in crate::store) fn open_pace(&self) -> &os::Pace {
+    pub(in crate::store) fn handle_open_speed_tracker(&self) -> &os::Pace {
         &self.pace
     }
 
@@ -34,8 +34,8 @@ impl Records {
     }
 
     /// Like [`Records::handle_of`], also on a filesystem whose handles are too long for the index.
-    pub(in crate::store) fn long_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
-        self.handles.long_handle_of(file)
+    pub(in crate::store) fn any_length_file_handle_of(&self, file: impl AsFd) -> Option<Vec<u8>> {
+        self.handles.full_handle_of(file)
     }
 
     /// Returns an opener for file handles on the mount of the descriptor `on`. `None` if the daemon cannot use handles.
@@ -50,7 +50,7 @@ impl Records {
 
     /// Opens a regular file for reading, whether or not it has a name. `None` if it is gone.
     pub(in crate::store) fn open_by_long_handle(&self, handle: &[u8]) -> Result<Option<File>> {
-        let file = self.handles.open_long(handle)?;
+        let file = self.handles.open_full_handle(handle)?;
         Ok(file.filter(|file| os::stat(file).is_ok_and(|attr| attr.is_file())))
     }
 
@@ -80,20 +80,20 @@ impl Records {
     ) -> Result<Option<(File, Attr)>> {
         let handle = self.index.lock().linked(id)?.handle;
         if !handle.is_known() || !self.pace.is_quick() {
-            may_wait()?;
+            require_waiting_allowed()?;
         }
         let found = self.pace.of(|| match self.handles.open(handle)? {
             Some(file) => self.file_if_valid_record(file, tenant_epoch, place, id),
             None => Ok(None),
         });
         if matches!(found, Ok(None)) {
-            may_wait()?;
+            require_waiting_allowed()?;
         }
         found
     }
 
     /// Clears this file's handle from every node that has it, so that no key opens the file any more.
-    pub(super) fn forget_handle(&self, file: &File) {
+    pub(super) fn clear_file_handle_from_nodes(&self, file: &File) {
         let handle = self.handle_of(file);
         for id in self.index.nodes_where(|node| node.handle.is_known() && node.handle == handle) {
             if let Ok(node) = self.index.lock().get_mut(id) {
@@ -103,7 +103,7 @@ impl Records {
     }
 
     /// Stores the file handle of a linked value's record in its node, and returns it.
-    pub(in crate::store) fn note_handle(&self, id: NodeId, file: &File) -> FileHandle {
+    pub(in crate::store) fn save_file_handle_in_node(&self, id: NodeId, file: &File) -> FileHandle {
         let handle = self.handle_of(file);
         if let Ok(node) = self.index.lock().get_mut(id) {
             node.handle = handle;

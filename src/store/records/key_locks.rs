@@ -3,7 +3,7 @@
 //!
 //! Each key has its own lock, not one from a shared pool, so no tenant ever waits for another.
 
-use crate::at_once::may_wait;
+use crate::at_once::require_waiting_allowed;
 use crate::error::Result;
 use crate::key::{Digest, RecordKind};
 use crate::store::disk::record_file::RecordPath;
@@ -125,7 +125,7 @@ impl KeyLocks {
         let lock = KeyLockRequest::of_key(tenant_epoch, place);
         let (guard, is_granted) = self.enqueue_request(lock);
         if !is_granted {
-            may_wait()?;
+            require_waiting_allowed()?;
             self.wait_for(&guard, lock);
         }
         Ok(guard)

@@ -3,46 +3,46 @@
 use super::Records;
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
-use crate::os::lending::LendingNamespace;
+use crate::os::lending::IdmapUserNamespace;
 use crate::os::{self, Handles, XattrMode};
 
 /// The data directory's attribute that says that a descriptor of some record may have been passed to a client.
-const LENT_XATTR: &str = "user.fencefs.lent";
+const DESCRIPTORS_PASSED_XATTR: &str = "user.fencefs.lent";
 
 impl Records {
     /// Creates the private read-only mount for the descriptors passed to clients, and returns its file handle opener.
-    pub(crate) fn create_lending_mount(&self, users: &LendingNamespace) -> Result<Handles> {
+    pub(crate) fn create_mount_for_client_fds(&self, users: &IdmapUserNamespace) -> Result<Handles> {
         let why =
             "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
-        let handles = self.handle_opener_for_mount(users.lending_mount(self.disk.data_dir())?);
+        let handles = self.handle_opener_for_mount(users.open_in_idmapped_mount(self.disk.data_dir())?);
         let handles = handles.ok_or_else(|| Error::new(Kind::Unsupported, why))?;
         os::lending::require_owner_cannot_lease(&handles, self.disk.staging()).map(|()| handles)
     }
 
     /// Records, for this and all later daemons, that descriptors are passed to clients. Call it before passing the first.
-    pub(crate) fn mark_store_as_lending(&self) -> Result<()> {
-        if !self.may_have_lent_descriptors() {
+    pub(crate) fn save_descriptors_passed_flag(&self) -> Result<()> {
+        if !self.may_have_passed_fds_to_clients() {
             // No descriptor outlives a power loss, so the mark needs no sync.
-            os::xattr_set(self.disk.data_dir(), LENT_XATTR, b"1", XattrMode::Set)?;
+            os::xattr_set(self.disk.data_dir(), DESCRIPTORS_PASSED_XATTR, b"1", XattrMode::Set)?;
             self.index.lock().loans.has_lent = true;
         }
         Ok(())
     }
 
     /// Reads, at a start, whether an earlier daemon may have passed descriptors of records to clients.
-    pub(in crate::store) fn load_lending_mark(&self) -> Result<()> {
-        let has_lent = os::xattr_get(self.disk.data_dir(), LENT_XATTR, 8)?.is_some();
+    pub(in crate::store) fn load_descriptors_passed_flag(&self) -> Result<()> {
+        let has_lent = os::xattr_get(self.disk.data_dir(), DESCRIPTORS_PASSED_XATTR, 8)?.is_some();
         self.index.lock().loans.has_lent = has_lent;
         Ok(())
     }
 
     /// Whether this or an earlier daemon may have passed a descriptor of any record to a client.
-    pub(crate) fn may_have_lent_descriptors(&self) -> bool {
+    pub(crate) fn may_have_passed_fds_to_clients(&self) -> bool {
         self.index.lock().loans.has_lent
     }
 
     /// The bytes of deleted records that only descriptors passed to clients keep open: of one tenant, or for `None` of all.
-    pub(crate) fn deleted_but_lent_bytes(&self, tenant: Option<&Tenant>) -> u64 {
+    pub(crate) fn deleted_bytes_open_in_clients(&self, tenant: Option<&Tenant>) -> u64 {
         let kept_open = self.deleted_records_still_open().into_iter();
         kept_open
             .filter(|(_, of, _)| tenant.is_none() || of.as_ref() == tenant)

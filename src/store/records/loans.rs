@@ -3,18 +3,18 @@
 
 use super::Records;
 use crate::key::{RecordKind, Tenant};
-use crate::store::index::loans::LentDeletedRecord;
+use crate::store::index::loans::MaybeOpenDeletedRecord;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
 use crate::store::threads::turn::TimeSlice;
 
 impl Records {
     /// Checks up to `most` of the most recently deleted records, and counts the bytes of those that are still open.
-    pub(in crate::store) fn count_deleted_records_still_open(&self, most: usize) {
+    pub(in crate::store) fn account_for_open_deleted_records(&self, most: usize) {
         self.probe_deleted_records_batch(most, false);
     }
 
-    /// Like [`Records::count_deleted_records_still_open`], for one time slice. Returns `true` if the time ran out first.
-    pub(in crate::store) fn count_deleted_open_in_time_slice(&self, turn: TimeSlice) -> bool {
+    /// Like [`Records::account_for_open_deleted_records`], for one time slice. Returns `true` if the time ran out first.
+    pub(in crate::store) fn probe_deleted_in_time_slice(&self, turn: TimeSlice) -> bool {
         while self.probe_deleted_records_batch(1, false) {
             if turn.is_over() {
                 return true;
@@ -24,28 +24,28 @@ impl Records {
     }
 
     /// Checks which records that removals deleted are still open. Stops at the first that is still in the trash.
-    pub(in crate::store) fn count_removed_records_still_open(&self) {
+    pub(in crate::store) fn account_for_open_removed_records(&self) {
         self.probe_deleted_records_batch(usize::MAX, true);
     }
 
     /// Checks all newly deleted records, and stops counting those that were open earlier and have since been closed.
-    pub(in crate::store) fn poll_deleted_lent_records(&self) {
+    pub(in crate::store) fn poll_deleted_open_records(&self) {
         self.probe_deleted_records_batch(usize::MAX, false);
-        self.count_removed_records_still_open();
+        self.account_for_open_removed_records();
         self.index.lock().loans.closed.clear();
-        self.release_loans_of_vanished_files(self.loans_of_deleted_open_records());
+        self.uncount_vanished_records(self.tracked_deleted_open_records());
     }
 
     /// Stops counting the deleted records that the mount has closed and no client keeps open, ahead of the next poll.
-    pub(in crate::store) fn release_closed_loans(&self) {
+    pub(in crate::store) fn uncount_closed_deleted_records(&self) {
         let index = self.index.lock();
         let closed =
             index.loans.closed.iter().filter_map(|id| index.loans.kept_open.get(id).copied()).collect();
         drop(index);
-        self.release_loans_of_vanished_files(closed);
+        self.uncount_vanished_records(closed);
     }
 
-    fn release_loans_of_vanished_files(&self, loans: Vec<LentDeletedRecord>) {
+    fn uncount_vanished_records(&self, loans: Vec<MaybeOpenDeletedRecord>) {
         for loan in loans {
             if matches!(self.stat_by_handle(loan.handle), Ok(None)) {
                 let mut index = self.index.lock();
@@ -70,7 +70,7 @@ impl Records {
             drop(index);
             let found = self.stat_by_handle(loan.handle);
             let mut index = self.index.lock();
-            index.release_loans_tenant_number(loan);
+            index.release_tenant_number_of_record(loan);
             match found {
                 Ok(Some(attr)) if !attr.named => {
                     count_deleted_record_as_open(&mut index, loan, attr.blocks * 512)
@@ -79,7 +79,7 @@ impl Records {
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
                 // The stat failed, or the record may still be in the trash. Check it again in the next round.
                 _ => {
-                    index.track_deleted_lent_record(loan, of_removals);
+                    index.queue_check_if_still_open(loan, of_removals);
                     return false;
                 }
             }
@@ -87,7 +87,7 @@ impl Records {
         true
     }
 
-    fn loans_of_deleted_open_records(&self) -> Vec<LentDeletedRecord> {
+    fn tracked_deleted_open_records(&self) -> Vec<MaybeOpenDeletedRecord> {
         self.index.lock().loans.kept_open.values().copied().collect()
     }
 
@@ -95,36 +95,36 @@ impl Records {
     /// record open too, since they are counted there.
     pub(in crate::store) fn deleted_records_still_open(
         &self,
-    ) -> Vec<(LentDeletedRecord, Option<Tenant>, u64)> {
-        let describe = |loan: LentDeletedRecord| {
+    ) -> Vec<(MaybeOpenDeletedRecord, Option<Tenant>, u64)> {
+        let describe = |loan: MaybeOpenDeletedRecord| {
             let index = self.index.lock();
             let tenant = index.tenant_of(loan.node).ok().map(|entry| entry.home.tenant.clone());
             let is_only_lent = index.open_count_of(loan.node) == 1;
             (loan, tenant, if is_only_lent { index.unlinked_bytes_of(loan.node) } else { 0 })
         };
-        self.loans_of_deleted_open_records().into_iter().map(describe).collect()
+        self.tracked_deleted_open_records().into_iter().map(describe).collect()
     }
 
     /// Lists a node's old record as deleted, after a copy has replaced it. A client may still have the old file open.
     pub(super) fn note_record_replaced_by_copy(&self, id: NodeId) {
         let mut index = self.index.lock();
         let Ok(node) = index.get_mut(id) else { return };
-        let loan = LentDeletedRecord {
+        let loan = MaybeOpenDeletedRecord {
             handle: std::mem::take(&mut node.handle),
             tenant: node.tenant,
             node: NOWHERE,
         };
-        index.track_deleted_lent_record(loan, false);
+        index.queue_check_if_still_open(loan, false);
     }
 }
 
 /// Counts a deleted record as open: under its old node if that still exists, so that an open through the mount does not count twice.
-fn count_deleted_record_as_open(index: &mut Index, loan: LentDeletedRecord, bytes: u64) {
+fn count_deleted_record_as_open(index: &mut Index, loan: MaybeOpenDeletedRecord, bytes: u64) {
     let node = match index.get(loan.node) {
         Ok(_) => loan.node,
         Err(_) => index.add_pending(ROOT, b"", loan.tenant, RecordKind::File, None),
     };
-    if index.loans.kept_open.insert(node, LentDeletedRecord { node, ..loan }).is_none()
+    if index.loans.kept_open.insert(node, MaybeOpenDeletedRecord { node, ..loan }).is_none()
         && index.retain(node).is_ok()
     {
         index.abandon(node);

@@ -129,7 +129,7 @@ impl Records {
     pub(crate) fn tenant_epoch(&self, tenant: &Tenant) -> Result<Arc<TenantEpoch>> {
         let index = self.index.lock();
         let node = index.child(ROOT, tenant.as_str().as_bytes());
-        let node = node.ok_or_else(|| unknown(tenant))?;
+        let node = node.ok_or_else(|| unknown_tenant_error(tenant))?;
         Ok(Arc::clone(&index.tenant_of(node)?.home))
     }
 
@@ -140,14 +140,14 @@ impl Records {
     }
 
     /// Returns whether a linked value is served from the attached legacy directory, and not from a record of the store.
-    pub(crate) fn is_attached(&self, id: NodeId) -> bool {
-        self.attached().is_some() && self.index.lock().is_attached(id)
+    pub(crate) fn is_in_legacy_directory(&self, id: NodeId) -> bool {
+        self.attached_legacy_dir().is_some() && self.index.lock().is_served_from_legacy_dir(id)
     }
 
     /// Returns whether `old`, a node that is about to be replaced, exists and has its record in the store rather than in
     /// the attached legacy directory.
-    pub(in crate::store) fn has_record(&self, old: Option<NodeId>) -> bool {
-        old.is_some_and(|id| !self.is_attached(id))
+    pub(in crate::store) fn has_record_in_store(&self, old: Option<NodeId>) -> bool {
+        old.is_some_and(|id| !self.is_in_legacy_directory(id))
     }
 
     /// Removes a node from its directory in the index, because its record is gone. Also tells the mount to
@@ -169,7 +169,7 @@ impl Records {
 }
 
 /// The error for a tenant that does not exist.
-pub fn unknown(tenant: &Tenant) -> Error {
+pub fn unknown_tenant_error(tenant: &Tenant) -> Error {
     let why = format!(
         "there is no tenant {tenant} (the directories at the root of the mount are the tenants, and mkdir makes one)"
     );

@@ -22,13 +22,15 @@ impl Records {
             Err(_) if is_gone(&self.index.lock()) => return Ok(()),
             lease => lease?,
         };
-        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_attached(id)) else { return Ok(()) };
+        let Some(locked) = self.lock_key(id)?.filter(|_| !self.is_in_legacy_directory(id)) else {
+            return Ok(());
+        };
         let RecordLookup::Record(file, attr, record) =
             self.open_record(&tenant_epoch, &locked.place, false)?
         else {
             return Ok(());
         };
-        if !self.horizon.may_be_damaged_asking_kernel(id.0, &file, &attr)? {
+        if !self.horizon.check_for_writeback_damage(id.0, &file, &attr)? {
             return Ok(());
         }
         let outcome = if record.pinned || self.index.lock().is_never_evicted(id) {

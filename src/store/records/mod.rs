@@ -25,10 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::os::{Handles, Pace, Timespec};
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::mooncake::attached::AttachedMooncakeDir;
 use crate::store::report::errors::BackgroundErrorLog;
@@ -50,7 +50,7 @@ pub(crate) struct Records {
     stopped_at: Timespec,
     attached: Option<AttachedMooncakeDir>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     events: Arc<StoreEventChannels>,
     errors: Arc<BackgroundErrorLog>,
@@ -64,7 +64,7 @@ tables!(Records { keys, shards, attached } except { disk, horizon, index, errors
 impl Records {
     /// Creates the component. `stopped_at` is the time at which the last daemon wrote the checkpoint.
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         stopped_at: Timespec,
         attached: Option<AttachedMooncakeDir>,
     ) -> Self {
@@ -90,7 +90,7 @@ impl Records {
     }
 
     /// The legacy directory that is served in place, if there is one.
-    pub(super) fn attached(&self) -> Option<&AttachedMooncakeDir> {
+    pub(super) fn attached_legacy_dir(&self) -> Option<&AttachedMooncakeDir> {
         self.attached.as_ref()
     }
 }

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use super::Records;
-use super::place::SourceFile;
+use super::place::RenameSourceFile;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{MAX_XATTR_BYTES, Record};
 use crate::key::RecordKind;
@@ -88,8 +88,8 @@ impl Records {
             let Attr { blocks, ino, .. } = os::stat(&file)?;
             step!("rename.move");
             if new.digest != old.digest {
-                let known = self.has_record(target);
-                let source = SourceFile {
+                let known = self.has_record_in_store(target);
+                let source = RenameSourceFile {
                     dir: &from,
                     name: &old.digest.to_string(),
                     inode: ino,
@@ -104,7 +104,7 @@ impl Records {
             Ok(blocks) => blocks,
             Err(e) => {
                 let blocks = os::stat(&file)
-                    .inspect_err(|_| self.index.lock().schedule_recount_after_error(id))?
+                    .inspect_err(|_| self.index.lock().remeasure_later_after_error(id))?
                     .blocks;
                 let mut index = self.index.lock();
                 if index.linked(id).is_ok() {
@@ -117,11 +117,11 @@ impl Records {
         // directory, or if storing the old key took an extra block. In other cases leave it: that saves a write, and
         // keeps st_blocks from changing in a rename to a shorter name.
         let is_inside = in_dir_rename
-            && tenant_epoch.relocation.current_move().is_some_and(|current| current.from != old.key);
+            && tenant_epoch.relocation.current_rename_step().is_some_and(|current| current.from != old.key);
         if is_inside || blocks > before.blocks {
             match self.disk.remove_old_key_from_record(&file, &record) {
                 Some(left) => blocks = left,
-                None => self.index.lock().schedule_recount_after_error(id),
+                None => self.index.lock().remeasure_later_after_error(id),
             }
         }
         if let Ok(attr) = os::stat(&file) {
@@ -129,7 +129,7 @@ impl Records {
         }
         let synced = (|| {
             step!("rename.moved");
-            if self.disk.is_durable() && !in_dir_rename {
+            if self.disk.syncs_every_change() && !in_dir_rename {
                 os::sync_file(&file)?;
                 to.sync()?;
                 from.sync()?;
@@ -154,7 +154,7 @@ impl Records {
         debug_assert!(new.key.as_bytes().len() < MAX_XATTR_BYTES);
         let attr = os::stat(file)?;
         // Do not copy a value that a write error may have damaged. The copy would postdate the error, and seem intact.
-        if self.horizon.may_be_damaged_asking_kernel(id.0, file, &attr)? {
+        if self.horizon.check_for_writeback_damage(id.0, file, &attr)? {
             return Err(Error::no_key());
         }
         let (to, blocks) = self.disk.with_staging_name(new.digest, |name| {
@@ -170,12 +170,12 @@ impl Records {
             }
             let to = self.ensure_shard(tenant_epoch, new.digest)?;
             let Attr { blocks, ino, .. } = os::stat(&copy)?;
-            let known = self.has_record(target) || new.digest == old.digest;
-            let source = SourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
+            let known = self.has_record_in_store(target) || new.digest == old.digest;
+            let source = RenameSourceFile { dir: self.disk.staging(), name, inode: ino, digest: None };
             self.rename_into_shard(source, tenant_epoch, new, &to, known)?;
             Ok((to, blocks))
         })?;
-        let synced = if self.disk.is_durable() { to.sync() } else { Ok(()) };
+        let synced = if self.disk.syncs_every_change() { to.sync() } else { Ok(()) };
         let (delete_error, synced) = match self.delete_record(tenant_epoch, old) {
             Ok(deleted) => (None, synced.and(deleted.outcome)),
             Err(e) => (Some(e), synced),

@@ -29,9 +29,12 @@ impl From<(File, Attr)> for OpenValue {
 
 impl Records {
     /// Opens the value of a locked key, from its record or from the attached legacy directory. `None` if it is gone.
-    pub(in crate::store) fn open_linked(&self, locked: &LockedKey<'_>) -> Result<Option<OpenValue>> {
-        if self.is_attached(locked.id) {
-            return self.open_attached(locked);
+    pub(in crate::store) fn open_value_of_locked_key(
+        &self,
+        locked: &LockedKey<'_>,
+    ) -> Result<Option<OpenValue>> {
+        if self.is_in_legacy_directory(locked.id) {
+            return self.open_legacy_value(locked);
         }
         Ok(self.open_record_or_drop_key(locked)?.map(OpenValue::from))
     }
@@ -48,7 +51,7 @@ impl Records {
         }
         match self.open_record(tenant_epoch, place, false)? {
             RecordLookup::Record(file, attr, _) => {
-                self.note_handle(id, &file);
+                self.save_file_handle_in_node(id, &file);
                 self.note_record_validated(id, &attr);
                 return Ok(Some((file, attr)));
             }

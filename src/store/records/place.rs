@@ -15,7 +15,7 @@ use crate::store::index::NodeId;
 use crate::store::index::node::FileChangeHash;
 
 /// A file that is about to be renamed into a shard.
-pub(in crate::store) struct SourceFile<'a> {
+pub(in crate::store) struct RenameSourceFile<'a> {
     pub(in crate::store) dir: &'a Dir,
     pub(in crate::store) name: &'a str,
     pub(in crate::store) inode: u64,
@@ -32,7 +32,7 @@ impl Records {
     ) -> Result<Arc<Dir>> {
         let number = tenant_epoch.shards.of(digest);
         if let Some(dir) = self.disk.open_shard_dir(tenant_epoch, digest)?
-            && (!self.disk.is_durable() || tenant_epoch.durable_shards.lock().contains(&number))
+            && (!self.disk.syncs_every_change() || tenant_epoch.durable_shards.lock().contains(&number))
         {
             return Ok(dir);
         }
@@ -45,7 +45,7 @@ impl Records {
             made => made?,
         };
         let dir = upper_dir.ensure_dir(lower, 0o700)?;
-        if self.disk.is_durable() {
+        if self.disk.syncs_every_change() {
             tenant_epoch.dir.sync()?;
             upper_dir.sync()?;
             tenant_epoch.durable_shards.lock().insert(number);
@@ -62,8 +62,8 @@ impl Records {
         digest: Digest,
         old: Option<NodeId>,
     ) -> Result<Arc<Dir>> {
-        let cached = (old.is_none() && !self.disk.is_durable())
-            .then(|| self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest)));
+        let cached = (old.is_none() && !self.disk.syncs_every_change())
+            .then(|| self.disk.shards().get_even_if_deleted(ShardId::of(tenant_epoch, digest)));
         cached.flatten().map_or_else(|| self.ensure_shard(tenant_epoch, digest), Ok)
     }
 
@@ -72,13 +72,13 @@ impl Records {
     /// another key with the same digest, the other key is removed from the index.
     pub(in crate::store) fn rename_into_shard(
         &self,
-        source: SourceFile<'_>,
+        source: RenameSourceFile<'_>,
         tenant_epoch: &TenantEpoch,
         place: &RecordPath,
         shard: &Dir,
         known: bool,
     ) -> Result<()> {
-        let SourceFile { dir: from, name, inode, digest } = source;
+        let RenameSourceFile { dir: from, name, inode, digest } = source;
         let canonical = place.digest.to_string();
         let rename_into = |shard: &Dir| from.rename(name, shard, &canonical, RenameHow::Replace);
         let _shards = self.shards.lock(tenant_epoch, [digest.unwrap_or(place.digest), place.digest]);
@@ -176,14 +176,14 @@ impl Records {
     }
 
     /// [`Records::delete_record_with_mtime`] for a locked key. A record that is unchanged since it was validated is not opened.
-    pub(super) fn delete_locked(
+    pub(super) fn delete_record_of_locked_key(
         &self,
         locked: &LockedKey<'_>,
     ) -> Result<AppliedDiskChange<Option<Timespec>>> {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         let digest = place.current_location_during_rename(tenant_epoch).digest;
         let _shard = self.shards.lock(tenant_epoch, [digest; 2]);
-        if let Some(shard) = self.disk.shards().get_unchecked(ShardId::of(tenant_epoch, digest))
+        if let Some(shard) = self.disk.shards().get_even_if_deleted(ShardId::of(tenant_epoch, digest))
             && let Some((attr, _kept_open)) = shard.stat_and_open_o_path(digest.to_string())?
             && self.index.lock().linked(id).is_ok_and(|node| node.stamp == FileChangeHash::of(&attr))
         {
@@ -202,7 +202,7 @@ impl Records {
         if shard.unlink(digest.to_string())? {
             tenant_epoch.known.subtract_record(digest, attr.ino);
         }
-        let synced = if self.disk.is_durable() { shard.sync() } else { Ok(()) };
+        let synced = if self.disk.syncs_every_change() { shard.sync() } else { Ok(()) };
         Ok(AppliedDiskChange { outcome: synced.map(|()| Some(attr.mtime)) })
     }
 

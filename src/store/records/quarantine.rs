@@ -11,7 +11,7 @@ use crate::store::disk::record_file::{RecordPath, WRONG_DIGEST_REASON};
 use crate::store::epoch::home::TenantEpoch;
 
 /// The attribute that is set on a quarantined record to name the tenant that it belonged to.
-pub(in crate::store) const OWNER_XATTR: &str = "user.fencefs.owner";
+pub(in crate::store) const OWNING_TENANT_XATTR: &str = "user.fencefs.owner";
 
 /// What becomes of an invalid record when the quarantine is full.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,8 +30,12 @@ impl Records {
     ) -> Result<()> {
         let place = place.current_location_during_rename(tenant_epoch);
         if let Ok(Some(file)) = tenant_epoch.dir.open_file(place.path(), true)
-            && let Err(e) =
-                os::xattr_set(&file, OWNER_XATTR, tenant_epoch.tenant.as_str().as_bytes(), XattrMode::Set)
+            && let Err(e) = os::xattr_set(
+                &file,
+                OWNING_TENANT_XATTR,
+                tenant_epoch.tenant.as_str().as_bytes(),
+                XattrMode::Set,
+            )
         {
             log::info!("cannot mark the record of {} with its tenant: {e}", place.key);
         }
@@ -46,11 +50,11 @@ impl Records {
         digest: Digest,
         why: &str,
     ) -> Result<()> {
-        self.quarantine_with_fallback(tenant_epoch, digest, why, FullQuarantineAction::Delete).map(drop)
+        self.try_quarantine_record(tenant_epoch, digest, why, FullQuarantineAction::Delete).map(drop)
     }
 
     /// Moves an invalid record to the quarantine. Returns false if it stays in its shard for lack of room.
-    pub(in crate::store) fn quarantine_with_fallback(
+    pub(in crate::store) fn try_quarantine_record(
         &self,
         tenant_epoch: &TenantEpoch,
         digest: Digest,
@@ -71,7 +75,7 @@ impl Records {
                 // The file was stored under the wrong name. The key that it really belongs to could still open it
                 // by file handle, so forget that handle.
                 let aside = self.disk.quarantine().open_file(&name, false)?;
-                aside.iter().for_each(|file| self.forget_handle(file));
+                aside.iter().for_each(|file| self.clear_file_handle_from_nodes(file));
             }
             log::warn!("{path}: {why}; moved to data/{}/{name}", layout::QUARANTINE);
         } else if without_room == FullQuarantineAction::Delete {

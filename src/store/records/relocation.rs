@@ -60,7 +60,7 @@ impl Records {
         place: &RecordPath,
     ) -> Result<()> {
         let Some(ObsoleteRecordAtRenameTarget { key, blocks }) =
-            tenant_epoch.relocation.obsolete_record(place.digest)
+            tenant_epoch.relocation.obsolete_record_at_target(place.digest)
         else {
             return Ok(());
         };
@@ -68,7 +68,7 @@ impl Records {
             self.delete_record(tenant_epoch, &place.under_stored_key(tenant_epoch, key, place.kind))?;
         let id = self.node_at(tenant_epoch, place);
         let mut index = self.index.lock();
-        tenant_epoch.relocation.set_obsolete_record(place.digest, None);
+        tenant_epoch.relocation.set_obsolete_record_at_target(place.digest, None);
         let own = index.linked(id)?.blocks.saturating_sub(blocks);
         index.set_blocks(id, own).and(deleted.outcome)
     }
@@ -87,18 +87,18 @@ impl Records {
         // Enter the tenant's fence, so that the rename attribute cannot be written after a removal has cleared the epoch
         // directory.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
-        if self.disk.is_durable() {
+        if self.disk.syncs_every_change() {
             self.disk.data_dir().sync_filesystem()?;
         }
         let _key = self.keys.exclude_directory_renames(tenant_epoch);
         if tenant_epoch.relocation.rename_with_current_step_done().as_ref() == Some(&rename) {
             step!("rename.followed");
             self.disk.store_pending_rename(tenant_epoch, &rename)?;
-            if self.disk.is_durable() {
+            if self.disk.syncs_every_change() {
                 // The attribute must be durable before other records get the keys that this move has vacated.
                 tenant_epoch.dir.sync()?;
             }
-            tenant_epoch.relocation.advance_to_next_move();
+            tenant_epoch.relocation.advance_to_next_rename_step();
         }
         Ok(true)
     }
@@ -112,7 +112,7 @@ impl Records {
         kind: RecordKind,
     ) -> Result<Option<Key>> {
         if let Some(next) =
-            tenant_epoch.relocation.current_move().and_then(|current| current.apply(&key, kind))
+            tenant_epoch.relocation.current_rename_step().and_then(|current| current.apply(&key, kind))
             && let RecordLookup::Record(..) =
                 self.open_record_at(tenant_epoch, &RecordPath::new(tenant_epoch, next, kind), false)?
         {

@@ -39,7 +39,7 @@ impl Records {
     /// Keeps eviction away from a node that is about to be replaced, until the guard is dropped. Does nothing
     /// without an attached legacy directory, since a key can have two copies only if there is one.
     pub(in crate::store) fn protect_from_eviction(&self, node: Option<NodeId>) -> EvictionExclusionGuard<'_> {
-        let node = node.filter(|_| self.attached().is_some());
+        let node = node.filter(|_| self.attached_legacy_dir().is_some());
         if let Some(node) = node {
             self.index.lock().begin_legacy_replacement(node);
         }
@@ -56,7 +56,7 @@ impl Records {
     ) -> Result<AppliedDiskChange<bool>> {
         let path = || attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
         let named = |e: Error| e.context(path());
-        self.unlink_legacy_file_or_packed_value(attached, found)
+        self.delete_legacy_value_from_disk(attached, found)
             .map(|applied| AppliedDiskChange { outcome: applied.outcome.map_err(named) })
             .map_err(named)
     }
@@ -68,10 +68,10 @@ impl Records {
         attached: &AttachedMooncakeDir,
         found: &LegacyFile,
     ) -> Result<bool> {
-        self.unlink_legacy_file_or_packed_value(attached, found).and_then(|applied| applied.outcome)
+        self.delete_legacy_value_from_disk(attached, found).and_then(|applied| applied.outcome)
     }
 
-    fn unlink_legacy_file_or_packed_value(
+    fn delete_legacy_value_from_disk(
         &self,
         attached: &AttachedMooncakeDir,
         found: &LegacyFile,
@@ -99,20 +99,20 @@ impl Records {
         let gone = dir.unlink(name)?;
         step!("retire.unlinked");
         Ok(AppliedDiskChange {
-            outcome: if self.disk.is_durable() { dir.sync().map(|()| gone) } else { Ok(gone) },
+            outcome: if self.disk.syncs_every_change() { dir.sync().map(|()| gone) } else { Ok(gone) },
         })
     }
 
     /// Unlinks every file of a key in the attached legacy directory, under both directory layouts and under every
     /// name that the key can have there.
-    pub(in crate::store) fn unlink_attached(&self, tenant: &Tenant, key: &Key) -> Result<()> {
-        self.delete_attached(tenant, key).and_then(|applied| applied.outcome)
+    pub(in crate::store) fn unlink_legacy_files_of_key(&self, tenant: &Tenant, key: &Key) -> Result<()> {
+        self.delete_legacy_files_with_outcome(tenant, key).and_then(|applied| applied.outcome)
     }
 
     /// Unlinks every file of a key in the attached legacy directory. An error in [`AppliedDiskChange::outcome`] means that
     /// the files are gone but a later step, such as the sync, failed.
-    fn delete_attached(&self, tenant: &Tenant, key: &Key) -> Result<AppliedDiskChange> {
-        let Some(attached) = self.attached() else { return Ok(AppliedDiskChange::DONE) };
+    fn delete_legacy_files_with_outcome(&self, tenant: &Tenant, key: &Key) -> Result<AppliedDiskChange> {
+        let Some(attached) = self.attached_legacy_dir() else { return Ok(AppliedDiskChange::DONE) };
         let mut files = Vec::new();
         // A key can have several legacy files. Delete them in reverse order of a lookup's preference, so that an
         // interruption never uncovers an older value.
@@ -133,7 +133,7 @@ impl Records {
     /// the record: it is logged, shown in the status and retried later.
     pub(in crate::store) fn delete_legacy_copy_or_retry_later(&self, tenant_epoch: &TenantEpoch, key: &Key) {
         if let Err(e) = self.delete_legacy_copy_before_change(tenant_epoch, key) {
-            if let Some(attached) = self.attached() {
+            if let Some(attached) = self.attached_legacy_dir() {
                 attached.failed_retirements.fetch_add(1, Ordering::Relaxed);
             }
             log::warn!(
@@ -151,13 +151,13 @@ impl Records {
         tenant_epoch: &TenantEpoch,
         key: &Key,
     ) -> Result<()> {
-        let Some(attached) = self.attached() else { return Ok(()) };
+        let Some(attached) = self.attached_legacy_dir() else { return Ok(()) };
         attached.carry_out_deferred_deletion(&tenant_epoch.tenant, key)?;
         if !self.index.lock().has_outdated_legacy_files(tenant_epoch.number, key) {
             return Ok(());
         }
         step!("retire.begin");
-        self.unlink_attached(&tenant_epoch.tenant, key)?;
+        self.unlink_legacy_files_of_key(&tenant_epoch.tenant, key)?;
         self.index.lock().forget_outdated_legacy_files(tenant_epoch.number, key);
         Ok(())
     }
@@ -174,18 +174,20 @@ impl Records {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         self.delete_legacy_copy_before_change(tenant_epoch, &place.key)?;
         self.delete_rename_leftover_record(tenant_epoch, place)?;
-        match self.attached().filter(|_| self.is_attached(id)) {
+        match self.attached_legacy_dir().filter(|_| self.is_in_legacy_directory(id)) {
             Some(attached) if attached.defer_deletion_of_evicted(&tenant_epoch.tenant, &place.key)? => {
                 Ok(AppliedDiskChange { outcome: Ok(None) })
             }
-            Some(_) => Ok(self.delete_attached(&tenant_epoch.tenant, &place.key)?.map(|()| None)),
-            None => self.delete_locked(locked),
+            Some(_) => {
+                Ok(self.delete_legacy_files_with_outcome(&tenant_epoch.tenant, &place.key)?.map(|()| None))
+            }
+            None => self.delete_record_of_locked_key(locked),
         }
     }
 
     /// Begins to batch this thread's deletions of evicted values from legacy buckets (files of many values).
     pub(in crate::store) fn begin_legacy_eviction_batch(&self) -> LegacyBucketEvictionBatch<'_> {
-        let attached = self.attached().filter(|attached| attached.deferred.begin_eviction_batch());
+        let attached = self.attached_legacy_dir().filter(|attached| attached.deferred.begin_eviction_batch());
         LegacyBucketEvictionBatch(attached.map(|attached| (&*self.errors, attached)))
     }
 
@@ -193,7 +195,7 @@ impl Records {
     /// before renaming or removing a directory, or a crash would bring the evicted keys back under the directory's
     /// old name.
     pub(in crate::store) fn flush_legacy_bucket_deletions(&self) -> Result<()> {
-        let attached = self.attached().filter(|attached| !attached.deferred.is_empty());
+        let attached = self.attached_legacy_dir().filter(|attached| !attached.deferred.is_empty());
         attached.map_or(Ok(()), |attached| attached.deferred.delete_all_now(attached.tree.packs()))
     }
 }

@@ -44,7 +44,7 @@ impl Records {
             return Ok(());
         }
         top.ensure_dir(epoch, 0o700)?;
-        if self.disk.is_durable() {
+        if self.disk.syncs_every_change() {
             top.sync()?;
         }
         log::warn!(

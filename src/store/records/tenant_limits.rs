@@ -9,7 +9,7 @@ use crate::os::{self, Dir, XattrMode};
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::TenantEntry;
 
-const EVICT_XATTR: &str = "user.fencefs.evict";
+const EVICTION_MODE_XATTR: &str = "user.fencefs.evict";
 const QUOTA_XATTR: &str = "user.fencefs.quota";
 const RESERVE_XATTR: &str = "user.fencefs.reserve";
 const TTL_XATTR: &str = "user.fencefs.ttl";
@@ -97,7 +97,7 @@ impl TenantLimits {
             quota_bytes: read_limit_xattr(top, tenant, QUOTA_XATTR, "quota")?,
             reserve_bytes: read_limit_xattr(top, tenant, RESERVE_XATTR, "reserve")?,
             ttl_seconds: read_limit_xattr(top, tenant, TTL_XATTR, "time to live")?,
-            evict: read_limit_xattr(top, tenant, EVICT_XATTR, "eviction mode")?.unwrap_or_default(),
+            evict: read_limit_xattr(top, tenant, EVICTION_MODE_XATTR, "eviction mode")?.unwrap_or_default(),
         })
     }
 
@@ -105,7 +105,7 @@ impl TenantLimits {
     /// the reserve is never above the quota, and eviction is turned off only after the new quota is stored.
     pub(in crate::store) fn write(&self, top: &Dir, old: &TenantLimits) -> Result<()> {
         let stored = |limits: &Self| (limits.evict == TenantEviction::Never).then_some(limits.evict.as_str());
-        let mode = || write_limit_xattr_if_changed(top, EVICT_XATTR, stored(self), stored(old));
+        let mode = || write_limit_xattr_if_changed(top, EVICTION_MODE_XATTR, stored(self), stored(old));
         match self.evict {
             TenantEviction::Auto => mode().and_then(|()| self.write_ttl_quota_and_reserve(top, old)),
             TenantEviction::Never => self.write_ttl_quota_and_reserve(top, old).and_then(|()| mode()),

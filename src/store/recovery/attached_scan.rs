@@ -26,7 +26,7 @@ const MOST_LOGGED_REJECTIONS: u64 = 100;
 
 /// The result of scanning the attached Mooncake directory, before it is loaded into the index.
 #[derive(Default)]
-pub(in crate::store) struct AttachedScanResult {
+pub(in crate::store) struct LegacyDirScanResult {
     batches: BTreeMap<Tenant, ScannedRecordBatch>,
     /// The usage of tenants that are being removed, by tenant number. Their keys are counted but get no nodes.
     hidden: BTreeMap<u32, Usage>,
@@ -38,7 +38,7 @@ pub(in crate::store) struct AttachedScanResult {
     packed: BTreeMap<Pack, BTreeSet<u64>>,
 }
 
-impl AttachedScanResult {
+impl LegacyDirScanResult {
     /// Takes the scanned records as sorted batches, ready to load into the index.
     pub(in crate::store) fn take_batches(&mut self) -> Vec<ScannedRecordBatch> {
         let mut batches: Vec<ScannedRecordBatch> = std::mem::take(&mut self.batches).into_values().collect();
@@ -47,34 +47,36 @@ impl AttachedScanResult {
     }
 }
 
-struct AttachedDirScanner<'a> {
+struct LegacyDirScanner<'a> {
     recovery: &'a Recovery,
     attached: &'a AttachedMooncakeDir,
     saved_rank: &'a (dyn Fn(Digest) -> SavedEvictionRank + Sync),
-    found: Mutex<AttachedScanResult>,
+    found: Mutex<LegacyDirScanResult>,
 }
 
 impl Recovery {
     /// Scans the attached Mooncake directory and deletes the files whose keys have a newer record in the store. Runs after
     /// the store's own scan.
-    pub(in crate::store) fn scan_attached(
+    pub(in crate::store) fn scan_legacy_directory(
         &self,
         saved_rank: &(dyn Fn(Digest) -> SavedEvictionRank + Sync),
         progress: &mut dyn FnMut(&str, u64),
-    ) -> Result<AttachedScanResult> {
-        let Some(attached) = self.records.attached() else { return Ok(AttachedScanResult::default()) };
+    ) -> Result<LegacyDirScanResult> {
+        let Some(attached) = self.records.attached_legacy_dir() else {
+            return Ok(LegacyDirScanResult::default());
+        };
         attached.empty_staging()?;
-        let scan = AttachedDirScanner { recovery: self, attached, saved_rank, found: Mutex::default() };
+        let scan = LegacyDirScanner { recovery: self, attached, saved_rank, found: Mutex::default() };
         let step = LongStep::begin(LongStepKind::ReadingLegacy);
         let count = &mut |count| {
             step.raise_count_to(count);
             progress(LongStepKind::ReadingLegacy.name(), count);
         };
-        attached.tree.walk(&self.removing.walkers_at_start(), &|entry| scan.visit(entry), count)?;
+        attached.tree.walk(&self.removing.walk_settings_for_startup(), &|entry| scan.visit(entry), count)?;
         let mut found = scan.found.into_inner();
         for (tenant, key) in std::mem::take(&mut found.stale) {
             step!("attach.retire");
-            self.records.unlink_attached(&tenant, &key)?;
+            self.records.unlink_legacy_files_of_key(&tenant, &key)?;
         }
         self.delete_duplicate_legacy_files(attached, &mut found)?;
         attached.delete_values_and_clean_buckets(&std::mem::take(&mut found.packed))?;
@@ -96,7 +98,7 @@ impl Recovery {
     fn delete_duplicate_legacy_files(
         &self,
         attached: &AttachedMooncakeDir,
-        found: &mut AttachedScanResult,
+        found: &mut LegacyDirScanResult,
     ) -> Result<()> {
         for duplicate in std::mem::take(&mut found.duplicates) {
             let canonical = duplicate.layout == Layout::Legacy
@@ -113,8 +115,8 @@ impl Recovery {
 
     /// Counts as usage the scanned files that take disk space but have no node in the index: duplicates, and files of
     /// tenants that are being removed.
-    pub(in crate::store) fn count_usage_of_unindexed_files(&self, found: AttachedScanResult) -> Result<()> {
-        let Some(attached) = self.records.attached() else { return Ok(()) };
+    pub(in crate::store) fn count_usage_of_unindexed_files(&self, found: LegacyDirScanResult) -> Result<()> {
+        let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         for (number, usage) in found.hidden {
             self.index.lock().count_hidden(number, usage);
         }
@@ -152,7 +154,7 @@ impl Recovery {
     }
 
     /// Returns whether the store has a valid file or symlink record for `key`.
-    fn has_value(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<bool> {
+    fn has_value_record_on_disk(&self, tenant_epoch: &TenantEpoch, key: &Key) -> Result<bool> {
         for kind in [RecordKind::File, RecordKind::Symlink] {
             let place = RecordPath::new(tenant_epoch, key.clone(), kind);
             if matches!(self.records.open_record(tenant_epoch, &place, false)?, InStore::Record(..)) {
@@ -164,13 +166,13 @@ impl Recovery {
 
     /// The number of entries in the attached legacy directory that removals leave in place. It is counted at the start
     /// and at each removal. `None` if no directory is attached.
-    pub(crate) fn attached_entries_kept_by_removals(&self) -> Option<u64> {
-        self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed))
+    pub(crate) fn rejected_legacy_entry_count(&self) -> Option<u64> {
+        self.records.attached_legacy_dir().map(|attached| attached.rejected.load(Ordering::Relaxed))
     }
 
     /// Returns the status of the Mooncake directory that is served in place, if there is one.
-    pub(in crate::store) fn attached_status(&self) -> Option<AttachedStatus> {
-        let attached = self.records.attached()?;
+    pub(in crate::store) fn legacy_directory_status(&self) -> Option<AttachedStatus> {
+        let attached = self.records.attached_legacy_dir()?;
         let index = self.index.lock();
         let served = index.attached.served;
         let shadows = index.attached.outdated_file_usage();
@@ -187,7 +189,7 @@ impl Recovery {
     }
 }
 
-impl AttachedDirScanner<'_> {
+impl LegacyDirScanner<'_> {
     fn visit(&self, entry: TreeEntry) -> Result<()> {
         match entry {
             TreeEntry::Record(found) => self.add_legacy_file(&found),
@@ -203,7 +205,7 @@ impl AttachedDirScanner<'_> {
                 self.found.lock().duplicates.extend(duplicate);
                 Ok(())
             }
-            entry if !self.attached.is_rejected_and_kept_on_disk(&entry)? => Ok(()),
+            entry if !self.attached.counts_as_rejected_entry(&entry)? => Ok(()),
             TreeEntry::Rejected(Rejected { path, why, .. }) => {
                 if self.attached.rejected.fetch_add(1, Ordering::Relaxed) < MOST_LOGGED_REJECTIONS {
                     let path = self.attached.tree.display_path(&path);
@@ -228,7 +230,7 @@ impl AttachedDirScanner<'_> {
             *hidden = Usage { bytes: hidden.bytes + found.attr.blocks * 512, keys: hidden.keys + 1 };
             return Ok(());
         }
-        if self.recovery.has_value(&tenant_epoch, &found.key)? {
+        if self.recovery.has_value_record_on_disk(&tenant_epoch, &found.key)? {
             if let Layout::Packed(pack, place) = found.layout {
                 self.found.lock().packed.entry(pack).or_default().insert(place.key_at);
                 return Ok(());

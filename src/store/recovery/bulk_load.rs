@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Recovery;
-use super::order_file::{NO_RANK, SavedEvictionRank};
+use super::order_file::{NO_SAVED_EVICTION_RANK, SavedEvictionRank};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, LongStepKind};
@@ -28,11 +28,13 @@ const KEYS_PER_PROGRESS_REPORT: usize = 1 << 10;
 /// The batches' memory is released about this many times during a load.
 const MEMORY_RELEASES_PER_LOAD: usize = 32;
 
-/// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_RANK`, so that the
+/// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_SAVED_EVICTION_RANK`, so that the
 /// record sorts after every record that has a position in the saved eviction order.
 fn ctime_rank(attr: &Attr) -> u64 {
     let sec = u64::try_from(attr.ctime.sec).unwrap_or(0);
-    sec.saturating_mul(1_000_000_000).saturating_add(attr.ctime.nsec.into()).max(NO_RANK.into())
+    sec.saturating_mul(1_000_000_000)
+        .saturating_add(attr.ctime.nsec.into())
+        .max(NO_SAVED_EVICTION_RANK.into())
 }
 
 /// A valid record found by a scan of the store or of the attached Mooncake directory.
@@ -87,7 +89,7 @@ impl ScannedRecordBatch {
         let too_much = |_| Error::new(Kind::TooMany, "the store has more keys than the index can hold");
         let row = CompactScannedRecord {
             blocks: seen.attr.blocks,
-            warmth: if seen.saved_rank.rank == NO_RANK {
+            warmth: if seen.saved_rank.rank == NO_SAVED_EVICTION_RANK {
                 ctime_rank(seen.attr)
             } else {
                 seen.saved_rank.rank.into()

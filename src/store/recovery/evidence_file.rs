@@ -31,7 +31,7 @@ fn decode(bytes: &[u8]) -> Option<HashMap<(Tenant, Epoch), HashMap<u16, u64>>> {
 impl Recovery {
     /// Saves every tenant's checksums over the records that are known to be its own. A start that loads the checkpoint
     /// reads no records, so it could not compute them itself.
-    pub(in crate::store) fn save_ownership_evidence(&self) -> Result<()> {
+    pub(in crate::store) fn save_ownership_checksums(&self) -> Result<()> {
         let mut bytes = MAGIC.to_vec();
         for tenant_epoch in self.records.tenant_epochs_in(&Scope::Global) {
             let name = tenant_epoch.tenant.as_str().as_bytes();
@@ -45,7 +45,7 @@ impl Recovery {
 
     /// Loads the checksums over each tenant's known records that the last stop saved. Without them, a tenant's next removal
     /// must read all its records to prove that they are the tenant's.
-    pub(in crate::store) fn load_ownership_evidence(&self) {
+    pub(in crate::store) fn load_ownership_checksums(&self) {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         tenant_epochs.iter().for_each(|tenant_epoch| tenant_epoch.known.mark_unverified());
         let Ok(Some(file)) = self.root.dir.open_file(layout::PROVEN, false) else { return };
@@ -69,7 +69,7 @@ impl Recovery {
 
 #[cfg(test)]
 mod tests {
-    use super::evidence::Evidence;
+    use super::evidence::OwnershipChecksums;
     use super::*;
     use crate::format::layout::Shards;
     use crate::key::Digest;
@@ -77,7 +77,7 @@ mod tests {
     #[test]
     fn what_a_stop_leaves_is_read_whole_or_not_at_all() {
         let mut bytes = MAGIC.to_vec();
-        let evidence = Evidence::new(Shards::FEW);
+        let evidence = OwnershipChecksums::new(Shards::FEW);
         evidence.add_record(Digest::from_u128(7 << 112), 1);
         bytes.push(1);
         bytes.push(b'a');
@@ -85,7 +85,7 @@ mod tests {
         evidence.encode(&mut bytes);
         let found = decode(&bytes).unwrap();
         let sums = &found[&(Tenant::new(b"a").unwrap(), Epoch(3))];
-        assert_eq!(sums.iter().collect::<Vec<_>>(), [(&7, &evidence.shard_sum(0))]);
+        assert_eq!(sums.iter().collect::<Vec<_>>(), [(&7, &evidence.checksum_of_shard(0))]);
         for cut in MAGIC.len() + 1..bytes.len() {
             assert!(decode(&bytes[..cut]).is_none(), "{cut}");
         }

@@ -20,13 +20,13 @@ use crate::format::renamed_directory;
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, XattrMode};
 use crate::scope::Generation;
-use crate::store::disk::checksum::read_sum;
+use crate::store::disk::checksum::read_file_checksum_and_length;
 use crate::store::disk::record_attribute::record_of;
 use crate::store::disk::trash::{self, TrashedEpochDir};
-use crate::store::moving::noted_rename::EpochDirRenameXattr;
+use crate::store::moving::noted_rename::StoredDirectoryRename;
 use crate::store::record_file::{self, RecordValidationResult, is_obstructed_path_error};
 use crate::store::removal::ownership::{EpochDir, Visitor};
-use crate::store::root::store_root::{FsckLockedStore, LedgerState};
+use crate::store::root::store_root::{AppliedAndPendingRemovals, FsckLockedStore};
 use crate::store::threads::walkers::ParallelWalkSettings;
 use crate::sync::Mutex;
 
@@ -308,7 +308,7 @@ impl FsckRun<'_> {
         self.report(FsckFinding { tenant: tenant.cloned(), ..FsckFinding::new(what, path, why) });
     }
 
-    fn check_data_dir(&self, data: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
+    fn check_data_dir(&self, data: &Dir, ledger: Option<&AppliedAndPendingRemovals>) -> Result<()> {
         let display_path = |name: &[u8]| format!("{}/{}", layout::DATA, name.escape_ascii());
         for entry in data.entries()? {
             let known = [layout::STAGING, layout::TRASH, layout::QUARANTINE, layout::TENANTS];
@@ -399,7 +399,7 @@ impl FsckRun<'_> {
         Ok(())
     }
 
-    fn walkers(&self) -> ParallelWalkSettings<'_> {
+    fn parallel_walk_settings(&self) -> ParallelWalkSettings<'_> {
         ParallelWalkSettings::without_pausing_for_clients(limits::START_THREADS, &self.stop)
     }
 
@@ -415,11 +415,11 @@ impl FsckRun<'_> {
             shards: self.shards,
             display_path: &display_path,
         };
-        walk.walk(&self.walkers(), &finish)?;
+        walk.walk(&self.parallel_walk_settings(), &finish)?;
         above.rmdir(&trashed.name).map(drop)
     }
 
-    fn check_all_tenants(&self, dir: &Dir, ledger: Option<&LedgerState>) -> Result<()> {
+    fn check_all_tenants(&self, dir: &Dir, ledger: Option<&AppliedAndPendingRemovals>) -> Result<()> {
         for entry in dir.entries()? {
             let path = format!("{}/{}/{}", layout::DATA, layout::TENANTS, entry.name.escape_ascii());
             match Tenant::new(&entry.name) {
@@ -443,7 +443,7 @@ impl FsckRun<'_> {
         tenants: &Dir,
         tenant: &Tenant,
         display_path: &str,
-        ledger: Option<&LedgerState>,
+        ledger: Option<&AppliedAndPendingRemovals>,
     ) -> Result<()> {
         let top = tenants.open_dir(tenant.as_str())?;
         let mut epochs = Vec::new();
@@ -521,7 +521,9 @@ impl FsckRun<'_> {
         // If the epoch directory cannot be opened, report nothing here: the walk over its records reports that error.
         let Ok(Some(dir)) = top.open_dir_if_any(epoch.to_string()) else { return Ok(()) };
         let at = EpochDir { dir: &dir, tenant, shards: self.shards, display_path };
-        if let Some(EpochDirRenameXattr::Leftover) = EpochDirRenameXattr::read(&at, epoch, &self.walkers())? {
+        if let Some(StoredDirectoryRename::Leftover) =
+            StoredDirectoryRename::read(&at, epoch, &self.parallel_walk_settings())?
+        {
             let why = "it records a directory rename that predates the tenant's last removal";
             let finding = FsckFinding::new(FsckIssue::Rename, display_path, why).with_tenant(tenant);
             self.repair_and_report(finding, || {
@@ -535,7 +537,8 @@ impl FsckRun<'_> {
     fn check_epoch_dir(&self, top: &Dir, tenant: &Tenant, epoch: Epoch, display_path: &str) -> Result<()> {
         let Some(dir) = top.open_dir_if_any(epoch.to_string())? else { return Ok(()) };
         let visitor = RecordCheckVisitor { check: self, dir: &dir, tenant, epoch };
-        EpochDir { dir: &dir, tenant, shards: self.shards, display_path }.walk(&self.walkers(), &visitor)
+        EpochDir { dir: &dir, tenant, shards: self.shards, display_path }
+            .walk(&self.parallel_walk_settings(), &visitor)
     }
 
     /// Moves a file to the quarantine. Fails if the quarantine is full, and never deletes to make room.
@@ -645,7 +648,7 @@ impl RecordCheckVisitor<'_> {
         }
         match record.checksum {
             None => self.check.sums.lock().unverifiable += 1,
-            Some(sum) => match read_sum(file) {
+            Some(sum) => match read_file_checksum_and_length(file) {
                 Ok((found, _)) if found == sum => self.check.sums.lock().verified += 1,
                 Ok(_) => {
                     let why = "its content does not match its checksum";

@@ -13,9 +13,9 @@ use crate::store::root::root_file::{read_root_file, write_root_file};
 const MAGIC: &[u8; 16] = b"FENCEFS-RETAIN1\n";
 
 /// The number of an entry in the checkpoint, and the time until which its key is protected from eviction.
-pub(super) type RetainedEntry = (u32, RetentionEndUnixSeconds);
+pub(super) type EntryNumberAndPinDeadline = (u32, RetentionEndUnixSeconds);
 
-fn encode(stop: u128, entries: &[RetainedEntry]) -> Vec<u8> {
+fn encode(stop: u128, entries: &[EntryNumberAndPinDeadline]) -> Vec<u8> {
     let mut bytes = [*MAGIC, stop.to_le_bytes()].concat();
     bytes.extend(entries.iter().flat_map(|&(entry, until)| [entry, until]).flat_map(u32::to_le_bytes));
     let sum = xxh3_64(&bytes);
@@ -24,7 +24,7 @@ fn encode(stop: u128, entries: &[RetainedEntry]) -> Vec<u8> {
 }
 
 /// Parses the file `retentions`. Returns `None` if it is damaged, or was written by a stop with an ID other than `stop`.
-fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
+fn decode(bytes: &[u8], stop: u128) -> Option<Vec<EntryNumberAndPinDeadline>> {
     let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| **sum == xxh3_64(body).to_le_bytes())?;
     let mut rest = body.strip_prefix(MAGIC)?.strip_prefix(&stop.to_le_bytes())?;
     let mut entries = Vec::new();
@@ -38,14 +38,19 @@ fn decode(bytes: &[u8], stop: u128) -> Option<Vec<RetainedEntry>> {
 }
 
 /// Saves until when keys are protected from eviction, for the checkpoint of the clean stop with the ID `stop`.
-pub(super) fn write(root: &Dir, stop: u128, entries: &[RetainedEntry], is_durable: bool) -> Result<()> {
-    write_root_file(root, layout::RETAINED_KEYS_FILE, &encode(stop, entries), is_durable)
+pub(super) fn write(
+    root: &Dir,
+    stop: u128,
+    entries: &[EntryNumberAndPinDeadline],
+    is_durable: bool,
+) -> Result<()> {
+    write_root_file(root, layout::RETENTION_DEADLINES_FILE, &encode(stop, entries), is_durable)
 }
 
 /// Reads until when keys are protected from eviction, for the checkpoint of the stop with the ID `stop`. Fails if that is
 /// unknown, so that the start scans the records for these deadlines.
-pub(super) fn read(root: &Dir, stop: u128) -> Result<Vec<RetainedEntry>> {
-    let bytes = read_root_file(root, layout::RETAINED_KEYS_FILE, "its retentions")?.unwrap_or_default();
+pub(super) fn read(root: &Dir, stop: u128) -> Result<Vec<EntryNumberAndPinDeadline>> {
+    let bytes = read_root_file(root, layout::RETENTION_DEADLINES_FILE, "its retentions")?.unwrap_or_default();
     let why = "its retentions are missing or damaged, as after a stop of an earlier release";
     decode(&bytes, stop).ok_or_else(|| Error::new(Kind::Corrupt, why))
 }

@@ -1,7 +1,7 @@
 //! Saves directory times, the eviction order and the checkpoint at a clean stop or a hand-over to the next daemon.
 //!
 //! Clients wait through a hand-over's stop, so whatever can be done earlier is done while the daemon still serves
-//! ([`Recovery::prepare_hand_over`]).
+//! ([`Recovery::save_state_ahead_of_stop`]).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use hashbrown::HashMap;
 use uuid::Uuid;
 
 use super::checkpoint::{CleanStopMark, save_trash_bytes};
-use super::retentions_file::RetainedEntry;
+use super::retentions_file::EntryNumberAndPinDeadline;
 use super::{Recovery, order_file};
 use crate::error::{Error, Kind, Result};
 use crate::format::checkpoint::{
-    CheckpointEntry, DirectoryPart, Moment, REMOVED_TENANT_SHARD_COUNT, RunningChecksum, TenantPart,
+    CheckpointEntry, DirectoryPart, Moment, RunningChecksum, SHARD_COUNT_MEANING_REMOVED, TenantPart,
     encode_entry, encode_head,
 };
 use crate::format::layout;
@@ -25,7 +25,7 @@ use crate::os::{self, Timespec};
 use crate::scope::Scope;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::{EvictionOrderCursor, Heat, Slot};
-use crate::store::index::retentions::RetentionDeadlines;
+use crate::store::index::retentions::TimedPinDeadlines;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
 use crate::store::index::{Index, Node, NodeId, NodeState, NodeTable, ROOT};
 use crate::store::root::root_file::RootFileReplacement;
@@ -58,22 +58,22 @@ struct EncodedCheckpointChunk {
     checkpoint: Vec<u8>,
     order: Vec<u8>,
     /// The keys that are protected from eviction until a deadline, each by its position in this chunk.
-    retained: Vec<RetainedEntry>,
+    retained: Vec<EntryNumberAndPinDeadline>,
     keys: usize,
 }
 
 impl Recovery {
     /// Does the part of a stop that can be done while clients are served. A failure is only logged: the stop tries again.
-    pub(crate) fn prepare_hand_over(&self) {
-        let prepared = self.write_unsaved_directory_times().and_then(|()| self.write_order());
+    pub(crate) fn save_state_ahead_of_stop(&self) {
+        let prepared = self.write_unsaved_directory_times().and_then(|()| self.save_eviction_order());
         self.is_prepared.store(prepared.is_ok(), Ordering::Relaxed);
-        if let Err(e) = prepared.and_then(|()| self.horizon.sync_filesystem_and_advance()) {
+        if let Err(e) = prepared.and_then(|()| self.horizon.sync_filesystem_and_save_time()) {
             log::info!("cannot prepare the hand-over: {e}");
         }
     }
 
     /// Notes that the next daemon will open the store as soon as this one has closed it.
-    pub(crate) fn note_hand_over(&self) {
+    pub(crate) fn note_next_daemon_follows(&self) {
         self.hands_over.store(true, Ordering::Relaxed);
     }
 
@@ -91,7 +91,7 @@ impl Recovery {
             fenced => fenced,
         });
         // Sync even if no checkpoint follows: after a clean stop, values are trusted without verification.
-        self.horizon.sync_filesystem_and_advance()?;
+        self.horizon.sync_filesystem_and_save_time()?;
         let hands_over = self.hands_over.load(Ordering::Relaxed);
         let with_order = !(hands_over && self.is_prepared.load(Ordering::Relaxed));
         let stop = Uuid::new_v4().as_u128();
@@ -103,11 +103,11 @@ impl Recovery {
         match written {
             Err(e) if e.kind() == Kind::Busy => {
                 log::info!("no checkpoint is written, because {e}: the next start scans every record");
-                return if with_order { self.write_order() } else { Ok(()) };
+                return if with_order { self.save_eviction_order() } else { Ok(()) };
             }
             Err(e) => {
                 // The file of the eviction order is much smaller than the checkpoint, and may still fit on the disk.
-                if with_order && let Err(e) = self.write_order() {
+                if with_order && let Err(e) = self.save_eviction_order() {
                     log::warn!("cannot write the eviction order: {e}");
                 }
                 return Err(e);
@@ -115,7 +115,8 @@ impl Recovery {
             Ok(()) => {}
         }
         step!("checkpoint.mark");
-        let has_pending_renames = live.iter().any(|tenant| tenant.relocation.is_under_way());
+        let has_pending_renames =
+            live.iter().any(|tenant| tenant.relocation.has_unfinished_directory_rename());
         CleanStopMark { stop, has_pending_renames, has_edits: !edits.is_empty() }
             .set(self.disk.data_dir())?;
         step!("checkpoint.marked");
@@ -189,7 +190,11 @@ impl Recovery {
         for slots in plan.directories.chunks(KEYS_PER_ENCODING_JOB) {
             let mut bytes = Vec::new();
             for node in slots.iter().map(|slot| index.at(*slot)) {
-                encode_entry(&mut bytes, &entry_of(node, plan.number_of(node.parent)?), false);
+                encode_entry(
+                    &mut bytes,
+                    &checkpoint_entry_of(node, plan.entry_number_of_directory(node.parent)?),
+                    false,
+                );
             }
             write(&bytes)?;
         }
@@ -213,14 +218,14 @@ impl Recovery {
             count += encoded.keys as u64;
             step.advance(encoded.keys);
             order.iter_mut().try_for_each(|order| order.write(&encoded.order))?;
-            if count > plan.keys { Err(order_mismatch_error()) } else { write(&encoded.checkpoint) }
+            if count > plan.keys { Err(eviction_order_mismatch_error()) } else { write(&encoded.checkpoint) }
         })?;
         drop(index);
         if count < plan.keys {
-            return Err(order_mismatch_error());
+            return Err(eviction_order_mismatch_error());
         }
         order.map_or(Ok(()), RootFileReplacement::commit_by_rename)?;
-        if let Err(e) = self.save_ownership_evidence() {
+        if let Err(e) = self.save_ownership_checksums() {
             log::warn!(
                 "cannot save which records are verified, so each tenant's next removal checks them again: \
                  {e}"
@@ -231,7 +236,7 @@ impl Recovery {
         }
         step!("checkpoint.write");
         file.write(&sum.digest_bytes())?;
-        let is_removing = plan.parts.iter().any(|part| part.shards == REMOVED_TENANT_SHARD_COUNT);
+        let is_removing = plan.parts.iter().any(|part| part.shards == SHARD_COUNT_MEANING_REMOVED);
         if let Some(bytes) = plan.trash_bytes.filter(|bytes| *bytes > 0 || is_removing) {
             save_trash_bytes(file.file(), bytes);
         }
@@ -245,7 +250,7 @@ impl Recovery {
         live: &[Arc<TenantEpoch>],
         edits: &HashSet<NodeId>,
     ) -> Result<CheckpointPlan> {
-        if self.records.attached().is_some() {
+        if self.records.attached_legacy_dir().is_some() {
             return Err(no_checkpoint_error(
                 "a legacy directory is attached, which other programs may change",
             ));
@@ -283,7 +288,7 @@ impl CheckpointPlan {
         let has_hidden = *hidden != Usage::default();
         if entry.is_hidden_by_removal() || has_hidden && index.is_tenant_empty(home.number) {
             let Usage { keys, bytes } = *usage;
-            self.parts.push(TenantPart { tenant, epoch, shards: REMOVED_TENANT_SHARD_COUNT, keys, bytes });
+            self.parts.push(TenantPart { tenant, epoch, shards: SHARD_COUNT_MEANING_REMOVED, keys, bytes });
             return Ok(());
         }
         if home.relocation.has_obsolete_records() {
@@ -323,14 +328,14 @@ impl CheckpointPlan {
         self.tenants.get(node.tenant as usize)?.as_ref()
     }
 
-    fn number_of(&self, dir: Slot) -> Result<u32> {
+    fn entry_number_of_directory(&self, dir: Slot) -> Result<u32> {
         self.numbers.get(&dir).copied().ok_or_else(|| no_checkpoint_error("a value has no directory"))
     }
 
     fn encode(
         &self,
         nodes: &NodeTable,
-        retentions: &RetentionDeadlines,
+        retentions: &TimedPinDeadlines,
         slots: &[(Slot, Heat)],
         with_order: bool,
     ) -> Result<EncodedCheckpointChunk> {
@@ -341,10 +346,10 @@ impl CheckpointPlan {
             for &(slot, heat) in slots {
                 let node =
                     nodes.get(slot as usize).filter(|n| n.state == NodeState::Linked && n.dir.is_none());
-                let node = node.ok_or_else(order_mismatch_error)?;
+                let node = node.ok_or_else(eviction_order_mismatch_error)?;
                 let Some(tenant) = self.tenant_of(node) else { continue };
                 let mut handle = [0; _];
-                let entry = entry_of(node, self.number_of(node.parent)?);
+                let entry = checkpoint_entry_of(node, self.entry_number_of_directory(node.parent)?);
                 let handle = node.handle.encode(&mut handle);
                 let until = entry.pinned.then(|| retentions.of(slot)).flatten();
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));
@@ -368,11 +373,11 @@ fn no_checkpoint_error(reason: &'static str) -> Error {
     Error::new(Kind::Busy, reason)
 }
 
-fn order_mismatch_error() -> Error {
+fn eviction_order_mismatch_error() -> Error {
     no_checkpoint_error("the eviction order does not hold exactly the keys")
 }
 
-fn entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {
+fn checkpoint_entry_of(node: &Node, parent: u32) -> CheckpointEntry<'_> {
     let moment = |t: Timespec| -> Moment { (t.sec, t.nsec) };
     let directory = node.dir.as_ref().map(|d| DirectoryPart {
         recorded: d.recorded,

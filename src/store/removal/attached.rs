@@ -15,10 +15,10 @@ use crate::store::mooncake::entry::{Rejected, TreeEntry};
 
 impl Removing {
     /// Fails if the attached legacy directory has an entry of unknown ownership, which might belong to `tenant`.
-    pub(super) fn require_known_attached_ownership(&self, tenant: &Tenant) -> Result<()> {
-        let Some(attached) = self.records.attached() else { return Ok(()) };
+    pub(super) fn require_known_legacy_owners(&self, tenant: &Tenant) -> Result<()> {
+        let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         let visit = |entry| match entry {
-            entry if !attached.is_rejected_and_kept_on_disk(&entry)? => Ok(()),
+            entry if !attached.counts_as_rejected_entry(&entry)? => Ok(()),
             TreeEntry::Record(_) => Ok(()),
             TreeEntry::Rejected(Rejected { path, why, .. }) => Err(Error::new(
                 Kind::UnprovenOwnership,
@@ -29,19 +29,19 @@ impl Removing {
                 ),
             )),
         };
-        attached.tree.walk(&self.walkers(), &visit, &mut |_| {})
+        attached.tree.walk(&self.parallel_walk_settings(), &visit, &mut |_| {})
     }
 
     /// Fails if the attached directory holds values of a Mooncake backend that fencefs cannot delete. Files next to
     /// Mooncake's data subdirectory (the fsdir) are checked too.
-    pub(super) fn refuse_other_backends(&self) -> Result<()> {
-        let Some(attached) = self.records.attached() else { return Ok(()) };
+    pub(super) fn refuse_undeletable_legacy_values(&self) -> Result<()> {
+        let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         attached.fail_if_unclearable_values_remain(attached.tree.list_unserved_packs_and_dirs()?)
     }
 
     /// Deletes the values of a removal's scope from the attached legacy directory. Safe to repeat.
-    pub(super) fn delete_attached_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
-        let Some(attached) = self.records.attached() else { return Ok(()) };
+    pub(super) fn delete_legacy_values_of_scope(&self, scope: &Scope, deleted: &AtomicU64) -> Result<()> {
+        let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         for tenant_epoch in self.records.tenant_epochs_in(scope) {
             let _shadows = self.index.lock().hide_outdated_legacy_files(tenant_epoch.number);
         }
@@ -59,14 +59,14 @@ impl Removing {
             }
             Ok(())
         };
-        attached.tree.walk(&self.walkers(), &visit, &mut |_| {})?;
+        attached.tree.walk(&self.parallel_walk_settings(), &visit, &mut |_| {})?;
         attached.delete_scope_from_buckets(scope).map_err(|e| e.context(attached.tree.path().display()))
     }
 
     /// Walks the attached legacy directory again to check that none of the removed values remain, and recounts the entries
     /// that are not valid records.
-    pub(super) fn verify_attached_values_removed(&self, removal: &Pending) -> Result<()> {
-        let Some(attached) = self.records.attached() else { return Ok(()) };
+    pub(super) fn verify_legacy_values_removed(&self, removal: &Pending) -> Result<()> {
+        let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         if removal.mode == Mode::Physical {
             // Ignore files that lie outside Mooncake's data subdirectory (the fsdir), next to it. Any such file was
             // written by another program after the removal was accepted, so the removal does not cover it.
@@ -76,7 +76,7 @@ impl Removing {
         }
         let rejected = AtomicU64::new(0);
         let visit = |entry| {
-            if attached.is_rejected_and_kept_on_disk(&entry)? {
+            if attached.counts_as_rejected_entry(&entry)? {
                 rejected.fetch_add(1, Ordering::Relaxed);
                 return Ok(());
             }
@@ -86,14 +86,14 @@ impl Removing {
             let path = attached.tree.display_path(&attached.tree.path_of(found.layout, &found.storage_key));
             Err(Error::new(Kind::NotEmpty, format!("{path} still exists after the removal")))
         };
-        attached.tree.walk(&self.walkers(), &visit, &mut |_| {})?;
+        attached.tree.walk(&self.parallel_walk_settings(), &visit, &mut |_| {})?;
         attached.rejected.store(rejected.into_inner(), Ordering::Relaxed);
         Ok(())
     }
 
     /// Makes the deletions in the attached legacy directory durable.
-    pub(super) fn sync_attached(&self) -> Result<()> {
-        let Some(attached) = self.records.attached() else { return Ok(()) };
+    pub(super) fn sync_legacy_directory(&self) -> Result<()> {
+        let Some(attached) = self.records.attached_legacy_dir() else { return Ok(()) };
         attached.tree.fsdir().sync_filesystem().map_err(|e| e.context(attached.tree.path().display()))
     }
 }

@@ -16,35 +16,35 @@ use crate::store::StoreRoot;
 
 /// Who raises a store's baseline: the least epoch of a tenant, which replaces the ledger's rows of deleted tenants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum EpochBaselineAuthority {
+pub(crate) enum MinimumEpochAuthority {
     ThisStore,
-    /// The store's fleet or, if this is a fallback store, the real store.
+    /// The store's fleet or, if this is a stand-in store, the real store.
     Another,
 }
 
 impl Removing {
     /// Drops the ledger's rows of deleted tenants, except the newest and those above the least epoch that replaces them.
-    pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: EpochBaselineAuthority) -> Result<()> {
+    pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: MinimumEpochAuthority) -> Result<()> {
         let storage = &self.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;
         let trash: BTreeSet<Tenant> = self.list_trash()?.into_iter().map(|trashed| trashed.tenant).collect();
         deleted.retain(|(tenant, _)| !trash.contains(tenant));
-        let baseline = storage.baseline();
+        let baseline = storage.epoch_baseline();
         match owner {
-            EpochBaselineAuthority::ThisStore => {
+            MinimumEpochAuthority::ThisStore => {
                 deleted.truncate(deleted.len().saturating_sub(limits::KEPT_DELETED_TENANTS))
             }
-            EpochBaselineAuthority::Another => {
-                deleted.retain(|(tenant, latest)| *latest <= baseline.of(tenant))
+            MinimumEpochAuthority::Another => {
+                deleted.retain(|(tenant, latest)| *latest <= baseline.lowest_epoch_of(tenant))
             }
         }
         if deleted.is_empty() {
             return Ok(());
         }
         self.disk.data_dir().sync_filesystem()?;
-        if owner == EpochBaselineAuthority::ThisStore {
+        if owner == MinimumEpochAuthority::ThisStore {
             let _names = self.lock_tenants();
-            storage.raise_baseline_to(&deleted, &self.tenants_in_use()?)?;
+            storage.raise_epoch_baseline_for_dropped(&deleted, &self.tenants_in_use()?)?;
         }
         for part in deleted.chunks(limits::TENANTS_DROPPED_AT_ONCE).take_while(|_| !self.is_stopping()) {
             let _names = self.lock_tenants();
@@ -52,7 +52,7 @@ impl Removing {
             // A tenant may have been created and deleted again since the sync above.
             self.disk.tenants_dir().sync()?;
             let gone = part.iter().map(|(tenant, _)| tenant).filter(|tenant| !in_use.contains(tenant));
-            storage.drop_tenants(&Vec::from_iter(gone))?;
+            storage.drop_rows_of_deleted_tenants(&Vec::from_iter(gone))?;
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use crate::ledger::Leftovers;
 use crate::os::{self, Dir, EntryType, RenameHow};
 use crate::scope::Scope;
 use crate::store::disk::record_attribute::record_of;
-use crate::store::records::quarantine::OWNER_XATTR;
+use crate::store::records::quarantine::OWNING_TENANT_XATTR;
 
 /// An entry of the quarantine directory.
 struct QuarantineEntry {
@@ -39,7 +39,7 @@ fn parse_quarantined_name(name: &[u8]) -> Option<(Tenant, bool)> {
 /// Returns the tenant that a quarantined file belongs to: the one in its record metadata, or else the one that was
 /// noted on the file when it was quarantined.
 fn owner_of_quarantined(file: &File) -> Option<Tenant> {
-    let noted = || Tenant::new(&os::xattr_get(file, OWNER_XATTR, 256).ok()??).ok();
+    let noted = || Tenant::new(&os::xattr_get(file, OWNING_TENANT_XATTR, 256).ok()??).ok();
     record_of(file).map(|record| record.tenant).or_else(noted)
 }
 
@@ -89,7 +89,8 @@ impl Removing {
         for file in self.list_quarantine()?.into_iter().filter(|file| file.owner.is_none()) {
             *left.quarantined.entry(file.found_under.to_string()).or_default() += 1;
         }
-        left.attached = self.records.attached().map(|attached| attached.rejected.load(Ordering::Relaxed));
+        left.attached =
+            self.records.attached_legacy_dir().map(|attached| attached.rejected.load(Ordering::Relaxed));
         Ok(left)
     }
 

@@ -4,24 +4,24 @@
 use super::Removing;
 use super::ownership::{EpochDir, Visitor};
 use crate::os::Dir;
-use crate::store::epoch::evidence::Evidence;
+use crate::store::epoch::evidence::OwnershipChecksums;
 use crate::store::epoch::home::TenantEpoch;
 
 /// A visitor that only updates the checksums over a tenant's proven records, and changes nothing on disk.
-struct EvidenceUpdateVisitor<'a>(&'a Evidence);
+struct OwnershipChecksumUpdater<'a>(&'a OwnershipChecksums);
 
-impl Visitor for EvidenceUpdateVisitor<'_> {
-    fn known(&self) -> Option<&Evidence> {
+impl Visitor for OwnershipChecksumUpdater<'_> {
+    fn known(&self) -> Option<&OwnershipChecksums> {
         Some(self.0)
     }
 }
 
 impl Removing {
     /// Updates the checksums over a tenant's proven records, from the shards that have changed since they were last listed.
-    pub(in crate::store) fn refresh_ownership_evidence(&self, tenant_epoch: &TenantEpoch) {
-        let walkers = self.walkers().with_max_threads(1);
+    pub(in crate::store) fn refresh_ownership_checksums(&self, tenant_epoch: &TenantEpoch) {
+        let walkers = self.parallel_walk_settings().with_max_threads(1);
         let verify = |dir: &Dir| {
-            EpochDir::of(tenant_epoch, dir).walk(&walkers, &EvidenceUpdateVisitor(&tenant_epoch.known))
+            EpochDir::of(tenant_epoch, dir).walk(&walkers, &OwnershipChecksumUpdater(&tenant_epoch.known))
         };
         if let Err(e) = tenant_epoch.dir.with(verify) {
             log::debug!(

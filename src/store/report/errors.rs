@@ -12,7 +12,7 @@ use crate::sync::Mutex;
 
 /// An error's subject, which decides which tenants see the error and what resolves it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum About {
+pub enum ErrorSubject {
     /// The whole store. The error stays until a later one replaces it.
     Store,
     /// One tenant's keys. Other tenants do not see the error.
@@ -25,12 +25,12 @@ pub enum About {
     Misfit(Tenant),
 }
 
-impl About {
+impl ErrorSubject {
     fn concerns(&self, tenant: &Tenant) -> bool {
         match self {
-            About::Store | About::Work(_) => true,
-            About::Keys(of) | About::Misfit(of) => of == tenant,
-            About::Removal(scope) => scope.includes_tenant(tenant),
+            ErrorSubject::Store | ErrorSubject::Work(_) => true,
+            ErrorSubject::Keys(of) | ErrorSubject::Misfit(of) => of == tenant,
+            ErrorSubject::Removal(scope) => scope.includes_tenant(tenant),
         }
     }
 }
@@ -39,7 +39,7 @@ impl About {
 #[derive(Debug, Default)]
 struct LastErrors {
     count: u64,
-    by_subject: BTreeMap<About, LastError>,
+    by_subject: BTreeMap<ErrorSubject, LastError>,
     /// By errno: how many requests failed with that error of the disk, and when the last one did.
     of_requests: BTreeMap<i32, (u64, Instant)>,
 }
@@ -72,11 +72,11 @@ impl BackgroundErrorLog {
 
     /// Records an error of the whole store, for the status.
     pub(crate) fn note_error(&self, message: String) {
-        self.note_error_about(About::Store, message);
+        self.note_error_about(ErrorSubject::Store, message);
     }
 
     /// Records an error for the status, in place of its subject's previous one.
-    pub(in crate::store) fn note_error_about(&self, about: About, message: String) {
+    pub(in crate::store) fn note_error_about(&self, about: ErrorSubject, message: String) {
         let mut errors = self.0.lock();
         errors.count += 1;
         let error = LastError { sequence: errors.count, at_ms: Timespec::now().millis(), message };
@@ -86,22 +86,22 @@ impl BackgroundErrorLog {
     /// Records the error of a recurring task, or clears it if the task succeeded. `what` begins the message: "cannot ...".
     pub(crate) fn note_task_outcome<T>(&self, what: &'static str, done: &Result<T>) {
         match done {
-            Ok(_) => _ = self.0.lock().by_subject.remove(&About::Work(what)),
-            Err(e) => self.note_error_about(About::Work(what), format!("{what}: {e}")),
+            Ok(_) => _ = self.0.lock().by_subject.remove(&ErrorSubject::Work(what)),
+            Err(e) => self.note_error_about(ErrorSubject::Work(what), format!("{what}: {e}")),
         }
     }
 
     /// Why the limits that the tenants file declares for a tenant could not be applied, if they could not.
     pub(in crate::store) fn unapplied_limits_reason(&self, tenant: &Tenant) -> Option<String> {
-        Some(self.0.lock().by_subject.get(&About::Misfit(tenant.clone()))?.message.clone())
+        Some(self.0.lock().by_subject.get(&ErrorSubject::Misfit(tenant.clone()))?.message.clone())
     }
 
     /// Clears the error about declared limits that could not be applied: for one tenant, or for `None` for all tenants.
     pub(in crate::store) fn clear_unapplied_limits_errors(&self, tenant: Option<&Tenant>) {
         let subjects = &mut self.0.lock().by_subject;
         match tenant {
-            Some(tenant) => _ = subjects.remove(&About::Misfit(tenant.clone())),
-            None => subjects.retain(|about, _| !matches!(about, About::Misfit(_))),
+            Some(tenant) => _ = subjects.remove(&ErrorSubject::Misfit(tenant.clone())),
+            None => subjects.retain(|about, _| !matches!(about, ErrorSubject::Misfit(_))),
         }
     }
 
@@ -110,7 +110,7 @@ impl BackgroundErrorLog {
         let mut errors = self.0.lock();
         let last = errors.of_requests.get(&errno).copied();
         errors.of_requests.insert(errno, (last.map_or(1, |(count, _)| count + 1), Instant::now()));
-        last.is_none_or(|(_, at)| at.elapsed() >= limits::DISK_ERROR_QUIET)
+        last.is_none_or(|(_, at)| at.elapsed() >= limits::DISK_ERROR_LOG_QUIET_PERIOD)
     }
 
     /// The number of requests that failed with an error of the disk, by errno.
@@ -120,10 +120,10 @@ impl BackgroundErrorLog {
 
     /// Clears the errors about a scope's keys and removals, after the scope was emptied or removed.
     pub(in crate::store) fn clear_errors_of_scope(&self, done: &Scope) {
-        let is_resolved = |about: &About| match about {
-            About::Removal(scope) => done.includes(scope),
-            About::Keys(tenant) => done.includes_tenant(tenant),
-            About::Store | About::Work(_) | About::Misfit(_) => false,
+        let is_resolved = |about: &ErrorSubject| match about {
+            ErrorSubject::Removal(scope) => done.includes(scope),
+            ErrorSubject::Keys(tenant) => done.includes_tenant(tenant),
+            ErrorSubject::Store | ErrorSubject::Work(_) | ErrorSubject::Misfit(_) => false,
         };
         self.0.lock().by_subject.retain(|about, _| !is_resolved(about));
     }
@@ -140,9 +140,9 @@ mod tests {
             |errors: &BackgroundErrorLog, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
         let shown = |message: &str| Some((message.to_owned(), true));
         let [a, b] = ["a", "b"].map(|name| Tenant::new(name.as_bytes()).unwrap());
-        errors.note_error_about(About::Store, "one".into());
-        errors.note_error_about(About::Removal(Scope::Tenant(a.clone())), "two".into());
-        errors.note_error_about(About::Keys(b.clone()), "three".into());
+        errors.note_error_about(ErrorSubject::Store, "one".into());
+        errors.note_error_about(ErrorSubject::Removal(Scope::Tenant(a.clone())), "two".into());
+        errors.note_error_about(ErrorSubject::Keys(b.clone()), "three".into());
         assert_eq!(last(&errors, None), shown("three"));
         assert_eq!((last(&errors, Some(&a)), last(&errors, Some(&b))), (shown("two"), shown("three")));
         errors.clear_errors_of_scope(&Scope::Tenant(b.clone()));

@@ -48,9 +48,9 @@ pub enum Event {
 
 /// An event for the readers of `.fencefs/events`.
 #[derive(Debug)]
-pub(crate) enum FeedEvent {
+pub(crate) enum EventsFileEntry {
     /// A key was evicted, or expired.
-    Evicted(Eviction),
+    Evicted(EvictedKeyEvent),
     /// A removal was accepted.
     Removed(Scope, Generation),
     /// Ends the stream for every current reader of `.fencefs/events`.
@@ -59,7 +59,7 @@ pub(crate) enum FeedEvent {
 
 /// A key that was evicted or expired.
 #[derive(Debug)]
-pub(crate) struct Eviction {
+pub(crate) struct EvictedKeyEvent {
     pub(crate) node: NodeId,
     pub(crate) tenant: Tenant,
     pub(crate) key: Key,
@@ -69,13 +69,13 @@ pub(crate) struct Eviction {
 }
 
 /// A callback that receives the events for `.fencefs/events`. It must not block.
-pub(crate) type FeedSink = Box<dyn Fn(FeedEvent) + Send>;
+pub(crate) type EventsFileSink = Box<dyn Fn(EventsFileEntry) + Send>;
 
 /// The channels through which the store sends events to the mount.
 #[derive(Default)]
 pub(crate) struct StoreEventChannels {
     subscriber: Mutex<Option<mpsc::Sender<Event>>>,
-    feed: Mutex<Option<FeedSink>>,
+    feed: Mutex<Option<EventsFileSink>>,
     /// Whether `feed` is set. While nobody reads `.fencefs/events`, an eviction only loads this flag and takes no lock.
     has_feed: AtomicBool,
 }
@@ -99,14 +99,14 @@ impl StoreEventChannels {
         self.send(Event::Gone { parent, name: name.into(), node });
     }
 
-    /// Builds the entry of `.fencefs/events` for the eviction of a node, to pass to [`StoreEventChannels::publish`]. Call
+    /// Builds the entry of `.fencefs/events` for the eviction of a node, to pass to [`StoreEventChannels::publish_to_events_file`]. Call
     /// it while the node is still linked. `None` if nobody reads that file.
     pub(in crate::store) fn build_eviction_event(
         &self,
         index: &Index,
         node: NodeId,
         reason: Reason,
-    ) -> Option<FeedEvent> {
+    ) -> Option<EventsFileEntry> {
         if !self.has_feed.load(Ordering::Relaxed) {
             return None;
         }
@@ -122,10 +122,10 @@ impl StoreEventChannels {
         }
         let tenant = tenant.home.tenant.clone();
         let key = index.key_of(node.slot()).ok()?;
-        Some(FeedEvent::Evicted(Eviction { node, tenant, key, reason, directories }))
+        Some(EventsFileEntry::Evicted(EvictedKeyEvent { node, tenant, key, reason, directories }))
     }
 
-    pub(in crate::store) fn publish(&self, event: Option<FeedEvent>) {
+    pub(in crate::store) fn publish_to_events_file(&self, event: Option<EventsFileEntry>) {
         if let Some(event) = event
             && let Some(feed) = &*self.feed.lock()
         {
@@ -134,14 +134,14 @@ impl StoreEventChannels {
     }
 
     /// Sets the callback that receives the events for `.fencefs/events`; `None` stops them.
-    pub(crate) fn set_feed(&self, sink: Option<FeedSink>) {
+    pub(crate) fn set_events_file_sink(&self, sink: Option<EventsFileSink>) {
         let mut feed = self.feed.lock();
         self.has_feed.store(sink.is_some(), Ordering::Relaxed);
         *feed = sink;
     }
 
     /// Passes an event to the readers of `.fencefs/events`, if there are any.
-    pub(crate) fn publish_event(&self, event: FeedEvent) {
-        self.publish(Some(event));
+    pub(crate) fn publish_event(&self, event: EventsFileEntry) {
+        self.publish_to_events_file(Some(event));
     }
 }

@@ -71,7 +71,7 @@ impl StatusReporter {
                 Err(e) => faults.unreadable = Some(e.to_string()),
             }
         }
-        self.quotas.wake_keeper();
+        self.quotas.wake_background_eviction();
         Ok(by_tenant.into_iter().flat_map(|(tenant, faults)| faults.messages(&tenant)).collect())
     }
 }

@@ -10,7 +10,7 @@ pub mod status;
 use std::sync::Arc;
 
 use crate::config::StoreSettings;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
 use crate::store::disk_check::DiskCheck;
@@ -48,7 +48,7 @@ pub(crate) struct StatusReporter {
 impl StatusReporter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,

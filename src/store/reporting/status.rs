@@ -127,7 +127,7 @@ pub struct StoreStatus {
     pub tenants: Vec<TenantStatus>,
 }
 
-/// The state that the status shows while a fallback store serves because the real store is still being opened.
+/// The state that the status shows while a stand-in store serves because the real store is still being opened.
 pub(crate) const STATE_OPENING: &str = "opening";
 /// The state of a store whose disk has failed.
 pub(crate) const STATE_DISK_FAILED: &str = "disk_failed";
@@ -147,7 +147,7 @@ impl StatusReporter {
     /// [`crate::error::Kind::UnknownTenant`].
     pub(crate) fn status_of(&self, tenant: &Tenant) -> Result<StoreStatus> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        let mut status = self.status_with(&tenant_epoch.counters);
+        let mut status = self.status_with_counters(&tenant_epoch.counters);
         status.tenants.retain(|t| t.name == tenant.as_str());
         if ![STATE_DISK_FAILED, STATE_OPENING].contains(&status.state) {
             status.state = status.tenants.first().map_or("ready", |t| t.state);
@@ -163,21 +163,21 @@ impl StatusReporter {
 
     /// A snapshot of the store's state.
     pub(crate) fn status(&self) -> StoreStatus {
-        self.status_with(self.counters.get().counters())
+        self.status_with_counters(self.counters.get().counters())
     }
 
     /// The status of the whole store, with the `counters` of the store or of one tenant.
-    fn status_with(&self, counters: &Counters) -> StoreStatus {
+    fn status_with_counters(&self, counters: &Counters) -> StoreStatus {
         self.watch.sample_writes();
         self.hits.count_all_pending_misses();
-        let attached = self.recovery.attached_status();
+        let attached = self.recovery.legacy_directory_status();
         let (last_error, last_error_ms) = self.errors.last(None).unzip();
         let scopes = self.removing.lock_closed_scopes();
         let index = self.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
             epoch: self.root.storage().epoch_shown_to_programs(&t.home.tenant, t.home.fence.epoch()).0,
-            state: state_name(scopes.covering(&t.home.tenant)),
+            state: state_name(scopes.states_covering_tenant(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
             quota_bytes: t.quota_bytes,
@@ -242,8 +242,8 @@ impl StatusReporter {
     }
 
     /// The bytes promised to open files beyond their usage. They count against the store's quota.
-    pub(crate) fn granted_bytes(&self) -> u64 {
-        self.index.lock().granted_uncounted_usage().bytes
+    pub(crate) fn bytes_promised_to_open_files(&self) -> u64 {
+        self.index.lock().usage_promised_to_open_files().bytes
     }
 
     /// Why the limits that the tenants file declares for a tenant are not in force.

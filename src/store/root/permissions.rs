@@ -16,10 +16,10 @@ const TRUSTED_ROOT_FILES: [&str; 11] = [
     layout::ORDER,
     layout::PROVEN,
     layout::CHECKPOINT,
-    layout::RETAINED_KEYS_FILE,
+    layout::RETENTION_DEADLINES_FILE,
     layout::ATTACHED,
     layout::OPEN_FILES_HINT_FILE,
-    layout::STAND_IN_DIRECTORY_HINT_FILE,
+    layout::DIRECTORY_SKELETON_FILE,
     layout::SUPERSEDED_KEYS_FILE,
 ];
 

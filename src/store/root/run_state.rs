@@ -9,7 +9,7 @@ use crate::os::{self, Dir, XattrMode};
 
 /// The extended attribute of the data directory by which a start detects an unclean stop. It is set while a daemon has
 /// the store open. After an unclean stop, it stays set until every record with a checksum has been verified.
-pub(in crate::store) const UNCLEAN_XATTR: &str = "user.fencefs.unclean";
+pub(in crate::store) const UNCLEAN_STOP_XATTR: &str = "user.fencefs.unclean";
 
 /// How this daemon recovered the store at its start, and whether its stop may write a checkpoint.
 pub(crate) struct StartupRecoveryState {
@@ -23,7 +23,7 @@ pub(crate) struct StartupRecoveryState {
 impl StartupRecoveryState {
     /// Finds out whether the last daemon stopped cleanly. `has_mark` means that the last daemon left a checkpoint.
     pub(in crate::store) fn open(data: &Dir, has_mark: bool) -> Result<Self> {
-        let unclean = os::xattr_get(data, UNCLEAN_XATTR, 8)?.is_some();
+        let unclean = os::xattr_get(data, UNCLEAN_STOP_XATTR, 8)?.is_some();
         Ok(StartupRecoveryState {
             unclean,
             // A store stays unclean through clean stops until all its checksums are verified.
@@ -35,16 +35,16 @@ impl StartupRecoveryState {
     }
 
     /// Durably sets the attribute by which the next start can tell that this daemon did not stop cleanly.
-    pub(in crate::store) fn mark_open(&self, data: &Dir) -> Result<()> {
+    pub(in crate::store) fn mark_store_open_on_disk(&self, data: &Dir) -> Result<()> {
         if self.unclean {
             return Ok(());
         }
-        os::xattr_set(data, UNCLEAN_XATTR, b"1", XattrMode::Set)?;
+        os::xattr_set(data, UNCLEAN_STOP_XATTR, b"1", XattrMode::Set)?;
         data.sync()
     }
 
     /// Returns whether the last daemon left the store without a clean stop.
-    pub(in crate::store) fn was_unclean(&self) -> bool {
+    pub(in crate::store) fn was_last_stop_unclean(&self) -> bool {
         self.unclean
     }
 
@@ -63,12 +63,12 @@ impl StartupRecoveryState {
     }
 
     /// Returns whether the last daemon crashed, was killed or could not close the store.
-    pub(crate) fn follows_crash(&self) -> bool {
+    pub(crate) fn started_after_crash(&self) -> bool {
         self.follows_crash
     }
 
     /// The time since this daemon finished recovering the store; zero until then.
-    pub(crate) fn uptime(&self) -> Duration {
+    pub(crate) fn time_since_store_ready(&self) -> Duration {
         self.ready_at.get().map_or(Duration::ZERO, Instant::elapsed)
     }
 }
@@ -82,8 +82,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = Dir::open_root(dir.path()).unwrap();
         let first = StartupRecoveryState::open(&data, false).unwrap();
-        assert!(!first.was_unclean());
-        first.mark_open(&data).unwrap();
-        assert!(StartupRecoveryState::open(&data, false).unwrap().was_unclean());
+        assert!(!first.was_last_stop_unclean());
+        first.mark_store_open_on_disk(&data).unwrap();
+        assert!(StartupRecoveryState::open(&data, false).unwrap().was_last_stop_unclean());
     }
 }

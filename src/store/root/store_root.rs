@@ -59,7 +59,7 @@ impl StoreRoot {
     /// Like [`StoreRoot::lock`], but does not refuse a store whose data shows removals that are missing from its
     /// ledger.
     #[cfg(test)]
-    pub(in crate::store) fn lock_unjudged(root: &Path) -> Result<StoreRoot> {
+    pub(in crate::store) fn lock_without_checking_removals(root: &Path) -> Result<StoreRoot> {
         StoreRoot::lock_and_clean_up_on_failure(root, |_, _| Ok(()))
     }
 
@@ -86,15 +86,15 @@ impl StoreRoot {
         root: &Path,
         check_removals: fn(&Dir, &Applied) -> Result<()>,
     ) -> Result<StoreRoot> {
-        make_root(root).map_err(|e| cannot_create_error(root, e))?;
+        create_store_directory(root).map_err(|e| cannot_create_error(root, e))?;
         let path = root
             .canonicalize()
             .map_err(|e| Error::os(format!("cannot resolve the store {}", root.display()), e))?;
         StoreRoot::lock_directory(path, check_removals)
     }
 
-    /// Like [`StoreRoot::lock`], for the in-memory fallback store, whose directory exists and has no canonical path.
-    pub(crate) fn lock_stand_in_directory(path: PathBuf) -> Result<StoreRoot> {
+    /// Like [`StoreRoot::lock`], for the in-memory stand-in store, whose directory exists and has no canonical path.
+    pub(crate) fn lock_stand_in_store(path: PathBuf) -> Result<StoreRoot> {
         StoreRoot::lock_directory(path, refuse_unknown_removals)
     }
 
@@ -262,13 +262,13 @@ pub(in crate::store) struct FsckLockedStore {
 
 /// The applied and pending removals in a ledger.
 #[derive(Debug, Default)]
-pub(in crate::store) struct LedgerState {
+pub(in crate::store) struct AppliedAndPendingRemovals {
     pub(in crate::store) applied: Applied,
     /// Removals that were requested and are not applied yet.
     pub(in crate::store) pending: Vec<(Scope, Generation)>,
 }
 
-impl LedgerState {
+impl AppliedAndPendingRemovals {
     /// Returns the epoch that a tenant will have after its pending removals, if it has any.
     pub(in crate::store) fn epoch_after_pending_removals(&self, tenant: &Tenant) -> Option<Epoch> {
         let its = self.pending.iter().filter(|(scope, _)| scope.includes_tenant(tenant));
@@ -310,12 +310,12 @@ impl FsckLockedStore {
     }
 
     /// Reads the ledger from a copy of its file, since opening it may write.
-    pub(in crate::store) fn read_ledger(&self, storage_id: Uuid) -> Result<LedgerState> {
+    pub(in crate::store) fn read_ledger(&self, storage_id: Uuid) -> Result<AppliedAndPendingRemovals> {
         if self.dir.stat(layout::LEDGER)?.is_none() {
             return if self.dir.stat(layout::DATA)?.is_some() {
                 Err(missing_ledger_error(&self.path))
             } else {
-                Ok(LedgerState::default())
+                Ok(AppliedAndPendingRemovals::default())
             };
         }
         let file = self.dir.open_file(layout::LEDGER, false)?;
@@ -335,7 +335,7 @@ impl FsckLockedStore {
         };
         let applied = Applied::clone(&storage.applied());
         let pending = asked.into_iter().filter(|(scope, generation)| !applied.covers(scope, *generation));
-        Ok(LedgerState { pending: pending.collect(), applied })
+        Ok(AppliedAndPendingRemovals { pending: pending.collect(), applied })
     }
 }
 
@@ -380,7 +380,7 @@ fn lock_or_report_holder_pid(file: &std::fs::File, path: &Path) -> Result<()> {
 
 /// Creates the store's directory with mode 0700, since other users must go through the mount. An existing directory
 /// keeps its mode. The modes are set explicitly because the daemon's umask would not restrict them.
-fn make_root(root: &Path) -> std::io::Result<()> {
+fn create_store_directory(root: &Path) -> std::io::Result<()> {
     if let Some(above) = root.parent().filter(|p| !p.as_os_str().is_empty()) {
         DirBuilder::new().recursive(true).mode(0o755).create(above)?;
     }

@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use super::Capacity;
+use super::SpaceAllocator;
 use crate::at_once::require_blocking_allowed;
 use crate::config::{format_size, limits};
 use crate::error::{Error, Kind, Result};
 use crate::os::FsSpace;
 use crate::scope::Scope;
-use crate::store::disk::free_space::{free_floor, nearly_full_threshold_bytes};
+use crate::store::disk::free_space::{free_bytes_kept_by_eviction, nearly_full_threshold_bytes};
 use crate::store::eviction::admission::{DiskAllocationStep, DiskSpaceSnapshot};
 use crate::store::eviction::relief::DiskEvictionPurpose;
 use crate::store::eviction::victims::EvictionRequester;
@@ -23,7 +23,7 @@ fn free_bytes_needed_for_write(bytes: u64) -> u64 {
     2 * limits::FULL_DISK_BYTES + 4 * bytes
 }
 
-impl Capacity {
+impl SpaceAllocator {
     /// Evicts before a file is created, if the disk is nearly full. Room for a value is normally made when its file is
     /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
     /// room for two of the average size, and leaves the rest of the shortage to background eviction.
@@ -33,11 +33,11 @@ impl Capacity {
             return Ok(());
         }
         require_blocking_allowed("eviction")?;
-        self.quotas.wake_keeper();
+        self.quotas.wake_background_eviction();
         let Ok(space) = self.quotas.sample_disk(0) else { return Ok(()) };
         let usage = self.index.lock().charged();
-        let expected =
-            (2 * usage.bytes / usage.keys.max(1)).clamp(limits::FULL_DISK_BYTES, free_floor(&space));
+        let expected = (2 * usage.bytes / usage.keys.max(1))
+            .clamp(limits::FULL_DISK_BYTES, free_bytes_kept_by_eviction(&space));
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
             let lacking = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + expected);
@@ -48,7 +48,7 @@ impl Capacity {
 
     /// Returns whether a write of `bytes` could fill the disk.
     fn could_fill_disk(&self, bytes: u64) -> bool {
-        !self.disk.has_ample_room()
+        !self.disk.has_ample_free_space()
             && self
                 .disk
                 .usable_space()
@@ -68,7 +68,7 @@ impl Capacity {
         write: impl Fn() -> Result<()>,
     ) -> Result<()> {
         let make_room = || {
-            self.make_room_to_write(tenant, bytes);
+            self.evict_before_write_if_disk_low(tenant, bytes);
             Ok(())
         };
         self.allocate_with_evict_and_retry(
@@ -79,7 +79,7 @@ impl Capacity {
 
     /// Evicts before a write that could fill the disk, so that a writer who is faster than background eviction does not
     /// lose a value that fits. Nothing is evicted for a tenant whose open files cause the shortage.
-    pub(crate) fn make_room_to_write(&self, tenant: u32, bytes: u64) {
+    pub(crate) fn evict_before_write_if_disk_low(&self, tenant: u32, bytes: u64) {
         if !self.could_fill_disk(bytes)
             || self
                 .meter
@@ -89,7 +89,7 @@ impl Capacity {
         {
             return;
         }
-        self.quotas.wake_keeper();
+        self.quotas.wake_background_eviction();
         let Ok(space) = self.quotas.sample_disk(0) else { return };
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + bytes);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
@@ -110,10 +110,11 @@ impl Capacity {
             return Ok(());
         }
         require_blocking_allowed("eviction")?;
-        self.quotas.wake_keeper();
+        self.quotas.wake_background_eviction();
         self.quotas.sample_disk(0)?;
         for attempt in 0..limits::ROOM_TRIES {
-            let has_freed = self.evicting.evict_keys(1 << attempt, by) > 0 || self.prune_shards() > 0;
+            let has_freed = self.evicting.evict_keys_to_free_inodes(1 << attempt, by) > 0
+                || self.remove_empty_shard_directories() > 0;
             if !self.disk.is_at_min_free_inodes() {
                 return Ok(());
             }
@@ -130,10 +131,10 @@ impl Capacity {
     /// Evicts until the disk has room for an allocation of `bytes`. Fails without evicting if even evicting every
     /// eligible key would not free enough.
     pub(in crate::store) fn evict_for_allocation(&self, tenant: u32, bytes: u64) -> Result<()> {
-        let deadline = Instant::now() + limits::ROOM_WAIT;
+        let deadline = Instant::now() + limits::PUT_FREE_SPACE_TIMEOUT;
         loop {
             let space = self.sample_free_space_for_allocation(bytes, deadline)?;
-            let least = self.needed_to_allocate(&space, bytes);
+            let least = self.free_bytes_needed_to_allocate(&space, bytes);
             let room = self.disk_state_for_allocation(&space, bytes, least);
             let evicted = match room.next_step() {
                 DiskAllocationStep::Refuse => break,
@@ -164,7 +165,7 @@ impl Capacity {
     /// Samples the disk for an allocation. If room is lacking, it first waits for earlier evictions, which may be enough.
     fn sample_free_space_for_allocation(&self, bytes: u64, deadline: Instant) -> Result<FsSpace> {
         let space = self.quotas.sample_disk(bytes)?;
-        let is_lacking = space.available_bytes < self.needed_to_allocate(&space, bytes);
+        let is_lacking = space.available_bytes < self.free_bytes_needed_to_allocate(&space, bytes);
         if is_lacking && self.disk.sleep_if_evicted_bytes_not_freed(deadline)? {
             return self.quotas.sample_disk(bytes);
         }
@@ -178,12 +179,13 @@ impl Capacity {
             lacking,
             evictable: if lacking > 0 { self.evictable_bytes() } else { 0 },
             coming: self.disk.evicted_bytes_not_yet_freed(),
-            passes_floor: self.lacking_bytes(space, bytes.saturating_add(free_floor(space))) > 0,
+            passes_floor: self.lacking_bytes(space, bytes.saturating_add(free_bytes_kept_by_eviction(space)))
+                > 0,
         }
     }
 
     /// The free space that an allocation of `bytes` needs.
-    fn needed_to_allocate(&self, space: &FsSpace, bytes: u64) -> u64 {
+    fn free_bytes_needed_to_allocate(&self, space: &FsSpace, bytes: u64) -> u64 {
         // If the disk has ample room now, the allocation must not leave it nearly full. Files opened while there is ample
         // room are written through passthrough, and their values would be discarded once the disk is nearly full.
         let spare = self
@@ -199,7 +201,10 @@ impl Capacity {
         let begun = Instant::now();
         while self.disk.measure_space_syncing_if_low(bytes)?.available_bytes < bytes {
             // Other evictors can prolong this wait without end, so it is cut short to leave the caller time to evict again.
-            if !self.disk.sleep_if_evicted_bytes_not_freed(deadline.min(begun + limits::ROOM_WAIT / 4))? {
+            if !self
+                .disk
+                .sleep_if_evicted_bytes_not_freed(deadline.min(begun + limits::PUT_FREE_SPACE_TIMEOUT / 4))?
+            {
                 return Ok(false);
             }
         }
@@ -244,9 +249,9 @@ impl Capacity {
         let level = self
             .quotas
             .eviction_goal_of(&index, CapacityLimit::DiskBytes)
-            .with_target_leaving_room(&index, room, most);
+            .with_target_leaving_free(&index, room, most);
         drop(index);
-        self.evicting.evict_to_level(self.evicting.cap_level_to_useful_eviction(level, purpose), by).keys
+        self.evicting.evict_to_goal(self.evicting.cap_goal_to_useful_eviction(level, purpose), by).keys
     }
 
     /// Runs a step of a tenant's operation. If the filesystem refuses it for lack of blocks or inodes, evicts and retries:
@@ -263,9 +268,10 @@ impl Capacity {
                     if let Err(e) = self.quotas.sample_disk(0) {
                         log::debug!("evicting by an earlier sample of the disk: {e}");
                     }
-                    let evicted =
-                        self.evicting.evict_keys(1 << attempt, EvictionRequester::writer(tenant, None));
-                    if self.prune_shards() == 0 && evicted == 0 {
+                    let evicted = self
+                        .evicting
+                        .evict_keys_to_free_inodes(1 << attempt, EvictionRequester::writer(tenant, None));
+                    if self.remove_empty_shard_directories() == 0 && evicted == 0 {
                         return Err(e);
                     }
                 }
@@ -275,9 +281,9 @@ impl Capacity {
         run()
     }
 
-    /// Like [`Capacity::run_with_evict_and_retry`], runs a step and evicts if the disk has no room for it. Set `may_free`
+    /// Like [`SpaceAllocator::run_with_evict_and_retry`], runs a step and evicts if the disk has no room for it. Set `may_free`
     /// if the step may free space, as O_TRUNC does: it may then use the spare blocks that are kept for a full disk.
-    pub(in crate::store) fn run_replacement_with_evict_and_retry<T>(
+    pub(in crate::store) fn retry_with_eviction_and_spare_blocks<T>(
         &self,
         tenant: u32,
         may_free: bool,
@@ -289,7 +295,7 @@ impl Capacity {
     }
 
     /// Removes the empty shard directories of all tenants, and returns their number.
-    fn prune_shards(&self) -> usize {
+    fn remove_empty_shard_directories(&self) -> usize {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
         self.disk.shards().close_all();

@@ -16,7 +16,7 @@
 //!   btrfs has a limit.
 //! - A store that is above an XFS quota evicts at its start, until it can write.
 
-use super::Capacity;
+use super::SpaceAllocator;
 use crate::at_once::require_blocking_allowed;
 use crate::config::limits;
 use crate::error::{Error, Result};
@@ -27,9 +27,9 @@ use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
 /// Each write that a filesystem quota refuses evicts 1/20 of the stored bytes, the share that is kept free on a full disk.
-const EVICTED_BYTES_DIVISOR: u64 = 20;
+const EVICT_ONE_IN_N_BYTES_PER_REFUSAL: u64 = 20;
 
-impl Capacity {
+impl SpaceAllocator {
     /// Runs a step of a tenant's operation. If a quota of the filesystem refuses it, evicts and retries.
     pub(crate) fn run_with_eviction_on_filesystem_quota<T>(
         &self,
@@ -53,7 +53,11 @@ impl Capacity {
             let limit = self.limit_to_evict_after_quota_refusal(&self.index.lock(), tenant);
             // As on a full disk, a value that can never fit leaves a part of the room to the stored keys.
             let spared_bytes = self.meter.uncounted_bytes_written_by_tenant(tenant) / (limits::DISK_PART - 1);
-            if !self.evict_a_share(limit, spared_bytes, EvictionRequester::writer(tenant, None)) {
+            if !self.evict_fraction_of_stored_bytes(
+                limit,
+                spared_bytes,
+                EvictionRequester::writer(tenant, None),
+            ) {
                 break;
             }
             done = run();
@@ -69,7 +73,7 @@ impl Capacity {
         let stored = limit.used(&self.index.lock());
         // Allow for the files being written. The size is never below the stored bytes, so no writer shrinks the cache.
         let size = stored.max((stored + self.meter.uncounted_bytes_being_written()) / 4 * 3);
-        self.quotas.learned_sizes().learn(limit.tenant(), size);
+        self.quotas.learned_filesystem_quotas().learn(limit.tenant(), size);
     }
 
     /// Returns whether any write may have to evict for a quota of the filesystem.
@@ -78,12 +82,16 @@ impl Capacity {
     }
 
     /// Evicts until `run` no longer fails for lack of room. A start calls it for a store that is above its quota.
-    pub(in crate::store) fn evict_until_room_for(&self, run: impl Fn() -> Result<()>) -> Result<()> {
+    pub(in crate::store) fn evict_until_step_succeeds(&self, run: impl Fn() -> Result<()>) -> Result<()> {
         loop {
             match run() {
                 Err(e)
                     if e.is_full_disk()
-                        && self.evict_a_share(CapacityLimit::DiskBytes, 0, EvictionRequester::Keeper) => {}
+                        && self.evict_fraction_of_stored_bytes(
+                            CapacityLimit::DiskBytes,
+                            0,
+                            EvictionRequester::Keeper,
+                        ) => {}
                 done => return done,
             }
         }
@@ -114,11 +122,17 @@ impl Capacity {
     }
 
     /// Evicts a part of a limit's bytes, and waits until the filesystem has freed them. Returns whether it did.
-    fn evict_a_share(&self, limit: CapacityLimit, spared_bytes: u64, by: EvictionRequester) -> bool {
+    fn evict_fraction_of_stored_bytes(
+        &self,
+        limit: CapacityLimit,
+        spared_bytes: u64,
+        by: EvictionRequester,
+    ) -> bool {
         let used = limit.used(&self.index.lock());
-        let part = (used / EVICTED_BYTES_DIVISOR).clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
+        let part = (used / EVICT_ONE_IN_N_BYTES_PER_REFUSAL)
+            .clamp(limits::FULL_DISK_BYTES, limits::STAGED_RUSH_BYTES);
         let target = used.saturating_sub(part).max(spared_bytes);
-        let evicted = self.evicting.evict_to_level(EvictionGoal { limit, size: target, target }, by);
+        let evicted = self.evicting.evict_to_goal(EvictionGoal { limit, size: target, target }, by);
         // The victims of other evictors may have been enough.
         let has_evicted = evicted.keys > 0 || evicted.end == EvictionOutcome::Enough && used > target;
         if has_evicted {

@@ -1,28 +1,28 @@
 //! Makes room for a put, by the steps that `eviction/admission.rs` decides on.
 
-use super::Capacity;
+use super::SpaceAllocator;
 use super::queued::PutQueueEntry;
 use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
 use crate::store::eviction::admission::{
-    EvictionOutcome, FullLimitRemedy, LimitState, PutStepAfterEviction, WriterReserveState, after_eviction,
-    level_to_evict_for, next_limit_and_remedy,
+    EvictionOutcome, FullLimitRemedy, LimitStateForPut, PutStepAfterEviction, WriterReserveState,
+    first_eviction_goal, next_limit_and_remedy, put_step_after_eviction,
 };
 use crate::store::eviction::relief::DiskEvictionPurpose;
 use crate::store::eviction::victims::EvictionRequester;
 use crate::store::index::Index;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::PutQueuePosition;
-use crate::store::metering::tally::RoomRequest;
+use crate::store::metering::tally::PutNeedingSpace;
 use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 
-impl Capacity {
+impl SpaceAllocator {
     /// Evicts until every limit in `levels` has room for the put, then calls `admit` while the index is still
     /// locked, so that no other writer takes the room.
-    pub(super) fn evict_until_room_then_admit<T, const N: usize>(
+    pub(super) fn evict_until_put_fits_then_admit<T, const N: usize>(
         &self,
         mut levels: [Option<EvictionGoal>; N],
-        put: RoomRequest,
+        put: PutNeedingSpace,
         adds: Usage,
         admit: impl FnOnce(&mut Index) -> T,
     ) -> Result<T> {
@@ -40,39 +40,39 @@ impl Capacity {
             };
             queued.record_shortfall_in_queue(&mut index, &states);
             drop(index);
-            if self.is_sure_to_fail(state, remedy, put, adds) {
-                return Err(self.no_room_error(state.level));
+            if self.is_put_sure_to_fail(state, remedy, put, adds) {
+                return Err(self.value_does_not_fit_error(state.level));
             }
             require_blocking_allowed("eviction")?;
             let place = queued.join(&states);
             let (level, end) = match self.prepare_eviction(state, remedy, put, place) {
                 Some(end) => (state.level, end),
                 None => {
-                    let level = level_to_evict_for(&states, state);
+                    let level = first_eviction_goal(&states, state);
                     let by =
                         EvictionRequester::Writer { tenant: put.tenant, replaces: put.replaces, adds, place };
                     (
                         level,
                         self.evicting
-                            .evict_to_level(
+                            .evict_to_goal(
                                 self.evicting
-                                    .cap_level_to_useful_eviction(level, DiskEvictionPurpose::Writing),
+                                    .cap_goal_to_useful_eviction(level, DiskEvictionPurpose::Writing),
                                 by,
                             )
                             .end,
                     )
                 }
             };
-            match after_eviction(level.limit, end) {
+            match put_step_after_eviction(level.limit, end) {
                 PutStepAfterEviction::LookAgain => {}
                 PutStepAfterEviction::Pass => {
                     levels = levels.map(|other| other.filter(|other| other.limit != level.limit));
-                    self.quotas.wake_keeper();
+                    self.quotas.wake_background_eviction();
                 }
-                PutStepAfterEviction::Sleep if queued.wait_for_room(level.limit, &states) => {}
-                PutStepAfterEviction::Refuse if queued.leave_queue_if_stepping_back(level.limit) => {}
+                PutStepAfterEviction::Sleep if queued.wait_for_free_space(level.limit, &states) => {}
+                PutStepAfterEviction::Refuse if queued.yield_to_later_overwrite(level.limit) => {}
                 PutStepAfterEviction::Sleep | PutStepAfterEviction::Refuse => {
-                    return Err(self.no_room_error(level));
+                    return Err(self.value_does_not_fit_error(level));
                 }
             }
         }
@@ -83,13 +83,13 @@ impl Capacity {
         &self,
         index: &Index,
         level: EvictionGoal,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         adds: Usage,
         place: PutQueuePosition,
-    ) -> LimitState {
+    ) -> LimitStateForPut {
         let limit = level.limit;
         let used = limit.used(index);
-        let standing = limit.standing_among_waiting_puts(index, place, used);
+        let standing = limit.free_space_split_for_put(index, place, used);
         let bytes = adds.bytes.saturating_add(standing.ahead);
         let excess_bytes = used.saturating_add(bytes).saturating_sub(level.size);
         let may_be_blocked = match limit {
@@ -113,15 +113,15 @@ impl Capacity {
             }
         });
         let tally = may_be_blocked.then(|| tally(limit, level.size));
-        LimitState { level, used, adds: limit.amount_in(adds), standing, tally, reserve }
+        LimitStateForPut { level, used, adds: limit.amount_in(adds), standing, tally, reserve }
     }
 
     /// Returns whether a put must fail whatever `remedy` frees. It never blocks, so a close may call it on any thread.
-    fn is_sure_to_fail(
+    fn is_put_sure_to_fail(
         &self,
-        state: &LimitState,
+        state: &LimitStateForPut,
         remedy: FullLimitRemedy,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         adds: Usage,
     ) -> bool {
         match remedy {
@@ -142,12 +142,12 @@ impl Capacity {
     /// Carries out the part of a remedy that precedes an ordinary eviction. Returns `None` if that eviction should follow.
     fn prepare_eviction(
         &self,
-        state: &LimitState,
+        state: &LimitStateForPut,
         remedy: FullLimitRemedy,
-        put: RoomRequest,
+        put: PutNeedingSpace,
         place: PutQueuePosition,
     ) -> Option<EvictionOutcome> {
-        let reclaim = || self.evicting.reclaim_directories_for_room(state.level.limit);
+        let reclaim = || self.evicting.reclaim_directories_for_space(state.level.limit);
         match remedy {
             FullLimitRemedy::TakeSurplus { bytes } => {
                 match self.evicting.choose_victims_above_reserves(put, bytes, state.used) {
@@ -166,7 +166,7 @@ impl Capacity {
         }
     }
 
-    fn no_room_error(&self, level: EvictionGoal) -> Error {
+    fn value_does_not_fit_error(&self, level: EvictionGoal) -> Error {
         const BESIDE: &str = "beside the pinned, reserved and open data that cannot be evicted";
         let Some(number) = level.limit.tenant() else {
             return self.quotas.no_space_error(&format!("the value does not fit {BESIDE}"));

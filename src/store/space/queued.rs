@@ -3,19 +3,20 @@
 use std::time::Instant;
 
 use crate::store::eviction::admission::{
-    LimitState, should_requeue_behind_overwrites, waiting_put_deadline, waits_for_deletion_or_earlier_put,
+    LimitStateForPut, should_requeue_behind_overwrites, waiting_put_deadline,
+    waits_for_deletion_or_earlier_put,
 };
 use crate::store::index::Index;
 use crate::store::index::check::{CheckedIndexLock, IndexLockGuard};
 use crate::store::index::tenant_entry::Usage;
 use crate::store::index::waiting::PutQueuePosition;
-use crate::store::metering::tally::RoomRequest;
+use crate::store::metering::tally::PutNeedingSpace;
 use crate::store::quotas::limit::CapacityLimit;
 
 /// A put that may have to wait for room. Dropping it locks the index, if it is in the queue.
 pub(super) struct PutQueueEntry<'a> {
     index: &'a CheckedIndexLock,
-    put: RoomRequest,
+    put: PutNeedingSpace,
     adds: Usage,
     place: Option<PutQueuePosition>,
     first_slept_at: Option<Instant>,
@@ -24,7 +25,7 @@ pub(super) struct PutQueueEntry<'a> {
 
 impl<'a> PutQueueEntry<'a> {
     /// A put that has not joined the queue. Most puts find room, and never join.
-    pub(super) fn not_yet_queued(index: &'a CheckedIndexLock, put: RoomRequest, adds: Usage) -> Self {
+    pub(super) fn not_yet_queued(index: &'a CheckedIndexLock, put: PutNeedingSpace, adds: Usage) -> Self {
         PutQueueEntry { index, put, adds, place: None, first_slept_at: None, has_stepped_back: false }
     }
 
@@ -33,7 +34,7 @@ impl<'a> PutQueueEntry<'a> {
     }
 
     /// Joins the queue, unless the put is in it already. `states` are the limits as the put last saw them.
-    pub(super) fn join(&mut self, states: &[LimitState]) -> PutQueuePosition {
+    pub(super) fn join(&mut self, states: &[LimitStateForPut]) -> PutQueuePosition {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
             let place = index.waiting.join(self.put.tenant, self.adds, self.put.replaces.is_some());
@@ -43,9 +44,13 @@ impl<'a> PutQueueEntry<'a> {
     }
 
     /// Records in the queue what the put lacks. `index` must have stayed locked since `states` were read.
-    pub(super) fn record_shortfall_in_queue(&self, index: &mut IndexLockGuard<'_>, states: &[LimitState]) {
+    pub(super) fn record_shortfall_in_queue(
+        &self,
+        index: &mut IndexLockGuard<'_>,
+        states: &[LimitStateForPut],
+    ) {
         if let Some(place) = self.place {
-            index.waiting.mark_room_checked(place);
+            index.waiting.mark_space_checked(place);
             record_shortfalls(index, place, states);
         }
     }
@@ -57,7 +62,7 @@ impl<'a> PutQueueEntry<'a> {
     }
 
     /// Leaves the queue, once, if a later overwrite waits under `limit` and should go first. Returns whether it left.
-    pub(super) fn leave_queue_if_stepping_back(&mut self, limit: CapacityLimit) -> bool {
+    pub(super) fn yield_to_later_overwrite(&mut self, limit: CapacityLimit) -> bool {
         let place = self.queue_position();
         let mut index = self.index.lock();
         if !should_requeue_behind_overwrites(
@@ -75,7 +80,7 @@ impl<'a> PutQueueEntry<'a> {
 
     /// Sleeps until room may have come under `limit`, or until the put's deadline. Returns `false` without sleeping if that
     /// deadline has passed. `states` are the limits as the put last saw them.
-    pub(super) fn wait_for_room(&mut self, limit: CapacityLimit, states: &[LimitState]) -> bool {
+    pub(super) fn wait_for_free_space(&mut self, limit: CapacityLimit, states: &[LimitStateForPut]) -> bool {
         stall!("reserve.pause");
         let place = self.queue_position();
         let first_slept_at = *self.first_slept_at.get_or_insert_with(Instant::now);
@@ -87,7 +92,7 @@ impl<'a> PutQueueEntry<'a> {
         if Instant::now() >= deadline {
             return false;
         }
-        if let Some(signal) = index.waiting.condvar_unless_room_changed(place) {
+        if let Some(signal) = index.waiting.condvar_unless_space_was_freed(place) {
             IndexLockGuard::wait_until(&mut index, &signal, deadline);
         }
         true
@@ -102,10 +107,10 @@ impl Drop for PutQueueEntry<'_> {
     }
 }
 
-fn record_shortfalls(index: &mut Index, place: PutQueuePosition, states: &[LimitState]) {
-    for state in states.iter().filter(|state| state.lacks_room()) {
-        if let Some(account) = state.level.limit.waiting_puts_account() {
-            index.waiting.record_room_needed(place, account, state.used, state.level.target);
+fn record_shortfalls(index: &mut Index, place: PutQueuePosition, states: &[LimitStateForPut]) {
+    for state in states.iter().filter(|state| state.lacks_space_for_put()) {
+        if let Some(account) = state.level.limit.as_exactly_counted_limit() {
+            index.waiting.record_space_needed(place, account, state.used, state.level.target);
         }
     }
 }

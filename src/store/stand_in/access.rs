@@ -6,7 +6,7 @@ use crate::os;
 use crate::os::access::{Credentials, Guard, SEARCH, WRITE};
 use crate::os::acl::Acl;
 use crate::store::index::{DirAttr, NodeId, ROOT};
-use crate::store::removal::kept_directories::ACCESS_ACL;
+use crate::store::removal::kept_directories::ACCESS_ACL_XATTR;
 
 /// A user and its groups, with the IDs that the store's files use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ impl UserAndGroups {
     pub(crate) const UNRELATED_USER: UserAndGroups = UserAndGroups { uid: u32::MAX, groups: Vec::new() };
 
     pub(crate) fn of(who: &Credentials) -> UserAndGroups {
-        UserAndGroups { uid: who.uid_on_files(), groups: who.groups_on_files() }
+        UserAndGroups { uid: who.uid_after_idmapping(), groups: who.gids_after_idmapping() }
     }
 }
 
@@ -60,11 +60,11 @@ impl StandInTransfer {
 
     fn access_acl(&self, id: NodeId) -> Result<Option<Acl>> {
         let file = if self.disk.has_acls() && !self.records.is_directory_without_record(id) {
-            self.attributes.open_attribute_file(id)?
+            self.attributes.open_record_for_attributes(id)?
         } else {
             None
         };
         let Some(file) = file else { return Ok(None) };
-        os::xattr_get(&file, ACCESS_ACL, 1 << 16)?.map(|value| Acl::parse(&value)).transpose()
+        os::xattr_get(&file, ACCESS_ACL_XATTR, 1 << 16)?.map(|value| Acl::parse(&value)).transpose()
     }
 }

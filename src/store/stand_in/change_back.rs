@@ -1,22 +1,22 @@
-//! The change back from the fallback store: once the real store is open, it takes over what programs have created there.
+//! The change back from the stand-in store: once the real store is open, it takes over what programs have created there.
 //!
 //! Clients wait meanwhile, so each step has a limit for each tenant. Whatever is not copied counts as evicted.
 
 use super::StandInTransfer;
 use super::directories::copy_directories_from_stand_in;
-use super::outline::Outline;
+use super::outline::StoreDirectorySummary;
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::disk::superseded;
 use crate::store::root::root_file::read_root_file;
 
 impl StandInTransfer {
-    /// Copies the state of the fallback store `stand_in` into this store. `last` describes the directories of the store
-    /// that served before. If the fallback store is lost, the keys that were changed in it still lose their old values.
-    pub(crate) fn take_over_from_stand_in(
+    /// Copies the state of the stand-in store `stand_in` into this store. `last` describes the directories of the store
+    /// that served before. If the stand-in store is lost, the keys that were changed in it still lose their old values.
+    pub(crate) fn take_over_from_stand_in_store(
         &self,
         stand_in: Option<&StandInTransfer>,
-        last: &Outline,
+        last: &StoreDirectorySummary,
     ) -> Result<()> {
         let is_replacement = last.is_of_another_store(&self.root);
         let is_blank = is_replacement && self.has_no_keys_or_extra_tenants();

@@ -1,4 +1,4 @@
-//! Copies tenants and directories from the fallback store to the real one, since programs go on using them.
+//! Copies tenants and directories from the stand-in store to the real one, since programs go on using them.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -9,30 +9,30 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::{NodeId, ROOT};
 
-/// The most directory records that one tenant gets from the fallback store: as many as it began with, and as many new ones.
-const MAX_DIRECTORY_RECORDS_PER_TENANT: usize = 2 * limits::KEPT_DIRECTORIES;
+/// The most directory records that one tenant gets from the stand-in store: as many as it began with, and as many new ones.
+const MAX_DIRECTORY_RECORDS_PER_TENANT: usize = 2 * limits::MIN_EMPTY_DIRECTORIES_KEPT;
 
-/// Maps a directory's node in the fallback store to its node in the real store, if its whole path has the same permissions
+/// Maps a directory's node in the stand-in store to its node in the real store, if its whole path has the same permissions
 /// in both. Whatever the kernel has allowed in such a directory, it would also have allowed in the real store.
-pub(in crate::store) type SamePermissionDirectoryMap = HashMap<NodeId, NodeId>;
+pub(in crate::store) type StandInDirToRealDirMap = HashMap<NodeId, NodeId>;
 
 struct DirectoryCopier<'a> {
     stand_in: &'a StandInTransfer,
     store: &'a StandInTransfer,
     /// The real store is on a new drive, and has no settings of its own.
     is_blank: bool,
-    alike: SamePermissionDirectoryMap,
+    alike: StandInDirToRealDirMap,
     /// How many more directory records may be written for the tenant that is being copied.
     records_left: usize,
 }
 
-/// Copies the fallback store's tenants and directories, and the changes to their settings, into the real `store`.
+/// Copies the stand-in store's tenants and directories, and the changes to their settings, into the real `store`.
 pub(super) fn copy_directories_from_stand_in(
     stand_in: &StandInTransfer,
     store: &StandInTransfer,
     is_blank: bool,
-) -> SamePermissionDirectoryMap {
-    let alike = SamePermissionDirectoryMap::from([(ROOT, ROOT)]);
+) -> StandInDirToRealDirMap {
+    let alike = StandInDirToRealDirMap::from([(ROOT, ROOT)]);
     let mut carrier = DirectoryCopier { stand_in, store, is_blank, alike, records_left: 0 };
     if let Err(e) = carrier.apply_changed_settings_to_store(ROOT, ROOT) {
         log::warn!("the root of the mount does not keep the mode that it had in the stand-in: {e}");
@@ -55,10 +55,10 @@ impl DirectoryCopier<'_> {
     fn copy_tenant_directories(&mut self, top: NodeId) -> Result<()> {
         self.records_left = MAX_DIRECTORY_RECORDS_PER_TENANT;
         let mut outcome = Ok(());
-        // Each entry pairs a fallback store's directory with its parent in the real store. Those without records come last.
+        // Each entry pairs a stand-in store's directory with its parent in the real store. Those without records come last.
         let mut recorded = VecDeque::from([(top, ROOT)]);
         let mut implied = VecDeque::new();
-        for _ in 0..limits::STAND_IN_DIRECTORIES {
+        for _ in 0..limits::MAX_STAND_IN_DIRECTORIES {
             let Some((id, parent)) = recorded.pop_front().or_else(|| implied.pop_front()) else { break };
             let stored = match self.find_or_make_store_directory(id, parent) {
                 Ok(stored) => stored,
@@ -68,8 +68,8 @@ impl DirectoryCopier<'_> {
                 }
             };
             outcome = outcome.and(self.apply_changed_settings_to_store(id, stored));
-            outcome = outcome.and(self.note_if_same_permissions(id, stored));
-            if self.store.tree.is_fenced(stored) {
+            outcome = outcome.and(self.map_dir_if_same_permissions(id, stored));
+            if self.store.tree.does_tenant_refuse_changes(stored) {
                 return outcome.and(self.keep_directories_through_removal(top, stored));
             }
             for child in self.stand_in.index.subdirectories(id) {
@@ -82,13 +82,13 @@ impl DirectoryCopier<'_> {
             }
         }
         if !recorded.is_empty() {
-            let why = format!("it has used more than {} directories", limits::STAND_IN_DIRECTORIES);
+            let why = format!("it has used more than {} directories", limits::MAX_STAND_IN_DIRECTORIES);
             return outcome.and(Err(Error::new(Kind::NoSpace, why)));
         }
         outcome
     }
 
-    /// Finds or creates, in the real store's directory `parent`, the counterpart of the fallback store's directory `id`.
+    /// Finds or creates, in the real store's directory `parent`, the counterpart of the stand-in store's directory `id`.
     fn find_or_make_store_directory(&mut self, id: NodeId, parent: NodeId) -> Result<NodeId> {
         let name = self.stand_in.tree.parent_and_name(id)?.1;
         if let Some(stored) =
@@ -118,7 +118,7 @@ impl DirectoryCopier<'_> {
         Ok(())
     }
 
-    /// Fails unless the user who made the fallback store's directory `id` may also make it in the real store's `parent`.
+    /// Fails unless the user who made the stand-in store's directory `id` may also make it in the real store's `parent`.
     fn require_creator_may_mkdir(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
         let above = self.stand_in.tree.parent(id)?;
         let attr = self.stand_in.index.lock().dir(above)?.attr;
@@ -138,19 +138,20 @@ impl DirectoryCopier<'_> {
         }
         let stored = self.store.read_directory_settings(stored_id, None, true)?;
         let Some(origin) = self.stand_in.initial_settings(id) else {
-            // The fallback store cannot see directories without a record, so the owner may have made this one again there.
+            // The stand-in store cannot see directories without a record, so the owner may have made this one again there.
             let is_made_anew = id != ROOT
                 && self.store.records.is_directory_without_record(stored_id)
                 && !self.stand_in.records.is_directory_without_record(id);
             let is_owners = now.owner().uid == stored.owner().uid;
             return if is_made_anew && is_owners {
-                self.store.configure_permissions(stored_id, &now)
+                self.store.apply_directory_permissions(stored_id, &now)
             } else {
                 Ok(())
             };
         };
         if !now.has_same_permissions_as(&origin) && stored.has_same_permissions_as(&origin) {
-            self.store.configure_permissions(stored_id, &now.clone().with_group_access_note_reset())?;
+            self.store
+                .apply_directory_permissions(stored_id, &now.clone().with_group_access_xattr_reset())?;
         }
         match now.limits() {
             Some(limits) if Some(limits) != origin.limits() && stored.limits() == origin.limits() => self
@@ -163,7 +164,7 @@ impl DirectoryCopier<'_> {
         }
     }
 
-    fn note_if_same_permissions(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
+    fn map_dir_if_same_permissions(&mut self, id: NodeId, stored: NodeId) -> Result<()> {
         let own = self.stand_in.read_directory_settings(id, None, true)?;
         if self.alike.contains_key(&self.stand_in.tree.parent(id)?)
             && own.has_same_permissions_as(&self.store.read_directory_settings(stored, None, true)?)
@@ -173,7 +174,7 @@ impl DirectoryCopier<'_> {
         Ok(())
     }
 
-    /// Makes a tenant's pending removal recreate the fallback store's directories, which may be newer than the request.
+    /// Makes a tenant's pending removal recreate the stand-in store's directories, which may be newer than the request.
     fn keep_directories_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
@@ -186,7 +187,7 @@ impl DirectoryCopier<'_> {
             pending.extend(self.stand_in.index.subdirectories(id));
             // A directory without a record may be a program's working directory, so keep it unless the budget is low.
             if self.stand_in.records.is_directory_without_record(id)
-                && self.records_left <= limits::KEPT_DIRECTORIES
+                && self.records_left <= limits::MIN_EMPTY_DIRECTORIES_KEPT
             {
                 continue;
             }
@@ -194,7 +195,7 @@ impl DirectoryCopier<'_> {
             if self.stand_in.disk.has_acls() {
                 self.store.disk.mark_store_as_having_acls();
             }
-            let kept = self.stand_in.removing.snapshot_stand_in_directory(id)?;
+            let kept = self.stand_in.removing.snapshot_directory_to_restore(id)?;
             self.store.removing.add_directory_to_restore(&tenant, kept);
         }
         Ok(())

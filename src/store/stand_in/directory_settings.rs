@@ -15,10 +15,10 @@ use crate::store::attributes::change::SetAttr;
 use crate::store::disk::owner::Owner;
 use crate::store::index::{DirAttr, NodeId, ROOT};
 use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
-use crate::store::removal::kept_directories::{ACLS, KEEP_DIRECTORIES, acls_in};
+use crate::store::removal::kept_directories::{ACL_XATTR_NAMES, KEEP_DIRECTORIES_XATTR, acls_in};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-const TENANT_XATTR_NAMES: [&str; 2] = [KEEP_DIRECTORIES, layout::GROUP_DIRECTORIES_XATTR];
+const TENANT_XATTR_NAMES: [&str; 2] = [KEEP_DIRECTORIES_XATTR, layout::GROUP_DIRECTORIES_XATTR];
 
 type XattrMap = BTreeMap<String, Vec<u8>>;
 
@@ -91,8 +91,8 @@ impl Directory {
         self.owner() == other.owner() && self.attributes == other.attributes
     }
 
-    /// Resets a tenant's note that all its directories are open to its group, since the fallback store saw only some.
-    pub(in crate::store) fn with_group_access_note_reset(mut self) -> Directory {
+    /// Resets a tenant's note that all its directories are open to its group, since the stand-in store saw only some.
+    pub(in crate::store) fn with_group_access_xattr_reset(mut self) -> Directory {
         if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES_XATTR) {
             *state = b"new".into();
         }
@@ -178,11 +178,15 @@ impl StandInTransfer {
     }
 
     pub(in crate::store) fn apply_directory_settings(&self, id: NodeId, directory: &Directory) -> Result<()> {
-        self.configure_permissions(id, directory)?;
-        directory.limits().map_or(Ok(()), |limits| self.configure_limits(id, limits))
+        self.apply_directory_permissions(id, directory)?;
+        directory.limits().map_or(Ok(()), |limits| self.apply_tenant_limits(id, limits))
     }
 
-    pub(in crate::store) fn configure_permissions(&self, id: NodeId, directory: &Directory) -> Result<()> {
+    pub(in crate::store) fn apply_directory_permissions(
+        &self,
+        id: NodeId,
+        directory: &Directory,
+    ) -> Result<()> {
         let Directory { uid, gid, mode, .. } = *directory;
         let now = self.read_directory_settings(id, None, true)?;
         if now.owner() != directory.owner() {
@@ -197,7 +201,7 @@ impl StandInTransfer {
         }
         if now.is_tenant() {
             for name in TENANT_XATTR_NAMES {
-                self.attributes.set_tenant_attribute(
+                self.attributes.set_tenant_dir_xattr(
                     id,
                     name,
                     directory.attributes.get(name).map(Vec::as_slice),
@@ -208,15 +212,15 @@ impl StandInTransfer {
         if id == ROOT {
             return Err(Error::new(Kind::Invalid, "it can have no ACL"));
         }
-        self.attributes.change_record_and_recount(id, |file| {
-            for name in ACLS.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
+        self.attributes.change_record_and_update_usage(id, |file| {
+            for name in ACL_XATTR_NAMES.into_iter().filter(|name| !directory.attributes.contains_key(*name)) {
                 os::xattr_remove(file, name)?;
             }
             self.write_acls(file, &directory.attributes)
         })
     }
 
-    pub(in crate::store) fn configure_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
+    pub(in crate::store) fn apply_tenant_limits(&self, id: NodeId, limits: TenantLimits) -> Result<()> {
         let tenant = &self.records.tenant_epoch_of(id)?.tenant;
         self.tenants.set_limits_of_new_tenant(tenant, limits)?;
         if self.tree.tenant_limits(tenant)? != limits {

@@ -1,4 +1,4 @@
-//! Keeps a tenant's epoch from falling when the temporary fallback store or a new drive takes the store's place.
+//! Keeps a tenant's epoch from falling when the temporary stand-in store or a new drive takes the store's place.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use crate::format::layout;
 use crate::ledger::{self, Applied, Baseline, Ledger, LedgerSummary, LocalLedger};
 use crate::os::Dir;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::removal::deleted_tenants::EpochBaselineAuthority;
+use crate::store::removal::deleted_tenants::MinimumEpochAuthority;
 use crate::store::{Removal, StoreRoot};
 
 /// How many times to try reading a ledger that another process may be writing.
 const LEDGER_READ_TRIES: usize = 3;
 
 impl StandInTransfer {
-    /// Carries out in this fallback store the real store's removals that it has not seen. They delete its values, and keep
+    /// Carries out in this stand-in store the real store's removals that it has not seen. They delete its values, and keep
     /// its directories. It has already been told of every removal up to the generation `heard`.
     pub(crate) fn apply_unseen_removals(
         &self,
@@ -24,12 +24,12 @@ impl StandInTransfer {
         baseline: &Baseline,
         heard: Generation,
     ) -> Result<()> {
-        let mut removals = removed.scopes();
+        let mut removals = removed.generations_by_scope();
         // A raised baseline (a tenant's least epoch) may stand for a removal that the ledger no longer lists.
-        let own = self.root.storage().baseline();
+        let own = self.root.storage().epoch_baseline();
         for tenant in self.records.tenant_names() {
-            let generation = baseline.of(&tenant);
-            if generation > own.of(&tenant).max(heard) {
+            let generation = baseline.lowest_epoch_of(&tenant);
+            if generation > own.lowest_epoch_of(&tenant).max(heard) {
                 removals.push((Scope::Tenant(tenant), generation));
             }
         }
@@ -45,8 +45,8 @@ impl StandInTransfer {
             self.removing.open_scope(&removal.scope, generation)?;
         }
         self.root.storage().write_applied_markers(removed)?;
-        self.root.storage().raise_baseline(baseline)?;
-        self.removing.drop_ledger_rows_of_deleted_tenants(EpochBaselineAuthority::Another)
+        self.root.storage().raise_epoch_baseline(baseline)?;
+        self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
 }
 
@@ -57,14 +57,14 @@ impl StoreRoot {
         removed: &Applied,
         baseline: &Baseline,
     ) -> Result<()> {
-        let latest = removed.scopes().pop().map(|(_, generation)| generation);
+        let latest = removed.generations_by_scope().pop().map(|(_, generation)| generation);
         let highest = latest.unwrap_or_default().max(baseline.generation);
         if highest == Generation(0) || self.open_or_create_data_dir()?.stat(layout::TENANTS)?.is_some() {
             return Ok(());
         }
         LocalLedger::new(Arc::clone(self.ledger())).raise(highest)?;
         self.storage.write_applied_markers(removed)?;
-        self.storage.raise_baseline(baseline)
+        self.storage.raise_epoch_baseline(baseline)
     }
 
     /// The removals that a store has applied or accepted. Another process may be opening the store.

@@ -1,10 +1,10 @@
-//! Copies files from the fallback store to the real one. Each counts as an eviction of the stored value, followed by a put.
+//! Copies files from the stand-in store to the real one. Each counts as an eviction of the stored value, followed by a put.
 
 use std::fs::File;
 use std::io::Write;
 
 use super::StandInTransfer;
-use super::directories::SamePermissionDirectoryMap;
+use super::directories::StandInDirToRealDirMap;
 use crate::error::{Error, Kind, Result};
 use crate::format::record;
 use crate::key::{Key, Tenant};
@@ -14,17 +14,14 @@ use crate::store::disk::superseded::{KeysByTenant, StoreBeingOpened};
 use crate::store::disk::user_attributes::STAGED_OPEN_FOR_READING_XATTR;
 use crate::store::index::{NodeId, NodeState};
 use crate::store::lifetimes::ttl::own_ttl;
-use crate::store::metering::verdict::MAX_STAND_IN_FILE_BYTES;
+use crate::store::metering::verdict::MAX_STAND_IN_STORE_FILE_BYTES;
 
-/// The most files copied from the fallback store to the real one. Each tenant that has written gets an equal share.
+/// The most files copied from the stand-in store to the real one. Each tenant that has written gets an equal share.
 const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
 
 impl StandInTransfer {
-    /// Evicts what was written to this fallback store while the drive was missing, since the real store could not check it.
-    pub(in crate::store) fn evict_files_written_without_drive(
-        &self,
-        opening: &StoreBeingOpened,
-    ) -> Result<()> {
+    /// Evicts what was written to this stand-in store while the drive was missing, since the real store could not check it.
+    pub(in crate::store) fn evict_files_from_drive_outage(&self, opening: &StoreBeingOpened) -> Result<()> {
         for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
             let identity = self.tree.tenant_key_and_record_location(id)?;
             if !opening.is_listed_as_superseded(&identity.tenant, &identity.key) {
@@ -35,7 +32,7 @@ impl StandInTransfer {
         Ok(())
     }
 
-    /// Evicts the real store's values of the keys that were written or unlinked in the fallback store.
+    /// Evicts the real store's values of the keys that were written or unlinked in the stand-in store.
     pub(in crate::store) fn evict_keys_changed_in_stand_in(&self, written: &KeysByTenant) -> Result<()> {
         let mut has_dropped = false;
         for (tenant, keys) in written {
@@ -51,15 +48,15 @@ impl StandInTransfer {
                 has_dropped = true;
             }
         }
-        if has_dropped { self.horizon.sync_filesystem_and_advance() } else { Ok(()) }
+        if has_dropped { self.horizon.sync_filesystem_and_save_time() } else { Ok(()) }
     }
 
-    /// Copies the `written` keys from the fallback store into this store. A file that cannot be copied counts as evicted.
+    /// Copies the `written` keys from the stand-in store into this store. A file that cannot be copied counts as evicted.
     pub(in crate::store) fn copy_files_from_stand_in(
         &self,
         stand_in: &StandInTransfer,
         written: &KeysByTenant,
-        alike: &SamePermissionDirectoryMap,
+        alike: &StandInDirToRealDirMap,
     ) {
         let share = MAX_FILES_COPIED_FROM_STAND_IN.div_ceil(written.len().max(1));
         for (tenant, keys) in written {
@@ -73,7 +70,7 @@ impl StandInTransfer {
 
     pub(in crate::store) fn is_unevictable(&self, id: NodeId) -> bool {
         let index = self.index.lock();
-        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.retained_until(id).is_some()
+        index.is_never_evicted(id) || index.is_pinned_for_ever(id) || index.pinned_until(id).is_some()
     }
 
     fn value_of(&self, tenant: &Tenant, key: &Key) -> Option<NodeId> {
@@ -85,7 +82,7 @@ impl StandInTransfer {
         &self,
         stand_in: &StandInTransfer,
         id: NodeId,
-        alike: &SamePermissionDirectoryMap,
+        alike: &StandInDirToRealDirMap,
     ) -> Result<()> {
         let (parent, name) = stand_in.tree.parent_and_name(id)?;
         let Some(&dir) = alike.get(&parent) else {
@@ -96,8 +93,8 @@ impl StandInTransfer {
         }
         let value = stand_in.reader.open_without_hit(id, None)?.ok_or_else(Error::no_key)?;
         let attr = value.attr;
-        // A file with holes can be longer than the fallback store's limit on file sizes.
-        if attr.size_bytes > MAX_STAND_IN_FILE_BYTES {
+        // A file with holes can be longer than the stand-in store's limit on file sizes.
+        if attr.size_bytes > MAX_STAND_IN_STORE_FILE_BYTES {
             return Err(file_too_large_error());
         }
         let kind = stand_in.index.lock().get(id)?.kind;
@@ -107,7 +104,7 @@ impl StandInTransfer {
             kind,
             Owner { mode: attr.mode & 0o7777, uid: attr.uid, gid: attr.gid },
         )?;
-        staged.expect_epoch(stand_in.tree.shown_epoch(&*stand_in.records.tenant_epoch_of(id)?));
+        staged.expect_epoch(stand_in.tree.epoch_shown_to_programs(&*stand_in.records.tenant_epoch_of(id)?));
         let mut file = &**staged.file();
         file.write_all(&os::read_all(&value.file)?).map_err(|e| Error::os("cannot copy it", e))?;
         if stand_in.disk.has_acls() {
@@ -122,7 +119,7 @@ impl StandInTransfer {
     }
 }
 
-/// Copies a file's extended attributes. Fails if they are larger than a file in the fallback store may be.
+/// Copies a file's extended attributes. Fails if they are larger than a file in the stand-in store may be.
 fn copy_small_attributes(from: &File, to: &File) -> Result<()> {
     let mut bytes = 0;
     for name in os::xattr_list(from)? {
@@ -133,7 +130,7 @@ fn copy_small_attributes(from: &File, to: &File) -> Result<()> {
         }
         let value = os::xattr_get(from, &name, 1 << 16)?.unwrap_or_default();
         bytes += (name.len() + value.len()) as u64;
-        if bytes > MAX_STAND_IN_FILE_BYTES {
+        if bytes > MAX_STAND_IN_STORE_FILE_BYTES {
             return Err(file_too_large_error());
         }
         os::xattr_set(to, &name, &value, XattrMode::Set)?;

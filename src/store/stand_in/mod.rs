@@ -24,9 +24,9 @@ use crate::ledger::LedgerSummary;
 use crate::scope::Generation;
 use crate::store::StoreRoot;
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::disk_check::DiskCheck;
 use crate::store::index::check::CheckedIndexLock;
@@ -40,7 +40,7 @@ use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
 
-/// Carries directories, files and epochs between the real store and the fallback store that serves while it cannot.
+/// Carries directories, files and epochs between the real store and the stand-in store that serves while it cannot.
 pub(crate) struct StandInTransfer {
     disk_check: Arc<DiskCheck>,
     namespace: Arc<NamespaceEditor>,
@@ -54,7 +54,7 @@ pub(crate) struct StandInTransfer {
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     root: Arc<StoreRoot>,
 }
@@ -62,7 +62,7 @@ pub(crate) struct StandInTransfer {
 impl StandInTransfer {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,
@@ -94,7 +94,7 @@ impl StandInTransfer {
         }
     }
 
-    /// Makes this the fallback store for the one at `path`, which another process is opening. That store has applied or
+    /// Makes this the stand-in store for the one at `path`, which another process is opening. That store has applied or
     /// accepted the removals in its `ledger`.
     pub(crate) fn become_stand_in_for_opening_store(
         &self,
@@ -104,7 +104,7 @@ impl StandInTransfer {
     ) -> Result<()> {
         let layout = StoreRoot::read_shard_layout(path)?.map(|shards| (shards, ledger.removed.clone()));
         let opening = StoreBeingOpened::new(path, layout, has_attached);
-        self.evict_files_written_without_drive(&opening)?;
+        self.evict_files_from_drive_outage(&opening)?;
         self.disk.health().opening.get_or_init(|| opening);
         self.apply_unseen_removals(&ledger.removed, &ledger.baseline, Generation(0))
     }

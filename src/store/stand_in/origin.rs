@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use super::StandInTransfer;
 use super::directory_settings::Directory;
-use super::outline::Outline;
+use super::outline::StoreDirectorySummary;
 use crate::config::TenantEviction;
 use crate::error::{Error, Result};
 use crate::format::layout;
@@ -16,24 +16,28 @@ use crate::os::{self, XattrMode};
 use crate::scope::Generation;
 use crate::store::index::{NodeId, ROOT};
 
-/// The attribute of a directory in the fallback store that holds the key and the settings with which it began, as JSON.
+/// The attribute of a directory in the stand-in store that holds the key and the settings with which it began, as JSON.
 const INITIAL_SETTINGS_XATTR: &str = "user.fencefs.origin";
 
 impl StandInTransfer {
-    /// Creates the tenants that this fallback store lacks, from `outline`, a summary of the real store's directories. If
+    /// Creates the tenants that this stand-in store lacks, from `outline`, a summary of the real store's directories. If
     /// this store `is_new`, its root and its default tenant also get the summary's settings.
-    pub(crate) fn create_tenants_from_outline(&self, outline: &Outline, is_new: bool) -> Result<()> {
+    pub(crate) fn create_tenants_from_summary(
+        &self,
+        outline: &StoreDirectorySummary,
+        is_new: bool,
+    ) -> Result<()> {
         self.apply_unseen_removals(&outline.known_removals(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
         {
             match (self.node_of_path(path), directory.limits()) {
-                (None, _) => self.create_directory_from_outline(path, directory)?,
+                (None, _) => self.create_directory_from_summary(path, directory)?,
                 (Some(id), _) if is_new => self.apply_directory_settings(id, directory)?,
-                // While the drive was missing, the fallback store may not have known that this tenant never evicts.
+                // While the drive was missing, the stand-in store may not have known that this tenant never evicts.
                 (Some(id), Some(limits))
                     if limits.evict == TenantEviction::Never && !self.index.lock().is_never_evicted(id) =>
                 {
-                    self.configure_limits(id, limits)?;
+                    self.apply_tenant_limits(id, limits)?;
                 }
                 (Some(_), _) => {}
             }
@@ -45,21 +49,25 @@ impl StandInTransfer {
         Ok(())
     }
 
-    /// Creates the real store's directories in `outline` in this fallback store, only once, so deleted ones stay deleted.
-    pub(crate) fn create_all_from_outline_once(&self, outline: &Outline, is_new: bool) -> Result<()> {
-        if self.root.dir.stat(layout::STAND_IN_DIRECTORY_HINT_FILE)?.is_some() {
+    /// Creates the real store's directories in `outline` in this stand-in store, only once, so deleted ones stay deleted.
+    pub(crate) fn create_dirs_from_summary_once(
+        &self,
+        outline: &StoreDirectorySummary,
+        is_new: bool,
+    ) -> Result<()> {
+        if self.root.dir.stat(layout::DIRECTORY_SKELETON_FILE)?.is_some() {
             return Ok(());
         }
-        self.create_tenants_from_outline(outline, is_new)?;
+        self.create_tenants_from_summary(outline, is_new)?;
         for (path, directory) in outline.directories() {
             if self.node_of_path(path).is_none() {
-                self.create_directory_from_outline(path, directory)?;
+                self.create_directory_from_summary(path, directory)?;
             }
         }
-        self.save_outline(Some(&Outline::default()))
+        self.save_directory_summary(Some(&StoreDirectorySummary::default()))
     }
 
-    fn create_directory_from_outline(&self, path: &str, directory: &Directory) -> Result<()> {
+    fn create_directory_from_summary(&self, path: &str, directory: &Directory) -> Result<()> {
         let Some((parent, name)) = self.parent_and_name_of_path(path) else { return Ok(()) };
         self.save_initial_settings(self.make_directory_with_settings(parent, &name, directory)?)
     }
@@ -102,7 +110,7 @@ impl StandInTransfer {
         } else if self.records.is_tenant_dir(id) {
             self.records.tenant_epoch_of(id)?.top.with(|top| work(top.as_fd()))
         } else {
-            work(self.attributes.open_attribute_file(id)?.ok_or_else(Error::no_key)?.as_fd())
+            work(self.attributes.open_record_for_attributes(id)?.ok_or_else(Error::no_key)?.as_fd())
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The *outline* of a store: its tenants and their upper directories, with their owners, modes, ACLs and limits.
 //!
-//! A fallback store, or a store on a new drive, begins with the last store's outline, so that programs find their paths.
+//! A stand-in store, or a store on a new drive, begins with the last store's outline, so that programs find their paths.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::path::Path;
@@ -22,13 +22,13 @@ use crate::store::index::{NodeId, ROOT};
 use crate::store::root::root_file::{read_root_file, write_root_file};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-/// The most directories below the tenants that are recreated in a fallback store. Clients wait while they are made.
-const MAX_OUTLINE_DIRECTORIES: usize = 4096;
+/// The most directories below the tenants that are recreated in a stand-in store. Clients wait while they are made.
+const MAX_DIRECTORIES_IN_STORE_SUMMARY: usize = 4096;
 
 /// A summary of a store's tenants and upper directories. Releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Outline {
+pub(crate) struct StoreDirectorySummary {
     storage_id: String,
     /// By path, so that parents come first. The root's path is empty, and each name adds a slash and its encoding.
     directories: BTreeMap<String, Directory>,
@@ -40,12 +40,12 @@ pub(crate) struct Outline {
     mount_quota: String,
 }
 
-impl Outline {
+impl StoreDirectorySummary {
     pub(crate) fn is_empty(&self) -> bool {
         self.directories.is_empty()
     }
 
-    pub(crate) fn mount_quota(&self) -> &str {
+    pub(crate) fn runtime_quota_text(&self) -> &str {
         &self.mount_quota
     }
 
@@ -79,7 +79,7 @@ impl Outline {
         &self.baseline
     }
 
-    pub(crate) fn note_baseline(&mut self, baseline: &Baseline) {
+    pub(crate) fn merge_minimum_epochs(&mut self, baseline: &Baseline) {
         self.baseline = self.baseline.merged(baseline);
     }
 
@@ -98,7 +98,7 @@ impl Outline {
     }
 
     /// Parses the JSON form, ignoring trailing bytes left from a longer text. Incomplete JSON gives an empty result.
-    pub(crate) fn parse(text: &[u8]) -> Outline {
+    pub(crate) fn parse(text: &[u8]) -> StoreDirectorySummary {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
     }
@@ -107,16 +107,19 @@ impl Outline {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads the summary of directories that a store's last daemon saved, for the fallback store at the next boot.
-    pub(crate) fn read_saved_in_store(store: &Path) -> Outline {
+    /// Reads the summary of directories that a store's last daemon saved, for the stand-in store at the next boot.
+    pub(crate) fn read_saved_in_store(store: &Path) -> StoreDirectorySummary {
         let text = Dir::open_root(store)
-            .and_then(|root| read_root_file(&root, layout::STAND_IN_DIRECTORY_HINT_FILE, "the outline"));
-        Outline { mount_quota: String::new(), ..Outline::parse(&text.ok().flatten().unwrap_or_default()) }
+            .and_then(|root| read_root_file(&root, layout::DIRECTORY_SKELETON_FILE, "the outline"));
+        StoreDirectorySummary {
+            mount_quota: String::new(),
+            ..StoreDirectorySummary::parse(&text.ok().flatten().unwrap_or_default())
+        }
     }
 
     /// Updates this summary of directories from the tenants of a store that another process has locked. A tenant keeps its
     /// directories unless a removal has cleared it since. `None` if the store is new, or is not the one summarized.
-    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<Outline>> {
+    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<StoreDirectorySummary>> {
         let tenants = match Dir::open_root(&store.join(layout::DATA).join(layout::TENANTS)) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
             opened => opened?,
@@ -141,7 +144,7 @@ impl Outline {
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
-        Ok(Some(Outline {
+        Ok(Some(StoreDirectorySummary {
             storage_id,
             directories,
             removals: self.removals.clone(),
@@ -152,20 +155,27 @@ impl Outline {
 }
 
 impl StandInTransfer {
-    /// Summarizes the store's tenants and upper directories, from which a fallback store can start. Directories without a
+    /// Summarizes the store's tenants and upper directories, from which a stand-in store can start. Directories without a
     /// record are left out. Without `reads_disk`, or if a read fails, attributes come from the `last` summary.
-    pub(crate) fn build_directory_outline(&self, last: &Outline, reads_disk: bool) -> Outline {
-        let mut outline = Outline { storage_id: self.root.storage_id().to_string(), ..Outline::default() };
+    pub(crate) fn build_directory_summary(
+        &self,
+        last: &StoreDirectorySummary,
+        reads_disk: bool,
+    ) -> StoreDirectorySummary {
+        let mut outline = StoreDirectorySummary {
+            storage_id: self.root.storage_id().to_string(),
+            ..StoreDirectorySummary::default()
+        };
         outline.note_removals(
             self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
         );
-        outline.note_removals(self.root.storage().applied().scopes());
-        outline.note_removals(self.root.storage().removals_before_joining().scopes());
+        outline.note_removals(self.root.storage().applied().generations_by_scope());
+        outline.note_removals(self.root.storage().removals_before_joining().generations_by_scope());
         // Read the tenants' least epoch last: it is raised before removals leave the ledger, so none can be missed.
-        outline.note_baseline(&self.root.storage().baseline());
+        outline.merge_minimum_epochs(&self.root.storage().epoch_baseline());
         outline.mount_quota =
             self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
-        let mut room = MAX_OUTLINE_DIRECTORIES;
+        let mut room = MAX_DIRECTORIES_IN_STORE_SUMMARY;
         let mut room_by_tenant = HashMap::new();
         let mut pending = VecDeque::from([(ROOT, String::new())]);
         while let Some((id, path)) = pending.pop_front() {
@@ -179,7 +189,7 @@ impl StandInTransfer {
                 && let Ok(tenant_epoch) = self.records.tenant_epoch_of(id)
             {
                 let tenants_room =
-                    room_by_tenant.entry(tenant_epoch.number).or_insert(limits::KEPT_DIRECTORIES);
+                    room_by_tenant.entry(tenant_epoch.number).or_insert(limits::MIN_EMPTY_DIRECTORIES_KEPT);
                 children.truncate(room.min(*tenants_room));
                 *tenants_room -= children.len();
                 room -= children.len();
@@ -191,36 +201,33 @@ impl StandInTransfer {
     }
 
     /// Saves the summary of the store's directories in the store. `None` deletes it, for a daemon that will not update it.
-    pub(crate) fn save_outline(&self, outline: Option<&Outline>) -> Result<()> {
+    pub(crate) fn save_directory_summary(&self, outline: Option<&StoreDirectorySummary>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
         self.disk_check.require_store_files_exist()?;
-        // A removal may have run meanwhile. The lock orders this write with `prune_removed_from_saved_outline`.
+        // A removal may have run meanwhile. The lock orders this write with `prune_saved_directory_summary`.
         let _order = self.removing.lock_tenants();
-        match outline.map(|outline| self.outline_without_removed_directories(outline)) {
-            Some(outline) => write_root_file(
-                &self.root.dir,
-                layout::STAND_IN_DIRECTORY_HINT_FILE,
-                &outline.to_json(),
-                false,
-            ),
-            None => self.root.dir.unlink(layout::STAND_IN_DIRECTORY_HINT_FILE).map(drop),
+        match outline.map(|outline| self.summary_without_removed_dirs(outline)) {
+            Some(outline) => {
+                write_root_file(&self.root.dir, layout::DIRECTORY_SKELETON_FILE, &outline.to_json(), false)
+            }
+            None => self.root.dir.unlink(layout::DIRECTORY_SKELETON_FILE).map(drop),
         }
     }
 
     /// Takes the directories that removals have deleted out of the store's saved summary of its directories.
-    pub(crate) fn prune_removed_from_saved_outline(&self) -> Result<()> {
+    pub(crate) fn prune_saved_directory_summary(&self) -> Result<()> {
         // Wait for a write that began before the removal.
         drop(self.removing.lock_tenants());
-        let saved = Outline::read_saved_in_store(self.root.path.as_path());
-        if self.outline_without_removed_directories(&saved) == saved {
+        let saved = StoreDirectorySummary::read_saved_in_store(self.root.path.as_path());
+        if self.summary_without_removed_dirs(&saved) == saved {
             return Ok(());
         }
         // A full disk must not stop a removal.
-        self.save_outline(Some(&saved)).or_else(|_| self.save_outline(None))
+        self.save_directory_summary(Some(&saved)).or_else(|_| self.save_directory_summary(None))
     }
 
     /// Copies a summary of directories, without those of the tenants that a removal has cleared since it was made.
-    fn outline_without_removed_directories(&self, outline: &Outline) -> Outline {
+    fn summary_without_removed_dirs(&self, outline: &StoreDirectorySummary) -> StoreDirectorySummary {
         let is_removed = |path: &str| {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
             let epoch: u64 =
@@ -240,7 +247,11 @@ impl StandInTransfer {
 
     /// Makes the tenants and directories of the `last` store, which this one replaces. If this store `is_blank`, the
     /// directories that it already has get that store's settings too.
-    pub(in crate::store) fn recreate_replaced_stores_directories(&self, last: &Outline, is_blank: bool) {
+    pub(in crate::store) fn recreate_replaced_stores_directories(
+        &self,
+        last: &StoreDirectorySummary,
+        is_blank: bool,
+    ) {
         for (path, directory) in last.directories() {
             let made = match (self.node_of_path(path), self.parent_and_name_of_path(path)) {
                 (Some(id), _) if is_blank => self.apply_directory_settings(id, directory),
@@ -255,7 +266,7 @@ impl StandInTransfer {
         }
     }
 
-    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`Outline`].
+    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`StoreDirectorySummary`].
     pub(in crate::store) fn node_of_path(&self, path: &str) -> Option<NodeId> {
         path.split('/').skip(1).try_fold(ROOT, |dir, name| self.records.child(dir, &decode(name.as_bytes())?))
     }

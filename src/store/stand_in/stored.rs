@@ -19,7 +19,7 @@ use crate::store::index::{NodeId, ROOT};
 use crate::store::lifetimes::retention::unexpired_retention_end;
 
 impl StandInTransfer {
-    /// Makes a directory that this fallback store lacks, if the real store has its record.
+    /// Makes a directory that this stand-in store lacks, if the real store has its record.
     pub(crate) fn make_directory_if_in_real_store(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         let is_missing = || self.records.child(parent, name).is_none();
         let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
@@ -84,7 +84,7 @@ impl StandInTransfer {
         judge().unwrap_or_else(|e| e.is_of_disk())
     }
 
-    /// Notes the unlink of a name that this fallback store lacks, so that the real store deletes its value, if it has one.
+    /// Notes the unlink of a name that this stand-in store lacks, so that the real store deletes its value, if it has one.
     pub(crate) fn note_unlink_of_real_store_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
         let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
         // Skip the temporary names of refused puts: they would fill the list of superseded keys, and Mooncake has none.

@@ -50,7 +50,7 @@ pub(in crate::store) struct InheritedOpenFile {
 
 /// The access mode of the descriptors of a file that was opened under an earlier daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum SurvivorOpenMode {
+pub(super) enum InheritedFileAccessMode {
     Read,
     Write,
     ReadWrite,
@@ -75,7 +75,7 @@ impl InheritedOpenFileTracker {
     }
 
     /// Tells the store how to learn which files the mount has open.
-    pub(crate) fn set_descriptors(&self, mount: Arc<dyn Descriptors>) {
+    pub(crate) fn set_mount_descriptors(&self, mount: Arc<dyn Descriptors>) {
         *self.mount.lock() = Some(mount);
     }
 
@@ -90,17 +90,18 @@ impl InheritedOpenFileTracker {
 
     /// Starts tracking the record of the linked node `id`, which programs opened read-only under an earlier daemon.
     pub(super) fn adopt_read_only_record(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
-        self.add_survivor(id, Arc::new(file), holders, SurvivorOpenMode::Read)
+        self.track_inherited_file(id, Arc::new(file), holders, InheritedFileAccessMode::Read)
     }
 
     /// Resumes an earlier daemon's edit in place of the linked node `id`. Returns `false` if it can no longer be edited.
-    pub(super) fn adopt_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
+    pub(super) fn resume_inherited_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
         self.index.lock().add_writers(id, 1)?;
-        let edited = self.editor.flag_record_and_open_for_writing(id, None);
+        let edited = self.editor.open_and_mark_as_edited(id, None);
         self.index.lock().add_writers(id, -1)?;
         let Some((file, _)) = edited? else { return Ok(false) };
-        self.add_survivor(id, file, holders.clone(), SurvivorOpenMode::ReadWrite).map(|()| true)
+        self.track_inherited_file(id, file, holders.clone(), InheritedFileAccessMode::ReadWrite)
+            .map(|()| true)
     }
 
     /// Starts tracking an inherited open file that is no key's record. `tenant` is its tenant's number, if that is known.
@@ -109,9 +110,9 @@ impl InheritedOpenFileTracker {
         tenant: Option<u32>,
         file: File,
         holders: Holders,
-        access: SurvivorOpenMode,
+        access: InheritedFileAccessMode,
     ) -> Result<()> {
-        let is_written = access != SurvivorOpenMode::Read;
+        let is_written = access != InheritedFileAccessMode::Read;
         if is_written {
             clear_immutable_flag(&file);
         }
@@ -125,17 +126,17 @@ impl InheritedOpenFileTracker {
         if is_written {
             self.meter.start_sampling_edited_value(id, &file);
         }
-        self.add_survivor(id, file, holders, access)?;
+        self.track_inherited_file(id, file, holders, access)?;
         self.index.lock().abandon(id);
         Ok(())
     }
 
-    fn add_survivor(
+    fn track_inherited_file(
         &self,
         id: NodeId,
         file: Arc<File>,
         holders: Holders,
-        access: SurvivorOpenMode,
+        access: InheritedFileAccessMode,
     ) -> Result<()> {
         {
             let mut index = self.index.lock();
@@ -145,8 +146,8 @@ impl InheritedOpenFileTracker {
         let survivor = InheritedOpenFile {
             file,
             holders,
-            is_written: access != SurvivorOpenMode::Read,
-            is_unreadable: (access == SurvivorOpenMode::Write).into(),
+            is_written: access != InheritedFileAccessMode::Read,
+            is_unreadable: (access == InheritedFileAccessMode::Write).into(),
             is_being_revoked: false.into(),
             has_failed_revoke: false.into(),
             is_frozen: false.into(),
@@ -164,17 +165,17 @@ impl InheritedOpenFileTracker {
             let is_open = os::is_open_elsewhere(&survivor.file);
             drop(key);
             if !is_open {
-                self.release_survivor(id, &survivor);
+                self.release_inherited_file(id, &survivor);
             } else if !survivor.is_written {
                 let bytes = os::unlinked_bytes(&*survivor.file);
                 self.index.lock().set_unlinked_bytes(id, bytes);
             }
         }
         // This comes last: the daemon's own descriptor of an inherited file would make it seem that a client has it open.
-        self.records.poll_deleted_lent_records();
+        self.records.poll_deleted_open_records();
     }
 
-    fn release_survivor(&self, id: NodeId, survivor: &InheritedOpenFile) {
+    fn release_inherited_file(&self, id: NodeId, survivor: &InheritedOpenFile) {
         if self.by_node.lock().remove(&id).is_none() {
             return;
         }

@@ -77,13 +77,13 @@ fn mark_readable_with_file_lock(file: &File) -> Result<()> {
 }
 
 /// Whether an earlier daemon has marked a staged file as open for reading, with [`mark_readable_with_file_lock`].
-pub(super) fn has_readable_marker_lock(file: &File) -> bool {
+pub(super) fn has_open_for_reading_lock(file: &File) -> bool {
     os::lock_range(file, RangeLock::Shared, 0, 1).is_ok_and(|was_free| !was_free)
 }
 
 impl InheritedOpenFileTracker {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
-    pub(crate) fn note_readable(&self, id: NodeId, state: &StagedState, file: &File) {
+    pub(crate) fn mark_staged_open_for_reading(&self, id: NodeId, state: &StagedState, file: &File) {
         if !state.mark_readable() || state.is_published() {
             return;
         }

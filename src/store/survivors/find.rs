@@ -8,8 +8,8 @@ use std::fs::File;
 use rustix::process::Resource;
 
 use super::InheritedOpenFileTracker;
-use super::adopted::{Holders, SurvivorOpenMode};
-use super::descriptors::{ReadableStagedFileXattr, has_readable_marker_lock};
+use super::adopted::{Holders, InheritedFileAccessMode};
+use super::descriptors::{ReadableStagedFileXattr, has_open_for_reading_lock};
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Key, Tenant};
@@ -17,7 +17,7 @@ use crate::os::{self, FileHandle};
 use crate::scope::Scope;
 use crate::store::counters::Reason;
 use crate::store::disk::record_attribute::record_of;
-use crate::store::index::loans::LentDeletedRecord;
+use crate::store::index::loans::MaybeOpenDeletedRecord;
 use crate::store::index::{NOWHERE, NodeId};
 
 /// A record that was being edited when its daemon died.
@@ -34,7 +34,7 @@ pub(in crate::store) struct InterruptedEdit {
 pub(in crate::store) struct PossiblyOpenFiles {
     files: HashMap<u64, (File, Holders)>,
     /// The deleted records that clients still had open through descriptors that the daemon had passed to them.
-    lent: Vec<LentDeletedRecord>,
+    lent: Vec<MaybeOpenDeletedRecord>,
     /// The ID of the clean stop that wrote the list of open files, if all of that list could be used.
     pub(in crate::store) stop: Option<u128>,
 }
@@ -50,9 +50,10 @@ impl PossiblyOpenFiles {
 impl InheritedOpenFileTracker {
     /// Opens the files in the last daemon's list that are still open or being edited. `stop` is the last clean stop's ID.
     pub(in crate::store) fn reopen_files_from_saved_list(&self, stop: Option<u128>) -> PossiblyOpenFiles {
-        let list = self.read_open_list();
+        let list = self.read_open_file_list();
         // A release that keeps no list may have run since the list was written, and opened its files through other inodes.
-        let is_current = if list.stop.is_some() { list.stop == stop } else { self.run_state.follows_crash() };
+        let is_current =
+            if list.stop.is_some() { list.stop == stop } else { self.run_state.started_after_crash() };
         let mut found = PossiblyOpenFiles { stop: list.stop, ..PossiblyOpenFiles::default() };
         // Use at most half of the daemon's descriptor limit for these files, to leave the rest for clients.
         let most = rustix::process::getrlimit(Resource::Nofile)
@@ -63,7 +64,7 @@ impl InheritedOpenFileTracker {
                 Tenant::new(name.as_bytes()).and_then(|tenant| self.records.tenant_epoch(&tenant));
             let handle = FileHandle::from_bytes(&handle);
             let tenant = tenant_epoch.map_or(u32::MAX, |tenant_epoch| tenant_epoch.number);
-            found.lent.push(LentDeletedRecord { handle, tenant, node: NOWHERE });
+            found.lent.push(MaybeOpenDeletedRecord { handle, tenant, node: NOWHERE });
         }
         let mut missed = 0;
         for (handle, mut holders) in list.files {
@@ -124,7 +125,7 @@ impl InheritedOpenFileTracker {
         for InterruptedEdit { tenant, key, is_written, has_grown } in edits {
             let Some(id) = self.records.find_key(&tenant, &key)? else { continue };
             if let Some(file) =
-                is_written.then(|| self.attributes.open_attribute_file(id).ok()).flatten().flatten()
+                is_written.then(|| self.attributes.open_record_for_attributes(id).ok()).flatten().flatten()
             {
                 found.add(file, Holders::single(None))?;
             }
@@ -134,7 +135,7 @@ impl InheritedOpenFileTracker {
     }
 
     fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
-        if has_grown && self.settings.evicts && self.capacity.is_beyond_quota(id) {
+        if has_grown && self.settings.evicts && self.capacity.is_value_too_large_to_keep(id) {
             let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
             log::warn!(
                 "{} of tenant {} has outgrown the quota in place and is evicted",
@@ -164,25 +165,25 @@ impl InheritedOpenFileTracker {
                 self.run_state.invalidate_checkpoint();
             }
         }
-        self.adopt_loans(found.lent);
+        self.track_deleted_client_records(found.lent);
         self.release_closed_and_count_unlinked();
     }
 
     /// Tracks the deleted records that clients still have open. One that is tracked already keeps its node, to count once.
-    fn adopt_loans(&self, loans: Vec<LentDeletedRecord>) {
+    fn track_deleted_client_records(&self, loans: Vec<MaybeOpenDeletedRecord>) {
         let mut nodes = HashMap::new();
         for (id, survivor) in self.all() {
             nodes.insert(self.records.handle_of(&*survivor.file).to_bytes(), id);
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.index.lock().track_deleted_lent_record(LentDeletedRecord { node, ..loan }, false);
+            self.index.lock().queue_check_if_still_open(MaybeOpenDeletedRecord { node, ..loan }, false);
         }
     }
 
     fn adopt_candidate_file(&self, file: File, holders: Holders, tenants: &HashMap<u64, u32>) -> Result<()> {
         let record = record_of(&file);
-        if let Some((id, record)) = self.node_of(&file).zip(record.as_ref()) {
+        if let Some((id, record)) = self.linked_node_of_record(&file).zip(record.as_ref()) {
             if record.editing && os::is_written(&file) {
                 log::warn!(
                     "{} of tenant {} is still open for writing by a program that opened it before this daemon started",
@@ -193,19 +194,19 @@ impl InheritedOpenFileTracker {
             if !record.editing {
                 return self.adopt_read_only_record(id, file, holders);
             }
-            match self.adopt_edit(id, &holders) {
+            match self.resume_inherited_edit(id, &holders) {
                 Ok(true) => return Ok(()),
                 // The file is still counted and watched, as one without a key.
                 Ok(false) | Err(_) => self.run_state.invalidate_checkpoint(),
             }
         }
         let label = ReadableStagedFileXattr::read(&file);
-        let is_readable = || label.is_some() || holders.can_read || has_readable_marker_lock(&file);
+        let is_readable = || label.is_some() || holders.can_read || has_open_for_reading_lock(&file);
         let access = match os::is_written(&file) {
-            false => SurvivorOpenMode::Read,
+            false => InheritedFileAccessMode::Read,
             // Only a staged file tells whether its writer can read it.
-            true if record.is_none() && !is_readable() => SurvivorOpenMode::Write,
-            true => SurvivorOpenMode::ReadWrite,
+            true if record.is_none() && !is_readable() => InheritedFileAccessMode::Write,
+            true => InheritedFileAccessMode::ReadWrite,
         };
         let tenant = record
             .map(|record| ReadableStagedFileXattr::hash_tenant_name(&record.tenant))
@@ -214,16 +215,16 @@ impl InheritedOpenFileTracker {
     }
 
     /// The linked node whose record is this file.
-    pub(super) fn node_of(&self, file: &File) -> Option<NodeId> {
+    pub(super) fn linked_node_of_record(&self, file: &File) -> Option<NodeId> {
         let attr = os::stat(file).ok().filter(|attr| attr.named)?;
         let Record { tenant, key, origin, kind, .. } = record_of(file)?;
         // A failed rename leaves its target in the metadata, and a directory's rename reaches the metadata late.
-        let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current_move();
+        let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current_rename_step();
         let keys = [key].into_iter().chain(origin);
         let keys =
             keys.flat_map(|key| [renaming.as_ref().and_then(|it| it.apply(&key, kind)), Some(key)]).flatten();
         let is_it = |id: &NodeId| {
-            let record = self.attributes.open_attribute_file(*id).ok().flatten();
+            let record = self.attributes.open_record_for_attributes(*id).ok().flatten();
             record.and_then(|record| os::stat(&record).ok()).is_some_and(|it| it.ino == attr.ino)
         };
         keys.filter_map(|key| self.records.find_key(&tenant, &key).ok()?).find(is_it)

@@ -25,11 +25,11 @@ use crate::sync::Mutex;
 /// The time between two polls of the mount's open files. A file is listed once two polls in a row have seen it.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After a poll of the open files, the next waits at least this many times its duration. That matters with very many files.
-const POLL_REST_FACTOR: u32 = 20;
+const POLL_PAUSE_TO_DURATION_RATIO: u32 = 20;
 
 /// The JSON content of the file `open-files`, which tells the next daemon what programs have open.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct OpenList {
+pub(super) struct OpenFileList {
     /// The handle of the data directory. In a copy of the store it differs, and the other handles are invalid.
     data: Vec<u8>,
     /// The ID of the clean stop that wrote the list; `None` if a running daemon wrote it.
@@ -40,14 +40,14 @@ pub(super) struct OpenList {
     pub(super) lent: BTreeSet<(Vec<u8>, String)>,
 }
 
-impl OpenList {
+impl OpenFileList {
     fn is_empty(&self) -> bool {
         self.files.is_empty() && self.lent.is_empty()
     }
 }
 
 /// A file that the mount has open.
-struct OpenInMount {
+struct FileOpenInMount {
     id: NodeId,
     file: Arc<File>,
     holders: Holders,
@@ -58,7 +58,7 @@ pub(super) struct OpenFilePollState {
     chore: OccasionalBackgroundTask,
     last: Mutex<LastPoll>,
     /// What the mount had open when it ended.
-    at_end: Mutex<Option<Arc<[OpenInMount]>>>,
+    at_end: Mutex<Option<Arc<[FileOpenInMount]>>>,
 }
 
 tables!(OpenFilePollState { last } except { at_end });
@@ -67,7 +67,7 @@ tables!(OpenFilePollState { last } except { at_end });
 struct LastPoll {
     seen: HashSet<NodeId>,
     /// The content of `open-files`, once this daemon has written or deleted that file.
-    written: Option<OpenList>,
+    written: Option<OpenFileList>,
     rests_until: Option<Instant>,
     /// The store is being closed, so no further poll may start.
     is_final: bool,
@@ -87,24 +87,25 @@ impl OpenFilePollState {
 
 impl InheritedOpenFileTracker {
     /// Reads the list of open files that the last daemon left. An unusable one counts as empty.
-    pub(super) fn read_open_list(&self) -> OpenList {
+    pub(super) fn read_open_file_list(&self) -> OpenFileList {
         let file = self.root.dir.open_file(layout::OPEN_FILES_HINT_FILE, false).ok().flatten();
-        let list = file.and_then(|file| serde_json::from_slice::<OpenList>(&os::read_all(&file).ok()?).ok());
-        let data = self.records.long_handle_of(self.disk.data_dir());
+        let list =
+            file.and_then(|file| serde_json::from_slice::<OpenFileList>(&os::read_all(&file).ok()?).ok());
+        let data = self.records.any_length_file_handle_of(self.disk.data_dir());
         list.filter(|list| Some(&list.data) == data.as_ref()).unwrap_or_default()
     }
 
     /// Remembers which files the mount has open, before the mount ends and drops its tables of them.
     pub(crate) fn snapshot_open_files_at_mount_end(&self) {
-        *self.listing.at_end.lock() = Some(self.open_in_mount());
+        *self.listing.at_end.lock() = Some(self.files_open_in_mount());
     }
 
-    fn open_in_mount(&self) -> Arc<[OpenInMount]> {
+    fn files_open_in_mount(&self) -> Arc<[FileOpenInMount]> {
         let at_end = self.listing.at_end.lock().clone();
         let Some(mount) = self.mount_descriptors().filter(|_| at_end.is_none()) else {
             return at_end.unwrap_or_default();
         };
-        let open = |OpenFile { id, file, can_read }| OpenInMount {
+        let open = |OpenFile { id, file, can_read }| FileOpenInMount {
             id,
             file,
             holders: Holders { can_read, ..Holders::single(mount.holder(id)) },
@@ -118,10 +119,10 @@ impl InheritedOpenFileTracker {
             let last = self.listing.last.lock();
             let is_resting = last.is_final || last.rests_until.is_some_and(|until| Instant::now() < until);
             let is_idle = || {
-                last.written.as_ref().is_some_and(OpenList::is_empty)
+                last.written.as_ref().is_some_and(OpenFileList::is_empty)
                     && self.index.lock().loans.has_nothing_to_poll()
                     && self.is_empty()
-                    && self.open_in_mount().is_empty()
+                    && self.files_open_in_mount().is_empty()
             };
             let survivors = (!is_resting && !is_idle()).then(|| Arc::clone(self))?;
             Some(move || survivors.poll_open_files())
@@ -131,31 +132,31 @@ impl InheritedOpenFileTracker {
     /// Stops tracking the inherited files that were closed, and saves the list of open files for the next daemon.
     pub(in crate::store) fn poll_open_files(&self) {
         // This is slow only once, after a large removal, so it is not timed: it must not lengthen the pause between polls.
-        self.records.count_removed_records_still_open();
+        self.records.account_for_open_removed_records();
         let begin = Instant::now();
         self.release_closed_and_count_unlinked();
-        let open = self.open_in_mount();
+        let open = self.files_open_in_mount();
         let mut last = self.listing.last.lock();
         let seen = std::mem::replace(&mut last.seen, open.iter().map(|it| it.id).collect());
         let (list, _) = self.build_open_file_list(open.iter().filter(|it| seen.contains(&it.id)), None);
-        last.rests_until = Some(Instant::now() + begin.elapsed() * POLL_REST_FACTOR);
+        last.rests_until = Some(Instant::now() + begin.elapsed() * POLL_PAUSE_TO_DURATION_RATIO);
         if last.written.as_ref() == Some(&list) {
             return;
         }
-        match self.write_open_list(&list) {
+        match self.write_open_file_list(&list) {
             Ok(()) => last.written = Some(list),
             // The last daemon's list lacks this daemon's FUSE inodes, so delete it: the next daemon must not trust it.
             Err(_)
                 if last.written.is_none() && self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).is_ok() =>
             {
-                last.written = Some(OpenList::default())
+                last.written = Some(OpenFileList::default())
             }
             Err(e) => log::debug!("cannot list the open files: {e}"),
         }
     }
 
     /// Ends the polls of open files: waits for the one under way, and stops tracking the inherited files that were closed.
-    pub(in crate::store) fn end_polls(&self) {
+    pub(in crate::store) fn stop_polling_open_files(&self) {
         self.listing.last.lock().is_final = true;
         self.listing.chore.join();
         self.release_closed_and_count_unlinked();
@@ -164,32 +165,35 @@ impl InheritedOpenFileTracker {
     /// Saves the list of open files for the clean stop with this ID. Returns the values being edited that it names.
     pub(in crate::store) fn save_open_files_at_stop(&self, stop: u128) -> HashSet<NodeId> {
         let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
-        let edits: Vec<_> =
-            edits.map(|it| OpenInMount { id: it.node, file: it.file, holders: Holders::default() }).collect();
-        let (list, listed) = self.build_open_file_list(self.open_in_mount().iter().chain(&edits), Some(stop));
-        if let Err(e) = self.write_open_list(&list) {
+        let edits: Vec<_> = edits
+            .map(|it| FileOpenInMount { id: it.node, file: it.file, holders: Holders::default() })
+            .collect();
+        let (list, listed) =
+            self.build_open_file_list(self.files_open_in_mount().iter().chain(&edits), Some(stop));
+        if let Err(e) = self.write_open_file_list(&list) {
             log::warn!(
                 "cannot list the open files, so the next daemon does not count those that are deleted: {e}"
             );
             return HashSet::new();
         }
-        let is_found =
-            |edit: &&OpenInMount| listed.contains(&edit.id) && self.node_of(&edit.file) == Some(edit.id);
+        let is_found = |edit: &&FileOpenInMount| {
+            listed.contains(&edit.id) && self.linked_node_of_record(&edit.file) == Some(edit.id)
+        };
         edits.iter().filter(is_found).map(|edit| edit.id).collect()
     }
 
     /// Lists the `open` files and those inherited from an earlier daemon. Also returns the listed nodes among `open`.
     fn build_open_file_list<'a>(
         &self,
-        open: impl Iterator<Item = &'a OpenInMount>,
+        open: impl Iterator<Item = &'a FileOpenInMount>,
         stop: Option<u128>,
-    ) -> (OpenList, HashSet<NodeId>) {
+    ) -> (OpenFileList, HashSet<NodeId>) {
         let mut files = BTreeMap::<_, Holders>::new();
         let mut listed = HashSet::new();
-        for OpenInMount { id, file, holders } in open {
+        for FileOpenInMount { id, file, holders } in open {
             // A file of the legacy directory may be on another filesystem, where a handle means something else.
             let is_own = os::stat(&**file).is_ok_and(|attr| attr.dev == self.device);
-            let Some(handle) = self.records.long_handle_of(&**file).filter(|_| is_own) else {
+            let Some(handle) = self.records.any_length_file_handle_of(&**file).filter(|_| is_own) else {
                 continue;
             };
             files.entry(handle).or_default().add(holders);
@@ -197,7 +201,7 @@ impl InheritedOpenFileTracker {
         }
         let mount = self.mount_descriptors();
         for (id, survivor) in self.all() {
-            let Some(handle) = self.records.long_handle_of(&*survivor.file) else { continue };
+            let Some(handle) = self.records.any_length_file_handle_of(&*survivor.file) else { continue };
             let holders = files.entry(handle).or_default();
             holders.add(&survivor.holders);
             // A program may open the key again just before a crash, so this daemon's inode is listed in advance.
@@ -205,13 +209,13 @@ impl InheritedOpenFileTracker {
                 holders.add(&Holders::single(mount.as_ref().and_then(|mount| mount.holder(id))));
             }
         }
-        let data = self.records.long_handle_of(self.disk.data_dir()).unwrap_or_default();
+        let data = self.records.any_length_file_handle_of(self.disk.data_dir()).unwrap_or_default();
         let held = self.records.deleted_records_still_open().into_iter();
         let lent = held.filter_map(|(loan, tenant, _)| Some((loan.handle.to_bytes(), tenant?.to_string())));
-        (OpenList { data, stop, files: files.into_iter().collect(), lent: lent.collect() }, listed)
+        (OpenFileList { data, stop, files: files.into_iter().collect(), lent: lent.collect() }, listed)
     }
 
-    fn write_open_list(&self, list: &OpenList) -> Result<()> {
+    fn write_open_file_list(&self, list: &OpenFileList) -> Result<()> {
         if list.is_empty() {
             return self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).map(drop);
         }

@@ -6,7 +6,7 @@
 //! whether the file is still open. And it can stop the descriptors only by revoking them, or else by making the file
 //! immutable, which only ext4 applies to descriptors that are open already.
 //!
-//! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `Capacity`, and
+//! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `SpaceAllocator`, and
 //! the lower components among its fields.
 //!
 //! # Files that stay open (docs/reference/operations.md)
@@ -56,11 +56,11 @@ use hashbrown::HashMap;
 use crate::config::StoreSettings;
 use crate::error::Result;
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
 use crate::store::editing::ValueEditor;
 use crate::store::evict::node_id::NodeId;
-use crate::store::eviction::Evicting;
+use crate::store::eviction::Evictor;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
 use crate::store::open_writes::OpenWriteTable;
@@ -68,7 +68,7 @@ use crate::store::records::Records;
 use crate::store::report::errors::BackgroundErrorLog;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::sync::Mutex;
 
 /// Finds, counts and lists the open files that outlive a daemon. Once one is closed, it cleans up as the mount would.
@@ -80,8 +80,8 @@ pub(crate) struct InheritedOpenFileTracker {
     device: u64,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
-    capacity: Arc<Capacity>,
-    evicting: Arc<Evicting>,
+    capacity: Arc<SpaceAllocator>,
+    evicting: Arc<Evictor>,
     meter: Arc<SpaceMeter>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -97,11 +97,11 @@ tables!(InheritedOpenFileTracker { by_node, listing } except { editor, attribute
 
 impl InheritedOpenFileTracker {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         meter: &Arc<SpaceMeter>,
-        evicting: &Arc<Evicting>,
-        capacity: &Arc<Capacity>,
+        evicting: &Arc<Evictor>,
+        capacity: &Arc<SpaceAllocator>,
         attributes: &Arc<AttributeWriter>,
         editor: &Arc<ValueEditor>,
     ) -> Result<Self> {

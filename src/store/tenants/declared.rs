@@ -31,7 +31,7 @@ use std::path::Path;
 use super::TenantEditor;
 use super::misfits::UnappliedTenantLimits;
 use super::tenant_limits::TenantLimits;
-use crate::config::{Declaration, DeclaredSettings, TenantEviction, TenantsFile, format_size};
+use crate::config::{DeclaredSettings, TenantDeclaration, TenantEviction, TenantsFile, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::Tenant;
@@ -41,7 +41,7 @@ use crate::store::attributes::change::SetAttr;
 use crate::store::quotas::usage::require_reserves_within_quota;
 use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
 use crate::store::removal::kept_directories;
-use crate::store::report::errors::About;
+use crate::store::report::errors::ErrorSubject;
 use crate::store::{NodeId, Owner};
 use crate::sync::Mutex;
 
@@ -122,12 +122,12 @@ pub(crate) fn check_tenants_file_for_empty_store(file: &TenantsFile, quota_bytes
             change.wanted_settings().limits.check_change(change.tenant(), &TenantLimits::default(), 0, 0);
         checked.map_err(|e| file.prefix_error_with_line(change.declared.limits_line, e))?;
     }
-    check_reserves(file, &changes, 0, quota_bytes)
+    check_reserves_fit_store_quota(file, &changes, 0, quota_bytes)
 }
 
 /// One declaration of the tenants file, with the settings that it would change.
 struct TenantSettingsChange<'a> {
-    declared: &'a Declaration,
+    declared: &'a TenantDeclaration,
     /// The tenant's settings, if it exists.
     stored: Option<TenantSettings>,
 }
@@ -145,14 +145,14 @@ impl TenantSettingsChange<'_> {
         self.old_settings().overridden_by(&self.declared.settings)
     }
 
-    fn reserves_more(&self) -> bool {
+    fn raises_guaranteed_space(&self) -> bool {
         self.wanted_settings().limits.guaranteed_bytes() > self.old_settings().limits.guaranteed_bytes()
     }
 }
 
 /// Checks, in order, that the declared reserves fit the store's quota, of which `reserved` bytes are guaranteed to tenants
 /// already. Only a new tenant is refused, since any other can keep its stored limits.
-fn check_reserves(
+fn check_reserves_fit_store_quota(
     file: &TenantsFile,
     changes: &[TenantSettingsChange<'_>],
     mut reserved: u64,
@@ -162,7 +162,7 @@ fn check_reserves(
         let old = change.old_settings().limits;
         let new = change.wanted_settings().limits;
         let sum = reserved.saturating_sub(old.guaranteed_bytes()).saturating_add(new.guaranteed_bytes());
-        match change.reserves_more().then(|| require_reserves_within_quota(quota_bytes, sum)) {
+        match change.raises_guaranteed_space().then(|| require_reserves_within_quota(quota_bytes, sum)) {
             Some(Err(e)) if change.stored.is_none() => {
                 return Err(file.prefix_error_with_line(change.declared.limits_line, e));
             }
@@ -176,9 +176,9 @@ fn check_reserves(
 impl TenantEditor {
     /// Refuses a tenants file that would create a tenant whose reserve (guaranteed space) does not fit the store's quota.
     pub(crate) fn check_declared_reserves(&self, file: &TenantsFile) -> Result<()> {
-        let changes = self.changes_for(file)?;
+        let changes = self.plan_changes_for_tenants_file(file)?;
         let reserved = self.index.lock().guaranteed_bytes_except(None);
-        check_reserves(file, &changes, reserved, self.quotas.quota_bytes())
+        check_reserves_fit_store_quota(file, &changes, reserved, self.quotas.quota_bytes())
     }
 
     /// Whether applying the tenants file would change any tenant.
@@ -190,7 +190,7 @@ impl TenantEditor {
                 || wanted.limits != old.limits
                     && self.check_tenant_limits(change.tenant(), wanted.limits).is_ok()
         };
-        Ok(self.changes_for(file)?.iter().any(would_change))
+        Ok(self.plan_changes_for_tenants_file(file)?.iter().any(would_change))
     }
 
     /// Creates and changes tenants as the file declares. `touched` is called for each tenant whose directory is created,
@@ -201,7 +201,7 @@ impl TenantEditor {
         touched: &dyn Fn(&Tenant, bool),
     ) -> Result<()> {
         let mut misfits = self.misfits.lock();
-        let mut changes = self.changes_for(file)?;
+        let mut changes = self.plan_changes_for_tenants_file(file)?;
         // Progress is counted in tenants, and each of the two passes counts as half of a tenant.
         let step = LongStep::begin(LongStepKind::Declaring);
         let failed = |change: &TenantSettingsChange<'_>, e: Error| {
@@ -227,10 +227,10 @@ impl TenantEditor {
             changes[..begun].iter().rev().for_each(|change| self.undo_change(change, touched));
             return applied;
         }
-        *misfits = self.report_unapplied_limits(file);
+        *misfits = self.remember_file_and_list_unapplied(file);
         let waiting: HashMap<_, _> = misfits.iter().cloned().collect();
-        for Declaration { tenant, .. } in &file.tenants {
-            self.set_pending_limits_mark(tenant, waiting.get(tenant));
+        for TenantDeclaration { tenant, .. } in &file.tenants {
+            self.store_hash_of_unapplied_limits(tenant, waiting.get(tenant));
         }
         Ok(())
     }
@@ -253,7 +253,7 @@ impl TenantEditor {
         }
         if self.tree.tenant_limits(&tenant)? != wanted.limits {
             self.report_limits_that_do_not_fit(&tenant, wanted.limits, "its declaration in");
-            self.set_pending_limits_mark(&tenant, Some(&declared));
+            self.store_hash_of_unapplied_limits(&tenant, Some(&declared));
             misfits.push_back((tenant, declared));
         }
         Ok(node)
@@ -262,18 +262,18 @@ impl TenantEditor {
     /// Remembers the tenants file's declarations without applying them. Limits that did not fit are retried only if the
     /// last daemon marked them as waiting.
     pub(crate) fn remember_declarations(&self, file: &TenantsFile) {
-        let mut misfits = self.report_unapplied_limits(file);
+        let mut misfits = self.remember_file_and_list_unapplied(file);
         misfits.retain(|(tenant, declared)| self.are_limits_marked_pending(tenant, declared));
         *self.misfits.lock() = misfits;
     }
 
     /// Remembers what the tenants file declares. Returns the declarations whose limits are not in force, and reports those
     /// that do not fit.
-    fn report_unapplied_limits(&self, file: &TenantsFile) -> UnappliedTenantLimits {
+    fn remember_file_and_list_unapplied(&self, file: &TenantsFile) -> UnappliedTenantLimits {
         let mut misfits = UnappliedTenantLimits::new();
         *self.declared.lock() = file.tenants.iter().map(|it| (it.tenant.clone(), it.settings)).collect();
         self.errors.clear_unapplied_limits_errors(None);
-        for Declaration { tenant, settings, limits_line, .. } in &file.tenants {
+        for TenantDeclaration { tenant, settings, limits_line, .. } in &file.tenants {
             let Ok(stored) = self.tree.tenant_limits(tenant) else { continue };
             let wanted = stored.overridden_by(settings);
             if wanted == stored {
@@ -292,7 +292,7 @@ impl TenantEditor {
                 "tenant {tenant} keeps its stored limits, since {place} the tenants file does not fit: {e}"
             );
             log::warn!("{why}");
-            self.errors.note_error_about(About::Misfit(tenant.clone()), why);
+            self.errors.note_error_about(ErrorSubject::Misfit(tenant.clone()), why);
         }
     }
 
@@ -303,8 +303,11 @@ impl TenantEditor {
 
     /// Pairs each declaration with the stored settings. Tenants whose guaranteed space grows come last, after those that
     /// free some.
-    fn changes_for<'a>(&self, file: &'a TenantsFile) -> Result<Vec<TenantSettingsChange<'a>>> {
-        let change = |declared: &'a Declaration| {
+    fn plan_changes_for_tenants_file<'a>(
+        &self,
+        file: &'a TenantsFile,
+    ) -> Result<Vec<TenantSettingsChange<'a>>> {
+        let change = |declared: &'a TenantDeclaration| {
             let exists = self.tree.tenant_node(&declared.tenant).is_ok();
             Ok(TenantSettingsChange {
                 declared,
@@ -312,7 +315,7 @@ impl TenantEditor {
             })
         };
         let mut changes = file.tenants.iter().map(change).collect::<Result<Vec<_>>>()?;
-        changes.sort_by_key(TenantSettingsChange::reserves_more);
+        changes.sort_by_key(TenantSettingsChange::raises_guaranteed_space);
         Ok(changes)
     }
 

@@ -27,7 +27,7 @@ use crate::store::index::{Directory, NodeId, ROOT};
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
 use crate::store::root::store_root::ledger_older_than_data_error;
 
-pub use crate::store::records::lookup::unknown;
+pub use crate::store::records::lookup::unknown_tenant_error;
 
 impl TenantEditor {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries are left alone.
@@ -67,7 +67,7 @@ impl TenantEditor {
             }
             made => made.map_err(|e| e.context(format!("data/t/{tenant}")))?,
         }
-        if self.disk.is_durable() {
+        if self.disk.syncs_every_change() {
             top.sync()?;
             self.disk.tenants_dir().sync()?;
         }
@@ -95,7 +95,7 @@ impl TenantEditor {
         let name = tenant.as_str().as_bytes();
         let node =
             index.add_pending(ROOT, name, number, RecordKind::Directory, Some(Directory::new(attr, true)));
-        let pathless_dir = index.add_pathless_dir(number, attr)?;
+        let pathless_dir = index.add_dir_for_non_path_keys(number, attr)?;
         index.add_tenant(crate::store::index::tenant_entry::TenantEntry {
             home: tenant_epoch,
             node,
@@ -133,7 +133,7 @@ impl TenantEditor {
         let older = top.entries()?.into_iter().filter(|e| e.kind == EntryType::Dir);
         let mut older = older.filter_map(|e| layout::parse_epoch(&e.name)).filter(|found| *found < epoch);
         older.try_for_each(|found| {
-            self.removing.reuse_epoch_dir(top, tenant, found, epoch, &AtomicU64::new(0))
+            self.removing.empty_and_reuse_epoch_dir(top, tenant, found, epoch, &AtomicU64::new(0))
         })?;
         self.removing.reuse_trashed_dir(top, tenant, epoch, &AtomicU64::new(0))
     }
@@ -209,13 +209,15 @@ impl TenantEditor {
             let tenant_epoch = Arc::clone(&index.tenant_of(node)?.home);
             // Skip this check while a removal has closed the tenant. Its keys are hidden, so "not empty" would
             // mislead; `hold` below fails with `Busy` instead.
-            if !index.is_fence_closed(tenant_epoch.number) && !index.is_tenant_empty(tenant_epoch.number) {
+            if !index.is_tenant_closed_by_removal(tenant_epoch.number)
+                && !index.is_tenant_empty(tenant_epoch.number)
+            {
                 return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
             }
             (node, tenant_epoch)
         };
         tenant_epoch.fence.hold()?;
-        let result = self.delete_if_empty(&tenant_epoch, node);
+        let result = self.delete_tenant_if_empty(&tenant_epoch, node);
         match &result {
             Ok(()) => {
                 // Admit changes again, but in an epoch that no writer has. Writers that began before the tenant was removed
@@ -241,15 +243,15 @@ impl TenantEditor {
     }
 
     /// Deletes an empty tenant from the disk and the index. The caller has blocked changes to it. `node` is its directory.
-    fn delete_if_empty(&self, tenant_epoch: &TenantEpoch, node: NodeId) -> Result<()> {
+    fn delete_tenant_if_empty(&self, tenant_epoch: &TenantEpoch, node: NodeId) -> Result<()> {
         if !self.index.lock().is_tenant_empty(tenant_epoch.number) {
             return Err(Error::new(Kind::NotEmpty, "the tenant holds keys"));
         }
         self.records.flush_legacy_bucket_deletions()?;
-        self.drop_tenant_dirs(tenant_epoch)?;
+        self.remove_empty_tenant_dirs(tenant_epoch)?;
         let mut index = self.index.lock();
         index.mark_tenant_removed(tenant_epoch.number);
-        index.drop_pathless_dir(tenant_epoch.number);
+        index.drop_dir_for_non_path_keys(tenant_epoch.number);
         index.unlink(node, Timespec::now())
     }
 
@@ -272,7 +274,7 @@ impl TenantEditor {
         Ok(())
     }
 
-    fn drop_tenant_dirs(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
+    fn remove_empty_tenant_dirs(&self, tenant_epoch: &TenantEpoch) -> Result<()> {
         // Another program has already deleted the directory.
         let Some(top) = self.disk.tenants_dir().open_dir_if_any(tenant_epoch.tenant.as_str())? else {
             return Ok(());

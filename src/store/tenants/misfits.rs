@@ -34,23 +34,23 @@ impl TenantEditor {
         let mark = self
             .tree
             .tenant_node(tenant)
-            .and_then(|top| self.attributes.tenant_attribute(top, PENDING_LIMITS_HASH_XATTR));
+            .and_then(|top| self.attributes.read_tenant_dir_xattr(top, PENDING_LIMITS_HASH_XATTR));
         mark.ok().flatten().is_some_and(|mark| mark == hash_of_limits(declared))
     }
 
     /// Stores or removes the hash of a tenant's declared limits that do not fit yet, so that a daemon retries them after a
     /// crash. If that fails, only a reload applies them after a crash.
-    pub(in crate::store) fn set_pending_limits_mark(
+    pub(in crate::store) fn store_hash_of_unapplied_limits(
         &self,
         tenant: &Tenant,
         declared: Option<&DeclaredSettings>,
     ) {
         let wanted = declared.map(|declared| hash_of_limits(declared).to_vec());
         let marked = self.tree.tenant_node(tenant).and_then(|top| {
-            if self.attributes.tenant_attribute(top, PENDING_LIMITS_HASH_XATTR)? == wanted {
+            if self.attributes.read_tenant_dir_xattr(top, PENDING_LIMITS_HASH_XATTR)? == wanted {
                 return Ok(());
             }
-            self.attributes.set_tenant_attribute(top, PENDING_LIMITS_HASH_XATTR, wanted.as_deref())
+            self.attributes.set_tenant_dir_xattr(top, PENDING_LIMITS_HASH_XATTR, wanted.as_deref())
         });
         if let Err(e) = marked {
             log::info!("cannot note whether the declared limits of tenant {tenant} wait: {e}");
@@ -66,7 +66,7 @@ impl TenantEditor {
             match self.apply_limits_if_they_fit(&tenant, &declared) {
                 Ok(()) => {
                     log::info!("the declared limits of tenant {tenant} fit now, and are in force");
-                    self.set_pending_limits_mark(&tenant, None);
+                    self.store_hash_of_unapplied_limits(&tenant, None);
                 }
                 Err(e) if e.kind() == Kind::UnknownTenant => {
                     self.errors.clear_unapplied_limits_errors(Some(&tenant))

@@ -11,9 +11,9 @@ pub mod tenant_limits;
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::eviction::Evicting;
+use crate::store::eviction::Evictor;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::quotas::Quotas;
@@ -35,7 +35,7 @@ pub(crate) struct TenantEditor {
     attributes: Arc<AttributeWriter>,
     tree: Arc<KeyTree>,
     removing: Arc<Removing>,
-    evicting: Arc<Evicting>,
+    evicting: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
@@ -52,11 +52,11 @@ tables!(TenantEditor { declared, misfits } except { attributes, tree, removing, 
 impl TenantEditor {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         lifetimes: &Arc<KeyLifetimes>,
-        evicting: &Arc<Evicting>,
+        evicting: &Arc<Evictor>,
         removing: &Arc<Removing>,
         tree: &Arc<KeyTree>,
         attributes: &Arc<AttributeWriter>,

@@ -49,7 +49,7 @@ impl TenantEditor {
             self.lifetimes.ttls().note_tenant_has_ttl();
             self.lifetimes.ttls().restart_deadline_scan();
         }
-        self.quotas.wake_keeper();
+        self.quotas.wake_background_eviction();
         Ok(())
     }
 
@@ -60,7 +60,7 @@ impl TenantEditor {
         let entry = &index.tenants[number as usize];
         let old = TenantLimits::of(entry);
         let pinned = entry.pinned_bytes;
-        let used = index.bytes_against_quota_in_mode(number, limits.evict);
+        let used = index.quota_usage_in_eviction_mode(number, limits.evict);
         let others = index.guaranteed_bytes_except(Some(number));
         drop(index);
         limits.check_change(tenant, &old, pinned, used)?;

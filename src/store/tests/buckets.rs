@@ -292,7 +292,10 @@ mod crashes {
         let count = Arc::clone(&indexes);
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
-            (bench.evicting().evict_keys(60, EvictionRequester::Keeper), indexes.load(Ordering::Relaxed)),
+            (
+                bench.evicting().evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
+                indexes.load(Ordering::Relaxed)
+            ),
             (60, 1)
         );
         assert!(allocated(dir.path()) < 50 * 20_000 + 40 * 8192);
@@ -313,7 +316,7 @@ mod crashes {
         assert!(bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(
-            bench.evicting().evict_keys(1, EvictionRequester::Keeper),
+            bench.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
             0,
             "nothing more is given up while no space comes of it"
         );

@@ -43,7 +43,7 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
     let order = index.order.all().into_iter().map(|(slot, _)| slot).map(named).collect();
     let mut dirs: Vec<String> = index
         .linked_slots()
-        .filter(|s| !index.is_pathless_dir(*s))
+        .filter(|s| !index.is_dir_for_non_path_keys(*s))
         .filter_map(|s| {
             let node = index.at(s);
             let dir = index.at(s).dir.as_ref()?;
@@ -340,13 +340,13 @@ fn a_checkpoint_of_a_removal_is_not_believed_without_that_removal() {
 #[test]
 fn a_hand_over_saves_the_order_before_its_stop() {
     let mut bench = rich();
-    bench.recovery().prepare_hand_over();
+    bench.recovery().save_state_ahead_of_stop();
     let order = bench.root().join(layout::ORDER);
     let saved = state(&bench);
     let prepared = fs::read(&order).unwrap();
     get(&bench, b"two").unwrap();
     let before = state(&bench);
-    bench.recovery().note_hand_over();
+    bench.recovery().note_next_daemon_follows();
     bench.close_and_reopen();
     assert_eq!((state(&bench), scanned(&bench), fs::read(&order).unwrap()), (before, 0, prepared));
     bench.reopen();

@@ -32,7 +32,7 @@ fn only_the_tenants_of_the_refused_user_pay_and_none_below_its_reserve() {
     let keys = || ["other", "large"].map(|name| bench.usage(Some(&tenant(name))).1);
     write_under_quota(&bench, "writer", 35 * 64).unwrap();
     assert_eq!(keys(), [20, 12]);
-    assert!(!bench.disk().has_ample_room(), "the daemon must see every write");
+    assert!(!bench.disk().has_ample_free_space(), "the daemon must see every write");
     assert_eq!(write_under_quota(&bench, "writer", 0).unwrap_err().errno(), libc::EDQUOT);
     assert_eq!(keys(), [20, 6]);
 }

@@ -68,8 +68,9 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
         bench.set_quota_bytes(30 * 66 * KIB).unwrap();
         bench.evicting().evict_to_watermarks();
     };
-    let free_space =
-        |bench: &Bench, _| assert!(bench.evicting().evict_keys(10, EvictionRequester::Keeper) > 0);
+    let free_space = |bench: &Bench, _| {
+        assert!(bench.evicting().evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
+    };
     for (_, policy) in PolicyName::NAMES {
         for (way, make_room) in [
             ("publications", publications as fn(&Bench, NodeId)),

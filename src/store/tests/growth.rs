@@ -122,7 +122,7 @@ fn what_is_open_without_a_name_counts_as_being_written() {
 #[test]
 fn a_deleted_value_counts_only_until_its_close_in_a_store_that_has_lent() {
     let bench = of_size(256);
-    bench.records().mark_store_as_lending().unwrap();
+    bench.records().save_descriptors_passed_flag().unwrap();
     deleted_values_count_until_their_close(&bench);
 }
 
@@ -135,7 +135,7 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
         // The kernel keeps a reference to the node of an open file.
         bench.index().lock().retain(node).unwrap();
         bench.unlink(default_dir(bench), &[b'a' + n]).unwrap();
-        bench.records().count_deleted_records_still_open(usize::MAX);
+        bench.records().account_for_open_deleted_records(usize::MAX);
         bench.index().lock().release(node, 1);
     }
     assert_eq!(bench.usage(None), (0, 0, 256 * KIB));
@@ -186,13 +186,13 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.lifecycle().stop_periodic_threads();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.evicting().evict_keys(1, EvictionRequester::Keeper), 1);
+    assert_eq!(bench.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.evicting().evict_keys(1, EvictionRequester::Keeper), 0);
+    assert_eq!(bench.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
     bench.sound();
 }
 
@@ -273,7 +273,7 @@ fn writers_outlive_their_daemon() {
         assert_eq!(get(&bench, b"log").unwrap(), value);
     }
     drop((file, staged));
-    while !bench.writes().mark_watch_idle_if_no_writes() {
+    while !bench.writes().mark_sampler_idle_if_no_writes() {
         bench.survivors().release_closed_and_count_unlinked();
     }
     bench.sound();

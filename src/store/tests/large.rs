@@ -74,7 +74,7 @@ impl Large {
 fn walks_over_all_keys_release_the_lock() {
     let large = Large::new(false);
     let Large { bench, top, keys } = &large;
-    bench.recovery().write_order().unwrap();
+    bench.recovery().save_eviction_order().unwrap();
     assert_eq!(std::fs::metadata(bench.root().join(layout::ORDER)).unwrap().len(), 16 + 17 * KEYS as u64);
     large.assert_short("saving the order");
     assert!(bench.hottest(ROOT).iter().rev().eq(keys));
@@ -93,7 +93,7 @@ fn walks_over_all_keys_release_the_lock() {
     let last = add(&mut bench.index().lock(), *top, "last", Some(Directory::new(attr, false)));
     assert_eq!(bench.index().subdirectories(*top), [last]);
     large.assert_short("the search for subdirectories");
-    assert!(bench.index().lock().subtree(*top, limits::VISITED_AT_ONCE).is_err());
+    assert!(bench.index().lock().subtree(*top, limits::NODES_VISITED_PER_LOCK).is_err());
     large.assert_short("a subtree that is too large");
     let life = Life { changed: Timespec::now(), own_seconds: Some(3600) };
     keys.iter().for_each(|id| _ = bench.index().lock().note_life(*id, life));
@@ -125,7 +125,7 @@ fn a_directory_rename_looks_through_pathless_keys_in_batches() {
     let refuses = |from: &[u8]| {
         let rename =
             DirectoryRename { from: key(from), to: key(b"to"), target: Target::Replaced, moves_done: 0 };
-        large.bench.index().refuse_rename_of_pathless_keys(large.number(large.top), &rename).is_err()
+        large.bench.index().refuse_rename_of_non_path_keys(large.number(large.top), &rename).is_err()
     };
     let pathless = large.bench.index().lock().tenant_of(large.top).unwrap().unspelled;
     add(&mut large.bench.index().lock(), pathless, "a//b", None);
@@ -213,6 +213,6 @@ fn a_check_beside_changes_finds_only_what_is_wrong() {
         }
         assert_eq!(checks.join().unwrap().concat(), [""; 0]);
     });
-    bench.tree().miscount(tenant("large"));
+    bench.tree().corrupt_key_count_for_test(tenant("large"));
     assert!(bench.check()[0].starts_with("tenant large has"));
 }

@@ -2,11 +2,11 @@
 
 use super::room::{KIB, VALUE, of_size};
 use super::*;
-use crate::config::{Declaration, DeclaredSettings, TenantsFile};
+use crate::config::{DeclaredSettings, TenantDeclaration, TenantsFile};
 
 fn declaring_quota(kib: u64) -> TenantsFile {
     let settings = DeclaredSettings { quota_bytes: Some(Some(kib * KIB)), ..DeclaredSettings::default() };
-    let declared = Declaration { tenant: tenant("default"), settings, line: 1, limits_line: 1 };
+    let declared = TenantDeclaration { tenant: tenant("default"), settings, line: 1, limits_line: 1 };
     TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] }
 }
 

@@ -267,7 +267,7 @@ fn open_store(root: &Path, settings: &StoreSettings) -> Result<Arc<Store>> {
 /// Opens a store with the `pending` removals, and waits until the store's lock file is free.
 fn open_pending(root: &Path, settings: &StoreSettings, pending: &[Pending]) -> Result<Arc<Store>> {
     loop {
-        match StoreRoot::lock_unjudged(root) {
+        match StoreRoot::lock_without_checking_removals(root) {
             Err(e) if e.kind() == Kind::Locked => std::thread::yield_now(),
             locked => return Store::open(locked?, settings, pending, &mut |_, _| {}),
         }

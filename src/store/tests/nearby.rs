@@ -52,7 +52,10 @@ fn after_a_record_that_was_on_the_disk_the_next_are_not_read_at_once() {
     let bench = Bench::new(StoreSettings::default());
     let id = put(&bench, b"a", b"one").unwrap();
     assert!(at_once(|| by_handle(&bench, id)).unwrap().is_some());
-    bench.records().open_pace().of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
+    bench
+        .records()
+        .handle_open_speed_tracker()
+        .of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
     assert_eq!(at_once(|| by_handle(&bench, id)).unwrap_err().kind(), Kind::WouldWait);
     // On a busy machine, an open from memory can be slow too.
     let is_quick_again = (0..1000).any(|_| {

@@ -60,7 +60,7 @@ fn the_order_survives_a_clean_stop_and_a_walk() {
         assert_eq!(order(&bench), before, "{policy:?}, by the checkpoint");
         bench.close_and_reopen();
         // A scanning start restores the same order from the file `order`.
-        bench.recovery().write_order().unwrap();
+        bench.recovery().save_eviction_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}, by the file");
         bench.sound();
@@ -79,8 +79,8 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
         get(&bench, b"a").unwrap();
         let before = order(&bench);
         // Wait for the background writer, which would use the same temporary file.
-        bench.recovery().join_order_writer();
-        bench.recovery().write_order().unwrap();
+        bench.recovery().join_eviction_order_writer();
+        bench.recovery().save_eviction_order().unwrap();
         bench.reopen();
         assert_eq!(order(&bench), before, "{policy:?}");
     }
@@ -91,7 +91,7 @@ fn an_unclean_stop_leaves_the_order_that_was_written_last() {
 fn an_order_of_the_first_version_is_read() {
     let mut bench = used(PolicyName::Lru);
     let expected = order(&bench);
-    bench.recovery().write_order().unwrap();
+    bench.recovery().save_eviction_order().unwrap();
     let path = bench.root().join(layout::ORDER);
     let bytes = std::fs::read(&path).unwrap();
     let mut first = b"FENCEFS-ORDER-1\n".to_vec();

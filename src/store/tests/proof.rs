@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::removal::{fill, of_tenant};
 use super::*;
 use crate::os::{Dir, DirEntry, RenameHow};
-use crate::store::epoch::evidence::Evidence;
+use crate::store::epoch::evidence::OwnershipChecksums;
 use crate::store::removal::ownership::{EpochDir, Visitor};
 
 /// The checksums over a tenant's known records stay complete through every kind of change and every kind of stop.
@@ -26,7 +26,7 @@ fn the_records_of_a_tenant_stay_known() {
     let sub = bench.child(dir, b"sub").unwrap();
     bench.remove_dir(sub, b"empty").unwrap();
     bench.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.evicting().evict_keys(3, EvictionRequester::Keeper) > 0);
+    assert!(bench.evicting().evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
@@ -55,14 +55,14 @@ fn a_proof_is_remembered() {
         let inode = path.symlink_metadata().unwrap().ino();
         tenant_epoch.known.subtract_record(Digest::parse(name).unwrap(), inode);
     }
-    assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.shard_sum(*shard) != 0).count(), 0);
+    assert_eq!((0..=u16::MAX).filter(|shard| tenant_epoch.known.checksum_of_shard(*shard) != 0).count(), 0);
     bench.prove_ownership(&of_tenant("a", 1).scope).unwrap();
     assert_known(&bench);
 }
 
 /// A visitor that counts the records read, the foreign files, and the directories listed.
 #[derive(Debug)]
-struct Looks<'a>(&'a Evidence, AtomicUsize, AtomicUsize, AtomicUsize);
+struct Looks<'a>(&'a OwnershipChecksums, AtomicUsize, AtomicUsize, AtomicUsize);
 
 impl Looks<'_> {
     /// Walks the tenant `name` as a removal does to check that all files are the tenant's. Returns the numbers of records
@@ -72,7 +72,7 @@ impl Looks<'_> {
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
             EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, display_path: name }
-                .walk(&bench.removing().walkers(), &looks)
+                .walk(&bench.removing().parallel_walk_settings(), &looks)
         };
         tenant_epoch.dir.with(walk).unwrap();
         let uppers = tenant_epoch.dir.entries().unwrap().len();
@@ -81,7 +81,7 @@ impl Looks<'_> {
 }
 
 impl Visitor for Looks<'_> {
-    fn known(&self) -> Option<&Evidence> {
+    fn known(&self) -> Option<&OwnershipChecksums> {
         Some(self.0)
     }
 
@@ -157,7 +157,7 @@ fn a_proof_costs_no_more_for_more_keys() {
         }
         assert!(Looks::of(&bench, "a").2 > 0);
         rest(&mut bench, &|bench| {
-            bench.removing().refresh_ownership_evidence(&bench.home(&tenant("a")).unwrap())
+            bench.removing().refresh_ownership_checksums(&bench.home(&tenant("a")).unwrap())
         });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }

@@ -553,7 +553,7 @@ fn a_pending_scope_is_not_recovered() {
 
 pub(super) fn open_pending(root: &Path, pending: &[Pending]) -> Arc<Store> {
     for _ in 0..1_000_000 {
-        match StoreRoot::lock_unjudged(root) {
+        match StoreRoot::lock_without_checking_removals(root) {
             Err(e) if e.kind() == Kind::Locked => std::thread::yield_now(),
             locked => {
                 let settings = StoreSettings::default();
@@ -683,16 +683,20 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let mut staged = stage(&bench, dirs[1], b"k", b"late").unwrap();
     let open = bench.child(dirs[2], b"value").unwrap();
     bench.retain(open).unwrap();
-    bench
-        .errors()
-        .note_error_about(crate::store::report::errors::About::Keys(tenant("gone")), "cannot evict".into());
+    bench.errors().note_error_about(
+        crate::store::report::errors::ErrorSubject::Keys(tenant("gone")),
+        "cannot evict".into(),
+    );
     // Run the removal twice, as the daemon does if its acknowledgement to the ledger fails.
     bench.remove(&global(1)).unwrap();
     remove(&bench, &global(1));
     for name in ["gone", "written", "open"] {
         bench.remove_tenant(name.as_bytes()).unwrap();
     }
-    assert_eq!((entries(), bench.removing().evidence_count(), bench.status().last_error), (3, 0, None));
+    assert_eq!(
+        (entries(), bench.removing().ownership_checksum_set_count(), bench.status().last_error),
+        (3, 0, None)
+    );
     assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
     drop(staged);
     assert_eq!((entries(), bench.home_of(open).unwrap().tenant.as_str()), (2, "open"));

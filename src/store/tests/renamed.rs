@@ -39,7 +39,7 @@ fn dir(store: &Store, name: &[u8]) -> NodeId {
 }
 
 fn is_settled(store: &Store) -> bool {
-    !store.home(&Tenant::default_tenant()).unwrap().relocation.is_under_way()
+    !store.home(&Tenant::default_tenant()).unwrap().relocation.has_unfinished_directory_rename()
 }
 
 /// Extends `rig` with the value `value` and the directory `other`, which shares an entry name with `from`.

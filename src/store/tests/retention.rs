@@ -7,13 +7,13 @@ use super::*;
 use crate::config::{PolicyName, Quota};
 use crate::os::{SetTime, Timespec};
 use crate::store::SetAttr;
-use crate::store::lifetimes::retention::SKIPPED_SECONDS;
+use crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
 
 const HOUR: u64 = 3600;
 
 /// Advances the clock of retentions by `seconds`, and ends the protection of the keys whose deadline has passed.
 fn wait(store: &Store, seconds: u64) {
-    SKIPPED_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
+    TEST_CLOCK_ADVANCE_SECONDS.fetch_add(seconds as u32, Ordering::Relaxed);
     let _idle = store.keeper().keeper_rounds.lock();
     while store.lifetimes().end_due_retentions(TimeSlice::endless()).is_zero() {}
 }
@@ -111,7 +111,7 @@ fn retentions_survive_every_kind_of_restart() {
         bench.sound();
     }
     bench.close().unwrap();
-    SKIPPED_SECONDS.fetch_add(HOUR as u32 + 1, Ordering::Relaxed);
+    TEST_CLOCK_ADVANCE_SECONDS.fetch_add(HOUR as u32 + 1, Ordering::Relaxed);
     bench.reopen();
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), ["d", "c"]);

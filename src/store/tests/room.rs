@@ -366,7 +366,7 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace, "the other is not told yet");
     bench.end_edit(a, &second).unwrap();
     bench.keeps_edit(a).unwrap();
-    assert!(bench.writes().mark_watch_idle_if_no_writes(), "nobody edits it");
+    assert!(bench.writes().mark_sampler_idle_if_no_writes(), "nobody edits it");
     assert_eq!(bench.counters.evictions_by_reason().find(|(of, _)| *of == "overgrown").unwrap().1, 1);
     bench.sound();
 }
@@ -487,7 +487,7 @@ fn values_are_emptied_beside_each_other() {
 fn the_watch_does_not_rest_beside_a_writer() {
     let bench = of_size(64);
     let _scenario = fail::FailScenario::setup();
-    assert!(bench.writes().mark_watch_idle_if_no_writes(), "nothing is being written");
+    assert!(bench.writes().mark_sampler_idle_if_no_writes(), "nothing is being written");
     let staged = Arc::new(Mutex::new(None));
     let store = Arc::clone(&*bench);
     let begun = Arc::clone(&staged);
@@ -496,10 +496,10 @@ fn the_watch_does_not_rest_beside_a_writer() {
         begun.lock().get_or_insert_with(|| stage(&store, dir, b"a", b"x").unwrap());
     };
     fail::cfg_callback("watch.rest", begin).unwrap();
-    assert!(!bench.writes().mark_watch_idle_if_no_writes());
+    assert!(!bench.writes().mark_sampler_idle_if_no_writes());
     fail::remove("watch.rest");
     staged.lock().take();
-    assert!(bench.writes().mark_watch_idle_if_no_writes(), "it was given up");
+    assert!(bench.writes().mark_sampler_idle_if_no_writes(), "it was given up");
 }
 
 /// Background eviction spares the most recently published value, even if the policy ranks it as the next victim because
@@ -542,7 +542,7 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
-    let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().into_reserved_room();
+    let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));
     let end_other = move || {

@@ -267,7 +267,9 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
     explore_interleavings(1000, move || {
-        puts_beside_eviction(&store, |store| _ = store.evicting().evict_keys(1, EvictionRequester::Keeper))
+        puts_beside_eviction(&store, |store| {
+            _ = store.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+        })
     });
 }
 
@@ -504,7 +506,9 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| read_beside(store, from, b"c")),
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.unlink(from, b"b"))),
-            beside(&store, move |store| _ = store.evicting().evict_keys(1, EvictionRequester::Keeper)),
+            beside(&store, move |store| {
+                _ = store.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+            }),
         ];
         store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
         others.into_iter().for_each(|other| other.join().unwrap());

@@ -31,7 +31,7 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 13);
     let mut keys = Vec::new();
-    while bench.evicting().evict_in_background(shortest()) {
+    while bench.evicting().run_background_eviction_round(shortest()) {
         keys.push(names(&bench).len());
     }
     assert_eq!(keys, [12, 11, 10, 9, 8]);
@@ -41,9 +41,9 @@ fn an_eviction_goes_on_to_the_low_watermark_in_later_turns() {
 fn an_eviction_ends_when_the_quota_is_raised() {
     let bench = without_keeper();
     put_values(&bench, default_dir(&bench), 16);
-    assert!(bench.evicting().evict_in_background(shortest()));
+    assert!(bench.evicting().run_background_eviction_round(shortest()));
     bench.quotas().set_quota(BytesOrDiskPercent::Bytes(2048 * KIB)).unwrap();
-    assert!(!bench.evicting().evict_in_background(shortest()));
+    assert!(!bench.evicting().run_background_eviction_round(shortest()));
     assert_eq!(names(&bench).len(), 15);
 }
 
@@ -56,7 +56,7 @@ fn tenants_above_their_watermarks_take_turns() {
         put_values(&bench, dir, 6);
     }
     for _ in 0..2 {
-        assert!(bench.evicting().evict_in_background(shortest()));
+        assert!(bench.evicting().run_background_eviction_round(shortest()));
     }
     assert_eq!(["a", "b"].map(|name| bench.usage(Some(&tenant(name))).1), [5, 5]);
 }

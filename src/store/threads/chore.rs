@@ -8,11 +8,11 @@ use crate::sync::Mutex;
 /// An occasional background task, executed on a temporary thread. At most one execution is under way at a time.
 pub(in crate::store) struct OccasionalBackgroundTask {
     thread_name: &'static str,
-    last: Mutex<LastRun>,
+    last: Mutex<LastTaskExecution>,
 }
 
 #[derive(Default)]
-struct LastRun {
+struct LastTaskExecution {
     begun: Option<Instant>,
     thread: Option<JoinHandle<()>>,
 }
@@ -27,7 +27,7 @@ impl OccasionalBackgroundTask {
     pub(in crate::store) fn new_due_after_one_interval(thread_name: &'static str) -> Self {
         OccasionalBackgroundTask {
             thread_name,
-            last: Mutex::new(LastRun { begun: Some(Instant::now()), thread: None }),
+            last: Mutex::new(LastTaskExecution { begun: Some(Instant::now()), thread: None }),
         }
     }
 

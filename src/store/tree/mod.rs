@@ -11,9 +11,9 @@ mod tenants;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
 use crate::store::records::Records;
@@ -25,7 +25,7 @@ pub(crate) struct KeyTree {
     lifetimes: Arc<KeyLifetimes>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     run_state: Arc<StartupRecoveryState>,
     root: Arc<StoreRoot>,
@@ -33,7 +33,7 @@ pub(crate) struct KeyTree {
 
 impl KeyTree {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         lifetimes: &Arc<KeyLifetimes>,
     ) -> Self {

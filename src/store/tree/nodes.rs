@@ -65,7 +65,7 @@ impl KeyTree {
                 return Ok(None);
             }
             match &node.dir {
-                Some(dir) if is_linked || !dir.taken || !index.is_fence_closed(node.tenant) => {
+                Some(dir) if is_linked || !dir.taken || !index.is_tenant_closed_by_removal(node.tenant) => {
                     let links = if is_linked { 2 + dir.subdirs } else { 0 };
                     let attr = attr_of_dir(&dir.attr, node.blocks);
                     return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
@@ -78,10 +78,12 @@ impl KeyTree {
         let LockedKey { tenant_epoch, place, .. } = &locked;
         let (file, attr) =
             match tenant_epoch.dir.open_known(place.current_location_during_rename(tenant_epoch).path()) {
-                _ if self.records.is_attached(id) => match self.records.open_linked(&locked)? {
-                    Some(value) => (None, value.attr),
-                    None => return Ok(None),
-                },
+                _ if self.records.is_in_legacy_directory(id) => {
+                    match self.records.open_value_of_locked_key(&locked)? {
+                        Some(value) => (None, value.attr),
+                        None => return Ok(None),
+                    }
+                }
                 Ok(Some(file)) => {
                     let attr = os::stat(&file)?;
                     (Some(file), attr)
@@ -110,7 +112,7 @@ impl KeyTree {
         match index.linked(id) {
             Ok(node) if node.blocks != attr.blocks => {
                 index.set_blocks(id, attr.blocks)?;
-                index.schedule_recount_if_overallocated(id, attr.size_bytes);
+                index.remeasure_later_if_overallocated(id, attr.size_bytes);
             }
             Ok(_) => {}
             Err(_) => return Ok(None),
@@ -282,7 +284,7 @@ impl KeyTree {
     }
 
     /// The directory node that holds a tenant's pathless keys, which no path can name.
-    pub(crate) fn pathless_keys_directory(&self, tenant: &Tenant) -> Result<NodeId> {
+    pub(crate) fn directory_for_non_path_keys(&self, tenant: &Tenant) -> Result<NodeId> {
         let tenant_epoch = self.records.tenant_epoch(tenant)?;
         Ok(self.index.lock().tenants[tenant_epoch.number as usize].unspelled)
     }
@@ -319,20 +321,20 @@ impl KeyTree {
                 .as_deref_mut()
                 .expect("it is held")
                 .nodes
-                .recompute_totals_step(limits::VISITED_AT_ONCE);
+                .recompute_totals_step(limits::NODES_VISITED_PER_LOCK);
             slots.for_each(|slot| index.check_node(slot, &mut found));
             if let Some(sums) = sums {
                 index.check_totals(&sums, &mut found);
                 return found;
             }
             IndexLockGuard::unlock_fair(index);
-            step.advance(limits::VISITED_AT_ONCE);
+            step.advance(limits::NODES_VISITED_PER_LOCK);
         }
     }
 
     /// Corrupts a tenant's key count, for tests of [`KeyTree::check_index_consistency`].
     #[cfg(test)]
-    pub(crate) fn miscount(&self, tenant: crate::key::Tenant) {
+    pub(crate) fn corrupt_key_count_for_test(&self, tenant: crate::key::Tenant) {
         let mut index = self.index.lock();
         let entry = index.tenants.iter_mut().find(|t| t.home.tenant == tenant);
         entry.expect("the tenant is there").usage.keys += 1;

@@ -10,13 +10,13 @@ use crate::store::records::tenant_limits::TenantLimits;
 impl KeyTree {
     /// The epoch that programs see for a tenant. Unlike the epoch on the disk, it is never below the minimum that the
     /// ledger keeps for the names of deleted tenants.
-    pub(crate) fn shown_epoch(&self, tenant_epoch: &TenantEpoch) -> Epoch {
+    pub(crate) fn epoch_shown_to_programs(&self, tenant_epoch: &TenantEpoch) -> Epoch {
         self.root.storage.epoch_shown_to_programs(&tenant_epoch.tenant, tenant_epoch.epoch)
     }
 
     /// Refuses a conditional write whose value belongs to another epoch than its writer expects.
     pub(crate) fn require_epoch(&self, tenant_epoch: &TenantEpoch, expected: Epoch) -> Result<()> {
-        let epoch = self.shown_epoch(tenant_epoch);
+        let epoch = self.epoch_shown_to_programs(tenant_epoch);
         if epoch == expected {
             return Ok(());
         }
@@ -25,7 +25,7 @@ impl KeyTree {
     }
 
     /// Returns whether a node's tenant refuses changes for now with `Busy`, as it does during a removal.
-    pub(crate) fn is_fenced(&self, id: NodeId) -> bool {
+    pub(crate) fn does_tenant_refuse_changes(&self, id: NodeId) -> bool {
         self.records.tenant_epoch_of(id).is_ok_and(|tenant_epoch| {
             tenant_epoch.fence.enter(tenant_epoch.epoch).is_err_and(|e| e.kind() == Kind::Busy)
         })
@@ -49,7 +49,7 @@ impl KeyTree {
     }
 
     /// Finds the directory node of a tenant by its slot in the index.
-    pub(crate) fn node_in_slot(&self, slot: u32) -> Result<NodeId> {
+    pub(crate) fn tenant_node_in_slot(&self, slot: u32) -> Result<NodeId> {
         self.tenant_in_slot(slot).and_then(|t| self.tenant_node(&t))
     }
 

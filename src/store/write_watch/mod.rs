@@ -1,27 +1,27 @@
 //! `WriteWatch` samples the files that are being written, and discards those that cannot be kept. It owns the thread
 //! that does so.
 //!
-//! It may call `InheritedOpenFileTracker`, `AttributeWriter`, `Capacity`, `SpaceMeter` and `Quotas`.
+//! It may call `InheritedOpenFileTracker`, `AttributeWriter`, `SpaceAllocator`, `SpaceMeter` and `Quotas`.
 
 mod rounds;
 
 use std::sync::Arc;
 
 use crate::store::attributes::AttributeWriter;
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::disk::Disk;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::metering::SpaceMeter;
 use crate::store::open_writes::OpenWriteTable;
 use crate::store::quotas::Quotas;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 
 /// Watches the size of the files that are being written.
 pub(crate) struct WriteWatch {
     survivors: Arc<InheritedOpenFileTracker>,
     attributes: Arc<AttributeWriter>,
-    capacity: Arc<Capacity>,
+    capacity: Arc<SpaceAllocator>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     disk: Arc<Disk>,
@@ -31,10 +31,10 @@ pub(crate) struct WriteWatch {
 
 impl WriteWatch {
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
-        capacity: &Arc<Capacity>,
+        capacity: &Arc<SpaceAllocator>,
         attributes: &Arc<AttributeWriter>,
         survivors: &Arc<InheritedOpenFileTracker>,
     ) -> Self {

@@ -61,7 +61,7 @@ use crate::store::threads::worker::start_thread;
 impl WriteWatch {
     /// Starts the thread that samples the sizes of written files, until the store is closed. It is not the thread of
     /// background eviction, because a round of evictions can take long and writers could fill the disk meanwhile.
-    pub(in crate::store) fn start_watch(self: &Arc<Self>) -> Result<()> {
+    pub(in crate::store) fn start_sampling_thread(self: &Arc<Self>) -> Result<()> {
         let watch = Arc::downgrade(self);
         let writes = Arc::clone(&self.writes);
         let run = move || {
@@ -111,7 +111,7 @@ impl WriteWatch {
         self.writes.store_sampled_bytes(holdings.written_bytes() + granted, near);
         drop(round);
         for (n, sample) in lost.iter().enumerate() {
-            self.discard_sampled(sample, is_room_needed, n < limits::EMPTIED_AT_ONCE);
+            self.discard_sampled_value(sample, is_room_needed, n < limits::EMPTIED_AT_ONCE);
         }
     }
 
@@ -162,7 +162,7 @@ impl WriteWatch {
         let WrittenFileSizeSample { state, size_bytes, growth, .. } = sample;
         let risk = UnseenWriteFailureRisk {
             is_full: is_disk_full,
-            was_short: state.may_have_met_full_disk(*size_bytes, self.disk.free_space_samples()),
+            was_short: state.may_have_lost_write_to_full_disk(*size_bytes, self.disk.free_space_samples()),
             is_preallocated: state.is_preallocated(*size_bytes),
             is_readable: state.is_readable(),
             uncounted_bytes: sample.bytes,
@@ -234,7 +234,7 @@ impl WriteWatch {
     }
 
     /// Fails a value, evicts it if it is published, and truncates it if no reader can then see zeros.
-    fn discard_sampled(
+    fn discard_sampled_value(
         self: &Arc<Self>,
         sample: &WrittenFileSizeSample,
         is_room_needed: bool,

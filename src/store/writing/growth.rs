@@ -31,10 +31,10 @@ impl ValueWriter {
                 || self.capacity.evict_for_allocation(tenant, range.max_added_bytes(&os::stat(file)?));
             return self.capacity.allocate_with_evict_and_retry(allocate, make_room);
         }
-        let _alone = self.capacity.lock_allocations();
+        let _alone = self.capacity.lock_fallocate();
         let make_room = || {
             self.watch.sample_writes();
-            self.capacity.ensure_room_for_fallocate(id, &os::stat(file)?, is_edited, range)
+            self.capacity.ensure_space_for_fallocate(id, &os::stat(file)?, is_edited, range)
         };
         make_room()?;
         self.capacity.allocate_with_evict_and_retry(allocate, make_room)
@@ -42,7 +42,7 @@ impl ValueWriter {
 
     /// Writes placeholder metadata to a staged file, so that the writer's own extended attributes cannot use
     /// up the room that the record's metadata needs.
-    pub(crate) fn reserve_xattr_room_for_metadata(&self, id: NodeId, file: &File) -> Result<()> {
+    pub(crate) fn reserve_xattr_space_for_metadata(&self, id: NodeId, file: &File) -> Result<()> {
         let (tenant_epoch, key) = {
             let index = self.index.lock();
             // A node that is gone will not be published, and needs no space for metadata.

@@ -10,12 +10,12 @@ mod unnamed;
 
 use std::sync::Arc;
 
-use crate::store::base::SharedStoreComponents;
+use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
-use crate::store::disk::horizon::SyncHorizon;
+use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
-use crate::store::eviction::Evicting;
+use crate::store::eviction::Evictor;
 use crate::store::hits::HitCounter;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::lifetimes::KeyLifetimes;
@@ -27,7 +27,7 @@ use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::root::run_state::StartupRecoveryState;
 use crate::store::root::store_root::StoreRoot;
-use crate::store::space::Capacity;
+use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::store::write_watch::WriteWatch;
@@ -45,14 +45,14 @@ pub(crate) struct ValueWriter {
     reader: Arc<ValueReader>,
     hits: Arc<HitCounter>,
     tree: Arc<KeyTree>,
-    capacity: Arc<Capacity>,
-    evicting: Arc<Evicting>,
+    capacity: Arc<SpaceAllocator>,
+    evicting: Arc<Evictor>,
     lifetimes: Arc<KeyLifetimes>,
     meter: Arc<SpaceMeter>,
     quotas: Arc<Quotas>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    horizon: Arc<SyncHorizon>,
+    horizon: Arc<LastSyncTracker>,
     index: Arc<CheckedIndexLock>,
     writes: Arc<OpenWriteTable>,
     run_state: Arc<StartupRecoveryState>,
@@ -63,13 +63,13 @@ pub(crate) struct ValueWriter {
 impl ValueWriter {
     #[expect(clippy::too_many_arguments, reason = "the arguments are the components that this one may call")]
     pub(super) fn new(
-        base: &SharedStoreComponents,
+        base: &SharedStoreParts,
         records: &Arc<Records>,
         quotas: &Arc<Quotas>,
         meter: &Arc<SpaceMeter>,
         lifetimes: &Arc<KeyLifetimes>,
-        evicting: &Arc<Evicting>,
-        capacity: &Arc<Capacity>,
+        evicting: &Arc<Evictor>,
+        capacity: &Arc<SpaceAllocator>,
         tree: &Arc<KeyTree>,
         hits: &Arc<HitCounter>,
         reader: &Arc<ValueReader>,

@@ -29,7 +29,7 @@ pub(super) enum PublishProgress {
 
 /// The call that gave a staged value its name. Only a name given by a create may be a temporary name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NamingCall {
+pub(super) enum NamingSyscall {
     Create,
     Rename,
     Link,
@@ -70,7 +70,7 @@ pub struct Staged {
     pub(crate) closed_bytes: Option<u64>,
     /// The publication is deferred: no call waits for it, and the create has already updated the directory's times.
     pub(crate) is_publication_deferred: bool,
-    pub(super) named_by: NamingCall,
+    pub(super) named_by: NamingSyscall,
     /// The value was published while its writer had it open, so [`ValueWriter::end_edit_of_published`] has an edit to end.
     pub(super) is_edited: bool,
 }
@@ -78,7 +78,7 @@ pub struct Staged {
 impl Staged {
     /// Records that the value is open for reading too.
     pub(crate) fn note_open_for_reading(&self) {
-        self.writer.survivors.note_readable(self.node, &self.state, &self.file);
+        self.writer.survivors.mark_staged_open_for_reading(self.node, &self.state, &self.file);
     }
 
     /// The open file. It is in the staging directory until the value is published, and is the key's record
@@ -122,7 +122,7 @@ impl Staged {
     /// The epoch that the tenant must be in for the value to be published: the one that the writer asked for, or
     /// else the one in which the write began.
     pub fn epoch(&self) -> Epoch {
-        self.expected.unwrap_or_else(|| self.writer.tree.shown_epoch(&self.tenant_epoch))
+        self.expected.unwrap_or_else(|| self.writer.tree.epoch_shown_to_programs(&self.tenant_epoch))
     }
 
     /// Makes the publication fail unless the tenant is at this epoch.
@@ -199,12 +199,12 @@ impl Staged {
     }
 
     /// Notes that `client` renames the value. It then replaces any value at the new name, and inherits nothing from it.
-    pub(crate) fn note_renamed(&mut self, client: Option<Opener>) {
-        (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamingCall::Rename);
+    pub(crate) fn mark_as_renamed_by(&mut self, client: Option<Opener>) {
+        (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamingSyscall::Rename);
     }
 
     /// Releases the space that was reserved for the value, if any.
-    pub(super) fn release_reserved_room(&mut self) {
+    pub(super) fn release_reserved_space(&mut self) {
         if let Some(room) = self.room.take() {
             self.writer.quotas.release_staged_reservation(room);
         }
@@ -270,14 +270,14 @@ impl Staged {
             }
             self.writer.index.lock().abandon(self.node);
         }
-        self.release_reserved_room();
+        self.release_reserved_space();
     }
 }
 
 impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
-        self.writer.index.lock().end_grant(self.node);
+        self.writer.index.lock().release_promised_space(self.node);
         // The writer of a discarded value could still write to its file, so its size was still sampled. Stop that now.
         if self.progress == PublishProgress::Discarded {
             self.writer.writes.forget_staged(&self.name);
@@ -294,7 +294,7 @@ impl ValueWriter {
         kind: RecordKind,
         owner: Owner,
     ) -> Result<Staged> {
-        self.stage_in_ready_or_new_file(parent, name, kind, owner, || None)
+        self.stage_in_precreated_or_new_file(parent, name, kind, owner, || None)
     }
 
     /// Stages a value that has a temporary name, or none. It may use a file that was created in advance.
@@ -309,18 +309,18 @@ impl ValueWriter {
                 self.horizon.predicts_sync_before_publishing(made)
             })
         };
-        self.stage_in_ready_or_new_file(parent, name, RecordKind::File, owner, ready)
+        self.stage_in_precreated_or_new_file(parent, name, RecordKind::File, owner, ready)
     }
 
     /// Creates a staging file in advance for the next temporary file, while a client is still writing its current value.
-    pub(crate) fn prepare_next_temporary(&self) {
-        if self.disk.has_ample_room() {
+    pub(crate) fn precreate_file_for_next_value(&self) {
+        if self.disk.has_ample_free_space() {
             self.disk.precreate_staging_file();
         }
     }
 
     /// Stages a value in the file that `ready` gives, or else in a new one.
-    fn stage_in_ready_or_new_file(
+    fn stage_in_precreated_or_new_file(
         self: &Arc<Self>,
         parent: NodeId,
         name: &[u8],
@@ -349,7 +349,7 @@ impl ValueWriter {
                 );
                 let create = || self.disk.staging().create_file(&name, owner.mode & 0o7777);
                 let file =
-                    self.capacity.run_replacement_with_evict_and_retry(tenant, replaces.is_some(), || {
+                    self.capacity.retry_with_eviction_and_spare_blocks(tenant, replaces.is_some(), || {
                         self.disk.retry_after_recreating_directories(create)
                     })?;
                 (name, file)
@@ -372,7 +372,7 @@ impl ValueWriter {
         let state = Arc::new(StagedState::default());
         if kind == RecordKind::File {
             self.writes.add_staged(&tenant_epoch, node, &staged_name, &file, &state);
-            self.meter.wake_write_watch();
+            self.meter.wake_file_size_sampler();
         }
         let staged = Staged {
             file,
@@ -395,7 +395,7 @@ impl ValueWriter {
             room: None,
             closed_bytes: None,
             is_publication_deferred: false,
-            named_by: NamingCall::Create,
+            named_by: NamingSyscall::Create,
             is_edited: false,
         };
         if kind == RecordKind::File {
@@ -405,7 +405,7 @@ impl ValueWriter {
     }
 
     /// fallocate on a staged value. A refusal leaves the value as it was.
-    pub(crate) fn allocate_staged(
+    pub(crate) fn fallocate_staged_value(
         &self,
         id: NodeId,
         file: &File,

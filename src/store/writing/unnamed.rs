@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::ValueWriter;
-use super::staged::{NamingCall, Staged};
+use super::staged::{NamingSyscall, Staged};
 use crate::error::Result;
 use crate::os;
 use crate::store::disk::owner::Owner;
@@ -27,12 +27,17 @@ impl ValueWriter {
         client: Option<Opener>,
     ) -> Result<()> {
         self.move_staged_to_entry(staged, dir, name)?;
-        (staged.opener, staged.named_by) = (client, NamingCall::Link);
+        (staged.opener, staged.named_by) = (client, NamingSyscall::Link);
         Ok(())
     }
 
     /// Does the slow part of linking an unnamed value ahead of the link: reads its shard, and evicts to make room for it.
-    pub(crate) fn prepare_to_link(&self, staged: &mut Staged, dir: NodeId, name: &[u8]) -> Result<()> {
+    pub(crate) fn prepare_to_link_tmpfile(
+        &self,
+        staged: &mut Staged,
+        dir: NodeId,
+        name: &[u8],
+    ) -> Result<()> {
         let tenant_epoch = &Arc::clone(&staged.tenant_epoch);
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         let index = self.index.lock();
@@ -48,7 +53,7 @@ impl ValueWriter {
         // guaranteed space must not evict its own keys for it.
         if !has_reserve {
             self.reserve_for_deferred_publication(staged, &os::stat(&*staged.file)?)?;
-            staged.release_reserved_room();
+            staged.release_reserved_space();
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ struct LogStatementBudget {
 
 impl LogRateLimiter {
     /// Returns `None` if a line is to be left out, and otherwise how many were left out before it.
-    pub(super) fn admit(&mut self, statement: (&'static str, u32), now: Instant) -> Option<u64> {
+    pub(super) fn admit_line(&mut self, statement: (&'static str, u32), now: Instant) -> Option<u64> {
         let budget = self.0.entry(statement).or_insert(LogStatementBudget { full_at: now, left_out: 0 });
         let full_at = budget.full_at.max(now) + LINE_REFILL_INTERVAL;
         if full_at > now + MAX_BURST_LINES * LINE_REFILL_INTERVAL {
@@ -40,10 +40,10 @@ mod tests {
     fn a_statement_logs_a_burst_and_then_once_an_interval() {
         let mut limit = LogRateLimiter::default();
         let now = Instant::now();
-        let logged = (0..1000).filter_map(|_| limit.admit(("a", 1), now)).count();
+        let logged = (0..1000).filter_map(|_| limit.admit_line(("a", 1), now)).count();
         assert_eq!(logged, MAX_BURST_LINES as usize);
-        assert_eq!(limit.admit(("a", 2), now), Some(0));
-        assert_eq!(limit.admit(("a", 1), now + LINE_REFILL_INTERVAL), Some(980));
-        assert_eq!(limit.admit(("a", 1), now + LINE_REFILL_INTERVAL), None);
+        assert_eq!(limit.admit_line(("a", 2), now), Some(0));
+        assert_eq!(limit.admit_line(("a", 1), now + LINE_REFILL_INTERVAL), Some(980));
+        assert_eq!(limit.admit_line(("a", 1), now + LINE_REFILL_INTERVAL), None);
     }
 }

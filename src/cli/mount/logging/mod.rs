@@ -63,12 +63,12 @@ pub(super) fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // Rust's default panic hook would block on a full stderr pipe, so use it only if the pipe has room.
-        if outlet::of_stderr().is_none_or(outlet::NonBlockingLogWriter::is_writable_now) {
+        if outlet::stderr_log_writer().is_none_or(outlet::NonBlockingLogWriter::is_writable_now) {
             report(panic);
         } else {
             log::error!("{panic}");
         }
-        if !crate::sync::catches_panics() {
+        if !crate::sync::is_inside_catch_panic() {
             let thread = std::thread::current();
             log::error!(
                 "the daemon ends because its thread {} has failed; please report this bug",
@@ -105,7 +105,7 @@ pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result
             && record.level() <= Level::Warn
             && level < LevelFilter::Debug
         {
-            match limit.lock().admit(statement, Instant::now()) {
+            match limit.lock().admit_line(statement, Instant::now()) {
                 None => return Ok(()),
                 Some(0) => {}
                 Some(left_out) => said += &format!(" ({left_out} similar lines were left out)"),
@@ -123,7 +123,7 @@ pub(in crate::cli) fn install(level: LevelFilter, file: Option<&File>) -> Result
     }
     let file = file.map(File::try_clone).transpose();
     let file = file.map_err(|e| Error::os("cannot duplicate the log file's descriptor", e))?;
-    builder.target(env_logger::Target::Pipe(Box::new(outlet::open(file))));
+    builder.target(env_logger::Target::Pipe(Box::new(outlet::open_log_writer(file))));
     builder.try_init().map_err(|e| Error::new(Kind::Invalid, format!("cannot start logging: {e}")))
 }
 

@@ -43,7 +43,7 @@ const KERNEL_OPTIONS_WITH_OPPOSITES: [(&str, &str); 13] = [
 ];
 
 /// Options that need nothing from fencefs, as lists of words.
-const IGNORED: [&str; 4] = [
+const IGNORED_FSTAB_OPTIONS: [&str; 4] = [
     // mount(8) and systemd read these.
     "defaults auto noauto user nouser users nousers owner noowner group nogroup nofail _netdev _rnetdev comment",
     // These change nothing on a FUSE mount.
@@ -63,15 +63,15 @@ const OTHER_FILESYSTEMS_OPTIONS: [(&str, &str); 13] = [
     ("auto_unmount", "fencefs mount and fencefs umount remove a dead daemon's mount"),
     ("fsname", "the mount's source is always the store's path"),
     ("subtype", "the type is always fuse.fencefs"),
-    ("max_read max_write max_readahead sync_read", SIZE_OPTIONS_ADVICE),
-    ("max_background congestion_threshold max_threads max_idle_threads clone_fd", SIZE_OPTIONS_ADVICE),
+    ("max_read max_write max_readahead sync_read", TUNING_OPTIONS_ADVICE),
+    ("max_background congestion_threshold max_threads max_idle_threads clone_fd", TUNING_OPTIONS_ADVICE),
     ("hard_remove", "a deleted file always stays readable while it is open"),
     ("intr", "a request that the daemon has taken cannot be interrupted"),
     ("modules", "fencefs has no modules"),
 ];
 
 const CACHE_OPTIONS_ADVICE: &str = "fencefs manages the kernel's caches itself";
-const SIZE_OPTIONS_ADVICE: &str = "the daemon chooses it";
+const TUNING_OPTIONS_ADVICE: &str = "the daemon chooses it";
 
 /// The values of every `-o` on a command line, in order.
 pub(in crate::cli) fn option_lists(mount: &ArgMatches) -> Vec<String> {
@@ -113,7 +113,7 @@ pub(in crate::cli) fn expand(
             let value = value.filter(|_| takes_value || name != "x-mount.mkdir");
             let typed = value.map_or(format!("--{long}"), |value| format!("--{long}={value}"));
             expanded.long_options.push(typed.into());
-        } else if !skips_unknown && !IGNORED.into_iter().any(is_in) && !name.starts_with("x-") {
+        } else if !skips_unknown && !IGNORED_FSTAB_OPTIONS.into_iter().any(is_in) && !name.starts_with("x-") {
             let sentence = match OTHER_FILESYSTEMS_OPTIONS.iter().find(|(others, _)| is_in(others)) {
                 Some((_, instead)) => format!("leave {name} out of -o: {instead}"),
                 None => format!(

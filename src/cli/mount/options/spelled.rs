@@ -15,7 +15,7 @@ use crate::config;
 use crate::supervision::state::SupervisedMountOptions;
 
 /// The argument that tells a daemon that the directory under its mount has been made immutable.
-pub(in crate::cli::mount) const SEALED_MOUNTPOINT_ARG: &str = "--options=seal-mountpoint";
+pub(in crate::cli::mount) const IMMUTABLE_MOUNTPOINT_ARG: &str = "--options=seal-mountpoint";
 
 /// The arguments of the daemon: `mount STORE MOUNTPOINT` first, so that `pgrep -f` finds it, then the same options.
 pub(in crate::cli) fn daemon_argv(
@@ -26,19 +26,19 @@ pub(in crate::cli) fn daemon_argv(
     let mut argv = vec![OsString::from("mount")];
     for id in ["store", "mountpoint"] {
         argv.extend(matches.get_raw(id).into_iter().flatten().map(|path| match path.as_bytes() {
-            [b'-', ..] => joined("./", path),
+            [b'-', ..] => with_prefix("./", path),
             _ => path.to_owned(),
         }));
     }
     argv.extend(["--foreground".into(), "--ready-pipe".into()]);
     let mount = root.find_subcommand("mount").expect("mount is a command of the tree");
-    argv.extend(mount.get_arguments().flat_map(|arg| forwarded_words_of_option(arg, matches)));
+    argv.extend(mount.get_arguments().flat_map(|arg| daemon_args_for_option(arg, matches)));
     argv.extend(kernel_options.iter().map(|option| format!("--options={option}").into()));
     argv
 }
 
 /// The words that pass the option `arg` on to the daemon. There are none unless it was given and is one that is forwarded.
-fn forwarded_words_of_option(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
+fn daemon_args_for_option(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     let id = arg.get_id().as_str();
     let long = arg
         .get_long()
@@ -51,11 +51,11 @@ fn forwarded_words_of_option(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
         "watchdog" if matches!(matches.get_one(id), Some(WatchdogLimit(None))) => Vec::new(),
         // The supervisor may run in another directory than the command that reloads it.
         "tenants" => values
-            .map(|file| joined("tenants=", std::path::absolute(file).unwrap_or_else(|_| file.into())))
+            .map(|file| with_prefix("tenants=", std::path::absolute(file).unwrap_or_else(|_| file.into())))
             .collect(),
-        "attach-legacy" => values.rev().take(1).map(|dir| joined("attach-legacy=", dir)).collect(),
+        "attach-legacy" => values.rev().take(1).map(|dir| with_prefix("attach-legacy=", dir)).collect(),
         _ if arg.get_action().takes_values() => {
-            values.map(|value| joined(&format!("{long}="), value)).collect()
+            values.map(|value| with_prefix(&format!("{long}="), value)).collect()
         }
         _ => vec![long.into()],
     };
@@ -64,10 +64,10 @@ fn forwarded_words_of_option(arg: &Arg, matches: &ArgMatches) -> Vec<OsString> {
     } else {
         &["--"]
     };
-    words.iter().flat_map(|word| prefixes.iter().map(move |prefix| joined(prefix, word))).collect()
+    words.iter().flat_map(|word| prefixes.iter().map(move |prefix| with_prefix(prefix, word))).collect()
 }
 
-fn joined(prefix: &str, rest: impl AsRef<OsStr>) -> OsString {
+fn with_prefix(prefix: &str, rest: impl AsRef<OsStr>) -> OsString {
     [OsStr::new(prefix), rest.as_ref()].into_iter().collect()
 }
 

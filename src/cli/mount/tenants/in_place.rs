@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::channels::lock_file::ProgressNote;
+use crate::channels::lock_file::ProgressXattrWriter;
 use crate::channels::mailbox::{ReloadAnswer, ReloadMailbox};
 use crate::cli::mount::in_force::FilesInForce;
 use crate::cli::mount::reporter::LifecycleReporter;
@@ -26,7 +26,7 @@ pub(in crate::cli::mount) struct InPlaceReloader {
 
 impl InPlaceReloader {
     /// Answers the pending reload request, if any. The command has checked that its options are those in force.
-    pub(in crate::cli::mount) fn answer_mailbox_request(
+    pub(in crate::cli::mount) fn answer_reload_request(
         &mut self,
         reporter: &LifecycleReporter,
     ) -> Result<()> {
@@ -46,7 +46,7 @@ impl InPlaceReloader {
         // Only a new daemon can pick up a new program, coordinator's file, log file or attached directory.
         let has_same_files = is_same_file(installed, OWN_PROGRAM)
             && args.coordinator(&mut None).is_ok_and(|coordinator| coordinator == self.coordinator)
-            && !reporter.has_lost_log_file()
+            && !reporter.is_log_file_moved_or_deleted()
             && self.store.settings().attach.is_none();
         let file = if has_same_files { super::read(&args)? } else { None };
         match file {
@@ -62,14 +62,14 @@ impl InPlaceReloader {
     }
 
     fn apply(&mut self, file: TenantsFile) -> Result<()> {
-        let mut note = ProgressNote::new(self.store.path());
+        let mut note = ProgressXattrWriter::new(self.store.path());
         let _listening = long_step::listen_to_progress(move |phase, count| note.set(phase, count));
         self.store.tenants().check_declared_reserves(&file)?;
         self.declarer.apply_and_invalidate(&file)?;
         log::info!("applied the tenants file {}", file.path.display());
         super::save_if_applied_to_stand_in(&self.store, &file);
         self.files.tenants = Some(file.text);
-        self.files.save_with_supervisor();
+        self.files.save_to_supervisor_memfd();
         Ok(())
     }
 }

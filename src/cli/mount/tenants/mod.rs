@@ -1,7 +1,7 @@
 //! `--tenants`: which daemons apply the file, and what a mistake in it does.
 //!
 //! A mount, reload or take-over applies the file or fails. A daemon that only replaces a dead or failed one does not apply
-//! it: the store has the settings, and the file may be half edited. What was applied only to a fallback store is applied to
+//! it: the store has the settings, and the file may be half edited. What was applied only to a stand-in store is applied to
 //! the real store when that returns.
 
 pub(super) mod in_place;
@@ -43,9 +43,10 @@ pub(super) fn read_for_command(args: &MountArgs) -> Result<Option<TenantsFile>> 
     Ok(file)
 }
 
-/// If the tenants file was applied to a fallback store, saves it there, so that it is applied to the real store later.
+/// If the tenants file was applied to a stand-in store, saves it there, so that it is applied to the real store later.
 fn save_if_applied_to_stand_in(applied_to: &Store, file: &TenantsFile) {
-    let dir = applied_to.disk().is_stand_in().then(|| StandInDir::of_process(std::process::id())).flatten();
+    let dir =
+        applied_to.disk().is_stand_in_store().then(|| StandInDir::of_process(std::process::id())).flatten();
     if let Some(Err(e)) = dir.map(|dir| dir.save_tenants_file(&file.text)) {
         log::error!("{e} (reload once the store serves)");
     }
@@ -58,7 +59,7 @@ pub(super) struct PendingTenantsFile {
     applies: Option<bool>,
     /// Whether the store has served this mount before, so that the mount keeps its old settings if this daemon fails.
     continues_mount: bool,
-    /// The directory of the fallback store that served before this daemon, if there was one.
+    /// The directory of the stand-in store that served before this daemon, if there was one.
     stand_in: Option<StandInDir>,
     /// The tenants file is in force, but has not been applied to this store yet.
     store_lacks_file: bool,
@@ -66,16 +67,16 @@ pub(super) struct PendingTenantsFile {
 
 impl PendingTenantsFile {
     /// Reads the tenants file, or uses the text `in_force` in its place. Afterwards `in_force` has the text that was used.
-    pub(super) fn of_daemon(
+    pub(super) fn read_for_starting_daemon(
         args: &MountArgs,
         continues_mount: bool,
         in_force: &mut Option<String>,
     ) -> PendingTenantsFile {
-        let applies = match args.handed_connection() {
+        let applies = match args.connection_from_supervisor() {
             Some(_) => launch::read_bool_variable(APPLIES_TENANTS_VARIABLE),
             None => Some(true),
         };
-        let stand_in = (applies == Some(false)).then(stand_in::supervisors_stand_in_dir).flatten();
+        let stand_in = (applies == Some(false)).then(stand_in::stand_in_dir_of_supervisor).flatten();
         let owed = stand_in.as_ref().and_then(StandInDir::saved_tenants_file);
         let store_lacks_file = owed.is_some();
         let file = match (&args.tenants, in_force.take().or(owed)) {
@@ -87,15 +88,15 @@ impl PendingTenantsFile {
     }
 
     /// Notes that the store is not the one that served last, as after a drive's replacement, and so needs the tenants file.
-    pub(super) fn note_new_store(&mut self) {
+    pub(super) fn mark_store_as_replaced(&mut self) {
         self.store_lacks_file = true;
     }
 
-    /// Applies the file once, if needed. `lacks_settings` says that `store` is a fallback store that knows no tenants.
+    /// Applies the file once, if needed. `lacks_settings` says that `store` is a stand-in store that knows no tenants.
     pub(super) fn apply(&mut self, store: &Store, lacks_settings: bool) -> Result<()> {
         let file = std::mem::replace(&mut self.file, Ok(None));
         let stand_in = self.stand_in.take();
-        let needs_file = if store.disk().is_stand_in() {
+        let needs_file = if store.disk().is_stand_in_store() {
             lacks_settings && !self.store_lacks_file
         } else {
             self.store_lacks_file
@@ -109,11 +110,11 @@ impl PendingTenantsFile {
             if self.continues_mount {
                 store.tenants().check_declared_reserves(&file)?;
             }
-            match stand_in.filter(|_| !store.disk().is_stand_in()) {
+            match stand_in.filter(|_| !store.disk().is_stand_in_store()) {
                 Some(stand_in) => {
                     store
                         .tenants()
-                        .apply_tenants_file(&without_stand_in_edits(&file, &stand_in)?, &|_, _| {})?;
+                        .apply_tenants_file(&without_edited_settings(&file, &stand_in)?, &|_, _| {})?;
                     store.tenants().remember_declarations(&file);
                 }
                 None => store.tenants().apply_tenants_file(&file, &|_, _| {})?,
@@ -133,8 +134,8 @@ impl PendingTenantsFile {
     }
 }
 
-/// The tenants file without the settings that somebody has changed in the fallback store since it was applied there.
-fn without_stand_in_edits(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
+/// The tenants file without the settings that somebody has changed in the stand-in store since it was applied there.
+fn without_edited_settings(file: &TenantsFile, stand_in: &StandInDir) -> Result<TenantsFile> {
     let mut followed = TenantsFile::parse(&file.path, &file.text)?;
     for declared in &mut followed.tenants {
         if let Ok(now) = TenantSettings::read_from_store(&stand_in.path(), &declared.tenant) {

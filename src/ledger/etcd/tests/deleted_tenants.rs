@@ -8,9 +8,9 @@ use crate::config::limits;
 use crate::key::Tenant;
 use crate::ledger::Ledger;
 use crate::ledger::etcd::EtcdLedger;
-use crate::ledger::etcd::rows::floor_text;
+use crate::ledger::etcd::rows::encode_highest_requested;
 use crate::ledger::etcd::wire::Op;
-use crate::ledger::rules::Floor;
+use crate::ledger::rules::HighestRequested;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::scope::{Generation, Mode, Scope};
 
@@ -22,10 +22,10 @@ fn tenant(name: &str) -> Tenant {
 fn aged(server: &EtcdServer) -> (EtcdLedger, Uuid) {
     let ledger = EtcdLedger::new(&server.settings()).unwrap();
     let put = |n| {
-        let floor = Floor { physical: Generation(n), ..Floor::default() };
+        let floor = HighestRequested { physical: Generation(n), ..HighestRequested::default() };
         Op::put(
-            &ledger.keys.floor(&Scope::Tenant(tenant(&format!("t{n}")))),
-            floor_text(floor, Uuid::new_v4()),
+            &ledger.keys.highest_requested_key(&Scope::Tenant(tenant(&format!("t{n}")))),
+            encode_highest_requested(floor, Uuid::new_v4()),
         )
     };
     assert!(ledger.commit_if_unchanged(Vec::new(), (1..=100).map(put).collect()).unwrap());
@@ -37,7 +37,7 @@ fn aged(server: &EtcdServer) -> (EtcdLedger, Uuid) {
 
 fn floors_after_dropping(ledger: &EtcdLedger) -> usize {
     ledger.drop_deleted_tenants(&|| true).unwrap();
-    ledger.keys_by_kind()["floor"]
+    ledger.count_keys_by_kind()["floor"]
 }
 
 #[test]
@@ -48,7 +48,8 @@ fn a_tenant_that_exists_or_has_an_open_request_keeps_its_floor_and_its_baseline(
     ledger.submit(&Scope::Tenant(tenant("t2")), Mode::Physical, None).unwrap();
     assert_eq!(floors_after_dropping(&ledger), limits::KEPT_DELETED_TENANTS + 2);
     let baseline = ledger.baseline().unwrap();
-    let of = ["t1", "t2", "uncleared", "t69", "t68", "new"].map(|name| baseline.of(&tenant(name)).0);
+    let of =
+        ["t1", "t2", "uncleared", "t69", "t68", "new"].map(|name| baseline.lowest_epoch_of(&tenant(name)).0);
     assert_eq!(of, [0, 0, 0, 0, 68, 68]);
     let standing = ledger.standing(storage).unwrap();
     assert_eq!((standing.baseline, standing.pending.len()), (Generation(68), 1));

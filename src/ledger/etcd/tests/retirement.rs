@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::config::limits;
 use crate::key::Tenant;
 use crate::ledger::etcd::EtcdLedger;
-use crate::ledger::local::{HistoryLimits, KEPT_HISTORY};
+use crate::ledger::local::{DEFAULT_HISTORY_LIMITS, HistoryLimits};
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Ledger, Leftovers};
 use crate::scope::{Mode, Scope};
@@ -77,8 +77,8 @@ fn an_acknowledgement_that_followed_a_missed_request_still_counts() {
 #[test]
 fn stores_that_came_and_went_leave_one_key_each() {
     let Some(server) = EtcdServer::shared() else { return };
-    let kept = HistoryLimits { requests: limits::KEPT_RETIRED_STORAGES as u64 + 2, ..KEPT_HISTORY };
-    let ledger = EtcdLedger::keeping(&server.settings(), kept).unwrap();
+    let kept = HistoryLimits { requests: limits::KEPT_RETIRED_STORAGES as u64 + 2, ..DEFAULT_HISTORY_LIMITS };
+    let ledger = EtcdLedger::with_history_limits(&server.settings(), kept).unwrap();
     let keys_after = |stores| {
         for _ in 0..stores {
             let storage = join(&ledger);

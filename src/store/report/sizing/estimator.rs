@@ -114,7 +114,7 @@ impl HitRatioEstimator {
     }
 
     /// Records a put. An overwrite (`replaces`) is a miss at every simulated size, since no larger store would avoid it.
-    pub(in crate::store) fn put(&mut self, access: KeyUse, replaces: bool) {
+    pub(in crate::store) fn record_written_value(&mut self, access: KeyUse, replaces: bool) {
         self.record_put(access, replaces, ValueNamingOperation::Written);
     }
 

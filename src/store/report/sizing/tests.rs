@@ -75,7 +75,7 @@ fn play(
                         estimator.record_miss(used.digest);
                     }
                     let temporary = access(0, (1 << 32) + uses, keys);
-                    estimator.put(temporary, false);
+                    estimator.record_written_value(temporary, false);
                     estimator.record_rename(temporary.digest, used, is_there);
                 }
             }
@@ -112,7 +112,7 @@ fn a_tenant_s_own_quota_is_scaled_too() {
         for (tenant, quota_keys) in [(1, 100), (2, 200)] {
             let mut used = access(tenant, block, 10_000);
             used.limits.tenant_bytes = Some(quota_keys * BYTES);
-            estimator.put(used, false);
+            estimator.record_written_value(used, false);
         }
     });
     assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
@@ -125,8 +125,8 @@ fn a_tenant_s_own_quota_is_scaled_too() {
 #[test]
 fn little_traffic_tells_nothing() {
     let mut estimator = estimator(PolicyName::Lru);
-    cycle(|block| estimator.put(access(1, block, 100), false));
-    estimator.put(access(2, 0, 100), false);
+    cycle(|block| estimator.record_written_value(access(1, block, 100), false));
+    estimator.record_written_value(access(2, 0, 100), false);
     assert_eq!([1, 2, 3].map(|t| estimator.estimates(Some(t), 0).hit_ratio), [Some(0.0), None, None]);
     estimator.reset_counts_after_quota_change(None);
     assert_eq!(estimator.estimates(None, 0).hit_ratio, None);
@@ -135,14 +135,14 @@ fn little_traffic_tells_nothing() {
 #[test]
 fn what_is_deleted_or_overwritten_is_a_hit_at_no_size() {
     let ways: [fn(&mut HitRatioEstimator, KeyUse); 3] = [
-        |estimator, used| estimator.put(used, true),
+        |estimator, used| estimator.record_written_value(used, true),
         |estimator, used| {
-            estimator.put(used, false);
+            estimator.record_written_value(used, false);
             estimator.record_unlink(used.digest);
         },
         |estimator, used| {
             estimator.forget_tenant(used.tenant);
-            estimator.put(used, false);
+            estimator.record_written_value(used, false);
         },
     ];
     for way in ways {
@@ -159,7 +159,7 @@ fn a_miss_counts_once_whether_or_not_a_put_follows() {
         let used = access(1, block, 100);
         estimator.record_miss(used.digest);
         estimator.record_miss(used.digest);
-        estimator.put(used, false);
+        estimator.record_written_value(used, false);
     });
     assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
     (0..300).for_each(|block| estimator.record_miss(access(1, block, 100).digest));
@@ -176,8 +176,10 @@ fn keys_from_before_the_start_hit_in_larger_stores() {
 #[test]
 fn a_tenant_that_never_evicts_keeps_its_room() {
     let mut estimator = estimator(PolicyName::Lru);
-    (0..200).for_each(|block| estimator.put(KeyUse { is_evictable: false, ..access(2, block, 200) }, false));
-    cycle(|block| estimator.put(access(1, block, 200), false));
+    (0..200).for_each(|block| {
+        estimator.record_written_value(KeyUse { is_evictable: false, ..access(2, block, 200) }, false)
+    });
+    cycle(|block| estimator.record_written_value(access(1, block, 200), false));
     assert_eq!(ratios(&estimator, Some(1)), [0.0, 0.0, 0.9, 0.9]);
 }
 
@@ -185,14 +187,14 @@ fn a_tenant_that_never_evicts_keeps_its_room() {
 fn the_sample_is_bounded_and_recovers_when_values_grow() {
     let mut estimator = estimator(PolicyName::Lru);
     for block in 0..3 * MAX_SAMPLED_KEYS as u64 {
-        estimator.put(access(1, block, 20_000), false);
+        estimator.record_written_value(access(1, block, 20_000), false);
         assert!(estimator.sampled_keys() <= MAX_SAMPLED_KEYS);
     }
     // 100 of these large values fill the store. The exact ratios below result only if the estimator has started
     // over and samples every key.
     let large = |block| KeyUse { bytes: 200 * BYTES, ..access(2, block, 20_000) };
-    (1000..3000).for_each(|block| estimator.put(large(block), false));
+    (1000..3000).for_each(|block| estimator.record_written_value(large(block), false));
     estimator.reset_counts_after_quota_change(None);
-    cycle(|block| estimator.put(large(block), false));
+    cycle(|block| estimator.record_written_value(large(block), false));
     assert_eq!(ratios(&estimator, None), [0.0, 0.0, 0.9, 0.9]);
 }

@@ -6,14 +6,14 @@ use std::os::unix::fs::FileExt;
 use super::model::{PERIOD_SECONDS, TTL_SECONDS};
 use super::steps::{Data, Op, Path};
 use super::world::{World, Writer};
-use crate::config::{Declaration, DeclaredSettings, TenantsFile, limits};
+use crate::config::{DeclaredSettings, TenantDeclaration, TenantsFile, limits};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::ledger::Pending;
 use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::disk::superseded::StoreBeingOpened;
-use crate::store::lifetimes::retention::SKIPPED_SECONDS;
+use crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
 use crate::store::tests::{owner, tenant};
 use crate::store::threads::turn::TimeSlice;
 use crate::store::{NodeId, SetAttr, Staged, Store};
@@ -53,13 +53,13 @@ impl World<'_> {
                 staged.pinned = *pinned;
                 if data.is_temporary() {
                     if data.tag % 5 == 0 {
-                        store.writer().prepare_to_link(&mut staged, parent(path)?, path.name())?;
+                        store.writer().prepare_to_link_tmpfile(&mut staged, parent(path)?, path.name())?;
                     }
                     let attr = crate::os::stat(&**staged.file())?;
                     store.writer().reserve_for_deferred_publication(&mut staged, &attr)?;
                     // A third of the values seem to have grown since their close.
                     staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 9 == 3).into()));
-                    staged.note_renamed(None);
+                    staged.mark_as_renamed_by(None);
                 }
                 self.publish(&mut staged, data.tag % 2 == 0)
             }
@@ -78,12 +78,12 @@ impl World<'_> {
                 let listed = StoreBeingOpened::new(store.path(), None, false)
                     .list_key_as_superseded(&identity.tenant, &identity.key);
                 let id = node(&store, path)?;
-                let is_unevictable = store.stand_in_state().is_unevictable(id);
+                let is_unevictable = store.stand_in_transfer().is_unevictable(id);
                 let dropped = match listed {
-                    // A takeover from the fallback store keeps an unevictable value, so a later unlink must find it.
+                    // A takeover from the stand-in store keeps an unevictable value, so a later unlink must find it.
                     Ok(()) if is_unevictable => store
-                        .stand_in_state()
-                        .take_over_from_stand_in(None, &Default::default())
+                        .stand_in_transfer()
+                        .take_over_from_stand_in_store(None, &Default::default())
                         .and_then(|()| {
                             assert!(
                                 node(&store, path).is_ok(),
@@ -91,7 +91,9 @@ impl World<'_> {
                             );
                             store.unlink(parent(path)?, path.name())
                         }),
-                    Ok(()) => store.stand_in_state().take_over_from_stand_in(None, &Default::default()),
+                    Ok(()) => {
+                        store.stand_in_transfer().take_over_from_stand_in_store(None, &Default::default())
+                    }
                     // The list of superseded keys cannot be written, so fall back to a plain unlink.
                     Err(_) => store.unlink(parent(path)?, path.name()),
                 };
@@ -111,7 +113,7 @@ impl World<'_> {
                 store.attributes().set_retention(node(&store, path)?, seconds.into())
             }
             Op::Wait => {
-                SKIPPED_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
+                TEST_CLOCK_ADVANCE_SECONDS.fetch_add(PERIOD_SECONDS, std::sync::atomic::Ordering::Relaxed);
                 while store.lifetimes().end_due_retentions(TimeSlice::endless()).is_zero() {}
                 Ok(())
             }
@@ -190,7 +192,7 @@ impl World<'_> {
                     evict: Some(new.evict),
                     ..DeclaredSettings::default()
                 };
-                let declared = Declaration { tenant: tenant("b"), settings, line: 1, limits_line: 1 };
+                let declared = TenantDeclaration { tenant: tenant("b"), settings, line: 1, limits_line: 1 };
                 let file =
                     TenantsFile { path: "tenants.toml".into(), text: String::new(), tenants: vec![declared] };
                 store.tenants().apply_tenants_file(&file, &|_, _| {})?;
@@ -232,7 +234,7 @@ impl World<'_> {
                 store.disk().delete_idle_precreated_files(true);
                 store.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
                 store.mover().advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
-                store.evicting().reclaim_directories(TimeSlice::endless());
+                store.evicting().reclaim_excess_empty_directories(TimeSlice::endless());
                 store.evicting().evict_to_watermarks();
                 store.survivors().poll_open_files();
                 Ok(())
@@ -240,8 +242,8 @@ impl World<'_> {
             Op::Restart { is_clean: true, runs_fsck } => {
                 // A clean restart without an fsck in between is simulated as a reload, which hands the mount over.
                 if !runs_fsck {
-                    store.recovery().prepare_hand_over();
-                    store.recovery().note_hand_over();
+                    store.recovery().save_state_ahead_of_stop();
+                    store.recovery().note_next_daemon_follows();
                 }
                 if self.disk.has_handles {
                     self.keep_files_open(true);
@@ -287,7 +289,7 @@ impl World<'_> {
             dir if data.is_temporary() => store.writer().stage_temporary(dir, path.name(), owner())?,
             dir => store.stage(dir, path.name(), RecordKind::File, owner())?,
         };
-        store.writer().prepare_next_temporary();
+        store.writer().precreate_file_for_next_value();
         self.fill(staged, data)
     }
 

@@ -146,7 +146,7 @@ impl World<'_> {
             let index = self.store().index().lock();
             let attached = index
                 .linked_slots()
-                .filter(|&s| index.at(s).tenant == number && index.is_attached(index.id_of(s)));
+                .filter(|&s| index.at(s).tenant == number && index.is_served_from_legacy_dir(index.id_of(s)));
             let attached_bytes = attached.map(|s| index.at(s).blocks * 512).sum::<u64>()
                 + index.attached.outdated_file_bytes(number);
             let entry = &index.tenants[number as usize];
@@ -683,7 +683,7 @@ fn read_tree(store: &Store, dir: NodeId, at: Path, tree: &mut Tree) -> Result<()
             continue;
         }
         let Some(locked) = store.records().lock_key(entry.node)? else { continue };
-        let Some(opened) = store.records().open_linked(&locked)? else { continue };
+        let Some(opened) = store.records().open_value_of_locked_key(&locked)? else { continue };
         let found = match entry.kind {
             RecordKind::Symlink => Entry::Link(content(&opened)),
             _ => Entry::Value(Value {

@@ -18,7 +18,7 @@ use super::world::{HIGH_WATERMARK_PERCENT, STORE_QUOTA_BYTES, World};
 use crate::config::TenantEviction;
 use crate::config::limits::{DISK_PART, FULL_DISK_BYTES};
 use crate::error::Kind;
-use crate::store::disk::free_space::{free_floor, free_inodes_floor};
+use crate::store::disk::free_space::{free_bytes_kept_by_eviction, free_inodes_kept_by_eviction};
 use crate::store::index::directory_tally::DirectoryStorageCost;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::victims::Search;
@@ -86,14 +86,14 @@ impl World<'_> {
                 // The free space that eviction keeps depends on the space above `--min-free`, and the right `--min-free`
                 // depends on that free space, so iterate.
                 for _ in 0..4 {
-                    let floor = free_floor(&store.disk().usable_space().unwrap());
+                    let floor = free_bytes_kept_by_eviction(&store.disk().usable_space().unwrap());
                     store.quotas().set_min_free_bytes(space.available_bytes - free_for(floor));
                 }
             }
-            Binding::Disk => self.disk.leave_bytes(free_for(free_floor(&space))),
-            Binding::Inodes => {
-                self.disk.leave_inodes((MOST_KEYS + free_inodes_floor(&space)).saturating_sub(stored.keys))
-            }
+            Binding::Disk => self.disk.leave_bytes(free_for(free_bytes_kept_by_eviction(&space))),
+            Binding::Inodes => self
+                .disk
+                .leave_inodes((MOST_KEYS + free_inodes_kept_by_eviction(&space)).saturating_sub(stored.keys)),
         }
         // Sample the disk's free space now, as a real daemon's background thread would within milliseconds.
         store.quotas().sample_disk(0).unwrap();
@@ -192,7 +192,7 @@ impl World<'_> {
         let surplus =
             others.filter_map(|(name, it)| it.bytes.checked_sub(seen.limits_of(name).reserve_bytes?));
         let remainders: u64 = surplus.map(|bytes| bytes.min(LONGEST_VALUE + 2 * GRANT_BLOCK_BYTES)).sum();
-        let needs = needs + index.granted_uncounted_usage().bytes;
+        let needs = needs + index.usage_promised_to_open_files().bytes;
         let fits = needs + index.bytes_unevictable_for_tenant(own.home.number) + remainders <= room
             && own.quota_bytes.is_none_or(|quota| needs + own.pinned_bytes <= quota + own_retained.bytes);
         let is_within_reserve = own.charged_bytes() <= own.guaranteed_bytes();
@@ -261,7 +261,7 @@ impl World<'_> {
             let floor = if self.binding == Binding::Quota {
                 0
             } else {
-                free_floor(&self.store().disk().usable_space().unwrap())
+                free_bytes_kept_by_eviction(&self.store().disk().usable_space().unwrap())
             };
             let are_idle = self.is_under_pressure && limits.evict == TenantEviction::Auto;
             require!(

@@ -109,7 +109,7 @@ impl OpenFiles {
     pub(super) fn connect(&self, store: &Store) {
         let Mount { daemons, revoked, .. } = std::mem::take(&mut *self.mount.lock());
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
-        store.survivors().set_descriptors(self.mount.clone());
+        store.survivors().set_mount_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
         store.watch().set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
@@ -272,8 +272,8 @@ impl World<'_> {
         let through = crate::os::Handles::on(store.disk().data_dir());
         let file = match store
             .records()
-            .mark_store_as_lending()
-            .and_then(|()| store.reader().lend_value(id, None, &through, |_, _| Ok(())))
+            .save_descriptors_passed_flag()
+            .and_then(|()| store.reader().open_value_to_pass_to_client(id, None, &through, |_, _| Ok(())))
         {
             Err(e) if e.kind() == Kind::Unsupported => return Ok(false),
             lent => Arc::new(lent?.ok_or_else(gone)?),

@@ -63,7 +63,7 @@ impl World<'_> {
             ("reserved bytes", index.reserved_bytes),
             ("reserved keys", index.reserved_keys),
             ("bytes of waiting puts", index.waiting.total_usage_to_add(None).bytes),
-            ("granted bytes", index.granted_uncounted_usage().bytes),
+            ("granted bytes", index.usage_promised_to_open_files().bytes),
             ("removed bytes", index.hidden.bytes),
             ("bytes of deleted files", index.unlinked_bytes),
             ("bytes being written", written_bytes),

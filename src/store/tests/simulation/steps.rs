@@ -87,7 +87,7 @@ pub(super) enum Op {
         how: RenameHow,
     },
     Unlink(Path),
-    /// A key is listed as superseded, as if it had changed while a fallback store served, and the store drops its value.
+    /// A key is listed as superseded, as if it had changed while a stand-in store served, and the store drops its value.
     Supersede(Path),
     MakeDir(Path),
     RemoveDir(Path),

@@ -53,7 +53,7 @@ impl World<'_> {
         }
         self.excuse_loans_of_unfinished_removals();
         let may_have_checkpoint = self.in_buckets_is_empty() && !self.is_full;
-        let is_calm = !self.has_met_errors && !store.run_state().was_unclean() && !self.is_moving();
+        let is_calm = !self.has_met_errors && !store.run_state().was_last_stop_unclean() && !self.is_moving();
         self.open_files.expects_checkpoint =
             is_clean && is_calm && may_have_checkpoint && self.pending.is_empty();
         // Skip the staged files of the tenant that must stay within its reserved bytes, which they would exceed.

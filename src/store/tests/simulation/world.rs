@@ -123,7 +123,8 @@ impl<'a> World<'a> {
     pub(super) fn new(disk: &'a Disk, setup: Setup) -> World<'a> {
         crate::step::set_single_threaded(true);
         disk.wipe();
-        crate::store::lifetimes::retention::SKIPPED_SECONDS.store(0, std::sync::atomic::Ordering::Relaxed);
+        crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS
+            .store(0, std::sync::atomic::Ordering::Relaxed);
         let Setup { durability, checksum, policy, has_buckets, has_large_directory, pressure, is_guarded } =
             setup;
         let binding = pressure.unwrap_or(Binding::Quota);
@@ -412,13 +413,20 @@ impl<'a> World<'a> {
 
     /// Returns whether a directory rename still has records to move to their new keys.
     pub(super) fn is_moving(&self) -> bool {
-        self.store().index().lock().tenants.iter().any(|entry| entry.home.relocation.is_under_way())
+        self.store()
+            .index()
+            .lock()
+            .tenants
+            .iter()
+            .any(|entry| entry.home.relocation.has_unfinished_directory_rename())
     }
 
     /// Returns a tenant in which a directory rename still has records to move, if there is one.
     pub(super) fn moving_tenant(&self) -> Option<&'static str> {
         let is_moving = |name| {
-            self.store().home(&tenant(name)).is_ok_and(|tenant_epoch| tenant_epoch.relocation.is_under_way())
+            self.store()
+                .home(&tenant(name))
+                .is_ok_and(|tenant_epoch| tenant_epoch.relocation.has_unfinished_directory_rename())
         };
         TENANTS.into_iter().find(|name| is_moving(*name))
     }
