@@ -84,6 +84,8 @@ def compare(args: argparse.Namespace, binary: str, prompts: list[list[int]]) -> 
     environment = Environment(args.environment)
     environment.engines()
     with tempfile.TemporaryDirectory(prefix="fencefs-replay-", dir=args.mount) as base:
+        # The engine looks keys up with access(2), which ignores its capability.
+        os.chmod(base, 0o755)
         player = Player(environment.python, os.path.join(base, "engine.log"), value_bytes, prompts)
         with disk(base, size_bytes, "noatime") as top:
             yield player.play("Plain directory", top)
