@@ -83,6 +83,11 @@ impl ParkedJobQueue {
         self.0.park(seen, deadline, Box::new(timed));
     }
 
+    /// Like [`ParkedJobQueue::park`], for a job that answers no request. The caller's request is not timed until the job ends.
+    pub(crate) fn park_background_job(&self, deadline: Instant, attempt: ParkedJob) {
+        self.0.park(self.change_count(), deadline, attempt);
+    }
+
     /// Leaves all parked requests unanswered, for the next daemon to serve. Waits at most `wait` for the running jobs.
     pub(crate) fn leave_unanswered_for_next_daemon(&self, wait: Duration) {
         let mut state = self.0.state.lock();
@@ -198,6 +203,28 @@ mod tests {
         assert!(!receiver.recv().unwrap());
         parked.notify_change();
         assert!(receiver.recv().is_err(), "the job and its channel are gone");
+    }
+
+    #[test]
+    fn a_request_lasts_as_long_as_its_parked_job_but_not_as_long_as_a_background_job() {
+        struct Timed {
+            _alive: Arc<()>,
+        }
+        impl crate::workers::request::Request for Timed {
+            fn tenant(&self) -> Option<u32> {
+                None
+            }
+        }
+        let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
+        let outlives_its_handler = |handler: &dyn Fn(Instant, ParkedJob)| {
+            let alive = Arc::new(());
+            let request = RequestContext::begin(Timed { _alive: Arc::clone(&alive) }).enter();
+            handler(Instant::now() + LONG, Box::new(|is_last| is_last));
+            drop(request);
+            Arc::strong_count(&alive) > 1
+        };
+        assert!(outlives_its_handler(&|deadline, job| parked.park(parked.change_count(), deadline, job)));
+        assert!(!outlives_its_handler(&|deadline, job| parked.park_background_job(deadline, job)));
     }
 
     #[test]

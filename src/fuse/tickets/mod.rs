@@ -220,11 +220,7 @@ impl EstaleRetryTracker {
             }
             is_due
         });
-        self.workers.removal_wait_queue().park(
-            self.workers.removal_wait_queue().change_count(),
-            Instant::now() + ESTALE_RETRY_TIMEOUT,
-            attempt,
-        );
+        self.workers.removal_wait_queue().park_background_job(Instant::now() + ESTALE_RETRY_TIMEOUT, attempt);
     }
 
     /// Chooses the error for a request whose inode may have lost its key. A call by path gets ESTALE, for a new lookup.
