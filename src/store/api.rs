@@ -147,7 +147,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Like [`Store::open`], but nothing expires or is evicted in the background until [`Store::start_keeper`].
+    /// Like [`Store::open`], but nothing expires or is evicted in the background until `BackgroundKeeper::start_keeper`.
     /// After a crash, the trash is not counted until [`Store::collect_trash`].
     pub(crate) fn open_without_background_work(
         root: StoreRoot,

@@ -2,7 +2,7 @@
 //! The files per key lie in a subdirectory, which Mooncake calls the *fsdir*.
 //!
 //! An attached directory is served in place. Its keys move into records of the store as they are rewritten, and
-//! removals clear the directory too. The location of an attached value can be computed from its key ([`Tree::find`]),
+//! removals clear the directory too. The location of an attached value can be computed from its key (`Tree::find`),
 //! so the daemon keeps only the value's node in memory, plus a digest and a position if the value is in a bucket. Reads
 //! go through the daemon, because the value is only part of a file, which passthrough cannot serve. Once a value has
 //! been copied into the store (migrated), handles that were already open read the new record.
