@@ -59,9 +59,10 @@ struct EventQueueCounts {
 }
 
 impl EventQueueCounts {
-    /// Counts one more queued event, unless the queue is full.
-    fn try_count_queued_event(&self) -> bool {
-        let add = |queued| (queued < MAX_QUEUED_FEED_EVENTS).then_some(queued + 1);
+    /// Counts one more queued event, unless the queue is full. The end is never refused, since an unmount waits for it.
+    fn try_count_queued_event(&self, event: &EventsFileEntry) -> bool {
+        let is_end = matches!(event, EventsFileEntry::End);
+        let add = |queued| (is_end || queued < MAX_QUEUED_FEED_EVENTS).then_some(queued + 1);
         self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 }
@@ -121,7 +122,7 @@ impl VirtualFiles {
             }
         })?;
         self.events.set_events_file_sink(Some(Box::new(move |event| {
-            if !counts.try_count_queued_event() || sender.send(event).is_err() {
+            if !counts.try_count_queued_event(&event) || sender.send(event).is_err() {
                 counts.dropped.fetch_add(1, Ordering::Relaxed);
             }
         })));
@@ -221,5 +222,19 @@ impl VirtualFiles {
             true
         };
         self.streams.reads.park(seen, Instant::now() + READER_SIGNAL_POLL_INTERVAL, Box::new(attempt));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_queue_refuses_events_but_takes_the_end() {
+        let counts = EventQueueCounts::default();
+        let removal = EventsFileEntry::Removed(Scope::Global, Generation(1));
+        let taken = (0..=MAX_QUEUED_FEED_EVENTS).filter(|_| counts.try_count_queued_event(&removal)).count();
+        assert_eq!(taken, MAX_QUEUED_FEED_EVENTS);
+        assert!(counts.try_count_queued_event(&EventsFileEntry::End));
     }
 }
