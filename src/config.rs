@@ -261,9 +261,9 @@ pub mod limits {
 
     /// The file descriptors that the daemon keeps free for its own work, and that programs' opens cannot use up.
     pub const SPARE_DESCRIPTORS: u64 = 48;
-    /// A process's open is refused once it has more than this many open files for each descriptor that the daemon has left.
+    /// An open is refused if its process's open files exceed this number times the daemon's free file descriptors.
     pub const OPEN_OF_PROGRAM: u64 = 7;
-    /// A user's open is refused once the user has more than this many files open per descriptor that the daemon has left.
+    /// A user's open is refused once the user's open files exceed this factor times the daemon's free descriptors.
     pub const OPEN_OF_USER: u64 = 15;
     /// The most calling threads for which the daemon caches which process they belong to.
     pub const THREADS_REMEMBERED: usize = 4096;
@@ -275,7 +275,7 @@ pub mod limits {
     pub const STAGED_POLL: Duration = Duration::from_millis(20);
     /// How often the sizes of files being written are sampled while they are near the quota, or the disk is nearly full.
     pub const STAGED_POLL_NEAR: Duration = Duration::from_millis(2);
-    /// How many bytes fast writers can add between two samples of their files' sizes. Within this, a quota counts as near.
+    /// The bytes that fast writers can add between two samples of file sizes. Sampling speeds up this close to a quota.
     pub const STAGED_RUSH_BYTES: u64 = 128 << 20;
     /// With more files open for writing than this, their sizes are not sampled at the costly shorter interval.
     pub const WATCHED_CLOSELY: usize = 256;
@@ -301,7 +301,7 @@ pub mod limits {
     pub(crate) const MIN_EMPTY_DIRECTORIES_KEPT: usize = 1024;
     /// The most directories that a stand-in store makes on demand for a tenant, and that are copied back to the real store.
     pub(crate) const MAX_STAND_IN_DIRECTORIES: u64 = 16_384;
-    /// The most empty directories of each kind that a tenant keeps even with enough free space. It bounds their memory.
+    /// The most empty directories per `DirectoryStorageCost` that a tenant keeps even with free space, to bound memory.
     pub(crate) const MAX_EMPTY_DIRECTORIES_KEPT: usize = 1 << 17;
     /// How many empty directories one round of reclaiming compares, while it has the index locked.
     pub(crate) const DIRECTORY_RECLAIM_SAMPLE_SIZE: usize = 8192;
@@ -311,15 +311,15 @@ pub mod limits {
     pub(crate) const EMPTY_DIRECTORY_GRACE_PERIOD: Duration = Duration::from_secs(2);
     /// How long a new directory that has no entry yet is safe from being reclaimed.
     pub(crate) const NEW_DIRECTORY_GRACE_PERIOD: Duration = Duration::from_secs(60);
-    /// The most sequences of keys, each used in a row by one process, that the `-chain` eviction policies track at once.
+    /// The `-chain` eviction policies track which keys each process uses in a row. They keep at most this many such lists.
     pub const RUNS: usize = 1024;
-    /// One process's sequence of keys ends at this length if a new request seems to begin, and always at twice as many.
+    /// A `-chain` policy ends a process's key sequence at this length if a new prompt seems to begin, else at twice this.
     pub const RUN_KEYS: usize = 1024;
-    /// One process's sequence of keys is old after (stored keys / this) accesses. At twice that age it is always ended.
+    /// A process's sequence of keys may end after (stored keys / this divisor) accesses, and must end after twice as many.
     pub const RUN_SHARE: usize = 16;
-    /// The least age, in accesses, at which one process's sequence of keys is always ended. It matters with few keys.
+    /// A process's run of keys is cut off at an age that grows with the key count. This is that age's minimum, in accesses.
     pub const SHORTEST_RUN_BOUND: usize = 8;
-    /// A pause between a process's accesses that suggests a new request, and so ends its sequence of keys if that is old.
+    /// A pause in a process's key accesses that suggests a new prompt. It ends the process's key sequence if that is old.
     pub const RUN_PAUSE: Duration = Duration::from_secs(1);
     /// How often the store's filesystem is synced while values are published without fsync. It equals the default time
     /// after which Linux writes a dirty page back.
@@ -346,7 +346,7 @@ pub mod limits {
     pub const SUMMED_INLINE_BYTES: u64 = 256 << 10;
     /// The free space that eviction keeps on the backing filesystem, or 5 % of the filesystem if that is less.
     pub const FREE_FLOOR_BYTES: u64 = 1 << 30;
-    /// The disk's size divided by this is both the share kept for stored keys and the most that is freed ahead of writers.
+    /// One part in this many of the disk is spared for stored keys. At most that much is also freed for growing values.
     pub const DISK_PART: u64 = 8;
     /// The free inodes that eviction keeps on the backing filesystem, or 2 % of all inodes if that is less.
     pub const FREE_FLOOR_INODES: u64 = 10_000;
@@ -354,7 +354,7 @@ pub mod limits {
     pub const FULL_DISK_BYTES: u64 = 256 << 10;
     /// A new value is written with passthrough, which hides write errors from the daemon, only with this much free space.
     pub const AMPLE_DISK_BYTES: u64 = 512 << 20;
-    /// The least free-space target by which eviction judges whether other programs take the space that it frees.
+    /// A lower bound on the free-space target, used only to detect other programs taking the space that eviction frees.
     pub const RELIEF_LEAST_BYTES: u64 = 8 << 20;
     /// How often btrfs is synced while its disk is short of space, so that it shows the space of deleted files as free.
     pub const LATE_SPACE_PAUSE: Duration = Duration::from_millis(500);
@@ -362,7 +362,7 @@ pub mod limits {
     pub const RELIEF_PAUSE: Duration = Duration::from_millis(50);
     /// How many times [`RELIEF_PAUSE`] is doubled at most, while other programs keep taking the freed space.
     pub const RELIEF_DOUBLINGS: u32 = 12;
-    /// Eviction pauses once other programs have taken a certain amount of freed space. That is halved at most this often.
+    /// Eviction pauses when other programs' disk use grows by a threshold. Repeats halve that at most this many times.
     pub const RELIEF_HALVINGS: u32 = 5;
     /// After the disk has had enough room for this long, the pauses of eviction start again from [`RELIEF_PAUSE`].
     pub const RELIEF_QUIET: Duration = Duration::from_secs(2);
@@ -374,7 +374,7 @@ pub mod limits {
     pub const STUCK_VICTIMS: usize = 64;
     /// How long a newly closed value is evicted only if no other key can be, since it may be about to be renamed.
     pub const YOUNG: Duration = Duration::from_secs(2);
-    /// With fewer keys, only temporary files are spared from eviction after their close. This many of those always may be.
+    /// Just-closed values are evicted last only in a store of this many keys or more. This many temporary files always are.
     pub const FEWEST_WITH_YOUNG: u64 = 4;
     /// How long a closed temporary file that awaits its rename is evicted only after all other keys.
     pub(crate) const TEMP_FILE_EVICTION_GRACE: Duration = Duration::from_secs(60);
@@ -382,7 +382,7 @@ pub mod limits {
     pub const GAP_SLOTS: usize = 16;
     /// The most keys that eviction skips, as protected by their tenant's reserved space, before it releases the index lock.
     pub const SET_ASIDE_AT_ONCE: usize = 1024;
-    /// How many keys that were skipped for their tenant's reserved space eviction checks again, once the tenant exceeds it.
+    /// The most keys that a victim search rechecks, among those set aside as protected by their tenant's reserved space.
     pub const ASKED_OF_ASIDE: usize = 64;
     /// How many expired keys the background keeper thread deletes before it turns to other work.
     pub const EXPIRED_AT_ONCE: usize = 256;
@@ -422,7 +422,7 @@ pub mod limits {
     pub const WATCH_NICE: i32 = -10;
     /// The nice(1) value of the thread that verifies idle tenants' records, which lowers its priority.
     pub const LOOK_NICE: i32 = 5;
-    /// A background thread that has yielded the processor for some time then runs for that time divided by this.
+    /// After a yield of the processor, a background thread works for the yield's duration divided by this number.
     pub const OTHERS_TIME: u32 = 3;
     /// How long a background walk's extra threads sleep before they check again whether clients use the store.
     pub const MAKE_WAY: Duration = Duration::from_millis(20);
@@ -432,7 +432,7 @@ pub mod limits {
     pub(crate) const VICTIM_DELETION_TIMEOUT: Duration = Duration::from_secs(30);
     /// An upper bound on one tick of the coarse clock that filesystems use for timestamps.
     pub const CLOCK_STEP: Duration = Duration::from_millis(20);
-    /// An idle tenant's records are verified in advance once its changes exceed (its ownership checksums / this).
+    /// An idle tenant's ownership of records is rechecked once its changes exceed its record groups divided by this.
     pub const LISTED_BY_A_REMOVAL: usize = 16;
     /// How often the daemon looks for idle tenants whose changed records it should verify, to speed up a later removal.
     pub const LOOK_THROUGH_INTERVAL: Duration = Duration::from_secs(1);
@@ -452,7 +452,7 @@ pub mod limits {
     pub const KEPT_REQUESTS: u64 = if cfg!(test) { 40 } else { 10_000 };
     /// How many further requests, older than the [`KEPT_REQUESTS`], can still be found by their id.
     pub const KEPT_REQUEST_IDS: u64 = if cfg!(test) { 16 } else { 100_000 };
-    /// How many deleted tenants a ledger remembers by name. It drops the others each time this many requests have passed.
+    /// How many deleted tenants keep their rows in a ledger. Older rows are dropped once per this many removal requests.
     pub const KEPT_DELETED_TENANTS: usize = 32;
     /// How many deleted tenants one transaction drops from a store's ledger. No tenant can be created meanwhile.
     pub const TENANTS_DROPPED_AT_ONCE: usize = 1000;

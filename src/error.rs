@@ -33,7 +33,7 @@ pub enum Kind {
     TenantQuota,
     /// The key's extended attributes have reached their size limit, however much space the disk has.
     AttributesFull,
-    /// A removal of the scope is still in progress. Nothing has changed, so the request may be repeated.
+    /// A removal of this tenant, or of all, is still in progress. Nothing has changed, so the request may be repeated.
     Busy,
     /// The operation would have to block on a thread that must not block (`at_once`). Nothing has changed.
     WouldWait,
@@ -84,10 +84,10 @@ pub struct Error {
     is_of_coordinator: bool,
 }
 
-/// What can still make a failed request succeed. It is no [`Kind`], since users of the crate match those exhaustively.
+/// How a failed request can be retried. It is not part of [`Kind`], since users of the crate match that exhaustively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RetryRemedy {
-    /// Nothing that the daemon does: a removal or a restart came in between, or the error is an ordinary one.
+    /// No retry helps: a removal or a daemon restart interrupted the request, or the error is an ordinary one.
     None,
     /// The inode has lost its key, and the path must be looked up again.
     Lookup,

@@ -176,7 +176,7 @@ impl Digest {
         self.0
     }
 
-    /// The digest of this number.
+    /// Wraps a 128-bit number as a digest, without hashing it.
     pub fn from_u128(n: u128) -> Self {
         Digest(n)
     }

@@ -173,7 +173,7 @@ fn names_say_something() {
     }
 }
 
-/// Checks that only `store/api.rs` has an `impl Store`. Clippy forbids that name in the store's components, but not above.
+/// Checks that only `store/api.rs` has an `impl Store`. Clippy forbids naming `Store` only inside the store's components.
 #[test]
 fn the_store_has_its_methods_in_one_file() {
     let is_exempt = |path: &str| path == "store/api.rs" || path.starts_with("store/tests/");
@@ -303,7 +303,7 @@ fn the_removal_matrix_names_what_there_is() {
 fn the_recovery_matrix_names_what_there_is() {
     const MATRIX: &str = "mount-tests/recovery-matrix.md";
     let (tests, names, rows) = check_matrix(MATRIX);
-    // The letters stand for the design, the ordering contract, the operational behaviour, the validation and the tenants.
+    // Each letter begins the row IDs of one topic: design, ordering, operational behaviour, validation and tenants.
     for (letter, count) in [("D", 6), ("O", 5), ("C", 5), ("V", 11), ("T", 4)] {
         assert_eq!(rows.get(letter), Some(&count), "{MATRIX}: rows that begin with {letter}");
     }

@@ -61,7 +61,7 @@ use crate::error::errno;
 use crate::find::{self, BORROW_IOCTL, MAX_KEYS_PER_IOCTL};
 
 const CONNECT_IOCTL: Opcode = opcode::read::<u64>(0xfc, 6);
-/// After a request for records' descriptors fails, gets open paths for this long. A reload may turn the feature on.
+/// How long the client opens keys by path after a request for descriptors fails. It then retries: a reload may enable them.
 const FD_REQUEST_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -83,8 +83,8 @@ impl RecordFdRequester {
             && self.failed_at.lock().is_none_or(|at| at.elapsed() > FD_REQUEST_RETRY_DELAY)
     }
 
-    /// Asks the daemon for the open record of each name, which is `None` for a miss. The list ends before the first name
-    /// that must be opened by path.
+    /// Asks the daemon for a file descriptor of each name's record. A missing key gets `None`. The list is cut short at the
+    /// first name that the client must open by path instead.
     pub(crate) fn borrow<'n>(
         &self,
         directory: &DriveDirectory,

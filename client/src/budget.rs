@@ -51,7 +51,7 @@ impl InFlightBudget {
         self.used.lock().queued_loads += count;
     }
 
-    /// Takes an announced load off the queue, because it has no file to read.
+    /// Lowers the count of queued loads by one, for a load that has no file to read.
     pub(crate) fn cancel_queued_load(&self) {
         self.used.lock().queued_loads -= 1;
     }

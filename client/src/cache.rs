@@ -123,7 +123,7 @@ impl<B: Buffer> Cache<B> {
         done.recv().map_err(Error::other)
     }
 
-    /// Starts a job for [`completions`](Self::completions) and returns its id, without waiting for a drive.
+    /// Starts a job and returns its id, without waiting for a drive. [`Self::completions`] later returns the result.
     #[deprecated(note = "use `start`, and have it push the report into a `Mailbox`")]
     #[expect(deprecated, reason = "its argument is deprecated with it")]
     pub fn submit(&self, keys: &[impl AsRef<str>], request: crate::Request<B>) -> Result<u64> {

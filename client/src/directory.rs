@@ -26,7 +26,7 @@ pub(crate) struct DriveDirectory {
     path: PathBuf,
     /// The subdirectory for the keys (`Options::namespace`), encoded as a file name, or empty.
     namespace: String,
-    /// True if `require_usable` found no fencefs mount. Otherwise a bare mount point is never written to after an unmount.
+    /// Whether the path was found to be no fencefs mount. If false, the directory left by an unmount is never written to.
     may_be_plain: AtomicBool,
     /// True if `require_usable` failed, as it does for a drive that is not mounted yet.
     was_unusable: AtomicBool,
@@ -47,7 +47,7 @@ pub(crate) struct DriveStatus {
     /// `None` in a plain directory (one that is not on a fencefs mount), as is `epoch`.
     pub(crate) storage_id: Option<Arc<str>>,
     pub(crate) epoch: Option<u64>,
-    /// Whether a removal of this tenant may have begun the epoch. Always true for daemons up to 0.7, which do not tell.
+    /// Whether the epoch may result from a removal of this tenant. Always true for daemons up to 0.7, which omit it.
     pub(crate) was_cleared: bool,
     pub(crate) is_removing: bool,
     pub(crate) is_fleet: bool,

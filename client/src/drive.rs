@@ -37,7 +37,7 @@ pub(crate) struct Drive {
     pub(crate) budget: InFlightBudget,
     pub(crate) borrower: RecordFdRequester,
     pub(crate) lookups: Pool,
-    /// One thread, which opens the keys of loads.
+    /// A pool of one thread, which opens the files of the keys that are to be read.
     pub(crate) opener: Pool,
     /// One thread, for touches, retentions and background lookups.
     pub(crate) background: Pool,

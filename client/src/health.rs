@@ -151,7 +151,7 @@ impl DriveHealth {
 mod tests {
     use super::*;
 
-    /// The condition after a call has hung for a timeout, while calls of the kind `others` went on.
+    /// Returns the drive's health after a `hung` call has blocked for a whole timeout while `others` calls kept succeeding.
     fn after_hang(hung: SyscallKind, others: SyscallKind) -> DriveCondition {
         let health = DriveHealth::default();
         let during = health.run_with_hang_detection(hung, || {

@@ -250,7 +250,7 @@ impl<B> JobKeyOnDrive<B> {
         }
     }
 
-    /// Runs `transfer` on the key's buffer. Fails if the job gave up on this drive, since another may use the buffer.
+    /// Runs `transfer` on the key's buffer. Fails if the job gave up on this drive: another drive may use the buffer.
     pub(crate) fn transfer_with_buffer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<()> {
         let mut state = self.job.state.lock();
         let key = &mut state.keys[self.index];

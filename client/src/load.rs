@@ -1,6 +1,6 @@
-//! Gets: one thread opens the keys in order, a batch at a time, and a pool of threads reads the values.
+//! Reads values: one thread opens the keys in order, a batch at a time, and a pool of threads reads them.
 //!
-//! One request gets the descriptors of a batch's records from the daemon. Keys that it does not settle are opened by path.
+//! One request asks the daemon for a batch's descriptors. A key that gets none, and is no miss, is opened by path.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result};
@@ -52,7 +52,7 @@ pub(crate) fn submit<B: Buffer>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>)
 /// Opens the keys of one job, in their order.
 struct KeyFileOpener<'a> {
     drive: &'a Arc<Drive>,
-    /// Whether to ask the daemon for descriptors. After a failure, the job's other keys are prefetched and opened by path.
+    /// Whether to ask the daemon for open descriptors. Once that fails, the job prefetches and opens its keys by path.
     may_borrow: bool,
     /// Whether this job has checked that the mount is alive. Only then does a missing name count as a miss.
     is_probed: bool,
@@ -228,7 +228,7 @@ fn read_from_passed_fd<B: Buffer>(
             drive.count_bytes_read_via_passed_fd(key.buffer_layout().length);
             Ok(DriveAnswer::Transferred)
         }
-        // Damage is remembered by the attributes of the file on the mount, which is what lookups see, not by the record's.
+        // Record a wrong length under the attributes of the file on the mount, which lookups see, not the record's.
         Ok(found) => match stat_key_file(drive, key.name())? {
             Some(file) if file.length == found.length => Ok(mark_wrong_length(drive, key, &file)),
             _ => read_by_path(drive, key),

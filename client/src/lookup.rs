@@ -20,7 +20,7 @@ use crate::sweep::{ParallelForEach, ParallelForEachLimits};
 /// Two threads send batches of lookups: one prepares while the daemon answers the other from memory. More would only wait.
 const LOOKUP_THREAD_LIMITS: ParallelForEachLimits = ParallelForEachLimits { threads: 2, turn: 1 };
 
-/// A job's deletes are split into one batch for each of these threads, or more if `MAX_DELETES_PER_BATCH` requires it.
+/// The threads that delete a job's keys. Each gets one batch, or more if `MAX_DELETES_PER_BATCH` requires it.
 const DELETE_THREAD_LIMITS: ParallelForEachLimits = ParallelForEachLimits { threads: 8, turn: 1 };
 const MAX_DELETES_PER_BATCH: usize = 256;
 
@@ -126,7 +126,7 @@ pub(crate) fn delete<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
     );
 }
 
-/// Deletes keys. A stand-in store lacks every key, so a key is absent only if the real store served before and after.
+/// Deletes keys. A key is reported absent only if no stand-in store, which lacks every key, served before or after.
 fn delete_from_store<B>(drive: &Drive, keys: &[JobKeyOnDrive<B>]) -> Result<()> {
     drive.status.require_real_store_serving()?;
     let mut absent = Vec::new();

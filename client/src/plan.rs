@@ -27,7 +27,7 @@ pub(crate) enum RoundOperation {
     Retain(u32),
 }
 
-/// What a job knows about one key on one drive.
+/// One drive's result for one key of a job (a batch operation on keys), or that there is no result yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DriveAnswer {
     Unasked,

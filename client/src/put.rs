@@ -69,7 +69,7 @@ enum TmpfileSupport {
     Never,
 }
 
-/// Whether a put's file has O_DIRECT, and the file once it is written.
+/// Whether a put's file was opened with O_DIRECT, and the result of writing that file.
 type DirectFlagAndWrittenFile = (bool, Result<StagedPutFile>);
 
 impl<B: Buffer> PutQueue<B> {
@@ -332,7 +332,7 @@ impl<B: Buffer> PutWriter<B> {
                 format!("{target:?} was replaced and is no longer pinned, because the new value exceeds the tenant's limit for pins")
             });
         }
-        // If a get found the damage, it has already reported it.
+        // Report the replaced value as damaged, unless a get has already done so.
         if replaces && !self.drive.damage.has(key.name()) {
             self.drive.report_damage(key.name(), || {
                 format!("had another length, and was replaced by a value of {length} bytes")

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::plan::JobKind;
 
-/// The first three kinds of [`Operation`].
+/// A put, get or presence check of keys. The deprecated predecessor of [`Operation`], which has more variants.
 #[derive(Debug)]
 #[deprecated(note = "use `Operation`")]
 pub enum Request<B> {
@@ -18,7 +18,7 @@ pub enum Request<B> {
     Contains,
 }
 
-/// What to do with a batch of keys. There is one buffer for each key. The list may grow.
+/// What to do with a batch of keys. `Put` and `Get` take one buffer for each key. Later versions may add variants.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Operation<B> {

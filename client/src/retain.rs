@@ -30,8 +30,8 @@ struct RetainIoctlArgument {
     keys: [u8; KEY_BUFFER_BYTES],
 }
 
-/// Protects keys from eviction for `seconds`, or ends that if 0. One thread sends them in order, so that the start of a
-/// prompt is protected first.
+/// Protects keys from eviction for `seconds`; 0 ends the protection. One thread sends the keys to the daemon in order, so
+/// that the keys for the start of an LLM prompt are protected first.
 pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>, seconds: u32) {
     let own = Arc::clone(drive);
     drive.background.run(move || {

@@ -15,13 +15,13 @@ use crate::error::clone_error;
 use crate::health::{DriveHealth, SyscallKind};
 use crate::pool::Pool;
 
-/// In a fleet, another host's clock dates a removal. That is trusted only if the epoch was read this soon after the put.
+/// Another host's timestamp of a removal is trusted only if the tenant's epoch was read within this time after the put.
 const MAX_DELAY_TO_TRUST_REMOTE_CLOCK: Duration = Duration::from_millis(50);
 
-/// A put this recent may trust a status that says "never cleared". A cleared and deleted tenant takes longer to look new.
+/// A put this recent trusts a status of "never cleared". It takes longer until a cleared, deleted tenant is forgotten.
 const MAX_DELAY_TO_TRUST_NEVER_CLEARED: Duration = Duration::from_secs(1);
 
-/// Misses trigger a read of the status at most this often. It shows whether a stand-in store is causing them.
+/// The least time between status reads that misses trigger. The status shows whether a stand-in store causes the misses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a job was submitted.

@@ -67,7 +67,7 @@ impl<T: Send + 'static> ParallelForEach<T> {
         self.items.lock().next()
     }
 
-    /// Starts up to two more threads, and visits items. If no item needs the disk, the list ends before many threads start.
+    /// Starts up to two more threads, then visits items. If no item waits for the disk, all finish before many are started.
     pub(crate) fn add_workers_and_visit_items(self: &Arc<Self>) {
         let others = self.items.lock().len().saturating_sub(1);
         for _ in 0..others.min(2) {

@@ -9,7 +9,7 @@ use crate::error::{Result, os_error};
 
 /// Copies the unpacked wheel in `from` into the directory `to`. A second run replaces the files.
 pub(crate) fn copy_python_package(from: &Path, to: &Path) -> Result<()> {
-    // The engine may run as another user.
+    // Make the copies readable for all, since the inference engine may run as another user.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     copy_entries(from, to).map_err(|e| {
         let from = from.display();

@@ -141,7 +141,7 @@ impl SharedClaimBinder {
         self.classes.get(&(String::new(), name.clone())).filter(|class| class.provisioner == self.driver_name)
     }
 
-    /// Enlarges or deletes a volume with its claim. The nodes then do the same to their tenants.
+    /// Enlarges or deletes a volume if its claim was enlarged or deleted. Each node then does so to the volume's tenant.
     fn grow_or_delete_with_claim(&self, volume: &SharedClaimVolume) -> Result<()> {
         if !volume.is_released {
             return self

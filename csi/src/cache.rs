@@ -189,7 +189,7 @@ impl OpenedCacheMount {
             )));
         }
         let Some(tenant) = self.tenant(id) else { return Ok(()) };
-        // Retries must not pile up requests behind an unfinished one.
+        // Request no removal while an earlier removal is unfinished, or each retry of this call would add a request.
         if let Some(fault) = tenant.failing_removal_message() {
             return Err(Status::unavailable(fault));
         }
@@ -201,7 +201,7 @@ impl OpenedCacheMount {
             log::info!("deleted {id}, which was empty");
             return Ok(());
         }
-        // Otherwise the removal would make the tenant's directories again, and the tenant would never be empty.
+        // Turn this off, or the removal would recreate the tenant's directories and the tenant would never be empty.
         self.set_keeps_directories(id, false)?;
         // No `id=`: the removal of a later volume of the same name would match this request, and delete nothing.
         let command = format!("remove-all tenant={id}");

@@ -118,7 +118,7 @@ struct NodeDrive {
 const PREPARE_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 impl NodeDrive {
-    /// With `--stay` a failure is only logged, since an exit would make the pod unready and so stop a rollout.
+    /// Prepares the drive. `may_fail` or `--stay` only logs a failure: an exit makes the pod unready and stops a rollout.
     fn prepare(&self, may_fail: bool) -> Result<()> {
         let mut failures = FailureLogDeduplicator::default();
         loop {

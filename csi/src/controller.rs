@@ -131,7 +131,7 @@ pub(crate) fn capacity(
 ) -> Result<csi::GetCapacityResponse> {
     // An error here would look like a full disk to the scheduler. `create` reports bad parameters, in the claim's events.
     if request.parameters.get(SHARED_PARAMETER).is_some_and(|value| value != "false") {
-        // A shared claim may exceed a node's store. With a smaller figure, provisioners would silently skip such a claim.
+        // Report unlimited capacity: a shared claim may exceed a node's store, and provisioners would silently skip it.
         OpenedCacheMount::open(&driver.mountpoint)?;
         return Ok(csi::GetCapacityResponse { available_capacity: i64::MAX });
     }
@@ -174,7 +174,7 @@ impl SizeRange {
         }
     }
 
-    /// The required size, or else the largest possible. A claim that spans nodes may exceed this node's `store` quota.
+    /// The requested minimum size, or else the largest allowed. A multi-node claim may exceed `store`, this node's quota.
     fn choose_quota_bytes(&self, parameters: &VolumeParameters, store: u64) -> Result<u64> {
         let reserve = parameters.reserve_bytes.unwrap_or(0);
         let quota = if self.least == 0 { self.most.min(store) } else { self.least };

@@ -13,9 +13,9 @@ use tonic::Status;
 
 use crate::error::{FailureLogDeduplicator, Result, os_error};
 
-/// kubelet sets the weight when it makes the cgroup, but `systemctl daemon-reload` can set it back.
+/// How often the pod's CPU weight is checked. kubelet sets it once, but `systemctl daemon-reload` can reset it.
 const WEIGHT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A pod's cgroup is three levels below kubelet's cgroupRoot.
+/// How many directory levels are searched for a pod's cgroup, which is three levels below kubelet's cgroupRoot.
 const MAX_CGROUP_SEARCH_DEPTH: usize = 6;
 const CGROUP_ROOT_DIR: &str = "sys/fs/cgroup";
 /// kubelet links each container's log, NAMESPACE_POD_UID/CONTAINER/N.log, here. The logs themselves are not mounted.

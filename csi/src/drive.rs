@@ -105,7 +105,7 @@ pub(crate) fn erase(directory: &Path, devices: &[PathBuf], mount_parent: Option<
     let at = directory.display();
     let devices = Device::from_distinct_paths(devices)?;
     let failed = |e| os_error(format!("cannot erase the store in {at}"), e);
-    // After a restart of the node, nothing has mounted the drive. It may hold other files.
+    // After a restart of the node the drive is not mounted. Mount it, since it may hold files besides the store.
     if device_mounted_at(directory)?.is_none()
         && let Some(device) = devices::find_filesystem(&devices)?
     {

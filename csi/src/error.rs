@@ -9,7 +9,7 @@ use tonic::{Code, Status};
 
 pub(crate) type Result<T> = std::result::Result<T, Status>;
 
-/// The status of a failed system call.
+/// Converts the error of a failed system call to a gRPC status.
 pub(crate) fn os_error(action: impl Display, error: impl Into<io::Error>) -> Status {
     let error = error.into();
     let code = match Errno::from_io_error(&error) {

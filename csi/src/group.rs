@@ -18,7 +18,7 @@ const GROUP_DIRECTORIES_XATTR: &str = "user.fencefs.group_directories";
 pub(crate) fn grant_group_access(id: &VolumeId, top: &OwnedFd, group: u32) -> Result<()> {
     give_directory_to_group(top, group)
         .map_err(|e| os_error(format!("cannot give tenant {id} to group {group}"), e))?;
-    // If `give_directory_to_group` has changed `top`, the mount has already reset the attribute from `all`.
+    // The value `all` means that every directory has group access. The mount resets it if the call above changed `top`.
     let mut state = [0; 3];
     if rustix::fs::fgetxattr(top, GROUP_DIRECTORIES_XATTR, &mut state).is_ok() && state == *b"all" {
         return Ok(());

@@ -114,7 +114,7 @@ fn attach(
     bind::attach(id, &cache.open_tenant_directory(id)?, target, access.options)
 }
 
-/// A claim is unpublished without asking the daemon, so that pods can be deleted while it is dead or hung.
+/// Unmounts a volume from a pod. For a PVC no daemon is asked, so pods can be deleted while the daemon is dead or hung.
 pub(crate) fn unpublish(driver: &Driver, request: csi::NodeUnpublishVolumeRequest) -> Result<()> {
     let id = VolumeId::of_claim_or_inline(require_nonempty_field("volume_id", &request.volume_id)?);
     let target = target_path(&request.target_path)?;

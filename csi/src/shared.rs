@@ -138,8 +138,8 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
         .collect())
 }
 
-/// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. The watched copy may lag, so a new list
-/// decides. It is read under the volumes' locks, so no pod can have used a volume that was created after the list.
+/// Deletes the unused tenants among `ids` whose PersistentVolumes are gone. The watch cache may lag, so this lists the
+/// volumes anew. It holds their locks meanwhile, so no pod can have used a volume that was created after the listing.
 fn delete_tenants_of_deleted_volumes(
     driver: &Driver,
     api: &Kubernetes,

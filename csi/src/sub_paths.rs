@@ -44,8 +44,8 @@ pub(crate) fn is_sub_path_mount(mount: &Mount) -> bool {
     mount.path.ancestors().nth(3).is_some_and(|directory| directory.ends_with("volume-subpaths"))
 }
 
-/// Unmounts a `subPath` that is left from an earlier mount of the store. kubelet starts no container while it
-/// finds the dead mount, and makes a new one if it finds none.
+/// Unmounts a pod's `subPath` bind mount that is left from an earlier mount of the store. kubelet starts no container while
+/// the dead bind mount exists, and creates a new bind mount once it is gone.
 pub(crate) fn unmount_dead_sub_path(dead: &Mount, live: &Mount) -> Result<()> {
     // Newer versions of kubelet replace a dead mount themselves.
     if !MountTable::read()?.at(&dead.path).is_some_and(|mount| mount.is_superseded_by(live)) {

@@ -28,7 +28,7 @@ impl VolumeId {
         self.0.ends_with(&digest(parameters))
     }
 
-    /// `handle` is the volume ID that kubelet made up for the pod.
+    /// The ID of an inline volume. `handle` is the volume ID that kubelet generated for the pod.
     pub(crate) fn of_inline(handle: &str) -> Self {
         Self(format!("{INLINE_PREFIX}{}", keep_plain_or_hash(handle, CLAIM_PREFIX)))
     }

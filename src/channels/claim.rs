@@ -28,7 +28,7 @@ pub(crate) fn claiming_supervisors(store: &Path) -> impl Iterator<Item = (u32, M
 }
 
 fn mount_of_claiming_supervisor(pid: u32) -> Option<MountEntry> {
-    // A supervisor runs as root, with the word `mount` as its command or in the name of its program.
+    // Recognize a supervisor: it runs as root, and its program name or first argument contains `mount`.
     let is_roots = rustix::fs::stat(format!("/proc/{pid}")).is_ok_and(|it| it.st_uid == 0);
     let is_mount =
         || other_process::command_line(pid).iter().take(2).any(|it| it.to_string_lossy().contains("mount"));

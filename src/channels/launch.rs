@@ -6,7 +6,7 @@ use crate::os::other_process::command_line;
 
 /// The option that describes the FUSE connection which the daemon gets on stdin.
 pub(crate) const INHERITED_CONNECTION_OPTION: &str = "--handed=";
-/// Passes the FUSE connection to a stand-in store's daemon. Its name tells that daemon from the one opening the store.
+/// The option that passes the FUSE connection to a stand-in store's daemon, and tells that daemon from the real store's.
 pub(crate) const TEMPORARY_DAEMON_OPTION: &str = "--interim=";
 /// The option that makes the program only check whether it could serve the mount, and then exit.
 pub(crate) const TRIAL_RUN_OPTION: &str = "--trial";

@@ -18,7 +18,7 @@ use crate::error::{Error, Kind, Result};
 use crate::os::other_process::OtherProcess;
 use crate::os::{self, lock_exclusive, memory_file};
 
-/// The name of a supervisor's takeover memfd. It has the pid, since a supervisor may also hold its predecessor's.
+/// The name of a supervisor's takeover memfd. The pid tells it from a previous supervisor's, which may be open too.
 fn takeover_memfd_name(supervisor: u32) -> String {
     format!("fencefs-offer-{supervisor}")
 }

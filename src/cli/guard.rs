@@ -9,19 +9,19 @@ use crate::error::Result;
 /// Abort a mount when its daemon dies (started by `mount`)
 #[derive(Debug, Args)]
 pub(super) struct GuardArgs {
-    /// The daemon
+    /// The process ID of the daemon to watch
     #[arg(long)]
     daemon: u32,
-    /// Who starts another daemon, which takes the mount over: abort only if neither can
+    /// The supervisor, which can start another daemon for the mount. The connection is aborted only if neither can serve
     #[arg(long, value_name = "PID")]
     supervisor: Option<u32>,
-    /// The supervisor does not wait for a daemon that is stuck on its drive
+    /// Keep the connection even if the dead daemon is stuck on its drive, since the supervisor does not wait for it
     #[arg(long)]
     may_stay: bool,
     /// Log to syslog
     #[arg(long)]
     syslog: bool,
-    /// Its mount
+    /// The mountpoint that the daemon serves
     mountpoint: std::path::PathBuf,
 }
 

@@ -20,18 +20,18 @@ use crate::os::mountinfo;
 
 const PIN_XATTR: &str = "user.fencefs.pin";
 const TIMED_PIN_XATTR: &str = "user.fencefs.retain";
-/// How often a long task tells its command that the daemon still answers.
+/// How often this helper process, during a long task, tells the command that started it that the daemon still answers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ask a daemon, and tell what it answers (started by the commands that ask one)
 #[derive(Debug, Args)]
 pub(super) struct RelayArgs {
-    /// The process that wants to know
+    /// The process that has started this helper and waits for its answers
     #[arg(value_name = "PID")]
     asker: u32,
     /// What to do
     task: Task,
-    /// With what: mounts, directories of tenants, files
+    /// The mounts, tenant directories or files to do the task on
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
 }

@@ -225,7 +225,7 @@ fn poll_until_complete(
         let is_at_work = args.timeout.is_none() && last.state != "applied";
         let mut advances = || is_at_work && progress.poll_has_advanced();
         let now = match control.ask_while_progressing::<RemovalRequest>(&query, time_left, &mut advances) {
-            // The descriptor is of a daemon that was replaced. The next one goes on with the removal.
+            // The control file was opened under a daemon that has been replaced. The new daemon continues the removal.
             Err(e) if matches!(e.errno(), libc::ESTALE | libc::ECONNABORTED) => {
                 if args.timeout.is_some() && since.elapsed() >= limit {
                     return Ok(last);

@@ -118,7 +118,7 @@ pub(super) fn run_as_umount_helper(args: &[OsString]) -> Result<(), EarlyExit> {
         args.first().filter(|_| waits).and_then(|place| fencefs_mount_at(&mounts, Path::new(place)).ok());
     let processes = awaited.map(daemon_and_supervisor_of).unwrap_or_default();
     let mut umount = Command::new("/bin/umount");
-    // The path is canonical already. But umount(8) drops its privileges if another user than root passes that option.
+    // The path is already canonical. Only root passes --no-canonicalize: for others it makes umount(8) drop privileges.
     umount.arg("--internal-only").args(rustix::process::getuid().is_root().then_some("--no-canonicalize"));
     let status = umount.args(args).status().map_err(|e| Error::os("cannot run /bin/umount", e))?;
     if !status.success() {

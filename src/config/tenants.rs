@@ -135,7 +135,7 @@ fn integer_as_decimal_text(number: &DeInteger<'_>) -> String {
         .map_or_else(|_| number.to_string(), |n| n.to_string())
 }
 
-/// The error for a TOML syntax error in `line`. It names a curly quote, odd space or leading zero, unlike `message`.
+/// Builds the error for invalid TOML in `line`. Unlike `message`, it points out a curly quote, odd space or leading zero.
 fn syntax_error(message: &str, line: &str) -> Error {
     let code = line.split('#').next().unwrap_or_default();
     if let Some(odd) = code.chars().find(|c| !c.is_ascii()) {

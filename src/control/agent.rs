@@ -47,7 +47,7 @@ use crate::sync::spawn;
 const LEDGER_READ_FAILURE: &str = "cannot check the ledger for pending removals";
 
 pub(super) struct RemovalAgent {
-    /// Dropped before the fields below, whose lock on the store keeps others out of the ledger's file. Keep this order.
+    /// Keep this field first, so it is dropped before those that hold the store's lock, which guards the ledger's file.
     ledger: Arc<dyn Ledger>,
     /// The store's membership in its fleet, or `None` outside a fleet.
     membership: Option<Membership>,
@@ -93,7 +93,7 @@ struct RemovalAgentState {
     needs_recount: bool,
     /// The highest generation that the ledger last reported. `None` while the ledger does not answer.
     reported_highest: Option<Generation>,
-    /// The highest generation ever seen. A local ledger has no other writer, so this is right even while it cannot be read.
+    /// The highest generation ever seen. Only this daemon writes a local ledger, so this stays right if that is unreadable.
     highest_seen: Generation,
     /// Counts the changes of the unfinished requests, so that an answer of the ledger that predates a change is discarded.
     unfinished_version: u64,
@@ -107,11 +107,11 @@ struct RemovalAgentState {
     listeners: Vec<RemovalAttemptListener>,
 }
 
-/// Whose rows of deleted tenants are to be dropped from the ledger.
+/// Which rows about deleted tenants to drop from the ledger: only this store's, or the whole fleet's too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeletedTenantCleanupExtent {
     OfThisStore,
-    /// Also the fleet's shared rows, with each tenant's last removal. For that, this host reads all hosts' tenant lists.
+    /// Drops the fleet's shared rows (each tenant's last removal) too. This host must then read all hosts' tenant lists.
     OfAll,
 }
 
@@ -143,8 +143,8 @@ impl RetryBackoff {
 }
 
 impl RemovalAgentState {
-    /// Returns the pending removals whose attempt can start now. A global removal waits for the attempts under way, and all
-    /// others wait for it: it also covers the older requests, and the newer ones must follow it.
+    /// Returns the pending removals that can start now. A removal of all tenants waits for the running ones, and blocks all
+    /// others, because it covers the older requests and must precede the newer ones.
     fn startable_removals(&self, pending: &[Pending], now: Instant) -> Vec<Pending> {
         let is_due = |p: &&Pending| RetryBackoff::is_over(self.failed.get(&p.scope), now);
         if let Some(global) = pending.iter().find(|p| p.scope == Scope::Global) {
@@ -377,7 +377,7 @@ impl RemovalAgent {
         is_closed || !is_opened && work.has_running_attempt(scope, generation)
     }
 
-    /// Lets a scope's tenants take writes again, once its removal is acknowledged (step 6).
+    /// Lets the tenants in `scope` take writes again, once this store has acknowledged their removal in the ledger.
     fn reopen_scope_for_writes(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.removing.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
@@ -516,7 +516,7 @@ impl RemovalAgent {
             .collect();
         self.open_acknowledged_scopes(&pending);
         {
-            // Another host has made a request. Even if this store has nothing to do for it, it may be unfinished.
+            // A new highest generation means a new request, which may be unfinished even if this store has no part in it.
             let mut work = self.work.lock();
             work.needs_recount |= work.reported_highest != Some(standing.highest);
         }
@@ -578,7 +578,7 @@ impl RemovalAgent {
         if self.root.storage().epoch_baseline().generation == Generation(0) {
             return Ok(());
         }
-        // Acknowledgements go first. A start that found one that the disk lacks would take the store for an old snapshot.
+        // Drop etcd's acknowledgements before the disk's rows, or a start would mistake the store for an old snapshot.
         fleet.drop_acks_of_dropped_tenants(self.root.storage().identity(), &goes_on)?;
         self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::Another)
     }
@@ -651,7 +651,7 @@ impl RemovalAgent {
         self.reopen_scope_for_writes(scope, *generation)
     }
 
-    /// Fails if this store has files in the scope that it cannot safely delete. The asked host checked only its own store.
+    /// Fails if this store cannot safely delete a removal's files. The submitting host checked only its own store.
     fn require_scope_deletable_in_fleet(&self, removal: &Pending) -> Result<()> {
         if self.membership.is_none() || removal.mode == Mode::Logical {
             return Ok(());
@@ -738,7 +738,7 @@ impl RemovalAgent {
 
 #[cfg(test)]
 impl RemovalAgent {
-    /// The number of entries in the agent's tables, or `None` while it is busy. A new field must be named here.
+    /// Counts the entries of the agent's tables, or `None` while it is busy. The pattern below must list every state field.
     pub(super) fn in_memory_entry_count(&self) -> Option<usize> {
         let RemovalAgentState {
             running,

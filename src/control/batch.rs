@@ -74,7 +74,7 @@ impl ControlCommandBatch {
         }
         lines.retain(|(number, _)| *number > self.line);
         if self.line > 0 && lines.is_empty() {
-            // The removal counts even if this control file's tenant was deleted during the wait.
+            // The last line waited for a removal. Succeed even if this control file's tenant was deleted meanwhile.
             return Ok(None);
         }
         let asker = asker.map_err(|e| self.add_failure_reply(self.line + 1, e, Map::new()))?;

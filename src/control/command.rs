@@ -536,7 +536,7 @@ impl<'a> NameValueArgs<'a> {
         Err(invalid(format!("{}: unknown word {} ({known})", self.command, quote_and_shorten(name))))
     }
 
-    /// Adds a control file's own tenant, unless the words name a tenant or the global scope.
+    /// Adds `tenant=` for the tenant whose control file got the command, unless a tenant or the global scope is given.
     fn with_own_tenant(mut self, own: Option<&'a Tenant>) -> Self {
         if self.get("tenant").is_none() && self.get("scope") != Some("global") {
             self.words.extend(own.map(|tenant| ("tenant", tenant.as_str())));
@@ -788,7 +788,7 @@ mod tests {
             (b"status\nremove-all tenant=a", 7),
             (text, 7),
             (&text[..text.len() - 1], 7),
-            // An unfinished line that is already invalid counts as whole, so that the entire write is refused at once.
+            // An invalid line counts as complete even without its newline, so that the entire write is refused at once.
             (b"status\nsta\0", 11),
             (b"status\n\xff\xfe", 9),
             (long.as_bytes(), 4097),

@@ -427,7 +427,7 @@ mod tests {
         ask(0, None, Scope::Global, "all").unwrap();
         let told = ask(1502, Some(&ta), of_ta.clone(), "all").unwrap_err().to_string();
         assert!(told.contains("generation 2, a physical removal of "), "{told}");
-        // The error about a malformed id is not hidden.
+        // A tenant is not told about other tenants' requests, but it does get the error about its own malformed id.
         let told = ask(1502, Some(&ta), of_ta, "a b").unwrap_err().to_string();
         assert!(told.contains("an id must not contain spaces"), "{told}");
         removals.close().unwrap();

@@ -1,4 +1,4 @@
-//! The lines of the event feed, and those that one reader has not read yet.
+//! Formats the lines of `.fencefs/events`, and queues the lines that each reader has not read yet.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

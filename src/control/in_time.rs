@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use crate::config::limits;
 
-/// Runs queries with a time limit, each on its own thread. The number counts those that are under way.
+/// Runs queries with a time limit, each on its own thread. The field counts the queries that are still running.
 #[derive(Debug, Default)]
 pub(super) struct TimeLimitedQueryRunner(Arc<AtomicUsize>);
 

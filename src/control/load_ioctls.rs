@@ -1,7 +1,7 @@
 //! The arguments of the ioctls with which a client looks up many keys of a directory, and gets their records' descriptors.
 //!
-//! `LOOK_UP` and `BORROW_DESCRIPTORS` take a `struct fencefs_find` without flags. For `BORROW_DESCRIPTORS` the member `has_ttl` holds the number of
-//! the channel that passes the descriptors, which `CONNECT_FD_CHANNEL` has returned.
+//! `LOOK_UP` and `BORROW_DESCRIPTORS` take a `struct fencefs_find` without flags. `BORROW_DESCRIPTORS` reuses its member
+//! `has_ttl` for the number of the socket that passes the descriptors, as returned by `CONNECT_FD_CHANNEL`.
 
 use rustix::ioctl::{Opcode, opcode};
 

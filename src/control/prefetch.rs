@@ -201,7 +201,7 @@ impl PacedReader {
 
 /// The pause that keeps a burst of reading at its share of the time.
 fn pause_after(burst: Duration, share_percent: u8) -> Duration {
-    // A test holds the prefetch in its first pause, which only a stop ends.
+    // This fail point lets a test make the prefetch's first pause last until the prefetch is stopped.
     fail::fail_point!("prefetch.pause", |_| Duration::from_secs(1800));
     let share = u32::from(share_percent.clamp(1, 100));
     if burst < READ_BURST_DURATION { Duration::ZERO } else { burst * (100 - share) / share }

@@ -37,7 +37,7 @@ pub struct Removals {
     pub(super) fleet: Option<Arc<EtcdLedger>>,
     agent: Arc<RemovalAgent>,
     questions: TimeLimitedQueryRunner,
-    /// Kept here because a prefetch must stop before the store is closed.
+    /// Reads values into the page cache in the background. It is kept here because it must stop before the store closes.
     pub(super) prefetcher: Prefetcher,
     /// The latencies of FUSE requests. The mount records them, and the metrics show them.
     pub(crate) request_times: Arc<super::request_times::RequestLatencyHistograms>,
@@ -64,7 +64,7 @@ pub(crate) struct Serving {
     pub(crate) keeps_awake: crate::workers::CpusKeptAwake,
     /// Whether the daemon lends descriptors to the client library. Daemons before 0.5.0 do not send it.
     pub(crate) lending: Option<bool>,
-    /// Why the daemon does not lend, or null if it does.
+    /// Why the daemon does not pass records' file descriptors to the client library, or null if it does.
     pub(crate) lending_off_reason: Option<String>,
 }
 
@@ -273,7 +273,7 @@ impl Removals {
         Ok(Submitted { request: self.refine_with_local_progress(request), fresh })
     }
 
-    /// Refuses a tenant that no host of the fleet may have, and a scope that this host cannot clear.
+    /// Refuses a removal of a tenant that exists on no host of the fleet, or of a scope that this host cannot clear.
     fn check_new_request(&self, scope: &Scope, mode: Mode) -> Result<()> {
         if let Some(tenant) = scope.tenant()
             && let Err(unknown) = self.store.records().tenant_epoch(tenant)
@@ -322,8 +322,8 @@ impl Removals {
         Ok(counts)
     }
 
-    /// The members of a reply that tell this store's work for a request so far: `deleted_records`, and for a global removal
-    /// `left_alone`, the number of entries in an attached legacy directory that are not records and so stay.
+    /// Returns JSON fields with this store's progress on a removal: `deleted_records`, and for a removal of all tenants
+    /// `left_alone`, the number of entries in an attached Mooncake directory that are not records and so are not deleted.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
         let deleted = self.store().removing().deleted_record_count(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
@@ -490,7 +490,7 @@ impl Removals {
             // A failure is tested first, because an applied removal can still fail at its acknowledgement.
             (RequestState::Failed, failed)
         } else if self.store.storage().applied().covers(scope, generation) {
-            // Pass the error on: if the scope has failed to open, the ledger has the request as complete, without an error.
+            // Keep the error: if the scope failed to accept writes again, the ledger shows a complete request and no error.
             (RequestState::Applied, failed)
         } else if is_running {
             (RequestState::Removing, None)
@@ -726,7 +726,7 @@ mod tests {
         removals.close().unwrap();
         drop(removals);
 
-        // A start waits for the coordinator's first answer, and its progress names the endpoint.
+        // Opening the store waits until etcd answers. Meanwhile its progress messages name etcd's endpoint.
         server.stop();
         let said = std::sync::Mutex::new(Vec::new());
         let removals = std::thread::scope(|s| {

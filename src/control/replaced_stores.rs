@@ -34,7 +34,7 @@ fn check_now_and_after_lease_expiry(ledger: &Weak<EtcdLedger>, mountpoint: &Path
 }
 
 fn log_replaced_stores(ledger: &EtcdLedger, mountpoint: &Path, reported: &mut BTreeSet<Uuid>) {
-    // Listing a large fleet is costly.
+    // Listing a large fleet is costly, so skip it unless more stores are absent than have been reported.
     if ledger.census().is_none_or(|census| census.absent <= reported.len()) {
         return;
     }

@@ -304,7 +304,7 @@ pub fn named(removals: &Removals, requests: &[Request]) -> Result<Vec<Map<String
     Ok(requests_json_with_awaited_hosts(removals, requests)?.collect())
 }
 
-/// Like [`named`], but makes one object at a time, since an object takes ten times the memory of its text.
+/// Yields each removal request as JSON, with the hosts it awaits. It is lazy: an object takes ten times its text's memory.
 pub(crate) fn requests_json_with_awaited_hosts<'a>(
     removals: &Removals,
     requests: &'a [Request],

@@ -5,7 +5,7 @@ use crate::key::Tenant;
 use crate::store::Store;
 use crate::store::sizing::Estimates;
 
-/// Adds the metrics of the store and its tenants; for a tenant's own control directory, of that tenant alone.
+/// Adds the estimated hit ratios at other quotas to the metrics: for the store and all tenants, or `only` for one tenant.
 pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, only: Option<&Tenant>) {
     let report = store.hits().hit_ratio_estimates(only);
     let help = "Whether there was enough traffic to estimate hit ratios at other quotas.";

@@ -56,7 +56,7 @@ pub(crate) enum RequestKind<'a> {
     Getattr,
     /// GETXATTR or LISTXATTR.
     Getxattr,
-    /// An ioctl that changes nothing, or one that is a control command.
+    /// An ioctl that only reads, or that carries a control command.
     Ioctl,
     Link,
     /// The ioctl that links unnamed files.
@@ -164,7 +164,7 @@ fn treatment_when_opening_or_no_drive(
         (Statfs, Unevictable | UnevictableDirectory) => (Wait, Serve),
         (Statfs, _) => (Serve, Serve),
 
-        // A new name evicts the key's value in the real store. A link cannot wait: its O_TMPFILE ends with this daemon.
+        // A new name evicts the real store's value of that key. A link cannot wait: its O_TMPFILE dies with this daemon.
         (Link, Protected) | (LinkBatch, _) => (Refuse, Refuse),
         (Create | Mknod | Symlink | Link | Mkdir | Rename, Unevictable | Protected) => (Wait, Fail),
         (Rename | Rmdir, UnevictableDirectory) => (Wait, Fail),
@@ -176,7 +176,7 @@ fn treatment_when_opening_or_no_drive(
         (Tmpfile | Fsyncdir | Ioctl, Unevictable | UnevictableDirectory) => (Wait, Fail),
         (Tmpfile | Fsyncdir | Ioctl, _) => (Serve, Serve),
 
-        // An open file does not outlive its daemon, so a wait would not help it.
+        // These calls do not wait for the real store, since a file opened in the stand-in ends with this daemon.
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange, Unevictable) => (Serve, Fail),
         (Read | Write | Fsync | Fallocate | Lseek | CopyRange | Flush | Release | Poll, _) => (Serve, Serve),
 
@@ -189,7 +189,7 @@ fn treatment_when_opening_or_no_drive(
         (ChangeXattr(XattrKind::Epoch), _) => (Serve, with_epochs),
         (Setattr | ChangeXattr(XattrKind::Setting | XattrKind::Other), _) => (Serve, Serve),
 
-        // A command's subject is its tenant's directory. While the store opens, opening the control file already waits.
+        // A command is judged by its tenant's directory. While the store opens, opening the control file already waits.
         (Control(ControlLine::Command(command)), _) => match command {
             Command::Help | Command::Status | Command::Tenants | Command::Check => (Wait, Serve),
             Command::Prefetch(_) | Command::Requests | Command::Retry { generation: None } => (Wait, Serve),

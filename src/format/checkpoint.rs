@@ -641,7 +641,7 @@ mod tests {
         let (head, tenants, mut entries) = sample();
         entries.iter_mut().for_each(|entry| entry.handle = &[]);
         let bytes = sealed(&head, &tenants, &entries);
-        // Cut out the data directory's handle, and the length byte of each value's empty handle.
+        // Build the old format: cut out the data directory's file handle, and the length byte of each value's handle.
         let mut old =
             [&MAGIC_WITHOUT_FILE_HANDLES[..], &bytes[16..64], &bytes[67..bytes.len() - CHECKSUM_BYTES]]
                 .concat();

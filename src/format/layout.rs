@@ -31,7 +31,7 @@ pub(crate) const SUPERSEDED_KEYS_FILE: &str = "superseded";
 pub const ATTACHED: &str = "attached";
 /// On ext4, XFS and btrfs, a file without content that reserves blocks, which the store frees when the disk is full.
 pub(crate) const RESERVED_BLOCKS_FILE: &str = "spare";
-/// The database of the store's identity and its requested and applied removals. It is outside [`DATA`], which they clear.
+/// The database of the store's identity and its requested and applied removals. It is outside `DATA`, which removals clear.
 pub const LEDGER: &str = "ledger.redb";
 /// The directory of all records. A removal changes nothing in the store outside this directory.
 pub const DATA: &str = "data";

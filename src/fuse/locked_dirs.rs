@@ -32,7 +32,7 @@ use super::writes::ticket::RetriedCallKind;
 use crate::store::{NodeId, WorkBeforeMkdirOrRename};
 use crate::sync::Mutex;
 
-/// How long a retry is expected after its ESTALE or its wait. A call that fails on its second walk sends none.
+/// How long the kernel's retry is awaited after an ESTALE or a wait. It never comes if the second path walk fails.
 pub(super) const EXPECTED_RETRY_LIFETIME: Duration = Duration::from_secs(5);
 
 /// A request for which the kernel has locked directories.
@@ -43,7 +43,7 @@ pub(super) struct DirectoryLockingRequest {
     pub(super) dirs: [INodeNo; 2],
     /// False if the request is a retry already, since the kernel retries a call only once.
     pub(super) may_retry: bool,
-    /// The request that the retry sends if the name exists by then. For a CREATE, that is an OPEN.
+    /// The request that the kernel sends when it retries after ESTALE and the name then exists: OPEN for a CREATE.
     pub(super) call: RetriedCallKind,
 }
 
@@ -55,9 +55,9 @@ pub(super) enum RequestWaitCause {
 
 pub(super) enum EstaleRetryStage {
     Sent(RequestWaitCause),
-    /// The request got ESTALE because the mount is being handed to another daemon. Its retry will wait for that.
+    /// The request got ESTALE during a hand-over of the mount to another daemon. Its retry will wait for the hand-over.
     SentFromGate,
-    /// The retry has waited for all of `--fence-wait`.
+    /// The retried request has waited for a removal until its time limit, the option `--fence-wait`, ran out.
     TimedOut,
     /// The retry is walking its path, and may still have to wait while it has directories locked.
     Walking,
@@ -79,9 +79,9 @@ pub(super) struct LockingRequestRetry {
 pub(super) struct DirectoryLockRetryTracker {
     /// The retries that are expected or under way, by thread id.
     retries: Mutex<HashMap<u32, LockingRequestRetry>>,
-    /// Spares most requests the lock of `retries`.
+    /// False while `retries` is empty, so that most requests need not lock `retries`.
     has_retries: AtomicBool,
-    /// Directories in which a wait timed out, each with the time until which requests skip the wait, having queued already.
+    /// For each directory where a wait timed out, until when requests skip the wait, since they have queued already.
     timed_out: Mutex<HashMap<INodeNo, Instant>>,
     begun: Instant,
 }

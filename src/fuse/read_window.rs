@@ -15,7 +15,7 @@ use crate::os::kernel;
 const DEFAULT_READ_AHEAD_KIB: u32 = 128;
 const WIDE_READ_AHEAD_KIB: u32 = MAX_WRITE_BYTES >> 10;
 
-/// Widens the read-ahead window of a connection, if the kernel needs that. Returns whether the window is wide.
+/// Raises a mount's `read_ahead_kb` if the kernel sends short READs. Returns whether such a kernel has the raised value.
 pub(super) fn widen_read_ahead_if_needed(connection: u32) -> bool {
     if kernel::limits().sends_long_reads {
         return false;

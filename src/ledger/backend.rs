@@ -95,8 +95,8 @@ impl PreallocatingRedbFile {
         let allocate =
             |offset, bytes| rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, bytes);
         let mut owned = rustix::fs::fstat(&self.file)?.st_blocks as u64 * 512;
-        // Holes are filled first, because the file needs those blocks soonest. A copy may have some, and `owned` reaches beyond
-        // the last data block if the file's extent tree has a block. A full XFS refuses the call even if there is no hole.
+        // Fill holes first, as the file needs them soonest. A copied file may have holes, and `owned` also counts any block
+        // of the extent tree, so it can reach past the data. A full XFS refuses the call even if there is no hole.
         match allocate(0, owned.min(len).max(BLOCK_BYTES)) {
             Ok(()) | Err(Errno::NOSPC) => {}
             Err(errno) => return Err(errno),

@@ -43,9 +43,9 @@ const OTHER_TENANTS_KEY: &str = "*";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "BTreeMap<String, u64>", into = "BTreeMap<String, u64>")]
 pub struct Baseline {
-    /// The last removal of any deleted tenant whose rows were dropped. It is the lowest epoch of each name not in `named`.
+    /// The last removal of any deleted tenant that the ledger forgot. Tenants not in `named` have at least this epoch.
     pub(crate) generation: Generation,
-    /// The tenants that existed when `generation` rose, each with the lowest epoch that it had before and keeps.
+    /// The lowest epoch of each tenant that existed when `generation` was raised. Such a tenant keeps its earlier minimum.
     pub(super) named: BTreeMap<Tenant, Generation>,
 }
 
@@ -54,7 +54,7 @@ impl Baseline {
         self.named.get(tenant).copied().unwrap_or(self.generation)
     }
 
-    /// Returns the higher minimum epoch of each tenant name. Only names that `other` lists stay, unless `self` is later.
+    /// Merges two sets of minimum epochs by taking the higher. Names that only `self` lists stay only if it is newer.
     pub(crate) fn merged(&self, other: &Baseline) -> Baseline {
         let own_names = self.named.keys().filter(|_| self.generation > other.generation);
         let mut named = BTreeMap::new();

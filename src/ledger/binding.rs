@@ -112,7 +112,7 @@ impl StorageFile {
         Ok(self.database().read(read_binding)?.map(|bound| bound.name))
     }
 
-    /// Records on disk which ledger was joined. After the registration, `registered` is the ledger's last `fencefs bump`.
+    /// Saves which ledger the store joined. After registration, `registered` is the last `fencefs bump`'s generation.
     fn record_joined_ledger(
         &self,
         ledger: &dyn Ledger,

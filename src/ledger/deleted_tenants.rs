@@ -44,8 +44,8 @@ impl StorageFile {
         Ok(is_new)
     }
 
-    /// Takes the removals out of `standing` that this disk has applied and since forgotten, and only acknowledges them. A
-    /// restored ledger asks for them again, although their tenant may have returned with new values.
+    /// Acknowledges without applying, and takes out of `standing`, the removals that this store has applied and since
+    /// forgotten. A ledger restored from a backup asks for them again, although their tenant may be back with new values.
     fn reacknowledge_forgotten_removals(&self, ledger: &dyn Ledger, standing: &mut StorageProgress) {
         let is_dropped = |p: &mut Pending| {
             self.has_finished_removal(&p.scope, p.generation) && !self.covers(&p.scope, p.generation)
@@ -86,7 +86,7 @@ impl StorageFile {
         LocalLedger::new(self.database().clone()).raise(baseline.generation)
     }
 
-    /// Adds to `standing.pending` the removals that this disk has recorded but not applied, and the ledger has dropped.
+    /// Adds to `standing.pending` the unapplied removals that this store has recorded but the ledger no longer has.
     pub(crate) fn add_missed_removals(&self, standing: &mut StorageProgress) {
         for (scope, (generation, mark)) in self.last_requests().iter() {
             let is_pending = |pending: &Pending| pending.scope == *scope && pending.generation >= *generation;
@@ -105,8 +105,8 @@ impl StorageFile {
         standing.pending.sort_by_key(|pending| pending.generation);
     }
 
-    /// Deletes the applied requests from the table `LAST_REQUEST_BY_SCOPE` that were missed, or whose generation is at most `last`. An
-    /// older release would look for them in the ledger, which no longer has them.
+    /// Deletes the rows of `LAST_REQUEST_BY_SCOPE` whose removal is applied, and either was missed by this store or has a
+    /// generation up to `last`. An older fencefs would look for those requests in the ledger, which no longer has them.
     fn drop_applied_requests(&self, last: Generation) -> Result<()> {
         let mut asked = self.last_requests().clone();
         asked.retain(|scope, (generation, mark)| {
@@ -126,8 +126,8 @@ impl StorageFile {
         Ok(())
     }
 
-    /// The tenants that have rows, are not `in_use` and have no unfinished removal, each with its latest generation.
-    /// The oldest comes first.
+    /// The tenants that have ledger rows, but are not `in_use` and have no unfinished removal. Each comes with the
+    /// generation of its latest removal, and the oldest comes first.
     pub(crate) fn deleted_tenants(&self, in_use: &BTreeSet<Tenant>) -> Result<Vec<(Tenant, Generation)>> {
         let waiting = LocalLedger::new(self.database().clone()).unfinished()?;
         let mut deleted = self.database().read(tables::latest_removals)?.tenants;
@@ -141,8 +141,8 @@ impl StorageFile {
         Ok(deleted)
     }
 
-    /// With a local ledger, raises the lowest epoch of unknown tenant names to the last removal of the `dropped` tenants.
-    /// The tenants that stay keep theirs.
+    /// With a local ledger, raises the epoch at which a new tenant begins to the last removal of the `dropped` tenants. The
+    /// tenants that stay keep their own lowest epochs.
     pub(crate) fn raise_epoch_baseline_for_dropped(
         &self,
         dropped: &[(Tenant, Generation)],

@@ -22,7 +22,7 @@ pub struct StorageProgress {
     pub marks: BTreeMap<Generation, Uuid>,
     /// The ledger's highest generation when the storage joined its fleet.
     pub joined_after: Generation,
-    /// The last removal of the deleted tenants that the fleet has forgotten. etcd may have dropped the rows up to it.
+    /// The highest removal generation of the deleted tenants that the fleet has forgotten. etcd may lack rows up to it.
     pub baseline: Generation,
     /// A random ID that changes whenever the fleet forgets deleted tenants. `None` until it first does.
     pub baseline_mark: Option<Uuid>,

@@ -21,7 +21,7 @@ use crate::scope::{Generation, Scope};
 /// Recorded in place of a request's random ID, for a removal that this disk has missed and the ledger has already dropped.
 pub(super) const MISSED_REMOVAL_NONCE: Uuid = Uuid::nil();
 
-/// Forgets the recorded requests after a `fencefs bump`. Missed removals stay, because no ledger asks for them again.
+/// Forgets the recorded requests after `fencefs bump`, except removals that this disk missed and the ledger has dropped.
 pub(super) fn clear_last_requests_after_bump(tx: &WriteTransaction) -> Result<()> {
     Ok(tx.open_table(LAST_REQUEST_BY_SCOPE)?.retain(|_, (_, mark)| mark == MISSED_REMOVAL_NONCE.as_u128())?)
 }

@@ -75,14 +75,14 @@ pub enum RequestName {
     Id(String),
 }
 
-/// A removal that a storage has yet to acknowledge. It stands for all such requests of one scope.
+/// A removal that a store has yet to acknowledge. It merges all unacknowledged requests with the same `scope`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
     /// The tenant to clear, or all tenants.
     pub scope: Scope,
     /// The highest generation requested of this scope.
     pub generation: Generation,
-    /// Physical if any of the unacknowledged requests that this removal covers is physical.
+    /// Whether keys are deleted (physical) or only hidden. Physical if any unacknowledged request covered here is.
     pub mode: Mode,
 }
 

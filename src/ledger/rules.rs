@@ -19,7 +19,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Returns a storage's registration with `next` as its identity token. Fails if it is retired or `known` lacks its own.
+    /// Registers a store again with the identity token `next`. Fails if it is retired, or its last token is not in `known`.
     pub(super) fn after_registration(before: Option<Member>, known: &[Token], next: Token) -> Result<Member> {
         match before {
             Some(member) if member.retired => Err(Error::new(

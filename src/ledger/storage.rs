@@ -74,8 +74,8 @@ impl StorageFile {
         *self.identity.read()
     }
 
-    /// Takes an identity that the ledger has registered with `token`. The tokens of the old identity are dropped,
-    /// so that no release can register this store under it again.
+    /// Switches the store to a new `identity`, which the ledger has registered with `token`. The old identity's tokens are
+    /// dropped, so that no version of fencefs can register this store under the old identity again.
     pub(super) fn change_identity(&self, identity: Uuid, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
         self.database.write(|tx| {
@@ -220,7 +220,7 @@ impl StorageFile {
         self.registered(next)
     }
 
-    /// The proofs of identity that this storage has offered at registrations. If the ledger knows the storage, it has one.
+    /// The identity tokens that this store has offered at registrations. A ledger that knows the store has one of them.
     pub fn known_tokens(&self) -> Vec<Token> {
         self.tokens.lock().known.clone()
     }
@@ -247,7 +247,7 @@ impl StorageFile {
     pub fn registered(&self, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
         self.write_registration_tokens(&[token])?;
-        // The next registration must offer a new token, so that a copy of the disk with this one is detected.
+        // The next registration must offer a new token, so that a disk copy which still has this token is detected.
         *tokens = RegistrationTokens { known: vec![token], last_is_own: false };
         Ok(())
     }

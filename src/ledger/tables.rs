@@ -25,7 +25,7 @@ pub(super) const IDENTITY: TableDefinition<&str, &str> = TableDefinition::new("i
 pub(super) const REPLACEMENT_UUID_KEY: &str = "member";
 /// The random tokens with which the storage proves its identity when it registers, oldest first.
 pub(super) const REGISTRATION_TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
-/// The storage's markers: maps a scope to the highest generation applied.
+/// Maps a removal scope (one tenant, or all) to the generation of the latest removal that this store has applied.
 pub(super) const HIGHEST_APPLIED: TableDefinition<&str, u64> = TableDefinition::new("applied");
 
 /// The highest generation that was assigned to a request.
@@ -41,7 +41,7 @@ pub(super) const HIGHEST_ACKNOWLEDGED: TableDefinition<(u128, &str), u64> =
 pub(super) const INCOMPLETE_REQUESTS: TableDefinition<u64, &str> = TableDefinition::new("waiting");
 /// The complete requests, by generation. The oldest are dropped.
 pub(super) const COMPLETE_REQUESTS: TableDefinition<u64, &str> = TableDefinition::new("complete");
-/// The reduced form of the requests that were dropped from [`COMPLETE_REQUESTS`] and had an id.
+/// Abridged rows of the requests that were dropped from `COMPLETE_REQUESTS`, kept so that their ids can still be found.
 pub(super) const OLD_REQUESTS_KEPT_FOR_ID: TableDefinition<u64, &str> = TableDefinition::new("past");
 /// Maps a request's id to its generation.
 pub(super) const GENERATION_BY_REQUEST_ID: TableDefinition<&str, u64> = TableDefinition::new("ids");

@@ -24,7 +24,7 @@ impl BlockDevices {
             let (major, minor) = mount.device;
             return BlockDevices(vec![sysfs.join(format!("dev/block/{major}:{minor}"))]);
         }
-        // Btrfs has a device number of its own, and the mount's source names one of its devices.
+        // A btrfs mount's device number is virtual, so find its block devices through the mount's source device.
         let source = fs::canonicalize(&mount.source).unwrap_or_else(|_| mount.source.clone());
         let mut filesystems =
             entries(&sysfs.join("fs/btrfs")).into_iter().map(|it| entries(&it.join("devices")));
@@ -53,7 +53,7 @@ impl BlockDevices {
 fn has_iostats_enabled(device: &Path, in_flight: u64) -> bool {
     let disk = if device.join("partition").exists() { device.join("..") } else { device.to_owned() };
     let is_on = fs::read_to_string(disk.join("queue/iostats")).is_ok_and(|switch| switch.trim() == "1");
-    // A stacked device, which has no `mq`, may count even with `iostats` off. A counted request in flight shows that.
+    // A stacked device (no `mq` in sysfs) may keep statistics with `iostats` off. A nonzero `in_flight` shows that.
     is_on || in_flight > 0 && !disk.join("mq").exists()
 }
 

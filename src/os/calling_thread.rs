@@ -22,7 +22,7 @@ pub(crate) fn has_sys_admin(tid: u32) -> Option<bool> {
     if let [Ok(caller), Ok(own)] = processes.each_ref().map(|at| fs::read_link(format!("{at}/ns/user"))) {
         return Some(caller == own);
     }
-    // A daemon that may not trace the caller can still read its map of users.
+    // Reading the namespace link needs ptrace permission. Without it, compare the uid_map files instead.
     let [caller, own] = processes.map(|at| fs::read(format!("{at}/uid_map")).ok());
     Some(caller == own)
 }

@@ -32,7 +32,7 @@ pub(crate) struct OpenFileCounts {
 tables!(OpenFileCounts { processes, users });
 
 impl OpenFileCounts {
-    /// How many descriptors are free after `newest` was opened, less a few kept for closes. Fails with EMFILE at 0.
+    /// Counts the descriptors still free after opening `newest`, minus a few kept for closes. Fails with EMFILE if none is.
     pub(crate) fn count_free_descriptors(&mut self, newest: &File) -> Result<u64> {
         // The kernel assigns the lowest free number, so all numbers below `newest` are in use.
         let in_use = u64::try_from(newest.as_raw_fd()).unwrap_or(u64::MAX);

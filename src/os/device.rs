@@ -67,7 +67,7 @@ pub fn close_backing(connection: BorrowedFd<'_>, id: u32) -> std::io::Result<()>
 pub struct Number(RawFd);
 
 impl Number {
-    /// The number of a descriptor.
+    /// Wraps the raw number of a file descriptor, without taking ownership of the descriptor.
     pub fn of(owned: BorrowedFd<'_>) -> Self {
         Number(owned.as_raw_fd())
     }
@@ -118,7 +118,7 @@ fn unshare_error(e: impl Into<std::io::Error>) -> Error {
 
 #[expect(unsafe_code, reason = "rustix leaves this to the caller who knows the descriptors")]
 fn unshare_descriptors() -> Result<()> {
-    // SAFETY: the table is copied, for this thread only; whoever owns a descriptor has it in theirs.
+    // SAFETY: only this thread gets a copy of the descriptor table. Other threads' descriptors stay valid in theirs.
     unsafe { unshare_unsafe(UnshareFlags::FILES) }.map_err(unshare_error)
 }
 

@@ -46,7 +46,7 @@ pub struct DirEntry {
 pub enum RenameHow {
     /// Replaces the existing entry atomically.
     Replace,
-    /// Fails with EEXIST.
+    /// The rename fails with EEXIST if the new name exists.
     NoReplace,
     /// Exchanges the two entries.
     Exchange,

@@ -13,7 +13,7 @@ use super::privileges::is_root;
 use super::speculation;
 use crate::error::{Error, Result};
 
-/// The first of the doubling pauses with which `stat` waits while ext4 allocates a file's delayed blocks, and their limit.
+/// `stat` retries while ext4 allocates a file's delayed blocks. The pause starts at this and doubles up to the limit below.
 const FIRST_STAT_RETRY_PAUSE: Duration = Duration::from_micros(10);
 const LONGEST_STAT_RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The magic number of ext2, ext3 and ext4.

@@ -137,7 +137,7 @@ pub(crate) fn has_message_unread_by_peer(socket: &OwnedFd) -> bool {
 pub(crate) fn may_receive_record_descriptor(tid: u32) -> bool {
     let status = ThreadStatus::of(tid);
     let Some((permitted, effective)) = status.mask("CapPrm").zip(status.mask("CapEff")) else { return false };
-    // With CAP_SYS_ADMIN a thread is an administrator, or has its capabilities only in a user namespace of its own.
+    // CAP_SYS_ADMIN exempts a thread: it is an administrator anyway, or is privileged only in its own user namespace.
     permitted & CAPS_BARRING_FD_PASSING == 0 || effective >> CAP_SYS_ADMIN & 1 == 1
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn tune_allocator() {
         // fuser gives each event loop a zeroed buffer of just over 16 MiB, of which requests use little. A mapping takes
         // memory only where it is used, but glibc would switch to the heap once it had freed one such buffer.
         (libc::M_MMAP_THRESHOLD, 16 << 20),
-        // glibc itself would choose twice the threshold above.
+        // Twice the mmap threshold, which is the ratio that glibc itself would choose.
         (libc::M_TRIM_THRESHOLD, 32 << 20),
         // Each arena grows to its own peak, and other arenas cannot use what it frees. glibc would make eight for each processor.
         (libc::M_ARENA_MAX, std::thread::available_parallelism().map_or(1, |count| count.get() as i32)),

@@ -21,7 +21,7 @@ pub enum ThreadExit {
     Ordinary,
     /// A signal is ending the thread.
     Killed {
-        /// The signal.
+        /// The number of the signal that is ending the thread.
         signal: i32,
         /// The name of the thread's program.
         program: String,
@@ -173,7 +173,7 @@ impl FileClosingThread {
             .unwrap_or(FileClosingThread::unknown(tid))
     }
 
-    /// A thread that /proc does not show.
+    /// Describes a closing thread whose state cannot be read from /proc.
     pub(crate) fn unknown(tid: u32) -> FileClosingThread {
         FileClosingThread { tid, has_memory: None, has_code: false }
     }

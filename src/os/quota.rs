@@ -7,7 +7,7 @@ use rustix::ioctl::opcode;
 use super::in_place::frees_late;
 use super::spare::is_xfs;
 
-/// The size of `struct btrfs_ioctl_fs_info_args`, and the place of its `fsid` (`linux/btrfs.h`).
+/// The size of `struct btrfs_ioctl_fs_info_args` (`linux/btrfs.h`). `FSID_AT` is the offset of its `fsid`.
 const FS_INFO_BYTES: usize = 1024;
 const FSID_AT: usize = 16;
 /// The size of `struct fs_quota_stat` at most, and the place of its `qs_flags` (`linux/dqblk_xfs.h`).

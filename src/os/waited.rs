@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const WAITLESS_OPS_TO_PREDICT_NO_WAIT: u32 = 16;
 /// After this many brief operations in a row, only the clock is read, which saves the calls of getrusage(2).
 const QUICK_OPS_BEFORE_SKIPPING_RUSAGE: u32 = 16;
-/// Without getrusage(2), an operation counts as having waited if it took this many times the `brief` duration.
+/// When getrusage(2) is skipped, an operation counts as having blocked if it took this many times `Pace::brief`.
 const DURATION_FACTOR_IMPLYING_WAIT: u32 = 8;
 
 /// The recent history of one kind of operation, which predicts whether the next will wait.
@@ -19,7 +19,7 @@ pub struct Pace {
     brief: Duration,
     /// How many more operations are expected to wait.
     slow: AtomicU32,
-    /// For how many more operations getrusage(2) is asked whether they slept, or only took long.
+    /// How many more operations are checked with getrusage(2), to tell those that slept from those that only ran long.
     watched: AtomicU32,
 }
 

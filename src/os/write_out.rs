@@ -35,7 +35,7 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
 /// waits. The kernel forgets the error when it drops the inode from memory.
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 pub(crate) fn take_write_error(fd: impl AsFd) -> Option<Error> {
-    // A range beyond the end of any file has no pages to wait for. The call still checks the whole file's error.
+    // Past any file's end, sync_file_range has no pages to wait for, but still reports the whole file's writeback error.
     const BEYOND: i64 = 1 << 62;
     // SAFETY: the call takes a descriptor, which is open, and numbers.
     let result = unsafe {

@@ -61,7 +61,7 @@ impl DaemonChild {
         })?;
         command.stdin(device.try_clone_to_owned().map_err(failed)?).stdout(OwnedFd::from(stdout));
         let child = command.spawn().map_err(failed)?;
-        // The pid is still the child's, since only the listening thread reaps it, and that has not received it yet.
+        // The pid cannot have been reused: only the thread spawned above reaps the child, and it gets the child only below.
         let process = OtherProcess::open(child.id());
         let process =
             process.ok_or_else(|| Error::new(Kind::NotFound, format!("{what}: it has no pidfd")))?;

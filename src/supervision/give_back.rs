@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::channels::offer::OldSupervisorLock;
 use crate::error::Result;
 
-/// How long the old supervisor gets to take the mount back. That covers kubelet's first four pauses before a restart.
+/// How long the old supervisor gets to take the mount back: enough for kubelet's first four restart back-offs of its pod.
 const PREDECESSOR_CLAIM_WAIT: Duration = Duration::from_secs(120);
 
 /// Tracks whether, and since when, this supervisor has been waiting for its predecessor to take the mount back.

@@ -31,7 +31,7 @@ use crate::os::{device, mountinfo, privileges};
 
 /// How long the threads of a dead supervised daemon get to end, before the guard considers aborting the connection.
 const THREAD_EXIT_GRACE: Duration = Duration::from_secs(2);
-/// Like [`THREAD_EXIT_GRACE`], for a daemon that only has to finish a call to the disk, or to release its memory.
+/// How long a dead daemon's threads get to end if they only have to finish a disk call, or to release memory.
 const LONG_THREAD_EXIT_GRACE: Duration = Duration::from_secs(60);
 /// How often the guard checks whether the dead daemon is gone.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -96,7 +96,7 @@ struct World {
     is_unseen: bool,
     successor: Successor,
     mailbox: Mailbox,
-    /// The number of the last reload, and whether its command still waits.
+    /// The number of reloads requested so far. `is_waiting` says whether the last one's command still awaits its answer.
     reloads: u8,
     is_waiting: bool,
     /// The supervisor has taken a request, and has not answered it.
@@ -156,7 +156,7 @@ enum Fault {
     IgnoresClaim,
     /// The supervisor forgets a signal that came while a daemon was starting, if that daemon dies.
     ForgetsSignal,
-    /// The supervisor answers a failed reload when the daemon fails, and again when the next one serves.
+    /// The supervisor answers a reload request twice: when the new daemon fails, and when the next daemon serves.
     AnswersTwice,
     /// The supervisor adopts a reload's options as soon as their daemon is started, before it serves.
     AdoptsEarly,
@@ -172,7 +172,7 @@ enum Fault {
     IgnoresLostPredecessor,
     /// The supervisor unmounts in a rollback, instead of giving the mount back.
     IgnoresHeir,
-    /// The supervisor lets a daemon take the connection while the interim daemon serves.
+    /// The supervisor lets a daemon take the FUSE connection while a stand-in store's daemon still serves it.
     ForgetsInterim,
     /// The supervisor starts no interim daemon while the old daemon closes the store, so calls wait.
     IgnoresRelease,
@@ -459,7 +459,7 @@ impl Model for Supervision {
         if world.has_exited || world.broken.is_some() {
             return;
         }
-        // With a stand-in store, a history has either many failures or other commands, which keeps the states few.
+        // To bound the states, a run with a stand-in store has many failures or else reloads and take-overs.
         let has_commands = world.reloads > 0 || world.successor != Successor::Absent;
         if world.has_stand_in && has_commands && world.failures > FEW_FAILURES {
             return;
@@ -476,7 +476,7 @@ impl Model for Supervision {
         let is_leaving = serves && daemon.is_some_and(|it| it.is_leaving || world.is_unmounted);
         let most_reloads = if world.has_stand_in { 1 } else { RELOADS };
         let possible = [
-            // A command that has found a daemon may leave its request after that daemon's death.
+            // A reload command may send its request even after the daemon that it found has died.
             (Move::Reload, world.was_live && !world.is_waiting && world.reloads < most_reloads),
             (Move::GiveUp, world.is_waiting),
             (Move::Signal, !world.was_signalled && !world.has_stand_in),

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// A daemon's probation ends this much later than its supervisor's, so that the take-over is confirmed by then.
+/// A daemon waits this much beyond `--probation`, so that its supervisor has confirmed the take-over of the mount.
 const DAEMON_PROBATION_EXTRA_TIME: Duration = Duration::from_secs(1);
 
 /// Measures whether a daemon has served for the time of `--probation`. Clones share one starting time.

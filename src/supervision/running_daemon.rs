@@ -39,7 +39,7 @@ pub(crate) struct RunningDaemon {
     /// This process's own descriptor of the daemon's FUSE connection.
     device: OwnedFd,
     pub(super) handed: ConnectionInfo,
-    /// The daemon's reply to FUSE_INIT. `None` if it cannot hand over, which needed Linux 6.16 before version 0.3.
+    /// The reply to FUSE_INIT. `None` if the daemon cannot pass its mount on. Before version 0.3 that needed Linux 6.16.
     init_reply: Option<Vec<u8>>,
     journal: File,
     /// `None` if the daemon's supervisor has exited.
@@ -71,7 +71,7 @@ impl RunningDaemon {
             .transpose()?;
         let why = match predecessor {
             None if !lock_exclusive(&self.journal)? => "another process is about to supervise it",
-            // Before the claim, a supervisor may have started a daemon that this process knows nothing of.
+            // Before the lock above was taken, a supervisor may have started a new daemon that this process does not know.
             _ if self.process.has_ended(Duration::ZERO) => "its daemon has just ended (try again)",
             _ => return Ok(predecessor),
         };
@@ -91,7 +91,7 @@ impl RunningDaemon {
 
     /// Like [`RunningDaemon::is_gone`], but also true if the daemon still runs and has released the connection.
     fn is_gone_or_has_released_mount(&self) -> bool {
-        // Read the inode journal's end mark before `is_gone` waits, since the daemon sends two notifications after it.
+        // Read the journal's end mark before `is_gone` waits: the daemon still sends two notifications after the mark.
         let has_ended_journal = Connection::journal_shows_clean_hand_over(&self.journal);
         self.is_gone() || has_ended_journal
     }
@@ -114,8 +114,8 @@ impl RunningDaemon {
         Error::new(Kind::Busy, why)
     }
 
-    /// Makes the daemon release its mount, once `next` has passed its self-check. Returns the connection, and the old
-    /// supervisor if it stands by. After an error the daemon serves on. With `bounds_wait`, the store may still be open.
+    /// Makes the daemon release its mount, once `next` passes its self-check. Returns the FUSE connection, and the old
+    /// supervisor if it stays. On error the daemon serves on. With `bounds_wait`, does not wait for the store to close.
     pub(super) fn take_over(
         self,
         mut next: Command,
@@ -199,7 +199,7 @@ pub(crate) fn find_supervised_daemon(
     let read = memory::open_memfd_of_process(pid, memory::INIT_REPLY_MEMFD)
         .map(|mut file| file.read_to_end(&mut init_reply));
     let init_reply = matches!(read, Some(Ok(1..))).then_some(init_reply);
-    // Only a later daemon can still be starting: the first saves its FUSE_INIT reply, if ever, before the mount appears.
+    // Only a restarted daemon can still be starting. A mount's first daemon saves its INIT reply, if ever, before mounting.
     if init_reply.is_none() && handed.had_earlier_daemon() {
         let why = "its daemon is still starting (try again)";
         return Err(Error::new(Kind::Busy, format!("the mount at {at} cannot be taken over yet: {why}")));

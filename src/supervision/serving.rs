@@ -81,7 +81,7 @@ pub(crate) fn choose_store_or_stand_in(
 ) -> StoreOrStandIn {
     let has_stand_in = match (obstacle, situation.occasion) {
         (StoreUnavailableCause::Opening, _) => situation.bounds_wait,
-        // A mistake in a command must not replace a store that works.
+        // A mistake in a reload command must not replace the working store with a stand-in store.
         (StoreUnavailableCause::Locked | StoreUnavailableCause::Refused, DaemonStartReason::Reload) => false,
         (StoreUnavailableCause::Drive, DaemonStartReason::Reload) if situation.lacks_tenants => false,
         (StoreUnavailableCause::Locked, DaemonStartReason::NewMount) => false,

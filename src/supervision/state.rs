@@ -23,14 +23,14 @@ const FIRST_RESTART_PAUSE: Duration = Duration::from_millis(100);
 const MAX_RESTART_PAUSE: Duration = Duration::from_secs(10);
 /// If a daemon has served for this long, its death counts as the first in a row again.
 const UPTIME_TO_RESET_DEATH_COUNT: Duration = Duration::from_secs(60);
-/// How long a drive stays unused after its second outage in a row. Each further one doubles it, as reuse costs a scan.
+/// How long a drive stays unused after its second outage in a row. Later outages double this, as reuse needs a scan.
 const FIRST_PAUSE_AFTER_DRIVE_OUTAGE: Duration = Duration::from_secs(5);
 const MAX_PAUSE_AFTER_DRIVE_OUTAGE: Duration = Duration::from_secs(600);
 /// If a daemon has served for this long, the drive's next outage counts as the first in a row again.
 const UPTIME_TO_RESET_OUTAGE_PAUSE: Duration = Duration::from_secs(3600);
 /// After this many failed starts in a row, programs' calls fail. The second start uses the supervisor's own executable.
 const FAILED_STARTS_BEFORE_CALLS_FAIL: u32 = 2;
-/// This many more starts may fail if the daemon was killed, as for lack of memory, or had a reload's new options.
+/// The extra failed starts that are allowed if the daemon was killed, as for lack of memory, or had a reload's new options.
 const MAX_EXCUSED_FAILED_STARTS: u32 = 2;
 /// How often a supervisor without a daemon checks whether the mount still exists, or another supervisor is taking it over.
 pub(super) const POLL_INTERVAL_WITHOUT_DAEMON: Duration = Duration::from_millis(100);
@@ -59,7 +59,7 @@ impl SupervisedMountOptions {
     }
 }
 
-/// What happens to a supervisor.
+/// An input to the supervisor's state machine, such as a signal, a daemon's report or the result of an action.
 pub(super) enum SupervisorEvent {
     /// A signal asks the supervisor to end. It is repeated after [`SupervisorAction::GiveBack`]. `has_heir` says that another
     /// supervisor is taking the mount over, or may take it back.
@@ -78,11 +78,11 @@ pub(super) enum SupervisorEvent {
     Released,
     /// The daemon says why its drive cannot serve.
     Outage(String),
-    /// The interim daemon's start is due. The connection `is_free` unless it has ended or another supervisor claims it.
+    /// It is time to start a temporary daemon. `is_free`: the connection lives, and no other supervisor claims it.
     Alarm {
         is_free: bool,
     },
-    /// The interim daemon, which bridges the store's opening, serves. See [`SupervisorEvent::Ready`] for the field.
+    /// The temporary daemon that serves while the store opens is ready. See [`SupervisorEvent::Ready`] for the field.
     InterimReady {
         has_lost_mountpoint: bool,
     },
@@ -153,7 +153,7 @@ pub(super) enum SupervisorAction {
     Announce,
     /// Tells the old supervisor that the take-over has succeeded.
     Confirm,
-    /// Has the watchdog use this limit.
+    /// Sets how long the daemon may be unresponsive before the watchdog fires.
     Watch(Option<Duration>),
     ReadMailbox,
     /// Runs the installed program's self-check with these options, to see whether it could serve the mount.
@@ -166,7 +166,7 @@ pub(super) enum SupervisorAction {
     Answer(Option<String>),
     /// Tells the daemon, if there is one, and the service manager that the mount is ending.
     Stop,
-    /// Keeps the mount served, asks the predecessor to take it back, and schedules another [`SupervisorEvent::Stop`].
+    /// Keeps serving, asks the previous supervisor to take the mount back, and schedules another `SupervisorEvent::Stop`.
     GiveBack,
     /// Kills the daemon to release a drive that has this fault. The daemon could not close the store on such a drive.
     LetDriveGo(String),
@@ -273,7 +273,7 @@ pub(super) struct SupervisorState {
     pub(super) phase: DaemonPhase,
     pub(super) turn: DaemonConnectionAccess,
     pub(super) interim: InterimDaemonPhase,
-    /// The drive's failure because of which the next daemon is to serve a stand-in store, if there is one.
+    /// The drive's outage, if any. While this is set, the next daemon serves a stand-in store.
     pub(super) outage: Option<DriveOutage>,
     /// The options in force.
     pub(super) options: SupervisedMountOptions,
@@ -288,7 +288,7 @@ pub(super) struct SupervisorState {
     /// A signal has asked for a new daemon, and the mailbox has not been read since.
     pub(super) has_pending_signal: bool,
     pub(super) is_trying: bool,
-    /// The next daemon was asked for, and does not just replace one that died or failed.
+    /// Whether the next daemon starts on request, as for a reload, rather than to replace one that died or failed.
     pub(super) is_next_requested: bool,
     /// How long the drive will stay unused after its next outage.
     pub(super) outage_pause: Duration,
@@ -296,7 +296,7 @@ pub(super) struct SupervisorState {
     pub(super) deaths: u32,
     /// The number of daemons in a row that have ended before they served.
     pub(super) failed_starts: u32,
-    /// How many of the failed starts count towards [`MAX_EXCUSED_FAILED_STARTS`].
+    /// The failed starts that were killed or had a reload's new options, up to [`MAX_EXCUSED_FAILED_STARTS`].
     pub(super) excused_starts: u32,
 }
 
@@ -374,7 +374,7 @@ impl SupervisorState {
             SupervisorEvent::Ended(end) => self.on_daemon_ended(end),
             SupervisorEvent::Polled(look) => self.decide_without_daemon(&look),
         };
-        // Put a request off while a daemon starts: it handles no signal yet, and its program may have been replaced since.
+        // Defer a reload request while a daemon starts: it handles no signal yet, and its binary may have been replaced.
         if matches!(self.phase, DaemonPhase::Serving | DaemonPhase::Pausing)
             && take(&mut self.has_pending_signal)
         {
@@ -400,7 +400,7 @@ impl SupervisorState {
 
     fn end_probation(&mut self) -> Vec<SupervisorAction> {
         self.is_on_probation = false;
-        // An exit no longer gives the mount back, so a stop that is under way begins again.
+        // After probation, exiting no longer returns the mount to the old supervisor, so restart a stop in progress.
         let stop = if take(&mut self.is_stopping) { self.on_stop_signal(true) } else { Vec::new() };
         [SupervisorAction::Confirm].into_iter().chain(stop).collect()
     }
@@ -452,7 +452,7 @@ impl SupervisorState {
             return Vec::new();
         }
         self.interim = InterimDaemonPhase::Starting;
-        // A reload's new tenants file counts only once the store's daemon has applied it, so the interim daemon must not.
+        // A reload's new tenants file takes effect only in the real store's daemon, so the temporary one must not apply it.
         let start = DaemonStartPlan {
             options: self.next_daemon_options().clone(),
             applies_tenants: !self.has_served,
@@ -467,7 +467,7 @@ impl SupervisorState {
         if has_lost_mountpoint {
             return self.on_stop_signal(false);
         }
-        // A take-over counts only once the store is open, so that the old supervisor stays until then.
+        // In a take-over, do not announce readiness before the store is open, so that the old supervisor stays.
         if self.is_on_probation || self.is_stopping {
             return Vec::new();
         }
@@ -480,7 +480,7 @@ impl SupervisorState {
         self.failed_starts >= FAILED_STARTS_BEFORE_CALLS_FAIL + self.excused_starts
     }
 
-    /// Whether so many starts have failed that the connection is ended. If allowed, two stand-in stores are tried first.
+    /// Whether enough daemon starts have failed to end the FUSE connection. If allowed, two with a stand-in come first.
     fn has_given_up_on_connection(&self) -> bool {
         let of_stand_ins = if self.options.allows_stand_in_for(StoreUnavailableCause::Refused) {
             FAILED_STARTS_BEFORE_CALLS_FAIL
@@ -628,7 +628,7 @@ impl SupervisorState {
 
     /// Starts the next daemon, unless that would take the connection from an interim daemon.
     fn start_daemon_or_wait_for_interim(&mut self, is_awaited: bool) -> SupervisorAction {
-        // A reload whose command no longer waits is void.
+        // Cancel a proposed reload if the command that asked for it has stopped waiting for the answer.
         if matches!(self.reload, ReloadProgress::Proposed(_)) && !is_awaited {
             self.reload = ReloadProgress::None;
             self.is_next_requested = false;

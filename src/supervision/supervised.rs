@@ -24,7 +24,7 @@ pub(crate) fn take_connection(handed: ConnectionInfo, mountpoint: &Path) -> Resu
     let failed = |e: rustix::io::Errno| Error::os("cannot receive the FUSE connection on stdin", e);
     let kept = rustix::io::fcntl_dupfd_cloexec(std::io::stdin(), 3).map_err(failed)?;
     rustix::stdio::dup2_stdin(dev_null()?).map_err(failed)?;
-    // A supervisor's first daemon starts before its mount appears. A later one finds it live, or a dead one to replace.
+    // The first daemon starts before the mount exists. Later daemons find a live mount, or a dead mount to replace.
     let is_mounted = mountinfo::fencefs_at(mountpoint)?.is_some();
     Ok(handed.take_over_at_mountpoint(kept, Some(mountpoint))?.with_existing_mount(is_mounted))
 }

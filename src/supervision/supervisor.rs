@@ -67,7 +67,7 @@ struct Supervisor<'a> {
     mailbox: ReloadMailbox,
     offer: TakeoverOffer,
     stopping: File,
-    /// The lock that tells the previous supervisor that we have taken its mount over. It watches whether the lock lasts.
+    /// The lock that tells the previous supervisor that we have taken its mount over. That supervisor watches the lock.
     predecessor: Option<OldSupervisorLock>,
     give_back: MountGiveBack,
     /// The directory of the last stand-in (fallback) store, kept for the next daemon. `None` once the real store serves.
@@ -142,7 +142,7 @@ pub(crate) fn run(
     };
     let mut todo = VecDeque::from(first_actions);
     loop {
-        // After an error or a panic on probation, the old supervisor serves again.
+        // If this supervisor fails or panics during its trial period, the old supervisor takes the mount back.
         supervisor.connection.set_kept_by_other_supervisor(supervisor.state.serves_on_probation());
         let event = match todo.pop_front() {
             Some(SupervisorAction::Exit(exit)) => return supervisor.exit(exit, &inputs),
@@ -231,7 +231,7 @@ impl Supervisor<'_> {
         (self.state.serves_on_probation() && !self.state.is_stopping).then(|| live_since + length)
     }
 
-    /// Whether a mount on probation cannot be given back, since its old supervisor has ended or a third one claims it.
+    /// Whether a takeover still on trial cannot be undone: the old supervisor has ended, or a third claims the mount.
     fn cannot_return_to_old_supervisor(&self) -> Result<bool> {
         let is_alone = || self.predecessor.as_ref().is_none_or(|it| it.process.has_ended(Duration::ZERO));
         Ok(self.state.serves_on_probation() && (is_alone() || self.is_claimed_by_successor()?))
@@ -343,7 +343,7 @@ impl Supervisor<'_> {
         Ok(SupervisorEvent::Stop { has_heir: may_return || self.is_claimed_by_successor()? })
     }
 
-    /// Whether another supervisor is taking the mount over. While an interim daemon runs, we hold that lock ourselves.
+    /// Whether another supervisor has the take-over lock. While our temporary (interim) daemon runs, we hold it ourselves.
     fn is_claimed_by_successor(&self) -> Result<bool> {
         Ok(self.interim.is_none() && self.offer.is_locked_by_successor()?)
     }
@@ -645,7 +645,7 @@ impl Supervisor<'_> {
     fn exit(mut self, exit: SupervisorExitReason, inputs: &Receiver<SupervisorInput>) -> Result<()> {
         self.store_claim = None;
         if let Some(interim) = &self.interim {
-            // The interim daemon must pass on its waiting requests only if the mount lives on under the old supervisor.
+            // The temporary daemon hands over its waiting requests only if the old supervisor keeps the mount.
             if matches!(exit, SupervisorExitReason::GivenBack(_)) {
                 interim.signal(signals::HAND_OVER);
                 interim.process.has_ended(INTERIM_DAEMON_TIMEOUT);
@@ -679,7 +679,7 @@ impl Supervisor<'_> {
                 }
             }
             SupervisorExitReason::Unmounted { unmounts } => {
-                // The daemon may have been told to end before it could unmount.
+                // Unmount here if the mount is still there: the daemon may have been stopped before it could unmount.
                 let own = mountinfo::read()?.into_iter().find(|mount| place.is_mount_to_replace(mount));
                 own.filter(|mount| unmounts && mount.mountpoint == place.mountpoint)
                     .map_or(Ok(()), |m| m.detach())?;
@@ -699,7 +699,7 @@ impl Supervisor<'_> {
     }
 }
 
-/// Idles until this process is stopped or the next supervisor ends. If that gives the mount back, executes `mount` again.
+/// Idles until a stop, or until the next supervisor ends. If that supervisor gives the mount back, executes `mount` again.
 fn idle_while_successor_runs(
     setup: &SupervisorSetup<'_>,
     offer: &TakeoverOffer,

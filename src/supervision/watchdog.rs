@@ -71,7 +71,7 @@ impl Watchdog {
         })?;
         let tick = pause.min(MAX_FREEZE_CHECK_INTERVAL);
         spawn_periodic_thread("watchdog", tick, &watchdog, move |timer| {
-            // A restart by the service manager ends the mount, so stop pinging only if we will not replace the daemon.
+            // A restart by systemd ends the mount, so stop pinging it only if we would not replace a hung daemon.
             let needs_manager =
                 limit.is_none() && timer.expects_answers() && timer.silence_duration() >= tick;
             if ping_interval.is_some() && !needs_manager {
@@ -102,7 +102,7 @@ impl Watchdog {
         self.times.lock().since = Instant::now();
     }
 
-    /// Whether the daemon has been silent for the limit.
+    /// Whether the daemon has neither answered nor made progress for as long as the watchdog allows.
     pub(super) fn is_frozen(&self) -> bool {
         let factor = match self.times.lock().expected {
             WatchdogExpectation::Progress { failed_starts } => 2_u32.saturating_pow(failed_starts),

@@ -119,7 +119,7 @@ use timer::Timer;
 
 /// The most threads that rerun requests which have waited for their tenant's removal. Thousands may wake at once.
 const MAX_REMOVAL_RETRY_THREADS: usize = 2;
-/// A change to the store that takes longer has probably waited for the disk. It is a few times a cached change's time.
+/// A change to the store that takes longer than this has probably waited for the disk. A cached one is a few times faster.
 pub(crate) const SLOW_STORE_CHANGE_THRESHOLD: Duration = Duration::from_micros(250);
 
 /// The pools and queues for requests that the event loop cannot finish. When idle, only the timer and one worker run.
@@ -242,12 +242,12 @@ impl Workers {
         }
     }
 
-    /// Called by an event loop after a request. Returns when it should read the next, which is likely soon if `may_follow`.
+    /// Ends an event loop's request, and blocks until the loop should read again. `may_follow`: another is likely soon.
     pub(crate) fn end_request(&self, may_follow: bool) {
         if self.standby.end_request() {
             return self.standby.stand_by(|| self.start_backlog_checks());
         }
-        // Spin only as the sole active loop. With several, the kernel would give the next request to one that sleeps.
+        // Busy-poll only if this is the sole active event loop. Otherwise the kernel would wake a sleeping loop instead.
         if may_follow
             && self.keep_awake == CpusKeptAwake::EventLoop
             && self.standby.has_one_active_loop()

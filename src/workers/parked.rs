@@ -233,7 +233,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel();
         let seen = parked.change_count();
         parked.notify_change();
-        // The change must count even if the queue has finished handling it long before the job is parked.
+        // Let the queue finish handling the notification first. The job that is parked later must still be retried.
         std::thread::sleep(Duration::from_millis(20));
         parked.park(seen, Instant::now() + LONG, job(sender, || true));
         assert!(!receiver.recv_timeout(LONG).unwrap());

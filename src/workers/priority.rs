@@ -32,7 +32,7 @@ mod tests {
         rustix::process::getpriority_process(Some(rustix::thread::gettid())).unwrap()
     }
 
-    /// The nice values of a thread that began at `start` and was raised, and of its child. `None` without CAP_SYS_NICE.
+    /// Raises a thread's priority from nice `start`. Returns its nice value and its child's. `None` without CAP_SYS_NICE.
     fn raised(name: &str, start: i32) -> Option<(i32, i32)> {
         let run = move || {
             let set = |nice| rustix::process::setpriority_process(Some(rustix::thread::gettid()), nice);

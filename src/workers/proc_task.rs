@@ -57,7 +57,7 @@ pub(super) fn own_thread_id() -> u32 {
     shown.unwrap_or_else(|| rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned())
 }
 
-/// The threads that are named as event loops.
+/// Lists this process's FUSE event loop threads, which it recognizes by their names in /proc.
 pub(crate) fn event_loops() -> Vec<ProcThread> {
     let threads =
         read_dir("/proc/self/task").into_iter().flatten().flatten().map(|thread| ProcThread(thread.path()));

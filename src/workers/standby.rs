@@ -126,7 +126,7 @@ impl LoopIdleScore {
     }
 }
 
-/// Set if the backlog checks end while an event loop sleeps, so that the next request restarts them. Others need no lock.
+/// Set if the periodic checks for unread requests stop while an event loop sleeps. The next request then restarts them.
 #[derive(Default)]
 struct RestartBacklogChecksFlag(AtomicBool);
 
@@ -135,7 +135,7 @@ impl RestartBacklogChecksFlag {
         self.0.store(must_restart, SeqCst);
     }
 
-    /// Clears the flag, and returns whether it was set. This is no swap, so that the usual request only reads.
+    /// Clears the flag, and returns whether it was set. It avoids an atomic swap, so that most calls write nothing.
     fn take(&self) -> bool {
         let was_set = self.0.load(SeqCst);
         if was_set {
@@ -238,7 +238,7 @@ impl EventLoopStandby {
         AllLoopsAwakeGuard(self)
     }
 
-    /// Ends the backlog checks, unless a request has begun while an event loop sleeps. Returns whether they have ended.
+    /// Ends the periodic checks for unread FUSE requests, unless one loop sleeps while another is busy. True if they ended.
     fn try_end_backlog_checks(&self, state: &mut SleepingLoops) -> bool {
         let has_sleeping_loop = !state.sleeping.is_empty();
         // The flag is set before the count is read, so a new request either sees the flag or is counted here.

@@ -64,7 +64,7 @@ impl Timer {
         )
     }
 
-    /// Runs a task now, and again after each pause that it returns.
+    /// Runs `task` now, and again after each delay that it returns, until it returns `None`.
     pub(crate) fn repeat(&self, task: impl FnMut() -> Option<Duration> + Send + 'static) {
         self.add(Instant::now(), Box::new(task));
     }

@@ -40,7 +40,7 @@ pub(super) enum Operation {
     CreateUnlink,
 }
 
-/// How the engines' calls differ.
+/// Options that make the benchmark's system calls imitate those of different inference engines.
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(super) struct Style {
     /// Open values with O_DIRECT

@@ -14,7 +14,7 @@ const MAX_INODES_PER_VALUE: u64 = 6;
 const OVERHEAD_BYTES_PER_VALUE: u64 = MAX_INODES_PER_VALUE * 4096;
 /// The benchmark uses a quota's free room divided by this. The rest is for other writers and XFS's preallocated blocks.
 const FREE_QUOTA_DIVISOR: u64 = 2;
-/// The benchmark uses the disk's free space divided by this. Blocks are freed late, and open files may double in size.
+/// The benchmark fills at most the disk's free space divided by this, as blocks are freed late and open files may double.
 const FREE_DISK_DIVISOR: u64 = 4;
 
 /// How many values fit under the tightest limit, and the name of that limit.

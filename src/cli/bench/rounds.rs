@@ -104,7 +104,7 @@ impl RoundRunner<'_> {
                 break;
             }
             if round == 1 {
-                // The first round warms up and finds the pace. It counts only if there is no other.
+                // Discard round 0, a warm-up that estimates the speed. Its results are kept only if no other round runs.
                 measured.rows = blank.clone();
             }
             let round_began = Instant::now();

@@ -13,7 +13,7 @@ use super::load::{BenchWorkload, EvictionImitator};
 use crate::cli::print;
 use crate::error::{Error, Result};
 
-/// Time an operation on the paths on stdin, one a line; print the elapsed and the processor seconds (for scripts/bench)
+/// Time an operation on each path on stdin (one per line), and print the elapsed and CPU seconds (for scripts/bench)
 #[derive(Debug, Args)]
 pub(in crate::cli) struct LoadArgs {
     /// What to do with each path
@@ -29,7 +29,7 @@ pub(in crate::cli) struct LoadArgs {
     /// The second half of the paths are old values: delete them meanwhile, so many at a time
     #[arg(long, value_name = "BATCH", conflicts_with = "repeat")]
     evict: Option<NonZeroUsize>,
-    /// Visit each path so many times
+    /// How many times to run the operation on each path
     #[arg(long, value_name = "TIMES", default_value_t = 1)]
     repeat: u16,
 }

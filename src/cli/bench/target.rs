@@ -47,7 +47,7 @@ impl MeasuredMount {
         Ok(MeasuredMount { directory, mountpoint, store: mount.source.clone(), mount: mount.clone(), disk })
     }
 
-    /// A note for the report, if only other users' path look-ups cost a FUSE request for the root directory's ACL.
+    /// A warning that other users would be slower: unlike ours, their path look-ups cost a FUSE request for the root's ACL.
     pub(super) fn root_acl_cost_note(&self, status: &Status) -> Option<String> {
         let top = fs::metadata(&self.mountpoint).ok()?;
         let is_spared = top.uid() == rustix::process::geteuid().as_raw();

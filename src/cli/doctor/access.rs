@@ -72,7 +72,7 @@ pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<F
     found
 }
 
-/// Reports if each path look-up by a user costs a FUSE request for the root's ACL. It is no warning: containers are spared.
+/// Reports if each path look-up costs a FUSE request for the root's ACL. Only a note, since containers do not pay that.
 fn check_root_acl_request_cost(live: &LiveMount) -> Option<Finding> {
     let top = live.status.kernel_asks_for_root_acl.then(|| live.mount.mountpoint.clone())?;
     let (_, rights) = probe_rights(vec![top], &calling_user()).ok()?.pop()?;

@@ -215,7 +215,7 @@ pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Findi
         &read_proc_file(daemon, "environ"),
         &read_proc_file(daemon, "cgroup"),
     );
-    // Another user's daemon must not choose the file that root reads.
+    // Trust the path only from a root daemon, or another user could make this command read any file as root.
     let Some(file) = file.filter(|_| crate::os::process::is_of_root(daemon)) else { return Vec::new() };
     let mistakes = unit_file::check(Path::new(&file), live.status.options.as_deref().unwrap_or_default());
     if mistakes.is_empty() {

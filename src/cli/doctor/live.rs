@@ -31,7 +31,7 @@ impl LiveMount<'_> {
         self.mount.root != Path::new("/") || self.mount_option("--tenant").is_some()
     }
 
-    /// Each tenant with its directory. If the user named a path below the mountpoint, only the tenant that has it.
+    /// Each tenant with its directory. If the user named a path below the mountpoint, only the tenant containing that path.
     pub(super) fn tenants(&self) -> Vec<(PathBuf, &TenantEntry)> {
         let top = &self.mount.mountpoint;
         let is_one = self.shows_single_tenant();

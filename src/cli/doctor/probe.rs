@@ -54,7 +54,7 @@ pub(super) struct Rights {
     pub(super) closed_child: Option<String>,
     pub(super) owner: (u32, u32),
     pub(super) mode: u32,
-    /// The group that a pod needs in addition to the user's own for these rights.
+    /// The extra group (`fsGroup`) that a Kubernetes pod needs to get these permissions.
     pub(super) fs_group: Option<u32>,
 }
 

@@ -509,7 +509,7 @@ impl MountArgs {
         let find = || match (&self.handed, DriveOutage::of_environment()) {
             _ if self.interim.is_some() => unchecked("another daemon is opening the store".to_owned()),
             (Some(_), Some(outage)) => unchecked(outage.cause),
-            // Only the daemon itself waits without a limit, not a command that has parsed that daemon's arguments.
+            // Only the daemon waits for the drive check without a timeout, not a command that parses its arguments.
             (Some(handed), None) if handed.keeper() == Some(std::os::unix::process::parent_id()) => {
                 self.drive_to_check()?.find_fault_within(Duration::MAX)
             }

@@ -76,7 +76,7 @@ fn daemon_died_error(status: ExitStatus, stderr: &[u8]) -> Error {
     Error::new(Kind::Invalid, sentence)
 }
 
-/// Waits until the mount answers a stat of its root. Its device number proves nothing, since the kernel reuses numbers.
+/// Waits until the mount answers a stat of its root. A device number would not identify it: the kernel reuses those.
 fn wait_until_mount_answers(place: &MountPaths) -> Result<()> {
     let (send, receive) = channel();
     let mountpoint = place.mountpoint.clone();

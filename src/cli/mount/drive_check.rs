@@ -30,7 +30,7 @@ pub(in crate::cli) struct Drive {
     pub(super) path: PathBuf,
     /// The store, which need not exist yet
     pub(super) store: PathBuf,
-    /// The bytes of --min-free, unless that is a share
+    /// The value of --min-free in bytes, or 0 if it is a percentage or not given
     pub(super) min_free_bytes: u64,
 }
 

@@ -30,7 +30,7 @@ use crate::sync::spawn;
 
 const THREAD_NAME: &str = "fencefs-drive";
 const DRIVE_WATCH_TICK: Duration = Duration::from_secs(1);
-/// The time between two checks of a drive that does not serve.
+/// The time between two checks of a faulty drive, to see whether it works again.
 const FAULTY_DRIVE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of ticks between two test writes to a drive that serves.
 const TICKS_BETWEEN_TEST_WRITES: u64 = 5;
@@ -162,7 +162,7 @@ pub(super) fn spawn_drive_recovery_watcher(
     })
 }
 
-/// Runs one check and returns the fault. It waits out a hang until the drive is unmounted, as more checks would hang too.
+/// Returns the drive's fault, if any. Waits for a hung check until the drive is unmounted, as new checks would hang too.
 fn check_drive_waiting_out_hang(drive: &Drive, report: &impl Fn(&str)) -> Option<String> {
     let mount_id = || drive.current_mount_entry().map(|mount| mount.id);
     let checked_mount = mount_id();

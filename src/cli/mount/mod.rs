@@ -195,7 +195,7 @@ fn may_use_stand_in_store(args: &MountArgs) -> Result<bool> {
         }
         // No store is there, perhaps because the drive is a new one.
         None if !mountpoint::is_store(&args.store) => StoreUnavailableCause::Drive,
-        // The store's disk works, so whatever keeps the next daemon from it lies in the options.
+        // The store's disk works, so only the mount options can keep the next daemon from opening the store.
         _ => StoreUnavailableCause::Refused,
     };
     match (

@@ -56,7 +56,7 @@ impl SignalHandler {
             outline.update(&self.in_place.store, true);
         }
         self.reporter.with_progress(|| self.stopper.leave());
-        // A temporary stand-in store's daemon must make way for the real one even if the hand-over fails, as when detached.
+        // A stand-in's daemon must exit for the real store's daemon even if the hand-over fails, as on a detached mount.
         if self.serves_while_real_store_opens() && !self.stopper.has_handed_over_connection() {
             std::process::exit(1);
         }

@@ -21,7 +21,7 @@ const THREAD_NAME: &str = "fencefs-outline";
 const MIN_UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is at least this many times as long as the update, up to [`MAX_UPDATE_PAUSE`].
 const PAUSE_TO_UPDATE_TIME_RATIO: u32 = 500;
-/// Like [`PAUSE_TO_UPDATE_TIME_RATIO`], for the least pause when removals follow each other and each asks for an update.
+/// Even if removals keep requesting updates of the store's summary, each pause is this many times an update's duration.
 const MIN_PAUSE_TO_UPDATE_TIME_RATIO: u32 = 10;
 const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
@@ -91,8 +91,8 @@ impl StoreSummaryMemfd {
         _ = is_done.recv_timeout(FINAL_UPDATE_TIMEOUT);
     }
 
-    /// Starts a thread that updates the memfd for as long as the daemon `serves`, since that may crash at any moment. Each
-    /// removal triggers an update, so that the memfd has the tenant's new epoch.
+    /// Starts a thread that keeps the memfd's summary of the store current while `serves` returns true, since the daemon
+    /// may crash at any moment. Each removal triggers an update, so that the summary has the tenant's new epoch.
     pub(super) fn spawn_updater_thread(
         self: Arc<Self>,
         removals: &Removals,

@@ -55,7 +55,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     let mut argv = argv.to_vec();
     let mut underlay = MountpointPreparation::default();
     if was_sealed {
-        // A reload never makes the directory under the mount writable again.
+        // If the directory under the mount was made immutable, a reload keeps it so, whatever the new options say.
         argv.push(spelled::IMMUTABLE_MOUNTPOINT_ARG.into());
         options.iter_mut().for_each(|options| options.retain(|option| option != "--seal-mountpoint"));
     }
@@ -71,7 +71,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         shrink_warning::warn_of_large_eviction(status.used_bytes.unwrap_or(0), args.quota_bytes()?);
     }
     tenants.into_iter().for_each(|file| warn_of_evictions(file, &status));
-    // Plan to make the covered directory immutable only after the warnings, during which the user may press Ctrl-C.
+    // Prepare to make the directory under the mount immutable only now, as the user may press Ctrl-C during the warnings.
     if args.seal_mountpoint && !was_sealed {
         underlay.inspect_covered_directory(&daemon.place, true);
     }
@@ -81,7 +81,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         tenants.is_some() && changes.is_empty() && reload::try_reload_in_place(daemon, &argv, tell)?;
     if !is_in_place {
         reload::require_daemon_starts_left(daemon)?;
-        // If the search for the next daemon fails, that daemon is still starting.
+        // `next` finds the daemon that the reload starts. An error in that search means that it is still starting.
         let is_live = || mountpoint::is_dead(&daemon.place.mountpoint).is_ok_and(|is_dead| !is_dead);
         let next = || is_live().then(|| args.running_daemon().ok()).flatten().flatten();
         match &mailbox {
@@ -130,7 +130,7 @@ fn warn_of_unapplied_settings(
     for (declared, stored) in differing {
         match entries.get(declared.tenant.as_str()) {
             Some(TenantEntry { misfit: Some(why), .. }) => print_to_stderr(&format!("warning: {why}")),
-            // The status of a `--tenant` mount lists no other tenant, so the reason is unknown.
+            // A single-tenant mount's status omits the other tenants, so it cannot say why this one's settings differ.
             None if is_view && stored.is_some() => {
                 print_to_stderr(&format!(
                     "warning: tenant {} differs from the tenants file (the log says why)",

@@ -21,7 +21,7 @@ use crate::os::other_process::is_same_file;
 use crate::supervision::service::ServiceNotifier;
 use crate::supervision::setup::MountProgressListener;
 
-/// Reports for one daemon or supervisor, from any of its threads.
+/// Reports a daemon's or supervisor's progress and state to its parent and the service manager, from any of its threads.
 pub(super) struct LifecycleReporter {
     store: PathBuf,
     /// Set while a stand-in store serves. No progress is then written to the real store's lock file, whose drive may hang.

@@ -30,7 +30,7 @@ const PREVIOUS_DAEMON_CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct StandIn {
     pub(super) removals: Arc<Removals>,
-    /// The stand-in store, until it is closed. Locked during a fleet's removal, which no other daemon could finish.
+    /// The stand-in store, until closed. The mutex is held during a fleet's removal, which no other daemon could finish.
     open_store: Arc<Mutex<Weak<Store>>>,
     /// Kept open, since the supervisor looks for this descriptor, and the store's path leads through it.
     _dir: StandInDir,
@@ -99,7 +99,7 @@ impl StandIn {
         Ok((stand_in, outline))
     }
 
-    /// Starts a thread that applies the fleet's removals to the stand-in store. It is no member, so none waits for it.
+    /// Starts a thread that applies the fleet's removals to the stand-in store. No removal waits for that store.
     pub(super) fn spawn_fleet_removal_follower(&self, settings: &EtcdSettings) -> Result<()> {
         let ledger = EtcdLedger::new(settings)?;
         let open_store = Arc::clone(&self.open_store);
@@ -148,7 +148,7 @@ impl StandIn {
 
     fn open(dir: StandInDir, keep_awake: bool) -> Result<StandIn> {
         let quota = Quota::new(Some(MISSING_DRIVE_NOMINAL_BYTES), None, None, None)?;
-        // `Fsync` keeps changes off the event loops, since they may block in syncing the list of superseded keys.
+        // `Fsync` moves changes off the event loops. They may block while syncing the real store's list of replaced keys.
         let settings =
             StoreSettings { quota, keep_awake, durability: Durability::Fsync, ..StoreSettings::default() };
         let began = Instant::now();

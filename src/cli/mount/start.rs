@@ -36,7 +36,7 @@ pub(super) struct DaemonStartup<'a> {
     /// The FUSE connection from the supervisor. It is `None` while a daemon opens its store before asking for it.
     pub(super) takeover: Option<Takeover>,
     pub(super) awaits_connection: bool,
-    /// The store has served this mount before. It is false after the drive has been away, which counts as a new mount.
+    /// Whether the store has served this mount before. False after a drive outage, which counts as a new mount.
     pub(super) continues_mount: bool,
     situation: StandInConditions,
     drive: Option<Drive>,

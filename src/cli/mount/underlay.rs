@@ -48,7 +48,7 @@ impl MountpointPreparation {
         self.to_seal = seal.then(|| (place.mountpoint.clone(), covered));
     }
 
-    /// Keeps the directories, and makes the covered one immutable if that was asked for. Call it once the mount is live.
+    /// Keeps the created mountpoint, and makes the directory under the mount immutable if asked. Call it once mounted.
     pub(super) fn commit(&mut self) {
         self.made.clear();
         if let Some((mountpoint, covered)) = self.to_seal.take()

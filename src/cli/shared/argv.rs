@@ -22,7 +22,7 @@ pub(in crate::cli) fn put_subcommand_first(mut argv: Vec<OsString>) -> Option<Ve
         argv.retain(|a| !is_mount_helper_flag(a));
         argv.insert(1, "mount".into());
     } else if argv.len() == 2 && argv[1] == "-v" {
-        // Before a command, `-v` is meant as "verbose", and printing the version instead would pass for success.
+        // Only a lone `-v` means `--version`. Before a command it means "verbose", and a version would pass for success.
         argv[1] = "--version".into();
     } else if argv.len() >= 3 && argv[1].as_bytes().contains(&b'/') {
         // Drop `suid`, since mount.fuse3 adds `dev,suid` by itself unless the user has said otherwise.

@@ -66,7 +66,7 @@ pub(in crate::cli) fn without_covered_mounts(
     mounts
 }
 
-/// Reads a process's mount table, unless its first line was seen. That tells namespaces apart, and needs no privilege.
+/// Reads a process's mount table unless its first line, which identifies the namespace without privilege, was seen before.
 fn read_mount_table_if_unseen(pid: u32, first_lines: &mut HashSet<Vec<u8>>) -> Option<Vec<MountEntry>> {
     let mut file = BufReader::with_capacity(256, File::open(format!("/proc/{pid}/mountinfo")).ok()?);
     let mut text = Vec::new();

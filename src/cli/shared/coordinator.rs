@@ -86,7 +86,7 @@ pub(in crate::cli) fn load_coordinator_caching_file(
                 tls.identity = Some((absolute(certificate)?, absolute(key)?));
             }
         }
-        // When the daemon reads the file again, it has changed its directory, so it keeps the absolute TLS paths found now.
+        // The daemon rereads the file after changing its working directory, so keep the absolute TLS paths resolved now.
         let tls = settings.tls.clone();
         settings.again = file.as_deref().is_none_or(is_rereadable).then(|| {
             Again::new(move || {

@@ -254,7 +254,7 @@ mod tests {
         }
         let device = root.join("nvme0n1");
         let kind = rustix::fs::FileType::BlockDevice;
-        // Only root can make the node. It has no driver, and is never opened.
+        // Only root can create the block device file. No driver is behind it, and it is never opened.
         if rustix::fs::mknodat(rustix::fs::CWD, &device, kind, rustix::fs::Mode::empty(), 0).is_ok() {
             assert!(refusal(&device, &mountpoint).contains("make a filesystem on it"));
         }

@@ -33,23 +33,23 @@ const SCAN_OR_HAND_OVER_TEXT: &str = "the store's scan or hand-over";
 /// What the `fencefs relay` helper process does on a command's behalf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(in crate::cli) enum Task {
-    /// Hands lines to the control file, and its replies back.
+    /// Forwards command lines to the mount's control file, and returns the replies.
     Control,
-    /// Reads that file of the mount.
+    /// Reads the mount's file `.fencefs/status`.
     Status,
-    /// The same.
+    /// Reads the mount's file `.fencefs/requests`.
     Requests,
-    /// The same.
+    /// Reads the mount's file `.fencefs/fleet`.
     Fleet,
     /// Asks for the attributes, past the kernel's cache.
     Look,
-    /// Looks whether a store is there, rather than a mount.
+    /// Checks whether the path is a store's directory, rather than a mountpoint.
     Store,
     /// Pins files.
     Pin,
     /// Unpins files.
     Unpin,
-    /// Retains files. The first argument is the seconds.
+    /// Pins files for a limited time. The first argument is that time in seconds.
     Retain,
     /// Finds pinned files.
     ListPins,
@@ -80,7 +80,7 @@ pub(in crate::cli) struct MountCallHelperProcess {
 #[derive(Default)]
 struct StoreOpenCloseWatcher {
     relay: Option<MountCallHelperProcess>,
-    /// The phase and the count, if the work has been seen to advance and has not ended.
+    /// The phase and progress count of the store's opening or closing, if that was seen to advance and has not ended.
     last: Option<(String, u64)>,
     progress_line: Option<Progress>,
 }

@@ -96,7 +96,7 @@ impl RemovalRequest {
         lines
     }
 
-    /// Advice for each absent store that [`Self::awaited_host_lines`] names. `root` is lazy, since finding it asks the mount.
+    /// Advice for each absent store that the removal's message lists. `root` is lazy, since finding it queries the mount.
     pub(in crate::cli) fn advice_for_absent_stores(
         &self,
         root: &LazyCell<String, impl FnOnce() -> String>,

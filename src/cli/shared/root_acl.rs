@@ -8,7 +8,7 @@ use crate::printable::shell_word;
 
 /// Advice for the case that each path look-up costs a FUSE request for the ACL of the mount's root, which has `mode`.
 pub(in crate::cli) fn advice(status: &Status, mount: &MountEntry, mode: u32) -> Option<String> {
-    // A bind mount of a tenant begins below the root. Without bits for the group, the kernel needs no ACL.
+    // The kernel reads the root's ACL only if paths pass the root (unlike in a bind mount) and the mode has group bits.
     let is_asked =
         status.kernel_asks_for_root_acl && mount.root == Path::new("/") && mode & libc::S_IRWXG != 0;
     let top = shell_word(&mount.mountpoint);

@@ -27,7 +27,7 @@ use std::path::Path;
 
 use crate::config::describe_non_ascii_space;
 
-/// The environment variable in which the unit names its file.
+/// The environment variable in which the systemd unit gives the path of its configuration file.
 const CONF_PATH_VARIABLE: &str = "FENCEFS_UNIT_FILE";
 const KNOWN_SETTING_NAMES: [&str; 4] = ["DRIVE", "STORE", "MOUNTPOINT", "OPTIONS"];
 /// Prefixes of variables that the daemon or its libraries read.
@@ -65,7 +65,7 @@ pub(in crate::cli) fn check_file_if_started_by_unit(argv: &[OsString]) -> Vec<Co
     file.map_or_else(Vec::new, |file| check(Path::new(&file), &words))
 }
 
-/// The mistakes in the unit's configuration `file`. `words` are the mount's arguments, which a drop-in may have changed.
+/// Finds mistakes in a systemd unit's configuration `file`. `words` are the mount's arguments, which a drop-in can change.
 pub(in crate::cli) fn check(file: &Path, words: &[String]) -> Vec<ConfigMistake> {
     // systemd passes an unset `${STORE}` as an empty argument.
     let lacks_path = words.iter().any(String::is_empty);
@@ -137,7 +137,7 @@ fn check_value(name: &str, value: &ConfValue) -> Option<ConfigMistake> {
     } else if value.text.starts_with(['\u{201c}', '\u{2018}', '\u{a0}']) {
         (format!("{name} begins with a typographic quote or space"), "remove it")
     } else if let Some(space) = describe_non_ascii_space(&value.text) {
-        // A store is created under any name, so this is only a warning.
+        // This is only a warning, since a path with such a space is still a valid place to create a store.
         return Some(mistake(
             false,
             format!("{name} has {space}"),
@@ -146,7 +146,7 @@ fn check_value(name: &str, value: &ConfValue) -> Option<ConfigMistake> {
     } else {
         return None;
     };
-    // An odd path is not fatal if it exists. Nor is OPTIONS, since the command line's parser refuses stray words there.
+    // Only a suspicious path that does not exist is fatal. Stray words in OPTIONS are left to the argument parser.
     Some(mistake(is_path && !Path::new(&value.text).exists(), message, cure))
 }
 
@@ -239,7 +239,7 @@ fn parse_conf_lines(text: &str) -> Vec<ConfLine> {
     entries
 }
 
-/// Parses the value at the start of `text`, and returns it with the bytes consumed. Quotes count only before unquoted text.
+/// Parses the value at the start of `text`; also returns the bytes consumed. A quote after unquoted text is literal.
 fn read_value(text: &str) -> (ConfValue, usize) {
     let mut value = ConfValue::default();
     let mut quote = None;

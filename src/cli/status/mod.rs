@@ -348,7 +348,7 @@ fn tenant_table(tenants: &[TenantEntry]) -> String {
     align_columns(&rows, 2..6)
 }
 
-/// Each tenant's hits, bytes read and written, evictions and share served, a line each.
+/// Formats one row per tenant: its hits, bytes read and written, evictions, and the ratio hits / (hits + puts).
 fn traffic_table(status: &Status) -> String {
     let head =
         ["TENANT", "HITS", "READ", "WRITTEN", "EVICTIONS", "EVICTED", "NEVER READ", "MEAN AGE", "SERVED"];

@@ -105,7 +105,7 @@ impl Copies {
         self.0.contains(&mistake)
     }
 
-    /// Starts a host's daemon. Returns `None` if the ledger refuses the store, or if no start is left.
+    /// Starts a host's daemon. Returns `None` if the ledger refuses the store, or at the model's limit on starts.
     fn start(&self, fleet: &mut Fleet, host: usize) -> Option<()> {
         fleet.starts_left = fleet.starts_left.checked_sub(1)?;
         fleet.have_run_together |= fleet.hosts.iter().any(|other| other.daemon != Daemon::Down);

@@ -21,7 +21,7 @@ enum Mistake {
     NoBaseline,
     /// An existing tenant's lowest epoch is not saved, so its epoch rises when the fleet drops other tenants.
     NoOwnBaseline,
-    /// A tenant's old lowest epoch is kept when the ledger drops the tenant's last removal.
+    /// When the ledger drops a tenant's last removal, the minimum epoch saved earlier for that tenant wrongly stays.
     OwnBaselineStays,
     /// The ledger drops a tenant's last removal although that request is not complete.
     DropsOpenRequest,
@@ -47,7 +47,7 @@ struct Disk {
     value: Option<u8>,
     marker: u8,
     asked: u8,
-    /// The highest generation that this disk has noted.
+    /// The highest generation of the fleet's removals that this disk has recorded as seen.
     known: u8,
     /// The lowest epoch that this disk has recorded for the tenant's name.
     baseline: u8,
@@ -84,7 +84,7 @@ struct DroppingState {
     other_floor: Option<u8>,
     baseline: u8,
     own_baseline: Option<u8>,
-    /// `Some` once a round of dropping has read the hosts' lists of tenants, with whether any list had the tenant.
+    /// Whether any host listed the tenant, or `None` until a pass that forgets deleted tenants has read the hosts' lists.
     round: Option<bool>,
     /// (only for the invariants) The generation of the tenant's latest complete removal.
     complete: u8,
@@ -95,7 +95,7 @@ struct DroppingState {
 }
 
 impl DroppingState {
-    /// The lowest epoch that the ledger has for the tenant's name. It is 0 while the ledger has the tenant's last removal.
+    /// The minimum epoch of a tenant with this name. It is 0 while the ledger still lists the tenant's last removal.
     fn baseline_of_name(&self) -> u8 {
         self.floor.map(|_| 0).or(self.own_baseline).unwrap_or(self.baseline)
     }

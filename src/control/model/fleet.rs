@@ -1,5 +1,5 @@
-//! (tests) Hosts that differ behave as one store. Any host may take a request for the one scope, and each may have a
-//! file that it cannot clear, or one that stays in its quarantine. The last host joins at any time.
+//! (tests) Checks that a removal works across hosts in different states. Any host may accept a request for the one scope.
+//! Each may have a file that it cannot delete, or a file that stays in its quarantine. The last host joins at any time.
 
 use stateright::{Checker, Model, Property};
 

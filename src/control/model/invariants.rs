@@ -1,4 +1,4 @@
-//! (tests) What must hold in every state, and what must be possible. The table at the head of `mod.rs` has the names.
+//! (tests) The removal protocol's invariants, and the states that it must be able to reach. `mod.rs` lists them by name.
 
 use stateright::Property;
 

@@ -30,7 +30,7 @@ pub(super) enum Mistake {
     NoVerify,
     /// Staged values are neither deleted nor checked by `removal.verify`.
     StagedStays,
-    /// Only `.trash/<generation>` is deleted and verified, not what earlier generations left of the scope.
+    /// A removal deletes and verifies only its own `.trash/<generation>`, not its tenants' trash from earlier removals.
     OwnTrashAlone,
     /// A request for one tenant removes all tenants.
     GlobalInstead,
@@ -42,7 +42,7 @@ pub(super) enum Mistake {
     Revives,
     /// A start takes a tenant's epoch from the names of its directories.
     EpochFromNames,
-    /// A start scans and opens a pending scope.
+    /// A starting daemon loads and serves the tenants of a removal that is still unfinished.
     ScansPending,
     /// Each scope has its own sequence of generations.
     CountersPerScope,
@@ -50,7 +50,7 @@ pub(super) enum Mistake {
     AckTooFar,
     /// A scope's pending entry takes the mode of its latest request, although an earlier request is physical.
     ModeOfTheFloor,
-    /// A global logical request covers a pending physical one of a tenant.
+    /// A removal of all tenants that only hides keys also settles a tenant's pending removal that must delete its files.
     ModeOfOneScope,
     /// `removal.open` also reopens the tenants that a later removal has closed.
     OpensForAll,

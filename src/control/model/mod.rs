@@ -85,9 +85,9 @@ struct Protocol {
     faults: FaultBudget,
     /// Whether a crash may be a power loss, which undoes all changes that were not synced.
     power_loss: bool,
-    /// Whether answers to `ledger.submit` and `ledger.ack` get lost.
+    /// Whether the model may lose the ledger's replies to the submission and to the acknowledgement of a removal.
     lost_answers: bool,
-    /// Whether a second storage is a target.
+    /// Whether the model has a second store, which must also acknowledge each removal.
     peer: bool,
     mistake: Option<Mistake>,
 }

@@ -68,7 +68,7 @@ impl Protocol {
         };
         let entry = |scope: Scope| {
             let generation = ledger.floors.of(scope);
-            // The requests that an acknowledgement of this entry would cover.
+            // The unacknowledged requests that acknowledging this scope at this generation would also acknowledge.
             let mut covered = ledger.requests.iter().filter(|r| match self.mistake {
                 Some(Mistake::ModeOfTheFloor) => r.scope == scope && r.generation == generation,
                 Some(Mistake::ModeOfOneScope) => r.scope == scope && !acked.covers(r.scope, r.generation),
@@ -180,7 +180,7 @@ impl Protocol {
         })
     }
 
-    /// `removal.verify`: whether the scope is empty below the generation, on disk and in memory.
+    /// Models the step `removal.verify`: whether the removal's tenants have no data of older epochs, on disk or in memory.
     fn is_empty(&self, s: &System, what: Pending) -> bool {
         let live = s.disk.first_dir(what.scope, what.generation, |place| place == Place::Live);
         let named = (0..VALUES).any(|value| {
@@ -260,7 +260,7 @@ impl Protocol {
         if let Some(value) = self.next_trashed_value(s, what) {
             let owner = self.owners[value];
             s.disk.records[value] = None;
-            // A later logical removal left this record, and its tenant is open again. `removal.counters` skips that tenant.
+            // A later hide-only removal left this record and reopened its tenant, whose usage this removal will not reset.
             if !self.affected_tenants(s, what).contains(&owner) {
                 s.daemon.usage[owner] = s.daemon.usage[owner].map(|n| n.saturating_sub(1));
             }

@@ -4,7 +4,7 @@
 use crate::scope::Mode;
 
 pub(super) const TENANTS: usize = 2;
-/// Values 0 and 1 are published in tenants 0 and 1 at the start; each writer then has one of its own.
+/// The number of values in the model: one published in each tenant at the start, and one for each writer.
 pub(super) const VALUES: usize = 4;
 pub(super) const WRITERS: usize = VALUES - TENANTS;
 /// Epoch 0, and one more epoch for each of the up to three requests of a configuration.
@@ -141,11 +141,11 @@ pub(super) enum Writer {
     Idle,
     /// The writer has learnt its tenant's epoch, for a conditional write, but has not created a file yet.
     Told(Number),
-    /// `stage.create`: the writer has a file in `.staging`, created in epoch `admitted` for work of epoch `told`.
+    /// The writer has created its file in `.staging` during epoch `admitted`. It had learnt the epoch `told` beforehand.
     Staged { told: Number, admitted: Number },
     /// The writer holds a lease, which a removal must wait for. Its file is still in `.staging`.
     Leased { told: Number, admitted: Number },
-    /// `publish.commit`: the record is in its directory, but not in the index yet. A removal must still wait for it.
+    /// The writer has moved its record into place, but not into the index yet. A removal must still wait for the writer.
     Committed { told: Number },
     /// The writer has published its value, was refused, or has died.
     Done,

@@ -25,7 +25,7 @@ pub(super) fn clear(host: &Removals, name: &str, mode: Mode) {
     assert!(wait_until(|| host.pending_count(None) == 0 && host.ledger.unfinished().unwrap().is_empty()));
 }
 
-/// Submits enough removals to trigger one dropping of rows. All but the last clear a tenant that is then deleted.
+/// Submits enough removals that the ledger prunes its rows once. All but the last clear a tenant that is then deleted.
 pub(super) fn come_and_go(host: &Removals, round: usize) {
     host.store.make_tenant(format!("uncleared-{round}").as_bytes(), 0o700, 0, 0).unwrap();
     if let Some(before) = round.checked_sub(1) {
@@ -65,7 +65,7 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
     sizes
 }
 
-/// Returns the names of the tables that have rows, of the first host and of etcd.
+/// Asserts that no table grows from round to round. Returns the names of the first host's and etcd's nonempty tables.
 fn assert_same_sizes(hosts: &[Arc<Removals>]) -> Vec<String> {
     let after = |round| {
         come_and_go(&hosts[0], round);

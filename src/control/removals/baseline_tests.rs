@@ -126,7 +126,7 @@ fn outdated_snapshot(snapshot: &Path, settings: &EtcdSettings) -> Vec<(String, S
     backup
 }
 
-/// Version 0.7.0 looks in etcd for each request that a store has noted.
+/// A store must keep no record of a removal request that etcd lacks, since version 0.7.0 looks each of them up in etcd.
 #[test]
 fn a_snapshot_that_has_caught_up_keeps_no_note_that_etcd_lacks() {
     let Some(server) = EtcdServer::shared() else { return };

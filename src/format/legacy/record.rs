@@ -26,7 +26,7 @@ const READ_BUFFER_BYTES: usize = 512;
 pub struct Record {
     /// The key inside the file. It alone, and not the file's path, says whose record this is.
     pub storage_key: StorageKey,
-    /// The value's position. An empty value without a field is 0 bytes at the end of the file.
+    /// The value's byte range in the file. If the protobuf value field is absent, an empty range at the file's end.
     pub value: Span,
 }
 

@@ -3,7 +3,7 @@
 pub(super) const MAX_VARINT_BYTES: usize = 10;
 /// Wire type: a varint.
 pub(super) const VARINT: u8 = 0;
-/// Wire type: eight bytes.
+/// The protobuf wire type of a field with a fixed size of eight bytes.
 pub(super) const FIXED64: u8 = 1;
 /// Wire type: a length, then as many bytes.
 pub(super) const LENGTH_DELIMITED: u8 = 2;

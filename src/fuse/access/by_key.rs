@@ -176,7 +176,7 @@ impl AccessControl {
         });
         let (perm, uid, gid) = above.map_or((0, 0, 0), |AttrWithTtl { attr: a, .. }| (a.perm, a.uid, a.gid));
         let attr = Attr { mode: perm.into(), uid, gid, ..Attr::default() };
-        // Its modification time is always now, so the kernel never reuses a cached listing.
+        // The `by-key` directory's mtime is always now, so the kernel never reuses a cached listing of it.
         reply::attr_with_current_times(self.inodes.virtual_ino(v), FileType::Directory, attr)
     }
 

@@ -59,7 +59,7 @@ impl AccessControl {
         })
     }
 
-    /// Lowers `group_directories` from `all` to `new` before a chmod or chown takes a directory away from its group.
+    /// Before a chmod or chown unshares a directory, changes its tenant's `group_directories` xattr from `all` to `new`.
     pub(crate) fn downgrade_group_setting_for_setattr(&self, id: NodeId, set: &SetAttr) -> Result<()> {
         let closes = set.mode.is_some_and(|mode| mode & GROUP_SHARED_MODE_BITS != GROUP_SHARED_MODE_BITS);
         if (!closes && set.gid.is_none()) || id == ROOT || !self.records.is_directory(id) {

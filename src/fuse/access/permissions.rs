@@ -124,7 +124,7 @@ impl AccessControl {
         self.check_sticky(who, dir, self.view.attr_of_pending_write(foreign.node, foreign)?.attr.uid)
     }
 
-    /// Checks the caller's permission to open `value` with `flags`. The kernel has checked another value's mode, or none.
+    /// Checks that the caller may open `value` with `flags`, since the kernel's own check, if any, was of another value.
     pub(crate) fn check_open_permission(
         &self,
         who: Caller,

@@ -85,7 +85,7 @@ impl AttributeEditor {
         }
         require_permissions(&caller.credentials, WRITE, &attr, self.access.access_acl(who, id)?)?;
         self.apply_to_current_value_of_key(who, id, |id| self.set_retention(who, id, seconds.into()))?;
-        // This call only caches that the caller may read the key. If it fails, the next request reads the record instead.
+        // With 0, this call only caches the caller's read permission. If it fails, the next request reads the record.
         if seconds > 0
             && let Err(e) = self.try_prolong_existing_retention(caller, id, 0)
         {

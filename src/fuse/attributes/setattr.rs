@@ -129,8 +129,8 @@ impl AttributeEditor {
         );
     }
 
-    /// The key of a changed inode, if the kernel's entry may lead to another inode that lacks the change. That is so if the
-    /// inode was overwritten, and for a new value's permissions until its close has invalidated the old entry.
+    /// The key's current node, if the kernel's cached entry may lead to an inode that lacks this attribute change. That is
+    /// so if `id` was overwritten, or if a new value's permissions change before its close invalidates the entry.
     fn key_with_stale_kernel_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
         self.tree.overwritten_by(id).or_else(|| {
             let writing = self.opens.open_inode_of(id)?.writing.clone()?;
@@ -178,7 +178,7 @@ impl AttributeEditor {
         }
         self.opens.open_inode_of(id).inspect(|open| open.note_in_place_edit());
         match self.view.target_file_to_change(who, id)? {
-            // Publishing records the length, and no close follows to correct it. So the two must not overlap.
+            // The resize must not overlap a publication, which records the length: no later close would correct it.
             RequestTargetFile::Staged(writing) => writing
                 .change_unless_published(|_| resize(&writing))
                 .unwrap_or_else(|| self.editor.truncate(writing.node, size)),
@@ -214,7 +214,7 @@ impl AttributeEditor {
         };
         self.access.downgrade_group_setting_for_setattr(id, &set)?;
         if who.uid != 0 && set.mode.is_none() && changes_owner {
-            // The store's filesystem clears set-id bits as for root. Set-group-id must also go for a non-member.
+            // The daemon's chown as root may keep set-group-id, so clear it if the caller is not in the group.
             let attr = self.view.attr_of(id, who)?.attr;
             let mode = u32::from(attr.perm);
             let is_taken = attr.kind == FileType::RegularFile

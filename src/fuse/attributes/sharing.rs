@@ -1,4 +1,4 @@
-//! Copies a change of attributes between a key's old, current and staged values (`node_view/subject.rs`).
+//! Copies an attribute change among a key's replaced, current and staged values (`node_view/subject.rs`).
 
 use std::fs::File;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ impl AttributeEditor {
         })
     }
 
-    /// Gives the owner, mode and ACL that the caller has just changed to all files under that name.
+    /// Copies the owner, mode and ACL that the caller has just changed to all values being written under the node's name.
     pub(super) fn copy_permissions_to_values_of_name(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not notice a change of the ACL, so clear its cached read permission here.
         self.lifetimes.cache_read_permission(id, None);
@@ -103,7 +103,7 @@ impl AttributeEditor {
         Ok(())
     }
 
-    /// Sets the owner, mode and ACL of a published value, unless it has lost its key.
+    /// Sets the owner, mode and ACL of a published value, unless that value is no longer linked under its key.
     fn set_permissions(&self, key: NodeId, set: &SetAttr, acl: Option<&[u8]>) -> Result<()> {
         let shared = self.attributes.set_attr(key, set).and_then(|()| match acl {
             Some(acl) => {

@@ -286,7 +286,7 @@ impl FileCloser {
         done: impl FnOnce(StaleEntry) + Send + 'static,
     ) {
         let Some(handle) = self.opens.take_handle(number) else { return done(None) };
-        // Only the last close of a value that no FLUSH has decided depends on its content.
+        // Stat the file only if it is staged and does not await a rename. Only then does its content affect the close.
         let is_undecided = |write: &WriteState| write.is_staged() && !write.is_closed_awaiting_rename();
         let undecided = handle.writing.as_ref().filter(|writing| writing.state(is_undecided));
         let attr = undecided.map(|writing| writing.attr());
@@ -315,7 +315,7 @@ impl FileCloser {
                 done(closer.publisher.clean_up_after_last_close(&writing, Some(&handle.open), published))
             });
         }
-        // The other kinds of RELEASE cannot be run again, so they leave the event loop if they might block.
+        // From here on the RELEASE cannot be retried, so it moves to a worker thread if it might block.
         let is_slow = is_slow || action == WriteAction::Publish || !self.disk.has_ample_free_space();
         let work = if action == WriteAction::Publish { PoolJobKind::Change } else { PoolJobKind::Free };
         let closer = Arc::clone(self);

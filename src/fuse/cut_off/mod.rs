@@ -57,7 +57,7 @@ enum DescriptorDisablingMethod {
 #[derive(Debug, Clone, Copy)]
 enum InodeAliasTarget {
     Node(NodeId, DescriptorDisablingMethod),
-    /// An inode that an earlier daemon gave to the kernel. It is revoked.
+    /// An inode that an earlier daemon gave to the kernel. Its open descriptors are to be revoked.
     Earlier(INodeNo),
 }
 
@@ -260,7 +260,7 @@ impl DescriptorRevoker {
             InodeAliasTarget::Node(_, DescriptorDisablingMethod::Revoke) => {
                 rustix::fs::lstat(&path).map(drop)
             }
-            // An O_PATH open asks for no attributes, which only the earlier daemon knew.
+            // Use O_PATH, which fetches no attributes: only the earlier daemon knew this inode's attributes.
             InodeAliasTarget::Earlier(_) => {
                 rustix::fs::open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map(drop)
             }

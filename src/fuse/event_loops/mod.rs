@@ -35,7 +35,7 @@ pub(super) struct EventLoopCounts {
 }
 
 impl EventLoopCounts {
-    /// `wanted` is `--event-loops`. If the daemon `copies` all data (no passthrough), even one client needs several loops.
+    /// Chooses the loop counts. `wanted` is `--event-loops`. `copies` means no passthrough, so a client needs more loops.
     pub(super) fn new(wanted: Option<usize>, processors: usize, copies: bool) -> EventLoopCounts {
         let least = if copies { processors.clamp(2, 4) } else { 1 };
         // The clients need processors too, and beyond 16 loops the locks are the limit.
@@ -74,7 +74,7 @@ impl EventLoops {
     }
 }
 
-/// Starts the periodic check for a free loop. `handlers` makes a new loop's filesystem, or `None` once the mount is gone.
+/// Starts to check regularly that some event loop is free. `handlers` makes a new loop's filesystem; `None` after unmount.
 pub(super) fn start_checking_for_free_loop<F: Filesystem>(
     event_loops: &Arc<EventLoops>,
     handlers: impl Fn() -> Option<F> + Send + 'static,
@@ -97,7 +97,7 @@ pub(super) fn start_checking_for_free_loop<F: Filesystem>(
         let is_busy = !is_at_rest && !event_loops.gate.is_closed() && !is_any_event_loop_free(&event_loops);
         if is_busy && was_busy && served == before && event_loops.added.lock().len() < MAX_ADDED_LOOPS {
             log::warn!("every event loop waits for the disk: one more is started");
-            // Send changes to the pool for a while. Otherwise the next would block the new loop, and cost another second.
+            // Send changes to the thread pool for a while, or the next change would block the new loop for another second.
             event_loops.workers.disk_wait_history().note_wait();
             if let Err(e) = add_loop(&event_loops, handlers()?, &device, acl) {
                 log::error!("no event loop is free, and none can be added: {e}");

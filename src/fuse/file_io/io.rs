@@ -80,7 +80,7 @@ impl FileIo {
         let pages = &handle.open.uses.cached_pages;
         let tracked = fills_cache
             .then(|| pages.try_lock().map_or_else(|| require_waiting_allowed().map(|()| pages.lock()), Ok));
-        // The lock is kept through the read only where a write can race with it.
+        // Keep the lock on `cached_pages` during the read only if a write can race with the read.
         let is_written = || handle.is_overwriting_through_old_inode() || handle.open.has_writers();
         let tracked = tracked.transpose()?.filter(|tracked| tracked.is_some() || is_written());
         let content =
@@ -159,7 +159,7 @@ impl FileIo {
         }
         let range = at..at.saturating_add(data.len() as u64);
         let behind = self.begin_write_behind(&handle, request, range).inspect(|_| answer_early());
-        // A read that overlaps an acknowledged write waits for it anyway, so the lock on the cached pages can be dropped.
+        // Unlock the cached pages if the write was acknowledged early: overlapping reads wait for that write anyway.
         let tracked = tracked.filter(|_| behind.is_none());
         let write =
             if request.bypasses_page_cache(data.len()) { direct::write_all_at } else { File::write_all_at };

@@ -39,7 +39,7 @@ use crate::workers::pool::PoolJobKind;
 /// The coarsest time stamps of a store's filesystem, which ext4 has with inodes of 128 bytes.
 const COARSEST_TIMESTAMP_PRECISION: Duration = Duration::from_secs(1);
 
-/// A READ that can be answered from read-ahead parts.
+/// A READ request that can be answered from the chunks of its value that the daemon reads ahead.
 pub(super) struct ReadAheadRequest {
     range: Range<u64>,
     parts: Vec<Arc<ReadAheadPart>>,
@@ -69,7 +69,7 @@ fn is_absent_from_page_cache(open: &OpenInode) -> bool {
 }
 
 impl FileIo {
-    /// Whether nobody is writing a handle's value, through any inode. NIXL's O_RDWR handles count only once they write.
+    /// Whether nobody writes the handle's value, through any inode. An O_RDWR handle (as NIXL's) counts once it writes.
     fn has_no_writers(&self, handle: &Handle) -> bool {
         let open = &handle.open;
         let is_edited =
@@ -135,7 +135,7 @@ impl FileIo {
             mtime,
             was_edited,
         };
-        // A writer that has set these times is either still open now, or has written all its data.
+        // Check for writers after reading the times: a writer that set them is either still open, or has written all data.
         (shows_next_write && self.has_no_writers(handle)).then_some(reader)
     }
 
@@ -144,7 +144,7 @@ impl FileIo {
         TenantReadAheadLimits { depth: self.workers.tenant_concurrency().buffers, has_neighbour }
     }
 
-    /// Notes an O_DIRECT read from a file's start. If it loads the file, those that the thread opened next are read ahead.
+    /// Notes an O_DIRECT read at offset 0. If the whole file is read, prefetches the files that its thread opened next.
     pub(super) fn read_ahead_files_opened_next(
         self: &Arc<Self>,
         handle: &Handle,

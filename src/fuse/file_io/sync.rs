@@ -12,7 +12,7 @@ use crate::fuse::open_files::table::Handle;
 use crate::fuse::scheduler::schedule::SchedulingPlan;
 use crate::fuse::writes::state::{WriteEvent, WriteState};
 
-/// How long an FSYNC that publishes waits for the kernel to forget the old entry. The close waits for the rest.
+/// How long an FSYNC that publishes a value waits for the old entry's invalidation. The close waits until that is done.
 const ENTRY_INVALIDATION_TIMEOUT: Duration = Duration::from_millis(50);
 
 impl FileIo {
@@ -44,8 +44,8 @@ impl FileIo {
                 .sync_value(handle.open.node, handle.file.file_after_write_blocking(), data_only)
                 .map(|()| None);
         };
-        // A read-only descriptor, as `sync /dev/fd/3` opens it, publishes nothing.
-        // Nor does an empty value on another writer's inode, which must keep its locks.
+        // An fsync publishes nothing through a read-only descriptor, as `sync /dev/fd/3` opens it. Nor does it publish an
+        // empty value that shares another writer's inode, since that inode must keep its file locks.
         let may_publish = handle.writing.is_some()
             && !(handle.is_overwriting_through_old_inode() && writing.is_empty())
             || writing.state(WriteState::is_closed_awaiting_rename);

@@ -127,7 +127,7 @@ impl FileIo {
                 .is_ok_and(|handle| self.capacity.must_reserve_before_growth(handle.written_node()))
         };
         let needs_room = || self.capacity.may_refuse_write(data.len() as u64);
-        // An edit in place that outgrows the quota evicts its own value, which may sync.
+        // If an in-place edit grows a value beyond the quota, that value is evicted, which may sync the disk.
         let may_sync = || {
             self.publisher.has_fsync_durability()
                 && self.opens.require_handle(request.fh).is_ok_and(|it| it.node_edited_in_place().is_some())

@@ -40,7 +40,7 @@ impl FileIo {
             return None;
         }
         let writing = handle.writing.as_ref()?;
-        // A publication holds this lock from its wait for the last write to its end.
+        // Give up if a publication holds this lock, which it does from waiting for the last write until it is done.
         let staged = writing.staged.try_lock()?;
         if !staged.is_staged() || writing.state(WriteState::is_closed_awaiting_rename) {
             return None;

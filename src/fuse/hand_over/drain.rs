@@ -7,15 +7,15 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// How long a hand-over first blocks opens. It suffices for quick puts, and is all that a file that never closes costs.
+/// How long a daemon first blocks opens to pass its mount on. Quick puts end by then; a file left open costs only this.
 const FIRST_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(250);
-/// The length of each further period in which a hand-over blocks opens, except the last.
+/// How long a hand-over to the next daemon blocks new opens in each of its attempts, except the first and the last.
 const LATER_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(1250);
 
 /// Identifies something that is open, and that no other daemon can serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum NonTransferableOpenId {
-    /// A value, by the number of its handle.
+    /// An open value file, identified by its FUSE file handle.
     Value(u64),
     /// A file in `.fencefs`, by the number of its handle.
     Virtual(u64),

@@ -52,7 +52,7 @@ use crate::workers::Workers;
 const MIN_UPTIME_BEFORE_HAND_OVER: Duration = Duration::from_millis(500);
 /// How long to wait for each open file that the next daemon cannot serve.
 const OPEN_FILE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// The wait for open files in a daemon that only bridges the store's opening. It is short, since no key is readable yet.
+/// How long a daemon that serves only until the store is open waits for files to close. Short, as no key is readable yet.
 const INTERIM_DAEMON_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a hand-over checks the awaited files while it allows opens. It allows them for at least this long.
 const POLL_WHILE_OPENS_ALLOWED: Duration = Duration::from_millis(50);
@@ -67,7 +67,7 @@ const JOBS_AND_LOOPS_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 const DROP_UNUSED_ENTRIES_TIMEOUT: Duration = Duration::from_secs(20);
 /// An upper bound on the size of a FUSE reply.
 const MAX_FUSE_REPLY_BYTES: usize = (1 << 20) + 4096;
-/// The message that ends the thread which forwards answers. No answer looks like it.
+/// The message that stops the thread which forwards FUSE replies. It cannot be mistaken for a reply.
 const STOP_FORWARDING_REPLIES_MESSAGE: &[u8] = b"end";
 
 /// Returns `MIN_UPTIME_BEFORE_HAND_OVER`. A test can skip this wait, if it makes sure itself that its clients have retried.
@@ -139,7 +139,7 @@ impl ConnectionReleasePlan {
         self.expire_cache_and_resend()
     }
 
-    /// Blocks new opens for one period after another, until the event loops have paused for good. An error allows opens.
+    /// Blocks new opens in repeated periods until the event loops have paused for good. On an error, opens are unblocked.
     fn drain_until_event_loops_park(
         &self,
         hand_over: &Arc<HandOver>,
@@ -234,7 +234,7 @@ impl ConnectionReleasePlan {
             })
         });
         let rests = rest.is_ok() && hand_over.gate.wait_for_paused_loops(all, JOBS_AND_LOOPS_IDLE_TIMEOUT);
-        // The close of an awaited file may need a request that no loop reads now, so it is not waited for.
+        // Do not wait for files that are still open: closing one may need a request, and the event loops are paused.
         let may_stay = rests && hand_over.files_to_wait_for(drain).is_empty();
         if may_stay {
             hand_over.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
@@ -411,7 +411,7 @@ impl HandOver {
         });
     }
 
-    /// Waits, with opens allowed, until none of `files` is awaited, or the last period of blocked opens is due.
+    /// Waits, with opens allowed, until no file of `files` delays the hand-over, or opens must be blocked a final time.
     fn wait_for_files_with_opens_allowed(&self, mut files: OpenerThreadByFile, drain: &mut DrainDeadlines) {
         loop {
             std::thread::sleep(POLL_WHILE_OPENS_ALLOWED);

@@ -3,10 +3,10 @@
 //! A connection may outlive its daemon (`fuse/takeover/`). A number that the kernel got from an earlier daemon must never
 //! be mistaken for one of this daemon's, so each number contains its daemon's *incarnation*.
 //!
-//! Seven bits tell 128 daemons apart, which make one *lap*. The kernel can keep a number for longer, as it does for a bind
-//! mount. So a later lap also flips the highest bits of a node's slot and of its generation, which a store does not reach.
-//! With 16 million keys, the slots of 256 laps are all different. After that, two numbers meet only if a slot is also
-//! reused a certain, large number of times.
+//! Seven bits number the daemons, and wrap around after 128. The kernel can keep an inode number for longer, as for a bind
+//! mount. So each wraparound also flips the highest bits of the node's slot and generation, which a store never uses. With
+//! 16 million keys, the slots stay distinct for 256 wraparounds. After that, two inode numbers collide only if a slot is
+//! also reused a certain, large number of times.
 
 use crate::error::{Error, Kind};
 
@@ -15,7 +15,7 @@ pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
 /// The position of the daemon's number. The bits below it hold a node's slot and generation, or a count of handles.
 const DAEMON_NUMBER_SHIFT: u32 = 56;
 const DAEMON_NUMBER_MASK: u64 = Incarnation::LAST.0 << DAEMON_NUMBER_SHIFT;
-/// The highest bits that are flipped each time the 7-bit daemon number wraps around. Only node numbers use these bits.
+/// The highest inode number bits that change when the 7-bit daemon number wraps. Only nodes' inode numbers use them.
 const DAEMON_WRAP_COUNT_MASK: u64 = 0x7f << 48;
 
 /// The sequence number of a daemon among those that have served one connection. The first is 0.
@@ -46,8 +46,8 @@ impl Incarnation {
         Incarnation(self.0.wrapping_add(1))
     }
 
-    /// The number for a temporary daemon that serves until daemon `self` is ready. Other supervisors do not count it, so it
-    /// reuses past low 7 bits, with `random` high bits that keep its inode numbers far from the regular daemons'.
+    /// The sequence number for a temporary daemon that serves until daemon `self` is ready. Other supervisors do not count
+    /// it, so it reuses an earlier daemon's low 7 bits. `random` high bits keep its inode numbers apart.
     pub(in crate::fuse) fn for_interim_daemon(self, random: u16) -> Self {
         let passed = self.0.saturating_sub(2);
         let lap = u64::from(random >> 1) << 8 | 0xff;
@@ -58,7 +58,7 @@ impl Incarnation {
         self.0 <= Self::LAST.0
     }
 
-    /// The bits that this daemon flips in each inode number or handle. The wraparound count is reversed, to flip high bits.
+    /// The XOR mask that tags this daemon's inode numbers and handles. Wraparounds of the daemon count flip its high bits.
     fn xor_mask(self) -> u64 {
         let lap = u64::from(((self.0 >> 7) as u32).reverse_bits());
         u64::from(self.number()) << DAEMON_NUMBER_SHIFT | lap >> 9 << 32 | lap
@@ -75,7 +75,7 @@ impl Incarnation {
         self.untag_node_number(number).filter(|number| number & DAEMON_WRAP_COUNT_MASK == 0)
     }
 
-    /// Removes this daemon's tag from a node's number. One from 128 daemons earlier may pass, with a slot far beyond use.
+    /// Removes this daemon's tag from a node's number. A number from 128 daemons earlier may pass, but then names no node.
     pub(in crate::fuse) fn untag_node_number(self, number: u64) -> Option<u64> {
         Some(number ^ self.xor_mask()).filter(|number| number & DAEMON_NUMBER_MASK == 0)
     }

@@ -35,7 +35,7 @@ pub(crate) struct MissingDirectoryCreator(pub(crate) Box<MakeDirectoryFn>);
 
 type MakeDirectoryFn = dyn Fn(&StandInTransfer, NodeId, &[u8]) + Send + Sync;
 
-// The exported `Takeover` contains this type, and must keep both traits. A panic in the callback ends the daemon.
+// The public `Takeover` contains this type, and must stay unwind-safe. It does: a panic in the callback ends the daemon.
 impl std::panic::UnwindSafe for MissingDirectoryCreator {}
 impl std::panic::RefUnwindSafe for MissingDirectoryCreator {}
 
@@ -49,7 +49,7 @@ impl fmt::Debug for MissingDirectoryCreator {
 pub(super) enum InheritedDirectoryState {
     Pending,
     Adopted(NodeId),
-    /// The directory was found in the store and later deleted. This daemon still knows the number, and the next will not.
+    /// The directory was found in the store and later deleted. Its inode number is not passed on to the next daemon.
     Deleted(NodeId),
     Struck,
 }
@@ -93,13 +93,13 @@ pub(in crate::fuse) struct InheritedInodes {
     /// If this is set, a directory that the store lacks stays unresolved, and its number is passed on to the next daemon.
     make_missing: Option<MissingDirectoryCreator>,
     files: HashMap<u64, NodeId>,
-    /// The open files that the store lacks. They are passed on to the next daemon if `make_missing` is set.
+    /// Files open under the last daemon that this store lacks. If `make_missing` is set, the next daemon gets the list.
     pub(super) missing_files: Vec<(u64, JournalParentAndName<'static>)>,
     /// The targets of renames that a crash interrupted, where only the next daemon's store can tell whether they happened.
     pub(super) undecided_moves: Vec<(u64, JournalParentAndName<'static>)>,
     /// Which daemon tagged the kernel's readdir cookies. `None` unless the last daemon handed over cleanly.
     pub(in crate::fuse) cookies: Option<Incarnation>,
-    /// Free names that directories were moved away from. The kernel may have missed the last move.
+    /// The old parents and names of renamed directories, if now unused. The kernel may have missed the last rename.
     pub(in crate::fuse) vacated: Vec<(NodeId, Box<[u8]>)>,
     /// The thread and the flags of each open that the earlier daemon answered with ESTALE, so that the kernel retries it.
     pub(in crate::fuse) refused_opens: Vec<(u32, i32)>,

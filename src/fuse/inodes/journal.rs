@@ -34,11 +34,11 @@ use crate::store::{NOWHERE, NodeId, UserAndGroups};
 const TEXT_OFFSET_HEADER_BYTES: u64 = 8;
 /// The lowest offset of the journal's lines. Before it are the list of backing files and the page of postponed lines.
 const MIN_JOURNAL_TEXT_OFFSET: u64 = postponed::POSTPONED_PAGE_END;
-/// The journal is compacted when it has this many lines more than twice its valid ones.
+/// The journal is compacted once its line count exceeds twice the number of valid lines plus this margin.
 const EXCESS_LINES_BEFORE_REWRITE: usize = 4096;
 /// How many valid lines one step of the journal's compaction writes again. Look-ups wait meanwhile.
 const LINES_PER_REWRITE_STEP: usize = 256;
-/// Most lines are shorter than this.
+/// A length that most of the journal's lines stay below. It is used to preallocate a buffer.
 const USUAL_LINE_BYTES: usize = 128;
 
 /// The in-memory file that tells the next daemon which inode numbers the kernel has, and the state of its text.
@@ -67,7 +67,7 @@ tables!(Journal { directories, cached, searches });
 struct JournalRewriteProgress {
     /// The offset of the new text. The old text stays valid until the new one is complete.
     begin: u64,
-    /// The next inherited directory whose line is written again. These come first, so the oldest stay in front.
+    /// The next earlier daemon's directory to rewrite. These lines come first, so that the oldest stay in front.
     inherited: JournalEntryIndex,
     /// The last directory, and the last node of `Journal::cached`, whose line was written again.
     directory: NodeId,
@@ -95,7 +95,7 @@ pub(in crate::fuse) fn read(file: &File) -> std::io::Result<String> {
     Ok(read_text_tail(file, u64::MAX)? + &postponed::read_earlier_daemons_unwritten_lines(file)?)
 }
 
-/// Whether the last daemon has ended its journal, as it does in a clean hand-over.
+/// Whether the inode journal ends with the line that a daemon writes when it hands the mount over cleanly.
 pub(in crate::fuse) fn has_clean_hand_over_line(file: &File) -> bool {
     read_text_tail(file, 128).is_ok_and(|text| lines::parse_readdir_cookie_daemon(&text).is_some())
 }
@@ -259,7 +259,7 @@ impl InodeNumberMap {
             for id in nodes {
                 match self.tree.is_referred_to(id) {
                     true => lines.push(InodeJournalLine::Cached(self.number(id).0)),
-                    // A failed request releases its reference without telling the journal, so the node is dropped here.
+                    // Drop the unreferenced node here: a failed request releases it without telling the journal.
                     false => _ = cached.remove(&id),
                 }
             }
@@ -292,7 +292,7 @@ impl InodeNumberMap {
         }
     }
 
-    /// Rewrites the whole journal at the start, so that it holds only what this daemon has inherited.
+    /// Rewrites the inode journal when the daemon starts, so that it lists only what was inherited from earlier daemons.
     pub(super) fn rewrite_journal_at_start(&self) {
         let Some(mut journal) = self.lock_journal() else { return };
         let step = LongStep::begin(LongStepKind::Inheriting);

@@ -37,7 +37,7 @@ pub(super) fn clean_hand_over_line(cookies: Incarnation) -> String {
     format!("{CLEAN_HAND_OVER_PREFIX}{}\n", cookies.0)
 }
 
-/// The daemon number with which readdir cookies are tagged. `None` unless the journal ends with a clean hand-over.
+/// Reads which daemon's readdir cookies are valid from the inode journal. `None` unless it ends with a clean hand-over.
 pub(super) fn parse_readdir_cookie_daemon(text: &str) -> Option<Incarnation> {
     let last = text.strip_suffix('\n')?.lines().next_back()?;
     last.strip_prefix(CLEAN_HAND_OVER_PREFIX)?.parse().ok().map(Incarnation)
@@ -60,7 +60,7 @@ pub(super) enum InodeJournalLine<'a> {
     Searched(u64, UserAndGroups),
     /// The state of a put through a temporary file. `None` says that it has ended.
     Put(HashedKeyPath, Option<UnfinishedPutState>),
-    /// A directory is about to be renamed, so the unfinished puts below it may be under either path.
+    /// A directory is about to be renamed, so its writers' temporary files may be under the old or the new path.
     PutsMoving(OldAndNewDirectoryPath),
     /// A directory's rename has ended, and the unfinished puts below it are listed under their true path.
     PutsSettled(OldAndNewDirectoryPath),

@@ -37,9 +37,9 @@ pub(super) struct InodeNumberMap {
     records: Arc<Records>,
     top: NodeId,
     incarnation: Incarnation,
-    /// The highest index slot in an inode number from this daemon. A higher one comes from 128 or more daemons ago.
+    /// The highest node slot in any inode number that this daemon issued. Higher slots are from 128 or more daemons ago.
     highest_slot: AtomicU32,
-    /// The daemon whose readdir cookies are still valid.
+    /// The sequence number of the daemon, this or an earlier one, whose readdir offsets (cookies) are still valid.
     cookies: Incarnation,
     inherited: InheritedInodes,
     /// The journal for the next daemon. `None` if no other daemon can take the connection over.
@@ -88,7 +88,7 @@ impl InodeNumberMap {
             .map_err(|e| Error::os("cannot read the previous daemon's list of open files", e))?;
         let mut inherited = InheritedInodes::from_journal_text(store, top, &text, make_missing);
         drop(text);
-        // The daemon that serves while the store opens lists nothing, so a begun listing goes on under the next daemon.
+        // A stand-in for an opening store lists nothing, so keep the readdir cookies for the next daemon to continue.
         let keeps_cookies = store.tree().are_old_readdir_cookies_valid()
             || store.disk().path_of_store_being_opened().is_some();
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
@@ -241,7 +241,7 @@ mod tests {
 
     const OWNER: Owner = Owner { mode: 0o755, uid: 0, gid: 0 };
 
-    /// The journal of a daemon that has given out the directories a, a/b, c and c/d.
+    /// The inode journal of a daemon that has given the kernel inode numbers for the directories a, a/b, c and c/d.
     fn journal_of_four() -> File {
         let mut file = tempfile::tempfile().unwrap();
         let text = b"d 11 1 a\nd 12 11 b\nd 13 1 c\nd 14 13 d\nf 15 11 open\nm 14 13 e\n";
@@ -381,7 +381,7 @@ mod tests {
             inodes.journal_directory_for_kernel(passing);
             inodes.lower_lookup_count(passing, 1);
         };
-        // Stop a few steps before the text is due to be written anew.
+        // Grow the journal until it is a few lines short of being compacted.
         (0..2340).for_each(|_| look_up_and_forget());
         let mut lengths = Vec::new();
         for _ in 0..20 {

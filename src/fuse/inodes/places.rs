@@ -100,7 +100,7 @@ impl JournalDirectoryIndex {
         (places, notes)
     }
 
-    /// Applies a journal line that gives no directory's parent and name. It came after the entries before `end`.
+    /// Replays an inode journal line that adds no directory. `end` is the number of directory entries before that line.
     fn apply_non_directory_line<'a>(
         &mut self,
         line: InodeJournalLine<'a>,
@@ -150,7 +150,7 @@ impl JournalDirectoryIndex {
         self.by_place.push(self.hasher.hash_one((place.parent, &*place.word)));
     }
 
-    /// Links new entries into both hash tables. Each outdates the last entry with its inode number, or its parent and name.
+    /// Adds entries to both hash tables. Each supersedes the older entry with the same inode number, or parent and name.
     fn add_to_hash_tables(&mut self, new: Range<JournalEntryIndex>) {
         self.by_number.link_into_buckets(new.clone());
         self.by_place.link_into_buckets(new.clone());

@@ -73,7 +73,7 @@ pub(super) fn read_earlier_daemons_unwritten_lines(file: &File) -> std::io::Resu
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// The page's bytes that belong after the file's end. An older daemon's text in this page never gives a valid offset.
+/// The journal text in `page` that is not in the file yet. `None` if the page's offset is invalid, as from older daemons.
 fn page_bytes_past_file_end(page: &[u8], file_bytes: u64) -> Option<&[u8]> {
     let (offset, rest) = page.split_first_chunk()?;
     let (length, bytes) = rest.split_first_chunk()?;

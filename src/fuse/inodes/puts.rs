@@ -19,7 +19,7 @@ use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
 use crate::store::tree::KeyTree;
 
-/// The unfinished puts, and the directories that are being renamed, each with the path under which its puts are listed.
+/// The puts whose temporary file awaits its rename, and each directory being renamed with its puts' listed path.
 #[derive(Debug, Default)]
 pub(super) struct UnfinishedPutsAndRenames {
     pub(super) list: UnfinishedPuts,
@@ -54,7 +54,7 @@ struct LockedUnfinishedPuts<'a> {
 }
 
 impl LockedUnfinishedPuts<'_> {
-    /// The hashed path of a directory, or `None` if it is gone. Also moves the listed puts of directories renamed by now.
+    /// The hashed path of `dir`, or `None` if it is gone. Also updates the paths of unfinished puts in renamed directories.
     fn path_of(&mut self, dir: NodeId) -> Option<HashedKeyPath> {
         let moving = self.puts.moving.iter().map(|(id, _)| *id);
         let mut paths = hashed_paths_of_directories(self.tree, moving.chain([dir])).into_iter();

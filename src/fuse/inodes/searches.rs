@@ -11,7 +11,7 @@ use crate::store::UserAndGroups;
 /// The most users that are listed for one directory. Any further one is listed as `UserAndGroups::UNRELATED_USER`.
 const MAX_USERS_PER_DIRECTORY: usize = 256;
 
-/// The users of each directory, by its inode number.
+/// The users who have looked up names in each directory while a stand-in store served, by the directory's inode number.
 #[derive(Debug, Default)]
 pub(super) struct LookupUsersByDirectory {
     users: HashMap<u64, Vec<UserAndGroups>>,

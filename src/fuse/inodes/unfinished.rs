@@ -1,7 +1,7 @@
 //! The puts whose temporary file no program has renamed or unlinked yet.
 //!
-//! If a program creates a listed file again, fencefs must have dropped it. So the list need not be told of removals,
-//! evictions or crashes. It has only digests of names, and passes to the next daemon in the journal.
+//! If a program creates a temporary file that is on this list, fencefs must have dropped the old file. So removals,
+//! evictions and crashes need not update the list. It has only name digests, and the journal passes it to the next daemon.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,7 +20,7 @@ pub(in crate::fuse) enum TempFileDataLoss {
     None,
     /// A call has failed. The file has a hole, unless its writer has written that part again.
     Possible,
-    /// The file was dropped after a close had succeeded.
+    /// The daemon discarded the temporary file after a close had succeeded, so its data is certainly lost.
     Certain,
 }
 
@@ -35,7 +35,7 @@ pub(in crate::fuse) struct UnfinishedPutState {
 }
 
 impl UnfinishedPutState {
-    /// The put of a file that is whole and closed.
+    /// The state of a put whose temporary file has lost no data and has been closed by all its writers.
     pub(in crate::fuse) const WHOLE_AND_CLOSED: UnfinishedPutState =
         UnfinishedPutState { loss: TempFileDataLoss::None, was_closed: true, writers: 0 };
 
@@ -47,7 +47,7 @@ impl UnfinishedPutState {
         let starts_anew = flags & (libc::O_TRUNC | libc::O_EXCL) != 0;
         let loss = match before.filter(|_| !starts_anew) {
             None => TempFileDataLoss::None,
-            // An appender leaves no hole that would show the loss.
+            // With O_APPEND the lost data leaves no hole in the file, so the loss could not be detected later.
             Some(put) if put.was_closed || flags & libc::O_APPEND != 0 => TempFileDataLoss::Certain,
             Some(put) => put.loss.max(TempFileDataLoss::Possible),
         };
@@ -63,7 +63,7 @@ impl UnfinishedPutState {
         UnfinishedPutState { writers: self.writers.saturating_sub(1), ..self }
     }
 
-    /// The state after a successful close. That may be the close of a copy of the descriptor, so the writer still counts.
+    /// The state after a successful close. The writer still counts, since it may have closed only a duplicate descriptor.
     pub(in crate::fuse) fn after_successful_close(self) -> UnfinishedPutState {
         UnfinishedPutState { was_closed: true, ..self }
     }
@@ -99,7 +99,7 @@ impl UnfinishedPutState {
     }
 }
 
-/// A put's new state. `None` says that it has ended.
+/// The hashed path of a put's temporary file, and the put's new state. `None` means that the put has ended.
 pub(super) type PutPathAndNewState = (HashedKeyPath, Option<UnfinishedPutState>);
 
 /// A directory's path before and after a rename.
@@ -148,7 +148,7 @@ impl UnfinishedPuts {
         }
     }
 
-    /// The changes that move the puts to their new paths, after their directories were renamed at the same time.
+    /// Returns the updates that give unfinished puts their new paths, after the simultaneous directory renames `moves`.
     pub(super) fn plan_moves_for_directory_renames(
         &self,
         moves: &[OldAndNewDirectoryPath],
@@ -168,7 +168,7 @@ impl UnfinishedPuts {
         new.into_iter().chain(ended.into_iter().map(|name| (name, None))).collect()
     }
 
-    /// The changes that list the puts under both paths, if it is unknown whether their directory has moved.
+    /// The entries that also track the puts below `from` under `to`, for when it is unknown whether the directory moved.
     pub(super) fn plan_copy_to_renamed_path(
         &self,
         (from, to): &OldAndNewDirectoryPath,
@@ -178,7 +178,7 @@ impl UnfinishedPuts {
         copies.map(|(name, put)| (name.clone(), Some(put.merged_pessimistically(self.get(&name))))).collect()
     }
 
-    /// Lists the puts under every path that they may have after the renames which a crash has interrupted.
+    /// Tracks each unfinished put under every path that it may have after directory renames that a crash interrupted.
     pub(super) fn copy_puts_for_interrupted_renames(&mut self, moves: &[OldAndNewDirectoryPath]) {
         // One of these directories may be inside another, and either may have moved first.
         for one in moves.iter().chain(moves) {

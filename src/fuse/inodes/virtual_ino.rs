@@ -69,7 +69,7 @@ impl VirtualIno {
         VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
     }
 
-    /// The number that is unique to this one of a control file's inodes. `twin` fills the free bits around `scope`.
+    /// The inode number for the kernel. It includes `twin`, which tells apart the several inodes of one control file.
     fn unique_kernel_inode_number(self) -> u64 {
         let twin = u64::from(self.twin);
         self.user_visible_inode_number() | twin >> 4 << 40 | (twin & 0xf) << 4

@@ -26,7 +26,7 @@ const DIRECTORIES_PER_BATCH: usize = 1024;
 const ABSENT_INODE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 const INVALIDATION_PASS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How many directories of earlier daemons are invalidated and tied to their nodes before the first request.
+/// How many directory inodes from earlier daemons are invalidated and resolved to nodes before the first request.
 fn directory_count_invalidated_at_start() -> usize {
     fail::fail_point!("inherit.lazily", |_| 0);
     4096
@@ -39,7 +39,7 @@ pub(in crate::fuse) fn start_invalidating_inherited_dirs(
     let mut first: Vec<u64> = cache.inodes.inherited().directory_numbers().collect();
     let rest = first.split_off(directory_count_invalidated_at_start().min(first.len()));
     cache.invalidate_first_inherited_directories(&invalidator, first);
-    // A daemon that only serves until the store is open leaves the rest to the next one, to spare the processors.
+    // To save CPU, a temporary stand-in daemon leaves the remaining directories to the next daemon.
     if rest.is_empty() || cache.disk.path_of_store_being_opened().is_some() {
         return Ok(());
     }
@@ -90,7 +90,7 @@ impl KernelCache {
         self.inodes.journal_invalidated_directories();
     }
 
-    /// Invalidates the inherited directories that the kernel has cached, and ties them to nodes. Returns the other numbers.
+    /// Invalidates an earlier daemon's directory inodes that the kernel has, and maps them to nodes. Returns the rest.
     fn invalidate_and_adopt_cached_directories(
         &self,
         invalidator: &Invalidator,

@@ -44,7 +44,7 @@ pub(super) fn start(
         let reused = idle.lock().pop();
         let invalidator = reused.unwrap_or_else(|| Invalidator::of(notifier.clone(), connection));
         invalidator.run(invalidation);
-        // An invalidator without a helper thread is kept for reuse only if there is no other.
+        // Return the invalidator to the idle pool. If it has no helper thread, do so only if the pool is empty.
         let mut idle = idle.lock();
         if idle.is_empty() || matches!(invalidator, Invalidator::OnHelperThread { .. }) {
             idle.push(invalidator);
@@ -110,7 +110,7 @@ impl TenantInvalidationQueues {
         }
     }
 
-    /// Takes a tenant's next invalidation, merging adjacent entries that have no follow-up job. An empty queue is removed.
+    /// Takes a tenant's next invalidation, batching adjacent entry invalidations without callbacks. Drops an empty queue.
     fn pop_merging_entries(&self, queue_id: TenantQueueId) -> Option<Invalidation> {
         let mut waiting = self.waiting.lock();
         let queued = waiting.get_mut(&queue_id)?;

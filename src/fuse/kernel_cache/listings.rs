@@ -27,7 +27,7 @@ pub(super) struct CacheFillingReaddir {
     tid: u32,
     /// The cookie of the last entry that this listing was sent.
     cookie: u64,
-    /// How much of the cache's last page its entries take.
+    /// The bytes that this listing's entries take in the last page of the kernel's readdir cache.
     page_bytes: usize,
 }
 
@@ -60,7 +60,7 @@ impl KernelCache {
         if self.listed.lock().get(&dir).is_some_and(Option::is_some) {
             return;
         }
-        // A change of the directory from here on removes it from `listed`, so this listing does not count as the first.
+        // If the directory changes from now on, it leaves `listed`, and this readdir is not recorded as filling the cache.
         self.note_listing_cached(dir);
         if may_be_cached {
             self.drop_first_page_of_listing(self.inodes.number(dir));
@@ -70,7 +70,7 @@ impl KernelCache {
         }
     }
 
-    /// Notes that a listing is sent `entries`, which follow the cookie `at`. Each is a cookie and the length of a name.
+    /// Notes the `entries` that a READDIR at cookie `at` returns to the kernel. Each is a cookie and a name's length.
     pub(in crate::fuse) fn note_listed_entries(&self, dir: NodeId, at: u64, entries: &[(u64, usize)]) {
         if let Some(Some(filler)) = self.listed.lock().get_mut(&dir)
             && at <= filler.cookie

@@ -39,8 +39,8 @@ const MISSING_NAMES_PER_SAMPLE: u64 = 16;
 const MIN_NEGATIVE_ENTRY_LIMIT: u64 = 8192;
 /// After this time the kernel may be asked again to drop its unused entries, even if it has not finished the last time.
 const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(600);
-/// The least time between two drops of all unused entries, since one tenant's misses cost every tenant its cached names. A
-/// longer one would let a storm of misses leave more than the kernel frees within 20 ms.
+/// The least time between two drops of the kernel's unused dentries, which cost every tenant its cached names. In a longer
+/// pause, failed lookups could leave more negative dentries than the kernel frees within 20 ms.
 const PAUSE_BETWEEN_ENTRY_DROPS: Duration = Duration::from_millis(250);
 
 /// Estimates, from a sample, how many negative entries the kernel has cached.
@@ -49,7 +49,7 @@ pub(super) struct NegativeEntryTracker {
     hasher: DefaultHashBuilder,
     /// The hashes of the sampled missing names, since the kernel last dropped its unused entries.
     sample: Arc<Mutex<SplitMap<u64, ()>>>,
-    /// The mountpoint, and the number of the connection.
+    /// The mountpoint, and the number of its FUSE connection (the mount's minor device number).
     mount: OnceLock<(PathBuf, u32)>,
     is_dropping: Arc<AtomicBool>,
     /// When the kernel last finished dropping its unused entries.

@@ -93,9 +93,9 @@ pub(super) type StaleEntry = Option<EntryName>;
 /// A queue of invalidations. `None` while no kernel is connected.
 type OptionalInvalidationQueue = Mutex<Option<Arc<TenantInvalidationQueues>>>;
 
-/// With more invalidations than this queued for a tenant, its closes wait for some.
+/// If a tenant has more queued invalidations than this, each close(2) in that tenant waits for a few to finish.
 const MAX_QUEUED_BEFORE_CLOSES_WAIT: usize = 128;
-/// How many invalidations each close then waits for. A put causes one eviction on average, so two shorten the queue.
+/// Invalidations that each close waits for during a backlog. A put causes one eviction on average, so two shrink the queue.
 const INVALIDATIONS_AWAITED_PER_CLOSE: usize = 2;
 
 /// What the mount knows of the kernel's caches, and its ways to invalidate them.
@@ -118,13 +118,13 @@ pub(super) struct KernelCache {
     stale: Arc<Mutex<Vec<EntryName>>>,
     /// Directories that were listed since their listing last changed.
     listed: Mutex<SplitMap<NodeId, Option<listings::CacheFillingReaddir>>>,
-    /// Directories listed while a key was being created in them. The key may appear only after close(2) has returned.
+    /// Directories listed while a key was being created in them. That key may be published only after its close(2) returns.
     listed_early: Mutex<HashSet<NodeId>>,
     /// The kernel may still have an earlier daemon's listing of any directory.
     has_inherited_listings: AtomicBool,
     replaced: Mutex<HashSet<NodeId>>,
     maps_uncached: AtomicBool,
-    /// Set while a hand-over waits for closes.
+    /// Set while the daemon waits for open files to be closed before it passes the mount to the next daemon.
     is_catching_up_paused: AtomicBool,
     /// Each request that waits for a removal to end holds a clone of this, so its reference count counts them.
     fenced_requests: Arc<()>,
@@ -205,8 +205,8 @@ impl KernelCache {
         }
     }
 
-    /// Queues an invalidation that a request waits for. In a tenant that is being removed, a directory may stay locked
-    /// until the removal ends, so there the request does not wait for an entry.
+    /// Queues a kernel cache invalidation that a request waits for. The request does not wait for a dentry's invalidation
+    /// in a tenant that is being removed, because the parent directory may stay locked until the removal ends.
     pub(super) fn queue_awaited_invalidation(&self, invalidation: Invalidation) {
         match invalidation {
             Invalidation::Entry { parent, name, then }
@@ -281,8 +281,8 @@ impl KernelCache {
         jobs.for_each(|next| awaited.push(lane, next));
     }
 
-    /// Sets whether closes wait only for their own entries. A hand-over needs that, since it waits for closes and may
-    /// hold requests that have locked directories. It ends soon, and the next daemon has the kernel forget every entry.
+    /// Sets whether a close waits only for its own cache invalidations. A hand-over needs that: it waits for closes, and
+    /// may hold requests that lock directories. The hand-over is short, and the next daemon invalidates every entry.
     pub(super) fn set_closes_skip_backlog(&self, is_paused: bool) {
         self.is_catching_up_paused.store(is_paused, Ordering::Relaxed);
     }

@@ -44,7 +44,7 @@ const PROBE_FILE_BYTES: u32 = 256 << 10;
 /// Counts the requests that the kernel has sent to the probe's filesystem.
 #[derive(Default)]
 struct RequestCounts {
-    /// The look-ups, and the requests for the file's attributes.
+    /// The number of LOOKUP requests, plus the number of GETATTR requests for the test filesystem's only file.
     entries: AtomicU32,
     root_acls: AtomicU32,
     longest_read_bytes: AtomicU32,
@@ -191,7 +191,7 @@ fn stat(root: &OwnedFd, name: &str) -> Result<()> {
 /// other thread would keep the connection open, and wait for its answer for ever.
 fn call_on_isolated_thread(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
     let call = || {
-        // Before Linux 5.9 the thread cannot close its copies, and goes on with them.
+        // Ignore a failure: before Linux 5.9 the thread cannot close its copies of the daemon's descriptors.
         drop(Number::of(root.as_fd()).unshare_fd_table_keeping_only_self());
         calls();
     };

@@ -20,7 +20,7 @@ use crate::os::{Handles, Pace};
 use crate::store::NodeId;
 use crate::workers::pool::PoolJobKind;
 
-/// An open that sleeps and takes longer than this has waited for the disk.
+/// An open(2) of a record is taken to have waited for the disk if its thread slept and it took longer than this.
 const DISK_BOUND_OPEN_THRESHOLD: Duration = Duration::from_micros(80);
 
 impl RecordLender {

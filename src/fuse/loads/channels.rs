@@ -45,7 +45,7 @@ pub(super) struct DescriptorPassingSockets {
     handles: OnceLock<Arc<Handles>>,
     /// Each socket's tenant and setup stage, by the channel's number.
     all: Mutex<HashMap<u64, (u32, ClientSocketSetupStage)>>,
-    /// Makes the count of unread descriptors and the send one step. It is taken before `all`.
+    /// Makes counting a socket's unread descriptors and sending more one atomic step. Lock it before `all`.
     sending: Mutex<()>,
 }
 
@@ -171,7 +171,7 @@ impl RecordLender {
             .map(|handles| _ = self.channels.handles.set(Arc::new(handles)))
     }
 
-    /// The means to open records for a client, if the caller may receive descriptors. A refusal counts for `ino`'s tenant.
+    /// The opener of records by file handle, if the caller may receive descriptors. Counts a refusal for `ino`'s tenant.
     pub(super) fn record_opener_if_caller_allowed(&self, who: Caller, ino: INodeNo) -> Result<&Arc<Handles>> {
         let handles =
             self.channels.handles.get().ok_or_else(|| Error::new(Kind::Unsupported, "lending is off"))?;
@@ -185,7 +185,7 @@ impl RecordLender {
         Ok(handles)
     }
 
-    /// Serves `FENCEFS_IOC_CONNECT`. It lists the socket first, so that a daemon hand-over waits for it or refuses it.
+    /// Serves `FENCEFS_IOC_CONNECT`. The socket is registered first, so that a change of daemon awaits or refuses it.
     pub(crate) fn serve_connect_ioctl(self: &Arc<Self>, who: Caller, ino: INodeNo, reply: ReplyIoctl) {
         let tenant_epoch = self
             .record_opener_if_caller_allowed(who, ino)

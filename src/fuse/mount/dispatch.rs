@@ -542,7 +542,7 @@ impl Filesystem for Dispatcher {
     ) {
         let fs = self.begin_timed_request("create", FuseOperation::Create, parent);
         let name = ParentInodeAndName::new(parent, name);
-        // The kernel leaves these flags out of an OPEN.
+        // Drop O_CREAT and O_EXCL, as the kernel does if it retries this CREATE as an OPEN.
         let call = RetriedCallKind::Open(OpenFileFlags(flags & !(libc::O_CREAT | libc::O_EXCL)));
         let locked = DirectoryLockingRequest { call, ..fs.creating_caller_with_owner(req, parent, owner) };
         let who = Caller { call, ..locked.who };
@@ -615,7 +615,7 @@ impl Filesystem for Dispatcher {
                 fs.workers.count_request();
                 fs.io.serve_read(from, size, lock_owner.map(|_| flags.0), reply);
             }
-            // Only read(2) names a lock owner. The page cache (sendfile, splice) cannot hold a text that differs for each open.
+            // Refuse page cache reads (sendfile, splice), which have no lock owner: each open has its own file content.
             NodeOrVirtualInode::Virtual(_) if lock_owner.is_none() => reply.error(Errno::EINVAL),
             NodeOrVirtualInode::Virtual(v) => {
                 fs.virtual_files.read_virtual(fs.caller_outside_retry(req), v, from, size, flags.0, reply)
@@ -655,7 +655,7 @@ impl Filesystem for Dispatcher {
                     None => (WriteDataOrigin::Cached, flags.0),
                 };
                 fs.io.serve_write(WriteRequest { who, fh, offset, flags, source }, data, reply);
-                // Create the next put's file here: an uncached writer sends no GETXATTR. Another loop serves it meanwhile.
+                // Precreate the next put's file here, as uncached writers send no GETXATTR. Other loops serve the writer.
                 if offset == 0 && !fs.opens.is_passthrough_enabled() {
                     fs.publisher.precreate_next_staging_file();
                 }
@@ -799,7 +799,7 @@ impl Filesystem for Dispatcher {
             size,
             reply,
         );
-        // The kernel asks for this before a first write, so the client is now busy copying its value.
+        // The kernel reads this xattr before a file's first write, so the daemon has time while the client copies data.
         if name == CAPABILITY_XATTR {
             fs.publisher.precreate_next_staging_file();
         }

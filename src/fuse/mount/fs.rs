@@ -39,7 +39,7 @@ use crate::fuse::virtual_files::VirtualFiles;
 use crate::store::Store;
 use crate::workers::Workers;
 
-/// The filesystem, shared by the event loops. Its components are dropped from the highest down, and the store last.
+/// The filesystem, shared by the event loops. Each component is dropped before those that it calls, and the store last.
 pub(in crate::fuse) struct Fs {
     pub(crate) idmap: IdmappedMountSupport,
     /// Whether the kernel has sent INIT.

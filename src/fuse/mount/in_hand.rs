@@ -64,7 +64,7 @@ impl Dispatcher {
         request
     }
 
-    /// Begins a request that the metrics leave out. A fail point can hold it by the name of its `handler`.
+    /// Begins a request that the metrics leave out. A test's fail point can block the request by its `handler` name.
     #[cfg_attr(not(feature = "failpoints"), expect(unused_variables))]
     pub(super) fn begin_untimed_request(&self, handler: &'static str) -> RequestGuard<'_> {
         self.0.workers.begin_request();
@@ -73,7 +73,7 @@ impl Dispatcher {
         RequestGuard { fs: &self.0, context: None, operation: FuseOperation::Other }
     }
 
-    /// INIT, which comes before the event loops run.
+    /// Handles FUSE_INIT by negotiating features with the kernel. It is called before the event loops run.
     pub(super) fn serve_init(&self, config: &mut KernelConfig) {
         self.0.negotiate(config);
     }

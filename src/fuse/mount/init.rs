@@ -27,7 +27,7 @@ const WANTED_CAPABILITIES: [InitFlags; 14] = [
     // name_to_handle_at(2) handles would fail once the kernel drops the inode. Without them, virtiofsd keeps descriptors.
     InitFlags::FUSE_NO_EXPORT_SUPPORT,
 ];
-/// The kernel stops reading ahead at this many background requests for each thread that one tenant may use.
+/// Multiplied by the threads that one tenant may use, this gives FUSE's congestion threshold, at which read-ahead stops.
 const BACKGROUND_REQUESTS_PER_THREAD: usize = 16;
 
 impl Fs {

@@ -93,13 +93,13 @@ impl DirectoryEditor {
         guard
     }
 
-    /// Serves UNLINK, and discards what is staged under the name. A name with only hidden staged values gives ENOENT.
+    /// Serves UNLINK, and discards the name's staged values. Gives ENOENT if the name has only ones the caller cannot see.
     pub(crate) fn unlink(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
         let ResolvedEntryName { at, by_key } = self.access.resolve_name_to_change(who, name)?;
         let names = [&at];
         let _name = self.lock_names_and_await_publications(&names, None);
         let written = self.writes.staged_under_name(at.dir, &*at.name);
-        // The kernel has checked only the mode of `by-key`, which is the tenant directory's, and not the key's parent.
+        // For a name in the directory `by-key`, the kernel checks the tenant directory's mode, not the real parent's.
         let is_unchecked =
             by_key && !self.records.is_tenant_dir(self.tree.access_controlling_directory(at.dir));
         // Unlink the key before discarding the writes, so that a refusal leaves everything unchanged.
@@ -109,7 +109,7 @@ impl DirectoryEditor {
             }
             self.namespace.unlink(at.dir, &at.name)?;
             if by_key {
-                // The kernel may remember the key's path.
+                // The key was unlinked through `by-key`, so the kernel may still cache it under its ordinary path.
                 self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
             }
         } else if written.iter().all(|writing| writing.visibility(who) == StagedFileVisibility::Hidden) {

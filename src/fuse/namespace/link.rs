@@ -41,7 +41,7 @@ impl DirectoryEditor {
                 _ => fuser::Errno::EPERM,
             });
         };
-        // A link never waits for a removal while the directory is locked, since the removal has cancelled its file.
+        // A link never waits for a removal with the directory locked, since the removal cancels the file to be linked.
         let plan = SchedulingPlan { on: RunOn::Pool, ..self.scheduler.plan_change_of_names(locked, &[&new]) };
         let run = move |editor: &Arc<Self>, _: &_| {
             editor.link_unnamed(who, &writing, &editor.access.resolve_name_refusing_by_key(&new)?)?;

@@ -63,7 +63,7 @@ impl DirectoryEditor {
             let mut errors = call.errors.lock();
             let links = &call.batch.links;
             errors.resize(links.len(), done.map_or_else(|e| e.errno(), |()| 0));
-            // On EEXIST the kernel may not know of the other writer's link yet, and this caller will look for it next.
+            // Invalidate a name after EEXIST too: the caller looks it up next, and the kernel may have cached a miss.
             let has_value = |name| {
                 editor.records.child(call.dir, name).is_some_and(|id| !editor.records.is_directory(id))
             };
@@ -128,7 +128,7 @@ impl DirectoryEditor {
         for place in first..call.batch.links.len() {
             let editor = Arc::clone(self);
             let call = Arc::downgrade(call);
-            // The link itself meets and reports any error.
+            // Ignore errors of the preparation: the link itself will run into them again, and report them.
             self.workers.run(move || {
                 drop(call.upgrade().map(|call| editor.prepare_link(&call, &call.batch.links[place])))
             });
@@ -138,7 +138,7 @@ impl DirectoryEditor {
     fn prepare_link(&self, call: &BatchLinkIoctlCall, link: &TmpfileLink) -> Result<()> {
         let writing = self.file_to_link(call, link)?;
         writing.wait_for_acknowledged_writes();
-        // If the value is locked, its link has begun, and needs no preparation.
+        // If the staged value is locked, another thread has begun to link it, so there is nothing left to prepare.
         let Some(mut staged) = writing.staged.try_lock() else { return Ok(()) };
         self.writer.prepare_to_link_tmpfile(&mut staged, call.dir, &link.name)
     }

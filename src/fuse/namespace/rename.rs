@@ -87,7 +87,7 @@ impl DirectoryEditor {
         };
         self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how })?;
         self.cache.uncount_negative_entry(to.at.dir, &to.at.name);
-        // The kernel may move the stale entry of a replaced value. And no entry may stay cached in `by-key`.
+        // Invalidate a moved entry if it may be that of a replaced value, or is in `by-key`, where none may be cached.
         let is_stale = [&from, &to].iter().any(|named| {
             named.by_key || self.cache.is_entry_invalidation_queued(named.at.dir, &named.at.name)
         });
@@ -151,7 +151,7 @@ impl DirectoryEditor {
             self.publisher.delete_and_refuse_incomplete_temp_file(to, None)?;
         }
         if let Some(overwrite) = own.take_if(|writing| !writing.is_for_new_key()) {
-            // The kernel is about to move the old inode's entry.
+            // Publish the caller's overwrite first, since the kernel is about to move the old inode's entry.
             self.cache.run_after_entry_invalidated(self.publisher.publish(&overwrite, true)?, || ());
             source.inspect(|old| self.cache.invalidate_attributes(*old));
             source = self.records.child(from.dir, &from.name);
@@ -199,7 +199,7 @@ impl DirectoryEditor {
         let opener = self.opens.processes.opener_for_eviction_order(who);
         let renamed =
             self.namespace.rename_for_client((from.dir, &from.name), (to.dir, &to.name), how, opener);
-        // A file that must be copied may only seem open, since RELEASE can arrive after close(2) returns. So try again.
+        // `Locked` means an open writer prevents a rename by copying. RELEASE may lag behind close(2), so allow a retry.
         renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
     }
 
@@ -230,7 +230,7 @@ impl DirectoryEditor {
             }
         }
         if self.records.child(change.from.dir, &change.from.name) == Some(writing.node) {
-            // Another thread's close published it under its old name meanwhile.
+            // Another thread's close has published the value under its old name meanwhile, so rename that key.
             self.rename_key(who, change)?;
         }
         // No key was renamed, so the store has not moved the name's other writers.

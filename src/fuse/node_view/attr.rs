@@ -41,7 +41,7 @@ impl NodeView {
             return Ok(AttrWithTtl { attr: self.file_attr(id, &attr), ttl });
         }
         let lost = match (self.opens.open_inode_of(id), self.retries.valid_value_kept_open(who, id)) {
-            // A removed directory may be a process's working directory. No lookup would follow an ESTALE for it.
+            // Give ENOENT, not ESTALE: the kernel does not look a removed working directory up again.
             _ if self.records.is_directory(id) => {
                 return Err(Error::new(Kind::NotFound, "no such directory any more"));
             }
@@ -78,8 +78,8 @@ impl NodeView {
             .then(|| self.writes.overwrites_of(id, |w| w.uses_old_values_inode() && w.is_open()).pop())?
     }
 
-    /// Attributes for the answer to a SETATTR or CREATE, which the kernel always applies and shows to no caller. They keep
-    /// the length that the inode's readers or an overwriter's mmap depend on.
+    /// Attributes for a SETATTR or CREATE reply, which the kernel always applies to its inode but returns to no program.
+    /// They keep the file length that the inode's readers, or the mmap of a program that overwrites the value, depend on.
     pub(crate) fn attr_keeping_length_of_open_inode(
         &self,
         id: NodeId,
@@ -207,7 +207,7 @@ impl NodeView {
     /// Invalidates the new inode of an overwritten key, after its writer has changed the value through the old inode.
     pub(crate) fn invalidate_new_inode(&self, writing: &PendingWrite) {
         self.cache.invalidate_attributes(writing.node);
-        // Do not wait for this invalidation: the kernel holds the writer's inode lock, which an earlier one may need.
+        // Only queue this invalidation: the kernel holds the writer's inode lock, which earlier invalidations may need.
         let ino = self.inodes.number(writing.node);
         self.cache.queue_awaited_invalidation(Invalidation::Inode { ino });
     }

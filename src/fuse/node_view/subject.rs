@@ -22,7 +22,7 @@ pub(crate) const MAX_XATTR_VALUE_BYTES: usize = 64 * 1024;
 
 /// What a request about an inode applies to.
 pub(crate) enum RequestTargetFile {
-    /// The value that created the inode, or the caller's overwrite of it. It may be published at any moment.
+    /// The staged value that the inode was created for, or the caller's staged overwrite. It may be published any time.
     Staged(Arc<PendingWrite>),
     /// A file without a key that is open, or that the caller's lookup has just found.
     Unlinked(Arc<File>),
@@ -42,8 +42,8 @@ impl RequestTargetFile {
 
     /// Changes the extended attribute `name` of this file. Returns `None` if the store must be asked for the file.
     ///
-    /// A publication replaces the attributes that are not marked as the writer's own. So none may run between
-    /// the change and the mark.
+    /// A publication replaces every attribute that is not marked as changed by the writer. So no publication may run
+    /// between changing the attribute and marking it.
     pub(crate) fn change_xattr<T>(
         &self,
         name: &str,
@@ -69,7 +69,7 @@ impl NodeView {
         self.records.last_parent_and_name(id).ok().map(|(dir, name)| EntryName { dir, name })
     }
 
-    /// The staged value that the caller means by an inode.
+    /// The staged write that this caller's requests on inode `id` apply to: its own overwrite, or the inode's new value.
     pub(crate) fn staged_write_seen_by_caller(&self, who: Caller, id: NodeId) -> Option<Arc<PendingWrite>> {
         // A write's state lags behind its publication. Meanwhile the value has its key, and may be overwritten already.
         let is_linked =
@@ -77,7 +77,7 @@ impl NodeView {
         let is_own = |w: &Arc<PendingWrite>| w.is_opener(who) && !is_linked(w);
         let own = self.writes.overwrites_of(id, WriteState::is_staged).into_iter().find(is_own);
         let by_inode = || self.opens.open_inode_of(id)?.staged_write().filter(|w| !is_linked(w)).cloned();
-        // The caller's overwrite may be of an earlier value of the key.
+        // Search by name too, since the caller's overwrite may have begun on an earlier inode of the same key.
         let by_name =
             || self.writes_under_name_of(id).into_iter().rfind(|w| !w.is_for_new_key() && is_own(w));
         own.or_else(by_inode).or_else(by_name)
@@ -110,7 +110,7 @@ impl NodeView {
         }
     }
 
-    /// The node that has overwritten `id`, unless the caller means a staged value by `id`. Otherwise `id` itself.
+    /// The node that has overwritten `id`. Returns `id` if there is none, or if the caller sees a staged value there.
     pub(crate) fn current_node_after_overwrites(&self, who: Caller, id: NodeId) -> NodeId {
         self.tree
             .overwritten_by(id)

@@ -18,7 +18,7 @@ pub(crate) struct ReadAheadBatchMember {
     pub(crate) handle: u64,
 }
 
-/// The open O_DIRECT files that await their first read. A file leaves when it is read, read ahead or closed.
+/// The open O_DIRECT files that await their first read. A file is taken off the set when it is read, read ahead or closed.
 #[derive(Default)]
 pub(crate) struct UnreadDirectIoFiles(Mutex<BTreeSet<ReadAheadBatchMember>>);
 

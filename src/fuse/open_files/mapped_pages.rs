@@ -38,7 +38,7 @@ struct InodePageId {
     number: u64,
 }
 
-/// Pages that the kernel may have cached while their file was written. Each that an uncached write changes is copied first.
+/// Pages that a mapping may have cached. Each is copied before an uncached write, so that write-back cannot undo the write.
 pub(crate) struct MappedPages {
     pages: Mutex<LruCache<InodePageId, Option<Vec<u8>>>>,
     inodes: AtomicU64,
@@ -84,7 +84,7 @@ impl MappedPages {
         }
     }
 
-    /// Records a WRITE before it happens, and returns the bytes to write. A write-back keeps only what the map has changed.
+    /// Records a WRITE in advance, and returns the bytes to write. Of an mmap's write-back, only changed bytes apply.
     pub(crate) fn record_write_and_merge_bytes<'a>(
         &self,
         tracked: MappedPagesInodeId,
@@ -124,7 +124,7 @@ mod tests {
     use super::WriteDataOrigin::{Cached, Uncached, WriteBack};
     use super::*;
 
-    /// The second page of a file holds `aaaa` and is cached. A step without a source reads it into the cache again.
+    /// Each case starts with `aaaa` in a file's cached second page. A step with `None` reads the page into the cache again.
     #[test]
     fn a_write_back_changes_only_what_the_map_has_changed() {
         let write = (Some(Uncached), "W");

@@ -32,7 +32,7 @@ pub(crate) enum ReadStreamId {
     Cache(NodeId),
 }
 
-/// A sequence of READ requests, with the size and times of its value. Data read ahead before these changed is never served.
+/// A sequence of READs, with the file's size and timestamps. If those change, data that was read ahead is not served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VersionedReadStream {
     pub(crate) stream: ReadStreamId,
@@ -103,14 +103,14 @@ impl ReadAheadParts {
         let mut table = self.0.lock();
         for entry in table.0.iter_mut().filter(|entry| entry.reader == reader) {
             entry.last_request = now;
-            // Drop parts far behind the request. No READ may come for their ends, if the mount's page cache had those.
+            // Drop read-ahead buffers far behind this READ. Their ends may never be requested if the kernel cached them.
             entry.is_spent |= request.start > entry.part.range.end + 2 * READ_AHEAD_PART_BYTES;
         }
         table.drop_spent_and_expired(now);
         let mut claim = ClaimedReadAheadParts::default();
         let mut next = request.start;
         while next < request.end {
-            // The requested bytes must be read anyway, so they are exempt from the limit under contention.
+            // The requested bytes must be read anyway, so the lower limit for competing tenants does not apply.
             let own = TenantReadAheadLimits { has_neighbour: false, ..allowed };
             let found = table.find(reader, next).or_else(|| table.add(reader, next, own, now));
             let Some(at) = found else { return ClaimedReadAheadParts::default() };

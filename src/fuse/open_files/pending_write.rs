@@ -28,7 +28,7 @@ const FLUSH_TO_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(crate) type PendingWriteTable = WriteTable<PendingWrite>;
 
-/// A value being written, shared by every handle that writes it. Its state is in the table.
+/// A value being written, shared by every handle that writes it. Its `WriteState` is kept in the `PendingWriteTable`.
 pub(crate) struct PendingWrite {
     table: Arc<PendingWriteTable>,
     processes: Arc<CallerProcessCache>,
@@ -45,7 +45,7 @@ pub(crate) struct PendingWrite {
     pub(crate) begun: Timespec,
     pub(crate) checksum: Option<Arc<StreamingChecksum>>,
     flushed_at: Mutex<Instant>,
-    /// This write was removed from the list of values that their threads are still writing (`publisher/lost_parts.rs`).
+    /// Whether this write has stopped counting as a writer of its temporary file (`publisher/lost_parts.rs`).
     has_left_put: AtomicBool,
     /// Watches for the opener's exit if it may be writing only through an io_uring, where no FLUSH reports its death.
     opener_exit: OnceLock<Option<ExitWatch>>,
@@ -215,7 +215,7 @@ impl PendingWrite {
         let [with_data, when_empty] =
             self.state(|write| [false, true].map(|is_empty| rules::visibility(write, relation, is_empty)));
         let seen = if with_data != when_empty && self.is_empty() { when_empty } else { with_data };
-        // A second creator, whose own value shares this value's inode, must be able to find that inode by name.
+        // If the caller also created this name, its staged value shares this inode, so its lookup must find the inode.
         let is_own = |other: &WriteState| {
             other.uses_old_values_inode() && other.is_staged() && other.thread == who.tid
         };
@@ -240,7 +240,7 @@ impl PendingWrite {
 
     /// Notes if the caller is unlinking an engine's cache pool that is hidden from it. No UNLINK follows a failed lookup.
     pub(crate) fn note_unlink_of_hidden_pool_file(&self, who: Caller) {
-        // A daemon that may not trace the caller assumes an unlink, so that the engine that replaces the pool can start.
+        // If the caller's system call is unknown, assume an unlink, so that an engine that replaces the file can start.
         if self.state(rules::is_presized_read_write_file)
             && calling_thread::is_unlinking(who.tid) != Some(false)
         {
@@ -321,8 +321,8 @@ impl PendingWrite {
         if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
     }
 
-    /// Adds a handle and returns `true` if the open is another thread's O_TRUNC that shares the value. Nothing is
-    /// truncated: the value was empty, and what the other threads write from now on counts as written after this open.
+    /// If this is an O_TRUNC open by another thread that may share the staged value, adds a handle and returns `true`.
+    /// Nothing is truncated: the value was empty, and other threads' later writes count as made after this open.
     pub(crate) fn try_share_with_truncating_open(&self, who: Caller, flags: OpenFileFlags) -> bool {
         self.evaluate_open_rule(rules::truncating_thread_joins_write, who, flags)
             && self.apply_event(WriteEvent::SharedWith(who.tid)) != WriteAction::Refuse

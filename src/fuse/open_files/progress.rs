@@ -9,9 +9,9 @@ use super::parts::{IDLE_READ_AHEAD_LIFETIME, READ_AHEAD_PART_BYTES};
 
 /// How far out of order a sequential reader's READs may arrive. The kernel sends several at once, to different threads.
 const MAX_READ_REORDER_BYTES: u64 = 4 * READ_AHEAD_PART_BYTES;
-/// The kernel asks for this much by itself when a program reads only a header, or touches one mapped page.
+/// The bytes that the kernel reads ahead by itself when a program reads only a header, or touches one mapped page.
 const HEADER_ONLY_READ_BYTES: u64 = 256 << 10;
-/// A request with O_DIRECT of up to this length is rarely followed by more of the same call.
+/// An O_DIRECT READ of up to this length starts no read-ahead, since its system call rarely sends further READs.
 const SHORT_DIRECT_READ_BYTES: u64 = READ_AHEAD_PART_BYTES / 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

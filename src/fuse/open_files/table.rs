@@ -68,7 +68,7 @@ pub(crate) struct OpenInodeUsage {
     pub(crate) is_protected: AtomicBool,
     pub(crate) cached_pages: Mutex<MappedPagesInodeId>,
     pub(crate) cut: DescriptorRevocationState,
-    /// Follows the requests that fill the inode's cache.
+    /// Detects whether the READs that fill the inode's page cache are sequential.
     pub(crate) fills: SequentialReadDetector,
     /// Whether the record was missing from the store's page cache at the first request that filled the inode's cache.
     pub(crate) is_cold: OnceLock<bool>,
@@ -105,7 +105,7 @@ impl OpenInode {
         {
             return Ok(());
         }
-        // Repeatable, because the old copy's last close may be on its way.
+        // The request may be retried, because the last close of the old copy may be about to arrive.
         Err(Error::new(Kind::Locked, "a rename has copied the value, and the old copy is still open")
             .repeatable())
     }
@@ -216,7 +216,7 @@ impl Handle {
         !self.only_reads() || self.open.backing.is_none()
     }
 
-    /// Describes a handle that needs the daemon, for the log.
+    /// Describes, for the log, an open file whose reads or writes depend on this daemon.
     fn describe(&self) -> String {
         let Some(writing) = &self.writing else {
             let how = if self.only_reads() { "the daemon reads for a program" } else { "is edited in place" };

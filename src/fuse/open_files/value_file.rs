@@ -36,7 +36,7 @@ impl Drop for WriteBehindGuard<'_> {
     fn drop(&mut self) {
         let mut change = self.0.change.lock();
         *change = None;
-        // Without the lock, this could wake a thread that waits for the next write.
+        // Notify with the lock held. Otherwise this could wake a thread that already waits for a later write.
         self.0.ended.notify_all();
     }
 }
@@ -81,7 +81,7 @@ impl ValueFile {
         &self.file
     }
 
-    /// Returns the file once it has all acknowledged writes. Rather than block the event loop, it fails for a retry.
+    /// Returns the file once all acknowledged writes have reached it. An event loop does not wait, but fails for a retry.
     pub(crate) fn file_after_write_if_may_block(&self) -> Result<&Arc<File>> {
         self.file_after_matching_write(|_| true)
     }
@@ -91,14 +91,14 @@ impl ValueFile {
         self.file_after_matching_write(|change| !overlap(change, range).is_empty())
     }
 
-    /// Returns the file's attributes without waiting. Only the length reflects an acknowledged write that is under way.
+    /// Returns the file's attributes at once. Of a write that was answered but is unfinished, only the length shows.
     pub(crate) fn attr_without_waiting(&self) -> Result<Attr> {
         let written_end = self.behind.as_ref().and_then(|behind| Some(behind.change.lock().as_ref()?.end));
         let attr = os::stat(&*self.file)?;
         Ok(Attr { size_bytes: attr.size_bytes.max(written_end.unwrap_or(0)), ..attr })
     }
 
-    /// The file at once, for a use that no write affects: its identity, owner, mode or extended attributes.
+    /// Returns the file without waiting for pending writes. Use it only for the file's identity, owner, mode or xattrs.
     pub(crate) fn file_without_waiting(&self) -> &Arc<File> {
         &self.file
     }

@@ -104,7 +104,7 @@ impl FileOpener {
         if let Some(id) = self.records.child(at.dir, &at.name) {
             return self.open_published(op, id);
         }
-        // 3. Stage a separate value on the inode of another writer's empty file, which may be a lock file.
+        // 3. If another writer has an empty file (perhaps a lock file) at this name, stage a new value on its inode.
         if let Some(made) = self.inode_to_stage_separate_value_on(&verdicts) {
             return self
                 .lookups
@@ -148,7 +148,7 @@ impl FileOpener {
             });
             self.view.require_name_free_given_writes(&written, at)?;
         }
-        // The kernel knows of no such file, and has checked no permission.
+        // The kernel takes this for a new file, so it has not checked the caller's permission on the existing staged file.
         if let Some(first) = written.first() {
             self.access.check_open_permission(who, first.node, first.file.file_without_waiting(), flags)?;
         }
@@ -162,7 +162,7 @@ impl FileOpener {
         written: &[Arc<PendingWrite>],
         verdicts: &[(NodeId, StagedOpenVerdict)],
     ) -> Option<Arc<OpenInode>> {
-        // An overwrite that uses the old value's inode has no open inode of its own, so it is not joined here.
+        // An overwrite that uses the old value's inode has no entry in the table of open inodes, so it gives `None` below.
         let own =
             PendingWriteTable::pick_overwrite_to_join(op.who, op.flags, written).map(|writing| writing.node);
         first_with_verdict(verdicts, StagedOpenVerdict::Join)
@@ -235,7 +235,7 @@ impl FileOpener {
         let mut opened = self.open_staged_on_new_inode(op, &writing)?;
         if is_temporary {
             writing.apply_event(WriteEvent::Temporary);
-            // The rename moves the cached entry to the key along with its timeout, which must not outlast a time to live.
+            // The file's later rename keeps the entry's cache timeout, which must not outlast the key's time to live.
             opened.ttl = if self.tree.may_any_key_expire() {
                 ZERO_TTL
             } else {
@@ -264,7 +264,7 @@ impl FileOpener {
     }
 }
 
-/// Decides how a CREATE treats each write that is creating the key. Skips those that its thread may not share.
+/// Decides how a CREATE treats each unpublished write of the new key. Skips writes that the calling thread may not join.
 fn create_verdict_per_write(
     op: OpenRequest,
     written: &[Arc<PendingWrite>],

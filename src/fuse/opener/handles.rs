@@ -148,7 +148,7 @@ impl FileOpener {
         let opener = processes.verified_process(op.who);
         let writing =
             self.writes.begin(staged, WriteState::new(name, inode, opener, op.who.tid, op.flags), processes);
-        // A virus scanner may look a name up before it opens the file, so once one is known, every new file is marked.
+        // A virus scanner may look a name up before opening it. So once a scanner is seen, expect it on every new file.
         if self.has_scanner.load(Ordering::Relaxed) {
             writing.apply_event(WriteEvent::Scanned);
         }
@@ -231,7 +231,7 @@ impl FileOpener {
             opened_by,
             progress,
         });
-        // Set before `cache_flags` runs, so that a revocation either knows of this reader or sees its READs.
+        // Set before `cache_flags`, so that revoking the file's descriptors knows of this reader or sees its READs.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
         // An O_TMPFILE file needs no FLUSH, since no close publishes it.
         let is_unnamed = !self.publisher.has_fsync_durability()
@@ -257,7 +257,7 @@ impl FileOpener {
     /// Chooses whether a handle bypasses passthrough and the page cache, keeps the cached pages, or drops them.
     fn cache_flags(&self, handle: &Handle, flags: OpenFileFlags, size_bytes: u64) -> FopenFlags {
         let open = &handle.open;
-        // Cached pages may be stale if the file can also be changed by passthrough, or has lost its key.
+        // Cached pages may be stale if the file can also be changed by passthrough, or was unlinked or replaced.
         let is_passed_by =
             || self.opens.is_passthrough_enabled() && open.span.is_none() || !self.tree.is_named(open.node);
         match open.backing {
@@ -268,7 +268,7 @@ impl FileOpener {
                 FopenFlags::FOPEN_DIRECT_IO
             }
             None if self.must_bypass_page_cache(open, flags) => FopenFlags::FOPEN_DIRECT_IO,
-            // An overwrite of an empty value shares its inode, and with that its length and page cache.
+            // Bypass the cache for an empty value's reader: an overwrite would share its inode, length and page cache.
             None if size_bytes == 0 && !flags.writes() && self.cache.supports_direct_io_mmap() => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
@@ -284,7 +284,7 @@ impl FileOpener {
         open.staged_write().is_some_and(|writing| any_length || !writing.integrity.allows_passthrough())
             // A published value that is opened with O_RDWR keeps passthrough, since programs such as NIXL only read it.
             || any_length && !flags.reads()
-            // The daemon must see a write with O_DSYNC, since its sync publishes the value and is noted in the record.
+            // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
             || self.capacity.must_reserve_before_growth(open.node)
@@ -293,12 +293,12 @@ impl FileOpener {
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a
     /// read at that moment would cache the old bytes.
     fn must_bypass_page_cache(&self, open: &OpenInode, flags: OpenFileFlags) -> bool {
-        // The kernel pins the memory of an uncached write, and fails with EFAULT where it cannot.
+        // Write-only opens of staged values use the page cache: uncached writes get EFAULT if memory cannot be pinned.
         let only_makes = !flags.reads() && !flags.has(libc::O_APPEND) && open.staged_write().is_some();
         let writes_cached = only_makes && !self.has_uncached_writes.load(Ordering::Relaxed);
-        // The value's writer may still be writing through the inode of the value that this one has replaced.
+        // This value may still be written through another inode: that of the old value which it has replaced.
         let is_written = || open.has_writers() || self.writes.is_open(open.node);
-        // If the inode has lost its key, the kernel may have been given the length of the key's newer value for it.
+        // If the key now names a newer value, the kernel may have cached that value's length for this old inode.
         let may_mislead = || is_written() && !writes_cached || !self.tree.is_named(open.node);
         self.cache.was_opened_for_overwrite(open.node)
             || self.cache.supports_direct_io_mmap() && may_mislead()

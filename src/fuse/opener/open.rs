@@ -147,7 +147,7 @@ impl FileOpener {
         Ok(opened)
     }
 
-    /// Ends the caller's retry, or asks for one with ESTALE. A file opened on an inode other than `id` is kept for it.
+    /// Finishes an open, or returns ESTALE for a retry. A file opened on an inode other than `id` is kept for the retry.
     pub(super) fn end_or_request_estale_retry(
         self: &Arc<Self>,
         who: Caller,
@@ -243,7 +243,7 @@ impl FileOpener {
                 && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
         let shared = self.writes.overwrites_of(open.node, rules::is_reached_by_reopening_old_inode);
-        // A background job whose parent has exited has no ancestry to check, so it is given the inode's only overwrite.
+        // An orphaned background job cannot be traced to an opener, so it joins the inode's overwrite if there is only one.
         let is_orphaned = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(WriteState::is_open) && only.is_any_opener_running() != Some(true)
         };
@@ -285,8 +285,8 @@ impl FileOpener {
         self.open_staged_on_new_inode(op, writing).inspect_err(|_| _ = writing.undo_open(op.who.tid))
     }
 
-    /// Joins another thread's overwrite on its own inode now, before the retry that leads there. By the time of the retry
-    /// that value may have data or be published, and the kernel allows no second retry.
+    /// Joins another thread's overwrite, which has a new inode, before the kernel retries this open after ESTALE. By the
+    /// time of the retry that value may have data or be published, and the kernel allows no second retry.
     fn join_overwrite_ahead_of_retry(
         &self,
         op: OpenRequest,
@@ -312,7 +312,7 @@ impl FileOpener {
         {
             return Err(Error::lost_race());
         }
-        // The overwrite may be published by now. O_TRUNC must still empty it, so the truncation is done here.
+        // The overwrite may be published by now. O_TRUNC must still empty it, so join first and then truncate.
         writing.add_joining_handle(op.who, op.flags.without_truncation())?;
         if op.flags.truncates() {
             let emptied = self.capacity.truncate_and_adjust_space_grant(
@@ -442,7 +442,7 @@ impl FileOpener {
             if op.flags.truncates() {
                 os::truncate(&*file, 0)?;
             }
-            // A map can fill the file's holes without the daemon seeing it, so their space is reserved now.
+            // A memory map can fill the file's holes unseen by the daemon, so reserve their space now.
             self.capacity.grant_space_up_to_offset(id, &file, 0)?;
             set_id::clear_set_id_bits(who, &file)?;
             self.opens.check_descriptor_limit(who, &file)?;

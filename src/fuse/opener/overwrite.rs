@@ -144,7 +144,7 @@ impl FileOpener {
         Ok(next)
     }
 
-    /// Serves O_TRUNC of an existing key. If the caller may be reopening a descriptor, ESTALE and the retry will tell.
+    /// Serves O_TRUNC of an existing key. If `may_reopen`, a retry after ESTALE shows if the caller reopens a descriptor.
     pub(super) fn open_truncating_existing_key(
         &self,
         op: OpenRequest,
@@ -225,7 +225,7 @@ impl FileOpener {
             require_blocking_allowed("waiting for readers")?;
             std::thread::sleep(READER_CLOSE_POLL_INTERVAL);
         }
-        // A caller in a foreign PID namespace never gets an inode of its own, so it is refused only if it may map the file.
+        // Callers in a foreign PID namespace never get a new inode, so refuse them only if they may mmap the file (O_RDWR).
         let why = "the key is being read, and this overwrite cannot get an inode of its own";
         let is_refused = (op.who.tid != 0 || op.flags.is_read_write()) && is_read();
         if is_refused { Err(Error::new(Kind::Locked, why)) } else { Ok(()) }
@@ -280,7 +280,7 @@ impl FileOpener {
         if made.backing.is_none() {
             self.cache.note_inode_opened_for_overwrite(made.node);
         }
-        // Once the other value is published it may have readers, whose page cache the kernel would empty for this O_TRUNC.
+        // Reuse the inode only while its value is unpublished. Later, this O_TRUNC would empty its readers' page cache.
         if self.tree.is_unpublished_value(made.node) {
             self.begin_overwrite_on_old_inode(op, old.node, &old)
         } else {
@@ -295,7 +295,7 @@ impl FileOpener {
         id: NodeId,
         old: &OpenValue,
     ) -> Result<OpenedFile> {
-        // A map would show the backing file, which holds the old value. Try again if a last close is releasing that file.
+        // An mmap would show the old value's passthrough file. Retry if a last close is still releasing that file.
         let is_closing = |write: &WriteState| write.last_close == LastCloseProgress::Running;
         if self
             .opens
@@ -379,13 +379,13 @@ impl FileOpener {
         let name = (!op.is_create()).then(|| self.writes.lock_names(&names, None));
         // The store moves a staged value at any rename of its name, even if that name belongs to another file by then.
         let was_moved = self.view.current_or_last_name(writing.node).as_ref() != Some(&at);
-        // If the new value has missed a rename or followed a wrong one, it would replace another file.
+        // If a rename has left the old and the new value under different names, publishing would replace another file.
         if self.current_name_of(old)? != at || was_moved || self.has_shareable_overwrite(op, old) {
             return Err(Error::lost_race());
         }
         self.writes.index_by_name(writing.node);
         drop(name);
-        // The kernel has checked only the old value's permissions. Check those of any file renamed over it meanwhile.
+        // The kernel has checked only the old value's permissions. Also check any file renamed onto its name meanwhile.
         let mut checked = vec![Some(old.node), self.tree.overwritten_by(old.node)];
         while let Some(now) =
             self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))

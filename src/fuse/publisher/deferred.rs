@@ -146,7 +146,7 @@ impl ValuePublisher {
         self.finish_postponed_release(writing);
     }
 
-    /// Takes the caller's closed temporary file at a rename's source out of `closing`, the writes that the rename awaits.
+    /// If the rename's source is the caller's closed, unpublished temporary file, takes its write out of `closing`.
     pub(crate) fn take_deferred_rename_source(
         &self,
         closing: &mut Vec<Arc<PendingWrite>>,

@@ -19,7 +19,7 @@ pub(crate) struct InodeOpenCountGuard<'a> {
 }
 
 impl InodeOpenCountGuard<'_> {
-    /// Hands the counted open over to a handle, whose RELEASE ends it.
+    /// Consumes the guard without lowering the inode's open count. The RELEASE of the new file handle lowers the count.
     pub(crate) fn pass_count_to_handle(mut self) -> Arc<OpenInode> {
         self.publisher = None;
         Arc::clone(&self.open)
@@ -53,7 +53,7 @@ impl ValuePublisher {
             .ok_or_else(Error::lost_race)
     }
 
-    /// Counts one more open of `open`. Fails if it was closed since: a later open of the node has another file.
+    /// Raises the inode's open count. Fails if `open` was closed meanwhile, as a later open of the node has another file.
     pub(crate) fn count_open_if_still_open(&self, open: &Arc<OpenInode>) -> Result<InodeOpenCountGuard<'_>> {
         Some(self.count_inode_open(open.node, None)?)
             .filter(|now| Arc::ptr_eq(now, open))

@@ -49,7 +49,7 @@ impl ValuePublisher {
         self.update_unfinished_put(at, |before| Some(UnfinishedPutState::after_create(before, flags.0)));
     }
 
-    /// Notes that a temporary file's close is about to succeed. After an overwrite, the file lacks no earlier data.
+    /// Notes that a temporary file's close is about to succeed. If it was overwritten, earlier data losses are forgotten.
     pub(crate) fn note_temp_file_closed(&self, writing: &PendingWrite, size_bytes: u64) {
         // Recording the last close in this same update saves most puts a line in the journal that the next daemon reads.
         let has_left = writing.state(WriteState::is_closed_awaiting_rename)

@@ -114,7 +114,7 @@ impl NameResolver {
         let mut child = self.records.child(dir, name);
         while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
             match self.view.count_lookup_and_get_attr(who, id) {
-                // The key is listed only in `by-key`. Its unlink would not invalidate this path, so do not cache it.
+                // Only the `by-key` directory lists this key. An unlink would not invalidate this path, so forbid caching.
                 Ok(found) if !self.tree.is_entry_of(id, dir) => return Ok(found.with_ttl_capped(ZERO_TTL)),
                 Ok(found) => return Ok(found.with_ttl_capped(ttl)),
                 Err(e) if !matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Err(e),
@@ -123,14 +123,14 @@ impl NameResolver {
             }
         }
         let ttl = ttl.min(ttl_if_kernel_can_invalidate(FuseKernelFeature::MissInvalidation));
-        // An expired key stays until the daemon deletes it. Its changes invalidate no negative entry, so cache none.
+        // Cache no miss for an expired key: it exists until deleted, and its changes invalidate no negative entry.
         Ok(AttrWithTtl {
             attr: negative_entry_attr(),
             ttl: if self.tree.is_absent_rather_than_hidden(dir, name) { ttl } else { ZERO_TTL },
         })
     }
 
-    /// Like `resolve`, but a thread that retries after ESTALE finds its own overwrite, or has the value kept open.
+    /// Like `resolve`. A thread retrying after ESTALE finds the overwrite staged for it, or the found value is kept open.
     pub(crate) fn resolve_for_estale_retry(
         &self,
         who: Caller,
@@ -141,7 +141,7 @@ impl NameResolver {
             return self.resolve(who, dir, name);
         };
         let at = EntryName::new(dir, name);
-        // Check permissions here. The kernel would refuse the inode silently, and the next lookup would still find it.
+        // Check permissions here: the kernel would deny the open unnoticed, and the next lookup would find the same inode.
         let may_open = |own: &PendingWrite, flags| {
             self.access.check_open_permission(who, own.node, own.file.file_without_waiting(), flags).is_ok()
         };
@@ -178,7 +178,7 @@ impl NameResolver {
         Ok(seen)
     }
 
-    /// Opens the value that a retry's lookup found, unless it is in an attached directory or has not been verified yet.
+    /// Keeps open the value that a lookup after ESTALE found, unless it is in a Mooncake directory or is not verified yet.
     fn keep_value_open_for_retry(
         &self,
         who: Caller,
@@ -259,7 +259,7 @@ impl NameResolver {
             let written = handle.as_ref().and_then(|h| {
                 h.writing.as_ref().filter(|w| h.is_overwriting_through_old_inode() || w.is_staged())
             });
-            // Before Linux 6.6, each read of a file that is being written comes with this request.
+            // Before Linux 6.6, the kernel sends a GETATTR for each read of a file that is being written.
             let behind =
                 || handle.as_ref()?.pending_write().filter(|writing| writing.file.has_write_in_flight());
             match written.or_else(behind) {

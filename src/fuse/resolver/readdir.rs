@@ -157,7 +157,7 @@ impl NameResolver {
             NodeOrVirtualInode::Virtual(v) if v.is_by_key() => {
                 let keys = self.access.directory_of_keys_without_path(v)?;
                 self.tree.note_listed(keys);
-                // Changes of these keys invalidate nothing, so the kernel must cache no listing of them.
+                // The kernel must not cache the listing of `by-key`, because nothing invalidates it when keys change.
                 self.cache.drop_first_page_of_listing(ino);
                 (keys, self.inodes.virtual_ino(v.parent_directory()), Vec::new())
             }

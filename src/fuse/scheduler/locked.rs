@@ -20,11 +20,11 @@ use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::store::{NOWHERE, ROOT, WorkBeforeMkdirOrRename};
 use crate::workers::pool::PoolJobKind;
 
-/// The timeout of a mkdir's or rename's wait for preparatory work. It is endless in effect, as each step makes progress.
+/// How long a mkdir or rename waits for store work that must precede it: in effect for ever, as that work always advances.
 const NAME_CHANGE_PREWORK_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl RequestScheduler {
-    /// Like [`Self::schedule`], but tries to wait for a removal or the preparatory `backlog` without the kernel's locks.
+    /// Like `schedule`, but tries to release the kernel's directory locks while it awaits a removal or the `backlog` work.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
     pub(crate) fn schedule_under_dir_lock<Component: Scheduled, R: Send + 'static, T>(
         &self,
@@ -39,7 +39,7 @@ impl RequestScheduler {
         let [dir, _] = locked.dirs;
         let stage =
             self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
-        // A call that got ESTALE from the previous daemon looks new but has no retry left. It may queue for `--fence-wait`.
+        // For a while, a new-looking call may be the retry of the last daemon's ESTALE, and so cannot be retried again.
         let may_be_inherited = self.inodes.follows_another_daemon()
             && self.locked.time_since_creation() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
         let may_retry = stage.is_none() && locked.may_retry && locked.who.tid != 0 && !may_be_inherited;
@@ -58,7 +58,7 @@ impl RequestScheduler {
             && !matches!(stage, Some(EstaleRetryStage::TimedOut))
             && !self.locked.has_recent_timeout_in(dir);
         let answer = move |component: &Arc<Component>, reply: R, done: Result<T>| match done {
-            // If a removal has overtaken the request, the ESTALE for that spends the call's one retry too.
+            // A removal that overtakes the request causes an ESTALE, which also uses up the kernel's one retry of the call.
             Err(e) if matches!(e.kind(), Kind::Busy | Kind::Stale) && waits && may_retry => {
                 let stale = component.scheduler().request_retry_to_unlock_dirs(
                     locked,
@@ -92,7 +92,7 @@ impl RequestScheduler {
         );
     }
 
-    /// Serves a CREATE, or has it wait while a hand-over blocks opens, without its directory's lock if it can.
+    /// Serves a CREATE, or delays it while a change of daemon blocks opens, with its directory unlocked if possible.
     pub(crate) fn serve_or_hold_create_in_hand_over(
         &self,
         locked: DirectoryLockingRequest,
@@ -100,12 +100,12 @@ impl RequestScheduler {
         create: impl FnOnce(ReplyCreate) + Send + 'static,
     ) {
         if !locked.may_retry {
-            // A hand-over refuses a held request with ESTALE, which works only if the kernel can retry the call.
+            // Never hold this CREATE for a hand-over: a held request gets ESTALE, and the kernel cannot retry this call.
             return create(reply);
         }
         let opener = Caller { call: locked.call, ..locked.who };
-        // To wait unlocked, the retry needs a thread id to be recognised by, and must send a request before it takes the
-        // lock. A call that has reached a stand-in store's daemon may have used its retry on the way there.
+        // To wait without the directory lock, the ESTALE retry needs a known thread id, and must send a request before the
+        // kernel takes that lock. A call that reaches a stand-in store's daemon may have used up its only retry.
         let can_wait_unlocked = opener.tid != 0 && !self.settings.only_root_sees_it() && !self.is_stand_in;
         if !self.gate.is_closed() || !can_wait_unlocked {
             return self.gate.admit_or_hold_open(
@@ -116,7 +116,7 @@ impl RequestScheduler {
                 create,
             );
         }
-        // Record the expected retry, so that the next daemon learns of it if it arrives after the hand-over.
+        // Record the expected ESTALE retry, since it may reach the next daemon, which must recognise it.
         self.tickets.request_retry(opener, NOWHERE);
         reply.error(errno(&self.request_retry_to_unlock_dirs(locked, EstaleRetryStage::SentFromGate)));
     }
@@ -168,7 +168,7 @@ impl RequestScheduler {
         }
     }
 
-    /// Runs `then` when a removal ends or `--fence-wait` is over, or when preparatory work is done. It delays no hand-over.
+    /// Runs `then` once the awaited removal or preparatory work has ended, or has timed out. The wait delays no hand-over.
     fn park_until_obstacle_clears<Component: Scheduled>(
         &self,
         component: &Arc<Component>,
@@ -189,7 +189,7 @@ impl RequestScheduler {
                     .inodes
                     .node(*dir)
                     .is_ok_and(|dir| scheduler.tree.does_tenant_refuse_changes(dir)),
-                // An error counts as cleared: the request then runs, and reports the error itself.
+                // An error of the preparatory step ends the wait. The request then runs, and reports the error itself.
                 RequestWaitCause::Backlog(backlog) => {
                     scheduler.workers.removal_wait_queue().notify_change();
                     scheduler.mover.do_step_before_mkdir_or_rename(backlog).unwrap_or(true)

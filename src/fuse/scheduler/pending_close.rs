@@ -43,7 +43,7 @@ impl RequestScheduler {
             .collect()
     }
 
-    /// The other writes of a staged value's key whose last close may be pending. They must end first: the last close wins.
+    /// The other writes to `writing`'s key that may be closing. They must end first, since the value closed last wins.
     pub(crate) fn other_closing_writes_of_key(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
         let at = writing.is_staged().then(|| writing.target_name());
         let closing = at.into_iter().flat_map(|at| self.closing_writes_at_name(at.dir, Some(&at.name)));
@@ -64,7 +64,7 @@ impl RequestScheduler {
         .concat()
     }
 
-    /// Runs `then` at once, or when the last closes that may be on their way have ended.
+    /// Runs `then` once any pending RELEASE of the files in `closing` has been handled, or at once if the list is empty.
     pub(crate) fn run_after_last_closes<Component: Scheduled>(
         &self,
         component: &Arc<Component>,
@@ -129,7 +129,7 @@ impl RequestScheduler {
     ) {
         let Some(writing) = self.unfinished_write_behind(fh) else { return then(component) };
         let component = Arc::clone(component);
-        // `PoolJobKind::Free` fits, since the request may be a RELEASE, and the awaited write needs no more space.
+        // Run it as a job that frees space: the request may be a RELEASE, and the awaited write needs no more space.
         self.workers.run_job_of_kind(PoolJobKind::Free, move || {
             writing.wait_for_acknowledged_writes();
             drop(writing);

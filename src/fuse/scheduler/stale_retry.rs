@@ -10,7 +10,7 @@ use crate::fuse::kernel_cache::StaleEntry;
 use crate::store::NodeId;
 
 impl RequestScheduler {
-    /// Runs a request about an inode, which may lose its key to a close that the request waits for.
+    /// Schedules a request about an inode. The request may wait for a close that gives the inode's key a new value.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
     pub(crate) fn schedule_on_node<Component: Scheduled, R: Send + 'static, T>(
         &self,

@@ -44,7 +44,7 @@ type CreatedFileDirAndName = (NodeId, Box<[u8]>);
 
 enum ScreeningVerdict {
     Serve,
-    /// The request unlinks a refused put, and may be served once [`StandInScreen::drop_old_value_of_refused_put`] has run.
+    /// The request unlinks a file whose write was refused. It is served once the key's old value has been dropped.
     ServeSuperseded,
     Hold,
     Fail(Errno),
@@ -54,7 +54,7 @@ enum ScreeningVerdict {
 pub(super) struct StandInScreen {
     /// The names of recently created files, including those whose write has failed.
     created: Mutex<LruCache<CreatedFileDirAndName, ()>>,
-    /// The threads that were answered with ESTALE, and whose next request waits.
+    /// The IDs of the client threads that got ESTALE. The first request of each thread's retry is held back.
     retrying: Mutex<HashSet<u32>>,
     access: Arc<AccessControl>,
     held: Arc<RequestsHeldForNextDaemon>,
@@ -179,7 +179,7 @@ impl StandInScreen {
 
     /// Answers ESTALE, so that the kernel unlocks the directory and walks the path again. The call then waits in that walk.
     fn send_estale_to_wait_unlocked(&self, who: Caller, name: &ParentInodeAndName) -> ScreeningVerdict {
-        // The kernel retries a call only once, and without RESEND the hand-over needs that retry.
+        // The kernel retries a call only once after ESTALE. Without FUSE's RESEND, a change of daemon needs that retry.
         if kernel::lacks(FuseKernelFeature::Resend) {
             return ScreeningVerdict::Hold;
         }

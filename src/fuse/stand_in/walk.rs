@@ -55,13 +55,13 @@ impl StandInScreen {
     /// Notes that the stand-in store has let this caller search `dir`, since the real store's directory may be stricter.
     fn record_permitted_dir_search(&self, who: Caller, dir: NodeId) {
         let settings = &self.settings;
-        // With these options, the stored owners and modes do not decide.
+        // These mount options override the stored owners and modes, so the real store cannot be stricter.
         if settings.uid.or(settings.gid).or(settings.dir_mode).is_some() {
             return;
         }
         let credentials = who.credentials();
         let user = UserAndGroups::of(&credentials);
-        // Skip callers with a capability, which the real store honours too. One whom the mode denies must have one.
+        // Skip callers with a DAC capability, which the real store honours too. Any caller that the mode denies has it.
         if !credentials.can_bypass_search_permission() && self.stand_in_state.may_search(&user, dir) {
             self.inodes.journal_lookup_by_user(dir, user);
         }

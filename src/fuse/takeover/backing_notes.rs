@@ -28,7 +28,7 @@ const LAST_ID_WORD_INDEX: usize = 2;
 const USED_SLOTS_WORD_INDEX: usize = 3;
 const FIRST_SLOT_WORD_INDEX: usize = 4;
 
-/// After a daemon that recorded no backing IDs, at least this many are released, since the IDs may have just wrapped.
+/// The fewest backing IDs to release if the previous daemon recorded none, since the ID counter may have just wrapped.
 const MIN_IDS_TO_RELEASE_IF_UNKNOWN: u32 = 1 << 16;
 
 /// How many steps lead upwards from one backing ID to another, wrapping around after the highest.

@@ -23,7 +23,7 @@ use crate::os::backing::BackingFileRegistrar;
 use crate::os::device::close_backing;
 use crate::sync::spawn;
 
-/// A guessed backing ID is not released if it is up to this far beyond this daemon's last, since it may soon be its own.
+/// A guessed passthrough backing ID this close above this daemon's newest is not released: the daemon may soon get it.
 const OWN_ID_SAFETY_MARGIN: u32 = 1 << 20;
 
 /// Records a connection's passthrough backing files, so that a daemon that takes it over can release them.
@@ -98,7 +98,7 @@ impl BackingFileRegistry {
         }
     }
 
-    /// Tests passthrough by registering `file`, so that a crash leaks nothing. Returns this daemon's first backing ID.
+    /// Tests passthrough with `file`. Returns this daemon's first backing ID, and records it so that a crash leaks nothing.
     pub(in crate::fuse) fn probe_passthrough(&self, connection: impl AsFd, file: &File) -> Result<u32> {
         let slot = self.notes.reserve_slot();
         let tried = passthrough::try_register_backing_file(connection, file);
@@ -178,7 +178,7 @@ mod tests {
         slot
     }
 
-    /// The backing IDs that a new daemon tries to release, `most` at most. Its own go from `first` to `last`.
+    /// The first `most` old backing IDs that a new daemon tries to release, if its own IDs go from `first` to `last`.
     fn tried(file: &File, first: u32, last: u32, most: usize) -> Vec<u32> {
         let notes = SharedBackingIdTable::open(file, true).unwrap();
         notes.free_own_slot(register(&notes, last));

@@ -85,12 +85,12 @@ impl Connection {
         })
     }
 
-    /// Adopts a connection whose supervisor is gone. Its last daemon was given `handed`, and gave `answer` to INIT.
+    /// Adopts a FUSE connection whose supervisor is gone. `handed` describes it, and `answer` is its reply to FUSE_INIT.
     pub fn take_up(device: OwnedFd, handed: ConnectionInfo, answer: Vec<u8>, known: File) -> Connection {
         Connection::inherit(device, handed, Some(answer), known)
     }
 
-    /// Like [`Connection::take_up`], but `answer` is optional. Without it, no daemon can take the connection over.
+    /// Like [`Connection::take_up`], but the FUSE_INIT reply `answer` is optional. Without it no daemon can take over.
     pub(crate) fn inherit(
         device: OwnedFd,
         handed: ConnectionInfo,
@@ -129,7 +129,7 @@ impl Connection {
         Some(self.info_for(incarnation))
     }
 
-    /// Like [`Connection::hand`], but never numbers the daemon 0, since a temporary daemon may serve before it.
+    /// Describes the connection for the next daemon. Skips sequence number 0, since a temporary daemon may serve first.
     pub(crate) fn info_for_daemon_after_interim(&mut self) -> Option<ConnectionInfo> {
         let mut handed = self.hand()?;
         if handed.incarnation == Incarnation::default() {

@@ -21,7 +21,7 @@ pub(in crate::fuse) enum HeldRequestKind {
     Open,
     /// A CREATE, for which the kernel has locked the directory.
     Create,
-    /// The first request of a CREATE's retry.
+    /// The first request that the kernel sends when it retries a CREATE after ESTALE.
     Retry,
 }
 
@@ -72,8 +72,8 @@ impl HandOverGate {
         );
     }
 
-    /// Lets the first request of a CREATE's retry through, or holds it. It is never refused, since the kernel retries
-    /// only once. It opens nothing, so the rest of its call can go to the next daemon.
+    /// Serves the first request of a CREATE that the kernel retries after ESTALE, or holds it during a hand-over. It is
+    /// never refused, as the kernel retries only once. It opens nothing, so the next daemon can serve the rest of the call.
     pub(in crate::fuse) fn admit_or_hold_create_retry(
         &self,
         who: Caller,
@@ -117,9 +117,9 @@ impl HandOverGate {
         held.iter_mut().flat_map(|held| held.extract_if(.., |open| is_chosen(open))).collect()
     }
 
-    /// Leaves the held requests to the next daemon, and tells it which calls have used their retry. If the kernel
-    /// `resends` the requests, they get no answer. Otherwise they are sent into its retry. No loop may read from the
-    /// kernel any more.
+    /// Leaves the held requests to the next daemon, and tells that daemon which calls have used the kernel's one retry
+    /// after ESTALE. If the kernel `resends` the requests, they get no answer. Otherwise ESTALE makes the kernel retry
+    /// them. Call this only once no event loop reads from the kernel any more.
     pub(crate) fn leave_held_opens_to_next_daemon(&self, inodes: &InodeNumberMap, resends: bool) {
         for HeldOpen { who, waiter, finish } in self.take_held_requests(|_| true) {
             if let RetriedCallKind::Open(flags) = who.call

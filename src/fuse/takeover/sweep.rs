@@ -18,7 +18,7 @@ use crate::sync::spawn;
 
 /// How long the start waits for unused entries to be dropped. The kernel then syncs the mount, which may wait for this daemon.
 const ENTRY_DROP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay until the attributes are dropped again, since a client thread may apply the last daemon's answer late.
+/// The delay until inode attributes are invalidated again, since the kernel may cache the old daemon's reply late.
 const SECOND_INVALIDATION_DELAY: Duration = Duration::from_secs(1);
 
 /// Drops the mount's unused entries and the attributes of `inodes`, which are all numbers that the kernel may have.

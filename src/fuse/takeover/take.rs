@@ -163,7 +163,7 @@ impl ConnectionInfo {
 }
 
 impl Takeover {
-    /// Keeps the inherited directories that the store lacks for the next daemon, and calls `make` at their use.
+    /// Keeps earlier daemons' directories that the store lacks for the next daemon. `make` creates one when it is used.
     pub(crate) fn with_missing_directories_kept(self, make: MissingDirectoryCreator) -> Takeover {
         Takeover { make_missing: Some(make), ..self }
     }
@@ -254,7 +254,7 @@ const INIT_REPLY_MINOR_VERSION: std::ops::Range<usize> = 20..24;
 const INIT_REPLY_BACKGROUND_LIMITS: std::ops::Range<usize> = 32..36;
 /// The bytes of an answer to INIT that hold the upper half of its flags.
 const INIT_REPLY_HIGH_FLAGS: std::ops::Range<usize> = 48..52;
-/// The bytes of an answer to INIT that hold the stacking depth. The first daemon's depth stays, and suits later ones.
+/// The bytes of an INIT reply with passthrough's stacking depth. The first daemon's depth stays, and suits later daemons.
 const INIT_REPLY_STACK_DEPTH: std::ops::Range<usize> = 52..56;
 /// Minor versions of the FUSE protocol that have the same messages, and differ only in features that a daemon must ask for.
 const COMPATIBLE_FUSE_MINOR_VERSIONS: std::ops::RangeInclusive<u32> = 40..=44;

@@ -69,7 +69,7 @@ impl EstaleRetryTracker {
         self.retries.with_callers_retry(who, |_| Some(())).is_some()
     }
 
-    /// Sets the caller's `call` and `arrival`. Forgets the thread's expected ESTALE retry if this is another call.
+    /// Notes in `who` whether and how this request retries a call after ESTALE. Forgets an expected retry of another call.
     pub(super) fn match_request_to_retry(&self, who: Caller, call: RetriedCallKind, id: NodeId) -> Caller {
         let mut ticket = self.retries.with_callers_retry(who, |retry| Some(retry.ticket.clone()));
         // Callers in a foreign PID namespace all have thread id 0, and must not cancel each other's expected retry.
@@ -227,7 +227,7 @@ impl EstaleRetryTracker {
     pub(super) fn error_for_replaced_inode(self: &Arc<Self>, who: Caller, id: NodeId, e: Error) -> Error {
         match who.arrival == RetryRouteToInode::ByDescriptor {
             _ if !self.view.is_lost_key_error(id, &e) => e,
-            // A caller that has the inode open means that inode, and not the key.
+            // A call through an open descriptor refers to that inode, not to the key's current value, so do not retry.
             true if self.opens.open_inode_of(id).is_some() => e,
             false
                 if !self.retries.value_kept_open(who, id).is_some_and(|kept_open| kept_open.is_removed()) =>

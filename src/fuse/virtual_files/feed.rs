@@ -45,7 +45,7 @@ use crate::sync::spawn;
 
 /// The most events that are queued for the feed's thread. Further events are dropped, for all readers.
 const MAX_QUEUED_FEED_EVENTS: usize = 16_384;
-/// How often one user may have the same `.fencefs/events` open at once.
+/// The most simultaneous opens of the same `.fencefs/events` file by one user.
 const MAX_FEED_READERS_PER_USER: usize = 64;
 /// How often a read that waits for an event checks whether its caller has a signal.
 const READER_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);

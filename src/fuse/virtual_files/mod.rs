@@ -224,7 +224,7 @@ impl VirtualFiles {
         };
         match v.what {
             VirtualFile::Control => open(),
-            // The status grows with the number of tenants, and must answer even when the whole pool waits for the disk.
+            // Use a separate pool: the status is long with many tenants, and must answer while the main pool is stuck.
             VirtualFile::Status => self.workers.run_job_that_waits_for_request(open),
             // Opening the other files may be slow: it reads the ledger, from etcd or the disk, or starts the feed's thread.
             _ => self.workers.run(open),
@@ -316,7 +316,7 @@ impl VirtualFiles {
         });
     }
 
-    /// Serves POLL. It first runs the caller's command line that lacks a newline, whose error appears only as a reply.
+    /// Serves POLL. First runs any command that the caller wrote without a newline. Its error shows only in its reply line.
     pub(super) fn poll_virtual(
         self: &Arc<Self>,
         who: Caller,
@@ -381,7 +381,7 @@ impl VirtualFiles {
         let Some(begun) = self.streams.take_unfinished_line(fh.0, who) else { return then(self, Ok(())) };
         let files = Arc::clone(self);
         self.workers.run(move || {
-            // Use the writer's container as it was found at the write, since it cannot be looked up during a close.
+            // Use the ID mapping that was found at the write, since the writer's container cannot be found during a close.
             files.run_command_lines(
                 v,
                 fh,

@@ -69,7 +69,7 @@ pub(super) struct ControlFileUser {
     pub(super) file: u64,
 }
 
-/// For how many pairs of user and control file the latest replies are kept.
+/// The latest command replies are kept for each user of each control file, for at most this many such pairs.
 const MAX_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// How long a read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reader.
 const BLOCKING_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ struct OpenVirtualFile {
     lines: usize,
     /// The unread text, and the removals whose result is still to be added to it.
     replies: UnreadReplies,
-    /// Whether the stream has its own content. If not, the first read gets the user's latest replies.
+    /// Whether this open file has its own text to read. If not, its first read gets the user's latest command replies.
     begun: bool,
     /// The kernel's notifier of a poll that waits for the next line.
     polled: Option<PollNotifier>,
@@ -381,7 +381,7 @@ impl VirtualFiles {
     /// ended before they began to wait.
     pub(super) fn report_removal_if_ended(&self, generation: Generation) {
         let Ok(request) = self.removals.request(&RequestName::Generation(generation)) else { return };
-        // This store's part is enough, although other hosts may still have to acknowledge the removal.
+        // Report once the removal has failed or ended on this host, even if other hosts have yet to acknowledge it.
         if request.state == RequestState::Failed || self.removals.is_over_here(&request) {
             self.send_removal_result(&request);
         }
@@ -460,7 +460,7 @@ mod tests {
         assert_eq!(latest(8), "b\nend 2\n");
     }
 
-    /// An operator asks in the control file of each of many tenants.
+    /// Simulates an operator who sends a command to the control file of each of many tenants. The newest replies must stay.
     #[test]
     fn the_latest_replies_are_kept_however_many_have_asked() {
         let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());

@@ -40,11 +40,11 @@ impl ControlFileWriterInodes {
         }
     }
 
-    /// Chooses a control file's inode for a look-up. Inodes rotate, since earlier callers may be about to open theirs.
+    /// Picks one of a control file's inodes for a lookup. Inodes rotate, as earlier callers may be about to open theirs.
     pub(super) fn choose_inode_for_lookup(&mut self, thread: u32, file: u64) -> u16 {
         let written: HashSet<u16> =
             self.writers.values().filter(|(of, _)| *of == file).map(|(_, twin)| *twin).collect();
-        // The threads of another PID namespace all have the id 0, so their second open could not be recognised.
+        // Threads of other PID namespaces all have the ID 0, so a retry of their open could not be recognised.
         let can_be_sent_back =
             thread != 0 && !self.sent_back.contains(&thread) && Instant::now() >= self.settles_at;
         if can_be_sent_back && !written.contains(&0) {
@@ -59,8 +59,8 @@ impl ControlFileWriterInodes {
         self.last
     }
 
-    /// Registers an open for writing. Returns `false` if another writer was quicker, and the thread must look
-    /// the file up again. Its second open is always accepted, since a bind mount leads to the same inode.
+    /// Registers an open for writing. Returns `false` if the inode already has a writer, so the thread must look the file
+    /// up again. The thread's retry is always accepted, since a bind mount leads to the same inode.
     pub(super) fn try_add_writer(&mut self, thread: u32, handle: u64, file: u64, twin: u16) -> bool {
         let is_last_try = self.sent_back.pop(&thread).is_some() || thread == 0;
         if !is_last_try && self.writers.values().any(|writer| *writer == (file, twin)) {

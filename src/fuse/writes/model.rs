@@ -27,7 +27,7 @@ const APPEND: i32 = O_WRONLY | O_CREAT | O_APPEND;
 /// The open flags of a writer that adds its part to a file that several threads write.
 const PART: i32 = PUT | O_APPEND;
 const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
-/// The length of one write. It exceeds a pid file's, so an overwrite gets its own inode with and without passthrough.
+/// The length of one write. It is too long for a pid file, so an overwrite gets a new inode with and without passthrough.
 const WRITE_BYTES: u64 = 1000;
 
 /// The index of the key that has a temporary file's name, in the scenarios that rename it.
@@ -52,7 +52,7 @@ enum Syscall {
     Fork,
     /// Starts the next program as a thread of this process.
     Spawn,
-    /// Executes a program of the same name, with the descriptor as its output.
+    /// Executes a program with the same name as the caller's, and with the open descriptor as its standard output.
     Exec,
     RenameSelf,
     Unlink(usize),
@@ -62,7 +62,7 @@ enum Syscall {
     UnlinkByKey(usize),
 }
 
-/// Programs, and what else may happen once while they run.
+/// A test case: each process's system calls, and the events (such as an eviction) that may each happen once meanwhile.
 struct Scenario {
     /// Which keys have a value at first.
     keys: [bool; 2],
@@ -181,11 +181,11 @@ struct Node {
     is_removed: bool,
     /// A process that wrote it was killed, and no writer has finished it since.
     is_torn: bool,
-    /// Something has happened after which the manual allows the value to be discarded.
+    /// An event has occurred after which fencefs's documented semantics allow it to discard this value.
     may_be_lost: bool,
     /// Another value with data was published since this value was opened.
     is_overtaken: bool,
-    /// Another writer has finished an empty value on its inode.
+    /// Another writer has closed an empty value of its own on this node's inode.
     is_touched: bool,
     /// The value is from O_TMPFILE, and no link is under way.
     is_unnamed: bool,
@@ -195,7 +195,7 @@ struct Node {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct File {
     inode: usize,
-    /// The node whose data it reads and writes.
+    /// The index of the node whose data this open file reads and writes.
     value: usize,
     flags: OpenFileFlags,
     /// The process that opened the file. It distinguishes files whose other fields are equal.
@@ -283,7 +283,7 @@ impl Machine {
         siblings.filter_map(|other| self.0.tasks[other].file).collect()
     }
 
-    /// Applies a rule about threads to an open of a written node.
+    /// Evaluates `rule` for the open of the unpublished `node` by the thread `who`.
     fn apply_rule(
         &self,
         rule: rules::StagedOpenPredicate,
@@ -708,7 +708,7 @@ impl Machine {
         if !file.flags.writes() || !self.is_staged(node) {
             return Ok(String::new());
         }
-        // What the manual promises, stated without the state machine.
+        // Work out the documented result of this close independently of the state machine under test.
         let is_opener = self.write(node).is_opener(self.process(who));
         let is_stopped = task.has_execed && signal == Some(SIGTERM);
         let is_finished = self.write(node).is_closed_awaiting_rename();
@@ -1095,7 +1095,7 @@ impl Histories {
                     let call = machine.next_call(who).map(|call| format!("{call:?}")).unwrap_or_default();
                     let outcome =
                         std::iter::repeat_with(|| machine.make(step)).flatten().next().expect("calls end");
-                    // After a removal a write fails only if the daemon sees it.
+                    // A write's outcome after a removal is unknown, since only a write that reaches the daemon fails.
                     let is_known = call != "Write" || !machine.0.nodes.iter().any(|node| node.is_removed);
                     format!(
                         "{who} {call}={}",
@@ -1135,7 +1135,7 @@ impl Histories {
 #[test]
 fn the_replayed_histories_are_those_of_the_model() {
     let mut histories = Histories::default();
-    // A replay cannot delay the timer for deferred files. `mount-tests/files/temporary.rs` has those cases.
+    // Skip scenarios that defer a publication, as a replay cannot delay its timer. See `mount-tests/files/temporary.rs`.
     let replayed =
         WritePath(None).init_states().into_iter().filter(|world| !SCENARIOS[world.scenario].defers());
     replayed.for_each(|world| histories.explore(world, Vec::new()));

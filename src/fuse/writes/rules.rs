@@ -133,7 +133,7 @@ pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bo
             StagedFileVisibility::Readable
         }
         RelationToWriter::Descendant if write.is_read_write && is_empty => StagedFileVisibility::Readable,
-        // A virus scanner looks the name up while the creator waits for it and holds the lock that a miss would need.
+        // Show the name: the creator waits for a virus scanner's lookup, and holds the lock that a miss would need.
         _ if (write.intent == FirstOpenIntent::Exclusive || write.is_scanned) && is_empty => {
             StagedFileVisibility::NameOnly
         }
@@ -160,19 +160,19 @@ pub(crate) fn looks_like_temporary_file(name: &[u8], flags: OpenFileFlags) -> bo
 /// What an open of a staged file gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StagedOpenVerdict {
-    /// The same staged value.
+    /// The open shares the value that is already being written, instead of starting a new value.
     Join,
-    /// A separate value on the same inode, which may be a lock file.
+    /// The open stages a separate value but shares the inode, since the file may be a lock file.
     StageOnInode,
-    /// A separate value on a new inode.
+    /// The open gets a separate staged value, on a new inode.
     StageApart,
     /// ESTALE, so that the kernel walks the path again.
     Retry,
-    /// ENOENT.
+    /// The open fails with ENOENT.
     Miss,
 }
 
-/// Decides a CREATE without O_EXCL of a key that is being created. See "Several writers of one key" above.
+/// Decides how to serve a CREATE without O_EXCL of a key that is being created. The module's comment explains the cases.
 pub(crate) fn decide_concurrent_create(
     flags: OpenFileFlags,
     who: RelationToWriter,
@@ -208,8 +208,8 @@ fn is_truncating_open_by_other_thread(
     flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
 }
 
-/// Whether another thread's O_TRUNC joins a value. It does while the value is empty, so that threads can write one file in
-/// parts. Later the open begins a separate value, so that it truncates no written data.
+/// Whether another thread's O_TRUNC open shares the value being written. It does while the value is empty, so that threads
+/// can write one file in parts. A later open starts a separate value, so that no written data is truncated.
 pub(crate) fn truncating_thread_joins_write(write: &WriteState, open: StagedFileOpenFacts) -> bool {
     is_truncating_open_by_other_thread(write, open) && open.is_empty && write.can_another_thread_join()
 }
@@ -279,8 +279,8 @@ pub(crate) fn may_read_unlinked(arrival: RetryRouteToInode, is_whole: bool) -> b
         || arrival != RetryRouteToInode::First && is_whole
 }
 
-/// Whether a reader of a replaced inode that nobody has open gets the key's present value. The kernel will not retry such
-/// an open again: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
+/// Whether a reader that opens a replaced inode, which nobody has open, gets the key's current value. It does if the kernel
+/// cannot retry the open again: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
 pub(crate) fn reader_gets_replacement_value(arrival: RetryRouteToInode) -> bool {
     matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::AfterMiss)
 }
@@ -303,8 +303,8 @@ pub(crate) fn is_reached_by_reopening_old_inode(write: &WriteState) -> bool {
         && (write.phase != WritePhase::Discarded || write.truncation != TruncationTarget::OfNothing)
 }
 
-/// Whether a rename first publishes an overwrite of its source, so that the new name does not get the old bytes. The caller
-/// must be the writer, or be unidentified after a sync. A lock file, whose values are both empty, must keep its inode.
+/// Whether a rename first publishes an overwrite of its source, so the new name does not get the old bytes. The caller must
+/// be the writer, or be unknown if the value was synced. A lock file (old and new value empty) must keep its inode.
 pub(crate) fn rename_publishes_overwrite(
     write: &WriteState,
     who: RelationToWriter,
@@ -314,8 +314,8 @@ pub(crate) fn rename_publishes_overwrite(
     write.phase == WritePhase::Staged && is_writer && !is_lock_file
 }
 
-/// Whether an empty staged value is dropped in favour of `value`, which the key has at the last close. On ext4 a truncation
-/// takes effect at the open, and what others write afterwards stays.
+/// Whether an empty staged value is dropped in favour of `value`, which the key has at the last close. This imitates ext4,
+/// where O_TRUNC takes effect at the open, so that data which others write afterwards stays.
 pub(crate) fn empty_write_yields_to_value(write: &WriteState, value: NodeId) -> bool {
     match write.truncation {
         TruncationTarget::OfNothing => true,
@@ -383,7 +383,7 @@ pub(crate) enum OverwriteInodeChoice {
     ShareInodeAfterReaders,
 }
 
-/// Chooses an overwrite's inode. The kernel empties an inode at O_TRUNC, so the old one is preferred only for lock files.
+/// Chooses the old inode or a new one for an overwrite. O_TRUNC empties an inode, so only lock files prefer the old one.
 pub(crate) fn choose_overwrite_inode(facts: OverwriteOpenFacts) -> OverwriteInodeChoice {
     let OverwriteOpenFacts {
         flags,

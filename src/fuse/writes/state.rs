@@ -99,7 +99,7 @@ pub(crate) struct WriteState {
     pub(crate) openers: Vec<Process>,
     /// Processes that inherited a descriptor and wrote through the daemon.
     pub(crate) heirs: Vec<Process>,
-    /// Programs that an opener started with the file's name as an argument.
+    /// Processes that were started by a process that opened the file, with the file's name on their command line.
     pub(crate) readers: Vec<Process>,
     /// Processes that listed the file's directory while the file was hidden from them.
     pub(crate) hidden_from: Vec<Process>,
@@ -270,7 +270,7 @@ pub(crate) enum WriteEvent {
     /// Another writer has closed its own empty value on this file's inode. That value is dropped in favour of this one.
     Touched,
     Truncated(TruncationTarget),
-    /// The writer has set this length, with ftruncate or fallocate.
+    /// The writer has set the file's length to this many bytes, with ftruncate or fallocate.
     Sized(u64),
     /// A process from which the file is hidden has tried to unlink its name.
     UnlinkAttempted,
@@ -305,13 +305,13 @@ pub(crate) enum WriteEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum WriteAction {
     Nothing,
-    /// Fail the open or the link: a close or another link has come first.
+    /// Fail the open or the link, because a concurrent close or link of the same file came first.
     Refuse,
     Publish,
     Discard,
     /// Keep the handle until the deferred value is published or discarded.
     Keep,
-    /// The value is already published or discarded, so only the cleanup after its last handle remains.
+    /// Only clean up after the value's last handle, since the value is already published or discarded.
     Finish,
 }
 
@@ -563,7 +563,7 @@ impl WriteState {
         WriteAction::Nothing
     }
 
-    /// Whether the closing process writes the file as a shell redirection, and was stopped as `tail -f` normally is.
+    /// Whether the closing process is a command with its output redirected to the file, and got a termination signal.
     fn is_stopped_redirected_command(&self, flush: &FlushFacts) -> bool {
         let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
         let is_another_program = command.name != shell.program.name;

@@ -31,7 +31,7 @@ struct WriteTableMaps<F> {
     by_name: BTreeMap<EntryName, Vec<NodeId>>,
     /// For each overwritten node, the nodes of its overwrites. They stay listed until their `F` is dropped.
     by_old: BTreeMap<NodeId, Vec<NodeId>>,
-    /// The locked names. Each maps to the write, if any, that the lock's holder may publish under it meanwhile.
+    /// The locked entry names. Each maps to the staged write, if any, that the lock's holder may publish under that name.
     locked: HashMap<EntryName, Option<NodeId>>,
 }
 

@@ -58,7 +58,7 @@ pub(crate) struct EstaleRetryTicket {
 
 impl EstaleRetryTicket {
     pub(crate) fn new(call: RetriedCallKind, inode: NodeId, name: Option<EntryName>) -> EstaleRetryTicket {
-        // An earlier daemon's inode has no known name, so any walk may be its retry.
+        // An earlier daemon's inode (`NOWHERE`) has no known name, so any path lookup may belong to the call's retry.
         EstaleRetryTicket {
             call,
             inode,
@@ -75,8 +75,8 @@ impl EstaleRetryTicket {
         inode: NodeId,
         name: Option<&EntryName>,
     ) -> bool {
-        // An `Inspect` that got ESTALE may have been this call's permission check. The retry then looks up its name, or
-        // none.
+        // A read-only request (`Inspect`) that got ESTALE may have been this call's permission check. If so, the retry has
+        // looked up that inode's name, or has made no lookup at all.
         let was_its_walk = self.call == RetriedCallKind::Inspect
             && (self.has_passed_name || self.walk == RetryWalkProgress::NotStarted);
         let is_destination = match &self.walk {

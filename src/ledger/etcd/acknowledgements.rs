@@ -40,7 +40,7 @@ impl EtcdLedger {
                 None => known
                     .ok_or_else(|| corrupt("etcd reported a failed comparison that was not requested"))?,
             };
-        // These come after the read, so that an unreachable cluster fails the poll after one timeout and not after several.
+        // Make these two calls after the read, so that an unreachable etcd fails the poll after one timeout, not several.
         self.keep_session_alive(storage);
         self.record_missed_completions();
         Ok(standing)
@@ -117,7 +117,7 @@ impl EtcdLedger {
         let first = rows::parse_row::<StorageRow>(row)?.first;
         let mut before = Applied::default();
         for (scope, latest) in self.latest_removals(floors)?.generations_by_scope() {
-            // A removal after this store joined (`first`) is pending or applied here. It may hide one from before.
+            // Cap at `first`, when this store joined. A later removal may mask one from before the store joined.
             before.advance(&scope, latest.min(first));
         }
         self.before_joining.get_or_init(|| before.into());
@@ -215,7 +215,7 @@ impl EtcdLedger {
             let change = vec![Op::put(&mark, encode_generation(generation)), self.heartbeat_put_op(storage)];
             Ok(self.commit_if_unchanged(compare, change)?.then_some(()))
         })?;
-        // This also covers a commit whose reply was lost, and which the next attempt found to have happened.
+        // Record completions after any attempt to commit, since a commit may have succeeded although its reply was lost.
         if has_tried {
             self.record_completions_or_warn(scope, generation, Some(storage));
         }
@@ -334,7 +334,7 @@ impl EtcdLedger {
         self.commit_if_unchanged(vec![Compare::has_mod_revision(&open, revision)], change).map(drop)
     }
 
-    /// Reads what the storages have acknowledged globally and for `scopes`. All would take a key per storage and tenant.
+    /// Reads the stores' acknowledgements only globally and for `scopes`, since etcd has a key per store and tenant.
     pub(super) fn read_acknowledged_generations(
         &self,
         storages: impl Iterator<Item = Uuid>,

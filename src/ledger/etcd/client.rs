@@ -335,7 +335,7 @@ impl Client {
             (200, Err(e)) => Err(AttemptError::Transient(format!("the answer is not valid JSON ({e})"))),
             (404, _) => Err(AttemptError::Unusable(self.diagnose_missing_gateway(endpoint)?)),
             (401, _) => Err(AttemptError::BadToken),
-            // A plain-text refusal, as for a client certificate with a common name, or for HTTP on a TLS port.
+            // etcd refuses in plain text, for example a client certificate with a common name, or HTTP on a TLS port.
             (400..=407, _) => {
                 let message = one_short_line(&String::from_utf8_lossy(&bytes));
                 Err(AttemptError::Unusable(EtcdCallError::Refused {

@@ -1,7 +1,7 @@
-//! Drops the keys of the tenants that no store of a fleet has any more. `ledger/baseline.rs` has the rules.
+//! Deletes the etcd keys of tenants that no store of a fleet has any more. `ledger/baseline.rs` has the rules.
 //!
-//! One host drops the `floor` keys with their last removals, and then each deletes its own acknowledgements. Every change
-//! compares the key `baseline/g`, which each drop rewrites, so of two hosts that drop at the same time, one stops.
+//! One host deletes the `floor` keys, which hold those tenants' last removals. Then each host deletes its acknowledgements.
+//! Every change compares the key `baseline/g`, which each drop rewrites, so of two hosts that drop at once, one stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ struct DeletedTenant<'a> {
 }
 
 impl EtcdLedger {
-    /// Builds each tenant name's lowest epoch from the `floor` and `baseline` keys of one read. A `floor` key makes it 0.
+    /// Builds each tenant name's lowest epoch from one etcd read. It is 0 for a tenant that still has a key in `floors`.
     pub(super) fn parse_epoch_baseline(
         &self,
         floors: &RangeResponse,

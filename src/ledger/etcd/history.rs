@@ -104,7 +104,7 @@ impl EtcdLedger {
     fn add_targets_and_state(&self, made: Vec<StoredRequest>) -> Result<Vec<Request>> {
         let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;
-        // For a complete request only the retired targets are looked up, since all others have acknowledged it.
+        // For a complete removal, read only the retired stores' acknowledgements: all other stores have acknowledged it.
         let mut here = AcknowledgementsToRead::default();
         let mut gone = AcknowledgementsToRead::default();
         for made in &made {

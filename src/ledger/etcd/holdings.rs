@@ -17,7 +17,7 @@ use crate::ledger::fleet::Leftovers;
 use crate::ledger::row;
 use crate::scope::Generation;
 
-/// Ends the stamp on a store's tenant list in etcd if the store's daemon has stopped, so that the list cannot change.
+/// The last word of the etcd value that vouches for a store's tenant list, if the daemon has stopped and the list is final.
 const STOPPED_DAEMON_SUFFIX: &str = "final";
 
 /// The value of `has/{id}/g`, which vouches for a store's list of tenants in etcd: the generation of the last `fencefs
@@ -132,7 +132,7 @@ impl EtcdLedger {
         Ok(false)
     }
 
-    /// Every tenant that a member has. `None` if one of them may have others without etcd's knowledge.
+    /// The tenants of all the stores in `members`. `None` if any store may have tenants that etcd does not list.
     pub(super) fn tenants_of_all(&self, members: &[Uuid]) -> Result<Option<BTreeSet<Tenant>>> {
         let [bump] = self.read_keys([&self.keys.last_generation_bump_key()])?;
         let bumped = rows::parse_bump_generation(&bump)?;

@@ -25,25 +25,25 @@ pub(super) struct DaemonSession {
     lease: Int,
     lease_length: Duration,
     renewed: Instant,
-    /// When the daemon last wrote its heartbeat, the key `seen`, which outlasts the lease.
+    /// When the daemon last wrote its heartbeat to the etcd key `seen`. That key stays after the daemon's lease expires.
     last_heartbeat: Instant,
     /// The revision of the registration before this daemon's, or 0 if there was none.
     previous_revision: Int,
 }
 
 impl DaemonSession {
-    /// Whether this daemon has brought its storage into the fleet.
+    /// Whether this daemon's store is new to the fleet, so that no earlier daemon has registered it.
     pub(super) fn is_storages_first_join(&self) -> bool {
         self.previous_revision == Int(0)
     }
 }
 
-/// The terms on which a daemon registers an identity.
+/// What is checked when a daemon registers its store's ID in etcd, given that another daemon may use the same ID.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum IdentityClaimMode {
     /// Only the storage's registration token is checked, even if another daemon has a session under this identity.
     ByToken,
-    /// No other daemon may have a session, except the one with this revision, which was seen not to renew its lease.
+    /// No other daemon may have an etcd session, except that of revision `silent_session`, which has stopped renewing.
     IfVacant { silent_session: Int },
     /// The store is a copy that takes a new identity. It is not empty, so it must apply all removals after `first`.
     AsCopy { first: Generation },
@@ -77,7 +77,7 @@ impl EtcdLedger {
             }
             let is_new = before.is_none();
             let row = found.first_entry().map(rows::parse_row::<StorageRow>).transpose()?;
-            // A restored ledger may have a token that the storage has dropped. After `fencefs bump`, accept it once.
+            // A ledger restored from backup may hold an outdated registration token. Accept it once after `fencefs bump`.
             let excused = row.as_ref().filter(|row| row.bumped < bumped).map(|row| row.token);
             let known: Vec<Token> = known.iter().copied().chain(excused).collect();
             Member::after_registration(before, &known, next)?;
@@ -112,7 +112,7 @@ impl EtcdLedger {
             };
             change.push(Op::put(&mine, row::to_text(&row)));
             if is_new {
-                // The new storage has no value that a request up to `first` removes.
+                // Acknowledge all removals up to the generation `first`, since a new store has no value that they cover.
                 compare.push(Compare::has_mod_revision(&seq, highest.first_mod_revision()));
                 change.push(Op::put(
                     &self.keys.ack(storage, &Scope::Global),
@@ -134,7 +134,7 @@ impl EtcdLedger {
         Ok(true)
     }
 
-    /// All members, cached under `mver`, the member list's revision. The caller's commit must compare it to see a change.
+    /// All members, cached by the member list's revision `mver`. To detect a change, the caller's commit must check `mver`.
     pub(super) fn members_at_revision(&self, mver: Int) -> Result<Arc<Members>> {
         if let Some((of, members)) = &*self.members.lock()
             && *of == mver
@@ -155,7 +155,7 @@ impl EtcdLedger {
         Members::from_rows(storages, retired, |kind, entry| self.storage_in_key(kind, entry))
     }
 
-    /// Whether a session may be another running daemon's. It is not if it names the ledger file that this one has locked.
+    /// Whether an etcd session may be another running daemon's. Not so if it names the ledger file that this daemon locked.
     fn may_another_daemon_be_running(&self, session: &RangeResponse, silent_session: Int) -> Result<bool> {
         let Some(entry) = session.first_entry() else { return Ok(false) };
         Ok(entry.mod_revision != silent_session && rows::parse_row::<SessionRow>(entry)?.lock != self.lock)
@@ -169,7 +169,7 @@ impl EtcdLedger {
         Ok(last.filter(|last| last.token != session.token && last.revision > session.previous_revision))
     }
 
-    /// The last registration of an identity, even a retired one, since retiring one store does not retire its copies.
+    /// Reads a store ID's last registration, even if the ID is retired, since retiring a store does not retire its copies.
     pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
         let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
         let Some(entry) = found.first_entry().or(retired.first_entry()) else { return Ok(None) };
@@ -223,8 +223,8 @@ impl EtcdLedger {
         let kinds = ["storage", "session"];
         let counted = self.read(kinds.map(|kind| self.keys.range_of_kind(kind).count_only()))?;
         let [mut size, mut present] = counted.map(|found| usize::try_from(found.count.0).unwrap_or(0));
-        // Read all keys, which is costly, only if some may not be this ledger's. A host joins with both a `storage` and a
-        // `session` key, so a new key without the other is suspect.
+        // Read all keys, which is costly, only if the counts may include another ledger's keys. A joining host adds both a
+        // `storage` and a `session` key, so a new key of only one of these kinds may be foreign.
         let before = self.census.lock().as_ref().map_or((0, 0), |c| (c.present + c.absent, c.absent));
         let is_suspect = present > size || size > before.0 && size - present > before.1;
         if self.saw_foreign_key.swap(false, Ordering::Relaxed) || is_suspect {

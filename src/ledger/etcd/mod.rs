@@ -69,13 +69,13 @@ pub struct EtcdLedger {
     host: String,
     /// The directory of the daemon's store. This and `lock` are `None` if the ledger is not used by a daemon.
     store_path: Option<String>,
-    /// The boot ID, device and inode of the store's ledger file, which only one process can have locked.
+    /// Identifies the ledger file that this daemon has locked, by boot ID, device and inode. No other process can lock it.
     lock: Option<String>,
     /// Locked while a session is renewed.
     renewing: Mutex<()>,
     /// The last polled progress of each storage in `sessions`, with comparisons that succeed while it is still current.
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
-    /// The fleet's last removals from before the daemon's store joined. The first poll sets them, and they are taken once.
+    /// Each scope's last removal from before this store joined the fleet. The first poll sets them, and they are read once.
     before_joining: OnceLock<Mutex<Applied>>,
     /// The list of tenants that the daemon last compared with etcd, with the storage's identity and the time.
     recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>, Instant)>>,

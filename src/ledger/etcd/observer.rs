@@ -11,7 +11,7 @@ use crate::scope::{Generation, Scope};
 
 /// A fleet's removals at one moment.
 pub(crate) struct FleetRemovals {
-    /// The highest generation and the value of `baseline/g`. Whenever another field changes, one of these two does too.
+    /// The highest generation, and the lowest epoch of new tenants. Whenever another field changes, this pair changes too.
     version: (Generation, Option<BaselineRow>),
     /// Each scope's latest removal.
     pub(crate) removed: Applied,

@@ -107,7 +107,7 @@ impl EtcdLedger {
         let standing = self.read_storage_progress(storage)?;
         let mut open = self.incomplete_requests()?;
         open.retain(|generation, scope| !standing.acked.covers(scope, *generation));
-        // A copy of a store may still have to apply a request that is complete, and so no longer listed as open.
+        // Add the store's pending removals: a copied store may still have to apply a request that the fleet has completed.
         let missed = open.into_keys().chain(standing.pending.iter().map(|pending| pending.generation));
         Ok(missed.min().map_or(standing.highest, |first| Generation(first.0.saturating_sub(1))))
     }
@@ -119,8 +119,8 @@ impl EtcdLedger {
         ]
     }
 
-    /// Deletes those acknowledgements of a retired storage that its global one covers. Also deletes its `has` and `left`
-    /// keys, which remain if an older release retired it.
+    /// Deletes a retired store's per-tenant acknowledgements that its all-tenant acknowledgement covers. Also deletes its
+    /// lists of tenants (`has`) and of undeleted files (`left`), which remain if an older release retired it.
     fn delete_redundant_keys_of_retired(&self, storage: Uuid) -> Result<()> {
         let [acked] = self.read([self.keys.acks_of(storage)])?;
         let acked = self.parse_acknowledged_generations(&acked)?.remove(&storage).unwrap_or_default();

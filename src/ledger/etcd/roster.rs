@@ -23,7 +23,7 @@ impl EtcdLedger {
         Ok(roster)
     }
 
-    /// Every current or retired store of the fleet. `acked` is left empty, since it would take a key for each tenant.
+    /// Lists the fleet's current and retired stores. Each `acked` is left empty, to avoid reading one etcd key per tenant.
     pub(crate) fn list_stores(&self) -> Result<Vec<FleetStoreListing>> {
         let [storages, retired, sessions, seen] =
             self.read_paged(["storage", "retired", "session", "seen"])?;

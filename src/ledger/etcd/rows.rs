@@ -23,7 +23,7 @@ use crate::scope::{Generation, Mode, Scope};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StorageRow {
     pub(super) token: Token,
-    /// The highest generation when the storage joined. It is a target of all later requests.
+    /// The ledger's highest generation when the store joined the fleet. The store must apply all later removals.
     pub(super) first: Generation,
     pub(super) host: String,
     pub(super) registered_ms: u64,
@@ -32,7 +32,7 @@ pub(super) struct StorageRow {
     pub(super) bumped: Generation,
     /// The store's directory on its host. Daemons up to 0.5.0 do not write it.
     pub(super) path: Option<String>,
-    /// Whether its last daemon copes with the fleet forgetting deleted tenants. Daemons up to 0.7.0 do not write it.
+    /// Whether the store's last daemon copes with etcd dropping deleted tenants' rows. Daemons up to 0.7.0 omit this field.
     #[serde(default)]
     pub(super) follows_baseline: bool,
 }
@@ -71,7 +71,7 @@ pub(super) struct RetiredRow {
     pub(super) retired_ms: u64,
 }
 
-/// The value of `bump`: an operator has accepted, with `fencefs bump`, a ledger that went backwards.
+/// The value of the etcd key `bump`, written when an operator accepts a rolled-back ledger with `fencefs bump`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BumpRow {
     /// The ledger's highest generation before the bump.
@@ -194,7 +194,7 @@ pub(super) fn parse_epoch_baseline_row(found: &RangeResponse) -> Result<Option<B
     found.first_entry().map(parse_row).transpose()
 }
 
-/// Encodes a scope's `floor` key: the generations of its last physical and logical request, and the later one's random ID.
+/// Encodes, for etcd, the generations of a scope's last physical and last logical removal, and the later one's nonce.
 pub(super) fn encode_highest_requested(floor: HighestRequested, mark: Uuid) -> String {
     format!("{} {} {mark}", keys::encode_generation(floor.physical), keys::encode_generation(floor.logical))
 }
@@ -275,7 +275,7 @@ pub(super) struct StoredRequest {
     pub(super) failed: Option<FailRow>,
 }
 
-/// Derives a request's targets and state. If it is complete, `marks` needs only the retired storages' acknowledgements.
+/// Derives which stores must apply a removal, and its state. Once it is complete, `marks` needs only retired stores' acks.
 pub(super) fn derive_request_state(
     made: StoredRequest,
     members: &Members,

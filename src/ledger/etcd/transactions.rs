@@ -94,7 +94,7 @@ impl EtcdLedger {
         compare.push(Compare::has_value(&self.keys.ledger_id(), &id.to_string()));
         let asked = self.client.call(TXN_URL_PATH, &Txn { compare, success, ..Txn::default() });
         let answer: Result<TxnAnswer> = asked.map_err(Error::from);
-        // A failed comparison says nothing about whether etcd takes writes, and the polls report an unreachable etcd.
+        // Do not count a failed comparison as a write result, nor an unreachable etcd, which the polls already report.
         let says = match &answer {
             Ok(answer) => answer.succeeded,
             Err(e) => e.kind() != Kind::Unreachable,

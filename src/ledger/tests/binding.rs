@@ -18,7 +18,7 @@ fn error_message<T: Debug>(result: Result<T>, kind: Kind) -> String {
     e.to_string()
 }
 
-/// In another ledger, the generations that the storage has applied would cover requests that it never applied.
+/// A store is refused by a second ledger, where its applied generations would cover requests that it never applied.
 #[test]
 fn a_storage_takes_part_in_one_ledger_for_good() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -104,7 +104,7 @@ fn a_ledger_that_forgot_a_storage_is_refused() {
     assert!(refused.contains("does not know this store"), "{refused}");
 }
 
-/// A request is recorded on the disk before its removal begins, because a start checks the epoch directories against it.
+/// A removal request is saved in the store before the removal begins, as a start checks epoch directories against it.
 #[test]
 fn what_is_asked_is_noted_in_the_storage() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -148,7 +148,7 @@ fn a_ledger_that_went_backwards_and_on_again_is_refused() {
     }
 }
 
-/// A ledger that has the storage's acknowledgement of its last request is accepted, even without that request.
+/// A store accepts a ledger that lacks the store's last removal request, if it has the store's acknowledgement of it.
 #[test]
 fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -172,7 +172,7 @@ fn a_ledger_that_has_the_acknowledgement_has_lost_nothing() {
     storage(&bench).take_part(&etcd(&settings)).unwrap();
 }
 
-/// After `fencefs bump`, each storage may register once more, above all lost generations. Its copy is still refused.
+/// After `fencefs bump` accepts a ledger rollback, a store may rejoin once, above all lost generations, but no copy of it.
 #[test]
 fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let Some(server) = EtcdServer::shared() else { return };

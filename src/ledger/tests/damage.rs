@@ -48,7 +48,7 @@ fn sample(bench: &mut Bench) -> Sample {
     file.mark(&tenant("t1"), Generation(11), 0).unwrap();
     ledger.ack(member, &tenant("t1"), Generation(11)).unwrap();
     ledger.note_failure(Generation(12), "it would not go").unwrap();
-    // The commit before this one is what a mistaken repair would bring back.
+    // Make one last commit. A faulty repair would roll the ledger back to the commit before it.
     ledger.submit(&Scope::Global, Logical, None).unwrap();
     let contents = contents(&bench.database(), member).unwrap();
     assert_eq!(contents.pending.last(), Some(&entry(&Scope::Global, 13, Physical)));

@@ -216,7 +216,7 @@ fn what_is_pending_is_physical_if_anything_behind_it_is() {
             ledger.poll(storage).unwrap(),
             [entry(&tenant("a"), 2, Physical), entry(&tenant("b"), 3, Logical)]
         );
-        // The global removal must be physical, since acknowledging it also acknowledges the physical removal of `a`.
+        // This logical request is polled as physical, since acknowledging it also acknowledges the physical removal of `a`.
         ledger.submit(&Scope::Global, Logical, None).unwrap();
         assert_eq!(ledger.poll(storage).unwrap()[2], entry(&Scope::Global, 4, Physical));
         ledger.ack(storage, &tenant("a"), Generation(2)).unwrap();

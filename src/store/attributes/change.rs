@@ -20,7 +20,7 @@ use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 
 pub(crate) use crate::store::disk::user_attributes::CLIENT_PIN_XATTR;
 pub use crate::store::disk::user_attributes::copy_attributes;
-/// Changes of attributes. `None` or `SetTime::Keep` leaves one as it is.
+/// Changes to a file's attributes. `None` or `SetTime::Keep` leaves an attribute as it is.
 #[derive(Debug, Clone, Copy)]
 pub struct SetAttr {
     /// Permission bits.

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use super::counters::Counters;
 
-/// A value that contains counters.
+/// A type that gives access to the `Counters` of a store or a tenant.
 pub(crate) trait HasCounters: Send + Sync {
     fn counters(&self) -> &Counters;
 }

@@ -36,7 +36,7 @@ use crate::sync::Mutex;
 /// The data directory's attribute that holds the time of the last sync (seconds and nanoseconds), followed by an id that
 /// changes when the page cache is lost: at a reboot, or when the disk is detached or its filesystem unmounted.
 const LAST_SYNC_TIME_XATTR: &str = "user.fencefs.horizon";
-/// Replaces the page cache's id in [`LAST_SYNC_TIME_XATTR`] after a writeback error. Older versions take it for a power loss.
+/// The page cache ID put in [`LAST_SYNC_TIME_XATTR`] after a writeback error. Older versions then assume a power loss.
 const WRITEBACK_ERROR_CACHE_ID: &str = "write-error";
 /// A time of the last sync that lies in the infinite future, so that all values count as durable. It is stored by a daemon
 /// that syncs every value before publishing it.
@@ -201,7 +201,7 @@ impl LastSyncTracker {
     /// value intact, since the page cache may still hold the bytes that the disk lacks.
     pub(in crate::store) fn may_be_damaged_before_start(&self, file: &File, attr: &Attr) -> Result<bool> {
         let Some(from) = self.times.lock().noted.filter(|from| attr.ctime >= *from) else { return Ok(false) };
-        // The last daemon may have died before it learned of the error.
+        // Ask the kernel for an unreported writeback error, since the last daemon may have died before it saw one.
         if os::take_write_error(file).is_some() {
             return Ok(true);
         }

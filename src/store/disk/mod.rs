@@ -201,7 +201,7 @@ impl Disk {
         &self.staging
     }
 
-    /// The directory of the epoch directories that removals have moved away and not deleted yet.
+    /// The trash directory, where removals put the tenants' old epoch directories until those are deleted.
     pub(super) fn trash(&self) -> &Dir {
         &self.trash
     }

@@ -37,7 +37,7 @@ impl Opener {
     }
 }
 
-/// Who used a key, where and when.
+/// One access to a key: the thread that made it, the key's directory, and the time.
 #[derive(Debug, Clone, Copy)]
 pub struct Use {
     /// The thread that used the key.

@@ -62,7 +62,7 @@ fn each_policy_evicts_its_own_victim() {
     }
 }
 
-/// One process fills a cache of three with keys in a row. The test checks the next two victims.
+/// One process puts three keys in a row. The `-chain` policies evict the last key first, and the others the first key.
 #[test]
 fn a_run_goes_from_its_end_where_there_are_chains() {
     for (name, victim) in [

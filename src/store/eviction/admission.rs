@@ -38,7 +38,7 @@ pub(in crate::store) struct WriterReserveState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum FullLimitRemedy {
     Evict,
-    /// The put evicts only if it finds so many bytes in whole keys above other tenants' reserves.
+    /// The put evicts only if whole keys beyond other tenants' guaranteed space (their reserves) add up to `bytes`.
     TakeSurplus {
         bytes: u64,
     },
@@ -58,7 +58,7 @@ pub(in crate::store) enum EvictionOutcome {
     /// Unevictable keys fill the limit, but the put may exceed it: it is within its tenant's reserve, or the keys are
     /// pinned only until a deadline.
     MayPass,
-    /// The room is taken by values that are waiting, being published or being released, and will be evictable in a moment.
+    /// The space is taken by values that are queued, being published or being released, and will soon be evictable.
     RoomComes,
     Lacking,
     /// The time slice of the background eviction ended before the target was reached.
@@ -69,7 +69,7 @@ pub(in crate::store) enum EvictionOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum PutStepAfterEviction {
     LookAgain,
-    /// The put goes on without this limit, and background eviction frees the rest.
+    /// The put goes ahead although it exceeds this capacity limit, and background eviction frees the excess.
     Pass,
     /// The put sleeps until room may have come, and fails at its [`waiting_put_deadline`].
     Sleep,
@@ -88,7 +88,7 @@ pub(in crate::store) struct DiskSpaceSnapshot {
     pub(in crate::store) passes_floor: bool,
 }
 
-/// What an allocation does about the disk.
+/// Whether an allocation on a nearly full disk evicts keys, waits for space to be freed, or fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::store) enum DiskAllocationStep {
     Evict,
@@ -98,7 +98,7 @@ pub(in crate::store) enum DiskAllocationStep {
 }
 
 impl DiskSpaceSnapshot {
-    /// An allocation evicts only if that alone can make room, and fails only if even the pending frees cannot help.
+    /// Decides whether an allocation evicts (only if eviction alone makes room), waits for pending frees, or else fails.
     pub(in crate::store) fn next_step(self) -> DiskAllocationStep {
         if self.lacking > self.evictable.saturating_add(self.coming) {
             DiskAllocationStep::Refuse
@@ -110,8 +110,8 @@ impl DiskSpaceSnapshot {
     }
 }
 
-/// How much must still be freed for a put that `adds` this much to a limit's use. The use must be down to `target`, and the
-/// put must not take the room of other waiting puts, which is ensured once it has freed as much as it adds.
+/// Returns how much a put must still free under a limit whose usage it raises by `adds`. `used` must fall to `target`. The
+/// put must also not take the space of other waiting puts, which is ensured once it has freed as much as it adds.
 pub(super) fn amount_still_to_free(
     used: u64,
     target: u64,
@@ -127,13 +127,13 @@ impl LimitStateForPut {
         amount_still_to_free(self.used, self.level.target, self.adds, self.standing) > 0
     }
 
-    /// The room that a put of `bytes` would lack if only the bytes kept for `obstacle` or a stronger reason were left.
+    /// The bytes that a put of `bytes` would lack if only data unevictable for `obstacle` or a stronger reason remained.
     fn missing_bytes(&self, bytes: u64, obstacle: UnevictableReason) -> u64 {
         let Some(tally) = self.tally else { return 0 };
         if self.reserve.is_some_and(|it| it.tally.unevictable(obstacle).saturating_add(bytes) <= it.bytes) {
             return 0;
         }
-        // Later puts could otherwise keep so much reserved that a large one never fits.
+        // Count the bytes of earlier waiting puts too, or later puts could reserve so much that a large put never fits.
         let ahead = if obstacle == UnevictableReason::Passing && bytes > 0 { self.standing.ahead } else { 0 };
         let unevictable = tally.unevictable(obstacle).saturating_add(ahead);
         let most = self.level.size.saturating_add(tally.retained);
@@ -155,7 +155,7 @@ pub(in crate::store) fn next_limit_and_remedy(
     for obstacle in UnevictableReason::STRONGEST_FIRST {
         let mut blocked = states.iter().filter(|state| state.missing_bytes(bytes, obstacle) > 0);
         let state = match obstacle {
-            // A value that is too large for both quotas gets the store's error.
+            // If a value is too large for both its tenant's quota and the store's, the error names the store's quota.
             UnevictableReason::Protected => {
                 blocked.min_by_key(|state| state.level.limit != CapacityLimit::Quota)
             }
@@ -165,7 +165,7 @@ pub(in crate::store) fn next_limit_and_remedy(
         let remedy = match obstacle {
             UnevictableReason::Protected | UnevictableReason::InUse => FullLimitRemedy::Refuse,
             UnevictableReason::KeptDirectories => FullLimitRemedy::ReclaimDirectories { may_evict: false },
-            // A client may use a directory at any moment, so no reserve is given up in order to empty one.
+            // A client may use a directory at any moment, so no tenant's reserved space is given up to empty a directory.
             UnevictableReason::Directories => FullLimitRemedy::ReclaimDirectories { may_evict: !has_reserve },
             UnevictableReason::Passing => FullLimitRemedy::Wait,
             UnevictableReason::Surplus => {
@@ -177,8 +177,8 @@ pub(in crate::store) fn next_limit_and_remedy(
     states.iter().find(|state| state.lacks_space_for_put()).map(|state| (state, FullLimitRemedy::Evict))
 }
 
-/// The limit to evict for, after [`next_limit_and_remedy`] has chosen `state`. What a tenant frees for its own quota counts
-/// for the store too, so the first limit that lacks room comes first.
+/// Returns the eviction goal of the first limit in `states` that lacks space, or else that of `state`, which
+/// [`next_limit_and_remedy`] chose. Order matters: what a tenant frees for its own quota also counts for the store's.
 pub(in crate::store) fn first_eviction_goal(
     states: &[LimitStateForPut],
     state: &LimitStateForPut,
@@ -186,8 +186,8 @@ pub(in crate::store) fn first_eviction_goal(
     states.iter().find(|state| state.lacks_space_for_put()).unwrap_or(state).level
 }
 
-/// Decides what a put does after an eviction. It may exceed a limit of the disk, which is set below the real capacity. It
-/// may also exceed the store's quota within its reserve, and any limit where only pins with a deadline are in its way.
+/// Decides what a put does after an eviction. A put may exceed a disk limit, which is set below the real capacity; the
+/// store's quota, within its tenant's reserved space; and any limit if only keys pinned until a deadline are in its way.
 pub(in crate::store) fn put_step_after_eviction(
     limit: CapacityLimit,
     end: EvictionOutcome,
@@ -221,8 +221,8 @@ pub(in crate::store) fn should_requeue_behind_overwrites(
     !has_stepped_back && overwrites.any(|other| other > place)
 }
 
-/// The time at which a sleeping put fails. The timeout restarts whenever this put or an earlier one comes closer to having
-/// room, which can happen only so often. It is longer while the put [`waits_for_deletion_or_earlier_put`].
+/// When a put that sleeps for lack of space fails. The timeout restarts whenever this put or an earlier one gains space,
+/// which happens a bounded number of times. It is longer while the put [`waits_for_deletion_or_earlier_put`].
 pub(in crate::store) fn waiting_put_deadline(
     first_slept_at: Instant,
     advanced_at: Option<Instant>,
@@ -241,7 +241,7 @@ mod tests {
     /// The bytes that are unevictable for each reason, the strongest reason first, and then the evictable bytes.
     type Content = [u64; 7];
 
-    /// Every content with fewer than `base` bytes of each kind.
+    /// All mixes of evictable and unevictable bytes in a store, with fewer than `base` bytes in each category.
     fn contents(base: u64) -> impl Iterator<Item = Content> {
         (0..base.pow(7)).map(move |number| std::array::from_fn(|kind| number / base.pow(kind as u32) % base))
     }

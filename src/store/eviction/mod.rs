@@ -35,7 +35,7 @@ use crate::sync::{Condvar, Mutex};
 /// Evicts and expires keys.
 pub(crate) struct Evictor {
     relief: Mutex<relief::DiskShortageHistory>,
-    /// By tenant, the bytes that its puts evicted from its own reserve beyond their need. Later puts evict so much less.
+    /// By tenant, the bytes that puts evicted needlessly from its guaranteed space. Its later puts evict that much less.
     swap_credits: Mutex<BytesByTenant>,
     /// Notified when a victim has been deleted or spared. Its waiters hold the lock of the index.
     departed: Condvar,

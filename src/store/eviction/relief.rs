@@ -21,7 +21,7 @@ use crate::store::quotas::limit::{CapacityLimit, EvictionGoal};
 /// If other programs fill the disk no faster than this, the store keeps evicting to make room for them, and never pauses.
 const TOLERATED_FOREIGN_BYTES_PER_SECOND: u64 = 1 << 20;
 
-/// The history of the current shortage of disk space.
+/// Tracks other programs' disk use during a shortage of space, so that eviction can pause if they take what it frees.
 #[derive(Debug, Default)]
 pub(in crate::store) struct DiskShortageHistory {
     /// The disk space that other programs used when this series of evictions began.
@@ -86,7 +86,7 @@ impl DiskShortageHistory {
             return if self.futile_rounds == 0 { u64::MAX } else { most };
         }
         if excess <= coming_bytes {
-            // The next measurement shows whether the filesystem freed the evicted bytes late, or another program took them.
+            // Evict nothing until the next measurement shows whether the evicted space was freed late or taken by others.
             return 0;
         }
         let pause = limits::RELIEF_PAUSE * (1 << self.futile_rounds.min(limits::RELIEF_DOUBLINGS));
@@ -221,7 +221,7 @@ mod tests {
             now += Duration::from_millis(10);
         }
         assert!((128..=128 * 3).contains(&evicted), "{evicted}");
-        // The program has ended. After the pause, eviction is allowed again and does not pause any more.
+        // The program that filled the disk has ended. Eviction resumes after its longest pause, and never pauses again.
         now += limits::RELIEF_PAUSE * (1 << limits::RELIEF_DOUBLINGS);
         for _ in 0..1000 {
             assert!(relief.most_to_evict(of_others(others), 64 * MIB, now) >= 4 * MIB);

@@ -125,7 +125,7 @@ impl Evictor {
                     let index = self.index.lock();
                     let lacking = by.amount_still_to_free(&index, level);
                     if lacking == 0 {
-                        // Room has just come. The put must check the limit again, since another put may take it.
+                        // Enough space has just been freed. The put must recheck the limit, as another put may take it.
                         break EvictionOutcome::Enough;
                     }
                     let may_pass = level.is_blocked_only_by_timed_pins(&index, lacking, by.usage_to_add());
@@ -136,7 +136,7 @@ impl Evictor {
                 break EvictionOutcome::Lacking;
             }
             if turn.is_over() {
-                // If every deletion failed, ask for no more time, or a broken disk would keep the thread spinning.
+                // If every deletion failed, report no work left, or a broken disk would keep the thread spinning.
                 break if keys == 0 && !victims.stuck.is_empty() {
                     EvictionOutcome::Lacking
                 } else {

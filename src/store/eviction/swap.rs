@@ -8,7 +8,7 @@ use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::quotas::limit::CapacityLimit;
 
-/// What one publication may still evict from its tenant's reserve, for one limit.
+/// How much one put may still evict from its own tenant's reserve (guaranteed space), to meet one capacity limit.
 pub(super) struct OwnReserveEvictionBudget<'a> {
     evicting: &'a Evictor,
     tenant: u32,
@@ -28,7 +28,7 @@ impl<'a> OwnReserveEvictionBudget<'a> {
     ) -> Self {
         let left = match limit {
             _ if limit.amount_in(adds) == 0 => 0,
-            // For these limits the ordinary search for a victim stays within the tenant, and already takes reserved keys.
+            // Under these limits, ordinary eviction takes only the tenant's keys, even those in its guaranteed space.
             CapacityLimit::TenantQuota(_) | CapacityLimit::OwnerQuota(_) => 0,
             CapacityLimit::Quota | CapacityLimit::MaxKeys => u64::MAX,
             CapacityLimit::Inodes => adds.keys,

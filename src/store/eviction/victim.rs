@@ -1,4 +1,4 @@
-//! Evicts one key, unless a removal has closed its tenant: locks it, checks it again, deletes it, and reports that.
+//! Evicts one key: locks, rechecks and deletes it, and reports the eviction. Skips the key if its tenant is being removed.
 
 use std::sync::atomic::Ordering;
 

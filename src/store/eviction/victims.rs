@@ -40,8 +40,8 @@ pub(in crate::store) enum EvictionRequester {
     Writer {
         tenant: u32,
         replaces: Option<NodeId>,
-        /// What the operation publishes once it has the room. Only this much may displace keys of the tenant's reserve,
-        /// because a value that is still being written may yet fail.
+        /// The usage that the operation publishes once it has the room. Only this much may be evicted from the tenant's
+        /// reserve (its guaranteed space), because a value that is still being written may yet fail.
         adds: Usage,
         place: PutQueuePosition,
     },
@@ -65,7 +65,7 @@ impl EvictionRequester {
         if let EvictionRequester::Writer { place, .. } = self { place } else { PutQueuePosition::LAST }
     }
 
-    /// How much must still be freed under a limit for this evictor.
+    /// The bytes, keys or inodes that this requester must still free to reach the eviction target in `level`.
     pub(super) fn amount_still_to_free(self, index: &Index, level: EvictionGoal) -> u64 {
         let used = level.limit.used(index);
         let standing = level.limit.free_space_split_for_put(index, self.queue_place(), used);
@@ -99,7 +99,7 @@ impl Drop for ClaimedVictim<'_> {
         let mut index = self.evicting.index.lock();
         index.departures.victims.remove(&self.id);
         if index.linked(self.id).is_ok() {
-            // The key was spared, so another put may choose it.
+            // The key was not evicted after all, so wake the waiting puts, which may evict it.
             index.waiting.wake(None);
         }
         drop(index);
@@ -115,9 +115,9 @@ pub(super) struct VictimChooser<'a> {
     payers: Vec<u32>,
     /// The victims that could not be deleted.
     pub(super) stuck: Vec<NodeId>,
-    /// The most that may still be freed, in the limit's unit. Where no room is set aside for the evictor, other puts
-    /// could keep it from its target for ever. So a command and an eviction for the disk free no more than was lacking
-    /// at their start.
+    /// The most bytes or keys that this eviction may still free. Unless the freed room is set aside for it, other puts
+    /// could take that room and keep it evicting for ever. So an `evict` command, and an eviction for disk space, free no
+    /// more than was lacking when they began.
     pub(super) most: u64,
     /// Whether the evictor still waits for other evictors' victims. It stops once such a wait has timed out.
     is_patient: bool,
@@ -130,7 +130,7 @@ enum VictimChoice {
         id: NodeId,
         is_from_reserve: bool,
     },
-    /// The victims of other evictors free enough.
+    /// Wait, because the keys that other threads are already evicting will free enough.
     Wait,
     Again,
     NoVictim(EvictionOutcome),
@@ -242,7 +242,7 @@ impl<'a> VictimChooser<'a> {
         if !self.swap.get_or_insert_with(new).has_budget_left() {
             return self.choice_from_search_result(index, Search::Nothing, true);
         }
-        // Keys in a reserve are evicted only for the room that its own tenant's puts want.
+        // Evict from a tenant's guaranteed share only as much as that tenant's own puts need.
         let wanted = level
             .limit
             .amount_in(adds)
@@ -288,7 +288,7 @@ impl<'a> VictimChooser<'a> {
         }
     }
 
-    /// Returns whether the lacking room is set aside for other puts, or an earlier overwrite protects its old value.
+    /// Whether other puts are in the way: the free space is promised to them, or an earlier overwrite keeps its old value.
     fn is_blocked_by_other_puts(&self, index: &Index) -> bool {
         let mut overwrites = index.waiting.positions_of_overwrites(self.level.limit.tenant());
         self.level.usage_above_target(index) == 0 || overwrites.any(|place| place < self.by.queue_place())
@@ -312,9 +312,9 @@ impl Evictor {
         }
     }
 
-    /// Chooses victims for `bytes` of what other tenants hold above their reserves. A key that reaches into a
-    /// reserve stays, so the victims may not be enough, and the error then says how the put ends.
-    /// `used_before` is the use of the quota from which `bytes` was computed.
+    /// Chooses keys to evict that free `bytes` from other tenants' usage above their reserves (guaranteed space). A key
+    /// stays if evicting it would take its tenant below the reserve, so too few may be found; the error then says how the
+    /// put ends. `used_before` is the quota usage from which `bytes` was computed.
     pub(in crate::store) fn choose_victims_above_reserves(
         &self,
         put: PutNeedingSpace,
@@ -370,7 +370,7 @@ impl Evictor {
         is_free.then(|| ClaimedVictim::claim(self, &mut index, id, false, place))
     }
 
-    /// Returns whether a put that `adds` so much must fail for `--max-keys`, since too few keys can be evicted for it.
+    /// Whether a put must fail because too few keys can be evicted for `--max-keys`. `adds` is the usage that the put adds.
     pub(in crate::store) fn must_fail_for_max_keys(
         &self,
         level: EvictionGoal,
@@ -453,7 +453,7 @@ impl Evictor {
                 ) {
                     // A just-closed value may be a temporary file, so other tenants' keys go before it.
                     Search::Found(id) if index.order.is_young(id.slot()) => {}
-                    // An empty key in a reserve is evicted only for a limit on the number of keys.
+                    // An empty value that its tenant's reserve protects is evicted only to meet a limit on key count.
                     Search::Found(id)
                         if !level.limit.counts_keys() && index.is_protected_by_reserve(id.slot()) => {}
                     Search::Nothing => {}

@@ -16,7 +16,7 @@ use crate::store::threads::turn::TimeSlice;
 /// The background evictions that ran out of time, and that the next round of periodic work continues.
 #[derive(Default)]
 pub(super) struct UnfinishedEvictions {
-    /// The most that each unfinished eviction may still free.
+    /// For each capacity limit whose background eviction is unfinished, the most that the eviction may still free.
     evictions: HashMap<CapacityLimit, u64>,
     /// The position in the list of the tenants' limits at which the next round starts.
     first_tenant: usize,

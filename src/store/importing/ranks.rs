@@ -41,7 +41,7 @@ impl ImportSourceDirs {
             all.imported_bytes += summary.imported_bytes;
             all.replaced += summary.replaced;
             all.already_there += summary.already_there;
-            // The import of `top` reported this worker's directory as unread. It is read now, so drop that report.
+            // The top directory's import reported this SGLang worker's directory as unread. It is read now, so drop that.
             all.findings.retain(|finding| *finding.path != *way.as_os_str().as_bytes());
             for mut finding in summary.findings {
                 finding.path =

@@ -158,7 +158,7 @@ impl ConsecutiveNodeGroup {
 /// A load in progress. Dropping it before [`BulkLoad::finish`] has succeeded leaves the index as it was.
 pub(in crate::store) struct BulkLoad<'a> {
     index: &'a mut Index,
-    /// The first slot that is not part of the index yet.
+    /// The position in the node table of the first node that is not part of the index yet.
     first: usize,
     notes: NewNodeLinkingData,
 }

@@ -23,9 +23,9 @@ struct ChildEntry {
 /// The entries of one directory. INVARIANT: no list is empty, except for `last` in an empty directory.
 #[derive(Debug, Default)]
 pub struct Children {
-    /// Short sorted lists by base cookie, all but the last.
+    /// The directory's entries in short sorted chunks, keyed by base readdir cookie. The final chunk is in `last`.
     chunks: BTreeMap<u64, Vec<ChildEntry>>,
-    /// The list with the highest base cookie. Most directories have no other, and so need no memory for the map.
+    /// The last chunk of entries, with its base cookie. Most directories have no other, so `chunks` allocates nothing.
     last: (u64, Vec<ChildEntry>),
     len: usize,
 }
@@ -40,7 +40,7 @@ impl Children {
         self.len
     }
 
-    /// The lists with a base cookie in `bases`, in order.
+    /// The chunks of directory entries whose base readdir cookie is in `bases`, in order, each with that cookie.
     fn chunks_with_base_in(
         &self,
         bases: RangeInclusive<u64>,
@@ -50,7 +50,7 @@ impl Children {
         self.chunks.range(bases).map(|(base, chunk)| (*base, &**chunk)).chain(last)
     }
 
-    /// The list in which a cookie is or would be.
+    /// Returns the chunk of directory entries that holds, or would hold, a readdir cookie, with the chunk's base cookie.
     fn chunk_for_cookie_mut(&mut self, cookie: u64) -> Option<(u64, &mut Vec<ChildEntry>)> {
         if !self.last.1.is_empty() && cookie >= self.last.0 {
             return Some((self.last.0, &mut self.last.1));

@@ -93,8 +93,8 @@ impl Index {
         }
     }
 
-    /// Updates the tally after a directory got its first entry or lost its last. Also cuts a new directory's protection
-    /// from being reclaimed down to the usual idle time.
+    /// Updates the count of empty directories after a directory got its first entry or lost its last. A new directory is
+    /// protected from automatic deletion for longer than others; this also shortens that time to the usual grace period.
     pub(super) fn update_empty_directory_tally(&mut self, slot: Slot) {
         self.tally_changed_directory(slot, self.at(slot).blocks * 512);
         if let Some(dir) = &mut self.nodes[slot as usize].dir {

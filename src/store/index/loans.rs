@@ -27,7 +27,7 @@ pub(in crate::store) struct DeletedRecordsClientsMayHold {
     pub(in crate::store) deleted: ChunkedVec<MaybeOpenDeletedRecord>,
     /// Like `deleted`, for the records that a removal deletes. Those stay in the trash for a while.
     pub(in crate::store) removed: ChunkedVec<MaybeOpenDeletedRecord>,
-    /// The deleted records that were found to be still open, by the node that counts their bytes.
+    /// The deleted records that clients were found to have still open. Each map key is the node that counts the bytes.
     pub(in crate::store) kept_open: HashMap<NodeId, MaybeOpenDeletedRecord>,
     /// The records in `kept_open` whose last open through the mount has ended since the last check. Most are now gone.
     pub(in crate::store) closed: HashSet<NodeId>,

@@ -105,7 +105,7 @@ impl Index {
         self.linked(id).ok().and_then(|_| self.retentions.of(id.slot()))
     }
 
-    /// Changes when a key's protection from eviction ends, which changes no sums. Does nothing if it has no deadline.
+    /// Moves the deadline of a key's timed pin. The pinned totals stay the same. Does nothing if the key has no timed pin.
     pub(in crate::store) fn set_retention_deadline(&mut self, id: NodeId, until: RetentionEndUnixSeconds) {
         if let Some(old) = self.pinned_until(id) {
             self.retentions.queue.remove(&(old, id.slot()));
@@ -132,7 +132,7 @@ impl Index {
             && self.linked(id).is_ok()
     }
 
-    /// Checks the table's invariant, and returns a sentence if it is violated.
+    /// Checks the table of pin deadlines against the nodes, and returns a description of the first mismatch.
     pub(super) fn check_retentions(&self) -> Option<String> {
         let table = &self.retentions;
         let mut sums = TimedPinDeadlines::default();

@@ -56,7 +56,7 @@ impl TenantEntry {
 pub struct Usage {
     /// Allocated bytes of all records.
     pub bytes: u64,
-    /// Values and symlinks.
+    /// The number of values and symbolic links.
     pub keys: u64,
 }
 

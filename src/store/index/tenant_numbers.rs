@@ -87,7 +87,7 @@ impl Index {
 
     /// Takes a removed tenant's rows out of every table of the index, and frees its number for a new tenant.
     fn forget_tenant(&mut self, number: u32) {
-        // Despite its name, this call only drops the ranges of keys that the tenant's searches for a victim skip.
+        // This call changes no pin. It only forgets which ranges of keys the tenant's searches for a key to evict skip.
         self.order.unpinned(number);
         self.keys_with_bytes.remove(&number);
         self.traffic.forget_tenant(number);

@@ -6,7 +6,7 @@ use lru::LruCache;
 use super::{Index, NodeId};
 use crate::store::evict::Slot;
 
-/// How many deleted entries are remembered. The documentation in `fuse/resolver/readdir.rs` promises this number to users.
+/// How many deleted entries keep their readdir cookie. The documentation in `fuse/resolver/readdir.rs` promises this many.
 const MAX_REMEMBERED_DELETED_COOKIES: usize = 16_384;
 
 /// The directory and the cookie of each deleted entry, by the hash of its name.

@@ -52,10 +52,10 @@ pub(in crate::store) struct FreeSpaceSplitAmongPuts {
 #[derive(Debug, Clone, Copy)]
 struct SpaceNeededAndFreed {
     account: ExactlyCountedLimit,
-    /// The most room that is set aside for the put. It is more than the put adds only if usage is already above the limit.
+    /// The most room to set aside for the put: what the put adds, or more if usage is already above the limit.
     need: u64,
     freed: u64,
-    /// The level of usage up to which room counts as free. It is `None` until the put lacks room under this limit.
+    /// Free room for this put is measured up to this level of usage. `None` until the put lacks room under this limit.
     ceiling: Option<u64>,
 }
 

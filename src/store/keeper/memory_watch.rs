@@ -38,7 +38,7 @@ impl MemoryWatch {
     }
 }
 
-/// The warning, if the daemon uses half of its limit and a full store would take it past the safe share.
+/// Returns a warning if the daemon uses half of its memory limit, and a full store would need more than 75 % of it.
 fn memory_limit_warning(
     keys: u64,
     keys_when_full: u64,

@@ -37,7 +37,7 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Evicts until a store that is above a quota of its filesystem can be marked as open.
+    /// Evicts keys until the backing filesystem's quota lets the start write the mark that says the store is open.
     fn evict_until_store_can_be_marked_open(&self) -> Result<()> {
         log::warn!("the store's filesystem has no room for a start, so keys are evicted first");
         let data = self.disk.data_dir();

@@ -1,4 +1,4 @@
-//! Protects a value from eviction until a deadline, or ends that. `retention.rs` has the limit, and the format on the disk.
+//! Sets or ends a value's protection from eviction until a deadline. `retention.rs` has the limit and the on-disk format.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl KeyLifetimes {
         drop(index);
         let undo = |e| self.index.lock().set_pinned_until(id, old).and(Err(e));
         self.write_retention_end(file, Some(until)).or_else(undo)?;
-        // Only the write shows whether the attribute takes a block, which a tenant that never evicts must have room for.
+        // The xattr may take a new block, which shows only after writing it. A tenant that never evicts needs quota for it.
         let grown = os::stat(file)?.allocated_bytes().saturating_sub(attr.allocated_bytes());
         match self.quotas.reserve_for_attributes(tenant, grown) {
             Ok(_reservation) => self.meter.recount(id, file),

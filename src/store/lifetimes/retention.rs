@@ -31,7 +31,7 @@ pub(crate) const RETENTION_END_XATTR: &str = "user.fencefs.until";
 pub(super) const STORE_HAS_RETENTIONS_XATTR: &str = "user.fencefs.retentions";
 /// The share of the store that keys pinned until a deadline may fill, with other pins and reserves. The rest is for puts.
 const MAX_RETAINED_PERCENT_OF_STORE: u8 = 90;
-/// Keys pinned until a deadline stay this many points below the low watermark, or eviction would take every new value.
+/// Timed pins stay this many percentage points below the low watermark, or eviction would take every new value.
 const LOW_WATERMARK_MARGIN_PERCENT: u8 = 5;
 
 /// The seconds by which a test has advanced the clock that ends the keys' timed protection from eviction.
@@ -72,7 +72,7 @@ impl KeyLifetimes {
         self.has_had_retentions.load(Ordering::Relaxed)
     }
 
-    /// Durably marks the store before a key is first pinned until a deadline. Otherwise the next start would ignore that.
+    /// Durably flags the store before a key is first pinned until a deadline, or the next start would ignore such pins.
     pub(in crate::store) fn mark_store_as_having_retentions(&self) -> Result<()> {
         self.set_data_dir_flag_once(STORE_HAS_RETENTIONS_XATTR, &self.has_had_retentions)
     }
@@ -149,10 +149,10 @@ impl KeyLifetimes {
             reserved = reserved.saturating_add(other.guaranteed_bytes());
             taken = taken.saturating_add(other.guaranteed_bytes().max(other.pinned_bytes));
         }
-        // What lies within the tenant's own reserve takes nothing from the others.
+        // Half of the tenant's reserved bytes may always be pinned, since that takes nothing from other tenants.
         let in_store = percent(size, most_percent).saturating_sub(taken).max(own.reserve_bytes / 2);
         let in_tenant = own.quota_bytes.map_or(u64::MAX, |quota| percent(quota, most_percent.min(50)));
-        // A reserve is taken to need the same share of the keys as of the bytes.
+        // Assume that the tenants' reserves take the same fraction of the key limit as of the byte quota.
         let unreserved =
             u128::from(keys) * u128::from(size.saturating_sub(reserved)) / u128::from(size.max(1));
         let others_keys = index.retentions.usage(None).keys - index.retentions.usage(Some(number)).keys;
@@ -193,7 +193,7 @@ impl KeyLifetimes {
         ended.len() == limits::EXPIRED_AT_ONCE
     }
 
-    /// Ends a key's timed protection from eviction if it has grown in place to `bytes`, beyond its tenant's limit for that.
+    /// Ends a key's timed pin if growing in place to `bytes` takes its tenant over the limit on timed pins.
     pub(in crate::store) fn end_retention_if_growth_over_limit(
         &self,
         id: NodeId,
@@ -228,14 +228,14 @@ impl EvictionGoal {
         self.amount_to_free_beyond_timed_pins(index, lacking, adds) == 0
     }
 
-    /// How much a put that `adds` this usage and lacks `lacking` must free until only keys with a timed pin are in its way.
+    /// How much of its shortfall `lacking` a put must free, given that it may exceed the limit by the keys with timed pins.
     pub(in crate::store) fn amount_to_free_beyond_timed_pins(
         &self,
         index: &Index,
         lacking: u64,
         adds: Usage,
     ) -> u64 {
-        // The target of a limit that is far exceeded lies above its size, so it does not show all that is lacking.
+        // If usage far exceeds the limit, the eviction target is above the limit too, so `lacking` is too low.
         let excess =
             self.limit.used(index).saturating_add(self.limit.amount_in(adds)).saturating_sub(self.size);
         lacking.max(excess).saturating_sub(index.timed_pin_usage_under_limit(self.limit))

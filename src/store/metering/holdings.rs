@@ -39,7 +39,7 @@ pub(in crate::store) enum OpenFileSpaceShortage {
     /// Open files exceed the store's quota, or will cause evictions for the disk. Writes are refused for the tenants whose
     /// open files exceed their own quota.
     AboveQuota,
-    /// Even without the tenants above their quotas, open files exceed the store's. Tenants above their reserve are refused.
+    /// Open files of tenants within their quotas exceed the store's quota. Tenants beyond their reserved space are refused.
     StoreQuota,
     /// The disk will have no room for a put within a tenant's reserve. Writes are refused for the tenants with large open
     /// files beyond their own reserve.
@@ -80,7 +80,7 @@ impl TenantSpaceSnapshot {
 #[derive(Debug, Default)]
 pub(in crate::store) struct OpenFileSpaceSnapshot {
     tenants: HashMap<u32, TenantSpaceSnapshot>,
-    /// The sums over all tenants.
+    /// The bytes of the files that are being written, summed over all tenants like the next field.
     written_bytes: u64,
     unlinked_bytes: u64,
     quota_bytes: u64,
@@ -147,7 +147,7 @@ impl OpenFileSpaceSnapshot {
         let is_store_short = self.open_bytes() > self.quota_bytes;
         match shortage {
             OpenFileSpaceShortage::AboveQuota => {
-                // A store as large as its disk always lacks space, so writes up to the size of the free margin are exempt.
+                // A store as large as its disk is always short of space, so exempt writes up to eviction's free margin.
                 let passing =
                     self.space.map_or(0, |space| free_bytes_kept_by_eviction(&space)).min(own.written_bytes);
                 own.is_above_quota() && is_store_short
@@ -261,7 +261,7 @@ impl SpaceMeter {
         Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
     }
 
-    /// Refuses a tenant's new value if deleted but open files alone cause a shortage for which its writes are refused.
+    /// Refuses a tenant's new value if deleted but open files alone take so much space that the tenant's writes would fail.
     pub(in crate::store) fn refuse_if_deleted_files_fill_space(&self, number: u32) -> Result<()> {
         let index = self.index.lock();
         if index.unlinked_bytes <= self.quotas.quota_bytes()

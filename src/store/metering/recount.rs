@@ -70,7 +70,7 @@ impl SpaceMeter {
         let mut index = self.index.lock();
         let Ok(&Node { tenant, blocks, .. }) = index.linked(id) else { return };
         if index.is_never_evicted(id) {
-            // The edit allocates these blocks again when it ends, so promise them to the file, or others could take them.
+            // The edit allocates the freed blocks again when it ends, so reserve them, or other writers could take them.
             let grant = index.grants.entry(id).or_insert(FileSpaceGrant { tenant, bytes: 0 });
             grant.bytes = grant.bytes.max(blocks * 512);
         }

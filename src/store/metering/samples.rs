@@ -34,7 +34,7 @@ pub(in crate::store) struct WrittenFileSizeSample {
     pub(in crate::store) bytes: u64,
     pub(in crate::store) size_bytes: u64,
     pub(in crate::store) growth: FileGrowthFacts,
-    /// Whether it is an edit in place of a value that still has its key.
+    /// Whether the measured file is a published value that is being edited in place, and still has its key.
     pub(in crate::store) has_key: bool,
     pub(in crate::store) file: Arc<File>,
     pub(in crate::store) state: Arc<StagedState>,
@@ -79,7 +79,7 @@ impl SpaceMeter {
         }
     }
 
-    /// The facts about a file of `bytes` that may grow to `most_bytes`, with defaults for everything else.
+    /// The default inputs for deciding whether a file of `bytes` may go on growing, given a limit of `most_bytes`.
     pub(in crate::store) fn default_growth_facts(&self, bytes: u64, most_bytes: u64) -> FileGrowthFacts {
         let is_in_stand_in = self.disk.health().is_stand_in_store();
         FileGrowthFacts { bytes, most_bytes, is_in_stand_in, ..FileGrowthFacts::default() }

@@ -23,7 +23,7 @@ pub(in crate::store) enum UnevictableReason {
     /// Bytes that are blocked only for a moment: reservations, closed values that the kernel has not released yet, and keys
     /// that a removal is hiding.
     Passing,
-    /// What other tenants hold above their reserves. Only whole keys can be taken from that.
+    /// The bytes that other tenants hold above their reserves. These can be evicted, but only as whole keys.
     Surplus,
 }
 
@@ -41,13 +41,13 @@ impl UnevictableReason {
 /// The bytes under a quota that eviction cannot take for one writer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct UnevictableBytesTally {
-    /// The bytes of the pins without an end.
+    /// The bytes of the keys that are pinned without a deadline.
     pinned: u64,
     /// The bytes of the keys that are pinned until a deadline. A put may exceed the quota by this much.
     pub(in crate::store) retained: u64,
     /// The bytes that the reserves of other tenants protect from eviction, beyond those tenants' pinned bytes.
     reserves: u64,
-    /// For each [`UnevictableReason`], the further bytes that a put cannot evict for that reason or a stronger one.
+    /// Per `UnevictableReason`: the bytes, besides the fields above, that a put cannot evict for that or a stronger reason.
     in_the_way: [u64; UnevictableReason::STRONGEST_FIRST.len()],
 }
 
@@ -78,8 +78,8 @@ impl UnevictableBytesTally {
         }
     }
 
-    /// Adds the bytes that one put cannot evict; `unevictable` gives all that stay for a reason or a stronger one. Once
-    /// that sum is at most `harmless_bytes`, it is reused for the stronger reasons, since some are slow to count.
+    /// Fills in the bytes that a put cannot evict, by reason. `unevictable` gives the bytes kept for a reason or any
+    /// stronger one. A result of at most `harmless_bytes` is reused for the stronger reasons, since some are slow to count.
     pub(in crate::store) fn with_bytes_per_reason(
         mut self,
         harmless_bytes: u64,
@@ -114,7 +114,7 @@ pub(in crate::store) struct PutNeedingSpace {
 }
 
 impl SpaceMeter {
-    /// The bytes under a quota that `put` cannot evict. It fits beside `harmless_bytes`, so smaller sums may be inexact.
+    /// Sums the bytes under a quota that `put` cannot evict. Sums up to `harmless_bytes` leave it room, so may be inexact.
     pub(in crate::store) fn tally_unevictable_bytes(
         &self,
         index: &Index,
@@ -128,7 +128,7 @@ impl SpaceMeter {
             })
     }
 
-    /// The most bytes that one value can allocate: the quota less the permanent pins, or a reserve's room if larger.
+    /// A value's size limit: the quota less permanently pinned bytes or, if larger, a tenant's unpinned reserved space.
     pub(in crate::store) fn max_allowed_value_bytes(&self) -> u64 {
         let index = self.index.lock();
         let pinned = |limit| UnevictableBytesTally::from_totals(&index, limit, None).pinned;
@@ -200,7 +200,7 @@ impl SpaceMeter {
         false
     }
 
-    /// Returns a function that gives one tenant's stored part of [`SpaceMeter::unevictable_bytes`].
+    /// Returns a function that gives how many of a tenant's stored bytes `put` cannot evict (see `unevictable_bytes`).
     fn unevictable_by_tenant(
         &self,
         index: &Index,

@@ -92,7 +92,7 @@ pub struct AttachedStatus {
     pub rejected: u64,
     /// Keys with an outdated legacy file that a newer record hides.
     pub shadows: u64,
-    /// Bytes allocated to those outdated legacy files.
+    /// Bytes allocated to the outdated Mooncake files whose keys have a newer record in the store.
     pub shadow_bytes: u64,
     /// Values that were copied into records of the store since it was opened.
     pub migrated: u64,

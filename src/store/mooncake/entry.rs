@@ -11,7 +11,7 @@ use crate::os::Attr;
 pub enum Layout {
     /// In a file named by the key's digest, as Mooncake's RFC proposes.
     Canonical,
-    /// In a file named by the sanitised storage key.
+    /// The value has its own file, whose name is Mooncake's storage key in sanitised form.
     Legacy,
     /// In a pack: a file that holds many values.
     Packed(Pack, Place),
@@ -66,7 +66,7 @@ pub enum Why {
     /// An entry that may hold values, and was not read. Either it has Mooncake's files, or nothing in the tree
     /// resembles a Mooncake layout, so that the user may have given the wrong path.
     Unlike,
-    /// A file of many values, or its index, that fencefs does not read, such as the offset allocator's pool at a mount.
+    /// A multi-value file or its index that fencefs does not read. For example, a mount does not read `kv_cache.data`.
     Unread(Pack, Part),
     /// A file of many values whose index file is missing.
     NoIndex(Pack),

@@ -130,7 +130,7 @@ impl MooncakePackFiles {
         self.location.path_of(pack.name(part).as_bytes())
     }
 
-    /// Returns, in order, the usable files of many values with their indexes, and a rejection for every other such file.
+    /// Returns the usable packs (a file of many values, plus its index) in order, and why each other is rejected.
     pub(super) fn list_usable_and_rejected_packs(&self) -> Result<(Vec<Pack>, Vec<Rejected>)> {
         let mut parts = BTreeMap::<Pack, (bool, bool)>::new();
         for entry in entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File) {
@@ -163,14 +163,14 @@ impl MooncakePackFiles {
         Rejected { path: self.path(pack, part).into(), at: None, why }
     }
 
-    /// Lists every file of many values, and every index file, as rejected with [`Why::Unread`].
+    /// Lists each of Mooncake's multi-value files, and each of their indexes, as rejected with `Why::Unread`.
     pub(super) fn list_all_as_rejected(&self) -> Result<Vec<Rejected>> {
         let files = entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File);
         let packs = files.filter_map(|entry| Pack::of(&entry.name));
         Ok(packs.map(|(pack, part)| self.reject(pack, part, Why::Unread(pack, part))).collect())
     }
 
-    /// Returns whether the directory has no file of many values, and no index of one.
+    /// Returns whether the directory has none of Mooncake's multi-value files, and none of their index files.
     pub(super) fn is_empty(&self) -> Result<bool> {
         Ok(self.list_all_as_rejected()?.is_empty())
     }

@@ -105,8 +105,8 @@ impl Tree {
         })
     }
 
-    /// Opens a storage directory that has no subdirectory of per-key files (fsdir), and uses the directory itself as that.
-    /// It must have readable files of many values or, for an import, the directories of SGLang's GPU workers.
+    /// Opens a Mooncake storage directory that lacks the subdirectory of per-key files (fsdir), and uses it in that role.
+    /// It must have readable files of many values each or, for an import, the directories of SGLang's GPU workers.
     fn open_without_per_key_dir(
         path: PathBuf,
         fsdir_name: &Path,
@@ -346,7 +346,7 @@ impl Tree {
         Ok(self.open_if_valid_record(path, self.display_path(path))?.map(|(_, found)| found))
     }
 
-    /// Opens the file at the relative `path`, if it is a valid record. The error of a failed open names `shown`.
+    /// Opens the file at the relative `path`, if it is a valid record. Errors of the open call the file `shown`.
     fn open_if_valid_record(&self, path: &[u8], shown: impl Display) -> Result<Option<(File, LegacyFile)>> {
         let opened = match self.fsdir.read_file(path) {
             Err(e) if is_obstructed_path_error(&e) => None,
@@ -425,7 +425,7 @@ fn open_packs(dir: &Path, location: RecordsDirOrParent, in_place: bool) -> Resul
     Ok(MooncakePackFiles::new(Dir::open_unmarked(dir)?, location, in_place))
 }
 
-/// Returns the files of many values to read, and those only to report. The ones in `parent` are read if `fsdir` has none.
+/// Returns Mooncake's multi-value files to read (in `fsdir`, or if it has none in `parent`), and any only to report.
 fn choose_pack_files_to_read(
     fsdir: &Path,
     parent: &Path,

@@ -42,7 +42,7 @@ struct MooncakeValueCopyAttempt<'a> {
     /// The open Mooncake file, and the record found in it.
     source: &'a File,
     found: &'a LegacyFile,
-    /// The new file in staging, and its name there.
+    /// The new file in the staging directory, which receives the copy. `name` is its name there.
     staged: &'a File,
     name: &'a str,
 }

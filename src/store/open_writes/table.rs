@@ -72,7 +72,7 @@ pub(in crate::store) struct ValueBeingWritten {
 /// A published value that is open for writing.
 pub(in crate::store) struct InPlaceEdit {
     pub(in crate::store) node: NodeId,
-    /// The value was closed a moment ago. Unless its writer has another descriptor, it is about to be released.
+    /// A writer has just closed the value. Unless that writer has another descriptor, the kernel's RELEASE follows.
     pub(in crate::store) is_closing: bool,
 }
 
@@ -317,8 +317,8 @@ impl OpenWriteTable {
     pub(in crate::store) fn mark_sampler_idle_if_no_writes(&self) -> bool {
         stall!("watch.rest");
         self.sampling.store(false, Ordering::SeqCst);
-        // Check the table only after clearing `sampling`. A writer that arrived while the flag was set sent no
-        // wake-up, so the watch would otherwise sleep without seeing it.
+        // Check the table only after clearing `sampling`. A writer that arrived while the flag was set sent no wake-up, so
+        // the thread that samples file sizes would otherwise sleep without seeing that writer.
         let rests = self.written.lock().is_empty();
         if !rests {
             self.sampling.store(true, Ordering::SeqCst);

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use crate::sync::Mutex;
 
-/// How long the store stays at the size at which a filesystem quota refused it. That quota may be raised or freed up.
+/// How long the store limits itself to the size at which a filesystem quota refused a write. The quota may have room later.
 const LEARNED_FS_QUOTA_LIFETIME: Duration = Duration::from_secs(600);
 
-/// Each learned size in bytes and the time when it expires, by tenant number. `None` stands for the whole store.
+/// The backing filesystem's quotas, inferred from usage: bytes and expiry time, by tenant number (`None` is the store).
 #[derive(Default)]
 pub(in crate::store) struct LearnedFilesystemQuotas(Mutex<HashMap<Option<u32>, (u64, Instant)>>);
 

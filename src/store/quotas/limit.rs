@@ -73,7 +73,7 @@ impl CapacityLimit {
         }
     }
 
-    /// How the other waiting puts affect the put at `place` in the queue, while `used` of this limit is in use.
+    /// How this limit's free room is divided between the put at queue position `place` and the other waiting puts.
     pub(in crate::store) fn free_space_split_for_put(
         self,
         index: &Index,
@@ -165,7 +165,7 @@ impl EvictionGoal {
     ) -> EvictionGoal {
         let used = self.limit.used(index);
         let target = self.size.saturating_sub(room);
-        // A new value counts twice until its reservation ends, so reservations do not show that a quota is exceeded.
+        // Leave reserved space out when testing the quota: a new value counts as both used and reserved for a moment.
         if !self.limit.is_of_disk()
             && used.saturating_sub(self.limit.reserved_by_publications(index)) <= self.size
         {

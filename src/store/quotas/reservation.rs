@@ -6,7 +6,7 @@ use crate::store::index::Index;
 use crate::store::index::check::CheckedIndexLock;
 use crate::store::index::tenant_entry::Usage;
 
-/// What a publication adds.
+/// The bytes and the key that publishing a value, symlink or directory adds to the store's usage.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::store) struct SpaceRequest {
     /// Allocated bytes.

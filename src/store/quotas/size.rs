@@ -27,7 +27,7 @@ pub(crate) struct MountSizeSettings {
 }
 
 impl MountSizeSettings {
-    /// Adds the quota that an earlier daemon of the mount was given at run time, unless `--size` has changed since.
+    /// Sets `kept_quota` to the run-time quota that an earlier daemon saved, unless `--size` has changed since.
     pub(crate) fn with_saved_runtime_quota(self, store: &Path) -> MountSizeSettings {
         let read = || {
             let data = Dir::open_root(store).ok()?.open_dir(layout::DATA).ok()?;
@@ -56,7 +56,7 @@ pub(super) struct QuotaAndMinFreeSettings {
     min_free: BytesOrDiskPercent,
     /// The mount's `--size`; `None` if the store is not mounted.
     option: Option<BytesOrDiskPercent>,
-    /// The size of the filesystem that shares refer to.
+    /// The size of the store's filesystem, to which a `quota` or `min_free` in percent refers.
     disk_bytes: u64,
 }
 

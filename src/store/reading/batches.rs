@@ -32,9 +32,8 @@ impl ValueReader {
         Ok(is_there.then_some(id))
     }
 
-    /// Opens a value's record `through` the private read-only mount, to pass its descriptor to a client, if `may_read`
-    /// allows
-    /// that. Only a success counts as a hit.
+    /// Opens a value's record on the private read-only mount `through`, to pass its descriptor to a client. Fails if
+    /// `may_read` refuses. Only a success counts as a hit.
     pub(crate) fn open_value_to_pass_to_client(
         &self,
         id: NodeId,

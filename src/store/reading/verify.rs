@@ -61,8 +61,8 @@ impl ValueReader {
         sum.edits == self.writes.edit_count_of(id) && sum.size_bytes == size_bytes
     }
 
-    /// Verifies the content of a record before its first use after an unclean stop. One that fails is quarantined, and
-    /// its key is a miss.
+    /// Verifies a record's checksum before the record's first use after an unclean stop. A record that fails is
+    /// quarantined, and reading its key is then a miss.
     pub(in crate::store) fn verify_checksum_before_first_use(&self, id: NodeId) -> Result<()> {
         for attempt in 0..=MAX_UNLOCKED_VERIFY_ATTEMPTS {
             if !self.needs_verification_before_use(id) {

@@ -16,7 +16,7 @@ enum LockTarget {
     /// The two keys of a rename, or one key given twice. A value and a directory of the same name share a
     /// lock, since only one of them can exist.
     Keys([Digest; 2]),
-    /// The state of the tenant's directory rename whose records have not all moved yet.
+    /// Locks the progress of the tenant's directory rename, whose records have not all moved yet.
     Relocation,
     All,
     /// The two shards of a rename, or one shard given twice.

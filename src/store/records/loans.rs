@@ -13,7 +13,7 @@ impl Records {
         self.probe_deleted_records_batch(most, false);
     }
 
-    /// Like [`Records::account_for_open_deleted_records`], for one time slice. Returns `true` if the time ran out first.
+    /// Counts the bytes of deleted records that are still open, for one time slice. Returns `true` if time ran out first.
     pub(in crate::store) fn probe_deleted_in_time_slice(&self, turn: TimeSlice) -> bool {
         while self.probe_deleted_records_batch(1, false) {
             if turn.is_over() {

@@ -95,7 +95,7 @@ impl Records {
             step!("rename.followed");
             self.disk.store_pending_rename(tenant_epoch, &rename)?;
             if self.disk.syncs_every_change() {
-                // The attribute must be durable before other records get the keys that this move has vacated.
+                // The rename's saved progress must be durable before other records take the keys that this step freed.
                 tenant_epoch.dir.sync()?;
             }
             tenant_epoch.relocation.advance_to_next_rename_step();

@@ -40,7 +40,7 @@ impl Records {
         let top = self.ensure_tenant_dir(tenant_epoch)?;
         let epoch = tenant_epoch.epoch.to_string();
         if top.open_dir_if_any(&epoch)?.is_some() {
-            // Another thread has recreated it.
+            // Another thread has already recreated the epoch directory.
             return Ok(());
         }
         top.ensure_dir(epoch, 0o700)?;

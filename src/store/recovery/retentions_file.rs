@@ -37,7 +37,7 @@ fn decode(bytes: &[u8], stop: u128) -> Option<Vec<EntryNumberAndPinDeadline>> {
     Some(entries)
 }
 
-/// Saves until when keys are protected from eviction, for the checkpoint of the clean stop with the ID `stop`.
+/// Saves the deadlines of the timed pins in a file. `stop` is the ID of the clean shutdown that writes the checkpoint.
 pub(super) fn write(
     root: &Dir,
     stop: u128,

@@ -34,7 +34,7 @@ use crate::store::threads::walkers::ParallelWalkSettings;
 
 /// The keys that one thread encodes at a time.
 const KEYS_PER_ENCODING_JOB: usize = 4096;
-/// The keys whose nodes are fetched into the processor's cache together.
+/// How many keys' nodes are prefetched into the processor's cache in one batch.
 const KEYS_PER_CPU_PREFETCH: usize = 32;
 
 /// What a checkpoint will hold, apart from the values.
@@ -48,7 +48,7 @@ struct CheckpointPlan {
     /// The number by which checkpoint entries refer to each directory, by its slot.
     numbers: HashMap<Slot, u32>,
     keys: u64,
-    /// The bytes in the trash. `None` unless they and `parts` account for all that removals have yet to delete.
+    /// The bytes of removed files in the trash. `None` unless these and `parts` cover all that removals must still delete.
     trash_bytes: Option<u64>,
 }
 

@@ -14,7 +14,7 @@ use crate::os::Dir;
 use crate::scope::Scope;
 use crate::store::StoreRoot;
 
-/// Who raises a store's baseline: the least epoch of a tenant, which replaces the ledger's rows of deleted tenants.
+/// Who raises a store's minimum tenant epoch, which takes the place of deleted tenants' rows in the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MinimumEpochAuthority {
     ThisStore,
@@ -23,7 +23,7 @@ pub(crate) enum MinimumEpochAuthority {
 }
 
 impl Removing {
-    /// Drops the ledger's rows of deleted tenants, except the newest and those above the least epoch that replaces them.
+    /// Drops deleted tenants from the ledger, except the newest ones or those that the minimum epoch does not cover yet.
     pub(crate) fn drop_ledger_rows_of_deleted_tenants(&self, owner: MinimumEpochAuthority) -> Result<()> {
         let storage = &self.root.storage;
         let mut deleted = storage.deleted_tenants(&self.tenants_in_use()?)?;

@@ -16,7 +16,7 @@ use crate::store::records::quarantine::OWNING_TENANT_XATTR;
 /// An entry of the quarantine directory.
 struct QuarantineEntry {
     name: Vec<u8>,
-    /// Its path below the store.
+    /// The entry's path, relative to the store's directory.
     path: String,
     /// The tenant in whose directory it was found.
     found_under: Tenant,

@@ -26,7 +26,7 @@ impl StartupRecoveryState {
         let unclean = os::xattr_get(data, UNCLEAN_STOP_XATTR, 8)?.is_some();
         Ok(StartupRecoveryState {
             unclean,
-            // A store stays unclean through clean stops until all its checksums are verified.
+            // `unclean` alone proves no crash: it stays set through clean stops until all checksums are verified.
             follows_crash: unclean && !has_mark,
             ready_at: OnceLock::new(),
             from_checkpoint: AtomicBool::new(false),

@@ -153,7 +153,7 @@ impl SpaceAllocator {
             if self.await_free_bytes(least, deadline)? {
                 return Ok(());
             }
-            // Other writers may have taken the room.
+            // Other writers may have taken the freed space. Retry if keys were evicted or more space will be freed soon.
             let may_gain = evicted > 0 || room.coming > 0;
             if !may_gain || Instant::now() >= deadline {
                 break;
@@ -172,7 +172,7 @@ impl SpaceAllocator {
         Ok(space)
     }
 
-    /// Gathers the facts for an allocation of `bytes` that needs `least` free bytes.
+    /// Computes the disk's shortfall and the bytes eviction can free, for allocating `bytes` when `least` must be free.
     fn disk_state_for_allocation(&self, space: &FsSpace, bytes: u64, least: u64) -> DiskSpaceSnapshot {
         let lacking = self.lacking_bytes(space, least);
         DiskSpaceSnapshot {

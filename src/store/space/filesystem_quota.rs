@@ -51,7 +51,7 @@ impl SpaceAllocator {
                 break;
             }
             let limit = self.limit_to_evict_after_quota_refusal(&self.index.lock(), tenant);
-            // As on a full disk, a value that can never fit leaves a part of the room to the stored keys.
+            // As on a full disk, spare a share of the stored keys, so that an oversized value cannot evict them all.
             let spared_bytes = self.meter.uncounted_bytes_written_by_tenant(tenant) / (limits::DISK_PART - 1);
             if !self.evict_fraction_of_stored_bytes(
                 limit,
@@ -71,7 +71,7 @@ impl SpaceAllocator {
     /// Caps the limit near its current use, so that background eviction starts before the filesystem refuses a write again.
     fn learn_filesystem_quota_from_usage(&self, limit: CapacityLimit) {
         let stored = limit.used(&self.index.lock());
-        // Allow for the files being written. The size is never below the stored bytes, so no writer shrinks the cache.
+        // Take 3/4 of the stored and in-flight bytes, but at least the stored bytes, so no writer shrinks the cache.
         let size = stored.max((stored + self.meter.uncounted_bytes_being_written()) / 4 * 3);
         self.quotas.learned_filesystem_quotas().learn(limit.tenant(), size);
     }

@@ -139,7 +139,7 @@ impl SpaceAllocator {
         }
     }
 
-    /// Carries out the part of a remedy that precedes an ordinary eviction. Returns `None` if that eviction should follow.
+    /// Tries the ways to free space that `remedy` puts before ordinary eviction. `None` means that eviction must follow.
     fn prepare_eviction(
         &self,
         state: &LimitStateForPut,

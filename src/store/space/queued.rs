@@ -13,7 +13,7 @@ use crate::store::index::waiting::PutQueuePosition;
 use crate::store::metering::tally::PutNeedingSpace;
 use crate::store::quotas::limit::CapacityLimit;
 
-/// A put that may have to wait for room. Dropping it locks the index, if it is in the queue.
+/// A put that may have to wait in the queue for free space. If it has joined the queue, dropping it locks the index.
 pub(super) struct PutQueueEntry<'a> {
     index: &'a CheckedIndexLock,
     put: PutNeedingSpace,

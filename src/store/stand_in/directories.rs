@@ -9,7 +9,7 @@ use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::{NodeId, ROOT};
 
-/// The most directory records that one tenant gets from the stand-in store: as many as it began with, and as many new ones.
+/// The most directory records copied from the stand-in per tenant: half for those it started with, and half for new ones.
 const MAX_DIRECTORY_RECORDS_PER_TENANT: usize = 2 * limits::MIN_EMPTY_DIRECTORIES_KEPT;
 
 /// Maps a directory's node in the stand-in store to its node in the real store, if its whole path has the same permissions
@@ -55,7 +55,7 @@ impl DirectoryCopier<'_> {
     fn copy_tenant_directories(&mut self, top: NodeId) -> Result<()> {
         self.records_left = MAX_DIRECTORY_RECORDS_PER_TENANT;
         let mut outcome = Ok(());
-        // Each entry pairs a stand-in store's directory with its parent in the real store. Those without records come last.
+        // Queues of (stand-in directory, its parent in the real store). Directories without a record are copied last.
         let mut recorded = VecDeque::from([(top, ROOT)]);
         let mut implied = VecDeque::new();
         for _ in 0..limits::MAX_STAND_IN_DIRECTORIES {
@@ -138,7 +138,7 @@ impl DirectoryCopier<'_> {
         }
         let stored = self.store.read_directory_settings(stored_id, None, true)?;
         let Some(origin) = self.stand_in.initial_settings(id) else {
-            // The stand-in store cannot see directories without a record, so the owner may have made this one again there.
+            // A directory without a record was missing in the stand-in store, so its owner may have created it again there.
             let is_made_anew = id != ROOT
                 && self.store.records.is_directory_without_record(stored_id)
                 && !self.stand_in.records.is_directory_without_record(id);
@@ -174,7 +174,7 @@ impl DirectoryCopier<'_> {
         Ok(())
     }
 
-    /// Makes a tenant's pending removal recreate the stand-in store's directories, which may be newer than the request.
+    /// Makes a tenant's pending removal recreate the stand-in store's directories, since they may postdate the removal.
     fn keep_directories_through_removal(&mut self, top: NodeId, stored: NodeId) -> Result<()> {
         let tenant = self.store.records.tenant_epoch_of(stored)?.tenant.clone();
         let mut pending = VecDeque::from(self.stand_in.index.subdirectories(top));
@@ -185,7 +185,7 @@ impl DirectoryCopier<'_> {
                 continue;
             }
             pending.extend(self.stand_in.index.subdirectories(id));
-            // A directory without a record may be a program's working directory, so keep it unless the budget is low.
+            // A directory without a record may be a working directory, so copy it unless few more records may be made.
             if self.stand_in.records.is_directory_without_record(id)
                 && self.records_left <= limits::MIN_EMPTY_DIRECTORIES_KEPT
             {

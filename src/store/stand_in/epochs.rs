@@ -67,7 +67,7 @@ impl StoreRoot {
         self.storage.raise_epoch_baseline(baseline)
     }
 
-    /// The removals that a store has applied or accepted. Another process may be opening the store.
+    /// Reads which removals the store at this path has applied or accepted. Works while another process opens the store.
     pub(crate) fn removals_of(store: &Path) -> Result<LedgerSummary> {
         let look = || {
             if !store.join(layout::DATA).join(layout::TENANTS).exists() {

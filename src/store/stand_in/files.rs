@@ -20,7 +20,7 @@ use crate::store::metering::verdict::MAX_STAND_IN_STORE_FILE_BYTES;
 const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
 
 impl StandInTransfer {
-    /// Evicts what was written to this stand-in store while the drive was missing, since the real store could not check it.
+    /// Evicts the values that this stand-in store took while the drive was missing. The real store never checked them.
     pub(in crate::store) fn evict_files_from_drive_outage(&self, opening: &StoreBeingOpened) -> Result<()> {
         for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
             let identity = self.tree.tenant_key_and_record_location(id)?;

@@ -34,7 +34,7 @@ pub(crate) struct StoreDirectorySummary {
     directories: BTreeMap<String, Directory>,
     /// The generation of each tenant's latest removal, recently deleted tenants included. The global scope's name is empty.
     removals: BTreeMap<String, u64>,
-    /// The ledger's least epoch for tenants, which replaces the removals of tenants that were deleted longer ago.
+    /// The minimum epoch of each tenant name. It takes the place of the ledger's removals of long-deleted tenants.
     baseline: Baseline,
     /// The quota set at run time, with the `--size` that it overrides. It lasts only as long as the mount.
     mount_quota: String,
@@ -171,7 +171,7 @@ impl StandInTransfer {
         );
         outline.note_removals(self.root.storage().applied().generations_by_scope());
         outline.note_removals(self.root.storage().removals_before_joining().generations_by_scope());
-        // Read the tenants' least epoch last: it is raised before removals leave the ledger, so none can be missed.
+        // Read the minimum epochs last. They rise before a removal is dropped from the ledger, so no removal is missed.
         outline.merge_minimum_epochs(&self.root.storage().epoch_baseline());
         outline.mount_quota =
             self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
@@ -222,7 +222,7 @@ impl StandInTransfer {
         if self.summary_without_removed_dirs(&saved) == saved {
             return Ok(());
         }
-        // A full disk must not stop a removal.
+        // If the pruned summary cannot be saved, delete the summary, because a full disk must not stop a removal.
         self.save_directory_summary(Some(&saved)).or_else(|_| self.save_directory_summary(None))
     }
 

@@ -41,7 +41,7 @@ impl StandInTransfer {
         })
     }
 
-    /// Makes a missing directory that a program still uses. Without a record, it gets its parent's owner and mode.
+    /// Recreates a missing directory that is still in use. If the real store lacks it, it gets its parent's owner and mode.
     pub(crate) fn recreate_directory_still_in_use(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         self.make_directory_if_in_real_store(parent, name)?;
         match self.records.child(parent, name) {

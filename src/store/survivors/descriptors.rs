@@ -40,7 +40,7 @@ pub(crate) trait Descriptors: Send + Sync {
     fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>);
 }
 
-/// The attribute of a staged file that is open for reading: its tenant and FUSE inode. Daemons up to 0.4 store neither.
+/// The xattr on a staged file that is open for reading. It names its tenant and FUSE inode. Daemons up to 0.4 omit both.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::store) struct ReadableStagedFileXattr {
     /// A hash of the tenant's name, since a long name would cost the attribute a block of its own.

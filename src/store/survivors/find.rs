@@ -51,7 +51,7 @@ impl InheritedOpenFileTracker {
     /// Opens the files in the last daemon's list that are still open or being edited. `stop` is the last clean stop's ID.
     pub(in crate::store) fn reopen_files_from_saved_list(&self, stop: Option<u128>) -> PossiblyOpenFiles {
         let list = self.read_open_file_list();
-        // A release that keeps no list may have run since the list was written, and opened its files through other inodes.
+        // The list may be outdated: a fencefs version that writes none may have run since, with other inode numbers.
         let is_current =
             if list.stop.is_some() { list.stop == stop } else { self.run_state.started_after_crash() };
         let mut found = PossiblyOpenFiles { stop: list.stop, ..PossiblyOpenFiles::default() };
@@ -73,7 +73,7 @@ impl InheritedOpenFileTracker {
                 let record = record_of(&file);
                 let is_edited = record.as_ref().is_some_and(|record| record.editing);
                 holders.has_unknown |= record.is_some() && !is_current;
-                // Files that are only read get half of that limit, since they cannot fill the disk.
+                // Files that are only read get half of the limit `most`, since they cannot fill the disk.
                 let has_room =
                     found.files.len() < if is_edited || os::is_written(&file) { most } else { most / 2 };
                 match (is_edited || os::is_open_elsewhere(&file), has_room) {
@@ -169,7 +169,7 @@ impl InheritedOpenFileTracker {
         self.release_closed_and_count_unlinked();
     }
 
-    /// Tracks the deleted records that clients still have open. One that is tracked already keeps its node, to count once.
+    /// Tracks deleted records that clients still have open. A file tracked before keeps its node, to be counted once.
     fn track_deleted_client_records(&self, loans: Vec<MaybeOpenDeletedRecord>) {
         let mut nodes = HashMap::new();
         for (id, survivor) in self.all() {
@@ -196,7 +196,7 @@ impl InheritedOpenFileTracker {
             }
             match self.resume_inherited_edit(id, &holders) {
                 Ok(true) => return Ok(()),
-                // The file is still counted and watched, as one without a key.
+                // The edit was not resumed. The file's space is still counted and its size watched, as if it had no key.
                 Ok(false) | Err(_) => self.run_state.invalidate_checkpoint(),
             }
         }
@@ -218,7 +218,7 @@ impl InheritedOpenFileTracker {
     pub(super) fn linked_node_of_record(&self, file: &File) -> Option<NodeId> {
         let attr = os::stat(file).ok().filter(|attr| attr.named)?;
         let Record { tenant, key, origin, kind, .. } = record_of(file)?;
-        // A failed rename leaves its target in the metadata, and a directory's rename reaches the metadata late.
+        // Try several keys: the metadata may name a failed rename's target, or not yet reflect a directory's rename.
         let renaming = self.records.tenant_epoch(&tenant).ok()?.relocation.current_rename_step();
         let keys = [key].into_iter().chain(origin);
         let keys =

@@ -204,7 +204,7 @@ impl InheritedOpenFileTracker {
             let Some(handle) = self.records.any_length_file_handle_of(&*survivor.file) else { continue };
             let holders = files.entry(handle).or_default();
             holders.add(&survivor.holders);
-            // A program may open the key again just before a crash, so this daemon's inode is listed in advance.
+            // A program may reopen the key just before a crash, so list this daemon's FUSE inode for it as open already.
             if stop.is_none() && self.index.lock().linked(id).is_ok() {
                 holders.add(&Holders::single(mount.as_ref().and_then(|mount| mount.holder(id))));
             }
@@ -219,7 +219,7 @@ impl InheritedOpenFileTracker {
         if list.is_empty() {
             return self.root.dir.unlink(layout::OPEN_FILES_HINT_FILE).map(drop);
         }
-        // No file stays open through a power loss, and a start that misses the list of a stop scans the store.
+        // No sync: no file stays open through a power loss, and a start without the last stop's list scans the store.
         let is_durable = false;
         write_root_file(
             &self.root.dir,

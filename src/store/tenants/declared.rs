@@ -259,8 +259,8 @@ impl TenantEditor {
         Ok(node)
     }
 
-    /// Remembers the tenants file's declarations without applying them. Limits that did not fit are retried only if the
-    /// last daemon marked them as waiting.
+    /// Remembers the tenants file's declarations without applying them. Limits for which the store had no room are retried
+    /// only if the previous daemon marked them as pending.
     pub(crate) fn remember_declarations(&self, file: &TenantsFile) {
         let mut misfits = self.remember_file_and_list_unapplied(file);
         misfits.retain(|(tenant, declared)| self.are_limits_marked_pending(tenant, declared));
@@ -296,7 +296,7 @@ impl TenantEditor {
         }
     }
 
-    /// The limits that a tenant would have if the tenants file were applied now; `None` if that does not declare it.
+    /// A tenant's `stored` limits, overridden by the tenants file. `None` if the file does not declare the tenant.
     pub(crate) fn declared_limits(&self, tenant: &Tenant, stored: TenantLimits) -> Option<TenantLimits> {
         self.declared.lock().get(tenant).map(|declared| stored.overridden_by(declared))
     }
@@ -321,7 +321,7 @@ impl TenantEditor {
 
     fn tenant_settings(&self, tenant: &Tenant) -> Result<TenantSettings> {
         let stored = self.records.tenant_epoch(tenant)?.top.with(|top| TenantSettings::read(top, tenant))?;
-        // After a failed write, the disk can have other limits than those in force.
+        // Take the limits from memory, since those stored on disk can differ after a failed write.
         Ok(TenantSettings { limits: self.tree.tenant_limits(tenant)?, ..stored })
     }
 

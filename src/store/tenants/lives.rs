@@ -232,8 +232,8 @@ impl TenantEditor {
         result
     }
 
-    /// Takes a deleted tenant's rows out of the store's tables. The index keeps its own while anything refers to the
-    /// tenant (`Index::forget_tenant`).
+    /// Drops a deleted tenant's errors, hit-ratio estimates and eviction state. The index keeps the tenant's entry while
+    /// anything refers to it (`Index::forget_tenant`).
     fn forget_tenant(&self, tenant_epoch: &TenantEpoch) {
         let TenantEpoch { tenant, number, .. } = tenant_epoch;
         self.errors.clear_errors_of_scope(&Scope::Tenant(tenant.clone()));

@@ -169,7 +169,7 @@ fn wrong(bench: &mut Bench, done: &Result<()>, before: &Tree, after: &Tree, rest
     let on_disk = disk_bytes(bench.path());
     let mut wrong = bench.check();
     let now = tree(bench);
-    // A rename by copying leaves both keys if it cannot delete the old one.
+    // A rename that copies the value leaves both the old and the new key, if it cannot delete the old key.
     let both = || before.iter().chain(after).map(|(k, v)| (k.clone(), v.clone())).collect::<Tree>();
     if now != *after && (done.is_ok() || now != *before && now != both()) {
         let lost = before.keys().filter(|key| !now.contains_key(*key));

@@ -50,7 +50,7 @@ fn known_records_leave_the_trash_without_being_read() {
     assert_eq!(names_in(&bench.root().join("data/.trash")), [""; 0]);
 }
 
-/// A removal creates the next epoch's directory of a tenant whose directory is missing last, and must sync that one too.
+/// If a tenant's directory is missing, a removal creates its next epoch's directory last. That mkdir must be synced too.
 #[test]
 fn a_removal_syncs_its_last_new_directory_with_few_tenants_and_with_many() {
     for tenants in [limits::SYNCED_ONE_BY_ONE, limits::SYNCED_ONE_BY_ONE + 1] {

@@ -35,7 +35,7 @@ fn a_small_edit_pays_only_if_the_written_files_alone_exceed_the_quota() {
     }
 }
 
-/// Eviction for growing files spares keys worth an eighth of the disk, so these make no room for a tenant's reserved bytes.
+/// Eviction for growing files spares keys worth an eighth of the disk. Only further keys make room for guaranteed bytes.
 #[test]
 fn a_writer_pays_for_a_reserve_unless_eviction_can_make_the_room() {
     let bench = of_size(8192);

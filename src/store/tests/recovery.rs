@@ -155,7 +155,7 @@ fn a_record_that_is_spoiled_while_the_store_is_open_is_a_miss() {
             let bad = put(&bench, b"bad", b"bad").unwrap();
             spoil(&bench.record(b"bad"));
             if look {
-                // A mere stat may miss the damage, but never fails.
+                // Reading a damaged record's attributes may not detect the damage, but must not fail.
                 bench.attr(bad).unwrap();
             }
             assert_eq!(get(&bench, b"bad"), None, "case {n}");
@@ -252,7 +252,7 @@ fn a_value_that_was_being_edited_takes_its_length_from_the_file() {
         bench.sound();
         bench.drop_store();
     }
-    // The first start ended the edit, so a later change from outside is detected as damage.
+    // The first restart ended the interrupted in-place edit, so a later change of the file's length counts as damage.
     File::options().write(true).open(bench.record(b"k")).unwrap().set_len(5).unwrap();
     bench.open();
     assert_eq!(get(&bench, b"k"), None);

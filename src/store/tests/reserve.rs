@@ -6,7 +6,7 @@ use crate::config::{PolicyName, limits};
 
 const VALUE_BYTES: u64 = VALUE.len() as u64;
 
-/// Creates the tenant `t`, protects `bytes` of it from eviction by others, and puts a value under each of `names`.
+/// Creates the tenant `t` with `bytes` that other tenants cannot evict, and puts a value under each of `names`.
 fn reserving(bench: &Bench, bytes: u64, names: &[&[u8]]) -> NodeId {
     let node = bench.make_own_tenant(b"t", 0o755).unwrap();
     bench.set_tenant_reserve(&tenant("t"), Some(bytes)).unwrap();

@@ -341,7 +341,7 @@ fn the_keeper_deletes_a_key_when_its_time_is_over_and_not_before() {
     };
     let gone_at = once(&|| names(&bench).is_empty());
     assert!(gone_at >= deadline, "gone at {gone_at:?}, before {deadline:?}");
-    // The counter is updated only after the key is gone.
+    // Wait for the count of expired keys, which is updated only after the key is gone.
     once(&|| expired(&bench) == 1);
     bench.sound();
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// How long one periodic background task runs at a time. There are few, so each runs again well within two seconds.
+/// How long each periodic background task runs at a time. The tasks are few, so each runs again well within two seconds.
 const TIME_SLICE_LENGTH: Duration = Duration::from_millis(100);
 
 /// The time that one periodic background task may take. The task handles at least one key, and checks the time after each.

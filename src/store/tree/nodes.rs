@@ -205,7 +205,7 @@ impl KeyTree {
         })
     }
 
-    /// The tenant and the key of each directory, all at one moment. `None` stands for a node that is no linked directory.
+    /// The tenant and key of each directory in `ids`, read under one lock. `None` if a node is not a linked directory.
     pub(crate) fn keys_of_directories(
         &self,
         ids: impl Iterator<Item = NodeId>,

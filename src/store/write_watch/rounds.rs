@@ -122,7 +122,7 @@ impl WriteWatch {
         }
     }
 
-    /// Takes the values that must give up their room out of `samples`, and marks them as failed.
+    /// Removes from `samples` the files being written that must be discarded to free space, and marks them as failed.
     fn extract_and_fail_refused_writes(
         &self,
         samples: &mut Vec<WrittenFileSizeSample>,
@@ -256,7 +256,7 @@ impl WriteWatch {
                     && watch.survivors.disable_descriptors_of_discarded(node, is_room_needed) & watch.writes.disable_descriptors(node, &lost, is_room_needed)
             })
         };
-        // If the last sample left the value's content in place, use a thread only if its room is needed now.
+        // If the last attempt skipped the truncation, start a background thread only if the space is needed now.
         state.fail_and_truncate_unless_claimed(
             file,
             in_background && (is_room_needed || !state.was_truncation_skipped()),

@@ -62,7 +62,7 @@ pub struct Staged {
     pub(super) state: Arc<StagedState>,
     /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
-    /// The node's count of edits when the value was staged, by which a later edit is seen to have outdated a checksum.
+    /// The node's edit count when the value was staged. A higher count later shows that an edit has outdated the checksum.
     pub(super) edits: u64,
     /// The space that is reserved for the value while its publication is deferred.
     pub(super) room: Option<StagedValueReservation>,
@@ -192,8 +192,8 @@ impl Staged {
         self.writer.disk.spare_blocks().release_and_retry_if_disk_full(|| copy_attributes(old, &self.file))
     }
 
-    /// Makes a value for a new key inherit at its publication. If another writer publishes the same key first, this
-    /// value then takes over the attributes and the pin of the other writer's value.
+    /// Makes this value inherit the attributes and the pin of any value that it replaces at its publication. That matters
+    /// for a new key if another writer publishes the same key first.
     pub(crate) fn inherit_at_publication(&mut self) {
         self.inheritance = AttributeInheritance::Always;
     }
@@ -319,7 +319,7 @@ impl ValueWriter {
         }
     }
 
-    /// Stages a value in the file that `ready` gives, or else in a new one.
+    /// Stages a value in the precreated file that `ready` returns, or in a new file if it returns `None`.
     fn stage_in_precreated_or_new_file(
         self: &Arc<Self>,
         parent: NodeId,

@@ -49,8 +49,8 @@ impl ValueWriter {
         let has_reserve = index.tenant_of(dir)?.guaranteed_bytes() > 0;
         drop(index);
         self.records.prefetch_shard_entry(tenant_epoch, &RecordPath::new(tenant_epoch, key, staged.kind))?;
-        // Release the space at once, since an earlier link may need it. Any tenant may then take it, so a tenant with
-        // guaranteed space must not evict its own keys for it.
+        // Evict ahead by reserving the space, but release it at once, since an earlier link(2) may need it. Any tenant may
+        // then take that space, so a tenant with guaranteed space skips this rather than evict its own keys.
         if !has_reserve {
             self.reserve_for_deferred_publication(staged, &os::stat(&*staged.file)?)?;
             staged.release_reserved_space();

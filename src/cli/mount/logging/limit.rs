@@ -13,7 +13,7 @@ const LINE_REFILL_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct LogRateLimiter(HashMap<(&'static str, u32), LogStatementBudget>);
 
 struct LogStatementBudget {
-    /// When the statement has its whole burst again. Each line moves this on by one interval.
+    /// When this log statement may again write a full burst of lines. Each line delays that by `LINE_REFILL_INTERVAL`.
     full_at: Instant,
     left_out: u64,
 }

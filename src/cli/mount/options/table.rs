@@ -17,7 +17,7 @@ pub(in crate::cli::mount) enum OptionForwarding {
     Command,
     /// The option reaches the supervisor, which removes it from its daemon's arguments.
     Supervisor,
-    /// Like `Supervisor`, but a copy of the option in `-o` reaches the daemon, for its status.
+    /// The supervisor takes the option, but the daemon also gets a copy in `-o`, so that its status can show the option.
     Both,
     Daemon,
 }
@@ -35,7 +35,7 @@ pub(in crate::cli::mount) enum OptionReloadRule {
     Fixed(&'static str, fn(&MountArgs, &MountArgs) -> bool),
 }
 
-/// Who sees an option in the status.
+/// Who can see a mount option in the status: nobody, only the host, or the tenants too.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::cli::mount) enum OptionVisibility {
     Nobody,

@@ -25,7 +25,7 @@ pub(in crate::cli::mount) struct InPlaceReloader {
 }
 
 impl InPlaceReloader {
-    /// Answers the pending reload request, if any. The command has checked that its options are those in force.
+    /// Answers a pending reload request, if any. The reload command has already checked that no mount option changes.
     pub(in crate::cli::mount) fn answer_reload_request(
         &mut self,
         reporter: &LifecycleReporter,

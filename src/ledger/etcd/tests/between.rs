@@ -35,7 +35,7 @@ fn a_ledger_whose_answers_are_lost_does_what_a_list_would() {
     model::run(&mut EtcdBench::at(settings, model::KEPT), 7, 50);
 }
 
-/// A ledger with one member and one request. `by` runs on another connection just before its first write reaches etcd.
+/// A ledger with one member and one request. Just before its first write reaches etcd, `by` runs on another connection.
 fn overtaken(server: &EtcdServer, by: impl Fn(&EtcdLedger, Uuid) + Send + 'static) -> (EtcdLedger, Uuid) {
     let direct = server.settings();
     let storage = Uuid::new_v4();

@@ -25,7 +25,7 @@ fn call(client: &Client) -> Result<Value, EtcdCallError> {
     client.call("/v3/kv/txn", &json!({}))
 }
 
-/// An endpoint where nobody listens.
+/// Returns a local TCP address on which no server listens.
 fn nobody() -> String {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }

@@ -161,7 +161,7 @@ fn a_displaced_daemon_whose_disk_fails_is_awaited_as_one_store() {
     let original = disk.start(&settings, "boot", no_wait);
     let older_daemon = EtcdLedger::new(&settings).unwrap();
     disk.snapshot().storage.take_part(&older_daemon).unwrap();
-    // The ledger's file takes no writes while another file has its name.
+    // Simulate a disk failure: writes to the ledger fail while a different file is at its path.
     let aside = NamedTempFile::new().unwrap();
     std::fs::rename(disk.file.path(), aside.path()).unwrap();
     File::create(disk.file.path()).unwrap();

@@ -22,7 +22,7 @@ fn join(ledger: &EtcdLedger) -> Uuid {
     storage
 }
 
-/// Clears a tenant, which only these storages acknowledge.
+/// Submits a removal of the tenant `name`, and has only the stores in `by` acknowledge it.
 fn clear(ledger: &EtcdLedger, name: &str, by: &[Uuid]) {
     let scope = Scope::Tenant(tenant(name));
     let generation = ledger.submit(&scope, Mode::Physical, None).unwrap().request.generation;

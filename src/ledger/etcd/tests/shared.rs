@@ -216,7 +216,7 @@ fn a_request_of_many_members_is_complete_with_the_last_of_them() {
     let gone = storages.pop().unwrap();
     for n in 1..=2 {
         ledger.submit(&tenant("a"), Mode::Physical, None).unwrap();
-        // Acknowledge in the order of the identities, which is the order in which the members are searched.
+        // Acknowledge in about the order of the stores' UUIDs, in which the ledger searches the fleet's members.
         storages.sort_by_key(|id| id.as_u128() ^ n);
         for storage in storages.iter().chain([&watching]) {
             assert_eq!(ledger.unfinished().unwrap().len(), 1);

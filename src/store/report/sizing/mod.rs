@@ -28,7 +28,7 @@ pub(in crate::store) struct SharedHitRatioEstimator(pub(in crate::store) Mutex<H
 
 tables!(SharedHitRatioEstimator { 0 });
 
-/// The member `sizing` of the status.
+/// The member `sizing` of the status: the estimated hit ratios at other quotas, for the store and for each tenant.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SizingReport {
     #[serde(flatten)]

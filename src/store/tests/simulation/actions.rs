@@ -57,7 +57,7 @@ impl World<'_> {
                     }
                     let attr = crate::os::stat(&**staged.file())?;
                     store.writer().reserve_for_deferred_publication(&mut staged, &attr)?;
-                    // A third of the values seem to have grown since their close.
+                    // For a third of the values, record a shorter length at the close, as if they had grown since.
                     staged.closed_bytes = Some(attr.size_bytes.saturating_sub((data.tag % 9 == 3).into()));
                     staged.mark_as_renamed_by(None);
                 }
@@ -97,9 +97,9 @@ impl World<'_> {
                     // The list of superseded keys cannot be written, so fall back to a plain unlink.
                     Err(_) => store.unlink(parent(path)?, path.name()),
                 };
-                // Delete the list, which a failure leaves behind. That would end a real start, but this store goes on.
+                // A failure leaves the file of superseded keys behind. A real start would end, but this store goes on.
                 drop(std::fs::remove_file(store.path().join(crate::format::layout::SUPERSEDED_KEYS_FILE)));
-                // If the value is gone, the operation has succeeded: only the later sync or the list's deletion has failed.
+                // The operation succeeded if the value is gone, even if the sync or deleting the key list then failed.
                 if node(&store, path).is_err() { Ok(()) } else { dropped }
             }
             Op::MakeDir(path) => store.make_dir(parent(path)?, path.name(), owner()).map(drop),

@@ -87,7 +87,7 @@ pub(super) struct Outcome<'a> {
     pub(super) next_victim: Vec<Path>,
     /// The staged values that the step removes, if it is a removal that runs at once.
     pub(super) staged: Vec<NodeId>,
-    /// Bytes of the keys kept open before the step. It may evict one whose descriptor a client has, which frees no space.
+    /// Bytes of keys open before the step. The step may evict a key whose descriptor a client holds, which frees no space.
     pub(super) protected_bytes: u64,
     /// Before the step, clients may have had deleted records open. Their tenant stays in memory until the next poll.
     pub(super) had_loans: bool,
@@ -272,7 +272,7 @@ impl World<'_> {
             || e.kind() == Kind::NotFound && evictions.for_room > 0;
         require!(lacks_room, "an operation fails that should not: {e}; expected {answer:?}");
         require!(!self.only_frees(op), "lack of room blocks what frees space: {e}");
-        // On a short disk, a tenant with too many deleted files open is refused ("Writes in progress", docs/capacity.md).
+        // A nearly full disk refuses a tenant with too many deleted files open ("Writes in progress", docs/capacity.md).
         let is_disk_short = matches!(self.binding, Binding::MinFree | Binding::Disk);
         let is_hoarding = is_disk_short && outcome.tenant.is_some_and(|name| self.hoards(name));
         if is_excused("a refusal is for lack of room", &[(is_hoarding && !is_tight, "hoarded files")]) {
@@ -479,7 +479,7 @@ impl World<'_> {
         self.store().path().join("data/t").join(name)
     }
 
-    /// Whether an error may have hidden a block of an open edit, which is counted only at the edit's end.
+    /// Whether, after an error, the tenant's usage may miss a block of an open in-place edit until that edit ends.
     fn is_count_in_doubt(&self, name: &str) -> bool {
         (self.has_met_errors || self.has_inherited_errors) && self.is_editing(Some(name))
     }

@@ -19,7 +19,7 @@ use crate::os;
 pub(super) struct Disk {
     dir: TempDir,
     is_mounted: bool,
-    /// Whether the store can open files by their handles, by which it finds those that stay open.
+    /// Whether open_by_handle_at(2) works here. The store needs it to find the files that programs keep open.
     pub(super) has_handles: bool,
     /// The files that [`Disk::leave_inodes`] has made.
     inodes_taken: Cell<u64>,

@@ -20,7 +20,7 @@ pub(super) struct LaterPuts {
 }
 
 impl LaterPuts {
-    /// Starts the competing puts. `None` if the tenant is missing or over a quota, since a put then need not restore it.
+    /// Starts the competing puts. `None` if the tenant is missing or a quota is exceeded, which a put need not fix.
     pub(super) fn start(store: &Arc<Store>, name: &str) -> Option<LaterPuts> {
         let tenant_epoch = store.records().tenant_epoch(&tenant(name)).ok()?;
         free_bytes(store, &tenant_epoch)?;

@@ -213,8 +213,8 @@ impl World<'_> {
                 // Allow one extra block, which the checksum may take when the file is released.
                 let slack = match self.binding {
                     Binding::MaxKeys | Binding::Inodes => 0,
-                    // On a disk that is short already, or becomes so by two new shard directories, an earlier put may have
-                    // evicted for this one.
+                    // Allow the value's length too if the disk is short of space, or two new shard directories make it so.
+                    // An earlier put may then have evicted keys for this put.
                     Binding::MinFree | Binding::Disk if before + 2 * GRANT_BLOCK_BYTES > size => {
                         GRANT_BLOCK_BYTES + length
                     }

@@ -148,7 +148,7 @@ fn simulate(disk: &Disk, group: Group, usual: RangeInclusive<u64>, draw: impl Fn
         count < usual.clone().count() || rare.is_empty(),
         "these checks are nearly always excused: {rare:?}"
     );
-    // Require every check to have run only with the default seeds, and on a disk that can fill up, which some need.
+    // Every check must have run, but only if the default seeds ran on a disk that can fill up, as some checks need.
     let is_usual = first == *usual.start() && count >= usual.count() && disk.is_mounted();
     assert!(!is_usual || never.is_empty(), "these checks never ran: {never:?}");
 }

@@ -140,7 +140,7 @@ impl OpenFiles {
         self.mount.lock().readable.contains(&writer.staged.node()) && !writer.has_failed_sync
     }
 
-    /// Keeps one readable writer's file in staging, as a daemon that dies does, and closes the files kept open.
+    /// Simulates a daemon's death: closes the files kept open, and leaves one readable staged file in `.staging`.
     pub(super) fn outlive<'a>(&mut self, mut writers: impl Iterator<Item = &'a Writer>, disk: &Disk) {
         self.let_go_of_all();
         let Some(writer) = writers.find(|writer| self.can_read(writer)) else { return };
@@ -231,7 +231,7 @@ impl World<'_> {
         by_inode.into_values().collect()
     }
 
-    /// The inodes of the edits from before the last start. Each lasts until its readers have closed the file too.
+    /// The inodes of values that were being edited before the last start. An edit lasts until the file's readers close too.
     fn inherited_edits(&self) -> HashSet<u64> {
         let survivors: HashMap<_, _> = self.store().survivors().all().into_iter().collect();
         let inherited = self.store().writes().all().into_iter().filter(|it| survivors.contains_key(&it.node));

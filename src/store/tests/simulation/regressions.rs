@@ -92,7 +92,7 @@ fn a_truncate_succeeds_when_a_full_disk_has_no_block_for_the_checksum() {
 
 #[test]
 fn a_checksum_takes_no_block_beyond_the_quota_of_a_tenant_that_never_evicts() {
-    // With a key of this length, a checksum needs a block. An edit that fails halfway leaves the value without one.
+    // With this long a key, the checksum takes an extra disk block. An edit that fails halfway drops the checksum.
     let path = Path::top("default").join(&"r".repeat(30));
     let edit = Op::Edit { path: path.clone(), offset: 100, data: Data { tag: 2, length: 1 } };
     let limits =
@@ -123,7 +123,7 @@ fn the_ledger_grows_into_its_reserve_on_a_full_disk() {
     }
 }
 
-/// Here the ledger file's blocks include one of its extent tree, so their number is not the offset at which they end.
+/// The ledger file's block count includes an ext4 extent-tree block, so it does not tell where the preallocation ends.
 #[test]
 fn a_ledger_that_shrinks_on_a_full_ext4_gets_no_hole_in_its_reserve() {
     let remove = |tenant, mode, at_once| Op::Remove { tenant, mode, at_once };

@@ -8,7 +8,7 @@ const EXCUSES_FOR_A_RUN: u64 = 9;
 /// This many skips of a check are always allowed, since a single run can repeat the same case many times.
 const EXCUSES_BY_CHANCE: u64 = 50;
 
-/// A group of seeds, which is one test.
+/// A kind of simulation run: unrestricted, driven to a limit, or testing tenant isolation. Each kind is one test.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Group {
     Anything,

@@ -34,7 +34,7 @@ pub(super) struct Survivor {
 }
 
 impl Survivor {
-    /// Whether this is a client's descriptor of a removed record, which counts only once all removals have deleted files.
+    /// Whether a client holds this removed record open, and it is uncounted because removals still have files to delete.
     fn waits_for_trash(&self, store: &Store) -> bool {
         let handle = store.records().handle_of(&*self.file);
         let index = store.index().lock();
@@ -69,7 +69,7 @@ impl World<'_> {
         }
     }
 
-    /// Stops requiring that clients' descriptors of removed records count, if the daemon ends while a removal is deleting.
+    /// When the daemon stops during a removal, stops expecting usage to include removed records that clients have open.
     fn excuse_loans_of_unfinished_removals(&mut self) {
         let store = Arc::clone(self.store());
         let closed: Vec<_> = TENANTS.into_iter().filter(|name| self.is_closed(name)).collect();
