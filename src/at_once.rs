@@ -39,7 +39,7 @@ fn is_blocking_limit_active(limit: BlockingLimit) -> bool {
 }
 
 /// Runs `run`, which fails with [`Kind::WouldWait`] if it would have to read the disk or wait for a lock.
-pub fn at_once<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
+pub fn run_without_blocking<T>(run: impl FnOnce() -> Result<T>) -> Result<T> {
     run_with_blocking_limit(BlockingLimit::InMemory, run)
 }
 
@@ -48,12 +48,12 @@ pub(crate) fn run_without_slow_work<T>(run: impl FnOnce() -> Result<T>) -> Resul
     run_with_blocking_limit(BlockingLimit::Brief, run)
 }
 
-/// Whether this thread is inside [`at_once`], and so must neither read the disk nor wait for a lock.
+/// Whether this thread is inside [`run_without_blocking`], and so must neither read the disk nor wait for a lock.
 pub fn is_blocking_forbidden() -> bool {
     is_blocking_limit_active(BlockingLimit::InMemory)
 }
 
-/// Call before a read of the disk or a wait for a lock. Fails inside [`at_once`].
+/// Call before a read of the disk or a wait for a lock. Fails inside [`run_without_blocking`].
 pub fn require_waiting_allowed() -> Result<()> {
     if is_blocking_forbidden() { Err(Error::new(Kind::WouldWait, "it is not in memory")) } else { Ok(()) }
 }
@@ -91,17 +91,17 @@ mod tests {
     #[test]
     fn each_limit_refuses_its_own_work_on_its_own_thread() {
         assert!(
-            is_refused(at_once(require_waiting_allowed))
-                && is_refused(at_once(|| require_blocking_allowed("sync")))
+            is_refused(run_without_blocking(require_waiting_allowed))
+                && is_refused(run_without_blocking(|| require_blocking_allowed("sync")))
         );
         assert!(
             run_without_slow_work(require_waiting_allowed).is_ok()
                 && is_refused(run_without_slow_work(|| require_blocking_allowed("sync")))
         );
         assert!(is_refused(run_without_slow_work(
-            || at_once(|| Ok(())).and_then(|()| require_blocking_allowed("sync"))
+            || run_without_blocking(|| Ok(())).and_then(|()| require_blocking_allowed("sync"))
         )));
-        assert!(at_once(|| std::thread::spawn(require_waiting_allowed).join().unwrap()).is_ok());
+        assert!(run_without_blocking(|| std::thread::spawn(require_waiting_allowed).join().unwrap()).is_ok());
         assert!(require_waiting_allowed().is_ok() && require_blocking_allowed("sync").is_ok());
     }
 }

@@ -118,12 +118,12 @@ impl Error {
     }
 
     /// The error for a request that lost a race and may be repeated. It ends as ESTALE if every repetition loses too.
-    pub(crate) fn lost_race() -> Self {
-        Error::new(Kind::Stale, "the key was changed at the same moment").repeatable()
+    pub(crate) fn retryable_after_lost_race() -> Self {
+        Error::new(Kind::Stale, "the key was changed at the same moment").marked_as_retryable()
     }
 
     /// Marks this error as one after which the request can be repeated as it is.
-    pub(crate) fn repeatable(self) -> Self {
+    pub(crate) fn marked_as_retryable(self) -> Self {
         Error { remedy: RetryRemedy::Repeat, ..self }
     }
 
@@ -136,7 +136,7 @@ impl Error {
         self.is_of_coordinator
     }
 
-    pub(crate) fn is_repeatable(&self) -> bool {
+    pub(crate) fn can_retry_request_unchanged(&self) -> bool {
         self.remedy == RetryRemedy::Repeat
     }
 

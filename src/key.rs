@@ -184,7 +184,7 @@ impl Digest {
     /// Parses 32 lowercase hex digits.
     pub fn parse(name: &[u8]) -> Option<Self> {
         // A table, because the processor cannot predict whether a random digit is a letter.
-        const VALUES: [Option<u8>; 256] = {
+        const HEX_DIGIT_VALUES: [Option<u8>; 256] = {
             let mut values = [None; 256];
             let mut value = 0;
             while value < 16 {
@@ -196,7 +196,7 @@ impl Digest {
         let digits = <&[u8; 32]>::try_from(name).ok()?;
         digits
             .iter()
-            .try_fold(0, |n, &digit| Some(n << 4 | u128::from(VALUES[usize::from(digit)]?)))
+            .try_fold(0, |n, &digit| Some(n << 4 | u128::from(HEX_DIGIT_VALUES[usize::from(digit)]?)))
             .map(Digest)
     }
 }

@@ -25,7 +25,7 @@ pub fn line(text: &str) -> Cow<'_, str> {
 }
 
 /// Joins a message's lines with semicolons and escapes it, since errors from other programs may contain anything.
-pub(crate) fn one_line(message: &str) -> String {
+pub(crate) fn escape_and_join_lines(message: &str) -> String {
     let parts = message.lines().map(str::trim).filter(|s| !s.is_empty());
     parts.map(line).collect::<Vec<_>>().join("; ")
 }

@@ -11,7 +11,7 @@ macro_rules! step {
         crate::sync::scheduled::allow_thread_switch();
         #[cfg(feature = "failpoints")]
         $crate::step::wait_at_test_barrier($name);
-        fail::fail_point!($name, |word| Err($crate::step::injected_error($name, word)))
+        fail::fail_point!($name, |word| Err($crate::step::error_for_fail_point($name, word)))
     };
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn block_on_test_fifo(step: &'static str, name: &str) {
 
 /// The error that the fail point's action `return(word)` injects. The word `kill` ends the process instead.
 #[cfg(feature = "failpoints")]
-pub(crate) fn injected_error(step: &'static str, word: Option<String>) -> crate::Error {
+pub(crate) fn error_for_fail_point(step: &'static str, word: Option<String>) -> crate::Error {
     let errno = match word.as_deref() {
         Some("kill") => {
             let killed =

@@ -219,11 +219,11 @@ fn has_word(text: &str, word: &str) -> bool {
 }
 
 /// The prefixes of the names of fail points. `ledger.redb` has such a prefix too, but is a file.
-const STEPS: [&str; 8] =
+const FAIL_POINT_NAME_PREFIXES: [&str; 8] =
     ["removal.", "ledger.", "recover.", "migrate.", "retire.", "attach.", "legacy.", "publish."];
 
 /// Asserts that everything exists that the tables of a Markdown page name. A lower-case path with `::` is a test, a word
-/// with a prefix of `STEPS` is a fail point, and identifiers after a path in src/ must occur in that file. Returns the
+/// with a prefix of `FAIL_POINT_NAME_PREFIXES` is a fail point, and identifiers after a path in src/ must occur in that file. Returns the
 /// numbers of tests and of identifiers, and the number of rows for each letter of the rows' IDs.
 fn check_matrix(matrix: &str) -> (usize, usize, BTreeMap<String, usize>) {
     let text = read(matrix);
@@ -240,7 +240,9 @@ fn check_matrix(matrix: &str) -> (usize, usize, BTreeMap<String, usize>) {
             for word in cell {
                 if word.starts_with("src/") {
                     file = Some(read(word));
-                } else if STEPS.iter().any(|step| word.starts_with(step)) && word != "ledger.redb" {
+                } else if FAIL_POINT_NAME_PREFIXES.iter().any(|step| word.starts_with(step))
+                    && word != "ledger.redb"
+                {
                     let step = format!("step!(\"{word}\")");
                     assert!(all.contains(&step), "{at}: there is no step {word}");
                 } else if is_path_of_names(word)
@@ -290,24 +292,38 @@ fn check_test(at: &str, word: &str, mounted: &str) {
 
 #[test]
 fn the_removal_matrix_names_what_there_is() {
-    const MATRIX: &str = "mount-tests/removal-matrix.md";
-    let (tests, names, rows) = check_matrix(MATRIX);
+    const RECOVERY_MATRIX_DOC_PATH: &str = "mount-tests/removal-matrix.md";
+    let (tests, names, rows) = check_matrix(RECOVERY_MATRIX_DOC_PATH);
     // The rows' letters stand for the matrix, the invariants, the timelines and the acceptance criteria.
     for (letter, count) in [("M", 16), ("I", 13), ("T", 4), ("A", 6)] {
-        assert_eq!(rows.get(letter), Some(&count), "{MATRIX}: rows that begin with {letter}");
+        assert_eq!(
+            rows.get(letter),
+            Some(&count),
+            "{RECOVERY_MATRIX_DOC_PATH}: rows that begin with {letter}"
+        );
     }
-    assert!(tests > 100 && names > 40, "{MATRIX}: only {tests} tests and {names} names were found");
+    assert!(
+        tests > 100 && names > 40,
+        "{RECOVERY_MATRIX_DOC_PATH}: only {tests} tests and {names} names were found"
+    );
 }
 
 #[test]
 fn the_recovery_matrix_names_what_there_is() {
-    const MATRIX: &str = "mount-tests/recovery-matrix.md";
-    let (tests, names, rows) = check_matrix(MATRIX);
+    const RECOVERY_MATRIX_DOC_PATH: &str = "mount-tests/recovery-matrix.md";
+    let (tests, names, rows) = check_matrix(RECOVERY_MATRIX_DOC_PATH);
     // Each letter begins the row IDs of one topic: design, ordering, operational behaviour, validation and tenants.
     for (letter, count) in [("D", 6), ("O", 5), ("C", 5), ("V", 11), ("T", 4)] {
-        assert_eq!(rows.get(letter), Some(&count), "{MATRIX}: rows that begin with {letter}");
+        assert_eq!(
+            rows.get(letter),
+            Some(&count),
+            "{RECOVERY_MATRIX_DOC_PATH}: rows that begin with {letter}"
+        );
     }
-    assert!(tests > 60 && names > 30, "{MATRIX}: only {tests} tests and {names} names were found");
+    assert!(
+        tests > 60 && names > 30,
+        "{RECOVERY_MATRIX_DOC_PATH}: only {tests} tests and {names} names were found"
+    );
 }
 
 #[test]

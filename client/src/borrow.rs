@@ -85,15 +85,16 @@ impl RecordFdRequester {
 
     /// Asks the daemon for a file descriptor of each name's record. A missing key gets `None`. The list is cut short at the
     /// first name that the client must open by path instead.
-    pub(crate) fn borrow<'n>(
+    pub(crate) fn request_record_fds<'n>(
         &self,
         directory: &DriveDirectory,
         names: impl Iterator<Item = &'n str> + Clone,
     ) -> Result<Vec<Option<File>>> {
         let keys = directory.open()?;
         let mut kept = self.channel.lock();
-        let ask =
-            |channel: RecordFdSocket| channel.borrow(&keys, names.clone()).map(|files| (channel, files));
+        let ask = |channel: RecordFdSocket| {
+            channel.request_record_descriptors(&keys, names.clone()).map(|files| (channel, files))
+        };
         let asked = match kept.take().map(ask) {
             // ENOTCONN means that a new daemon serves, which does not know this socket. So connect again.
             Some(Err(e)) if errno(&e) == Some(Errno::NOTCONN) => {
@@ -122,7 +123,11 @@ impl RecordFdSocket {
         Ok(RecordFdSocket { number, socket })
     }
 
-    fn borrow<'n>(&self, keys: &File, names: impl Iterator<Item = &'n str>) -> Result<Vec<Option<File>>> {
+    fn request_record_descriptors<'n>(
+        &self,
+        keys: &File,
+        names: impl Iterator<Item = &'n str>,
+    ) -> Result<Vec<Option<File>>> {
         let mut found = find::call_batch_ioctl::<BORROW_IOCTL>(keys, names, 0, self.number)?;
         let count = found.iter().filter(|found| found.is_ok()).count();
         // The daemon has sent the descriptors before its answer.

@@ -69,7 +69,7 @@ impl<B: Buffer> Cache<B> {
         };
         let watchdog = Arc::clone(&cache.watchdog);
         let timeout = options.timeout;
-        spawn("fencefs-watch", move || watchdog.watch(&drives, timeout))?;
+        spawn("fencefs-watch", move || watchdog.monitor_jobs_and_drives(&drives, timeout))?;
         cache.connect(timeout)?;
         Ok(cache)
     }

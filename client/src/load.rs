@@ -63,7 +63,7 @@ impl KeyFileOpener<'_> {
         while !keys.is_empty() {
             self.drive.budget.wait_until_may_open_more();
             let slice = &keys[..keys.len().min(MAX_KEYS_PER_BATCH).min(self.drive.budget.max_values())];
-            let borrowed = if self.may_borrow { self.borrow(slice) } else { Some(0) };
+            let borrowed = if self.may_borrow { self.request_fds_and_start_reads(slice) } else { Some(0) };
             match borrowed {
                 Some(_) if !self.may_borrow => {}
                 Some(count) => prefetch_inodes(self.drive, &slice[count..]),
@@ -77,7 +77,7 @@ impl KeyFileOpener<'_> {
 
     /// Asks the daemon for the keys' open records, and starts reading them. Returns how many of the first keys got a
     /// descriptor or are misses, or `None` if the daemon passes no descriptors.
-    fn borrow<B: Buffer>(&mut self, keys: &[JobKeyOnDrive<B>]) -> Option<usize> {
+    fn request_fds_and_start_reads<B: Buffer>(&mut self, keys: &[JobKeyOnDrive<B>]) -> Option<usize> {
         let drive = self.drive;
         if keys[0].is_answered() || drive.directory.is_served_by_stand_in() {
             return None;
@@ -85,7 +85,7 @@ impl KeyFileOpener<'_> {
         let files = drive
             .health
             .run_refusable_ioctl(|| {
-                drive.borrower.borrow(&drive.directory, keys.iter().map(JobKeyOnDrive::name))
+                drive.borrower.request_record_fds(&drive.directory, keys.iter().map(JobKeyOnDrive::name))
             })
             .ok()?;
         let count = files.len();

@@ -46,7 +46,7 @@ pub(crate) enum DriveAnswer {
     Fenced,
 }
 
-pub(crate) struct RoundPlan {
+pub(crate) struct DriveQueryRoundPlan {
     pub(crate) step: RoundOperation,
     /// Whether all candidate drives are asked in this round, rather than only the best one.
     pub(crate) asks_all: bool,
@@ -55,7 +55,7 @@ pub(crate) struct RoundPlan {
 }
 
 impl JobKind {
-    pub(crate) fn plan_round(self, number: usize, drives: usize) -> RoundPlan {
+    pub(crate) fn plan_round(self, number: usize, drives: usize) -> DriveQueryRoundPlan {
         use DriveAnswer::{Absent, Damaged, Present, Unasked};
         let (step, asks_all, candidates): (_, _, &[_]) = match (self, number) {
             (JobKind::Put, 0) if drives > 1 => (RoundOperation::Find, true, &[Unasked]),
@@ -71,7 +71,7 @@ impl JobKind {
             // Each drive must get its keys in the order of the prompt, and so in one round.
             (JobKind::Retain(seconds), _) => (RoundOperation::Retain(seconds), true, &[Unasked]),
         };
-        RoundPlan { step, asks_all, candidates }
+        DriveQueryRoundPlan { step, asks_all, candidates }
     }
 
     /// The key's result, given the answers of all drives.

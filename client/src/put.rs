@@ -281,7 +281,10 @@ impl<B: Buffer> PutWriter<B> {
         let (puts, files): (Vec<_>, Vec<_>) = wanted.into_iter().unzip();
         let were_direct: Vec<_> = files.iter().map(|file| file.is_direct).collect();
         let linked = self.drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
-            Ok(unnamed::link(files.into_iter().zip(puts.iter().map(|put| put.key.name())).collect(), epoch)?)
+            Ok(unnamed::link_tmpfiles_in_epoch(
+                files.into_iter().zip(puts.iter().map(|put| put.key.name())).collect(),
+                epoch,
+            )?)
         });
         self.drive.budget.set_puts_awaiting_link(0);
         given_up

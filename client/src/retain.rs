@@ -37,7 +37,7 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
     drive.background.run(move || {
         let action = if seconds == 0 { "release" } else { "retain" };
         let sent = own.status.require_real_store_serving().and_then(|()| {
-            send_all(&own, &keys, seconds, action)
+            send_timed_pin_ioctls(&own, &keys, seconds, action)
                 .map_err(|e| failed_action_error(action, own.directory.path(), e))
         });
         if let Err(e) = sent {
@@ -46,7 +46,12 @@ pub(crate) fn submit<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDr
     });
 }
 
-fn send_all<B>(drive: &Drive, mut keys: &[JobKeyOnDrive<B>], seconds: u32, action: &str) -> Result<()> {
+fn send_timed_pin_ioctls<B>(
+    drive: &Drive,
+    mut keys: &[JobKeyOnDrive<B>],
+    seconds: u32,
+    action: &str,
+) -> Result<()> {
     let unsupported = |why| Error::new(ErrorKind::Unsupported, why);
     let (by_key, prefix) = drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
         let tenant = drive.directory.tenant()?.ok_or_else(|| unsupported("it is not on a fencefs mount"))?;

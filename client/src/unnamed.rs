@@ -55,14 +55,14 @@ impl UnnamedFile {
     }
 }
 
-/// Whether one call of [`link`] has room for these names.
+/// Whether one call of [`link_tmpfiles_in_epoch`] has room for these names.
 pub(crate) fn names_fit_in_one_link_ioctl<'a>(names: impl Iterator<Item = &'a str>) -> bool {
     let (count, bytes) = names.fold((0, 0), |(count, bytes), name| (count + 1, bytes + name.len() + 1));
     count <= MAX_LINKS_PER_IOCTL && bytes <= NAME_BUFFER_BYTES
 }
 
 /// Publishes files under their names, in order and only in `epoch`, closes them, and returns a result for each.
-pub(crate) fn link(
+pub(crate) fn link_tmpfiles_in_epoch(
     files: Vec<(UnnamedFile, &str)>,
     epoch: u64,
 ) -> rustix::io::Result<Vec<rustix::io::Result<()>>> {
@@ -93,7 +93,7 @@ pub(crate) fn link(
     Ok(argument.errors[..files.len()].iter().map(result).collect())
 }
 
-/// Whether an error of [`link`] says that the ioctl is unknown here, or that a sandbox forbids it.
+/// Whether an error of [`link_tmpfiles_in_epoch`] says that the ioctl is unknown here, or that a sandbox forbids it.
 pub(crate) fn is_link_ioctl_unavailable(error: Errno) -> bool {
     matches!(error, Errno::NOTTY | Errno::NOSYS | Errno::INVAL | Errno::PERM | Errno::ACCESS)
 }

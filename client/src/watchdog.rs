@@ -51,7 +51,7 @@ impl<B> JobWatchdog<B> {
         self.stopped.notify_all();
     }
 
-    pub(crate) fn watch(&self, drives: &[Arc<Drive>], timeout: Duration) {
+    pub(crate) fn monitor_jobs_and_drives(&self, drives: &[Arc<Drive>], timeout: Duration) {
         while let Some(jobs) = self.sleep_then_list_jobs(timeout / WATCHDOG_TICKS_PER_TIMEOUT) {
             for (index, drive) in drives.iter().enumerate() {
                 drive.health.advance_clock();

@@ -197,7 +197,7 @@ impl OpenedCacheMount {
             return Err(Status::aborted(format!("a removal of {id} is in progress")));
         }
         // In a fleet, one node's removal empties a shared claim on all nodes. The others need no removal of their own.
-        if id.is_shared() && self.remove_empty_tenant(id).is_ok() {
+        if id.is_for_shared_claim() && self.remove_empty_tenant(id).is_ok() {
             log::info!("deleted {id}, which was empty");
             return Ok(());
         }

@@ -32,7 +32,7 @@ use crate::{adapters, cpu_weight, drive, mount_table, parameters, repair, server
 #[command(after_help = "Example:\n  fencefs-csi --endpoint unix:///csi/csi.sock --mount /mnt/cache")]
 struct CommandLine {
     #[command(flatten)]
-    serve: Option<Serve>,
+    serve: Option<ServeCsiArgs>,
     #[command(subcommand)]
     command: Option<Command>,
     /// How much to log: error, warn, info or debug. The log goes to stderr
@@ -45,14 +45,14 @@ enum Command {
     /// Check that a drive is mounted at the node's DIRECTORY, or format blank devices and mount them there
     PrepareNode {
         #[command(flatten)]
-        drive: NodeDrive,
+        drive: PrepareNodeArgs,
         /// If the drive cannot be prepared, report that but exit with 0, so that the pod starts without the
         /// drive
         #[arg(long)]
         may_fail: bool,
     },
     /// Delete the store in the node's DIRECTORY once its daemon has exited, and make the devices blank again
-    EraseNode(NodeDrive),
+    EraseNode(PrepareNodeArgs),
     /// Wait until the node has no store on the given drives, nor on any that its driver has noted
     AwaitErased {
         /// The directory that kubelet uses on the node
@@ -95,7 +95,7 @@ enum Command {
 }
 
 #[derive(Args)]
-struct NodeDrive {
+struct PrepareNodeArgs {
     /// The node's directory that contains the store. Give the path as the node's process 1 sees it, not as
     /// the container does
     #[arg(value_parser = parse_absolute)]
@@ -117,12 +117,16 @@ struct NodeDrive {
 /// How often `prepare-node --stay` repeats its work.
 const PREPARE_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-impl NodeDrive {
+impl PrepareNodeArgs {
     /// Prepares the drive. `may_fail` or `--stay` only logs a failure: an exit makes the pod unready and stops a rollout.
-    fn prepare(&self, may_fail: bool) -> Result<()> {
+    fn check_or_format_and_mount(&self, may_fail: bool) -> Result<()> {
         let mut failures = FailureLogDeduplicator::default();
         loop {
-            match drive::prepare(&self.directory, &self.devices, self.mount_parent.as_deref()) {
+            match drive::ensure_drive_mounted_and_bound(
+                &self.directory,
+                &self.devices,
+                self.mount_parent.as_deref(),
+            ) {
                 done if may_fail || self.stay => failures.log("the node has no drive", [done]),
                 done => return done,
             }
@@ -145,7 +149,7 @@ impl NodeDrive {
 }
 
 #[derive(Args)]
-struct Serve {
+struct ServeCsiArgs {
     /// The Unix socket on which to serve the CSI calls. Only the socket's owner can connect to it
     #[arg(long, env = "CSI_ENDPOINT", value_name = "unix:///PATH", value_parser = parse_endpoint)]
     endpoint: PathBuf,
@@ -225,10 +229,10 @@ pub fn run() -> ExitCode {
         .format_target(false)
         .init();
     let done = match args.command {
-        Some(Command::PrepareNode { drive, may_fail }) => drive.prepare(may_fail),
+        Some(Command::PrepareNode { drive, may_fail }) => drive.check_or_format_and_mount(may_fail),
         Some(Command::EraseNode(drive)) => drive.erase(),
         Some(Command::AwaitErased { kubelet_directory, drives }) => {
-            leftovers::await_erased(&kubelet_directory, &drives)
+            leftovers::wait_until_drives_have_no_store(&kubelet_directory, &drives)
         }
         Some(Command::BindClaims { driver_name, kubeconfig }) => {
             bind_claims(driver_name, kubeconfig.as_deref())
@@ -289,7 +293,7 @@ fn bind_claims(driver_name: String, kubeconfig: Option<&Path>) -> Result<()> {
     run_until_signal(runtime)
 }
 
-fn start(args: Serve) -> Result<()> {
+fn start(args: ServeCsiArgs) -> Result<()> {
     // Keep the socket private, because access to it is access to every volume.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
     if let Some(drive) = &args.drive

@@ -35,7 +35,11 @@ pub(crate) fn create(
         || requisite.is_empty()
         || requisite.iter().any(|topology| driver.is_in_topology(topology));
 
-    let id = VolumeId::of_claim(name, &parameters.canonical_text_for_digest(), parameters.is_shared);
+    let id = VolumeId::for_persistent_volume_claim(
+        name,
+        &parameters.canonical_text_for_digest(),
+        parameters.is_shared,
+    );
     let _lock = driver.locks.try_lock(&id)?;
     let cache = OpenedCacheMount::open(&driver.mountpoint)?;
     let existing = cache
@@ -88,9 +92,12 @@ pub(crate) fn validate(
     request: csi::ValidateVolumeCapabilitiesRequest,
 ) -> Result<csi::ValidateVolumeCapabilitiesResponse> {
     let id = require_nonempty_field("volume_id", &request.volume_id)?;
-    let is_shared = VolumeId::of_claim_or_inline(id).is_shared();
+    let is_shared = VolumeId::from_pvc_or_inline_volume_id(id).is_for_shared_claim();
     let (confirmed, message) = match capability::check_all(&request.volume_capabilities, is_shared) {
-        Ok(()) => (Some(csi::Confirmed { volume_capabilities: request.volume_capabilities }), String::new()),
+        Ok(()) => (
+            Some(csi::ConfirmedVolumeCapabilities { volume_capabilities: request.volume_capabilities }),
+            String::new(),
+        ),
         Err(e) if e.code() == Code::InvalidArgument => return Err(e),
         Err(e) => (None, e.message().to_owned()),
     };
@@ -152,7 +159,7 @@ fn build_volume_message(driver: &Driver, id: &VolumeId, quota_bytes: u64) -> csi
     csi::Volume {
         capacity_bytes: saturating_i64(quota_bytes),
         volume_id: id.to_string(),
-        accessible_topology: if id.is_shared() { Vec::new() } else { vec![driver.topology()] },
+        accessible_topology: if id.is_for_shared_claim() { Vec::new() } else { vec![driver.topology()] },
         ..Default::default()
     }
 }

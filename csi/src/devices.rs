@@ -135,7 +135,7 @@ pub(crate) fn sole_device_or_running_array(devices: &[Device]) -> Option<Device>
 /// Returns the device with our filesystem. Several devices are joined as RAID 0.
 pub(crate) fn ensure_filesystem(devices: &[Device]) -> Result<Device> {
     if devices.len() > 1 {
-        ensure_array(devices)?;
+        ensure_raid_array(devices)?;
     }
     let device = sole_device_or_running_array(devices)
         .ok_or_else(|| nothing_changed_error("the devices are not in one array".to_owned()))?;
@@ -147,7 +147,7 @@ pub(crate) fn ensure_filesystem(devices: &[Device]) -> Result<Device> {
     Ok(device)
 }
 
-fn ensure_array(devices: &[Device]) -> Result<()> {
+fn ensure_raid_array(devices: &[Device]) -> Result<()> {
     let ours = devices
         .iter()
         .map(|device| device.has_our_signature(RAID_MEMBER_SIGNATURE))
@@ -187,7 +187,7 @@ pub(crate) fn find_filesystem(devices: &[Device]) -> Result<Option<Device>> {
         if ours.contains(&false) {
             return Ok(None);
         }
-        ensure_array(devices)?;
+        ensure_raid_array(devices)?;
     }
     let Some(device) = sole_device_or_running_array(devices) else { return Ok(None) };
     Ok(device.has_our_signature(FILESYSTEM_TYPE)?.then_some(device))

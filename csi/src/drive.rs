@@ -29,7 +29,11 @@ const DAEMON_EXIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Succeeds once a drive is mounted at `directory`. With `devices`, it mounts them there, and formats them if they are blank.
 ///
 /// The fencefs mountpoint would vanish with the drive, so it may be in `mount_parent`. The drive is bound there too.
-pub(crate) fn prepare(directory: &Path, devices: &[PathBuf], mount_parent: Option<&Path>) -> Result<()> {
+pub(crate) fn ensure_drive_mounted_and_bound(
+    directory: &Path,
+    devices: &[PathBuf],
+    mount_parent: Option<&Path>,
+) -> Result<()> {
     enter_node_mount_namespace()?;
     let _lock = mount_parent.map(lock_mount_parent).transpose()?;
     let prepared = ensure_mounted(directory, devices);

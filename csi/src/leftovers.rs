@@ -82,7 +82,10 @@ fn read_drive_list(list: &Path) -> Result<Vec<HelmChartDrive>> {
 }
 
 /// Returns once neither the `given` drives nor the listed ones have a store. A driver of version 0.5.0 writes no list.
-pub(crate) fn await_erased(kubelet_directory: &Path, given: &[HelmChartDrive]) -> Result<()> {
+pub(crate) fn wait_until_drives_have_no_store(
+    kubelet_directory: &Path,
+    given: &[HelmChartDrive],
+) -> Result<()> {
     drive::enter_node_mount_namespace()?;
     if !kubelet_directory.join("pods").is_dir() {
         return Err(Status::failed_precondition(format!(

@@ -195,13 +195,13 @@ pub(crate) struct ValidateVolumeCapabilitiesRequest {
 #[derive(Message)]
 pub(crate) struct ValidateVolumeCapabilitiesResponse {
     #[prost(message, optional, tag = "1")]
-    pub(crate) confirmed: Option<Confirmed>,
+    pub(crate) confirmed: Option<ConfirmedVolumeCapabilities>,
     #[prost(string, tag = "2")]
     pub(crate) message: String,
 }
 
 #[derive(Message)]
-pub(crate) struct Confirmed {
+pub(crate) struct ConfirmedVolumeCapabilities {
     #[prost(message, repeated, tag = "2")]
     pub(crate) volume_capabilities: Vec<VolumeCapability>,
 }
@@ -300,12 +300,12 @@ pub(crate) struct VolumeUsage {
     pub(crate) total: i64,
     #[prost(int64, tag = "3")]
     pub(crate) used: i64,
-    #[prost(enumeration = "Unit", tag = "4")]
+    #[prost(enumeration = "VolumeUsageUnit", tag = "4")]
     pub(crate) unit: i32,
 }
 
 #[derive(Debug, Clone, Copy, Enumeration)]
-pub(crate) enum Unit {
+pub(crate) enum VolumeUsageUnit {
     Unknown = 0,
     Bytes = 1,
     Inodes = 2,

@@ -75,8 +75,10 @@ impl<T: Send + Sync + 'static> ObjectMirror<T> {
                     *self.0.lock() = Some(std::mem::take(&mut listed));
                     (source.on_change)();
                 }
-                Ok(Event::Apply(object)) => self.set(source, name_of(&object), keep(object)),
-                Ok(Event::Delete(object)) => self.set(source, name_of(&object), None),
+                Ok(Event::Apply(object)) => {
+                    self.update_or_remove_and_notify(source, name_of(&object), keep(object))
+                }
+                Ok(Event::Delete(object)) => self.update_or_remove_and_notify(source, name_of(&object), None),
                 Err(failure) => {
                     if resumed.elapsed() > source.longest_pause {
                         failures = FailureLogDeduplicator::default();
@@ -91,7 +93,12 @@ impl<T: Send + Sync + 'static> ObjectMirror<T> {
         }
     }
 
-    fn set(&self, source: &ObjectWatchSettings, name: NamespacedName, kept: Option<T>) {
+    fn update_or_remove_and_notify(
+        &self,
+        source: &ObjectWatchSettings,
+        name: NamespacedName,
+        kept: Option<T>,
+    ) {
         match kept {
             Some(kept) => self.0.lock().get_or_insert_default().insert(name, Arc::new(kept)),
             None => self.0.lock().get_or_insert_default().remove(&name),

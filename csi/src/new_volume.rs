@@ -55,7 +55,12 @@ pub(crate) fn build_persistent_volume(
     let name = volume_name_for_claim(claim);
     let csi = CSIPersistentVolumeSource {
         driver: class.provisioner.clone(),
-        volume_handle: VolumeId::of_claim(&name, &parameters.canonical_text_for_digest(), true).to_string(),
+        volume_handle: VolumeId::for_persistent_volume_claim(
+            &name,
+            &parameters.canonical_text_for_digest(),
+            true,
+        )
+        .to_string(),
         volume_attributes: Some(parameters.attributes(quota).into_iter().collect()),
         ..Default::default()
     };

@@ -9,7 +9,7 @@ use crate::cache::{OpenedCacheMount, Tenant};
 use crate::capability::VolumeAccess;
 use crate::driver::{Driver, saturating_i64};
 use crate::error::{Result, missing_field_error, no_such_volume, require_nonempty_field};
-use crate::messages::{self as csi, Unit};
+use crate::messages::{self as csi, VolumeUsageUnit};
 use crate::mount_table::{self, MountTable};
 use crate::parameters::KUBERNETES_PREFIX;
 use crate::publication::PublishedVolumeSettings;
@@ -32,10 +32,10 @@ pub(crate) fn capabilities(_: &Driver, (): ()) -> Result<csi::Capabilities> {
 
 pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -> Result<()> {
     let handle = require_nonempty_field("volume_id", &request.volume_id)?;
-    let target = target_path(&request.target_path)?;
-    let id = VolumeId::of_claim_or_inline(handle);
+    let target = validate_target_path(&request.target_path)?;
+    let id = VolumeId::from_pvc_or_inline_volume_id(handle);
     let capability = request.volume_capability.ok_or_else(|| missing_field_error("volume_capability"))?;
-    let mut access = VolumeAccess::parse(&capability, id.is_shared())?;
+    let mut access = VolumeAccess::parse(&capability, id.is_for_shared_claim())?;
     access.options.read_only |= request.readonly;
     match (
         id.is_inline(),
@@ -69,7 +69,7 @@ pub(crate) fn publish(driver: &Driver, request: csi::NodePublishVolumeRequest) -
     match attached {
         Ok(()) => log::info!("published {id} to pod {} at {}", pod.escape_debug(), target.display()),
         // kubelet does not unpublish after a final error, so delete an inline volume here.
-        Err(_) => delete_unused_inline(driver, &id)?,
+        Err(_) => delete_inline_volume_if_unmounted(driver, &id)?,
     }
     attached
 }
@@ -116,16 +116,16 @@ fn attach(
 
 /// Unmounts a volume from a pod. For a PVC no daemon is asked, so pods can be deleted while the daemon is dead or hung.
 pub(crate) fn unpublish(driver: &Driver, request: csi::NodeUnpublishVolumeRequest) -> Result<()> {
-    let id = VolumeId::of_claim_or_inline(require_nonempty_field("volume_id", &request.volume_id)?);
-    let target = target_path(&request.target_path)?;
+    let id = VolumeId::from_pvc_or_inline_volume_id(require_nonempty_field("volume_id", &request.volume_id)?);
+    let target = validate_target_path(&request.target_path)?;
     let _lock = driver.locks.try_lock(&id)?;
     bind::detach(&id, &target)?;
     PublishedVolumeSettings::remove_parent_xattr(&id, &target);
-    delete_unused_inline(driver, &id)?;
+    delete_inline_volume_if_unmounted(driver, &id)?;
     Ok(())
 }
 
-fn delete_unused_inline(driver: &Driver, id: &VolumeId) -> Result<()> {
+fn delete_inline_volume_if_unmounted(driver: &Driver, id: &VolumeId) -> Result<()> {
     if id.is_inline() && MountTable::read()?.mount_using(id.as_str()).is_none() {
         OpenedCacheMount::open(&driver.mountpoint)?.clear_and_delete_tenant(id)?;
     }
@@ -136,7 +136,7 @@ pub(crate) fn stats(
     driver: &Driver,
     request: csi::NodeGetVolumeStatsRequest,
 ) -> Result<csi::NodeGetVolumeStatsResponse> {
-    let id = VolumeId::of_claim_or_inline(require_nonempty_field("volume_id", &request.volume_id)?);
+    let id = VolumeId::from_pvc_or_inline_volume_id(require_nonempty_field("volume_id", &request.volume_id)?);
     let path = mount_table::resolve_parent_directory(
         require_nonempty_field("volume_path", &request.volume_path)?.as_ref(),
     )?;
@@ -161,7 +161,7 @@ pub(crate) fn stats(
             )
         }
         // kubelet discards a response that has no usage, and the condition with it.
-        Err(e) => (vec![volume_usage(Unit::Bytes, 0, 0)], Some(e.message().to_owned())),
+        Err(e) => (vec![volume_usage(VolumeUsageUnit::Bytes, 0, 0)], Some(e.message().to_owned())),
     };
     let condition = csi::VolumeCondition {
         abnormal: fault.is_some(),
@@ -173,10 +173,13 @@ pub(crate) fn stats(
 fn usage(tenant: &Tenant, store_bytes: u64) -> Vec<csi::VolumeUsage> {
     let quota = tenant.quota_bytes.unwrap_or(store_bytes);
     let most_keys = tenant.keys.saturating_add(quota.saturating_sub(tenant.bytes) / MIN_BYTES_PER_VALUE);
-    vec![volume_usage(Unit::Bytes, tenant.bytes, quota), volume_usage(Unit::Inodes, tenant.keys, most_keys)]
+    vec![
+        volume_usage(VolumeUsageUnit::Bytes, tenant.bytes, quota),
+        volume_usage(VolumeUsageUnit::Inodes, tenant.keys, most_keys),
+    ]
 }
 
-fn volume_usage(unit: Unit, used: u64, total: u64) -> csi::VolumeUsage {
+fn volume_usage(unit: VolumeUsageUnit, used: u64, total: u64) -> csi::VolumeUsage {
     let available = saturating_i64(total.saturating_sub(used));
     csi::VolumeUsage {
         available,
@@ -186,7 +189,7 @@ fn volume_usage(unit: Unit, used: u64, total: u64) -> csi::VolumeUsage {
     }
 }
 
-fn target_path(given: &str) -> Result<PathBuf> {
+fn validate_target_path(given: &str) -> Result<PathBuf> {
     let path = Path::new(require_nonempty_field("target_path", given)?);
     if !path.is_absolute() || path.file_name().is_none() || given.contains('\0') {
         return Err(Status::invalid_argument(format!(

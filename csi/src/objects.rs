@@ -44,7 +44,7 @@ impl SharedClaimVolume {
             name: metadata.name?,
             version: metadata.resource_version,
             driver: csi.driver,
-            id: VolumeId::parse(&csi.volume_handle).filter(VolumeId::is_shared)?,
+            id: VolumeId::parse(&csi.volume_handle).filter(VolumeId::is_for_shared_claim)?,
             capacity_bytes: quantity_to_bytes(spec.capacity.unwrap_or_default().get(STORAGE_RESOURCE_NAME)),
             claim: spec.claim_ref,
             class: spec.storage_class_name.unwrap_or_default(),

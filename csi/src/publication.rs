@@ -73,7 +73,7 @@ impl PublishedVolumeSettings {
             }
             None => return Err(no_such_volume(id)),
         };
-        if id.is_shared() {
+        if id.is_for_shared_claim() {
             // The attributes have the claim's first size, and it may have grown since.
             return cache
                 .create_tenant(id, quota, &parameters)

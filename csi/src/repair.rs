@@ -34,7 +34,7 @@ pub(crate) fn watch_and_rebind_volumes(driver: &Driver) -> ! {
         );
         of_sub_paths.log(
             "a remove-all would take a subPath from its pod (retrying every second)",
-            table.iter().flat_map(|table| sub_paths.keep_directories_for_new_mounts(driver, table)),
+            table.iter().flat_map(|table| sub_paths.protect_new_mounts_dirs_from_removals(driver, table)),
         );
         std::thread::sleep(MIN_MOUNT_TABLE_READ_INTERVAL);
         changes.wait(REPAIR_CHECK_INTERVAL - MIN_MOUNT_TABLE_READ_INTERVAL);

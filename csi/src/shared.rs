@@ -133,7 +133,7 @@ fn shared_tenants(driver: &Driver) -> Result<Vec<(VolumeId, Option<u64>)>> {
     let cache = OpenedCacheMount::open(&driver.mountpoint)?;
     Ok(cache
         .tenants_of_claims()
-        .filter(|(id, _)| id.is_shared())
+        .filter(|(id, _)| id.is_for_shared_claim())
         .map(|(id, tenant)| (id, tenant.quota_bytes))
         .collect())
 }

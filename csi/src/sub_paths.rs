@@ -18,7 +18,7 @@ pub(crate) struct ProtectedSubPathMounts(HashSet<(String, String)>);
 
 impl ProtectedSubPathMounts {
     /// Makes the volume of each new `subPath` mount keep its directories, and returns the failures.
-    pub(crate) fn keep_directories_for_new_mounts(
+    pub(crate) fn protect_new_mounts_dirs_from_removals(
         &mut self,
         driver: &Driver,
         table: &MountTable,

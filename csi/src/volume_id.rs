@@ -18,7 +18,7 @@ const MAX_TENANT_BYTES: usize = 64;
 pub(crate) struct VolumeId(String);
 
 impl VolumeId {
-    pub(crate) fn of_claim(name: &str, parameters: &str, is_shared: bool) -> Self {
+    pub(crate) fn for_persistent_volume_claim(name: &str, parameters: &str, is_shared: bool) -> Self {
         let prefix = if is_shared { SHARED_CLAIM_PREFIX } else { CLAIM_PREFIX };
         Self(format!("{prefix}{}.{}", keep_plain_or_hash(name, prefix), digest(parameters)))
     }
@@ -29,13 +29,13 @@ impl VolumeId {
     }
 
     /// The ID of an inline volume. `handle` is the volume ID that kubelet generated for the pod.
-    pub(crate) fn of_inline(handle: &str) -> Self {
+    pub(crate) fn for_inline_volume(handle: &str) -> Self {
         Self(format!("{INLINE_PREFIX}{}", keep_plain_or_hash(handle, CLAIM_PREFIX)))
     }
 
     /// The ID of a claim, or else of an inline volume, for node calls that do not say which kind they mean.
-    pub(crate) fn of_claim_or_inline(id: &str) -> Self {
-        Self::parse_claim(id).unwrap_or_else(|| Self::of_inline(id))
+    pub(crate) fn from_pvc_or_inline_volume_id(id: &str) -> Self {
+        Self::parse_claim(id).unwrap_or_else(|| Self::for_inline_volume(id))
     }
 
     /// `None` for a tenant that is not the driver's.
@@ -61,7 +61,7 @@ impl VolumeId {
         self.0.starts_with(INLINE_PREFIX)
     }
 
-    pub(crate) fn is_shared(&self) -> bool {
+    pub(crate) fn is_for_shared_claim(&self) -> bool {
         self.0.starts_with(SHARED_CLAIM_PREFIX)
     }
 

@@ -13,7 +13,7 @@ use crate::os::other_process::{self, is_same_file};
 const CLAIM_MEMFD_NAME: &str = "fencefs-claim";
 
 /// Shows other processes that the store of this FUSE connection is in use, for as long as the returned file stays open.
-pub(crate) fn claim_store(connection: u32) -> Result<File> {
+pub(crate) fn advertise_store_in_use(connection: u32) -> Result<File> {
     memory::create_memfd(CLAIM_MEMFD_NAME, connection.to_string().as_bytes())
 }
 

@@ -15,7 +15,7 @@ use crate::os::{lock_exclusive, memory_file};
 
 const STATE_EMPTY: u8 = 0;
 const STATE_REQUESTED: u8 = b'?';
-const STATE_TAKEN: u8 = b'.';
+const STATE_REQUEST_TAKEN: u8 = b'.';
 const STATE_APPLIED: u8 = b'+';
 const STATE_REFUSED: u8 = b'-';
 const STATE_NEEDS_HAND_OVER: u8 = b'>';
@@ -82,20 +82,20 @@ impl ReloadMailbox {
         if state != STATE_REQUESTED || argv.len() < 3 || !memory::is_locked(&self.0)? {
             return Ok(None);
         }
-        self.write(STATE_TAKEN, &[]).map(|()| Some(argv))
+        self.write(STATE_REQUEST_TAKEN, &[]).map(|()| Some(argv))
     }
 
     /// Whether the command that left the last taken request is still waiting for the answer.
     pub(crate) fn is_requester_waiting(&self) -> Result<bool> {
-        Ok(self.read()?.0 == STATE_TAKEN && memory::is_locked(&self.0)?)
+        Ok(self.read()?.0 == STATE_REQUEST_TAKEN && memory::is_locked(&self.0)?)
     }
 
     /// Answers the request that was taken last.
     pub(crate) fn post_answer(&self, answer: &ReloadAnswer) -> Result<()> {
         match (self.read()?.0, answer) {
-            (STATE_TAKEN, ReloadAnswer::Applied) => self.write(STATE_APPLIED, &[]),
-            (STATE_TAKEN, ReloadAnswer::Refused(why)) => self.write(STATE_REFUSED, why.as_bytes()),
-            (STATE_TAKEN, ReloadAnswer::NeedsHandOver) => self.write(STATE_NEEDS_HAND_OVER, &[]),
+            (STATE_REQUEST_TAKEN, ReloadAnswer::Applied) => self.write(STATE_APPLIED, &[]),
+            (STATE_REQUEST_TAKEN, ReloadAnswer::Refused(why)) => self.write(STATE_REFUSED, why.as_bytes()),
+            (STATE_REQUEST_TAKEN, ReloadAnswer::NeedsHandOver) => self.write(STATE_NEEDS_HAND_OVER, &[]),
             _ => Ok(()),
         }
     }

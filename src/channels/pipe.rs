@@ -19,7 +19,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 
 use super::signals;
 use crate::error::{Error, Kind, Result};
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 
 /// The daemon's end of the pipe, through which it reports to its parent: the supervisor or the mount command.
 pub(crate) struct ParentPipe {
@@ -34,7 +34,7 @@ impl ParentPipe {
     /// Until the mount is live, the daemon gets SIGTERM when its parent dies. Otherwise it might wait for long with the
     /// store locked, and nobody would know of it.
     pub(crate) fn take_from_stdout() -> Result<Self> {
-        set_signal_on_parent_death(Some(signals::STOP))?;
+        set_signal_on_parent_death(Some(signals::UNMOUNT_SIGNAL))?;
         let failed = |e| Error::os("cannot open the pipe to the mount command", e);
         let pipe = std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?;
         rustix::stdio::dup2_stdout(dev_null()?).map_err(|e| failed(e.into()))?;
@@ -48,7 +48,7 @@ impl ParentPipe {
 
     /// Writes a line in one piece, since several threads use the pipe.
     fn write_line(&self, line: &str) -> std::io::Result<()> {
-        (&self.pipe).write_all(format!("{}\n", one_line(line)).as_bytes())
+        (&self.pipe).write_all(format!("{}\n", escape_and_join_lines(line)).as_bytes())
     }
 
     /// Reports the progress of a long step. A failed write is ignored, since the final `ready` notices a dead parent.

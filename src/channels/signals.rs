@@ -7,7 +7,7 @@ use signal_hook::iterator::Signals;
 use crate::error::{Error, Result};
 
 /// Asks for an unmount. SIGINT does too, and in the foreground SIGHUP.
-pub(crate) const STOP: Signal = Signal::TERM;
+pub(crate) const UNMOUNT_SIGNAL: Signal = Signal::TERM;
 /// Asks a supervisor for a new daemon, and a daemon to release the mount. It also tells a guard that its daemon died.
 pub(crate) const HAND_OVER: Signal = Signal::USR1;
 /// Tells a daemon that a request to reload its options waits in its memfd.

@@ -26,7 +26,7 @@ use crate::error::{Error, Kind, Result};
 
 /// Let the hosts of a fleet use their etcd again after it was restored from a backup
 #[derive(Debug, Args)]
-pub(super) struct BumpArgs {
+pub(super) struct BumpLedgerGenerationArgs {
     /// The fleet's etcd address: etcd://HOST:PORT[,HOST:PORT...]/PREFIX
     #[arg(long, value_parser = CoordinatorParser, value_name = "LEDGER", required_unless_present = "coordinator_file")]
     coordinator: Option<CoordinatorWords>,
@@ -39,7 +39,7 @@ pub(super) struct BumpArgs {
     json: bool,
 }
 
-pub(super) fn run(args: &BumpArgs) -> Result<()> {
+pub(super) fn run(args: &BumpLedgerGenerationArgs) -> Result<()> {
     let words = args.coordinator.clone().unwrap_or_default();
     let Coordinator::Etcd(settings) = coordinator::load_coordinator(words, args.coordinator_file.as_deref())?
     else {

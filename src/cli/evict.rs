@@ -29,7 +29,7 @@ pub(super) struct EvictArgs {
 /// The reply to `evict`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Evicted {
+struct EvictCommandReply {
     evicted: u64,
     used_bytes: u64,
     quota_bytes: u64,
@@ -46,13 +46,14 @@ fn parse_quota_percent(text: &str) -> Result<u8> {
 
 pub(super) fn run(args: &EvictArgs) -> Result<(), EarlyExit> {
     let line = format!("evict to={}", args.to);
-    let reply = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?.ask::<Evicted>(&line)?;
+    let reply =
+        ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?.ask::<EvictCommandReply>(&line)?;
     reply.stop_if_refused("cannot evict", args.json)?;
     Ok(print(if args.json { reply.json_line() } else { human_readable(&reply) })?)
 }
 
 /// The result for people, such as `3 keys evicted: 1 GiB of 2 GiB is used`, with the reason if the target was not reached.
-fn human_readable(reply: &Evicted) -> String {
+fn human_readable(reply: &EvictCommandReply) -> String {
     let used = format_size(reply.used_bytes);
     let quota = format_size(reply.quota_bytes);
     let note = printable_line(&reply.note).map_or(String::new(), |note| format!(" ({note})"));

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::print;
 use super::shared::control_client::ControlClient;
-use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, Task, run_task_while_store_progresses};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask, run_task_while_store_progresses};
 use super::shared::{closing, mountpoint};
 use crate::control::removals::forget_at;
 use crate::error::Result;
@@ -35,7 +35,9 @@ pub(super) struct ForgetArgs {
 
 /// Retires the store, directly in the ledger if the path is a store's directory, and otherwise through the mount's daemon.
 pub(super) fn run(args: &ForgetArgs) -> Result<()> {
-    if run_task_while_store_progresses(Task::Store, &args.place, DAEMON_ANSWER_TIMEOUT)?.unwrap_or(false) {
+    if run_task_while_store_progresses(HelperProcessTask::Store, &args.place, DAEMON_ANSWER_TIMEOUT)?
+        .unwrap_or(false)
+    {
         let store = mountpoint::resolve_possibly_missing(&args.place)?;
         closing::retry_while_store_closes(&store, || forget_at(&args.place, args.storage))?;
     } else {

@@ -108,7 +108,7 @@ pub(super) fn run(args: &FsckArgs) -> Result<(), EarlyExit> {
     } else {
         human_readable(options, &summary, &findings)
     })?;
-    match (summary.left(), summary.repaired) {
+    match (summary.unrepaired_error_count(), summary.repaired) {
         (0, 0) => Ok(()),
         (0, _) => Err(EarlyExit::Status(REPAIRED_EXIT_STATUS)),
         _ => Err(EarlyExit::Status(1)),
@@ -156,13 +156,13 @@ fn to_json(store: &str, options: FsckOptions, summary: &FsckSummary, findings: &
         "store": store,
         "repair": options.repair,
         "verify_data": options.verify_data,
-        "clean": summary.left() == 0,
+        "clean": summary.unrepaired_error_count() == 0,
         "records": summary.records,
         "verified": summary.verified,
         "unverifiable": summary.unverifiable,
         "errors": summary.errors,
         "repaired": summary.repaired,
-        "left": summary.left(),
+        "left": summary.unrepaired_error_count(),
         "warnings": summary.warnings,
         "findings": Value::from_iter(findings.iter().map(entry)),
     })
@@ -174,13 +174,13 @@ fn human_readable(options: FsckOptions, summary: &FsckSummary, findings: &[FsckF
         let owner = f.tenant.as_ref().zip(f.key.as_ref());
         let whose = owner.map_or(String::new(), |(tenant, key)| format!(" (tenant {tenant}, key {key})"));
         let repaired = if f.repaired { "; repaired" } else { "" };
-        let why = super::one_line(&f.why);
+        let why = super::escape_and_join_lines(&f.why);
         text.push_str(&format!("{}: {}: {}{whose}: {why}{repaired}\n", severity(f), f.what.as_str(), f.path));
     }
     let FsckSummary { records, verified, unverifiable, errors, repaired, warnings } = *summary;
     text.push_str(&format!(
         "{records} records, {errors} errors, {repaired} repaired, {} left, {warnings} warnings\n",
-        summary.left()
+        summary.unrepaired_error_count()
     ));
     if options.verify_data {
         text.push_str(&format!("{verified} contents verified, {unverifiable} without a checksum\n"));

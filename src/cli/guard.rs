@@ -8,7 +8,7 @@ use crate::error::Result;
 
 /// Abort a mount when its daemon dies (started by `mount`)
 #[derive(Debug, Args)]
-pub(super) struct GuardArgs {
+pub(super) struct AbortOnDaemonDeathArgs {
     /// The process ID of the daemon to watch
     #[arg(long)]
     daemon: u32,
@@ -25,7 +25,7 @@ pub(super) struct GuardArgs {
     mountpoint: std::path::PathBuf,
 }
 
-pub(super) fn run(args: &GuardArgs) -> Result<()> {
+pub(super) fn run(args: &AbortOnDaemonDeathArgs) -> Result<()> {
     if crate::supervision::guard::abort_connection_on_daemon_death(
         args.daemon,
         args.supervisor,

@@ -239,7 +239,7 @@ fn human_readable(summary: &ImportSummary) -> String {
             Some((tenant, key)) => format!(" (tenant {tenant}, key {key})"),
             None => String::new(),
         };
-        let why = super::one_line(&what.to_string());
+        let why = super::escape_and_join_lines(&what.to_string());
         text.push_str(&format!("{}: {}{at}{whose}: {why}\n", what.as_str(), path.escape_ascii()));
     }
     let ImportSummary { imported, imported_bytes, replaced, already_there, findings } = summary;

@@ -24,10 +24,10 @@ pub(super) struct ListArgs {
 pub(super) fn run(args: &ListArgs) -> Result<()> {
     let mut mounts = mountinfo::read()?;
     mounts.retain(MountEntry::is_fencefs);
-    print(if args.json { json_lines(&mounts) } else { table(&mounts) })
+    print(if args.json { format_mounts_as_json_lines(&mounts) } else { table(&mounts) })
 }
 
-fn json_lines(mounts: &[MountEntry]) -> String {
+fn format_mounts_as_json_lines(mounts: &[MountEntry]) -> String {
     let object = |m: &MountEntry| json!({ "mountpoint": m.mountpoint.to_string_lossy(), "store": m.source.to_string_lossy() });
     mounts.iter().map(|mount| format!("{}\n", object(mount))).collect()
 }
@@ -48,6 +48,9 @@ mod tests {
             b"91 27 0:64 / /mnt/a\\040b rw - fuse.fencefs /srv/a rw\n93 27 0:65 / /m rw - fuse.fencefs /srv/b rw\n",
         );
         assert_eq!(table(&mounts), "MOUNTPOINT  STORE\n/mnt/a b    /srv/a\n/m          /srv/b\n");
-        assert_eq!(json_lines(&mounts[1..]), "{\"mountpoint\":\"/m\",\"store\":\"/srv/b\"}\n");
+        assert_eq!(
+            format_mounts_as_json_lines(&mounts[1..]),
+            "{\"mountpoint\":\"/m\",\"store\":\"/srv/b\"}\n"
+        );
     }
 }

@@ -14,7 +14,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::control::reply;
 use crate::error::{Error, Kind, Result};
-use crate::printable::{self, one_line};
+use crate::printable::{self, escape_and_join_lines};
 use mount::options::{fstab, preset, spelled};
 use shared::outlet;
 use shared::{argv, unit_file};
@@ -87,9 +87,9 @@ enum Command {
     Fsck(fsck::FsckArgs),
     Import(import::ImportArgs),
     Forget(forget::ForgetArgs),
-    Bump(bump::BumpArgs),
+    Bump(bump::BumpLedgerGenerationArgs),
     #[command(hide = true)]
-    Guard(guard::GuardArgs),
+    Guard(guard::AbortOnDaemonDeathArgs),
     #[command(hide = true)]
     CheckDrive(mount::drive_check::Drive),
     #[command(hide = true)]
@@ -315,7 +315,7 @@ fn print_unescaped(text: &str) -> Result<()> {
 
 /// Writes the line `fencefs: MESSAGE` to stderr. A failure to write it is ignored.
 fn print_to_stderr(message: &str) {
-    let line = format!("fencefs: {}\n", one_line(message));
+    let line = format!("fencefs: {}\n", escape_and_join_lines(message));
     match outlet::stderr_log_writer() {
         Some(outlet) => outlet.send(line.as_bytes()),
         None => drop(std::io::stderr().write_all(line.as_bytes())),
@@ -547,7 +547,7 @@ mod tests {
 
     #[test]
     fn messages_are_one_line() {
-        assert_eq!(one_line("/mnt\r: missing"), "/mnt\\u000d: missing");
-        assert_eq!(one_line("a:\n  b\r\n\nc\x1b\n"), "a:; b; c\\u001b");
+        assert_eq!(escape_and_join_lines("/mnt\r: missing"), "/mnt\\u000d: missing");
+        assert_eq!(escape_and_join_lines("a:\n  b\r\n\nc\x1b\n"), "a:; b; c\\u001b");
     }
 }

@@ -79,12 +79,12 @@ pub(super) fn read_shard_layout(store: &Path) -> Result<Shards> {
     let path = store.join(layout::SUPERBLOCK);
     match fs::read_to_string(&path) {
         Ok(text) => Ok(Superblock::decode(&text).map_err(|e| e.context(path.display()))?.shards()),
-        Err(e) if is_missing(&e) => Ok(Superblock::new().shards()),
+        Err(e) if is_path_not_found_error(&e) => Ok(Superblock::new().shards()),
         Err(e) => Err(os_error_mapper("read", &path)(e)),
     }
 }
 
-fn is_missing(e: &io::Error) -> bool {
+fn is_path_not_found_error(e: &io::Error) -> bool {
     matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
@@ -139,7 +139,7 @@ pub(super) fn tenant_epoch_on_disk(store: &Path, tenant: &Tenant) -> Result<Epoc
     let dir = store.join("data/t").join(tenant.as_str());
     let failed = os_error_mapper("read", &dir);
     let entries = match fs::read_dir(&dir) {
-        Err(e) if is_missing(&e) => return Ok(Epoch(0)),
+        Err(e) if is_path_not_found_error(&e) => return Ok(Epoch(0)),
         entries => entries.map_err(failed)?,
     };
     let mut highest = 0;

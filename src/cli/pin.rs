@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::shared::control_client;
-use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, MountCallHelperProcess, Task};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask, MountCallHelperProcess};
 use super::{EarlyExit, print, print_to_stderr};
 use crate::config::parse_duration;
 use crate::error::{Error, Kind, Result};
@@ -53,7 +53,9 @@ fn parse_seconds(text: &str) -> Result<u64> {
 /// Pins or unpins every file. With `seconds`, the pins end after that time. A failure does not stop the other files, unless
 /// the tenant has no room for a timed pin.
 pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Result<(), EarlyExit> {
-    let task = seconds.map_or(if pinned { Task::Pin } else { Task::Unpin }, |_| Task::Retain);
+    let task = seconds.map_or(if pinned { HelperProcessTask::Pin } else { HelperProcessTask::Unpin }, |_| {
+        HelperProcessTask::Retain
+    });
     let seconds = seconds.map(|seconds| PathBuf::from(seconds.to_string()));
     let start = |files: &[PathBuf]| MountCallHelperProcess::start(task, seconds.iter().chain(files));
     let mut relay = start(files)?;
@@ -64,7 +66,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
         }
         let said = relay.receive(DAEMON_ANSWER_TIMEOUT, file);
         let errno = said.as_ref().ok().and_then(|said| said.as_ref().err()?.raw_os_error());
-        if task == Task::Retain && errno == Some(libc::EDQUOT) {
+        if task == HelperProcessTask::Retain && errno == Some(libc::EDQUOT) {
             let sentence = format!(
                 "cannot pin {} (file {} of {}) or those after it: its tenant has no room for more pins; unpin some, or wait until they end",
                 file.display(),
@@ -73,7 +75,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
             );
             return Err(Error::new(Kind::TenantQuota, sentence).into());
         }
-        let done = if task == Task::Retain && errno == Some(libc::EPERM) {
+        let done = if task == HelperProcessTask::Retain && errno == Some(libc::EPERM) {
             let why = "it is not a key, or the mount's daemon is too old for --for";
             Err(Error::new(Kind::Invalid, format!("cannot pin {} for a time: {why}", file.display())))
         } else {
@@ -92,7 +94,7 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
 
 /// Prints the pinned files at or below each path.
 pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
-    let mut relay = MountCallHelperProcess::start(Task::ListPins, paths)?;
+    let mut relay = MountCallHelperProcess::start(HelperProcessTask::ListPins, paths)?;
     for path in paths {
         let what = format!("cannot list the pins in {}", path.display());
         loop {

@@ -64,7 +64,7 @@ pub(super) struct PrefetchArgs {
 /// The reply to `prefetch`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Prefetched {
+struct PrefetchReply {
     state: String,
     keys: u64,
     errors: u64,
@@ -107,10 +107,10 @@ fn split_at_mount(path: &Path) -> Result<(PathBuf, String)> {
     Ok((mount.to_owned(), below.join("/")))
 }
 
-fn run_prefetch_to_end(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
+fn run_prefetch_to_end(mount: &Path, line: &str) -> Result<Reply<PrefetchReply>> {
     let mut control = ControlClient::open(mount, DAEMON_ANSWER_TIMEOUT)?;
     let mut shown = Progress::new();
-    let mut reply = control.ask::<Prefetched>(line)?;
+    let mut reply = control.ask::<PrefetchReply>(line)?;
     let mut pause = Duration::from_millis(1);
     while reply.state == "running" {
         shown.update("prefetching", reply.keys);
@@ -121,8 +121,8 @@ fn run_prefetch_to_end(mount: &Path, line: &str) -> Result<Reply<Prefetched>> {
     Ok(reply)
 }
 
-fn report(replies: &[Reply<Prefetched>], is_json: bool) -> Result<(), EarlyExit> {
-    let sum = |count: fn(&Prefetched) -> u64| replies.iter().map(|reply| count(reply)).sum::<u64>();
+fn report(replies: &[Reply<PrefetchReply>], is_json: bool) -> Result<(), EarlyExit> {
+    let sum = |count: fn(&PrefetchReply) -> u64| replies.iter().map(|reply| count(reply)).sum::<u64>();
     let keys = sum(|it| it.keys);
     let bytes = sum(|it| it.bytes);
     let errors = sum(|it| it.errors);

@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, StatxFlags, XattrFlags, major, minor};
 use serde_json::Value;
 
 use super::doctor::probe;
-use super::shared::patience::Task;
+use super::shared::patience::HelperProcessTask;
 use super::{EarlyExit, print_unescaped};
 use crate::channels::lock_file;
 use crate::error::Result;
@@ -30,7 +30,7 @@ pub(super) struct RelayArgs {
     #[arg(value_name = "PID")]
     asker: u32,
     /// What to do
-    task: Task,
+    task: HelperProcessTask,
     /// The mounts, tenant directories or files to do the task on
     #[arg(value_name = "PATH", required = true)]
     paths: Vec<PathBuf>,
@@ -38,30 +38,34 @@ pub(super) struct RelayArgs {
 
 /// Does the task, and prints `reply JSON` or `failed ERRNO` for each path or each command to the control file.
 pub(super) fn run(args: &RelayArgs) -> Result<(), EarlyExit> {
-    for path in args.paths.iter().skip((args.task == Task::Retain).into()) {
+    for path in args.paths.iter().skip((args.task == HelperProcessTask::Retain).into()) {
         let file = |name: &str| fs::read_to_string(path.join(".fencefs").join(name)).map(Value::from);
         let set = |name: &str, value: &[u8]| set_xattr_if_on_fencefs(path, name, value).map(Value::from);
         let done = match args.task {
-            Task::Control => return relay_control_commands(path),
-            Task::Progress => return relay_progress(path),
-            Task::Status => file("status"),
-            Task::Requests => file("requests"),
-            Task::Fleet => file("fleet"),
-            Task::Look => rustix::fs::statx(CWD, path, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)
-                .map(|_| Value::Null)
-                .map_err(io::Error::from),
-            Task::Store => Ok(path.join(layout::SUPERBLOCK).is_file().into()),
-            Task::Resolve => fs::canonicalize(path).map(|path| serde_json::json!(path.as_os_str())),
-            Task::Disk => probe::probe_store_disk(path),
-            Task::Rights => probe::probe_user_rights(path),
-            Task::ListPins => list_pins(path).map(Value::from),
-            Task::Pin => set(PIN_XATTR, b"1"),
-            Task::Unpin => set(PIN_XATTR, b"0"),
-            Task::Retain => set(TIMED_PIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
+            HelperProcessTask::Control => return relay_control_commands(path),
+            HelperProcessTask::Progress => return print_store_open_or_close_progress(path),
+            HelperProcessTask::Status => file("status"),
+            HelperProcessTask::Requests => file("requests"),
+            HelperProcessTask::Fleet => file("fleet"),
+            HelperProcessTask::Look => {
+                rustix::fs::statx(CWD, path, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)
+                    .map(|_| Value::Null)
+                    .map_err(io::Error::from)
+            }
+            HelperProcessTask::Store => Ok(path.join(layout::SUPERBLOCK).is_file().into()),
+            HelperProcessTask::Resolve => {
+                fs::canonicalize(path).map(|path| serde_json::json!(path.as_os_str()))
+            }
+            HelperProcessTask::Disk => probe::probe_store_disk(path),
+            HelperProcessTask::Rights => probe::probe_user_rights(path),
+            HelperProcessTask::ListPins => list_pins(path).map(Value::from),
+            HelperProcessTask::Pin => set(PIN_XATTR, b"1"),
+            HelperProcessTask::Unpin => set(PIN_XATTR, b"0"),
+            HelperProcessTask::Retain => set(TIMED_PIN_XATTR, args.paths[0].as_os_str().as_encoded_bytes()),
         };
         // Stop at the first timed pin that exceeds the quota, since a prompt's later files are useless without that one.
-        let is_last =
-            args.task == Task::Retain && matches!(&done, Err(e) if e.raw_os_error() == Some(libc::EDQUOT));
+        let is_last = args.task == HelperProcessTask::Retain
+            && matches!(&done, Err(e) if e.raw_os_error() == Some(libc::EDQUOT));
         print_unescaped(&done.map_or_else(|e| format_failure_line(&e), |said| format!("reply {said}\n")))?;
         if is_last {
             break;
@@ -98,7 +102,7 @@ fn relay_control_commands(mountpoint: &Path) -> Result<(), EarlyExit> {
 }
 
 /// For each line on stdin, prints the progress in opening or closing the store behind `place`, if that has changed.
-fn relay_progress(place: &Path) -> Result<(), EarlyExit> {
+fn print_store_open_or_close_progress(place: &Path) -> Result<(), EarlyExit> {
     let store = store_of_mount_containing(place);
     let read = || store.as_deref().and_then(lock_file::open_or_close_progress);
     let mut last = read();

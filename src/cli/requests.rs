@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::shared::control_client;
-use super::shared::patience::Task;
+use super::shared::patience::HelperProcessTask;
 use super::shared::removal::{RemovalRequest, mount_root_for_forget_advice};
 use super::shared::table::{align_columns, now_ms, printable_line};
 use super::{print, print_to_stderr};
 use crate::error::{Error, Kind, Result};
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 
 /// List removal requests with their state, last error and the hosts that they wait for
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub(super) struct RequestsArgs {
 }
 
 pub(super) fn run(args: &RequestsArgs) -> Result<()> {
-    let text = match control_client::read_virtual_file(&args.mountpoint, Task::Requests) {
+    let text = match control_client::read_virtual_file(&args.mountpoint, HelperProcessTask::Requests) {
         Err(e)
             if e.errno() == libc::ENODEV
                 && control_client::query_and_warn_if_stand_in_store(&args.mountpoint) =>
@@ -64,8 +64,8 @@ fn human_readable(text: &str, now_ms: u64) -> Result<String> {
         rows.push([
             request.generation.to_string(),
             scope,
-            one_line(&request.mode),
-            one_line(&request.state),
+            escape_and_join_lines(&request.mode),
+            escape_and_join_lines(&request.state),
             format!("{}/{}{waived}", request.acked.len(), request.targets.len()),
             printable_line(&request.last_error).unwrap_or_default(),
         ]);

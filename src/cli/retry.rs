@@ -31,7 +31,7 @@ pub(super) struct RetryArgs {
 
 /// The reply to `retry`: the request with the given generation, or else the number of failed requests that are retried.
 #[derive(Deserialize)]
-struct Retried {
+struct RetryReply {
     #[serde(flatten)]
     request: RemovalRequest,
     retried: Option<u64>,
@@ -39,12 +39,12 @@ struct Retried {
 
 pub(super) fn run(args: &RetryArgs) -> Result<(), EarlyExit> {
     let line = args.generation.map_or("retry".to_owned(), |n| format!("retry generation={n}"));
-    let reply = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?.ask::<Retried>(&line)?;
+    let reply = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?.ask::<RetryReply>(&line)?;
     reply.stop_if_refused("cannot retry", args.json)?;
     Ok(print(if args.json { reply.json_line() } else { human_readable(&reply, args) })?)
 }
 
-fn human_readable(reply: &Retried, args: &RetryArgs) -> String {
+fn human_readable(reply: &RetryReply, args: &RetryArgs) -> String {
     match args.generation {
         Some(_) => format!("{}\n", remove_all::human_readable(&reply.request)),
         None if reply.retried == Some(0) => {

@@ -234,7 +234,7 @@ impl RemovalAgent {
         work.prune_reopened_tenants_up_to(store.storage().epoch_baseline().generation);
         let agent = Arc::new(RemovalAgent {
             stand_in_state: Arc::clone(store.stand_in_transfer()),
-            removing: Arc::clone(store.removing()),
+            removing: Arc::clone(store.removal_component()),
             records: Arc::clone(store.records()),
             events: Arc::clone(store.events()),
             errors: Arc::clone(store.errors()),
@@ -378,7 +378,7 @@ impl RemovalAgent {
     }
 
     /// Lets the tenants in `scope` take writes again, once this store has acknowledged their removal in the ledger.
-    fn reopen_scope_for_writes(&self, scope: &Scope, generation: Generation) -> Result<()> {
+    fn allow_writes_again_after_removal(&self, scope: &Scope, generation: Generation) -> Result<()> {
         self.removing.open_scope(scope, generation)?;
         self.work.lock().opened.advance(scope, generation);
         Ok(())
@@ -570,7 +570,7 @@ impl RemovalAgent {
         let Some(fleet) = self.membership.as_ref().map(Membership::ledger) else {
             return self.removing.drop_ledger_rows_of_deleted_tenants(MinimumEpochAuthority::ThisStore);
         };
-        let goes_on = || !self.removing.is_stopping();
+        let goes_on = || !self.removing.are_long_walks_told_to_stop();
         if dropping == DeletedTenantCleanupExtent::OfAll {
             self.publish_tenants_to_fleet(false);
             fleet.drop_deleted_tenants(&goes_on)?;
@@ -610,7 +610,7 @@ impl RemovalAgent {
             let is_pending = pending.iter().any(|p| p.scope == scope || p.scope == Scope::Global);
             let is_running = !self.work.lock().running.is_empty();
             if !is_pending && !is_running && self.root.storage().applied().covers(&scope, state.generation) {
-                let done = self.reopen_scope_for_writes(&scope, state.generation);
+                let done = self.allow_writes_again_after_removal(&scope, state.generation);
                 self.finish_attempt(&scope, state.generation, done);
             }
         }
@@ -648,7 +648,7 @@ impl RemovalAgent {
                 return Err(e);
             }
         }
-        self.reopen_scope_for_writes(scope, *generation)
+        self.allow_writes_again_after_removal(scope, *generation)
     }
 
     /// Fails if this store cannot safely delete a removal's files. The submitting host checked only its own store.
@@ -681,7 +681,7 @@ impl RemovalAgent {
         match &done {
             Ok(()) => log::info!("removed {scope} up to generation {generation}"),
             // The daemon's shutdown has interrupted the removal. The next start repeats it.
-            Err(_) if self.removing.is_stopping() => {
+            Err(_) if self.removing.are_long_walks_told_to_stop() => {
                 self.work.lock().running.remove(scope);
                 return;
             }
@@ -719,12 +719,12 @@ impl RemovalAgent {
         let collected = self.removing.empty_trash();
         let mut work = self.work.lock();
         work.is_emptying_trash = false;
-        if !self.removing.is_stopping() {
+        if !self.removing.are_long_walks_told_to_stop() {
             self.errors.note_task_outcome("cannot empty the trash", &collected);
         }
         match collected {
             Ok(_) => work.trash_retry = None,
-            Err(_) if self.removing.is_stopping() => {}
+            Err(_) if self.removing.are_long_walks_told_to_stop() => {}
             Err(e) => {
                 log::warn!("cannot yet delete the files of a logical removal: {e}");
                 work.trash_retry = Some(RetryBackoff::after_another_failure(work.trash_retry));

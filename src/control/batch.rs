@@ -3,7 +3,7 @@
 use serde_json::{Map, Value};
 
 use super::command::{
-    Command, ControlLine, count_newlines, has_wait_line_without_newline, numbered_lines, parse_line,
+    Command, ControlLine, count_newlines, ends_in_unterminated_wait_command, numbered_lines, parse_line,
 };
 use super::execute::execute_line;
 use super::permission::{MountRestrictions, Requester};
@@ -59,7 +59,7 @@ impl ControlCommandBatch {
 
     /// Carries the remaining commands out, up to the first that fails or has to wait, and adds a reply for
     /// each. After a wait, call [`ControlCommandBatch::add_reply_after_wait`] and then this again.
-    pub(crate) fn run(
+    pub(crate) fn run_until_failure_or_wait(
         &mut self,
         removals: &Removals,
         facts: impl Fn(&Requester) -> MountFacts,
@@ -68,7 +68,7 @@ impl ControlCommandBatch {
         let text = self.text.clone();
         let mut lines =
             numbered_lines(&text).map_err(|(number, e)| self.add_failure_reply(number, e, Map::new()))?;
-        if has_wait_line_without_newline(&text) {
+        if ends_in_unterminated_wait_command(&text) {
             let why = "a line with wait must have its newline in the same write; no line of this write was carried out";
             return Err(self.add_failure_reply(count_newlines(&text) + 1, invalid(why), Map::new()));
         }

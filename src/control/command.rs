@@ -241,7 +241,7 @@ pub(crate) fn numbered_lines(written: &[u8]) -> Result<Vec<(usize, &str)>, (usiz
 
 /// Whether a text ends in a line that has the word `wait` and no newline. Its write must fail: the line would
 /// only run at the close, and a shell would take the success of the write for the acknowledgement.
-pub(crate) fn has_wait_line_without_newline(written: &[u8]) -> bool {
+pub(crate) fn ends_in_unterminated_wait_command(written: &[u8]) -> bool {
     let last = String::from_utf8_lossy(written.rsplit(|b| *b == b'\n').next().unwrap_or_default());
     // A no-break space also separates words here, so that the write, and not the later close, reports the error.
     let mut words = strip_bom_and_cr(&last).split_whitespace();

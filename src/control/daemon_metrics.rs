@@ -22,7 +22,7 @@ pub(super) fn add_daemon_metrics(m: &mut Metrics, store: &Store) {
     let mut family =
         m.gauges("fencefs_kernel_lacks", "Whether the kernel was found to lack a feature of FUSE.");
     for feature in FuseKernelFeature::ALL {
-        family.sample(&[("feature", feature.name())], kernel::lacks(feature));
+        family.sample(&[("feature", feature.name())], kernel::is_feature_missing(feature));
     }
     let help = "Whether a stand-in serves while the store is being scanned or loaded.";
     m.gauge("fencefs_store_opening", help, store.disk().path_of_store_being_opened().is_some());

@@ -14,7 +14,8 @@ const ERRORS_OFFSET: usize = 24;
 const KEYS_OFFSET: usize = ERRORS_OFFSET + 4 * MAX_KEYS;
 pub(super) const ARGUMENT_BYTES: usize = KEYS_OFFSET + 7168;
 
-pub(crate) const FIND: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 4);
+pub(crate) const FIND_KEYS_IOCTL: Opcode =
+    opcode::read_write::<[u8; ARGUMENT_BYTES]>(super::ioctl::IOCTL_TYPE_BYTE, 4);
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct FindBatch {

@@ -21,9 +21,9 @@ use crate::scope::{Generation, Mode, Scope};
 const ARGUMENT_BYTES: usize = 288;
 pub(super) const IOCTL_TYPE_BYTE: u8 = 0xfc;
 const REMOVE_ALL: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 1);
-const QUERY: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 2);
+const QUERY_REMOVAL_IOCTL: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 2);
 
-const FLAG_LOGICAL: u32 = 1;
+const FLAG_LOGICAL_REMOVAL_MODE: u32 = 1;
 const STATE_OFFSET: usize = 12;
 const TENANT_OFFSET: usize = 16;
 const GENERATION_OFFSET: usize = 272;
@@ -47,12 +47,12 @@ impl RemovalArgument {
             return Err(invalid("the ioctl's argument must be of version 1"));
         }
         let flags = read_u32(&bytes, 8);
-        if flags & !FLAG_LOGICAL != 0 || read_u64(&bytes, RESERVED_OFFSET) != 0 {
+        if flags & !FLAG_LOGICAL_REMOVAL_MODE != 0 || read_u64(&bytes, RESERVED_OFFSET) != 0 {
             return Err(invalid(
                 "the ioctl's argument has unknown flags or a reserved field that is not zero",
             ));
         }
-        let mode = if flags & FLAG_LOGICAL == 0 { Mode::Physical } else { Mode::Logical };
+        let mode = if flags & FLAG_LOGICAL_REMOVAL_MODE == 0 { Mode::Physical } else { Mode::Logical };
         let tenant = &bytes[TENANT_OFFSET..GENERATION_OFFSET];
         let end = tenant.iter().position(|b| *b == 0);
         let name = &tenant[..end.ok_or_else(|| invalid("the tenant's name has no terminating NUL"))?];
@@ -88,7 +88,7 @@ pub(crate) fn fuzz_parse(bytes: &[u8]) -> bool {
 }
 
 pub(crate) fn is_removal_ioctl(command: Opcode) -> bool {
-    command == REMOVE_ALL || command == QUERY
+    command == REMOVE_ALL || command == QUERY_REMOVAL_IOCTL
 }
 
 /// Carries an ioctl out with the checks of its text command. Returns the argument as the program gets it back.
@@ -105,7 +105,7 @@ pub(crate) fn execute(
         restrictions.require_allowed(&line)?;
         require_allowed_in_stand_in(removals.store(), asker, &line)
     };
-    let request = if command == QUERY {
+    let request = if command == QUERY_REMOVAL_IOCTL {
         let name = RequestName::Generation(call.generation);
         admit(Command::Query { request: name.clone() })?;
         asker.tenant(call.scope.tenant())?;
@@ -138,7 +138,7 @@ mod tests {
     #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
     fn the_commands_are_those_of_the_c_macros() {
         assert_eq!(REMOVE_ALL, 0xc120_fc01);
-        assert_eq!(QUERY, 0xc120_fc02);
+        assert_eq!(QUERY_REMOVAL_IOCTL, 0xc120_fc02);
     }
 
     #[test]

@@ -82,11 +82,11 @@ impl Listener {
 
     /// Starts the server's thread, which calls `text` for the body of each reply.
     pub fn serve(self, text: impl Fn() -> String + Send + 'static) -> Result<Scrapes> {
-        self.serve_with_probation(text, || true)
+        self.serve_with_readiness_gate(text, || true)
     }
 
     /// Like [`Listener::serve`], but a probe gets status 503 until `is_over` says that `--probation` has passed.
-    pub(crate) fn serve_with_probation(
+    pub(crate) fn serve_with_readiness_gate(
         self,
         text: impl Fn() -> String + Send + 'static,
         is_over: impl Fn() -> bool + Send + 'static,

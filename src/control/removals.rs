@@ -42,7 +42,7 @@ pub struct Removals {
     /// The latencies of FUSE requests. The mount records them, and the metrics show them.
     pub(crate) request_times: Arc<super::request_times::RequestLatencyHistograms>,
     /// How the mount serves requests. The mount sets this, and the status shows it.
-    pub(crate) serving: crate::sync::Mutex<Option<Serving>>,
+    pub(crate) serving: crate::sync::Mutex<Option<MountServingStatus>>,
     /// The daemon's options for the status, each with whether tenants may see it.
     pub(crate) options: crate::sync::Mutex<Vec<(bool, String)>>,
     /// Counts the users of dead mounts for the metrics. The daemon sets it.
@@ -57,7 +57,7 @@ pub(crate) trait DeadMounts: std::fmt::Debug + Send + Sync {
 
 /// The members of the status that describe how the mount serves requests.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Serving {
+pub(crate) struct MountServingStatus {
     /// How many threads may take requests from the kernel, which is the value of `--event-loops` in force.
     pub(crate) event_loops: usize,
     /// Which processors the daemon keeps awake: `all`, `event_loop` or `none`.
@@ -81,15 +81,16 @@ impl Removals {
         let prepare = |store: &Arc<Store>, _: &dyn Fn()| {
             store.stand_in_transfer().take_over_from_stand_in_store(None, &StoreDirectorySummary::default())
         };
-        let removals = Removals::open_without_keeper(root, settings, coordinator, progress, prepare)?;
-        removals.store.keeper().start_keeper()?;
+        let removals =
+            Removals::open_without_store_background_thread(root, settings, coordinator, progress, prepare)?;
+        removals.store.periodic_task_runner().start_keeper()?;
         Ok(removals)
     }
 
     /// Like [`Removals::open`], but the caller locks the store and starts its background keeper thread. `prepare` gets the
     /// recovered store before any removal is carried out or acknowledged. It also gets a function that hides the keys of
     /// the removals that a fleet has requested during the store's scan.
-    pub(crate) fn open_without_keeper(
+    pub(crate) fn open_without_store_background_thread(
         root: StoreRoot,
         settings: &StoreSettings,
         coordinator: &Coordinator,
@@ -287,7 +288,11 @@ impl Removals {
                 _ => Err(unknown),
             };
         }
-        if mode == Mode::Physical { self.store.removing().prove_ownership(scope) } else { Ok(()) }
+        if mode == Mode::Physical {
+            self.store.removal_component().verify_files_belong_to_tenants(scope)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns a request, with its current state on this host.
@@ -325,7 +330,8 @@ impl Removals {
     /// Returns JSON fields with this store's progress on a removal: `deleted_records`, and for a removal of all tenants
     /// `left_alone`, the number of entries in an attached Mooncake directory that are not records and so are not deleted.
     pub fn done_here(&self, request: &Request) -> Map<String, Value> {
-        let deleted = self.store().removing().deleted_record_count(&request.scope, request.generation);
+        let deleted =
+            self.store().removal_component().deleted_record_count(&request.scope, request.generation);
         let mut done = Map::from_iter([("deleted_records".to_owned(), Value::from(deleted))]);
         if let Some(left) =
             self.store().recovery().rejected_legacy_entry_count().filter(|_| request.scope == Scope::Global)
@@ -395,7 +401,7 @@ impl Removals {
     pub fn poll(&self, storage: Uuid) -> Result<Vec<Pending>> {
         let mut pending = self.ledger.poll(storage)?;
         if storage == self.store.storage().identity() {
-            for (scope, closed) in self.store.removing().closed_scopes() {
+            for (scope, closed) in self.store.removal_component().closed_scopes() {
                 if !pending.iter().any(|p| p.scope == scope) {
                     let mode = self.removal_mode(&scope, closed.generation)?;
                     pending.push(Pending { scope, generation: closed.generation, mode });
@@ -508,7 +514,7 @@ fn close_scopes_of_pending_removals(store: &Store, ledger: &dyn Ledger) -> Resul
         .storage()
         .adopt_requests_and_lowest_epochs(ledger, &mut standing, || Ok(store.records().tenant_names()))?;
     for removal in &standing.pending {
-        store.removing().accept_removal(removal);
+        store.removal_component().accept_removal(removal);
     }
     Ok(())
 }

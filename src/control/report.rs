@@ -140,7 +140,10 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         quarantined: Some(of_store.quarantined),
         options: Some(visible_options_in_force(removals, tenant.is_some())),
         kernel: kernel::release_name(),
-        kernel_lacks: kernel::missing().into_iter().map(|feature| feature.name().to_owned()).collect(),
+        kernel_lacks: kernel::missing_fuse_features()
+            .into_iter()
+            .map(|feature| feature.name().to_owned())
+            .collect(),
         kernel_asks_for_root_acl: kernel::limits().asks_for_root_acl,
         passthrough: Some(facts.passthrough),
         tells_clients_apart: Some(facts.tells_clients_apart),

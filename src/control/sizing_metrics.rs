@@ -3,7 +3,7 @@
 use super::prometheus::Metrics;
 use crate::key::Tenant;
 use crate::store::Store;
-use crate::store::sizing::Estimates;
+use crate::store::sizing::HitRatioEstimatesByQuota;
 
 /// Adds the estimated hit ratios at other quotas to the metrics: for the store and all tenants, or `only` for one tenant.
 pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, only: Option<&Tenant>) {
@@ -24,7 +24,7 @@ pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, only: Option<&T
     }
 }
 
-fn hit_ratios_by_quota_factor(of: &Estimates) -> impl Iterator<Item = (String, f64)> {
+fn hit_ratios_by_quota_factor(of: &HitRatioEstimatesByQuota) -> impl Iterator<Item = (String, f64)> {
     let now = of.hit_ratio.map(|ratio| ("1".to_owned(), ratio));
     now.into_iter().chain(of.estimates.iter().map(|e| (e.factor.to_string(), e.hit_ratio)))
 }

@@ -134,7 +134,7 @@ pub(crate) fn look_up_treatment(
 ) -> StandInTreatment {
     let drive = disk.missing_drive();
     let (in_scan, without_drive) =
-        treatment_when_opening_or_no_drive(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
+        treatments_if_store_opening_or_missing(asked, subject, drive.is_some_and(|drive| drive.knows_epochs));
     match drive {
         Some(_) => without_drive,
         None if disk.is_stand_in_store() => in_scan,
@@ -144,7 +144,7 @@ pub(crate) fn look_up_treatment(
 
 /// Returns what a stand-in store does with a request while the real store is being opened, and what it does without the
 /// drive. Every kind of request is listed, without a wildcard.
-fn treatment_when_opening_or_no_drive(
+fn treatments_if_store_opening_or_missing(
     asked: RequestKind<'_>,
     subject: RequestTargetKind,
     knows_epochs: bool,

@@ -61,12 +61,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::removals::Serving;
+use super::removals::MountServingStatus;
 use crate::os::kernel::FuseKernelFeature;
 use crate::store::StandInCause;
-use crate::store::refused_loans::RefusedLoans;
-use crate::store::served::ServedReport;
-use crate::store::sizing::SizingReport;
+use crate::store::refused_loans::FdPassingRefusalCounts;
+use crate::store::served::HitRatioReport;
+use crate::store::sizing::HitRatioByQuotaReport;
 use crate::store::traffic::AgeSummary;
 
 /// Maps the name of each long step that is making progress to its count of work done.
@@ -129,10 +129,10 @@ pub(crate) struct Status {
     /// How many times a program looked up a name that does not exist. The notes list the exceptions.
     pub(crate) misses: u64,
     /// The hit ratio, as `{ratio, hits, puts, tenants}`.
-    pub(crate) served: Option<ServedReport>,
+    pub(crate) served: Option<HitRatioReport>,
     /// Estimates of the hit ratio at other quotas, as
     /// `{quota_bytes, hit_ratio, estimates: [{factor, hit_ratio, filled}], tenants}`.
-    pub(crate) sizing: Option<SizingReport>,
+    pub(crate) sizing: Option<HitRatioByQuotaReport>,
     /// The name of the eviction policy.
     pub(crate) evict: Option<String>,
     /// How many keys were evicted.
@@ -183,7 +183,7 @@ pub(crate) struct Status {
     /// namespace.
     pub(crate) tells_clients_apart: Option<bool>,
     #[serde(flatten)]
-    pub(crate) serving: Option<Serving>,
+    pub(crate) serving: Option<MountServingStatus>,
     /// The long steps, such as deleting a tenant's files, that made progress in the last 3 s. It maps each
     /// step's name to a count of the work done. In a tenant's own status, the counts are null.
     pub(crate) steps: ProgressByStep,
@@ -271,7 +271,7 @@ pub(crate) struct TenantEntry {
     /// value that others may not read, `client` for a program with a dangerous capability or in a PID namespace that
     /// the daemon cannot see, `legacy` for an attached value, and `unverified` for a checksum after a crash.
     /// The library makes many gets by path after one refusal.
-    pub(crate) refused_loans: RefusedLoans,
+    pub(crate) refused_loans: FdPassingRefusalCounts,
 }
 
 /// The member `attached`.

@@ -67,7 +67,7 @@ tables!(CallerProcessCache { threads, writers });
 
 /// The most `/proc/TID/statm` files that stay open. A low descriptor limit lowers this further.
 const MAX_OPEN_STATM_FILES: u64 = 128;
-const FD_LIMIT_PER_OPEN_STATM_FILE: u64 = 256;
+const FD_LIMIT_DIVISOR_FOR_STATM_FILES: u64 = 256;
 
 #[derive(Clone)]
 struct CachedThread {
@@ -84,7 +84,8 @@ struct CachedThread {
 impl Default for CallerProcessCache {
     fn default() -> Self {
         let at_least_one = |entries| NonZeroUsize::new(entries).unwrap_or(NonZeroUsize::MIN);
-        let writers = (process::descriptor_limit() / FD_LIMIT_PER_OPEN_STATM_FILE).min(MAX_OPEN_STATM_FILES);
+        let writers =
+            (process::descriptor_limit() / FD_LIMIT_DIVISOR_FOR_STATM_FILES).min(MAX_OPEN_STATM_FILES);
         CallerProcessCache {
             threads: Mutex::new(LruCache::new(at_least_one(limits::THREADS_REMEMBERED))),
             writers: Mutex::new(LruCache::new(at_least_one(writers as usize))),
@@ -116,7 +117,7 @@ impl CallerProcessCache {
 
     /// The caller's process and thread, by which eviction groups keys. `None` if it is outside the daemon's PID namespace.
     pub(crate) fn opener_for_eviction_order(&self, who: Caller) -> Option<Opener> {
-        (who.tid != 0).then(|| Opener::thread_of(self.unverified_process(who).pid, who.tid))
+        (who.tid != 0).then(|| Opener::from_pid_and_tid(self.unverified_process(who).pid, who.tid))
     }
 
     pub(crate) fn is_io_worker(&self, who: Caller) -> bool {
@@ -139,7 +140,7 @@ impl CallerProcessCache {
         let kept = self.writers.lock().pop(&who.tid);
         let Some((closer, statm)) = kept.and_then(read).or_else(|| read(OpenStatmFile::open(who.tid)?))
         else {
-            return FileClosingThread::unknown(who.tid);
+            return FileClosingThread::not_visible_in_proc(who.tid);
         };
         let _oldest = self.writers.lock().push(who.tid, statm);
         closer

@@ -70,7 +70,7 @@ impl EstaleRetryStage {
     }
 }
 
-pub(super) struct LockingRequestRetry {
+pub(super) struct DirLockingRequestEstaleRetry {
     pub(super) locked: DirectoryLockingRequest,
     pub(super) stage: EstaleRetryStage,
     until: Instant,
@@ -78,7 +78,7 @@ pub(super) struct LockingRequestRetry {
 
 pub(super) struct DirectoryLockRetryTracker {
     /// The retries that are expected or under way, by thread id.
-    retries: Mutex<HashMap<u32, LockingRequestRetry>>,
+    retries: Mutex<HashMap<u32, DirLockingRequestEstaleRetry>>,
     /// False while `retries` is empty, so that most requests need not lock `retries`.
     has_retries: AtomicBool,
     /// For each directory where a wait timed out, until when requests skip the wait, since they have queued already.
@@ -94,9 +94,9 @@ impl DirectoryLockRetryTracker {
         DirectoryLockRetryTracker { retries, has_retries, timed_out, begun: Instant::now() }
     }
 
-    pub(super) fn with_retries<T>(
+    pub(super) fn update_retries_by_thread_if_any<T>(
         &self,
-        change: impl FnOnce(&mut HashMap<u32, LockingRequestRetry>) -> Option<T>,
+        change: impl FnOnce(&mut HashMap<u32, DirLockingRequestEstaleRetry>) -> Option<T>,
     ) -> Option<T> {
         if !self.has_retries.load(Ordering::Acquire) {
             return None;
@@ -112,7 +112,7 @@ impl DirectoryLockRetryTracker {
         let mut retries = self.retries.lock();
         retries.insert(
             locked.who.tid,
-            LockingRequestRetry { locked, stage, until: Instant::now() + EXPECTED_RETRY_LIFETIME },
+            DirLockingRequestEstaleRetry { locked, stage, until: Instant::now() + EXPECTED_RETRY_LIFETIME },
         );
         self.has_retries.store(true, Ordering::Release);
     }
@@ -125,10 +125,10 @@ impl DirectoryLockRetryTracker {
 
     /// Whether a call's retry after ESTALE is about to walk to `dir`, whose attributes the kernel must then not cache.
     pub(super) fn expects_retry_in(&self, inodes: &InodeNumberMap, dir: NodeId) -> bool {
-        let is_sent = |retry: &LockingRequestRetry| {
+        let is_sent = |retry: &DirLockingRequestEstaleRetry| {
             retry.stage.is_awaiting_first_request() && retry.locked.dirs[0] == inodes.number(dir)
         };
-        self.with_retries(|retries| retries.values().any(is_sent).then_some(())).is_some()
+        self.update_retries_by_thread_if_any(|retries| retries.values().any(is_sent).then_some(())).is_some()
     }
 
     /// Makes requests that have `dir` locked fail instead of waiting, until the time `until`.

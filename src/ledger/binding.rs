@@ -5,7 +5,7 @@ use redb::{ReadTransaction, TableDefinition, TableError};
 use uuid::Uuid;
 
 use super::database::WriteOutcome;
-use super::failure::corrupt;
+use super::failure::corrupt_ledger_error;
 use super::fleet::StorageProgress;
 use super::last_requests::went_backwards_error;
 use super::local::LocalLedger;
@@ -36,8 +36,8 @@ fn read_binding(tx: &ReadTransaction) -> Result<Option<JoinedFleetLedger>> {
     };
     let text = |name: &str| -> Result<Option<String>> { Ok(table.get(name)?.map(|e| e.value().to_owned())) };
     let Some(ledger) = text("ledger")? else { return Ok(None) };
-    let ledger =
-        Uuid::parse_str(&ledger).map_err(|_| corrupt(format!("its ledger ID {ledger:?} is invalid")))?;
+    let ledger = Uuid::parse_str(&ledger)
+        .map_err(|_| corrupt_ledger_error(format!("its ledger ID {ledger:?} is invalid")))?;
     let name = text("name")?.unwrap_or_default();
     let bumped = text("bumped")?.and_then(|text| text.parse().ok()).map(Generation).unwrap_or_default();
     Ok(Some(JoinedFleetLedger { ledger, name, registered: text("registered")?.is_some(), bumped }))

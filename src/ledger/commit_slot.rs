@@ -21,15 +21,15 @@ const CHECKSUM_RANGE: std::ops::Range<usize> = 112..128;
 /// Edits a copy of the header so that redb chooses the newest commit, if the flags point to an older one.
 pub(super) fn make_redb_pick_newest_commit(header: &mut [u8]) {
     let primary = usize::from(header[FLAGS_OFFSET] & SECOND_SLOT_IS_PRIMARY_FLAG);
-    let named = slot(header, primary);
-    let other = slot(header, primary ^ 1);
+    let named = commit_slot_bytes(header, primary);
+    let other = commit_slot_bytes(header, primary ^ 1);
     if has_valid_checksum(named) && has_valid_checksum(other) && transaction_id(other) > transaction_id(named)
     {
         header[FLAGS_OFFSET] &= !TWO_PHASE_COMMIT;
     }
 }
 
-fn slot(header: &[u8], n: usize) -> &[u8] {
+fn commit_slot_bytes(header: &[u8], n: usize) -> &[u8] {
     &header[SLOT_OFFSETS[n]..SLOT_OFFSETS[n] + CHECKSUM_RANGE.end]
 }
 

@@ -11,7 +11,7 @@ use redb::{Builder, Durability, ReadTransaction, ReadableDatabase, WriteTransact
 use uuid::Uuid;
 
 use super::backend::PreallocatingRedbFile;
-use super::failure::{catching_redb_panic, corrupt, is_caused_by_earlier_error};
+use super::failure::{catching_redb_panic, corrupt_ledger_error, is_caused_by_earlier_error};
 use super::tables;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
@@ -180,7 +180,7 @@ impl Database {
     }
 
     fn replaced_error(&self, what: &str) -> Error {
-        corrupt(format!(
+        corrupt_ledger_error(format!(
             "the ledger {} was taken away while the daemon was running ({what}), so removals cannot be \
              recorded or acknowledged; move the same file back, or unmount, restore its newest copy and \
              mount again",
@@ -251,7 +251,7 @@ impl Database {
         let identity = device_and_inode_of(&file)?;
         // redb would begin a new ledger in an empty file, and forget every removal.
         if file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len() == 0 {
-            return Err(corrupt("it is empty"));
+            return Err(corrupt_ledger_error("it is empty"));
         }
         #[allow(unused_mut)]
         let mut backend = PreallocatingRedbFile::new(file);
@@ -289,7 +289,7 @@ impl Database {
 }
 
 pub(super) fn damaged_error(path: &Path, what: &Error) -> Error {
-    corrupt(format!(
+    corrupt_ledger_error(format!(
         "the ledger {} is damaged or not this store's: {what}; restore the file from a backup of this same \
          store, and do not delete it: it records which removals were requested and applied",
         path.display()

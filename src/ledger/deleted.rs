@@ -19,7 +19,7 @@ impl StorageFile {
             for entry in table.range(generation.0..)? {
                 let (_, removal) = entry?;
                 let (of, records) = removal.value();
-                if tables::to_scope(of)?.includes(scope) {
+                if tables::parse_removal_scope_key(of)?.includes(scope) {
                     return Ok(Some(records));
                 }
             }

@@ -6,7 +6,7 @@ use std::io;
 use crate::error::{Error, Kind, Result};
 
 /// The error for a ledger whose content is invalid.
-pub(super) fn corrupt(what: impl Into<String>) -> Error {
+pub(super) fn corrupt_ledger_error(what: impl Into<String>) -> Error {
     Error::new(Kind::Corrupt, what.into())
 }
 
@@ -29,7 +29,7 @@ fn from_redb_error(error: redb::Error) -> Error {
             Error::new(Kind::Locked, "the ledger's file is in use by another process")
         }
         // This includes I/O errors without an errno, which redb uses for a truncated file and a wrong magic number.
-        other => corrupt(other.to_string()),
+        other => corrupt_ledger_error(other.to_string()),
     }
 }
 
@@ -47,7 +47,7 @@ from_redb!(StorageError, TableError, TransactionError, CommitError, DatabaseErro
 
 /// Runs `work`, and turns a panic into [`Kind::Corrupt`], because redb panics on some damaged files.
 pub(super) fn catching_redb_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
-    crate::sync::catch_panic(work).unwrap_or_else(|panic| Err(corrupt(panic_message(&*panic))))
+    crate::sync::catch_panic(work).unwrap_or_else(|panic| Err(corrupt_ledger_error(panic_message(&*panic))))
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> String {

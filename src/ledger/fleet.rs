@@ -65,7 +65,7 @@ pub(crate) struct FleetStoreListing {
 /// The files of a store that no removal deletes, although they may hold values. Hosts exchange this as JSON.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Leftovers {
+pub(crate) struct UndeletedStoreFiles {
     /// The store's host, if this was read from a fleet's ledger.
     pub(crate) host: Option<String>,
     /// How many files the quarantine has from each tenant's directory.
@@ -74,7 +74,7 @@ pub(crate) struct Leftovers {
     pub(crate) attached: Option<u64>,
 }
 
-impl Leftovers {
+impl UndeletedStoreFiles {
     pub(crate) fn quarantined_file_count(&self, scope: &Scope) -> u64 {
         match scope.tenant() {
             Some(tenant) => self.quarantined.get(tenant.as_str()).copied().unwrap_or(0),

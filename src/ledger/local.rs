@@ -8,7 +8,7 @@ use redb::{ReadableTable, ReadableTableMetadata, Table, WriteTransaction};
 use uuid::Uuid;
 
 use super::database::{Database, WriteOutcome};
-use super::failure::corrupt;
+use super::failure::corrupt_ledger_error;
 use super::fleet::StorageProgress;
 use super::markers::Applied;
 use super::request::{Request, RequestName, RequestState, Submitted};
@@ -129,7 +129,10 @@ impl Ledger for LocalLedger {
             let mut floors = Vec::new();
             for entry in tx.open_table(tables::HIGHEST_REQUESTED)?.iter()? {
                 let (scope, floor) = entry?;
-                floors.push((tables::to_scope(scope.value())?, highest_requested_from_row(floor.value())));
+                floors.push((
+                    tables::parse_removal_scope_key(scope.value())?,
+                    highest_requested_from_row(floor.value()),
+                ));
             }
             let acked = tables::read_acknowledged_generations(
                 &tx.open_table(tables::HIGHEST_ACKNOWLEDGED)?,
@@ -200,7 +203,7 @@ impl Ledger for LocalLedger {
                 ]
                 .map(|table| tx.open_table(table));
                 request_by_id(&tx.open_table(tables::GENERATION_BY_REQUEST_ID)?, tables, id)?
-                    .ok_or_else(|| rules::no_such_id(id))
+                    .ok_or_else(|| rules::unknown_request_id_error(id))
             }
             RequestName::Generation(generation) => {
                 for table in [tables::INCOMPLETE_REQUESTS, tables::COMPLETE_REQUESTS] {
@@ -322,7 +325,7 @@ fn request_by_id<T: ReadableTable<u64, &'static str>>(
             return Ok(Some(request));
         }
     }
-    Err(corrupt(format!("the id {id:?} refers to request {generation}, which is missing")))
+    Err(corrupt_ledger_error(format!("the id {id:?} refers to request {generation}, which is missing")))
 }
 
 pub(super) fn now_ms() -> u64 {

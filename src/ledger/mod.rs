@@ -59,7 +59,7 @@ pub use database::Database;
 pub use etcd::EtcdLedger;
 pub(crate) use etcd::membership::Membership;
 pub use fleet::{Census, Presence, StorageProgress, StorageStatus};
-pub(crate) use fleet::{FleetStoreListing, Leftovers};
+pub(crate) use fleet::{FleetStoreListing, UndeletedStoreFiles};
 pub use local::LocalLedger;
 pub use markers::Applied;
 pub use request::{Pending, Request, RequestName, RequestState, Submitted};

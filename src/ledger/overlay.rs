@@ -28,7 +28,7 @@ struct InMemoryFileChanges {
 }
 
 /// The part of a read or write that lies in one block.
-struct BlockSlice {
+struct IoRangeWithinBlock {
     block: u64,
     in_block: Range<usize>,
     in_buffer: Range<usize>,
@@ -40,7 +40,7 @@ impl InMemoryFileChanges {
         &self,
         offset: u64,
         bytes: usize,
-    ) -> io::Result<impl Iterator<Item = BlockSlice> + use<>> {
+    ) -> io::Result<impl Iterator<Item = IoRangeWithinBlock> + use<>> {
         let end = offset.checked_add(bytes as u64).filter(|end| *end <= self.length);
         let end =
             end.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "beyond the end of the file"))?;
@@ -49,7 +49,7 @@ impl InMemoryFileChanges {
             let from = offset.max(block_start);
             let to = end.min(block_start + BLOCK_BYTES);
             let relative_to = |start: u64| (from - start) as usize..(to - start) as usize;
-            BlockSlice { block, in_block: relative_to(block_start), in_buffer: relative_to(offset) }
+            IoRangeWithinBlock { block, in_block: relative_to(block_start), in_buffer: relative_to(offset) }
         }))
     }
 

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::failure::corrupt;
+use super::failure::corrupt_ledger_error;
 use super::request::{Request, RequestState};
 use crate::error::{Error, Result};
 use crate::scope::{Generation, Mode, Scope};
@@ -50,7 +50,7 @@ pub(super) fn request_to_text(request: &Request) -> String {
 pub(super) fn to_request(generation: u64, text: &str) -> Result<Request> {
     let row: RequestRow = from_text(text)?;
     let scope = Scope::from_words(&row.scope, row.tenant.as_deref())
-        .ok_or_else(|| corrupt(format!("request {generation} has an invalid scope: {text}")))?;
+        .ok_or_else(|| corrupt_ledger_error(format!("request {generation} has an invalid scope: {text}")))?;
     Ok(Request {
         generation: Generation(generation),
         scope,
@@ -74,5 +74,5 @@ pub(super) fn to_text(value: &impl Serialize) -> String {
 
 pub(super) fn from_text<T: DeserializeOwned>(text: &str) -> Result<T> {
     serde_json::from_str(text)
-        .map_err(|e| -> Error { corrupt(format!("a record is not readable ({e}): {text}")) })
+        .map_err(|e| -> Error { corrupt_ledger_error(format!("a record is not readable ({e}): {text}")) })
 }

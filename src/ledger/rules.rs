@@ -137,7 +137,7 @@ pub(super) fn no_such_generation(generation: Generation) -> Error {
     Error::new(Kind::NotFound, why)
 }
 
-pub(super) fn no_such_id(id: &str) -> Error {
+pub(super) fn unknown_request_id_error(id: &str) -> Error {
     let why = format!("no request has the id {id:?} (fencefs requests lists those that are kept)");
     Error::new(Kind::NotFound, why)
 }

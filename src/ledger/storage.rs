@@ -56,7 +56,7 @@ impl StorageFile {
             ))
         })?;
         let tokens = Mutex::new(RegistrationTokens { known, last_is_own: false });
-        let identity = database.read(tables::read_replacement_uuid)?.unwrap_or(database.storage());
+        let identity = database.read(tables::read_reassigned_store_uuid)?.unwrap_or(database.storage());
         Ok(StorageFile {
             identity: RwLock::new(identity),
             baseline: RwLock::new(Arc::new(database.read(tables::read_epoch_baseline)?)),

@@ -13,7 +13,7 @@ use super::backend::read_ahead;
 use super::baseline::Baseline;
 use super::commit_slot::{HEADER_BYTES, make_redb_pick_newest_commit};
 use super::database::{damaged_error, redb_builder};
-use super::failure::{catching_redb_panic, corrupt};
+use super::failure::{catching_redb_panic, corrupt_ledger_error};
 use super::markers::Applied;
 use super::overlay::CopyOnWriteFileView;
 use super::tables;
@@ -61,7 +61,7 @@ fn summarise<B: StorageBackend>(
 fn length_of(file: &File) -> Result<u64> {
     let length = file.metadata().map_err(|e| Error::os("cannot stat the ledger", e))?.len();
     if length < HEADER_BYTES as u64 {
-        return Err(corrupt("it is empty"));
+        return Err(corrupt_ledger_error("it is empty"));
     }
     Ok(length)
 }
@@ -80,7 +80,7 @@ fn overlay_of(file: File) -> Result<CopyOnWriteFileView> {
 
 fn copy_of(file: &File) -> Result<InMemoryBackend> {
     let length = length_of(file)?;
-    let not_copied = |e| corrupt(format!("it cannot be copied: {e}"));
+    let not_copied = |e| corrupt_ledger_error(format!("it cannot be copied: {e}"));
     let copy = InMemoryBackend::new();
     copy.set_len(length).map_err(not_copied)?;
     let mut buffer = vec![0; COPY_CHUNK_BYTES];

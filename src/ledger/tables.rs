@@ -9,7 +9,7 @@ use redb::{
 use uuid::Uuid;
 
 use super::baseline::Baseline;
-use super::failure::corrupt;
+use super::failure::corrupt_ledger_error;
 use super::markers::Applied;
 use super::request::Request;
 use super::rules::Member;
@@ -58,10 +58,12 @@ pub(super) fn scope_key(scope: &Scope) -> &str {
     scope.tenant().map_or(GLOBAL_SCOPE_KEY, Tenant::as_str)
 }
 
-pub(super) fn to_scope(key: &str) -> Result<Scope> {
+pub(super) fn parse_removal_scope_key(key: &str) -> Result<Scope> {
     match key {
         GLOBAL_SCOPE_KEY => Ok(Scope::Global),
-        name => Tenant::new(name.as_bytes()).map(Scope::Tenant).map_err(|e| corrupt(e.to_string())),
+        name => {
+            Tenant::new(name.as_bytes()).map(Scope::Tenant).map_err(|e| corrupt_ledger_error(e.to_string()))
+        }
     }
 }
 
@@ -85,7 +87,7 @@ pub(super) fn create_tables(tx: &WriteTransaction, storage: Uuid) -> Result<()> 
 /// Decodes the entries of the tables, so that damage is found at the open and not during a removal.
 pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     check_identity(tx, storage)?;
-    read_replacement_uuid(tx)?;
+    read_reassigned_store_uuid(tx)?;
     read_epoch_baseline(tx)?;
     for entry in tx.open_table(REGISTRATION_TOKENS)?.iter()? {
         entry?;
@@ -99,14 +101,14 @@ pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result
         let (scope, floor) = entry?;
         let (physical, logical) = floor.value();
         if physical.max(logical) > highest.0 {
-            return Err(corrupt(format!(
+            return Err(corrupt_ledger_error(format!(
                 "a request for {} is newer than the latest generation, {highest}",
-                to_scope(scope.value())?
+                parse_removal_scope_key(scope.value())?
             )));
         }
     }
     for entry in tx.open_table(HIGHEST_ACKNOWLEDGED)?.iter()? {
-        to_scope(entry?.0.value().1)?;
+        parse_removal_scope_key(entry?.0.value().1)?;
     }
     for table in [INCOMPLETE_REQUESTS, COMPLETE_REQUESTS, OLD_REQUESTS_KEPT_FOR_ID] {
         requests_in(tx.open_table(table)?.iter()?).try_for_each(|request| request.map(drop))?;
@@ -118,34 +120,36 @@ pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result
 }
 
 /// The UUID that the store took because a copy of it was running under its first one, if that has happened.
-pub(super) fn read_replacement_uuid(tx: &ReadTransaction) -> Result<Option<Uuid>> {
+pub(super) fn read_reassigned_store_uuid(tx: &ReadTransaction) -> Result<Option<Uuid>> {
     let Some(entry) = tx.open_table(IDENTITY)?.get(REPLACEMENT_UUID_KEY)? else { return Ok(None) };
     let text = entry.value();
-    Uuid::parse_str(text).map(Some).map_err(|_| corrupt(format!("its member ID {text:?} is invalid")))
+    Uuid::parse_str(text)
+        .map(Some)
+        .map_err(|_| corrupt_ledger_error(format!("its member ID {text:?} is invalid")))
 }
 
 /// Fails unless the ledger belongs to this storage, and has a known format.
 pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     let identity = tx.open_table(IDENTITY)?;
     let text = |name: &str| -> Result<String> {
-        let entry = identity.get(name)?.ok_or_else(|| corrupt(format!("it has no {name}")))?;
+        let entry = identity.get(name)?.ok_or_else(|| corrupt_ledger_error(format!("it has no {name}")))?;
         Ok(entry.value().to_owned())
     };
     let format = text("format")?;
     let owner = text("storage")?;
     if format != FORMAT {
-        return Err(corrupt(format!(
+        return Err(corrupt_ledger_error(format!(
             "it has format {format}, written by a newer fencefs; this one supports {FORMAT}"
         )));
     }
     if owner != storage.to_string() {
-        return Err(corrupt(format!("it belongs to storage {owner}, not to {storage}")));
+        return Err(corrupt_ledger_error(format!("it belongs to storage {owner}, not to {storage}")));
     }
     Ok(())
 }
 
 pub(super) fn read_highest_generation(table: &impl ReadableTable<(), u64>) -> Result<Generation> {
-    let entry = table.get(())?.ok_or_else(|| corrupt("it has no generation counter"))?;
+    let entry = table.get(())?.ok_or_else(|| corrupt_ledger_error("it has no generation counter"))?;
     Ok(Generation(entry.value()))
 }
 
@@ -154,7 +158,7 @@ pub(super) fn read_applied_markers(table: &impl ReadableTable<&'static str, u64>
     let mut applied = Applied::default();
     for entry in table.iter()? {
         let (scope, generation) = entry?;
-        applied.advance(&to_scope(scope.value())?, Generation(generation.value()));
+        applied.advance(&parse_removal_scope_key(scope.value())?, Generation(generation.value()));
     }
     Ok(applied)
 }
@@ -165,7 +169,7 @@ pub(super) fn latest_removals(tx: &ReadTransaction) -> Result<Applied> {
     for entry in tx.open_table(HIGHEST_REQUESTED)?.iter()? {
         let (scope, floor) = entry?;
         let (physical, logical) = floor.value();
-        removed.advance(&to_scope(scope.value())?, Generation(physical.max(logical)));
+        removed.advance(&parse_removal_scope_key(scope.value())?, Generation(physical.max(logical)));
     }
     Ok(removed)
 }
@@ -187,7 +191,7 @@ pub(super) fn read_acknowledged_generations(
     let mut marks = Applied::default();
     for entry in table.range((storage, "")..(storage, SCOPE_KEY_UPPER_BOUND))? {
         let (key, generation) = entry?;
-        marks.advance(&to_scope(key.value().1)?, Generation(generation.value()));
+        marks.advance(&parse_removal_scope_key(key.value().1)?, Generation(generation.value()));
     }
     Ok(marks)
 }
@@ -214,7 +218,10 @@ pub(super) fn last_requests(tx: &ReadTransaction) -> Result<LastRequests> {
     for entry in table.iter()? {
         let (scope, request) = entry?;
         let (generation, mark) = request.value();
-        asked.insert(tables::to_scope(scope.value())?, (Generation(generation), Uuid::from_u128(mark)));
+        asked.insert(
+            tables::parse_removal_scope_key(scope.value())?,
+            (Generation(generation), Uuid::from_u128(mark)),
+        );
     }
     Ok(asked)
 }

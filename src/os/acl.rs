@@ -90,7 +90,8 @@ impl Acl {
     /// The nine permission bits that stat(2) shows for this ACL. If it has a mask, the mask gives the group's bits.
     pub fn to_mode_bits(&self) -> u32 {
         let group = self.tag_for_group_mode_bits();
-        let bits = |entry: &AclEntry| Some(u32::from(entry.perm) << shift_in_mode(entry.tag, group)?);
+        let bits =
+            |entry: &AclEntry| Some(u32::from(entry.perm) << rwx_bit_offset_in_mode(entry.tag, group)?);
         self.entries.iter().filter_map(bits).sum()
     }
 
@@ -106,7 +107,8 @@ impl Acl {
     pub fn with_mode(mut self, mode: u32) -> Acl {
         let group = self.tag_for_group_mode_bits();
         for entry in &mut self.entries {
-            entry.perm = shift_in_mode(entry.tag, group).map_or(entry.perm, |shift| perm_of(mode, shift));
+            entry.perm =
+                rwx_bit_offset_in_mode(entry.tag, group).map_or(entry.perm, |shift| perm_of(mode, shift));
         }
         self
     }
@@ -146,7 +148,7 @@ impl Acl {
 }
 
 /// The shift of an entry's `rwx` bits in a mode, if they appear there. `group` is the tag that gives the group's bits.
-fn shift_in_mode(tag: Tag, group: Tag) -> Option<u32> {
+fn rwx_bit_offset_in_mode(tag: Tag, group: Tag) -> Option<u32> {
     match tag {
         Tag::UserObj => Some(6),
         Tag::Other => Some(0),

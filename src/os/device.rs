@@ -32,7 +32,7 @@ pub fn open_device() -> Result<OwnedFd> {
 /// Opens another descriptor of the FUSE connection `of`. Closing it fails the requests that were read through it and not
 /// answered. The connection lasts as long as any of its descriptors is open.
 pub fn clone_connection(of: BorrowedFd<'_>) -> Result<OwnedFd> {
-    Number::of(of).clone_connection()
+    Number::of(of).clone_fuse_device_fd()
 }
 
 /// Duplicates a descriptor of a connection. Unlike a clone, it can answer what was read through the original.
@@ -83,7 +83,7 @@ impl Number {
         Ok(())
     }
 
-    fn clone_connection(self) -> Result<OwnedFd> {
+    fn clone_fuse_device_fd(self) -> Result<OwnedFd> {
         let device = open_device()?;
         ioctl(device.as_fd(), CLONE_IOCTL, self.0 as u32)
             .map_err(|e| Error::os("cannot clone the FUSE connection's descriptor", e))?;
@@ -101,14 +101,14 @@ impl Number {
     /// Like [`Number::part_from_process`], but the thread also keeps its copy of the descriptor `other`.
     pub(crate) fn unshare_fd_table_keeping(self, other: Number) -> Result<()> {
         unshare_descriptors()?;
-        self.becomes(self.clone_connection()?.as_fd())?;
-        close_all_but(self.0.min(other.0), self.0.max(other.0))
+        self.becomes(self.clone_fuse_device_fd()?.as_fd())?;
+        close_all_fds_except_two(self.0.min(other.0), self.0.max(other.0))
     }
 
     /// Like [`Number::part_from_process`], but the thread keeps only its copy of this descriptor, and no connection.
-    pub(crate) fn unshare_fd_table_keeping_only_self(self) -> Result<()> {
+    pub(crate) fn unshare_fd_table_and_close_other_fds(self) -> Result<()> {
         unshare_descriptors()?;
-        close_all_but(self.0, self.0)
+        close_all_fds_except_two(self.0, self.0)
     }
 }
 
@@ -123,7 +123,7 @@ fn unshare_descriptors() -> Result<()> {
 }
 
 /// Closes all descriptors but two, in a thread that has its own table.
-fn close_all_but(low: RawFd, high: RawFd) -> Result<()> {
+fn close_all_fds_except_two(low: RawFd, high: RawFd) -> Result<()> {
     let gaps = [(0, low - 1), (low + 1, high - 1), (high + 1, RawFd::MAX)];
     gaps.into_iter()
         .filter(|(first, last)| first <= last)

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 
 use super::failed::{error_with_path, path_of};
 use super::file::{Attr, FsSpace};
-use super::owner::{retry_with_widened_mode, while_no_mode_is_widened};
+use super::owner::{retry_with_widened_mode, run_excluding_temporary_chmods};
 use super::reopen::reopen;
 use crate::error::{Error, Result};
 
@@ -286,7 +286,7 @@ impl Dir {
         call!("stat");
         let name = name.as_ref();
         let stat = || rustix::fs::statat(&self.0, OsStr::from_bytes(name), AtFlags::SYMLINK_NOFOLLOW);
-        Ok(self.none_if_missing("cannot stat", name, while_no_mode_is_widened(stat))?.map(Attr::from))
+        Ok(self.none_if_missing("cannot stat", name, run_excluding_temporary_chmods(stat))?.map(Attr::from))
     }
 
     /// All names but `.` and `..`.

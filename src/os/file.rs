@@ -8,7 +8,7 @@ use rustix::fs::{AtFlags, Gid, Mode, SeekFrom, StatxFlags, StatxTimestamp, Times
 use rustix::io::Errno;
 
 use super::failed::error_with_path;
-use super::owner::{while_no_mode_is_widened, with_owner_access};
+use super::owner::{run_excluding_temporary_chmods, with_owner_access};
 use super::privileges::is_root;
 use super::speculation;
 use crate::error::{Error, Result};
@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 const FIRST_STAT_RETRY_PAUSE: Duration = Duration::from_micros(10);
 const LONGEST_STAT_RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The magic number of ext2, ext3 and ext4.
-const EXT4: u64 = 0xEF53;
+const EXT4_SUPER_MAGIC: u64 = 0xEF53;
 /// The usual size of a block of XFS.
 const BLOCK_BYTES: u64 = 4096;
 
@@ -168,7 +168,7 @@ pub fn stat_unsettled(fd: impl AsFd) -> Result<Attr> {
 }
 
 pub(super) fn fstat(fd: impl AsFd) -> Result<Attr> {
-    while_no_mode_is_widened(|| rustix::fs::fstat(&fd))
+    run_excluding_temporary_chmods(|| rustix::fs::fstat(&fd))
         .map(Attr::from)
         .map_err(|e| error_with_path("cannot stat", &fd, e))
 }
@@ -216,7 +216,7 @@ pub(crate) fn stat_and_birth_time(fd: impl AsFd) -> Result<(Attr, Timespec)> {
 fn statx(fd: impl AsFd) -> Result<(Attr, Timespec)> {
     call!("stat");
     let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
-    let found = while_no_mode_is_widened(|| rustix::fs::statx(&fd, c"", AtFlags::EMPTY_PATH, wanted))
+    let found = run_excluding_temporary_chmods(|| rustix::fs::statx(&fd, c"", AtFlags::EMPTY_PATH, wanted))
         .map_err(|e| error_with_path("cannot stat", &fd, e))?;
     let time = |at: StatxTimestamp| Timespec { sec: at.tv_sec, nsec: at.tv_nsec };
     let attr = Attr {
@@ -262,7 +262,7 @@ fn is_ext4_allocating_delayed_blocks(fd: impl AsFd, attr: &Attr) -> bool {
 }
 
 pub(crate) fn is_ext4(fd: impl AsFd) -> bool {
-    rustix::fs::fstatfs(fd).is_ok_and(|fs| fs.f_type as u64 == EXT4)
+    rustix::fs::fstatfs(fd).is_ok_and(|fs| fs.f_type as u64 == EXT4_SUPER_MAGIC)
 }
 
 /// Whether a file of this length has a hole, or blocks that are allocated and unwritten.
@@ -280,7 +280,7 @@ fn has_no_hole(fd: impl AsFd, size_bytes: u64) -> rustix::io::Result<bool> {
 /// Sets permission bits.
 pub fn chmod(fd: impl AsFd, mode: u32) -> Result<()> {
     call!("chmod");
-    while_no_mode_is_widened(|| rustix::fs::fchmod(&fd, Mode::from_raw_mode(mode & 0o7777)))
+    run_excluding_temporary_chmods(|| rustix::fs::fchmod(&fd, Mode::from_raw_mode(mode & 0o7777)))
         .map_err(|e| error_with_path("cannot change the mode of", &fd, e))
 }
 
@@ -292,7 +292,7 @@ pub fn chown(fd: impl AsFd, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
     if (uid.unwrap_or(0), gid.unwrap_or(0)) == (0, 0) && !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    while_no_mode_is_widened(|| rustix::fs::fchown(&fd, uid.map(Uid::from_raw), gid.map(Gid::from_raw)))
+    run_excluding_temporary_chmods(|| rustix::fs::fchown(&fd, uid.map(Uid::from_raw), gid.map(Gid::from_raw)))
         .map_err(|e| error_with_path("cannot change the owner of", &fd, e))
 }
 

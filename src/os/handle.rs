@@ -92,7 +92,7 @@ impl Handles {
     }
 
     /// The same handles, opened through the mount of the descriptor `on`. `None` if this process cannot open by handle.
-    pub(crate) fn through_mount_of(&self, on: OwnedFd) -> Option<Handles> {
+    pub(crate) fn with_mount_fd(&self, on: OwnedFd) -> Option<Handles> {
         self.on.as_ref().map(|_| Handles { on: Some(on), subvolume: self.subvolume.clone() })
     }
 

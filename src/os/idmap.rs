@@ -84,13 +84,13 @@ impl ContainerMountNamespace {
         found
     }
 
-    fn mount_id_request(self, mount: u64, param: u64) -> mnt_id_req {
+    fn build_mnt_id_req(self, mount: u64, param: u64) -> mnt_id_req {
         mnt_id_req { size: MNT_ID_REQ_SIZE_VER1, spare: 0, mnt_id: mount, param, mnt_ns_id: self.0 }
     }
 
     #[expect(unsafe_code, reason = "rustix does not have listmount(2)")]
     fn mounts(self) -> Option<Vec<u64>> {
-        let request = self.mount_id_request(i64::from(LSMT_ROOT).cast_unsigned(), 0);
+        let request = self.build_mnt_id_req(i64::from(LSMT_ROOT).cast_unsigned(), 0);
         let mut ids = vec![0_u64; MOST_CONTAINER_MOUNTS];
         // SAFETY: listmount reads the request, and writes at most the given number of IDs.
         let count =
@@ -101,7 +101,7 @@ impl ContainerMountNamespace {
 
     #[expect(unsafe_code, reason = "rustix does not have statmount(2)")]
     fn statmount(self, mount: u64, wanted: u32) -> Option<StatmountReply> {
-        let request = self.mount_id_request(mount, wanted.into());
+        let request = self.build_mnt_id_req(mount, wanted.into());
         // SAFETY: the reply consists of integers, so any bytes are valid. statmount writes at most the given size.
         unsafe {
             let mut reply: StatmountReply = std::mem::zeroed();

@@ -9,11 +9,11 @@ use super::failed::error_with_path;
 use crate::error::Result;
 
 /// The magic number of btrfs.
-const BTRFS: u64 = 0x9123_683E;
+const BTRFS_SUPER_MAGIC: u64 = 0x9123_683E;
 
 /// Whether deleted space becomes free only some time later, as on btrfs. `false` if statfs fails.
 pub fn frees_late(fd: impl AsFd) -> bool {
-    rustix::fs::fstatfs(fd).is_ok_and(|found| found.f_type as u64 == BTRFS)
+    rustix::fs::fstatfs(fd).is_ok_and(|found| found.f_type as u64 == BTRFS_SUPER_MAGIC)
 }
 
 /// Whether each change of this file needs new blocks.

@@ -21,7 +21,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 
 use crate::error::{Error, Kind, Result};
 
-/// A feature of FUSE that a mount uses if the kernel has it.
+/// A feature of FUSE_SUPER_MAGIC that a mount uses if the kernel has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FuseKernelFeature {
     Passthrough,
@@ -82,12 +82,12 @@ pub(crate) fn mark_feature_missing(feature: FuseKernelFeature) {
     MISSING[feature as usize].store(true, Ordering::Relaxed);
 }
 
-pub(crate) fn lacks(feature: FuseKernelFeature) -> bool {
+pub(crate) fn is_feature_missing(feature: FuseKernelFeature) -> bool {
     MISSING[feature as usize].load(Ordering::Relaxed)
 }
 
-pub(crate) fn missing() -> Vec<FuseKernelFeature> {
-    FuseKernelFeature::ALL.into_iter().filter(|feature| lacks(*feature)).collect()
+pub(crate) fn missing_fuse_features() -> Vec<FuseKernelFeature> {
+    FuseKernelFeature::ALL.into_iter().filter(|feature| is_feature_missing(*feature)).collect()
 }
 
 /// Refuses a kernel without openat2(2), through which the store opens every file.
@@ -117,7 +117,7 @@ pub(crate) fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-/// How FUSE behaves in this kernel, apart from its features.
+/// How FUSE_SUPER_MAGIC behaves in this kernel, apart from its features.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FuseKernelBehavior {
     /// A name can be as long as a path (Linux 6.15).
@@ -144,10 +144,10 @@ pub(crate) fn limits() -> FuseKernelBehavior {
     })
 }
 
-/// The longest name that every kernel's FUSE carries.
+/// The longest name that every kernel's FUSE_SUPER_MAGIC carries.
 pub(crate) const PORTABLE_FUSE_NAME_BYTES: usize = 1024;
 
-/// The longest name that FUSE carries.
+/// The longest name that FUSE_SUPER_MAGIC carries.
 pub fn longest_fuse_name() -> usize {
     if limits().takes_long_names { 4095 } else { PORTABLE_FUSE_NAME_BYTES }
 }
@@ -167,9 +167,9 @@ fn parse_major_minor(release: &str) -> (u32, u32) {
 pub fn is_stacked(fd: impl AsFd) -> Result<bool> {
     const OVERLAYFS: u64 = 0x794c_7630;
     const ECRYPTFS: u64 = 0xf15f;
-    const FUSE: u64 = 0x6573_5546;
+    const FUSE_SUPER_MAGIC: u64 = 0x6573_5546;
     let fs = rustix::fs::fstatfs(fd).map_err(|e| Error::os("cannot query the filesystem", e))?;
-    Ok([OVERLAYFS, ECRYPTFS, FUSE].contains(&(fs.f_type as u64)))
+    Ok([OVERLAYFS, ECRYPTFS, FUSE_SUPER_MAGIC].contains(&(fs.f_type as u64)))
 }
 
 #[cfg(test)]

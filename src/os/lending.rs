@@ -100,7 +100,7 @@ impl IdmapUserNamespace {
 
 /// Fails if a file's owner can take a file lease on it `through` the idmapped mount for clients' descriptors. Before Linux
 /// 6.3 leases ignored idmappings, unless the fix was backported. Such a kernel is tested with a temporary file in `dir`.
-pub(crate) fn require_owner_cannot_lease(through: &Handles, dir: &Dir) -> Result<()> {
+pub(crate) fn require_idmap_blocks_file_leases(through: &Handles, dir: &Dir) -> Result<()> {
     if super::kernel::release() >= (6, 3) {
         return Ok(());
     }

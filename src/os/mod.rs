@@ -57,7 +57,7 @@ pub use handle::{FileHandle, Handles};
 pub(crate) use immutable::set_immutable;
 pub use in_place::{frees_late, is_moved_by_changes, keep_in_place};
 pub use lease::{RangeLock, is_open_elsewhere, is_written, lock_range};
-pub(crate) use quota::has_hidden_quota;
+pub(crate) use quota::has_quota_invisible_to_statfs;
 pub(crate) use ranges::{copy_between, copy_with_holes, read_range};
 pub use reopen::{read_all, reopen_to_write};
 pub(crate) use spare::{is_xfs, needs_spare_blocks, reserve_blocks};

@@ -15,7 +15,7 @@ use crate::config::MountSettings;
 use crate::error::{Error, Kind, Result};
 
 /// `MOVE_MOUNT_BENEATH`, of Linux 6.5.
-const BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
+const MOVE_MOUNT_BENEATH: MoveMountFlags = MoveMountFlags::from_bits_retain(0x200);
 /// The options that the kernel applies to the superblock, rather than to one mount of it.
 const SUPERBLOCK_OPTIONS: [&str; 3] = ["ro", "sync", "dirsync"];
 
@@ -82,7 +82,7 @@ pub(crate) fn attach_or_replace_mount(
         move_mount(&mount, "", CWD, mountpoint, flags)
     };
     let dead = replaced.filter(|number| connection_at(mountpoint) == Ok(*number));
-    let exchange = dead.map(|number| (number, place(BENEATH)));
+    let exchange = dead.map(|number| (number, place(MOVE_MOUNT_BENEATH)));
     step!("mount.beneath");
     let done = match exchange {
         Some((number, Ok(()))) => {

@@ -9,10 +9,10 @@ use rustix::io::Errno;
 use super::kernel::{self, FuseKernelFeature};
 use crate::error::{Error, Result};
 
-const INVAL_INODE: i32 = 2;
-const RESEND: i32 = 7;
+const FUSE_NOTIFY_INVAL_INODE: i32 = 2;
+const FUSE_NOTIFY_RESEND: i32 = 7;
 const INC_EPOCH: i32 = 8;
-const PRUNE: i32 = 9;
+const FUSE_NOTIFY_PRUNE_CODE: i32 = 9;
 
 /// Sends a `fuse_out_header` (length, code, 0) and `body`.
 fn send(device: BorrowedFd<'_>, code: i32, body: &[u8]) -> rustix::io::Result<()> {
@@ -24,7 +24,7 @@ fn send(device: BorrowedFd<'_>, code: i32, body: &[u8]) -> rustix::io::Result<()
 /// Drops the cached attributes of an inode. Returns whether the kernel has that inode.
 pub(crate) fn invalidate_attributes(device: BorrowedFd<'_>, inode: u64) -> Result<bool> {
     // A negative offset leaves the cached pages alone.
-    match send(device, INVAL_INODE, [inode, u64::MAX, 0].map(u64::to_ne_bytes).as_flattened()) {
+    match send(device, FUSE_NOTIFY_INVAL_INODE, [inode, u64::MAX, 0].map(u64::to_ne_bytes).as_flattened()) {
         Ok(()) => Ok(true),
         Err(Errno::NOENT) => Ok(false),
         Err(e) => Err(Error::os("cannot invalidate an inode's attributes", e)),
@@ -34,7 +34,8 @@ pub(crate) fn invalidate_attributes(device: BorrowedFd<'_>, inode: u64) -> Resul
 /// Puts every request that was read and not answered back into the kernel's queue (Linux 6.9).
 pub(crate) fn resend(device: BorrowedFd<'_>) -> Result<()> {
     step!("kernel.resend");
-    send(device, RESEND, &[]).map_err(|e| Error::os("cannot make the kernel resend its open requests", e))
+    send(device, FUSE_NOTIFY_RESEND, &[])
+        .map_err(|e| Error::os("cannot make the kernel resend its open requests", e))
 }
 
 /// Tells the kernel to send no interrupts on this connection. `request` must have been read through `device`, and not
@@ -50,7 +51,7 @@ pub(crate) fn refuse_interrupts(device: BorrowedFd<'_>, request: u64) -> Result<
 pub(crate) fn increment_dentry_epoch(device: BorrowedFd<'_>) -> Result<()> {
     step!("kernel.epoch");
     // A kernel may accept this notification without any effect, so trust the test at the start, not the write's result.
-    let sent = if kernel::lacks(FuseKernelFeature::Epoch) {
+    let sent = if kernel::is_feature_missing(FuseKernelFeature::Epoch) {
         Err(Errno::INVAL)
     } else {
         send(device, INC_EPOCH, &[])
@@ -64,5 +65,5 @@ pub(crate) fn prune(device: BorrowedFd<'_>, inodes: &[u64]) -> Result<()> {
     // fuse_notify_prune_out: count, padding.
     let mut body = [&(inodes.len() as u32).to_ne_bytes()[..], &[0; 12]].concat();
     body.extend(inodes.iter().flat_map(|inode| inode.to_ne_bytes()));
-    send(device, PRUNE, &body).map_err(|e| Error::os("cannot prune entries", e))
+    send(device, FUSE_NOTIFY_PRUNE_CODE, &body).map_err(|e| Error::os("cannot prune entries", e))
 }

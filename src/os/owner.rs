@@ -16,7 +16,7 @@ use rustix::io::{Errno, Result};
 static MODES: RwLock<()> = RwLock::new(());
 
 /// Makes a call that reads or sets a mode, while no file's mode is temporarily widened.
-pub(super) fn while_no_mode_is_widened<T>(call: impl FnOnce() -> T) -> T {
+pub(super) fn run_excluding_temporary_chmods<T>(call: impl FnOnce() -> T) -> T {
     let _unwidened = MODES.read();
     call()
 }

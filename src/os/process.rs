@@ -43,12 +43,12 @@ impl Process {
         ThreadInfo::of(tid).process
     }
 
-    pub(crate) fn is(self, other: Process) -> bool {
+    pub(crate) fn is_same_process_as(self, other: Process) -> bool {
         self.pid == other.pid && self.identity.zip(other.identity).is_none_or(|(a, b)| a == b)
     }
 
     pub(crate) fn is_among(self, processes: &[Process]) -> bool {
-        processes.iter().any(|other| self.is(*other))
+        processes.iter().any(|other| self.is_same_process_as(*other))
     }
 }
 
@@ -167,14 +167,14 @@ impl OpenStatmFile {
 }
 
 impl FileClosingThread {
-    pub(crate) fn of(tid: u32) -> FileClosingThread {
+    pub(crate) fn read_from_proc(tid: u32) -> FileClosingThread {
         OpenStatmFile::open(tid)
             .and_then(|statm| statm.closing_thread_state())
-            .unwrap_or(FileClosingThread::unknown(tid))
+            .unwrap_or(FileClosingThread::not_visible_in_proc(tid))
     }
 
     /// Describes a closing thread whose state cannot be read from /proc.
-    pub(crate) fn unknown(tid: u32) -> FileClosingThread {
+    pub(crate) fn not_visible_in_proc(tid: u32) -> FileClosingThread {
         FileClosingThread { tid, has_memory: None, has_code: false }
     }
 
@@ -292,7 +292,7 @@ fn may_signal(pid: u32, tid: u32) -> bool {
 /// Whether a thread still has its address space, which an exiting thread gives up before it closes its files. `None` if
 /// nothing is known of the thread.
 pub fn has_memory(tid: u32) -> Option<bool> {
-    FileClosingThread::of(tid).has_memory
+    FileClosingThread::read_from_proc(tid).has_memory
 }
 
 /// Whether any thread of a process still has its memory, even if the first has exited. `None` if the process is unknown.
@@ -305,7 +305,7 @@ pub(crate) fn is_running(pid: u32) -> Option<bool> {
 /// Whether a signal is ending thread `tid`. A killed process closes its descriptors like any other, so FUSE's requests do
 /// not show the difference.
 pub fn fate(tid: u32) -> ThreadExit {
-    FileClosingThread::of(tid).exit_kind()
+    FileClosingThread::read_from_proc(tid).exit_kind()
 }
 
 /// The text of `/proc/TID/stat`.
@@ -376,11 +376,11 @@ pub fn keep_processors_awake() -> Result<File> {
 
 /// Whether the machine has so few processors that all may be kept awake, however few of them the daemon may use.
 pub(crate) fn has_few_processors() -> bool {
-    const MOST_PROCESSORS: u32 = 8;
+    const MAX_PROCESSORS_TO_KEEP_ALL_AWAKE: u32 = 8;
     fail::fail_point!("machine.large", |_| false);
     let online = std::fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
     let highest = online.trim_end().rsplit([',', '-']).next().and_then(|number| number.parse::<u32>().ok());
-    highest.is_some_and(|highest| highest < MOST_PROCESSORS)
+    highest.is_some_and(|highest| highest < MAX_PROCESSORS_TO_KEEP_ALL_AWAKE)
 }
 
 /// Whether a cpuidle driver decides how processors sleep. Without one, [`keep_processors_awake`] succeeds and changes nothing.

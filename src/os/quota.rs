@@ -7,9 +7,9 @@ use rustix::ioctl::opcode;
 use super::in_place::frees_late;
 use super::spare::is_xfs;
 
-/// The size of `struct btrfs_ioctl_fs_info_args` (`linux/btrfs.h`). `FSID_AT` is the offset of its `fsid`.
+/// The size of `struct btrfs_ioctl_fs_info_args` (`linux/btrfs.h`). `BTRFS_FSID_OFFSET` is the offset of its `fsid`.
 const FS_INFO_BYTES: usize = 1024;
-const FSID_AT: usize = 16;
+const BTRFS_FSID_OFFSET: usize = 16;
 /// The size of `struct fs_quota_stat` at most, and the place of its `qs_flags` (`linux/dqblk_xfs.h`).
 const QUOTA_STAT_BYTES: usize = 80;
 const QUOTA_FLAGS_AT: usize = 2;
@@ -20,7 +20,7 @@ const USER_OR_GROUP_ENFORCED: u16 = 1 << 1 | 1 << 3;
 
 /// Returns whether a write by root may fail with EDQUOT although statfs shows free space. On ext4 and tmpfs,
 /// root may exceed every quota.
-pub(crate) fn has_hidden_quota(dir: impl AsFd) -> bool {
+pub(crate) fn has_quota_invisible_to_statfs(dir: impl AsFd) -> bool {
     let dir = dir.as_fd();
     is_xfs(dir) && enforces_owner_quotas(dir) || frees_late(dir) && has_qgroup_limit(dir)
 }
@@ -51,5 +51,5 @@ fn btrfs_id(dir: BorrowedFd<'_>) -> Option<uuid::Uuid> {
     let request = opcode::read::<[u8; FS_INFO_BYTES]>(0x94, 31) as libc::Ioctl;
     // SAFETY: BTRFS_IOC_FS_INFO reads and writes `FS_INFO_BYTES` at the address, which is the size of `info`.
     let done = unsafe { libc::ioctl(dir.as_raw_fd(), request, info.as_mut_ptr()) };
-    uuid::Uuid::from_slice(&info[FSID_AT..FSID_AT + 16]).ok().filter(|_| done == 0)
+    uuid::Uuid::from_slice(&info[BTRFS_FSID_OFFSET..BTRFS_FSID_OFFSET + 16]).ok().filter(|_| done == 0)
 }

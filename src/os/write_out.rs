@@ -36,10 +36,15 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
 #[expect(unsafe_code, reason = "rustix does not have this call")]
 pub(crate) fn take_write_error(fd: impl AsFd) -> Option<Error> {
     // Past any file's end, sync_file_range has no pages to wait for, but still reports the whole file's writeback error.
-    const BEYOND: i64 = 1 << 62;
+    const OFFSET_BEYOND_ANY_FILE_END: i64 = 1 << 62;
     // SAFETY: the call takes a descriptor, which is open, and numbers.
     let result = unsafe {
-        libc::sync_file_range(fd.as_fd().as_raw_fd(), BEYOND, 1, libc::SYNC_FILE_RANGE_WAIT_BEFORE)
+        libc::sync_file_range(
+            fd.as_fd().as_raw_fd(),
+            OFFSET_BEYOND_ANY_FILE_END,
+            1,
+            libc::SYNC_FILE_RANGE_WAIT_BEFORE,
+        )
     };
     let error = (result != 0).then(std::io::Error::last_os_error)?;
     Some(Error::os("a value did not reach the disk", error)).filter(|e| e.is_of_disk())

@@ -58,7 +58,7 @@ use crate::store::stand_in::StandInTransfer;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tenants::TenantEditor;
 use crate::store::tree::KeyTree;
-use crate::store::tree::nodes::{Identity, NodeAttr};
+use crate::store::tree::nodes::{NodeAttr, NodeKeyAndRecordLocation};
 use crate::store::write_watch::WriteWatch;
 use crate::store::writing::ValueWriter;
 use crate::store::writing::staged::Staged;
@@ -321,15 +321,15 @@ impl Store {
         &self.lifetimes
     }
 
-    pub(crate) fn evicting(&self) -> &Arc<Evictor> {
+    pub(crate) fn evictor(&self) -> &Arc<Evictor> {
         &self.evicting
     }
 
-    pub(crate) fn capacity(&self) -> &Arc<SpaceAllocator> {
+    pub(crate) fn space_allocator(&self) -> &Arc<SpaceAllocator> {
         &self.capacity
     }
 
-    pub(crate) fn removing(&self) -> &Arc<Removing> {
+    pub(crate) fn removal_component(&self) -> &Arc<Removing> {
         &self.removing
     }
 
@@ -361,7 +361,7 @@ impl Store {
         &self.survivors
     }
 
-    pub(crate) fn watch(&self) -> &Arc<WriteWatch> {
+    pub(crate) fn write_watch(&self) -> &Arc<WriteWatch> {
         &self.watch
     }
 
@@ -397,7 +397,7 @@ impl Store {
         &self.reporter
     }
 
-    pub(crate) fn keeper(&self) -> &Arc<BackgroundKeeper> {
+    pub(crate) fn periodic_task_runner(&self) -> &Arc<BackgroundKeeper> {
         &self.keeper
     }
 
@@ -409,7 +409,7 @@ impl Store {
         &self.disk
     }
 
-    pub(crate) fn horizon(&self) -> &Arc<LastSyncTracker> {
+    pub(crate) fn last_sync_tracker(&self) -> &Arc<LastSyncTracker> {
         &self.horizon
     }
 
@@ -485,7 +485,7 @@ impl Store {
     /// [`UnsupportedCleanup`](crate::error::Kind::UnsupportedCleanup), with the path;
     /// [`UnknownTenant`](crate::error::Kind::UnknownTenant).
     pub fn prove_ownership(&self, scope: &Scope) -> Result<()> {
-        self.removing.prove_ownership(scope)
+        self.removing.verify_files_belong_to_tenants(scope)
     }
 
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope
@@ -557,7 +557,7 @@ impl Store {
 
     /// Returns whether [`Store::stop_removals`] was called.
     pub fn is_stopping(&self) -> bool {
-        self.removing.is_stopping()
+        self.removing.are_long_walks_told_to_stop()
     }
 
     /// Evicts until usage is at most `percent` of the quota, for the control file's `evict`. Returns the
@@ -724,7 +724,7 @@ impl Store {
     /// The longest key that a tenant can have here, in bytes.
     #[deprecated(note = "use `Store::longest_name`")]
     pub fn longest_key(&self, tenant: &Tenant) -> usize {
-        self.disk.longest_key(tenant)
+        self.disk.max_key_bytes(tenant)
     }
 
     /// Returns whether any record of the store may have an ACL. If not, permission checks need not read ACLs.
@@ -767,7 +767,7 @@ impl Store {
     /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the
     /// default tenant.
     pub fn longest_name(&self, dir: NodeId) -> usize {
-        self.tree.longest_name(dir)
+        self.tree.max_name_bytes_in_directory(dir)
     }
 
     /// The attributes of a linked node, or of a deleted directory that is still open. `None` if the node is
@@ -790,7 +790,7 @@ impl Store {
     /// Finds the value that has overwritten this one, which clients see as the same file. `None` if there is
     /// none, or it is unlinked too.
     pub fn overwritten_by(&self, id: NodeId) -> Option<NodeId> {
-        self.tree.overwritten_by(id)
+        self.tree.value_that_overwrote(id)
     }
 
     /// Returns whether a node is still in the index, because it has a name or is still referenced.
@@ -811,7 +811,7 @@ impl Store {
 
     /// Returns whether a node still has its name.
     pub fn is_named(&self, id: NodeId) -> bool {
-        self.tree.is_named(id)
+        self.tree.is_visible_or_staged_in_directory(id)
     }
 
     /// Returns whether a node is a value that has not been published.
@@ -826,7 +826,7 @@ impl Store {
     }
 
     /// The tenant and key of a node, and the location of its record.
-    pub fn identity(&self, id: NodeId) -> Result<Identity> {
+    pub fn identity(&self, id: NodeId) -> Result<NodeKeyAndRecordLocation> {
         self.tree.tenant_key_and_record_location(id)
     }
 
@@ -843,7 +843,7 @@ impl Store {
 
     /// Returns whether there are references to a node.
     pub fn is_referred_to(&self, id: NodeId) -> bool {
-        self.tree.is_referred_to(id)
+        self.tree.has_nonzero_refcount(id)
     }
 
     /// Releases `n` references to a node.
@@ -907,7 +907,7 @@ impl Store {
 
     /// Finds the tenant whose directory node has this slot of the index.
     pub fn tenant_in_slot(&self, slot: u32) -> Result<Tenant> {
-        self.tree.tenant_in_slot(slot)
+        self.tree.tenant_of_directory_slot(slot)
     }
 
     /// Finds the directory node of a tenant by its slot in the index.

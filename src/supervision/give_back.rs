@@ -8,7 +8,7 @@ use crate::channels::offer::OldSupervisorLock;
 use crate::error::Result;
 
 /// How long the old supervisor gets to take the mount back: enough for kubelet's first four restart back-offs of its pod.
-const PREDECESSOR_CLAIM_WAIT: Duration = Duration::from_secs(120);
+const OLD_SUPERVISOR_TAKE_BACK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Tracks whether, and since when, this supervisor has been waiting for its predecessor to take the mount back.
 #[derive(Default)]
@@ -17,13 +17,13 @@ pub(super) struct MountGiveBack {
 }
 
 impl MountGiveBack {
-    pub(super) fn has_asked_predecessor(&self) -> bool {
+    pub(super) fn has_asked_old_supervisor_to_take_over(&self) -> bool {
         self.recalled_at.is_some()
     }
 
     /// Asks the predecessor to take the mount over, unless it was asked before.
     pub(super) fn ask_predecessor_to_take_over(&mut self, predecessor: &OldSupervisorLock) -> Result<()> {
-        if self.recalled_at.is_none() && self.may_still_claim(predecessor) {
+        if self.recalled_at.is_none() && self.may_old_supervisor_take_mount_back(predecessor) {
             log::warn!("the supervisor from which the mount was taken still runs, so it gets the mount back");
             self.recalled_at = Some(Instant::now());
             predecessor.ask_to_take_mount_back()?;
@@ -32,10 +32,10 @@ impl MountGiveBack {
     }
 
     /// Whether the predecessor may yet claim the mount. Up to version 0.5 it exits, and claims once kubelet restarts it.
-    pub(super) fn may_still_claim(&self, predecessor: &OldSupervisorLock) -> bool {
+    pub(super) fn may_old_supervisor_take_mount_back(&self, predecessor: &OldSupervisorLock) -> bool {
         let runs = !predecessor.process.has_ended(Duration::ZERO);
         let Some(recalled_at) = self.recalled_at else { return runs };
         let is_in_pod = std::env::var_os("KUBERNETES_SERVICE_HOST").is_some();
-        (runs || is_in_pod) && recalled_at.elapsed() < PREDECESSOR_CLAIM_WAIT
+        (runs || is_in_pod) && recalled_at.elapsed() < OLD_SUPERVISOR_TAKE_BACK_TIMEOUT
     }
 }

@@ -228,7 +228,7 @@ impl Supervision {
 
     fn tell(&self, world: &mut World, event: SupervisorEvent) {
         let has_no_way_back =
-            world.state.serves_on_probation() && (!world.has_predecessor || world.is_claimed());
+            world.state.serves_with_unconfirmed_takeover() && (!world.has_predecessor || world.is_claimed());
         let first = has_no_way_back.then_some(SupervisorEvent::ProbationOver);
         let actions: Vec<_> =
             first.into_iter().chain([event]).flat_map(|it| self.decide(&mut world.state, it)).collect();
@@ -416,7 +416,8 @@ impl World {
                     }
                     SupervisorExitReason::NotMounted(_) => !self.was_live,
                     SupervisorExitReason::GivenBack(_) => {
-                        self.has_predecessor && !(self.state.serves_on_probation() && self.is_claimed())
+                        self.has_predecessor
+                            && !(self.state.serves_with_unconfirmed_takeover() && self.is_claimed())
                     }
                     SupervisorExitReason::TakenOver => self.is_claimed(),
                 };
@@ -483,8 +484,8 @@ impl Model for Supervision {
             (Move::DeliverSignal, world.has_signal),
             (Move::Stop, !world.was_stopped || world.repeats_stop),
             (Move::EndHeir, world.has_heir && !world.has_predecessor),
-            (Move::EndPredecessor, world.has_predecessor && world.state.serves_on_probation()),
-            (Move::PassProbation, world.state.serves_on_probation()),
+            (Move::EndPredecessor, world.has_predecessor && world.state.serves_with_unconfirmed_takeover()),
+            (Move::PassProbation, world.state.serves_with_unconfirmed_takeover()),
             (Move::Unmount, world.was_live && !world.is_unmounted),
             (Move::Ready, has_connection && !serves),
             (Move::Open, daemon.is_some_and(|daemon| !daemon.has_opened)),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 use crate::store::StandInCause;
 
 const NOTIFY_SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
@@ -99,7 +99,7 @@ impl ServiceNotifier {
     }
 
     fn status_line(&self, sentence: &str) -> String {
-        format!("STATUS={}{}", one_line(sentence), self.stand_in.lock())
+        format!("STATUS={}{}", escape_and_join_lines(sentence), self.stand_in.lock())
     }
 
     /// Tells the service manager that the unmount has begun.

@@ -47,7 +47,7 @@ pub(crate) enum DaemonStartReason {
 impl DaemonStartReason {
     /// Says why a daemon starts. `has_served` means that some daemon has served the mount before. `is_requested` means that
     /// somebody has asked for this daemon in place of one that served the real store.
-    pub(crate) fn of_daemon(has_served: bool, is_requested: bool) -> DaemonStartReason {
+    pub(crate) fn from_served_and_requested_flags(has_served: bool, is_requested: bool) -> DaemonStartReason {
         match (has_served, is_requested) {
             (false, _) => DaemonStartReason::NewMount,
             (true, true) => DaemonStartReason::Reload,
@@ -57,7 +57,7 @@ impl DaemonStartReason {
 
     /// Why a reload's daemon starts. If a stand-in store serves in place of the real one now, that counts as a restart.
     pub(crate) fn of_reload(has_stand_in: bool) -> DaemonStartReason {
-        DaemonStartReason::of_daemon(true, !has_stand_in)
+        DaemonStartReason::from_served_and_requested_flags(true, !has_stand_in)
     }
 }
 

@@ -324,7 +324,7 @@ impl SupervisorState {
     }
 
     /// Whether a daemon serves, but its take-over is not confirmed yet.
-    pub(super) fn serves_on_probation(&self) -> bool {
+    pub(super) fn serves_with_unconfirmed_takeover(&self) -> bool {
         self.is_on_probation && self.phase == DaemonPhase::Serving
     }
 
@@ -540,7 +540,7 @@ impl SupervisorState {
     fn on_daemon_ended(&mut self, end: DaemonEnd) -> Vec<SupervisorAction> {
         self.turn = DaemonConnectionAccess::Without;
         // A daemon that leaves in order, as for a reload or an unmount, has not failed its probation.
-        let has_passed = self.serves_on_probation() && end.is_in_order && !self.is_stopping;
+        let has_passed = self.serves_with_unconfirmed_takeover() && end.is_in_order && !self.is_stopping;
         let confirmation = if has_passed { self.end_probation() } else { Vec::new() };
         self.is_stopping |= end.has_unmounted;
         if self.is_on_probation {
@@ -595,7 +595,7 @@ impl SupervisorState {
                 SupervisorAction::Exit(SupervisorExitReason::NotMounted(format!("{what}{}", end.cause)))
             }
             DaemonPhase::Ended(end) => return self.begin_restart_pause(end),
-            _ if look.is_due => self.start_daemon_or_wait_for_interim(look.is_awaited),
+            _ if look.is_due => self.start_daemon_unless_stand_in_serves(look.is_awaited),
             _ => return Vec::new(),
         }]
     }
@@ -627,7 +627,7 @@ impl SupervisorState {
     }
 
     /// Starts the next daemon, unless that would take the connection from an interim daemon.
-    fn start_daemon_or_wait_for_interim(&mut self, is_awaited: bool) -> SupervisorAction {
+    fn start_daemon_unless_stand_in_serves(&mut self, is_awaited: bool) -> SupervisorAction {
         // Cancel a proposed reload if the command that asked for it has stopped waiting for the answer.
         if matches!(self.reload, ReloadProgress::Proposed(_)) && !is_awaited {
             self.reload = ReloadProgress::None;

@@ -143,7 +143,9 @@ pub(crate) fn run(
     let mut todo = VecDeque::from(first_actions);
     loop {
         // If this supervisor fails or panics during its trial period, the old supervisor takes the mount back.
-        supervisor.connection.set_kept_by_other_supervisor(supervisor.state.serves_on_probation());
+        supervisor
+            .connection
+            .set_kept_by_other_supervisor(supervisor.state.serves_with_unconfirmed_takeover());
         let event = match todo.pop_front() {
             Some(SupervisorAction::Exit(exit)) => return supervisor.exit(exit, &inputs),
             Some(action) => supervisor.carry_out(action)?,
@@ -196,7 +198,7 @@ enum SupervisorDeadline {
 impl Supervisor<'_> {
     /// Waits for an input or a timer, and returns it as an event. Returns `None` if the state machine need not hear of it.
     fn next_event(&mut self, inputs: &Receiver<SupervisorInput>) -> Result<Option<SupervisorEvent>> {
-        fail::fail_point!("supervisor.on_probation", self.state.serves_on_probation(), |_| Err(
+        fail::fail_point!("supervisor.on_probation", self.state.serves_with_unconfirmed_takeover(), |_| Err(
             Error::no_key()
         ));
         let timer = self.next_timer();
@@ -228,13 +230,14 @@ impl Supervisor<'_> {
     fn end_of_probation(&self) -> Option<Instant> {
         let length = self.state.options.probation?;
         let live_since = self.daemon.as_ref()?.live_since?;
-        (self.state.serves_on_probation() && !self.state.is_stopping).then(|| live_since + length)
+        (self.state.serves_with_unconfirmed_takeover() && !self.state.is_stopping)
+            .then(|| live_since + length)
     }
 
     /// Whether a takeover still on trial cannot be undone: the old supervisor has ended, or a third claims the mount.
     fn cannot_return_to_old_supervisor(&self) -> Result<bool> {
         let is_alone = || self.predecessor.as_ref().is_none_or(|it| it.process.has_ended(Duration::ZERO));
-        Ok(self.state.serves_on_probation() && (is_alone() || self.is_claimed_by_successor()?))
+        Ok(self.state.serves_with_unconfirmed_takeover() && (is_alone() || self.is_claimed_by_successor()?))
     }
 
     fn on_timer(&mut self, timer: &SupervisorDeadline) -> Result<Option<SupervisorEvent>> {
@@ -339,7 +342,8 @@ impl Supervisor<'_> {
 
     fn build_stop_event(&mut self) -> Result<SupervisorEvent> {
         self.next_stop = None;
-        let may_return = self.predecessor.as_ref().is_some_and(|it| self.give_back.may_still_claim(it));
+        let may_return =
+            self.predecessor.as_ref().is_some_and(|it| self.give_back.may_old_supervisor_take_mount_back(it));
         Ok(SupervisorEvent::Stop { has_heir: may_return || self.is_claimed_by_successor()? })
     }
 
@@ -394,7 +398,7 @@ impl Supervisor<'_> {
         Ok(PolledMountState {
             // A new supervisor confirms its take-over before it unlocks its claim, so the claim is read first.
             is_claimed: self.is_claimed_by_successor()?,
-            has_recalled: self.give_back.has_asked_predecessor(),
+            has_recalled: self.give_back.has_asked_old_supervisor_to_take_over(),
             is_taken: self.offer.has_successor_served()?,
             is_unmounted: !is_listed && !self.connection.is_alive(),
             has_lost_mountpoint: !self.state.is_stopping && self.has_lost_mountpoint()?,
@@ -413,7 +417,7 @@ impl Supervisor<'_> {
     fn carry_out(&mut self, action: SupervisorAction) -> Result<Option<SupervisorEvent>> {
         match action {
             SupervisorAction::Start(start) => return self.start_daemon(&start),
-            SupervisorAction::GiveTurn => self.grant_connection_to_daemon(),
+            SupervisorAction::GiveTurn => self.send_fuse_connection_info_to_daemon(),
             SupervisorAction::SetAlarm(wait) => self.alarm = Instant::now() + wait,
             SupervisorAction::StartInterim(start) => return self.start_interim_daemon(start),
             SupervisorAction::AnnounceInterim => {
@@ -421,10 +425,10 @@ impl Supervisor<'_> {
                 self.setup.service.set_stand_in_cause(Some(StandInCause::Opening));
                 self.setup.audience.live(&self.setup.place.mountpoint)?;
             }
-            SupervisorAction::DismissInterim => self.ask_interim_to_release_mount(),
+            SupervisorAction::DismissInterim => self.ask_stand_in_daemon_to_release_mount(),
             SupervisorAction::Announce => self.attach_and_report_mount_live()?,
             SupervisorAction::Confirm => self.confirm_takeover_to_predecessor()?,
-            SupervisorAction::Watch(limit) if limit == self.watchdog.limit() => {}
+            SupervisorAction::Watch(limit) if limit == self.watchdog.timeout() => {}
             SupervisorAction::Watch(limit) => match start_watchdog(&self.setup, limit, self.tell.clone()) {
                 Ok(watchdog) => self.watchdog = watchdog,
                 Err(e) => log::error!("the watchdog keeps its old limit: {e}"),
@@ -453,7 +457,7 @@ impl Supervisor<'_> {
                 self.store_claim = None;
                 self.setup.service.stopping();
                 self.stopping.write_all(b"1").map_err(|e| Error::os("cannot tell the daemon to stop", e))?;
-                self.signal_daemon(signals::STOP);
+                self.signal_daemon(signals::UNMOUNT_SIGNAL);
             }
             SupervisorAction::GiveBack => {
                 self.next_stop = Some(Instant::now() + 2 * POLL_INTERVAL_WITHOUT_DAEMON);
@@ -570,14 +574,14 @@ impl Supervisor<'_> {
         DaemonChild::start(command, self.connection.device(), tell)
     }
 
-    fn ask_interim_to_release_mount(&mut self) {
+    fn ask_stand_in_daemon_to_release_mount(&mut self) {
         if let Some(interim) = self.interim.as_mut().filter(|interim| !interim.is_killed) {
             interim.deadline = Some(Instant::now() + INTERIM_DAEMON_TIMEOUT);
             interim.signal(signals::HAND_OVER);
         }
     }
 
-    fn grant_connection_to_daemon(&self) {
+    fn send_fuse_connection_info_to_daemon(&self) {
         self.watchdog.note_progress();
         if let Some(daemon) = &self.daemon {
             daemon.send_line(&self.connection.info_for(self.incarnation).to_string());
@@ -602,7 +606,8 @@ impl Supervisor<'_> {
     fn attach_and_report_mount_live(&mut self) -> Result<()> {
         let is_again = self.attach_mount()?;
         let has_store = self.stand_in.is_none();
-        self.store_claim = has_store.then(|| claim::claim_store(self.connection.number())).transpose()?;
+        self.store_claim =
+            has_store.then(|| claim::advertise_store_in_use(self.connection.number())).transpose()?;
         // A daemon up to version 0.7 does not say why it serves a stand-in store.
         let cause =
             self.daemon.as_ref().and_then(|daemon| daemon.stand_in_cause).unwrap_or(StandInCause::Drive);
@@ -659,7 +664,7 @@ impl Supervisor<'_> {
             SupervisorExitReason::NotMounted(why) => Err(Error::new(Kind::Invalid, why)),
             SupervisorExitReason::GivenBack(how) => {
                 self.connection.close_without_abort();
-                let what = match (self.state.serves_on_probation(), self.state.is_stopping) {
+                let what = match (self.state.serves_with_unconfirmed_takeover(), self.state.is_stopping) {
                     (true, true) => return Ok(()),
                     (true, false) => {
                         "goes back to its last supervisor, since the new daemon died on probation"

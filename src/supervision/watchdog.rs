@@ -84,7 +84,7 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    pub(super) fn limit(&self) -> Option<Duration> {
+    pub(super) fn timeout(&self) -> Option<Duration> {
         self.limit
     }
 

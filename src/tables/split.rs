@@ -229,7 +229,7 @@ mod tests {
 
     use super::*;
     use crate::random::Random;
-    use crate::tables::work::thread_access_count;
+    use crate::tables::work::entries_accessed_by_this_thread;
 
     #[test]
     fn a_map_agrees_with_a_plain_one_and_no_insertion_moves_more_than_a_part() {
@@ -239,9 +239,12 @@ mod tests {
         for step in 0..200_000 {
             // Most keys are new, so deleted entries pile up in the subtables while the size levels off.
             let key = step - random.below(step.min(50) + 1);
-            let before = thread_access_count();
+            let before = entries_accessed_by_this_thread();
             map.insert(key, step);
-            assert!(thread_access_count() - before <= SUBTABLE_CAPACITY as u64 + 2, "step {step}");
+            assert!(
+                entries_accessed_by_this_thread() - before <= SUBTABLE_CAPACITY as u64 + 2,
+                "step {step}"
+            );
             plain.insert(key, step);
             let old = step.wrapping_sub(38_000);
             assert_eq!(map.remove(&old), plain.remove(&old));

@@ -11,6 +11,6 @@ pub(super) fn count_entry_access() {
 }
 
 /// How many entries of the chunked and split collections this thread has accessed so far.
-pub(crate) fn thread_access_count() -> u64 {
+pub(crate) fn entries_accessed_by_this_thread() -> u64 {
     ACCESSES.get()
 }

@@ -84,7 +84,7 @@ impl CpuSleepInhibitor {
         let served = self.served.fetch_add(1, Ordering::Relaxed) + 1;
         served.is_multiple_of(BURST_REQUESTS)
             && self.may_begin.load(Ordering::Relaxed)
-            && self.end_group_and_check_burst(self.created_at.elapsed())
+            && self.end_request_group_and_detect_burst(self.created_at.elapsed())
             && self.may_begin.swap(false, Ordering::Relaxed)
     }
 
@@ -120,7 +120,7 @@ impl CpuSleepInhibitor {
     }
 
     /// Notes that a group of requests is complete at `now`, and returns whether it took less than [`BURST_WINDOW`].
-    fn end_group_and_check_burst(&self, now: Duration) -> bool {
+    fn end_request_group_and_detect_burst(&self, now: Duration) -> bool {
         let now = now.as_micros() as u64;
         let before = self.burst_ended.swap(now, Ordering::Relaxed);
         now.saturating_sub(before) < BURST_WINDOW.as_micros() as u64
@@ -148,7 +148,8 @@ mod tests {
     fn a_burst_is_quick_or_slow() {
         let awake = CpuSleepInhibitor::new(false);
         let at = Duration::from_millis;
-        let quick: Vec<bool> = [100, 119, 140, 159].map(|ms| awake.end_group_and_check_burst(at(ms))).into();
+        let quick: Vec<bool> =
+            [100, 119, 140, 159].map(|ms| awake.end_request_group_and_detect_burst(at(ms))).into();
         assert_eq!(quick, [false, true, false, true]);
     }
 }

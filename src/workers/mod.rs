@@ -195,7 +195,7 @@ impl Workers {
     }
 
     /// Runs a job that waits for another request. It uses a separate pool, to leave that request the threads it needs.
-    pub(crate) fn run_job_that_waits_for_request(&self, job: impl FnOnce() + Send + 'static) {
+    pub(crate) fn run_job_blocked_on_another_request(&self, job: impl FnOnce() + Send + 'static) {
         self.waiters.run_for_tenant(
             RequestContext::current().tenant(),
             PoolJobKind::Change,
@@ -214,7 +214,7 @@ impl Workers {
     }
 
     /// Whether an event loop may change the store itself: recent changes were quick, and no slow one can be holding a lock.
-    pub(crate) fn may_change_on_event_loop(&self) -> bool {
+    pub(crate) fn may_event_loop_modify_store(&self) -> bool {
         self.pace.is_quick() && Arc::strong_count(&self.slow_changes) == 1
     }
 
@@ -294,7 +294,7 @@ impl Workers {
         self.pool.wait_for_submitted_jobs(wait);
     }
 
-    /// Waits for the jobs of [`Workers::run_job_that_waits_for_request`], then for the main pool, to which they may add.
+    /// Waits for the jobs of [`Workers::run_job_blocked_on_another_request`], then for the main pool, to which they may add.
     pub(crate) fn wait_for_submitted_jobs(&self, wait: Duration) {
         self.waiters.wait_for_submitted_jobs(wait);
         self.pool.wait_for_submitted_jobs(wait);
@@ -312,7 +312,7 @@ mod tests {
         let meeting = Arc::new(Barrier::new(workers.depth.threads + 1));
         let (sender, receiver) = mpsc::channel();
         let meet = move || sender.send(meeting.wait()).unwrap();
-        (0..workers.depth.threads).for_each(|_| workers.run_job_that_waits_for_request(meet.clone()));
+        (0..workers.depth.threads).for_each(|_| workers.run_job_blocked_on_another_request(meet.clone()));
         workers.run(meet);
         workers.wait_for_submitted_jobs(Duration::from_secs(60));
         assert_eq!(receiver.try_iter().count(), workers.depth.threads + 1);

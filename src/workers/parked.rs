@@ -61,7 +61,7 @@ impl ParkedJobQueue {
 
     /// The number of calls of [`ParkedJobQueue::notify_change`] so far. Read it before an attempt, and pass it to
     /// [`ParkedJobQueue::park`] if the attempt fails, so that no change in between is missed.
-    pub(crate) fn change_count(&self) -> u64 {
+    pub(crate) fn change_notification_count(&self) -> u64 {
         self.0.changes.load(Ordering::Acquire)
     }
 
@@ -73,7 +73,7 @@ impl ParkedJobQueue {
         self.0.set_alarm(&mut state);
     }
 
-    /// Queues a failed job for a retry. `seen` is [`ParkedJobQueue::change_count`] from before the failed attempt.
+    /// Queues a failed job for a retry. `seen` is [`ParkedJobQueue::change_notification_count`] from before the failed attempt.
     pub(crate) fn park(&self, seen: u64, deadline: Instant, mut attempt: ParkedJob) {
         let context = RequestContext::current();
         let timed = move |is_last| {
@@ -85,7 +85,7 @@ impl ParkedJobQueue {
 
     /// Like [`ParkedJobQueue::park`], for a job that answers no request. The caller's request is not timed until the job ends.
     pub(crate) fn park_background_job(&self, deadline: Instant, attempt: ParkedJob) {
-        self.0.park(self.change_count(), deadline, attempt);
+        self.0.park(self.change_notification_count(), deadline, attempt);
     }
 
     /// Leaves all parked requests unanswered, for the next daemon to serve. Waits at most `wait` for the running jobs.
@@ -194,7 +194,7 @@ mod tests {
         let open = Arc::new(AtomicU64::new(0));
         let opened = Arc::clone(&open);
         let attempt = job(sender, move || opened.load(Ordering::SeqCst) == 1);
-        parked.park(parked.change_count(), Instant::now() + LONG, attempt);
+        parked.park(parked.change_notification_count(), Instant::now() + LONG, attempt);
         assert_eq!(receiver.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
         parked.notify_change();
         assert!(!receiver.recv().unwrap());
@@ -223,7 +223,11 @@ mod tests {
             drop(request);
             Arc::strong_count(&alive) > 1
         };
-        assert!(outlives_its_handler(&|deadline, job| parked.park(parked.change_count(), deadline, job)));
+        assert!(outlives_its_handler(&|deadline, job| parked.park(
+            parked.change_notification_count(),
+            deadline,
+            job
+        )));
         assert!(!outlives_its_handler(&|deadline, job| parked.park_background_job(deadline, job)));
     }
 
@@ -231,7 +235,7 @@ mod tests {
     fn a_change_between_an_attempt_and_its_parking_is_not_missed() {
         let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
-        let seen = parked.change_count();
+        let seen = parked.change_notification_count();
         parked.notify_change();
         // Let the queue finish handling the notification first. The job that is parked later must still be retried.
         std::thread::sleep(Duration::from_millis(20));
@@ -246,7 +250,7 @@ mod tests {
         let begun = Instant::now();
         for ms in [60, 20] {
             let attempt = job(sender.clone(), || false);
-            parked.park(parked.change_count(), begun + Duration::from_millis(ms), attempt);
+            parked.park(parked.change_notification_count(), begun + Duration::from_millis(ms), attempt);
         }
         assert!(receiver.recv_timeout(LONG).unwrap());
         assert!(begun.elapsed() >= Duration::from_millis(20));
@@ -260,7 +264,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel();
         let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
         let before = threads();
-        let seen = parked.change_count();
+        let seen = parked.change_notification_count();
         for _ in 0..5000 {
             parked.park(seen, Instant::now() + LONG, job(sender.clone(), || true));
         }
@@ -274,9 +278,9 @@ mod tests {
     fn the_end_drops_what_waits_and_what_comes_later() {
         let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
-        parked.park(parked.change_count(), Instant::now() + LONG, job(sender.clone(), || true));
+        parked.park(parked.change_notification_count(), Instant::now() + LONG, job(sender.clone(), || true));
         parked.close_and_drop_jobs();
-        parked.park(parked.change_count(), Instant::now(), job(sender, || true));
+        parked.park(parked.change_notification_count(), Instant::now(), job(sender, || true));
         assert!(receiver.recv_timeout(LONG).is_err_and(|e| e == mpsc::RecvTimeoutError::Disconnected));
     }
 
@@ -284,9 +288,9 @@ mod tests {
     fn what_is_abandoned_is_neither_tried_nor_dropped() {
         let parked = ParkedJobQueue::new("test", 1, &Timer::start().unwrap());
         let (sender, receiver) = mpsc::channel();
-        parked.park(parked.change_count(), Instant::now() + LONG, job(sender.clone(), || true));
+        parked.park(parked.change_notification_count(), Instant::now() + LONG, job(sender.clone(), || true));
         parked.leave_unanswered_for_next_daemon(LONG);
-        parked.park(parked.change_count(), Instant::now(), job(sender, || true));
+        parked.park(parked.change_notification_count(), Instant::now(), job(sender, || true));
         parked.close_and_drop_jobs();
         assert_eq!(receiver.recv_timeout(Duration::from_millis(20)), Err(mpsc::RecvTimeoutError::Timeout));
     }

@@ -86,7 +86,7 @@ impl LoopActivityCounters {
         self.busy.fetch_sub(1, SeqCst)
     }
 
-    fn active(&self) -> usize {
+    fn active_loop_count(&self) -> usize {
         self.active.load(SeqCst)
     }
 
@@ -94,7 +94,7 @@ impl LoopActivityCounters {
         self.active.load(Relaxed) == 1
     }
 
-    fn busy(&self) -> usize {
+    fn busy_loop_count(&self) -> usize {
         self.busy.load(SeqCst)
     }
 
@@ -198,7 +198,7 @@ impl EventLoopStandby {
     /// Notes that the calling event loop has finished its request. Returns whether that loop is surplus and should sleep.
     pub(super) fn end_request(&self) -> bool {
         let busy_loops = self.counts.end_request();
-        let active_loops = self.counts.active();
+        let active_loops = self.counts.active_loop_count();
         if active_loops <= self.least_active {
             return false;
         }
@@ -209,7 +209,7 @@ impl EventLoopStandby {
     pub(super) fn stand_by(&self, start_checks: impl FnOnce()) {
         let own_id = proc_task::own_thread_id();
         let mut state = self.state.lock();
-        if state.recalls > 0 || self.counts.active() <= self.least_active {
+        if state.recalls > 0 || self.counts.active_loop_count() <= self.least_active {
             return;
         }
         self.counts.remove_active();
@@ -243,7 +243,7 @@ impl EventLoopStandby {
         let has_sleeping_loop = !state.sleeping.is_empty();
         // The flag is set before the count is read, so a new request either sees the flag or is counted here.
         self.restart_flag.set(has_sleeping_loop);
-        state.are_checks_running = has_sleeping_loop && self.counts.busy() > 0;
+        state.are_checks_running = has_sleeping_loop && self.counts.busy_loop_count() > 0;
         !state.are_checks_running
     }
 
@@ -253,7 +253,7 @@ impl EventLoopStandby {
     }
 
     /// Whether this event loop was put to sleep as surplus, and so has no request.
-    pub(crate) fn is_standing_by(&self, event_loop: &ProcThread) -> bool {
+    pub(crate) fn is_loop_asleep_as_surplus(&self, event_loop: &ProcThread) -> bool {
         event_loop.id().is_some_and(|id| self.state.lock().sleeping.contains(&id))
     }
 }
@@ -313,9 +313,9 @@ impl RequestBacklogChecker {
     ) -> Option<Duration> {
         let standby = &self.standby;
         let ended_requests = standby.counts.ended_requests();
-        let busy_loops = standby.counts.busy();
+        let busy_loops = standby.counts.busy_loop_count();
         self.progress.update(ended_requests, busy_loops);
-        let is_behind = are_most_busy(busy_loops, standby.counts.active()) && has_unread();
+        let is_behind = are_most_busy(busy_loops, standby.counts.active_loop_count()) && has_unread();
 
         let mut state = standby.state.lock();
         let must_wake = is_behind && self.was_behind;

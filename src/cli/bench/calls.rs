@@ -42,7 +42,7 @@ pub(super) enum Operation {
 
 /// Options that make the benchmark's system calls imitate those of different inference engines.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(super) struct Style {
+pub(super) struct EngineSyscallOptions {
     /// Open values with O_DIRECT
     #[arg(long)]
     pub(super) direct: bool,
@@ -62,7 +62,7 @@ pub(super) struct Style {
 
 /// Runs one benchmark thread's operations, and owns the buffers for them.
 pub(super) struct BenchWorker<'a> {
-    style: Style,
+    style: EngineSyscallOptions,
     /// The content of every value. It is not empty.
     content: &'a [u8],
     buffer: &'a mut [u8],
@@ -71,7 +71,7 @@ pub(super) struct BenchWorker<'a> {
 
 impl<'a> BenchWorker<'a> {
     /// Places an aligned copy of `content` in `memory`.
-    pub(super) fn new(style: Style, content: &'a [u8], memory: &'a mut Vec<u8>) -> Self {
+    pub(super) fn new(style: EngineSyscallOptions, content: &'a [u8], memory: &'a mut Vec<u8>) -> Self {
         *memory = vec![0; content.len() + PAGE_BYTES];
         let start = memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
         let buffer = &mut memory[start..start + content.len()];

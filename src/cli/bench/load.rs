@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::calls::{self, BenchWorker, Operation, Style};
+use super::calls::{self, BenchWorker, EngineSyscallOptions, Operation};
 use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
 
 pub(super) struct BenchWorkload<'a> {
     pub(super) operation: Operation,
-    pub(super) style: Style,
+    pub(super) style: EngineSyscallOptions,
     /// The size of each value. It must be a multiple of [`calls::PAGE_BYTES`], and above 0.
     pub(super) value_bytes: usize,
     pub(super) threads: usize,
@@ -95,11 +95,13 @@ impl BenchWorkload<'_> {
             drop((preparing, working, batch_due));
             prepared.iter().for_each(drop);
             let began = Instant::now();
-            let used = processor_time();
+            let used = process_cpu_time();
             drop(before_start);
             worked.iter().for_each(drop);
-            let took =
-                WorkloadTimes { elapsed: began.elapsed(), processor: processor_time().saturating_sub(used) };
+            let took = WorkloadTimes {
+                elapsed: began.elapsed(),
+                processor: process_cpu_time().saturating_sub(used),
+            };
             drop(before_finish);
             for thread in threads {
                 thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
@@ -153,6 +155,6 @@ fn incompressible_bytes(bytes: usize) -> Vec<u8> {
     content
 }
 
-fn processor_time() -> Duration {
+fn process_cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }

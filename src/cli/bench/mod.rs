@@ -100,7 +100,7 @@ fn measure(
     let scratch = ScratchDirs::make(target)?;
     let mut rows = Vec::new();
     let mut notes = BTreeSet::new();
-    let has_direct_io = scratch.has_direct_io();
+    let has_direct_io = scratch.store_filesystem_accepts_o_direct();
     if let Some(warning) = debug_build::warning(Some(&status)) {
         notes.insert(format!(
             "Do not rely on these figures: {warning} ({}).",

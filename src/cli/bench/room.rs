@@ -13,18 +13,21 @@ const MAX_INODES_PER_VALUE: u64 = 6;
 /// The most disk space that a value's inodes and directories take in addition to its own bytes.
 const OVERHEAD_BYTES_PER_VALUE: u64 = MAX_INODES_PER_VALUE * 4096;
 /// The benchmark uses a quota's free room divided by this. The rest is for other writers and XFS's preallocated blocks.
-const FREE_QUOTA_DIVISOR: u64 = 2;
+const FREE_QUOTA_TO_BENCH_SIZE_RATIO: u64 = 2;
 /// The benchmark fills at most the disk's free space divided by this, as blocks are freed late and open files may double.
 const FREE_DISK_DIVISOR: u64 = 4;
 
 /// How many values fit under the tightest limit, and the name of that limit.
-pub(super) struct ValuesThatFit {
+pub(super) struct ValueCountUnderTightestLimit {
     pub(super) values: usize,
     pub(super) limit: &'static str,
 }
 
 /// Computes how many values of this size can be written to the mount without causing an eviction.
-pub(super) fn count_values_that_fit(target: &MeasuredMount, value_bytes: usize) -> Result<ValuesThatFit> {
+pub(super) fn count_values_that_fit(
+    target: &MeasuredMount,
+    value_bytes: usize,
+) -> Result<ValueCountUnderTightestLimit> {
     let status = target.status()?;
     if status.options.is_none() {
         let sentence = "the daemon does not report its limits, so a benchmark might evict keys (reload the mount with this version of fencefs)";
@@ -65,11 +68,16 @@ pub(super) fn count_values_that_fit(target: &MeasuredMount, value_bytes: usize) 
 
     let bytes = value_bytes as u64 + OVERHEAD_BYTES_PER_VALUE;
     let limits = [
-        ("the store's quota", below_high(quota, used + staged) / FREE_QUOTA_DIVISOR / bytes),
-        ("the tenant's quota", below_high(own_quota, own_used + staged) / FREE_QUOTA_DIVISOR / bytes),
+        ("the store's quota", below_high(quota, used + staged) / FREE_QUOTA_TO_BENCH_SIZE_RATIO / bytes),
+        (
+            "the tenant's quota",
+            below_high(own_quota, own_used + staged) / FREE_QUOTA_TO_BENCH_SIZE_RATIO / bytes,
+        ),
         (
             "--max-keys",
-            below_high(max_keys.unwrap_or(u64::MAX), files) / FREE_QUOTA_DIVISOR / MAX_INODES_PER_VALUE,
+            below_high(max_keys.unwrap_or(u64::MAX), files)
+                / FREE_QUOTA_TO_BENCH_SIZE_RATIO
+                / MAX_INODES_PER_VALUE,
         ),
         (
             if min_free > 0 { "the disk's space above --min-free" } else { "the disk's free space" },
@@ -78,5 +86,5 @@ pub(super) fn count_values_that_fit(target: &MeasuredMount, value_bytes: usize) 
         ("the disk's number of inodes", below_high(inodes, files) / FREE_DISK_DIVISOR / MAX_INODES_PER_VALUE),
     ];
     let (limit, values) = limits.into_iter().min_by_key(|&(_, values)| values).unwrap_or_default();
-    Ok(ValuesThatFit { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
+    Ok(ValueCountUnderTightestLimit { values: usize::try_from(values).unwrap_or(usize::MAX), limit })
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use super::calls::{Operation, Style};
+use super::calls::{EngineSyscallOptions, Operation};
 use super::load::BenchWorkload;
 use super::room;
 use super::scratch::{self, MeasuredFilesystem, ScratchDirs};
@@ -27,27 +27,31 @@ const MAX_BYTES_PER_ROUND: usize = 1 << 30;
 const TARGET_ROUND_COUNT: f64 = 5.0;
 
 /// How an inference engine names and writes its files. It matches `scripts/benchlib/shapes.py` and the manual's tables.
-pub(super) struct EngineProfile {
+pub(super) struct InferenceEngineIoProfile {
     pub(super) name: &'static str,
-    style: Style,
+    style: EngineSyscallOptions,
     put_threads: usize,
     /// Makes the engine's key from the 64 hex digits of a block's hash.
     key: fn(&str) -> String,
 }
 
-pub(super) fn engines(has_direct_io: bool) -> [EngineProfile; 2] {
+pub(super) fn engines(has_direct_io: bool) -> [InferenceEngineIoProfile; 2] {
     [
-        EngineProfile {
+        InferenceEngineIoProfile {
             name: "vLLM",
-            style: Style { direct: has_direct_io, makedirs: true, ..Style::default() },
+            style: EngineSyscallOptions {
+                direct: has_direct_io,
+                makedirs: true,
+                ..EngineSyscallOptions::default()
+            },
             put_threads: 8,
             key: |hash| {
                 format!("Qwen_Qwen3-32B_0123456789ab_r0/{}/{}_g0/{hash}.bin", &hash[..3], &hash[3..5])
             },
         },
-        EngineProfile {
+        InferenceEngineIoProfile {
             name: "SGLang",
-            style: Style { fstat: true, ..Style::default() },
+            style: EngineSyscallOptions { fstat: true, ..EngineSyscallOptions::default() },
             put_threads: 8,
             key: |hash| format!("{hash}_Qwen-Qwen3-32B_0_4.bin"),
         },
@@ -77,7 +81,7 @@ pub(super) struct RoundResults {
 
 pub(super) struct RoundRunner<'a> {
     pub(super) scratch: &'a ScratchDirs<'a>,
-    pub(super) engine: &'a EngineProfile,
+    pub(super) engine: &'a InferenceEngineIoProfile,
     pub(super) value_bytes: usize,
     pub(super) may_go_on: &'a (dyn Fn() -> Result<()> + Sync),
 }

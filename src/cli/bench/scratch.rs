@@ -52,7 +52,7 @@ impl<'a> ScratchDirs<'a> {
     }
 
     /// Whether the store's filesystem accepts O_DIRECT. tmpfs before Linux 6.6 does not.
-    pub(super) fn has_direct_io(&self) -> bool {
+    pub(super) fn store_filesystem_accepts_o_direct(&self) -> bool {
         let path = self.directory(MeasuredFilesystem::Filesystem).join("probe");
         let opened = File::options().write(true).create_new(true).custom_flags(libc::O_DIRECT).open(path);
         !opened.is_err_and(|e| e.raw_os_error() == Some(libc::EINVAL))

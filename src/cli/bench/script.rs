@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::{Args, value_parser};
 
-use super::calls::{Operation, PAGE_BYTES, Style};
+use super::calls::{EngineSyscallOptions, Operation, PAGE_BYTES};
 use super::load::{BenchWorkload, EvictionImitator};
 use crate::cli::print;
 use crate::error::{Error, Result};
@@ -25,7 +25,7 @@ pub(in crate::cli) struct LoadArgs {
     #[arg(value_parser = value_parser!(u16).range(1..=256))]
     threads: u16,
     #[command(flatten)]
-    style: Style,
+    style: EngineSyscallOptions,
     /// The second half of the paths are old values: delete them meanwhile, so many at a time
     #[arg(long, value_name = "BATCH", conflicts_with = "repeat")]
     evict: Option<NonZeroUsize>,

@@ -9,11 +9,11 @@ use std::process::Command;
 
 use super::live::{ANSWER_TIMEOUT, LiveMount};
 use super::node::is_kubernetes_volume;
-use super::probe::{Rights, User};
-use super::report::{Finding, ok, problem, warning};
+use super::probe::{User, UserDirectoryRights};
+use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::os_error_mapper;
 use crate::cli::shared::holders::join_first_names_and_count_rest;
-use crate::cli::shared::patience::{MountCallHelperProcess, Task};
+use crate::cli::shared::patience::{HelperProcessTask, MountCallHelperProcess};
 use crate::cli::shared::root_acl;
 use crate::error::{Error, Kind, Result};
 use crate::key::DEFAULT_TENANT;
@@ -46,10 +46,10 @@ pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<F
     let caller = calling_user();
     let user = given.unwrap_or(&caller);
     if live.mount.is_read_only {
-        return vec![problem("the mount is read-only", "mount it without --read-only or ro")];
+        return vec![problem_finding("the mount is read-only", "mount it without --read-only or ro")];
     }
     if caller.uid != 0 && user.uid != caller.uid {
-        return vec![problem("only root can check another user", "run this as root")];
+        return vec![problem_finding("only root can check another user", "run this as root")];
     }
     let dirs = match live.place == live.mount.mountpoint {
         true => live.tenants().into_iter().map(|(dir, _)| dir).collect(),
@@ -58,12 +58,17 @@ pub(super) fn check_user_access(live: &LiveMount, given: Option<&User>) -> Vec<F
     let all = match probe_rights(dirs, user).and_then(|all| recheck_with_volume_groups(all, user)) {
         Ok(all) => all,
         Err(e) if e.kind() == Kind::NotPermitted => {
-            return vec![problem(
+            return vec![problem_finding(
                 e.to_string(),
                 "run this as that user, since root may not change its groups here",
             )];
         }
-        Err(e) => return vec![problem(e.to_string(), "name the mountpoint, or a tenant's directory in it")],
+        Err(e) => {
+            return vec![problem_finding(
+                e.to_string(),
+                "name the mountpoint, or a tenant's directory in it",
+            )];
+        }
     };
     let exposed = check_world_readable_tenants(live, &all);
     let mut found = write_access_findings(live, user, given.is_some(), all);
@@ -80,12 +85,16 @@ fn check_root_acl_request_cost(live: &LiveMount) -> Option<Finding> {
 }
 
 /// Warns of the tenants among `dirs` that every user can enter, since engines make their files readable for all.
-fn check_world_readable_tenants(live: &LiveMount, dirs: &[(PathBuf, Rights)]) -> Option<Finding> {
+fn check_world_readable_tenants(
+    live: &LiveMount,
+    dirs: &[(PathBuf, UserDirectoryRights)],
+) -> Option<Finding> {
     // Every store has the tenant `default`, which exposes nothing until somebody uses it.
     let tenants = live.tenants().into_iter().filter(|(_, it)| it.name != DEFAULT_TENANT || it.keys != 0);
     let in_use: HashSet<_> = tenants.map(|(dir, _)| dir).collect();
-    let is_open =
-        |(dir, rights): &&(PathBuf, Rights)| rights.mode & libc::S_IXOTH != 0 && in_use.contains(dir);
+    let is_open = |(dir, rights): &&(PathBuf, UserDirectoryRights)| {
+        rights.mode & libc::S_IXOTH != 0 && in_use.contains(dir)
+    };
     let open: Vec<_> = dirs.iter().filter(is_open).collect();
     (!open.is_empty() && live.mount_option("--no-allow-other").is_none()).then(|| {
         let names = join_first_names_and_count_rest(
@@ -120,13 +129,15 @@ fn write_access_findings(
     live: &LiveMount,
     user: &User,
     is_given: bool,
-    dirs: Vec<(PathBuf, Rights)>,
+    dirs: Vec<(PathBuf, UserDirectoryRights)>,
 ) -> Vec<Finding> {
     let (open, closed): (Vec<_>, Vec<_>) = dirs.into_iter().partition(|(_, rights)| rights.can_write);
     let ids = format!("{}:{}", user.uid, user.gid);
-    let refused = join_first_names_and_count_rest(closed.iter().map(|(dir, Rights { owner, mode, .. })| {
-        format!("{} (owner {}:{}, mode {mode:04o})", dir.display(), owner.0, owner.1)
-    }));
+    let refused = join_first_names_and_count_rest(closed.iter().map(
+        |(dir, UserDirectoryRights { owner, mode, .. })| {
+            format!("{} (owner {}:{}, mode {mode:04o})", dir.display(), owner.0, owner.1)
+        },
+    ));
     if open.is_empty() {
         let cure = match &closed[..] {
             _ if live.mount_option("--no-allow-other").is_some() => {
@@ -142,7 +153,7 @@ fn write_access_findings(
             _ => format!("declare a tenant with owner = \"{ids}\" in the file of --tenants"),
         };
         let refused = if closed.is_empty() { "any tenant" } else { &refused };
-        return vec![problem(format!("user {ids} cannot write to {refused}"), cure)];
+        return vec![problem_finding(format!("user {ids} cannot write to {refused}"), cure)];
     }
     let names = join_first_names_and_count_rest(open.iter().map(|(dir, rights)| match rights.fs_group {
         Some(group) => format!("{} (in a pod with fsGroup {group})", dir.display()),
@@ -169,22 +180,22 @@ fn write_access_findings(
 
 /// Rechecks each Kubernetes volume that the user cannot write, adding the volume's group, which pods get as `fsGroup`.
 fn recheck_with_volume_groups(
-    mut all: Vec<(PathBuf, Rights)>,
+    mut all: Vec<(PathBuf, UserDirectoryRights)>,
     user: &User,
-) -> Result<Vec<(PathBuf, Rights)>> {
+) -> Result<Vec<(PathBuf, UserDirectoryRights)>> {
     for (dir, rights) in &mut all {
         if !rights.can_write && is_kubernetes_volume(dir) && rights.mode & libc::S_ISGID != 0 {
             let member = User { groups: [&user.groups[..], &[rights.owner.1]].concat(), ..*user };
             if let Some((_, with_group)) = probe_rights(vec![dir.clone()], &member)?.pop() {
-                *rights = Rights { fs_group: Some(rights.owner.1), ..with_group };
+                *rights = UserDirectoryRights { fs_group: Some(rights.owner.1), ..with_group };
             }
         }
     }
     Ok(all)
 }
 
-fn probe_rights(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, Rights)>> {
-    let mut relay = MountCallHelperProcess::start(Task::Rights, &dirs)?;
+fn probe_rights(dirs: Vec<PathBuf>, user: &User) -> Result<Vec<(PathBuf, UserDirectoryRights)>> {
+    let mut relay = MountCallHelperProcess::start(HelperProcessTask::Rights, &dirs)?;
     let ask_one = |dir: PathBuf| {
         relay.send_line(&serde_json::json!(user).to_string())?;
         let rights = relay.receive(ANSWER_TIMEOUT, &dir)?.map_err(os_error_mapper("check", &dir))?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::live::LiveMount;
 use super::node::HostMachine;
 use super::probe::Disk;
-use super::report::{Finding, ok, problem, warning};
+use super::report::{Finding, ok, problem_finding, warning};
 use crate::config::{TenantEviction, format_size};
 use crate::os::memory;
 use crate::os::mountinfo::{self, MountEntry};
@@ -35,13 +35,16 @@ pub(super) fn check_store_drive(
     };
     let own_drive = "put the store on a drive of its own, with ext4 or XFS";
     Some(if drive.is_read_only {
-        problem(format!("{facts}: it is read-only"), "see the kernel's log; repair it, and mount it again")
+        problem_finding(
+            format!("{facts}: it is read-only"),
+            "see the kernel's log; repair it, and mount it again",
+        )
     } else if drive.fstype == "tmpfs" {
         warning(format!("{facts}: the values take memory, and are lost at a reboot"), own_drive)
     } else if !["ext4", "xfs", "btrfs"].contains(&drive.fstype.as_str()) {
-        problem(format!("{facts}: this filesystem is not supported"), own_drive)
+        problem_finding(format!("{facts}: this filesystem is not supported"), own_drive)
     } else if is_root_disk && live.is_some_and(|live| live.status.quota_bytes > disk.bytes / 100 * 85) {
-        problem(
+        problem_finding(
             format!("{facts}: the cache may fill the root disk"),
             format!("{own_drive}, or limit it with --size"),
         )
@@ -68,7 +71,7 @@ pub(super) fn check_quota_fits_drive(live: &LiveMount, disk: &Disk) -> Vec<Findi
     let mut found = vec![if live.shows_single_tenant() || room >= quota / 10 * 9 {
         ok(format!("{} of the quota of {} in use", format_size(used), format_size(quota)))
     } else if quota > disk.bytes || room < quota / 2 {
-        problem(short, cure)
+        problem_finding(short, cure)
     } else {
         warning(short, cure)
     }];
@@ -81,13 +84,13 @@ pub(super) fn check_quota_fits_drive(live: &LiveMount, disk: &Disk) -> Vec<Findi
     if live.status.pinned_bytes > quota / 10 * 9 {
         let cure =
             format!("unpin some: fencefs pin --list {} finds them", shell_word(&live.mount.mountpoint));
-        found.push(problem("pinned values fill the quota", cure));
+        found.push(problem_finding("pinned values fill the quota", cure));
     }
     for (dir, tenant) in live.tenants() {
         let is_full = tenant.bytes > tenant.quota_bytes.unwrap_or(quota) / 100 * 95;
         if is_full && tenant.evict == TenantEviction::Never.as_str() {
             let message = format!("{} is full, and never evicts", dir.display());
-            found.push(problem(message, "raise its quota, or set --evict auto, with fencefs quota"));
+            found.push(problem_finding(message, "raise its quota, or set --evict auto, with fencefs quota"));
         }
     }
     found
@@ -111,7 +114,7 @@ pub(super) fn check_memory_for_full_store(live: &LiveMount, daemon: Option<u32>)
         limit.source.display()
     );
     if keys > keys_that_fit {
-        return problem(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"))
+        return problem_finding(message, format!("give the daemon more memory, or add --max-keys {keys_that_fit}"))
             .with_advice_for_pod(
                 "raise the chart's daemon.resources.limits.memory, which replaces a LimitRange's default, or lower drive.size",
             );

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::live::LiveMount;
-use super::report::{Finding, ok, problem, warning};
+use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::holders::read_proc_file;
 use crate::cli::shared::table::{count_with_noun, format_time_ago, now_ms};
 use crate::cli::shared::unit_file;
@@ -38,7 +38,7 @@ pub(super) fn check_kernel_features(live: &LiveMount) -> Finding {
             "boot Linux 6.9 or newer, such as Ubuntu's HWE kernel",
         )
     } else if live.mount_option("--passthrough") == Some("off") {
-        problem(slow, "mount again without --passthrough off")
+        problem_finding(slow, "mount again without --passthrough off")
     } else {
         warning(slow, "mount as root; with --passthrough on, the mount says what is missing")
     }
@@ -86,21 +86,21 @@ fn stand_in_store_finding(live: &LiveMount, cause: StandInCause) -> Finding {
             format!("a stand-in serves, since {why}"),
             "wait; until the store is open, gets miss, puts fail and removals wait",
         ),
-        StandInCause::Drive => problem(
+        StandInCause::Drive => problem_finding(
             message,
             "mount the drive, after repairing or replacing it; the mount then uses it, and containers need no restart",
         )
         .with_advice_for_pod("see the log of the container `drive` in this node's pod fencefs-csi, and the node's kernel log; the mount uses the drive once it is back"),
-        StandInCause::Store => problem(
+        StandInCause::Store => problem_finding(
             message,
             "the drive works, so mend what the message names, and reload; only if a damaged store cannot be restored, delete it",
         ),
-        StandInCause::Coordinator => problem(
+        StandInCause::Coordinator => problem_finding(
             message,
             "check etcd, and the mount's address, password and certificates; then reload, or wait a minute",
         ),
         StandInCause::Daemon => {
-            problem(message, "see the log with journalctl -t fencefs; mend the program or its options, and reload")
+            problem_finding(message, "see the log with journalctl -t fencefs; mend the program or its options, and reload")
                 .with_advice_for_pod("see this pod's log with kubectl logs, and check its memory limit")
         }
     }
@@ -112,13 +112,13 @@ pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
     let mut found = vec![match status.state.as_deref().unwrap_or("unknown") {
         "disk_failed" => match status.stand_in_outage_cause() {
             Some(cause) => stand_in_store_finding(live, cause),
-            None => problem(
+            None => problem_finding(
                 format!("the disk has failed: {}", status.disk_error.as_deref().unwrap_or("see the log")),
                 "see the kernel's log; unmount, repair or replace the drive, and mount again",
             ),
         },
         STATE_OPENING => stand_in_store_finding(live, StandInCause::Opening),
-        "failed" => problem(
+        "failed" => problem_finding(
             "a removal has failed",
             format!("fencefs requests {at} says why; mend that, then fencefs retry {at}"),
         ),
@@ -132,7 +132,7 @@ pub(super) fn check_daemon_state(live: &LiveMount) -> Vec<Finding> {
             }
             _ => "check etcd, and the network to it",
         };
-        found.push(problem(format!("the coordinator takes no removals: {error}"), cure));
+        found.push(problem_finding(format!("the coordinator takes no removals: {error}"), cure));
     }
     // Skip a last error which says that a tenant's declared limits do not fit, since the check of the tenants reports that.
     let is_misfit = || live.tenants().iter().any(|(_, tenant)| tenant.misfit == status.last_error);
@@ -163,12 +163,12 @@ pub(super) fn check_mount_options(live: &LiveMount) -> Vec<Finding> {
     };
     let mut found = vec![ok(if given.is_empty() { "the defaults" } else { &given })];
     if live.mount_option("--supervise").is_none() {
-        found.push(problem(
+        found.push(problem_finding(
             "no --supervise: a crash or an upgrade takes the mount from the engines",
             "mount again as root, with --preset engines",
         ));
     } else if live.mount_option("--watchdog").is_none() {
-        found.push(problem("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_ADVICE));
+        found.push(problem_finding("no --watchdog: a frozen daemon hangs the engines", ADD_PRESET_ADVICE));
     }
     if live.mount_option("--direct-io") != Some("native") || live.mount_option("--defer-temp-files").is_none()
     {
@@ -223,7 +223,7 @@ pub(super) fn check_unit_config_file(live: &LiveMount, daemon: u32) -> Vec<Findi
     }
     mistakes
         .into_iter()
-        .map(|m| if m.is_fatal { problem(m.message, m.cure) } else { warning(m.message, m.cure) })
+        .map(|m| if m.is_fatal { problem_finding(m.message, m.cure) } else { warning(m.message, m.cure) })
         .collect()
 }
 
@@ -239,7 +239,7 @@ pub(super) fn check_tenant_traffic(live: &LiveMount) -> Vec<Finding> {
                 "see that the engine's volume is not read-only, and run fencefs doctor {} --user USER",
                 shell_word(&dir)
             );
-            found.push(if hits == 0 { problem(message, cure) } else { warning(message, cure) });
+            found.push(if hits == 0 { problem_finding(message, cure) } else { warning(message, cure) });
         }
     }
     if found.is_empty() {

@@ -2,8 +2,8 @@
 
 use super::live::{ANSWER_TIMEOUT, LiveMount};
 use super::report::{Finding, ok, warning};
-use crate::cli::shared::patience::{Task, run_task_in_helper_process};
-use crate::cli::shared::removal::{MAX_STORES_PER_MESSAGE, Storage, mount_root_for_forget_advice};
+use crate::cli::shared::patience::{HelperProcessTask, run_task_in_helper_process};
+use crate::cli::shared::removal::{FleetStoreEntry, MAX_STORES_PER_MESSAGE, mount_root_for_forget_advice};
 use crate::cli::shared::table::{count_with_noun, now_ms};
 use crate::printable::shell_word;
 
@@ -18,11 +18,11 @@ pub(super) fn check_absent_stores(live: &LiveMount) -> Vec<Finding> {
         Ok(stores) => stores,
         Err(why) => return vec![warning(format!("the fleet was not checked: {why}"), see_status)],
     };
-    absent.retain(Storage::is_absent);
+    absent.retain(FleetStoreEntry::is_absent);
     if absent.is_empty() {
         return vec![ok("no store is absent")];
     }
-    absent.sort_by_key(Storage::urgency_sort_key);
+    absent.sort_by_key(FleetStoreEntry::urgency_sort_key);
     let root = mount_root_for_forget_advice(&live.mount.mountpoint);
     let mut found = Vec::new();
     for store in absent.iter().take(MAX_STORES_PER_MESSAGE) {
@@ -37,7 +37,11 @@ pub(super) fn check_absent_stores(live: &LiveMount) -> Vec<Finding> {
     found
 }
 
-fn read_fleet_stores(live: &LiveMount) -> Result<Vec<Storage>, Box<dyn std::error::Error>> {
-    let text = run_task_in_helper_process::<String>(Task::Fleet, &live.mount.mountpoint, ANSWER_TIMEOUT)??;
+fn read_fleet_stores(live: &LiveMount) -> Result<Vec<FleetStoreEntry>, Box<dyn std::error::Error>> {
+    let text = run_task_in_helper_process::<String>(
+        HelperProcessTask::Fleet,
+        &live.mount.mountpoint,
+        ANSWER_TIMEOUT,
+    )??;
     Ok(text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?)
 }

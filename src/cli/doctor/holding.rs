@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
-use super::report::{Finding, ok, problem, warning};
+use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::containers::{self, OtherNamespaceMount};
-use crate::cli::shared::patience::Task;
+use crate::cli::shared::patience::HelperProcessTask;
 use crate::cli::shared::{holders, patience};
 use crate::os::mountinfo::MountEntry;
 
@@ -35,7 +35,7 @@ pub(super) fn check_mount_holders(
         foreign.into_iter().partition(|f| is_dead(f.pid, &f.mount));
     let mut found = Vec::new();
     if !dead.is_empty() {
-        found.push(problem(
+        found.push(problem_finding(
             format!("a dead mount is held by {}", containers::describe(&dead)),
             "restart that container once the mount answers",
         ));
@@ -44,7 +44,7 @@ pub(super) fn check_mount_holders(
         holders::join_first_names_and_count_rest(of.iter().map(|m| m.mountpoint.display().to_string()))
     };
     if !dead_here.is_empty() {
-        found.push(problem(
+        found.push(problem_finding(
             format!("a dead mount of this store is at {}", places(&dead_here)),
             "unmount it, and bind it again",
         ));
@@ -84,7 +84,10 @@ fn mounts_only_in_containers(mounts: &[MountEntry], place: &Path) -> Vec<OtherNa
 fn is_mount_dead(pid: u32, mount: &MountEntry) -> bool {
     let mut path = std::ffi::OsString::from(format!("/proc/{pid}/root"));
     path.push(&mount.mountpoint);
-    let answer =
-        patience::run_task_in_helper_process::<()>(Task::Look, Path::new(&path), DEAD_MOUNT_PROBE_TIMEOUT);
+    let answer = patience::run_task_in_helper_process::<()>(
+        HelperProcessTask::Look,
+        Path::new(&path),
+        DEAD_MOUNT_PROBE_TIMEOUT,
+    );
     matches!(answer, Ok(Err(e)) if e.raw_os_error() == Some(libc::ENOTCONN))
 }

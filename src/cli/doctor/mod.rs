@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::shared::debug_build;
-use super::shared::patience::{Task, run_task_in_helper_process};
+use super::shared::patience::{HelperProcessTask, run_task_in_helper_process};
 use super::{EarlyExit, os_error_mapper, print};
 use crate::control::status::Status;
 use crate::error::Result;
@@ -32,7 +32,7 @@ use crate::os::mountinfo::{self, MountEntry};
 use crate::printable::shell_word;
 use live::{ANSWER_TIMEOUT, LiveMount};
 use probe::{Disk, User};
-use report::{Finding, Report, ok, problem, warning};
+use report::{Finding, Report, ok, problem_finding, warning};
 
 /// How long symbolic links may take to resolve, before the path counts as it is written.
 const SYMLINK_RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -134,9 +134,13 @@ fn check_existing_mount(
 
 fn resolve(path: &Path) -> Result<PathBuf> {
     let absolute = std::path::absolute(path).map_err(os_error_mapper("find", path))?;
-    let answer = run_task_in_helper_process::<OsString>(Task::Resolve, &absolute, SYMLINK_RESOLVE_TIMEOUT)
-        .ok()
-        .and_then(|answer| answer.ok());
+    let answer = run_task_in_helper_process::<OsString>(
+        HelperProcessTask::Resolve,
+        &absolute,
+        SYMLINK_RESOLVE_TIMEOUT,
+    )
+    .ok()
+    .and_then(|answer| answer.ok());
     Ok(answer.map_or(absolute, PathBuf::from))
 }
 
@@ -159,15 +163,15 @@ fn check_debug_build(daemon: Option<&Status>) -> Option<Finding> {
 fn not_mounted_finding(mounts: &[MountEntry], place: &Path) -> Finding {
     let at = place.display();
     match mounts.iter().find(|m| m.is_fencefs() && (m.source == place || m.mountpoint == place)) {
-        Some(mount) if mount.source == place => problem(
+        Some(mount) if mount.source == place => problem_finding(
             format!("{at} is a store"),
             format!("name its mountpoint, {}", mount.mountpoint.display()),
         ),
-        Some(_) => problem(
+        Some(_) => problem_finding(
             format!("another filesystem covers the mount at {at}"),
             format!("umount {}", shell_word(place)),
         ),
-        None => problem(
+        None => problem_finding(
             format!("no fencefs is mounted at {at}"),
             "fencefs list shows the mounts, and journalctl -u fencefs@NAME says why a unit did not start",
         )
@@ -179,10 +183,11 @@ fn not_mounted_finding(mounts: &[MountEntry], place: &Path) -> Finding {
 
 fn check_kernel_can_mount() -> Finding {
     match kernel::require_openat2() {
-        Err(e) => problem(e.to_string(), "use a kernel that offers openat2(2)"),
-        Ok(()) if !Path::new("/dev/fuse").exists() => {
-            problem("/dev/fuse does not exist", "modprobe fuse; for a container, add --device /dev/fuse")
-        }
+        Err(e) => problem_finding(e.to_string(), "use a kernel that offers openat2(2)"),
+        Ok(()) if !Path::new("/dev/fuse").exists() => problem_finding(
+            "/dev/fuse does not exist",
+            "modprobe fuse; for a container, add --device /dev/fuse",
+        ),
         Ok(()) => ok("the kernel can mount fencefs"),
     }
 }
@@ -191,11 +196,11 @@ fn check_kernel_can_mount() -> Finding {
 fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let at = mount.mountpoint.display();
     let store = mount.source.display();
-    let answer = run_task_in_helper_process::<String>(Task::Status, &mount.mountpoint, ANSWER_TIMEOUT).map_err(|e| {
+    let answer = run_task_in_helper_process::<String>(HelperProcessTask::Status, &mount.mountpoint, ANSWER_TIMEOUT).map_err(|e| {
         if super::shared::patience::is_store_open_or_close_timeout(&e) {
-            return problem(e.to_string(), "wait; with --max-wait, engines would get misses meanwhile");
+            return problem_finding(e.to_string(), "wait; with --max-wait, engines would get misses meanwhile");
         }
-        problem(
+        problem_finding(
             format!("the daemon of {at} did not answer within {ANSWER_TIMEOUT:?}"),
             format!("wait if it is starting or its disk hangs (see its log); else kill -9 the pid in {store}/lock, which a supervisor replaces"),
         )
@@ -204,20 +209,24 @@ fn read_status(mount: &MountEntry) -> Result<(Status, Value), Finding> {
     let object = answer.and_then(|text| Ok(text.parse::<Value>()?));
     let status = object.and_then(|object| Ok((Status::deserialize(&object)?, object)));
     status.map_err(|e| match e.raw_os_error() {
-        Some(libc::ENOTCONN | libc::ECONNABORTED) => problem(
+        Some(libc::ENOTCONN | libc::ECONNABORTED) => problem_finding(
             format!("the mount at {at} is dead: its daemon is gone"),
             format!("systemctl restart fencefs@NAME, or fencefs mount {} {} with its options; then restart its containers", shell_word(&mount.source), shell_word(&mount.mountpoint)),
         )
         .with_advice_for_pod("see kubectl logs; delete this pod, and then restart the pods that use its volumes"),
-        _ => problem(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
+        _ => problem_finding(format!("cannot read the status of {at}: {e}"), "run this on the host, as the user who mounted it"),
     })
 }
 
 fn measure_store_disk(store: &Path) -> Result<Disk, Finding> {
     let at = store.display();
-    let answer = run_task_in_helper_process(Task::Disk, store, ANSWER_TIMEOUT).map_err(|_| {
-        problem(format!("the drive of {at} did not answer within {ANSWER_TIMEOUT:?}"), "see the kernel's log")
-    })?;
+    let answer =
+        run_task_in_helper_process(HelperProcessTask::Disk, store, ANSWER_TIMEOUT).map_err(|_| {
+            problem_finding(
+                format!("the drive of {at} did not answer within {ANSWER_TIMEOUT:?}"),
+                "see the kernel's log",
+            )
+        })?;
     answer.map_err(|e| {
         warning(
             format!("drive, space and memory were not checked: {at}: {e}"),

@@ -46,7 +46,7 @@ pub(super) struct User {
 
 /// What a user may do in a tenant's directory.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Rights {
+pub(super) struct UserDirectoryRights {
     pub(super) can_write: bool,
     /// Whether the directories above admit the user. A container's volume bypasses them.
     pub(super) can_reach: bool,
@@ -58,7 +58,7 @@ pub(super) struct Rights {
     pub(super) fs_group: Option<u32>,
 }
 
-/// Asks the kernel for the [`Rights`] in `dir` of the [`User`] on the next line of stdin, so that ACLs and mount options count.
+/// Asks the kernel for the [`UserDirectoryRights`] in `dir` of the [`User`] on the next line of stdin, so that ACLs and mount options count.
 pub(in crate::cli) fn probe_user_rights(dir: &Path) -> io::Result<Value> {
     let user: User = serde_json::from_str(&io::stdin().lines().next().transpose()?.unwrap_or_default())?;
     let opened = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
@@ -76,7 +76,7 @@ pub(in crate::cli) fn probe_user_rights(dir: &Path) -> io::Result<Value> {
             set_thread_res_uid(uid, uid, uid)?;
         }
         let can_write = rustix::fs::accessat(&opened, ".", WRITE_AND_SEARCH_ACCESS, AtFlags::empty()).is_ok();
-        Ok(json!(Rights {
+        Ok(json!(UserDirectoryRights {
             can_write,
             can_reach: rustix::fs::access(dir, Access::EXISTS).is_ok(),
             closed_child: can_write.then(|| find_unwritable_subdirectory(&opened)).flatten(),

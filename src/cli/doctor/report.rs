@@ -8,7 +8,7 @@
 use serde_json::{Value, json};
 
 use crate::cli::shared::table::count_with_noun;
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 
 const PROBLEM: &str = "problem";
 const WARNING: &str = "warning";
@@ -39,7 +39,7 @@ pub(super) fn warning(message: impl Into<String>, cure: impl Into<String>) -> Fi
 }
 
 /// Makes a finding about something that makes engines fail, now or later.
-pub(super) fn problem(message: impl Into<String>, cure: impl Into<String>) -> Finding {
+pub(super) fn problem_finding(message: impl Into<String>, cure: impl Into<String>) -> Finding {
     Finding { level: PROBLEM, ..warning(message, cure) }
 }
 
@@ -70,8 +70,8 @@ impl Report {
     pub(super) fn text(&self) -> String {
         let mut text = String::new();
         for (check, Finding { level, message, cure, .. }) in &self.0 {
-            text += &format!("{level:9}{check:9}{}\n", one_line(message));
-            text.extend(cure.iter().map(|cure| format!("{:18}cure: {}\n", "", one_line(cure))));
+            text += &format!("{level:9}{check:9}{}\n", escape_and_join_lines(message));
+            text.extend(cure.iter().map(|cure| format!("{:18}cure: {}\n", "", escape_and_join_lines(cure))));
         }
         let [problems, warnings] = [PROBLEM, WARNING].map(|level| count_with_noun(self.count(level), level));
         format!("{text}\n{problems}, {warnings}\n")

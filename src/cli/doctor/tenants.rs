@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::live::LiveMount;
 use super::node::is_kubernetes_volume;
-use super::report::{Finding, ok, problem, warning};
+use super::report::{Finding, ok, problem_finding, warning};
 use crate::cli::shared::holders::join_first_names_and_count_rest;
 use crate::cli::shared::table::count_with_noun;
 use crate::cli::shared::tenant_changes;
@@ -29,7 +29,9 @@ pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(Path
     let file = match read.and_then(|file| check_tenants_file_for_empty_store(&file, u64::MAX).map(|()| file))
     {
         Ok(file) => file,
-        Err(e) => return vec![problem(e.to_string(), "mend the file, or the next start or reload fails")],
+        Err(e) => {
+            return vec![problem_finding(e.to_string(), "mend the file, or the next start or reload fails")];
+        }
     };
     let stored = tenant_changes::stored_settings(&file, &seen(&live.mount.source));
     let misfits = live.status.tenants.iter().filter(|it| it.misfit.is_some());

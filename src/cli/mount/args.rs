@@ -49,7 +49,7 @@ pub(in crate::cli) struct MountArgs {
     /// --make-mountpoint --seal-mountpoint --supervise --watchdog 20s --direct-io native --defer-temp-files.
     /// An option that you give yourself overrides the preset. For users other than root, the preset leaves
     /// out --seal-mountpoint, --supervise and --watchdog
-    #[arg(long, value_name = "NAME", value_parser = NamedChoiceParser(&preset::NAMES), hide_possible_values = true)]
+    #[arg(long, value_name = "NAME", value_parser = NamedChoiceParser(&preset::PRESETS_BY_NAME), hide_possible_values = true)]
     pub(super) preset: Option<Preset>,
     /// Create and set up the tenants (top-level directories) that FILE declares, at each mount and reload.
     /// FILE is TOML, with a table for each tenant and any of these settings: owner = "1000:1000", mode =
@@ -565,7 +565,7 @@ impl MountArgs {
         let file = self.coordinator_file.as_deref();
         // The daemon of a temporary stand-in store must not drain a pipe or fail on a bad file. The real daemon reads it.
         match self.interim {
-            Some(_) if !coordinator::can_be_read_twice(&words, file) => Ok(Coordinator::Local),
+            Some(_) if !coordinator::is_config_file_rereadable(&words, file) => Ok(Coordinator::Local),
             Some(_) => Ok(coordinator::load_coordinator_caching_file(words, file, content)
                 .unwrap_or(Coordinator::Local)),
             None => coordinator::load_coordinator_caching_file(words, file, content),

@@ -8,7 +8,7 @@ use rustix::process::{Resource, Rlimit};
 use signal_hook::iterator::Signals;
 
 use super::args::MountArgs;
-use super::in_force::FilesInForce;
+use super::in_force::AppliedConfigFileContents;
 use super::on_signal::SignalHandler;
 use super::options::spelled;
 use super::options::table::{self, OptionVisibility};
@@ -52,7 +52,7 @@ struct PostMountSettings {
     tenants: PendingTenantsFile,
     users: Result<IdmapUserNamespace>,
     coordinator: Coordinator,
-    files: FilesInForce,
+    files: AppliedConfigFileContents,
 }
 
 /// Runs the daemon in this process.
@@ -67,7 +67,7 @@ pub(super) fn serve(
     let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.previous_store_summary())?;
     let settings =
         StoreSettings { attach: args.attach_legacy_settings(&start.place.mountpoint)?, ..settings };
-    let mut files = FilesInForce::inherited_if_restart();
+    let mut files = AppliedConfigFileContents::inherited_if_restart();
     let coordinator = args.coordinator(&mut files.coordinator)?;
     let tenants =
         PendingTenantsFile::read_for_starting_daemon(args, start.continues_mount, &mut files.tenants);
@@ -125,7 +125,8 @@ impl Daemon<'_> {
         removals.report_replaced_stores(&self.place.mountpoint);
         removals.dead_mounts.get_or_init(|| Box::new(dead_mounts::DeadMountCounter::new(self.place.clone())));
         let options =
-            spelled::options_in_force(argv, self.args.connection_from_supervisor().is_some()).into_iter();
+            spelled::effective_options_for_display(argv, self.args.connection_from_supervisor().is_some())
+                .into_iter();
         *removals.options.lock() = options
             .map(|word| (table::properties_of_argument(&word).shown == OptionVisibility::Everybody, word))
             .collect();
@@ -166,7 +167,8 @@ impl Daemon<'_> {
         let facts = mount.facts();
         let text = move || report::metrics(&removals, facts(), None);
         let probation = self.probation.clone();
-        let scrapes = metrics.map(|m| m.serve_with_probation(text, move || probation.is_over())).transpose();
+        let scrapes =
+            metrics.map(|m| m.serve_with_readiness_gate(text, move || probation.is_over())).transpose();
         let begun = scrapes.and_then(|scrapes| {
             Ok((scrapes, self.start_threads_and_report_live(&mount, &stopper, caught, limits)?))
         });
@@ -199,7 +201,7 @@ impl Daemon<'_> {
     fn mount(&self, takeover: Option<Takeover>) -> Result<Mount> {
         let args = self.args;
         let removals = Arc::clone(self.served.removals());
-        let at = (&*self.place.mountpoint, connection_to_replace(self.place)?);
+        let at = (&*self.place.mountpoint, dead_mounts_connection_or_detach(self.place)?);
         let settings = args.mount_settings(is_root());
         let loops = args.event_loops.map(usize::from);
         let mount = self.reporter.with_progress(|| {
@@ -248,7 +250,7 @@ impl Daemon<'_> {
         mount: &Mount,
         mut limits: PostMountSettings,
     ) -> Result<InPlaceReloader> {
-        mount.start_descriptor_lending(limits.users);
+        mount.start_passing_record_fds_to_clients(limits.users);
         if let Coordinator::Etcd(fleet) = &limits.coordinator
             && let ServedStore::Interim(stand_in) | ServedStore::WithoutDrive(stand_in, ..) = self.served
             && let Err(e) = stand_in.spawn_fleet_removal_follower(fleet)
@@ -264,7 +266,7 @@ impl Daemon<'_> {
         };
         limits.tenants.apply(self.store(), false)?;
         self.store().quotas().set_mount_sizes(limits.sizes);
-        self.store().keeper().start_keeper()?;
+        self.store().periodic_task_runner().start_keeper()?;
         if self.args.handed.is_some() {
             in_place.files.save_to_supervisor_memfd();
         }
@@ -293,7 +295,7 @@ impl Daemon<'_> {
 }
 
 /// The FUSE connection of the dead mount that the new one replaces. Without root, detaches that mount and returns `None`.
-fn connection_to_replace(place: &MountPaths) -> Result<Option<u32>> {
+fn dead_mounts_connection_or_detach(place: &MountPaths) -> Result<Option<u32>> {
     if place.replaced.is_some() && !is_root() {
         let dead =
             mountinfo::read_topmost_at(&place.mountpoint)?.filter(|m| place.replaced == Some(m.device.1));

@@ -75,7 +75,7 @@ impl Drive {
                 return Some(DriveFault { cause: self.hang_message(), may_hang: true });
             }
         }
-        check.into_printed_fault().map(|cause| DriveFault { cause, may_hang: false })
+        check.read_drive_fault_from_stdout().map(|cause| DriveFault { cause, may_hang: false })
     }
 
     /// The message that says that this drive hangs.
@@ -134,7 +134,7 @@ impl DriveCheckProcess {
     }
 
     /// The fault that the finished check has printed, or `None` if the drive works.
-    pub(super) fn into_printed_fault(mut self) -> Option<String> {
+    pub(super) fn read_drive_fault_from_stdout(mut self) -> Option<String> {
         let mut cause = String::new();
         self.child.stdout.take()?.read_to_string(&mut cause).ok()?;
         Some(cause).filter(|cause| !cause.is_empty())

@@ -178,5 +178,5 @@ fn check_drive_waiting_out_hang(drive: &Drive, report: &impl Fn(&str)) -> Option
             report(&drive.hang_message());
         }
     }
-    check.into_printed_fault()
+    check.read_drive_fault_from_stdout()
 }

@@ -16,7 +16,7 @@ use crate::supervision::supervised;
 /// The content of the tenants file and the coordinator's file as last applied. Daemons of all releases share it as JSON.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct FilesInForce {
+pub(super) struct AppliedConfigFileContents {
     pub(super) tenants: Option<String>,
     pub(super) coordinator: Option<FileContent>,
 }
@@ -26,9 +26,9 @@ pub(super) fn is_restart_without_reload() -> bool {
     launch::read_bool_variable(APPLIES_TENANTS_VARIABLE) == Some(false)
 }
 
-impl FilesInForce {
+impl AppliedConfigFileContents {
     /// The configuration files that the last daemon saved, if this start is a restart without a reload. Else it is empty.
-    pub(super) fn inherited_if_restart() -> FilesInForce {
+    pub(super) fn inherited_if_restart() -> AppliedConfigFileContents {
         let file = is_restart_without_reload()
             .then(|| supervised::supervisor_memfd(memory::CONFIG_FILES_MEMFD))
             .flatten();

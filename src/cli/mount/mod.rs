@@ -50,7 +50,7 @@ use crate::supervision::serving::{
 use crate::supervision::setup::SupervisorSetup;
 use crate::supervision::supervisor;
 use args::MountArgs;
-use in_force::FilesInForce;
+use in_force::AppliedConfigFileContents;
 use options::spelled;
 use outline_file::StoreSummaryMemfd;
 use reporter::LifecycleReporter;
@@ -177,7 +177,7 @@ fn check_daemon_would_start(args: &MountArgs) -> Result<()> {
     }
     args.attach_legacy_settings(&args.mountpoint)?;
     logging::open_file(args)?;
-    match (args.coordinator(&mut FilesInForce::inherited_if_restart().coordinator)?, storage) {
+    match (args.coordinator(&mut AppliedConfigFileContents::inherited_if_restart().coordinator)?, storage) {
         (Coordinator::Etcd(settings), Some(storage)) => EtcdLedger::new(&settings)?.try_out(storage),
         _ => Ok(()),
     }

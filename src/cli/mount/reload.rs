@@ -50,7 +50,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
     mailbox.iter().try_for_each(ReloadMailbox::lock)?;
     let status = status_of(daemon);
     let mut options =
-        [running_options(daemon, &running_argv, &status), spelled::options_in_force(argv, true)];
+        [running_options(daemon, &running_argv, &status), spelled::effective_options_for_display(argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut argv = argv.to_vec();
     let mut underlay = MountpointPreparation::default();
@@ -149,9 +149,9 @@ fn warn_of_unapplied_settings(
 /// The options in force, read from the daemon's command line, since a `--tenant` mount's status omits some. If this version
 /// cannot parse that line, it falls back on `first_argv`, with which the supervisor was started.
 fn running_options(daemon: &RunningDaemon, first_argv: &[OsString], status: &Status) -> Vec<String> {
-    let first = spelled::options_in_force(first_argv, true);
+    let first = spelled::effective_options_for_display(first_argv, true);
     let Ok((args, argv)) = crate::cli::parse_mount(command_line(daemon.process.pid)) else { return first };
-    let mut options = spelled::options_in_force(&argv, true);
+    let mut options = spelled::effective_options_for_display(&argv, true);
     // A daemon of version 0.3 is not told of the watchdog.
     if status.options.is_none() && args.watchdog_timeout().is_none() {
         options.extend(first.into_iter().filter(|option| option.starts_with("--watchdog=")));

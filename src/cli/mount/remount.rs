@@ -16,7 +16,7 @@ pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<()> {
     if mountinfo::fencefs_at(&place)?.is_none() {
         return Err(Error::new(Kind::NotFound, format!("{what}: no fencefs is mounted there")));
     }
-    match mount_remount(&place, flags(kernel_options), "") {
+    match mount_remount(&place, mount_flags_from_options(kernel_options), "") {
         Ok(()) => Ok(()),
         Err(Errno::BUSY) => {
             let sentence = format!("{what}: files are open for writing (close them first)");
@@ -26,7 +26,7 @@ pub(super) fn run(mountpoint: &Path, kernel_options: &[String]) -> Result<()> {
     }
 }
 
-fn flags(kernel_options: &[String]) -> MountFlags {
+fn mount_flags_from_options(kernel_options: &[String]) -> MountFlags {
     let usual = MountFlags::NODEV | MountFlags::NOSUID;
     kernel_options.iter().fold(usual, |flags, option| match option.as_str() {
         "ro" => flags | MountFlags::RDONLY,
@@ -45,7 +45,9 @@ mod tests {
 
     #[test]
     fn options_become_flags() {
-        let of = |options: &[&str]| flags(&options.iter().map(|o| (*o).to_owned()).collect::<Vec<_>>());
+        let of = |options: &[&str]| {
+            mount_flags_from_options(&options.iter().map(|o| (*o).to_owned()).collect::<Vec<_>>())
+        };
         assert_eq!(of(&[]), MountFlags::NODEV | MountFlags::NOSUID);
         assert_eq!(of(&["suid", "dev", "ro"]), MountFlags::NODEV | MountFlags::RDONLY);
         assert!(of(&["noexec", "noatime"]).contains(MountFlags::NOEXEC | MountFlags::NOATIME));

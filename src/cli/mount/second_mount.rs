@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::channels::{claim, lock_file};
 use crate::cli::shared::closing;
-use crate::cli::shared::patience::{Task, run_task_in_helper_process};
+use crate::cli::shared::patience::{HelperProcessTask, run_task_in_helper_process};
 use crate::error::{Error, Kind, Result};
 use crate::os::mountinfo::{self, MountEntry};
 use crate::supervision::place::MountPaths;
@@ -26,7 +26,11 @@ pub(super) fn refuse_if_store_mounted_elsewhere(place: &MountPaths) -> Result<()
     if lock_file::is_store_unlocked(&place.store)? == Some(false) {
         let answers = |mount: &MountEntry| {
             matches!(
-                run_task_in_helper_process::<()>(Task::Look, &mount.mountpoint, OTHER_MOUNT_PROBE_TIMEOUT),
+                run_task_in_helper_process::<()>(
+                    HelperProcessTask::Look,
+                    &mount.mountpoint,
+                    OTHER_MOUNT_PROBE_TIMEOUT
+                ),
                 Ok(Ok(()))
             )
         };

@@ -77,7 +77,7 @@ impl StandIn {
     ) -> Result<(StandIn, StoreDirectorySummary)> {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
-        let ledger = StoreRoot::removals_of(path)?;
+        let ledger = StoreRoot::read_applied_and_accepted_removals(path)?;
         store.stand_in_transfer().become_stand_in_for_opening_store(path, &ledger, has_attached)?;
         let outline = match known.updated_from_tenants_on_disk(path)? {
             // Create only the tenants. The stand-in store reads each directory from the real store at its first use.
@@ -158,10 +158,13 @@ impl StandIn {
             std::thread::sleep(Duration::from_millis(10));
         }
         let root = StoreRoot::lock_stand_in_store(dir.path())?;
-        let removals =
-            Removals::open_without_keeper(root, &settings, &Coordinator::Local, &mut |_, _| {}, |_, _| {
-                Ok(())
-            })?;
+        let removals = Removals::open_without_store_background_thread(
+            root,
+            &settings,
+            &Coordinator::Local,
+            &mut |_, _| {},
+            |_, _| Ok(()),
+        )?;
         let open_store = Arc::new(Mutex::new(Arc::downgrade(removals.store())));
         Ok(StandIn { removals, open_store, _dir: dir })
     }

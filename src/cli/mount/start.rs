@@ -103,7 +103,7 @@ impl<'a> DaemonStartup<'a> {
             args.connection_from_supervisor().is_some_and(|connection| connection.had_earlier_daemon());
         let is_requested =
             continues_mount && launch::read_bool_variable(launch::APPLIES_TENANTS_VARIABLE) == Some(true);
-        let situation = args.stand_in_store_conditions(DaemonStartReason::of_daemon(
+        let situation = args.stand_in_store_conditions(DaemonStartReason::from_served_and_requested_flags(
             was_served || follows_stand_in,
             is_requested,
         ));
@@ -220,13 +220,19 @@ impl<'a> DaemonStartup<'a> {
             }
             let last = self.previous_store_summary();
             root.inherit_epochs_of_replaced_store(&last.known_removals(), last.baseline())?;
-            Removals::open_without_keeper(root, settings, coordinator, &mut tell_all, |store, catch_up| {
-                stall!("start.opened");
-                if stand_in::stand_in_dir_of_supervisor().is_some() {
-                    catch_up();
-                }
-                self.take_over_from_stand_in_store(store)
-            })
+            Removals::open_without_store_background_thread(
+                root,
+                settings,
+                coordinator,
+                &mut tell_all,
+                |store, catch_up| {
+                    stall!("start.opened");
+                    if stand_in::stand_in_dir_of_supervisor().is_some() {
+                        catch_up();
+                    }
+                    self.take_over_from_stand_in_store(store)
+                },
+            )
             .inspect(|removals| removals.schedule_drop_of_deleted_tenants())
         })
     }
@@ -281,7 +287,7 @@ impl<'a> DaemonStartup<'a> {
         self.takeover = self
             .takeover
             .take()
-            .map(|it| it.with_missing_directories_kept(MissingDirectoryCreator(Box::new(make))));
+            .map(|it| it.with_missing_directory_creator(MissingDirectoryCreator(Box::new(make))));
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::mountpoint;
 use super::patience::{
-    DAEMON_ANSWER_TIMEOUT, MountCallHelperProcess, Task, run_task_in_helper_process,
+    DAEMON_ANSWER_TIMEOUT, HelperProcessTask, MountCallHelperProcess, run_task_in_helper_process,
     run_task_while_store_progresses,
 };
 use crate::cli::{EarlyExit, print, print_to_stderr};
@@ -31,14 +31,14 @@ pub(in crate::cli) struct ControlClient {
 pub(in crate::cli) struct Reply<T> {
     /// The whole reply, including the members that this version does not know.
     object: Value,
-    pub(in crate::cli) outcome: Outcome,
+    pub(in crate::cli) outcome: CommandOutcome,
     members: T,
 }
 
 /// Whether a command was carried out, and why not.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::cli) struct Outcome {
+pub(in crate::cli) struct CommandOutcome {
     ok: bool,
     pub(in crate::cli) error: String,
     code: String,
@@ -65,7 +65,7 @@ impl ControlClient {
         limit: Duration,
         awaits_store: bool,
     ) -> Result<Self> {
-        let mut relay = MountCallHelperProcess::start(Task::Control, [mountpoint])?;
+        let mut relay = MountCallHelperProcess::start(HelperProcessTask::Control, [mountpoint])?;
         relay.awaits_store = awaits_store;
         relay.receive::<()>(limit, mountpoint)?.map_err(|e| explain_file_error(mountpoint, e))?;
         Ok(ControlClient { relay, mountpoint: mountpoint.to_owned(), limit })
@@ -164,7 +164,7 @@ impl<T: DeserializeOwned> Reply<T> {
 
     /// Fails if the reply is a refusal. The error's message begins with `doing`.
     pub(in crate::cli) fn require_not_refused(&self, doing: &str) -> Result<()> {
-        let Outcome { ok: false, error, code, message } = &self.outcome else { return Ok(()) };
+        let CommandOutcome { ok: false, error, code, message } = &self.outcome else { return Ok(()) };
         let why = [message, code, error].into_iter().find(|text| !text.is_empty());
         let why = why.map_or("the daemon does not say why", String::as_str);
         // Append the error code only if it says more than the errno, so that the user can look it up.
@@ -189,8 +189,8 @@ pub(in crate::cli) fn warn_if_from_stand_in_store(sent: &Value) -> bool {
 
 /// Asks the mount for its status, and warns if a stand-in store serves it. Returns whether one does.
 pub(in crate::cli) fn query_and_warn_if_stand_in_store(mountpoint: &Path) -> bool {
-    let status =
-        read_virtual_file_fixed_timeout(mountpoint, Task::Status).and_then(|text| parse_status(&text));
+    let status = read_virtual_file_fixed_timeout(mountpoint, HelperProcessTask::Status)
+        .and_then(|text| parse_status(&text));
     status.is_ok_and(|status| warn_if_from_stand_in_store(&status))
 }
 
@@ -202,7 +202,7 @@ pub(in crate::cli) fn deserialize_reply<T: DeserializeOwned>(sent: &Value) -> Re
 
 /// The status of the mount, as a [`Status`](crate::control::status::Status) or as the JSON that the daemon sent.
 pub(in crate::cli) fn status<T: DeserializeOwned>(mountpoint: &Path) -> Result<T> {
-    parse_status(&read_virtual_file(mountpoint, Task::Status)?)
+    parse_status(&read_virtual_file(mountpoint, HelperProcessTask::Status)?)
 }
 
 /// Parses the text of `.fencefs/status`, or a line of `.fencefs/fleet`.
@@ -212,13 +212,16 @@ pub(in crate::cli) fn parse_status<T: DeserializeOwned>(text: &str) -> Result<T>
 }
 
 /// The text of a virtual file of the mount.
-pub(in crate::cli) fn read_virtual_file(mountpoint: &Path, file: Task) -> Result<String> {
+pub(in crate::cli) fn read_virtual_file(mountpoint: &Path, file: HelperProcessTask) -> Result<String> {
     run_task_while_store_progresses(file, mountpoint, DAEMON_ANSWER_TIMEOUT)?
         .map_err(|e| explain_file_error(mountpoint, e))
 }
 
 /// Like [`read_virtual_file`], but gives up at the time limit even if the daemon is making progress in opening the store.
-pub(in crate::cli) fn read_virtual_file_fixed_timeout(mountpoint: &Path, file: Task) -> Result<String> {
+pub(in crate::cli) fn read_virtual_file_fixed_timeout(
+    mountpoint: &Path,
+    file: HelperProcessTask,
+) -> Result<String> {
     run_task_in_helper_process(file, mountpoint, DAEMON_ANSWER_TIMEOUT)?
         .map_err(|e| explain_file_error(mountpoint, e))
 }

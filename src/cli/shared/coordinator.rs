@@ -108,7 +108,7 @@ fn is_rereadable(path: &Path) -> bool {
 }
 
 /// Whether the coordinator's file, if there is one, can be read again by another process. A pipe cannot.
-pub(in crate::cli) fn can_be_read_twice(words: &CoordinatorWords, file: Option<&Path>) -> bool {
+pub(in crate::cli) fn is_config_file_rereadable(words: &CoordinatorWords, file: Option<&Path>) -> bool {
     file.map(Path::to_owned).or_else(|| words.file()).is_none_or(|path| is_rereadable(&path))
 }
 

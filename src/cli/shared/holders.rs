@@ -117,7 +117,7 @@ fn has_mapping_on_device(process: &Path, device: (u32, u32)) -> bool {
 
 /// The command name of a process, or `?` if it cannot be read.
 pub(in crate::cli) fn process_name(pid: u32) -> String {
-    let name = crate::printable::one_line(&read_proc_file(pid, "comm"));
+    let name = crate::printable::escape_and_join_lines(&read_proc_file(pid, "comm"));
     if name.is_empty() { "?".to_owned() } else { name }
 }
 

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::patience::{DAEMON_ANSWER_TIMEOUT, Task, run_task_in_helper_process};
+use super::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask, run_task_in_helper_process};
 use crate::channels::lock_file::is_store_unlocked;
 use crate::cli::os_error_mapper;
 use crate::error::{Error, Kind, Result};
@@ -179,7 +179,7 @@ pub(in crate::cli) fn is_dead(mountpoint: &Path) -> Result<bool> {
     if mountinfo::read_topmost_at(mountpoint)?.is_none() {
         return Ok(false);
     }
-    match run_task_in_helper_process::<()>(Task::Look, mountpoint, DAEMON_ANSWER_TIMEOUT) {
+    match run_task_in_helper_process::<()>(HelperProcessTask::Look, mountpoint, DAEMON_ANSWER_TIMEOUT) {
         Err(e) if e.kind() == Kind::NoAnswer && abort_connection_if_store_unlocked(mountpoint)? => Ok(true),
         answer => {
             Ok(answer?.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED))))

@@ -32,7 +32,7 @@ const SCAN_OR_HAND_OVER_TEXT: &str = "the store's scan or hand-over";
 
 /// What the `fencefs relay` helper process does on a command's behalf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(in crate::cli) enum Task {
+pub(in crate::cli) enum HelperProcessTask {
     /// Forwards command lines to the mount's control file, and returns the replies.
     Control,
     /// Reads the mount's file `.fencefs/status`.
@@ -89,7 +89,7 @@ impl StoreOpenCloseWatcher {
     /// Whether the work has advanced since the last call.
     fn poll_has_advanced(&mut self, place: &Path) -> bool {
         if self.relay.is_none() {
-            self.relay = MountCallHelperProcess::start(Task::Progress, [place]).ok();
+            self.relay = MountCallHelperProcess::start(HelperProcessTask::Progress, [place]).ok();
         }
         let Some(relay) = &mut self.relay else { return false };
         let Some(word) = relay.send_line("").ok().and_then(|()| relay.words.try_iter().last()) else {
@@ -139,7 +139,7 @@ impl Drop for MountCallHelperProcess {
 
 impl MountCallHelperProcess {
     pub(in crate::cli) fn start(
-        task: Task,
+        task: HelperProcessTask,
         paths: impl IntoIterator<Item = impl AsRef<OsStr>>,
     ) -> Result<Self> {
         let failed = |e| Error::os("cannot start the helper process that talks to the daemon", e);
@@ -228,7 +228,7 @@ impl MountCallHelperProcess {
 /// # Errors
 /// [`Kind::NoAnswer`] after `limit`. An error of the helper's own system call is returned as the inner result.
 pub(in crate::cli) fn run_task_in_helper_process<T: DeserializeOwned>(
-    task: Task,
+    task: HelperProcessTask,
     place: &Path,
     limit: Duration,
 ) -> HelperProcessAnswer<T> {
@@ -239,7 +239,7 @@ pub(in crate::cli) fn run_task_in_helper_process<T: DeserializeOwned>(
 
 /// Has a helper process do `task` on `place`, and keeps waiting while the opening or closing of the store advances.
 pub(in crate::cli) fn run_task_while_store_progresses<T: DeserializeOwned>(
-    task: Task,
+    task: HelperProcessTask,
     place: &Path,
     limit: Duration,
 ) -> HelperProcessAnswer<T> {

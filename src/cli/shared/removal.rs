@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::patience::{DAEMON_ANSWER_TIMEOUT, Task, run_task_while_store_progresses};
+use super::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask, run_task_while_store_progresses};
 use super::table::{count_with_noun, format_time_ago};
 use crate::os::mountinfo;
-use crate::printable::{one_line, shell_word};
+use crate::printable::{escape_and_join_lines, shell_word};
 
 /// The most stores that are listed by name for one request. Any further ones are only counted.
 pub(in crate::cli) const MAX_STORES_PER_MESSAGE: usize = 8;
@@ -27,18 +27,18 @@ pub(in crate::cli) struct RemovalRequest {
     pub(in crate::cli) targets: Vec<String>,
     pub(in crate::cli) acked: Vec<String>,
     pub(in crate::cli) retired: Vec<String>,
-    waits_for: Vec<Storage>,
+    waits_for: Vec<FleetStoreEntry>,
     pub(in crate::cli) last_error: Option<String>,
     pub(in crate::cli) note: Option<String>,
     pub(in crate::cli) deleted_records: Option<u64>,
     pub(in crate::cli) left_alone: u64,
-    quarantined: Vec<Quarantined>,
+    quarantined: Vec<QuarantinedFileReport>,
 }
 
 /// The files that a removal has left in one store's quarantine.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-struct Quarantined {
+struct QuarantinedFileReport {
     host: Option<String>,
     files: u64,
     path: String,
@@ -47,18 +47,18 @@ struct Quarantined {
 /// A store of the fleet, as a line of `.fencefs/fleet` or a request's list of awaited stores describes it.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
-pub(in crate::cli) struct Storage {
+pub(in crate::cli) struct FleetStoreEntry {
     pub(in crate::cli) storage: String,
     pub(in crate::cli) host: Option<String>,
     pub(in crate::cli) state: String,
     last_contact_ms: u64,
     replaced_by: Option<String>,
-    pub(in crate::cli) applied: Applied,
+    pub(in crate::cli) applied: AppliedRemovalGenerations,
 }
 
 /// The highest generations of removal requests that a store has applied, globally and for each tenant.
 #[derive(Debug, Clone, Default, Deserialize)]
-pub(in crate::cli) struct Applied {
+pub(in crate::cli) struct AppliedRemovalGenerations {
     pub(in crate::cli) global: u64,
     pub(in crate::cli) tenants: BTreeMap<String, u64>,
 }
@@ -67,9 +67,11 @@ impl RemovalRequest {
     /// What the removal has left in quarantines, a line for each store.
     pub(in crate::cli) fn quarantine_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for Quarantined { host, files, path } in self.quarantined.iter().take(MAX_STORES_PER_MESSAGE) {
+        for QuarantinedFileReport { host, files, path } in
+            self.quarantined.iter().take(MAX_STORES_PER_MESSAGE)
+        {
             let host = host.as_ref().map_or(String::new(), |host| format!(" on host {host}"));
-            lines.push(one_line(&format!(
+            lines.push(escape_and_join_lines(&format!(
                 "left in the quarantine{host}: {} that may hold values; check and delete {path} in the store",
                 count_with_noun(*files, "file")
             )));
@@ -105,7 +107,7 @@ impl RemovalRequest {
         named.filter(|store| store.is_absent()).map(|store| store.advice_for_absence(root)).collect()
     }
 
-    fn awaited_fleet_stores(&self) -> Vec<&Storage> {
+    fn awaited_fleet_stores(&self) -> Vec<&FleetStoreEntry> {
         let mut stores: Vec<_> = self.waits_for.iter().filter(|store| store.host.is_some()).collect();
         stores.sort_by_key(|store| store.urgency_sort_key());
         stores
@@ -120,9 +122,10 @@ pub(in crate::cli) fn mount_root_for_forget_advice(place: &Path) -> String {
 }
 
 fn find_whole_store_mountpoint(place: &Path) -> Option<PathBuf> {
-    let resolved = run_task_while_store_progresses::<OsString>(Task::Resolve, place, DAEMON_ANSWER_TIMEOUT)
-        .ok()?
-        .ok()?;
+    let resolved =
+        run_task_while_store_progresses::<OsString>(HelperProcessTask::Resolve, place, DAEMON_ANSWER_TIMEOUT)
+            .ok()?
+            .ok()?;
     let mounts = mountinfo::read().ok()?;
     let own = mountinfo::containing(&mounts, Path::new(&resolved))?;
     let mut candidates = [own].into_iter().chain(&mounts);
@@ -130,7 +133,7 @@ fn find_whole_store_mountpoint(place: &Path) -> Option<PathBuf> {
     Some(whole.mountpoint.clone())
 }
 
-impl Storage {
+impl FleetStoreEntry {
     pub(in crate::cli) fn is_absent(&self) -> bool {
         self.state == "absent"
     }
@@ -144,7 +147,7 @@ impl Storage {
     pub(in crate::cli) fn describe_with_host_and_contact(&self, now_ms: u64) -> String {
         format!(
             "{}, host {}: {}",
-            one_line(&self.storage),
+            escape_and_join_lines(&self.storage),
             self.host_name(),
             self.describe_last_contact(now_ms)
         )
@@ -153,11 +156,11 @@ impl Storage {
     /// Advice on how to end the wait for this absent store. `root` is from [`mount_root_for_forget_advice`].
     pub(in crate::cli) fn advice_for_absence(&self, root: &str) -> String {
         let host = self.host_name();
-        let forget = format!("fencefs forget {root} --storage {}", one_line(&self.storage));
+        let forget = format!("fencefs forget {root} --storage {}", escape_and_join_lines(&self.storage));
         match &self.replaced_by {
             Some(new) => format!(
                 "host {host} now runs another store, {}; if its old drive was erased or is gone for good, run: {forget}",
-                one_line(new)
+                escape_and_join_lines(new)
             ),
             None => format!(
                 "start the daemon on host {host}, or run fencefs doctor there if a stand-in serves or etcd is out of reach; only if its store will never return, run: {forget}"
@@ -166,7 +169,7 @@ impl Storage {
     }
 
     fn host_name(&self) -> String {
-        one_line(self.host.as_deref().unwrap_or_default())
+        escape_and_join_lines(self.host.as_deref().unwrap_or_default())
     }
 
     /// Says whether the store is present in the fleet, or else when it was last heard of.
@@ -175,7 +178,7 @@ impl Storage {
             "present" => "present".to_owned(),
             state => format!(
                 "{}, last contact {} ago",
-                one_line(state),
+                escape_and_join_lines(state),
                 format_time_ago(self.last_contact_ms, now_ms)
             ),
         }

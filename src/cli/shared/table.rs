@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::control::status::Status;
 use crate::os::Timespec;
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 
 /// Lays rows out in columns that are two blanks apart. The columns in `figures` are aligned to the right. No line is padded at
 /// its end.
@@ -25,7 +25,7 @@ pub(in crate::cli) fn align_columns<const N: usize>(rows: &[[String; N]], figure
 
 /// Turns an optional text from the daemon into one printable line.
 pub(in crate::cli) fn printable_line(text: &Option<String>) -> Option<String> {
-    text.as_deref().map(one_line)
+    text.as_deref().map(escape_and_join_lines)
 }
 
 /// A cell, or a dash where there is no value.

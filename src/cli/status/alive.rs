@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::channels::lock_file::NoProgressTimeout;
-use crate::cli::shared::patience::Task;
+use crate::cli::shared::patience::HelperProcessTask;
 use crate::cli::shared::{control_client, mountpoint};
 use crate::error::{Kind, Result};
 use crate::os::mountinfo;
@@ -18,7 +18,7 @@ pub(super) fn probe(place: &Path) -> Result<()> {
     let mut limit = mount.map(|mount| NoProgressTimeout::new(&mount.source, Duration::ZERO));
     let mut has_advanced =
         || limit.as_mut().is_some_and(|limit| !limit.has_expired_without_progress(&mut |_, _| {}));
-    match control_client::read_virtual_file_fixed_timeout(place, Task::Status) {
+    match control_client::read_virtual_file_fixed_timeout(place, HelperProcessTask::Status) {
         Err(e) if e.kind() == Kind::NoAnswer && has_advanced() => Ok(()),
         answer => answer.map(drop),
     }

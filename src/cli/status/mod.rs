@@ -20,8 +20,8 @@ use serde_json::Value;
 
 use super::shared::control_client::{self, ControlClient, deserialize_reply, parse_status};
 use super::shared::daemon_progress::DaemonProgress;
-use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, Task};
-use super::shared::removal::{Applied, Storage};
+use super::shared::patience::{DAEMON_ANSWER_TIMEOUT, HelperProcessTask};
+use super::shared::removal::{AppliedRemovalGenerations, FleetStoreEntry};
 use super::shared::table::{
     align_columns, count_with_noun, format_tenant_hit_percent, format_time_ago, hit_percent, now_ms, or_dash,
     printable_line,
@@ -31,7 +31,7 @@ use crate::config::{TenantEviction, format_size};
 use crate::control::status::{AttachedEntry, FleetHealth, Status, TenantEntry};
 use crate::error::{Error, Kind, Result};
 use crate::long_step::LongStepKind;
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 use crate::store::StandInCause;
 use crate::store::status::STATE_DISK_FAILED;
 use crate::workers::CpusKeptAwake;
@@ -70,17 +70,17 @@ pub(super) struct StatusArgs {
 
 /// The daemon's status, with the members that this command adds for a host of a fleet.
 #[derive(Deserialize)]
-struct Listing {
+struct StatusWithFleetDetails {
     #[serde(flatten)]
     status: Status,
-    fleet: Option<Vec<Storage>>,
+    fleet: Option<Vec<FleetStoreEntry>>,
     fleet_error: Option<String>,
 }
 
 /// The reply to `check`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Checked {
+struct CheckReply {
     keys: u64,
     faults: Option<Vec<String>>,
 }
@@ -126,7 +126,7 @@ pub(super) fn run(args: &StatusArgs) -> Result<(), EarlyExit> {
 fn request_store_check(args: &StatusArgs) -> Result<(), EarlyExit> {
     let mut control = ControlClient::open(&args.mountpoint, DAEMON_ANSWER_TIMEOUT)?;
     let mut progress = DaemonProgress::new(&args.mountpoint, &[LongStepKind::Checking], None);
-    let reply = control.ask_while_progressing::<Checked>("check", CHECK_STALL_TIMEOUT, &mut || {
+    let reply = control.ask_while_progressing::<CheckReply>("check", CHECK_STALL_TIMEOUT, &mut || {
         progress.poll_has_advanced()
     })?;
     drop(progress);
@@ -137,21 +137,21 @@ fn request_store_check(args: &StatusArgs) -> Result<(), EarlyExit> {
 }
 
 /// Formats the result of a check for people. The flag is true if the check found no fault.
-fn describe_check(checked: &Checked) -> Result<(String, bool)> {
+fn describe_check(checked: &CheckReply) -> Result<(String, bool)> {
     let faults = checked.faults.as_ref().ok_or_else(|| {
         Error::new(Kind::Corrupt, "the daemon's reply to `check` lacks the member `faults`")
     })?;
     if faults.is_empty() {
         return Ok((format!("{} keys checked: the accounting is correct\n", checked.keys), true));
     }
-    let mut said: String = faults.iter().map(|fault| one_line(fault) + "\n").collect();
+    let mut said: String = faults.iter().map(|fault| escape_and_join_lines(fault) + "\n").collect();
     said.push_str("the daemon's accounting is wrong: kill it and mount again, so that it rescans the disk, and report this bug\n");
     Ok((said, false))
 }
 
 /// Adds the fleet's stores to the status, and counts the present and absent ones anew, since the daemon's counts are older.
 fn add_fleet_to_status(status: &mut Value, storages: Value) -> Result<()> {
-    if let Some(storages) = deserialize_reply::<Option<Vec<Storage>>>(&storages)? {
+    if let Some(storages) = deserialize_reply::<Option<Vec<FleetStoreEntry>>>(&storages)? {
         for (name, state) in [("storages_present", "present"), ("storages_absent", "absent")] {
             status[name] = storages.iter().filter(|storage| storage.state == state).count().into();
         }
@@ -162,7 +162,7 @@ fn add_fleet_to_status(status: &mut Value, storages: Value) -> Result<()> {
 
 /// Reads the list of the fleet's stores, which is null in a `--tenant` mount. Fails if the coordinator cannot be asked.
 fn read_fleet_stores(args: &StatusArgs) -> Result<Value> {
-    let text = match control_client::read_virtual_file(&args.mountpoint, Task::Fleet) {
+    let text = match control_client::read_virtual_file(&args.mountpoint, HelperProcessTask::Fleet) {
         Err(e) if e.kind() == Kind::NotFound => return Ok(Value::Null),
         text => text?,
     };
@@ -170,7 +170,10 @@ fn read_fleet_stores(args: &StatusArgs) -> Result<Value> {
 }
 
 /// Formats the status for people. Members that the daemon did not send are left out.
-fn human_readable(Listing { status, fleet, fleet_error }: &Listing, now_ms: u64) -> String {
+fn human_readable(
+    StatusWithFleetDetails { status, fleet, fleet_error }: &StatusWithFleetDetails,
+    now_ms: u64,
+) -> String {
     let mut tables = vec![align_columns(&summary(status, now_ms), 0..0)];
     tables.extend((!status.tenants.is_empty()).then(|| tenant_table(&status.tenants)));
     tables.extend(status.has_tenant_traffic_counts().then(|| traffic_table(status)));
@@ -240,7 +243,10 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
         );
         for tenant in &status.tenants {
             for why in tenant.refused_loans.reasons() {
-                row("not lent", Some(format!("gets of {}: {}", one_line(&tenant.name), why.describe())));
+                row(
+                    "not lent",
+                    Some(format!("gets of {}: {}", escape_and_join_lines(&tenant.name), why.describe())),
+                );
             }
         }
         let awake = match serving.keeps_awake {
@@ -273,10 +279,10 @@ fn summary(status: &Status, now_ms: u64) -> Vec<[String; 2]> {
 
 /// The options in force, in lines that fit 80 columns beside the labels.
 fn option_lines(status: &Status) -> Vec<String> {
-    const WIDTH: usize = 62;
+    const MAX_OPTION_LINE_COLUMNS: usize = 62;
     let mut lines: Vec<String> = Vec::new();
-    for option in status.options.iter().flatten().map(|option| one_line(option)) {
-        match lines.last_mut().filter(|last| last.len() + option.len() < WIDTH) {
+    for option in status.options.iter().flatten().map(|option| escape_and_join_lines(option)) {
+        match lines.last_mut().filter(|last| last.len() + option.len() < MAX_OPTION_LINE_COLUMNS) {
             Some(last) => last.extend([" ", &option]),
             None => lines.push(option),
         }
@@ -308,14 +314,14 @@ fn format_store_presence(fleet: &FleetHealth) -> Option<String> {
 /// Describes the attached Mooncake directory: its path, and the records that it still serves.
 fn format_attached_directory(AttachedEntry { path, records, bytes, rejected, .. }: &AttachedEntry) -> String {
     let rejected = if *rejected > 0 { format!(", {rejected} rejected") } else { String::new() };
-    format!("{} ({records} records, {}{rejected})", one_line(path), format_size(*bytes))
+    format!("{} ({records} records, {}{rejected})", escape_and_join_lines(path), format_size(*bytes))
 }
 
-fn fleet_table(storages: &[Storage], now_ms: u64) -> String {
+fn fleet_table(storages: &[FleetStoreEntry], now_ms: u64) -> String {
     let mut rows = vec![["STORAGE", "HOST", "CONTACT", "APPLIED"].map(str::to_owned)];
     rows.extend(storages.iter().map(|it| {
         [
-            one_line(&it.storage),
+            escape_and_join_lines(&it.storage),
             or_dash(printable_line(&it.host)),
             it.describe_last_contact(now_ms),
             format_applied_generations(&it.applied),
@@ -325,7 +331,7 @@ fn fleet_table(storages: &[Storage], now_ms: u64) -> String {
 }
 
 /// Formats the generations that a store has applied, globally and for each tenant, as in `global 7, a 9`.
-fn format_applied_generations(applied: &Applied) -> String {
+fn format_applied_generations(applied: &AppliedRemovalGenerations) -> String {
     let tenants = applied.tenants.iter().map(|(tenant, generation)| format!(", {tenant} {generation}"));
     format!("global {}{}", applied.global, tenants.collect::<String>())
 }
@@ -343,7 +349,15 @@ fn tenant_table(tenants: &[TenantEntry]) -> String {
         let notes = notes.into_iter().flatten().collect::<Vec<_>>().join("  ");
         let used = format_size(t.bytes);
         let quota = or_dash(t.quota_bytes.map(format_size));
-        [one_line(&t.name), one_line(&t.state), t.epoch.to_string(), t.keys.to_string(), used, quota, notes]
+        [
+            escape_and_join_lines(&t.name),
+            escape_and_join_lines(&t.state),
+            t.epoch.to_string(),
+            t.keys.to_string(),
+            used,
+            quota,
+            notes,
+        ]
     }));
     align_columns(&rows, 2..6)
 }
@@ -355,7 +369,7 @@ fn traffic_table(status: &Status) -> String {
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(status.tenants.iter().map(|t| {
         [
-            one_line(&t.name),
+            escape_and_join_lines(&t.name),
             t.hits.to_string(),
             or_dash(t.read_bytes.map(format_size)),
             format_size(t.written_bytes),

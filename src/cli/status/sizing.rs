@@ -6,10 +6,10 @@ use crate::cli::shared::control_client::deserialize_reply;
 use crate::config::format_size;
 use crate::control::status::Status;
 use crate::error::{Error, Kind, Result};
-use crate::printable::one_line;
-use crate::store::sizing::Estimates;
+use crate::printable::escape_and_join_lines;
+use crate::store::sizing::HitRatioEstimatesByQuota;
 
-const LEGEND: &str =
+const HIT_RATIO_TABLE_LEGEND: &str =
     "\nHits as a share of hits and puts, if the store's quota and the tenants' were all multiplied.\n";
 const NO_EVICTION_YET_FOOTNOTE: &str =
     "* A cache of this size would have evicted none of these keys yet, so the figure may still rise.\n";
@@ -24,7 +24,9 @@ pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
         return Ok(format!("{}\n", object["sizing"]));
     }
     let mut rows = vec![("(all)".to_owned(), Some(&sizing.whole))];
-    rows.extend(tenants.iter().map(|tenant| (one_line(&tenant.name), sizing.tenants.get(&tenant.name))));
+    rows.extend(
+        tenants.iter().map(|tenant| (escape_and_join_lines(&tenant.name), sizing.tenants.get(&tenant.name))),
+    );
     let width = rows.iter().map(|(name, _)| name.len()).fold("tenant".len(), usize::max);
     let head = ["now", "x0.5", "x2", "x4", "x8"].map(|title| format!("{title:>8} ")).concat();
     let mut out = format!("{:width$}  {:>10}{}\n", "tenant", "quota", head.trim_end());
@@ -34,11 +36,11 @@ pub(super) fn render(object: &Value, as_json: bool) -> Result<String> {
         out += &format!("{name:width$}  {}\n", figures.trim_end());
     }
     let has_mark = out.contains("%*");
-    Ok(out + LEGEND + if has_mark { NO_EVICTION_YET_FOOTNOTE } else { "" })
+    Ok(out + HIT_RATIO_TABLE_LEGEND + if has_mark { NO_EVICTION_YET_FOOTNOTE } else { "" })
 }
 
 /// Formats a quota, its hit ratio and the estimates for other quotas as a row. `None` while there is too little traffic.
-fn format_estimate_cells(of: &Estimates) -> Option<String> {
+fn format_estimate_cells(of: &HitRatioEstimatesByQuota) -> Option<String> {
     let cell = |ratio: f64, filled| format!("{:>6.1} %{}", ratio * 100.0, if filled { ' ' } else { '*' });
     let others: String = of.estimates.iter().map(|it| cell(it.hit_ratio, it.filled)).collect();
     Some(format!("{:>10}{}{others}", format_size(of.quota_bytes), cell(of.hit_ratio?, true)))
@@ -62,7 +64,10 @@ mod tests {
                      (all)         1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      busy          1 GiB  21.8 %   12.5 %   30.0 %   35.0 %   36.6 %*\n\
                      default  too little traffic to tell\n";
-        assert_eq!(render(&status, false).unwrap(), [table, LEGEND, NO_EVICTION_YET_FOOTNOTE].concat());
+        assert_eq!(
+            render(&status, false).unwrap(),
+            [table, HIT_RATIO_TABLE_LEGEND, NO_EVICTION_YET_FOOTNOTE].concat()
+        );
         assert_eq!(render(&status, true).unwrap(), format!("{sizing}\n"));
         assert!(render(&json!({}), false).unwrap_err().to_string().contains("too old"));
     }

@@ -19,7 +19,7 @@ use crate::cli::shared::table::{count_with_noun, format_tenant_hit_percent, or_d
 use crate::config::format_size;
 use crate::control::status::{Status, TenantEntry};
 use crate::error::{Error, Result};
-use crate::printable::one_line;
+use crate::printable::escape_and_join_lines;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The columns and rows that are assumed if the terminal does not report its size.
@@ -98,10 +98,10 @@ pub(super) fn run(mountpoint: &Path) -> Result<()> {
 
 /// Draws a frame each second and after each change of size, until another signal comes.
 fn redraw_until_signal(mountpoint: &Path, mut before: Status, signals: &Receiver<i32>) -> Result<()> {
-    let title = one_line(&mountpoint.display().to_string());
+    let title = escape_and_join_lines(&mountpoint.display().to_string());
     let style = TerminalStyle::of_environment();
     let mut at = Instant::now();
-    let mut rates = Rates::default();
+    let mut rates = StatusRatesPerSecond::default();
     loop {
         print_unescaped(&frame_with_redraw_escapes(&render_frame(
             &title,
@@ -115,7 +115,7 @@ fn redraw_until_signal(mountpoint: &Path, mut before: Status, signals: &Receiver
             Err(RecvTimeoutError::Timeout) => {
                 let now = control_client::status(mountpoint)?;
                 let then = std::mem::replace(&mut at, Instant::now());
-                rates = Rates::between(&before, &now, at.duration_since(then).as_secs_f64());
+                rates = StatusRatesPerSecond::between(&before, &now, at.duration_since(then).as_secs_f64());
                 before = now;
             }
             Ok(_) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -167,7 +167,7 @@ fn frame_with_redraw_escapes(lines: &[String]) -> String {
 
 /// The rates per second between the last two readings of the status.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Rates {
+struct StatusRatesPerSecond {
     hits: f64,
     puts: f64,
     misses: f64,
@@ -176,12 +176,12 @@ struct Rates {
     written_bytes: f64,
 }
 
-impl Rates {
+impl StatusRatesPerSecond {
     fn between(before: &Status, now: &Status, seconds: f64) -> Self {
         // The subtraction saturates, since a restarted daemon counts from zero again.
         let rate =
             |count: fn(&Status) -> u64| count(now).saturating_sub(count(before)) as f64 / seconds.max(0.001);
-        Rates {
+        StatusRatesPerSecond {
             hits: rate(|it| it.hits.unwrap_or(0)),
             puts: rate(|it| it.served.as_ref().map_or(0, |served| served.whole.puts)),
             misses: rate(|it| it.misses),
@@ -257,7 +257,7 @@ fn visible_width(text: &str) -> usize {
 fn render_frame(
     at: &str,
     status: &Status,
-    rates: Rates,
+    rates: StatusRatesPerSecond,
     (columns, rows): (usize, usize),
     style: TerminalStyle,
 ) -> Vec<String> {
@@ -304,7 +304,7 @@ fn render_frame(
 }
 
 /// The hit ratio since the last reading, or since the mount if nothing was used meanwhile, and the text beside its bar.
-fn hit_ratio(status: &Status, rates: Rates) -> (f64, String) {
+fn hit_ratio(status: &Status, rates: StatusRatesPerSecond) -> (f64, String) {
     let (others, other_rate, other_total) = match &status.served {
         Some(served) => ("puts", rates.puts, served.whole.puts),
         // An older daemon does not report its puts.
@@ -326,7 +326,7 @@ fn render_tenant_bars(status: &Status, rows: usize, layout: ColumnLayout) -> Vec
     let row = |t: &TenantEntry| {
         // The store's quota limits a tenant too.
         let quota = t.quota_bytes.unwrap_or(u64::MAX).min(status.quota_bytes);
-        let state = match one_line(&t.state).as_str() {
+        let state = match escape_and_join_lines(&t.state).as_str() {
             "ready" => String::new(),
             state => format!("  {}", layout.style.paint(31, state)),
         };
@@ -334,7 +334,7 @@ fn render_tenant_bars(status: &Status, rows: usize, layout: ColumnLayout) -> Vec
         let served =
             format_tenant_hit_percent(status, &t.name).map_or(String::new(), |it| format!(", {it} served"));
         let text = format!("{of}, {}{served}{state}", count_with_noun(t.keys, "key"));
-        layout.row(&one_line(&t.name), Some((share(t.bytes, quota), false)), &text)
+        layout.row(&escape_and_join_lines(&t.name), Some((share(t.bytes, quota), false)), &text)
     };
     let mut lines = Vec::new();
     for (shown, tenant) in tenants.iter().enumerate() {
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn a_frame_for_people() {
-        let lines = render_frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
+        let lines = render_frame("/m", &status(), StatusRatesPerSecond::default(), (91, 24), PLAIN);
         assert_eq!(
             lines,
             [
@@ -418,8 +418,8 @@ mod tests {
         let mut now = status();
         now.hits = Some(70);
         now.evicted_keys = Some(0);
-        let rates = Rates::between(&status(), &now, 2.0);
-        assert_eq!(rates, Rates { hits: 20.0, ..Rates::default() });
+        let rates = StatusRatesPerSecond::between(&status(), &now, 2.0);
+        assert_eq!(rates, StatusRatesPerSecond { hits: 20.0, ..StatusRatesPerSecond::default() });
         let line = &render_frame("/m", &now, rates, (91, 24), PLAIN)[3];
         assert_eq!(line, "hit ratio  ########################  100 %, 20 hits/s, 0 misses/s");
     }
@@ -430,7 +430,8 @@ mod tests {
             let tenant = serde_json::json!({"read_bytes": 3 * bytes, "written_bytes": bytes});
             deserialize_reply::<Status>(&serde_json::json!({"tenants": [tenant, tenant]})).unwrap()
         });
-        let lines = render_frame("/m", &now, Rates::between(&before, &now, 4.0), (91, 24), PLAIN);
+        let lines =
+            render_frame("/m", &now, StatusRatesPerSecond::between(&before, &now, 4.0), (91, 24), PLAIN);
         assert_eq!(lines[4], "traffic    3 KiB/s read, 1 KiB/s written");
     }
 
@@ -441,18 +442,22 @@ mod tests {
             Status { served: deserialize_reply(&served).unwrap(), ..status() }
         };
         let before = with_puts(30);
-        let lines = render_frame("/m", &before, Rates::default(), (91, 24), PLAIN);
+        let lines = render_frame("/m", &before, StatusRatesPerSecond::default(), (91, 24), PLAIN);
         assert!(lines[3].ends_with("  50 % since the mount, 0 hits/s, 0 puts/s"), "{lines:?}");
         assert!(lines[8].ends_with("256 B, 1 key, 25 % served"), "{lines:?}");
         let now = Status { hits: Some(39), misses: 1000, ..with_puts(31) };
-        assert_eq!(hit_ratio(&now, Rates::between(&before, &now, 1.0)).1, "90 %, 9 hits/s, 1 puts/s");
+        assert_eq!(
+            hit_ratio(&now, StatusRatesPerSecond::between(&before, &now, 1.0)).1,
+            "90 %, 9 hits/s, 1 puts/s"
+        );
     }
 
     #[test]
     fn a_frame_fits_its_terminal() {
         let style = TerminalStyle { colours: true, ..PLAIN };
         for (columns, rows) in [(10, 3), (40, 8), (1, 1), (200, 50)] {
-            let lines = render_frame("/m", &status(), Rates::default(), (columns, rows), style);
+            let lines =
+                render_frame("/m", &status(), StatusRatesPerSecond::default(), (columns, rows), style);
             assert!(lines.len() <= rows);
             for line in &lines {
                 let bare: String =
@@ -462,7 +467,8 @@ mod tests {
             }
         }
         assert!(
-            render_frame("/m", &status(), Rates::default(), (80, 9), PLAIN)[7].contains("2 more tenants")
+            render_frame("/m", &status(), StatusRatesPerSecond::default(), (80, 9), PLAIN)[7]
+                .contains("2 more tenants")
         );
     }
 
@@ -471,7 +477,8 @@ mod tests {
         let mut status = status();
         status.tenants[0].name = "a-tenant-of-long-name".into();
         status.last_error = Some("the disk of the store is full and nothing can be evicted".into());
-        let drawn = |columns| render_frame("/m", &status, Rates::default(), (columns, 60), PLAIN);
+        let drawn =
+            |columns| render_frame("/m", &status, StatusRatesPerSecond::default(), (columns, 60), PLAIN);
         let words = |columns| drawn(columns).concat().replace([' ', '#', '.'], "");
         (24..200).for_each(|columns| assert_eq!(words(columns), words(200), "{columns}"));
         assert_eq!(drawn(200)[2].len() - drawn(120)[2].len(), 80);
@@ -479,7 +486,7 @@ mod tests {
 
     #[test]
     fn nothing_is_painted_where_nobody_wants_it() {
-        let lines = render_frame("/m", &status(), Rates::default(), (91, 24), PLAIN);
+        let lines = render_frame("/m", &status(), StatusRatesPerSecond::default(), (91, 24), PLAIN);
         assert!(!lines.iter().any(|l| l.contains('\x1b')));
         assert_eq!(frame_with_redraw_escapes(&["a".into(), "b".into()]), "\x1b[Ha\x1b[K\r\nb\x1b[K\x1b[J");
     }

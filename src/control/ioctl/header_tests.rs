@@ -3,11 +3,11 @@
 
 use std::process::Command;
 
-use super::{QUERY, REMOVE_ALL, RemovalArgument};
-use crate::control::find_ioctl::{FIND, FindBatch};
+use super::{QUERY_REMOVAL_IOCTL, REMOVE_ALL, RemovalArgument};
+use crate::control::find_ioctl::{FIND_KEYS_IOCTL, FindBatch};
 use crate::control::link_ioctl::{LINK, LinkBatch, TmpfileLink};
 use crate::control::load_ioctls::{self, BORROW_DESCRIPTORS, CONNECT_FD_CHANNEL, LOOK_UP};
-use crate::control::retain_ioctl::{EvictionProtectionBatch, RETAIN};
+use crate::control::retain_ioctl::{EvictionProtectionBatch, TIMED_PIN_IOCTL_OPCODE};
 use crate::key::{Epoch, Tenant};
 use crate::ledger::RequestState;
 use crate::scope::{Generation, Mode, Scope};
@@ -34,13 +34,13 @@ fn structure(name: &str, fields: &str) -> Vec<u8> {
 fn the_numbers_are_the_daemons() {
     let numbers = [
         ("FENCEFS_IOC_REMOVE_ALL", REMOVE_ALL),
-        ("FENCEFS_IOC_QUERY", QUERY),
+        ("FENCEFS_IOC_QUERY", QUERY_REMOVAL_IOCTL),
         ("FENCEFS_IOC_LINK", LINK),
-        ("FENCEFS_IOC_FIND", FIND),
+        ("FENCEFS_IOC_FIND", FIND_KEYS_IOCTL),
         ("FENCEFS_IOC_LOOK_UP", LOOK_UP),
         ("FENCEFS_IOC_CONNECT", CONNECT_FD_CHANNEL),
         ("FENCEFS_IOC_BORROW", BORROW_DESCRIPTORS),
-        ("FENCEFS_IOC_RETAIN", RETAIN),
+        ("FENCEFS_IOC_RETAIN", TIMED_PIN_IOCTL_OPCODE),
         ("FENCEFS_STATE_PENDING", RequestState::Pending as u32),
         ("FENCEFS_STATE_REMOVING", RequestState::Removing as u32),
         ("FENCEFS_STATE_APPLIED", RequestState::Applied as u32),

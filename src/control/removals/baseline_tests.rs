@@ -190,7 +190,11 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     let stand_in = &interim.store;
     stand_in
         .stand_in_transfer()
-        .become_stand_in_for_opening_store(&path, &StoreRoot::removals_of(&path).unwrap(), false)
+        .become_stand_in_for_opening_store(
+            &path,
+            &StoreRoot::read_applied_and_accepted_removals(&path).unwrap(),
+            false,
+        )
         .unwrap();
     stand_in
         .stand_in_transfer()

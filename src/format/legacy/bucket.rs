@@ -17,7 +17,7 @@ use super::packed::{Packed, Place};
 use super::wire;
 
 const DATA_BYTES_FIELD: u32 = 1;
-const KEY_FIELD: u32 = 2;
+const KEY_PROTOBUF_FIELD_NUMBER: u32 = 2;
 const VALUE_LOCATION_FIELD: u32 = 3;
 const LOCATION_OFFSET_FIELD: u32 = 1;
 const LOCATION_KEY_BYTES_FIELD: u32 = 2;
@@ -77,7 +77,7 @@ fn parse_bucket_index(
     let mut places = Vec::new();
     while let Some(field) = reader.next()? {
         match field.number {
-            KEY_FIELD => keys.push((
+            KEY_PROTOBUF_FIELD_NUMBER => keys.push((
                 reader.read(field.require_byte_span()?)?.into_boxed_slice(),
                 field.require_byte_span()?,
             )),
@@ -147,7 +147,7 @@ pub fn write_index(values: &[Packed]) -> Vec<u8> {
     let data_bytes = values.iter().map(|v| v.place.value.end() - v.place.key_at).sum();
     put_varint_field_unless_zero(&mut out, DATA_BYTES_FIELD, data_bytes);
     for value in values {
-        wire::put_bytes(&mut out, KEY_FIELD, &value.key);
+        wire::put_bytes(&mut out, KEY_PROTOBUF_FIELD_NUMBER, &value.key);
     }
     for Packed { key, place } in values {
         let mut message = Vec::new();

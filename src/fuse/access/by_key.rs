@@ -88,7 +88,7 @@ impl AccessControl {
         name: &ParentInodeAndName,
     ) -> Result<ResolvedEntryName> {
         Ok(match self.inodes.classify_number(name.parent) {
-            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => ResolvedEntryName {
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => ResolvedEntryName {
                 at: self.resolve_by_key_name(who, v, &name.name, SEARCH | WRITE)?,
                 by_key: true,
             },

@@ -21,8 +21,8 @@ use crate::store::{NodeId, ROOT, SetAttr};
 
 const GROUP_DIRECTORIES_OFF: &[u8] = b"off";
 /// The setting by which a tenant's new directories get `g+rwx`.
-const GROUP_DIRECTORIES_NEW: &[u8] = b"new";
-/// Like [`GROUP_DIRECTORIES_NEW`], and records that the tenant's existing directories all have `g+rwx` too.
+const GROUP_ACCESS_FOR_NEW_DIRS_SETTING: &[u8] = b"new";
+/// Like [`GROUP_ACCESS_FOR_NEW_DIRS_SETTING`], and records that the tenant's existing directories all have `g+rwx` too.
 const GROUP_DIRECTORIES_ALL: &[u8] = b"all";
 /// The mode bits of a directory that is open to its group, and passes the group on.
 const GROUP_SHARED_MODE_BITS: u32 = libc::S_ISGID | libc::S_IRWXG;
@@ -37,7 +37,8 @@ impl AccessControl {
     }
 
     pub(crate) fn set_group_directories_xattr(&self, tenant_dir: NodeId, value: &[u8]) -> Result<()> {
-        if ![GROUP_DIRECTORIES_OFF, GROUP_DIRECTORIES_NEW, GROUP_DIRECTORIES_ALL].contains(&value) {
+        if ![GROUP_DIRECTORIES_OFF, GROUP_ACCESS_FOR_NEW_DIRS_SETTING, GROUP_DIRECTORIES_ALL].contains(&value)
+        {
             return Err(Error::new(
                 Kind::Invalid,
                 format!("{GROUP_DIRECTORIES_XATTR} must be off, new or all"),
@@ -69,7 +70,7 @@ impl AccessControl {
         if (closes || set.gid != Some(dir.attr.gid))
             && self.group_directories_xattr(id)? == GROUP_DIRECTORIES_ALL
         {
-            self.set_group_directories_xattr(id, GROUP_DIRECTORIES_NEW)?;
+            self.set_group_directories_xattr(id, GROUP_ACCESS_FOR_NEW_DIRS_SETTING)?;
         }
         Ok(())
     }

@@ -65,14 +65,14 @@ impl AccessControl {
         if v.scope == 0 {
             Ok(self.settings.tenant.clone())
         } else {
-            self.tree.tenant_in_slot(v.scope).map(Some)
+            self.tree.tenant_of_directory_slot(v.scope).map(Some)
         }
     }
 
     /// The number of the tenant whose keys an inode belongs to.
     pub(super) fn tenant_number(&self, ino: INodeNo) -> Option<u32> {
         let node = match self.inodes.classify_number(ino) {
-            NodeOrVirtualInode::Virtual(dir) if dir.is_by_key() => {
+            NodeOrVirtualInode::Virtual(dir) if dir.is_by_key_directory() => {
                 self.directory_of_keys_without_path(dir).ok()?
             }
             _ => self.inodes.node(ino).ok()?,

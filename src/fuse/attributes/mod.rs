@@ -90,7 +90,7 @@ impl AttributeEditor {
             reader: Arc::clone(store.reader()),
             hits: Arc::clone(store.hits()),
             tree: Arc::clone(store.tree()),
-            capacity: Arc::clone(store.capacity()),
+            capacity: Arc::clone(store.space_allocator()),
             lifetimes: Arc::clone(store.lifetimes()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),

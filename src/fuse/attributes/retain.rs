@@ -18,7 +18,7 @@ impl AttributeEditor {
     /// For how many more seconds a file is protected from eviction, if it has such a deadline.
     pub(super) fn retention_seconds_left(&self, who: Caller, id: NodeId) -> Result<Option<u32>> {
         let key = self.view.current_node_after_overwrites(who, id);
-        let file = self.view.target_file_for_caller(who, key).file();
+        let file = self.view.target_file_for_caller(who, key).into_staged_or_unlinked_file();
         file.map_or_else(
             || Ok(self.lifetimes.retention_seconds_left(key)),
             |file| self.lifetimes.retention_left_of_staged_or_unlinked(&file),

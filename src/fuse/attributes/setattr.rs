@@ -132,11 +132,12 @@ impl AttributeEditor {
     /// The key's current node, if the kernel's cached entry may lead to an inode that lacks this attribute change. That is
     /// so if `id` was overwritten, or if a new value's permissions change before its close invalidates the entry.
     fn key_with_stale_kernel_entry(&self, id: NodeId, set: &SetAttr) -> Option<NodeId> {
-        self.tree.overwritten_by(id).or_else(|| {
+        self.tree.value_that_overwrote(id).or_else(|| {
             let writing = self.opens.open_inode_of(id)?.writing.clone()?;
             let has_replaced = writing.integrity.is_published() && !writing.is_for_new_key();
             let sets_permissions = set.mode.or(set.uid).or(set.gid).is_some();
-            (sets_permissions && has_replaced && self.tree.is_named(id)).then_some(id)
+            (sets_permissions && has_replaced && self.tree.is_visible_or_staged_in_directory(id))
+                .then_some(id)
         })
     }
 
@@ -222,7 +223,7 @@ impl AttributeEditor {
             set.mode = is_taken.then(|| set_id::mode_after_write(who, mode, attr.gid));
         }
         subject
-            .file()
+            .into_staged_or_unlinked_file()
             .map_or_else(|| self.attributes.set_attr(id, &set), |file| attributes::apply(&*file, &set))?;
         if only_times && set.atime != SetTime::Keep {
             // Clients touch a key to keep it from eviction. A truncation sets only the modification time.
@@ -235,10 +236,10 @@ impl AttributeEditor {
             return Ok(());
         }
         stall!("setattr.share");
-        self.copy_permissions_to_values_of_name(who, id)?;
+        self.copy_permissions_to_same_named_files(who, id)?;
         // A value that was published meanwhile may have inherited the old permissions.
         if staged.is_some_and(|writing| writing.integrity.is_published()) {
-            Err(Error::lost_race())
+            Err(Error::retryable_after_lost_race())
         } else {
             Ok(())
         }
@@ -250,13 +251,15 @@ impl AttributeEditor {
             write_acl(file, STORED_ACCESS_ACL_XATTR, acl.as_ref())
         };
         let key = self.view.current_node_after_overwrites(who, id);
-        match self.view.target_file_for_caller(who, key).file() {
+        match self.view.target_file_for_caller(who, key).into_staged_or_unlinked_file() {
             Some(file) => change(&file),
             None if self.is_root_or_tenant_dir(key) || self.records.is_directory_without_record(key) => {
                 Ok(())
             }
             None => match self.attributes.change_record_and_update_usage(key, change) {
-                Err(_) if self.view.current_node_after_overwrites(who, id) != key => Err(Error::lost_race()),
+                Err(_) if self.view.current_node_after_overwrites(who, id) != key => {
+                    Err(Error::retryable_after_lost_race())
+                }
                 changed => changed,
             },
         }

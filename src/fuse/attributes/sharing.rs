@@ -27,7 +27,7 @@ impl AttributeEditor {
         if self.view.current_node_after_overwrites(who, id) != at
             && done.as_ref().err().is_none_or(|e| self.view.is_lost_key_error(at, e))
         {
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         // Change the overwritten inode too, since programs may have it open or still reach it through a cached entry.
         if at != id
@@ -66,7 +66,7 @@ impl AttributeEditor {
     }
 
     /// Copies the owner, mode and ACL that the caller has just changed to all values being written under the node's name.
-    pub(super) fn copy_permissions_to_values_of_name(&self, who: Caller, id: NodeId) -> Result<()> {
+    pub(super) fn copy_permissions_to_same_named_files(&self, who: Caller, id: NodeId) -> Result<()> {
         // The store does not notice a change of the ACL, so clear its cached read permission here.
         self.lifetimes.cache_read_permission(id, None);
         let own = self.view.staged_write_seen_by_caller(who, id);

@@ -237,7 +237,7 @@ impl AttributeEditor {
             GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
                 self.access.set_group_directories_xattr(id, value)
             }
-            "user.fencefs.epoch" => self.set_writers_expected_epoch(id, subject, value),
+            "user.fencefs.epoch" => self.set_epoch_required_at_close(id, subject, value),
             CLIENT_PIN_XATTR => {
                 let pinned = parse_boolean_xattr(name, value)?;
                 // Remove the staged values' own pins first. Otherwise their publication would undo this change.
@@ -271,7 +271,7 @@ impl AttributeEditor {
         };
         match name {
             ACL_ACCESS => remove(subject, STORED_ACCESS_ACL_XATTR)
-                .and_then(|()| self.copy_permissions_to_values_of_name(who, id)),
+                .and_then(|()| self.copy_permissions_to_same_named_files(who, id)),
             ACL_DEFAULT => remove(subject, STORED_DEFAULT_ACL_XATTR),
             RETAIN_XATTR => self
                 .retention_seconds_left(who, id)?
@@ -378,7 +378,12 @@ impl AttributeEditor {
     }
 
     /// Notes the epoch in which a writer began its work. Its close fails if a removal has changed the tenant's epoch since.
-    fn set_writers_expected_epoch(&self, id: NodeId, subject: RequestTargetFile, value: &[u8]) -> Result<()> {
+    fn set_epoch_required_at_close(
+        &self,
+        id: NodeId,
+        subject: RequestTargetFile,
+        value: &[u8],
+    ) -> Result<()> {
         let epoch = std::str::from_utf8(value).ok().and_then(|t| t.parse().ok()).map(Epoch);
         let epoch =
             epoch.ok_or_else(|| Error::new(Kind::Invalid, "user.fencefs.epoch must be a decimal number"))?;

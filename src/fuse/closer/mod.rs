@@ -77,7 +77,7 @@ impl FileCloser {
             quotas: Arc::clone(store.quotas()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),
-            horizon: Arc::clone(store.horizon()),
+            horizon: Arc::clone(store.last_sync_tracker()),
         })
     }
 
@@ -325,7 +325,7 @@ impl FileCloser {
                 .disk_wait_history()
                 .of(|| done(closer.publisher.finish_write_at_release(&handle, action)))
         };
-        if is_slow || !self.workers.may_change_on_event_loop() {
+        if is_slow || !self.workers.may_event_loop_modify_store() {
             self.workers.run_job_of_kind(work, finish)
         } else {
             finish()

@@ -34,7 +34,7 @@ use crate::os::device::Number;
 use crate::store::NodeId;
 use crate::store::open_writes::StagedState;
 use crate::store::survivors::InheritedOpenFileTracker;
-use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
+use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::store::tree::KeyTree;
 use crate::store::write_watch::WriteWatch;
 use crate::sync::Mutex;
@@ -129,17 +129,20 @@ impl Descriptors for WeakRevokerHandle {
         self.revoker.upgrade().map(|revoker| revoker.opens.passthrough_files()).unwrap_or_default()
     }
 
-    fn holder(&self, id: NodeId) -> Option<Holder> {
-        Some(Holder { connection: self.connection?, inode: self.revoker.upgrade()?.inodes.number(id).0 })
+    fn holder(&self, id: NodeId) -> Option<FuseConnectionAndInode> {
+        Some(FuseConnectionAndInode {
+            connection: self.connection?,
+            inode: self.revoker.upgrade()?.inodes.number(id).0,
+        })
     }
 
-    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
+    fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         let is_ours = holders.iter().all(|holder| Some(holder.connection) == self.connection);
         let Some((revoker, route)) = self.upgrade_to_revoker_and_path().filter(|_| is_ours) else {
             return done(Err(Error::new(Kind::Stale, "it was opened through an earlier mount")));
         };
         Arc::clone(&revoker).aliases.pool.run(move || {
-            let revoke = |holder: &Holder| {
+            let revoke = |holder: &FuseConnectionAndInode| {
                 revoker.make_syscall_on_inode_alias(InodeAliasTarget::Earlier(INodeNo(holder.inode)), &route)
             };
             done(
@@ -187,7 +190,7 @@ impl DescriptorRevoker {
             lookups: Arc::clone(lookups),
             opens: Arc::clone(opens),
             inodes: Arc::clone(inodes),
-            watch: Arc::clone(store.watch()),
+            watch: Arc::clone(store.write_watch()),
             survivors: Arc::clone(store.survivors()),
             tree: Arc::clone(store.tree()),
         })
@@ -250,7 +253,7 @@ impl DescriptorRevoker {
         let name = uuid::Uuid::new_v4().simple().to_string();
         let path = route.directory.join(&name);
         self.aliases.by_name.lock().insert(name.as_bytes().into(), target);
-        let called = call_in_isolated_thread(route, None, || match target {
+        let called = call_in_thread_with_own_fd_table(route, None, || match target {
             InodeAliasTarget::Node(_, DescriptorDisablingMethod::RefuseWrites) => {
                 let [last_access, last_modification] =
                     [UTIME_NOW, UTIME_OMIT].map(|tv_nsec| Timespec { tv_sec: 0, tv_nsec });
@@ -267,7 +270,7 @@ impl DescriptorRevoker {
         });
         self.aliases.by_name.lock().remove(name.as_bytes());
         // Look the temporary name up once more. That fails now, which makes the kernel drop its entry.
-        drop(call_in_isolated_thread(route, None, || rustix::fs::lstat(&path).map(drop)));
+        drop(call_in_thread_with_own_fd_table(route, None, || rustix::fs::lstat(&path).map(drop)));
         called
     }
 
@@ -283,7 +286,7 @@ impl DescriptorRevoker {
             .get()
             .and_then(|mount| mount.upgrade_to_revoker_and_path())
             .ok_or_else(Error::no_key)?;
-        call_in_isolated_thread(&route, Some(Number::of(kept)), || call(&route.directory))
+        call_in_thread_with_own_fd_table(&route, Some(Number::of(kept)), || call(&route.directory))
     }
 
     /// The attributes and the generation for a LOOKUP in `.fencefs`, if the name is a temporary alias of an inode.
@@ -300,7 +303,7 @@ impl DescriptorRevoker {
             Ok(self.view.value_attr(
                 id,
                 os::stat(&**open.file.file_after_write_blocking())?,
-                self.tree.is_named(id),
+                self.tree.is_visible_or_staged_in_directory(id),
             ))
         };
         Some(
@@ -322,7 +325,7 @@ impl DescriptorRevoker {
 
 /// Runs a system call on the daemon's own mount, in a thread that has none of the daemon's descriptors but `kept`.
 /// Otherwise a dying daemon would keep the FUSE device open while it waits for its own answer.
-fn call_in_isolated_thread(
+fn call_in_thread_with_own_fd_table(
     route: &OwnMountPathAndDevice,
     kept: Option<Number>,
     call: impl FnOnce() -> rustix::io::Result<()> + Send,

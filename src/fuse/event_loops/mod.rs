@@ -112,9 +112,9 @@ pub(super) fn start_checking_for_free_loop<F: Filesystem>(
 fn is_any_event_loop_free(event_loops: &EventLoops) -> bool {
     let loops = proc_task::event_loops();
     loops.is_empty()
-        || loops
-            .iter()
-            .any(|one| event_loops.workers.event_loop_standby().is_standing_by(one) || !one.is_blocked())
+        || loops.iter().any(|one| {
+            event_loops.workers.event_loop_standby().is_loop_asleep_as_surplus(one) || !one.is_blocked()
+        })
 }
 
 /// Starts one more event loop. A fuser session needs an INIT, which the kernel sends only once, so a socket fakes it.

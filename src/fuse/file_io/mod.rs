@@ -62,7 +62,7 @@ impl FileIo {
             workers: Arc::clone(workers),
             writer: Arc::clone(store.writer()),
             attributes: Arc::clone(store.attributes()),
-            capacity: Arc::clone(store.capacity()),
+            capacity: Arc::clone(store.space_allocator()),
             disk: Arc::clone(store.disk()),
             counters: Arc::clone(store.shared_counters()),
         })

@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use super::FileIo;
-use crate::at_once::at_once;
+use crate::at_once::run_without_blocking;
 use crate::error::Result;
 use crate::format::legacy::Span;
 use crate::fuse::KERNEL_CLOCK_GRANULARITY;
@@ -122,7 +122,7 @@ impl FileIo {
     fn sample_value_version(&self, handle: &Handle, stream: ReadStreamId) -> Option<VersionedReadStream> {
         let now = SystemTime::now();
         let Attr { size_bytes, ctime, mtime, .. } =
-            at_once(|| self.view.stat_open_value(&handle.open)).ok()?;
+            run_without_blocking(|| self.view.stat_open_value(&handle.open)).ok()?;
         let was_edited = handle.open.uses.was_edited.load(Ordering::SeqCst);
         // An open with O_RDWR flags the record, which sets its ctime. So until the first edit, an old mtime is enough.
         let shows_next_write = will_next_write_change_timestamp(ctime, now)
@@ -157,8 +157,10 @@ impl FileIo {
         if self.opens.unread.next_opened_by_same_thread(member).is_none() {
             return;
         }
-        let reads_all =
-            || at_once(|| self.view.stat_open_value(&handle.open)).is_ok_and(|attr| bytes >= attr.size_bytes);
+        let reads_all = || {
+            run_without_blocking(|| self.view.stat_open_value(&handle.open))
+                .is_ok_and(|attr| bytes >= attr.size_bytes)
+        };
         if !is_load && !reads_all() {
             return;
         }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use fuser::{FileHandle, ReplyData, ReplyWrite};
 
 use super::FileIo;
-use crate::at_once::at_once;
+use crate::at_once::run_without_blocking;
 use crate::error::{Error, Kind};
 use crate::fuse::open_files::parts::ReadStreamId;
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -103,7 +103,7 @@ impl FileIo {
     ) {
         let read = move |io: &Self, handle: &Handle| io.read(handle, offset, size, fills_cache);
         let work = if size > MAX_EVENT_LOOP_READ_BYTES { PoolJobKind::Load } else { PoolJobKind::Lookup };
-        match (size <= MAX_EVENT_LOOP_READ_BYTES).then(|| at_once(|| read(self, &handle))) {
+        match (size <= MAX_EVENT_LOOP_READ_BYTES).then(|| run_without_blocking(|| read(self, &handle))) {
             Some(done) if !done.as_ref().is_err_and(|e| e.kind() == Kind::WouldWait) => reply.answer(done),
             _ => self.read_on_pool(handle, work, move |io, handle| reply.answer(read(io, handle))),
         }
@@ -126,7 +126,7 @@ impl FileIo {
                 .require_handle(request.fh)
                 .is_ok_and(|handle| self.capacity.must_reserve_before_growth(handle.written_node()))
         };
-        let needs_room = || self.capacity.may_refuse_write(data.len() as u64);
+        let needs_room = || self.capacity.might_filesystem_refuse_write(data.len() as u64);
         // If an in-place edit grows a value beyond the quota, that value is evicted, which may sync the disk.
         let may_sync = || {
             self.publisher.has_fsync_durability()

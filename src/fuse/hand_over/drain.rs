@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// How long a daemon first blocks opens to pass its mount on. Quick puts end by then; a file left open costs only this.
-const FIRST_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(250);
+const FIRST_PERIOD_OF_BLOCKED_OPENS: Duration = Duration::from_millis(250);
 /// How long a hand-over to the next daemon blocks new opens in each of its attempts, except the first and the last.
 const LATER_OPEN_BLOCKING_PERIOD: Duration = Duration::from_millis(1250);
 
@@ -79,7 +79,7 @@ impl DrainDeadlines {
             return OpenBlockingPeriod { admits_until: now + self.wait / 3, until: self.end };
         }
         let length =
-            if self.has_had_period { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_OPEN_BLOCKING_PERIOD };
+            if self.has_had_period { LATER_OPEN_BLOCKING_PERIOD } else { FIRST_PERIOD_OF_BLOCKED_OPENS };
         self.has_had_period = true;
         OpenBlockingPeriod { admits_until: now + length / 3, until: now + length }
     }
@@ -120,7 +120,7 @@ mod tests {
     fn only_the_last_turn_is_long_and_it_outlasts_all_that_it_admits() {
         let begun = Instant::now();
         let mut drain = DrainDeadlines::begin(WAIT, begun);
-        assert_eq!(drain.next_blocking_period(begun).until, begun + FIRST_OPEN_BLOCKING_PERIOD);
+        assert_eq!(drain.next_blocking_period(begun).until, begun + FIRST_PERIOD_OF_BLOCKED_OPENS);
         let late = begun + 2 * WAIT - Duration::from_millis(1);
         let period = drain.next_blocking_period(late);
         assert_eq!(period.until, late + LATER_OPEN_BLOCKING_PERIOD);

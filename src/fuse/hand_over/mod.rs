@@ -29,7 +29,7 @@ use crate::fuse::hand_over::drain::{
     DrainDeadlines, NonTransferableOpenId, OpenBlockingPeriod, OpenerThreadByFile,
 };
 use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::inodes::incarnation::PARK_EVENT_LOOP_INODE;
+use crate::fuse::inodes::incarnation::FAKE_INODE_THAT_PAUSES_EVENT_LOOP;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::kernel_cache::unused::drop_unused_entries;
 use crate::fuse::loads::RecordLender;
@@ -57,7 +57,7 @@ const INTERIM_DAEMON_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a hand-over checks the awaited files while it allows opens. It allows them for at least this long.
 const POLL_WHILE_OPENS_ALLOWED: Duration = Duration::from_millis(50);
 /// How often a hand-over checks the awaited files while it blocks new opens.
-const POLL_WHILE_OPENS_BLOCKED: Duration = Duration::from_millis(1);
+const POLL_INTERVAL_WHILE_OPENS_BLOCKED: Duration = Duration::from_millis(1);
 /// How long a hand-over waits for invalidations once the event loops have paused. A slower one may need a lock that is held
 /// for an unread request, and the next daemon has the kernel forget every entry anyway.
 const INVALIDATION_WAIT: Duration = Duration::from_millis(50);
@@ -77,7 +77,7 @@ fn min_uptime_before_hand_over() -> Duration {
 }
 
 /// After this many requests the kernel's cache may be large. A smaller cache is dropped in a fraction of a second.
-fn large_cache_request_threshold() -> u64 {
+fn requests_implying_large_kernel_cache() -> u64 {
     fail::fail_point!("release.large_cache", |_| 0);
     100_000
 }
@@ -125,13 +125,13 @@ impl ConnectionReleasePlan {
         } else {
             OPEN_FILE_DRAIN_TIMEOUT
         };
-        hand_over.cache.set_closes_skip_backlog(true);
+        hand_over.cache.set_closes_skip_invalidation_backlog(true);
         let drained = self.drain_until_event_loops_park(
             &hand_over,
             &root,
             DrainDeadlines::begin(drain_wait, Instant::now()),
         );
-        hand_over.cache.set_closes_skip_backlog(false);
+        hand_over.cache.set_closes_skip_invalidation_backlog(false);
         drained?;
         log_abandoned_files(&hand_over.opens.describe_handles_needing_daemon(), drain_wait);
         hand_over.recovery.note_next_daemon_follows();
@@ -155,7 +155,7 @@ impl ConnectionReleasePlan {
             let left = hand_over.files_to_wait_for(&mut drain);
             hand_over.gate.open();
             done?;
-            hand_over.wait_for_files_with_opens_allowed(left, &mut drain);
+            hand_over.await_closes_without_blocking_opens(left, &mut drain);
             // Sync now, while opens are allowed. Otherwise calls would wait while the daemon's stop syncs these writes.
             if let Err(e) = hand_over.horizon.sync_filesystem_and_save_time() {
                 log::info!("cannot prepare the hand-over: {e}");
@@ -189,7 +189,7 @@ impl ConnectionReleasePlan {
     /// Drops the kernel's unused entries while this daemon still serves. Otherwise the first call in each tenant would
     /// wait for that after the hand-over, for seconds in a large cache.
     fn drop_unused_entries_of_large_cache(&self, hand_over: &HandOver, mountpoint: &Path, connection: u32) {
-        if hand_over.workers.request_count() < large_cache_request_threshold() {
+        if hand_over.workers.request_count() < requests_implying_large_kernel_cache() {
             return;
         }
         if let Err(e) =
@@ -224,7 +224,7 @@ impl ConnectionReleasePlan {
         reads.iter().try_for_each(|read| read.becomes(loops.as_fd()))?;
         let _all_read = Arc::clone(hand_over.workers.event_loop_standby()).keep_all_loops_awake();
         let rest = (0..all).try_for_each(|_| {
-            told_to_rest.send(&fake_forget_to_park_loop()).map(drop).map_err(failed)?;
+            told_to_rest.send(&fuse_forget_message_that_pauses_loop()).map(drop).map_err(failed)?;
             let root = Arc::clone(root);
             // This statx wakes a loop that is blocked in the kernel. If none reads it, it goes to the next daemon.
             spawn(HAND_OVER_WAKER_THREAD, move || {
@@ -248,7 +248,7 @@ impl ConnectionReleasePlan {
         }
         // An answer that is on its way into the socket must still be forwarded.
         hand_over.workers.wait_for_submitted_jobs(JOBS_AND_LOOPS_IDLE_TIMEOUT);
-        if !hand_over.cache.wait_for_awaited_invalidations(INVALIDATION_WAIT) {
+        if !hand_over.cache.wait_for_request_blocking_invalidations(INVALIDATION_WAIT) {
             log::debug!("the hand-over does not wait for an invalidation that is slow");
         }
         loops.send(STOP_FORWARDING_REPLIES_MESSAGE).map_err(failed)?;
@@ -262,10 +262,14 @@ impl ConnectionReleasePlan {
 
     /// Has the kernel expire all cached entries and resend all unanswered requests, as far as it supports that.
     fn expire_cache_and_resend(&self) -> Result<()> {
-        if !kernel::lacks(FuseKernelFeature::Epoch) {
+        if !kernel::is_feature_missing(FuseKernelFeature::Epoch) {
             notify::increment_dentry_epoch(self.kernel.as_fd())?;
         }
-        if kernel::lacks(FuseKernelFeature::Resend) { Ok(()) } else { notify::resend(self.kernel.as_fd()) }
+        if kernel::is_feature_missing(FuseKernelFeature::Resend) {
+            Ok(())
+        } else {
+            notify::resend(self.kernel.as_fd())
+        }
     }
 }
 
@@ -273,24 +277,28 @@ const FORCE_GETATTR: AtFlags = AtFlags::EMPTY_PATH.union(AtFlags::STATX_FORCE_SY
 
 /// Logs the open files that the hand-over gave up on. Their programs learn of it only at their next call, if they check.
 fn log_abandoned_files(open: &[String], wait: Duration) {
-    const NAMED: usize = 8;
+    const MAX_FILES_NAMED_IN_LOG: usize = 8;
     if open.is_empty() {
         return;
     }
-    let more = if open.len() > NAMED { format!("; and {} more", open.len() - NAMED) } else { String::new() };
+    let more = if open.len() > MAX_FILES_NAMED_IN_LOG {
+        format!("; and {} more", open.len() - MAX_FILES_NAMED_IN_LOG)
+    } else {
+        String::new()
+    };
     log::warn!(
         "the hand-over waited {wait:?} for these files to be closed, and goes ahead; their programs get ESTALE, and values \
          that they had not finished are dropped: {}{more}",
-        open[..open.len().min(NAMED)].join("; ")
+        open[..open.len().min(MAX_FILES_NAMED_IN_LOG)].join("; ")
     );
 }
 
-/// Builds a fake FORGET of [`PARK_EVENT_LOOP_INODE`], which pauses the event loop that reads it and needs no reply.
-fn fake_forget_to_park_loop() -> [u8; 48] {
+/// Builds a fake FORGET of [`FAKE_INODE_THAT_PAUSES_EVENT_LOOP`], which pauses the event loop that reads it and needs no reply.
+fn fuse_forget_message_that_pauses_loop() -> [u8; 48] {
     let mut message = [0; 48];
     message[..4].copy_from_slice(&48_u32.to_ne_bytes());
     message[4..8].copy_from_slice(&2_u32.to_ne_bytes());
-    message[16..24].copy_from_slice(&PARK_EVENT_LOOP_INODE.to_ne_bytes());
+    message[16..24].copy_from_slice(&FAKE_INODE_THAT_PAUSES_EVENT_LOOP.to_ne_bytes());
     message
 }
 
@@ -358,7 +366,7 @@ impl HandOver {
             inodes: Arc::clone(inodes),
             recovery: Arc::clone(store.recovery()),
             disk: Arc::clone(store.disk()),
-            horizon: Arc::clone(store.horizon()),
+            horizon: Arc::clone(store.last_sync_tracker()),
         })
     }
 
@@ -397,7 +405,7 @@ impl HandOver {
             if now < period.admits_until {
                 self.serve_held_opens_that_block_closes(&awaited);
             }
-            std::thread::sleep(POLL_WHILE_OPENS_BLOCKED);
+            std::thread::sleep(POLL_INTERVAL_WHILE_OPENS_BLOCKED);
         }
     }
 
@@ -405,14 +413,14 @@ impl HandOver {
     /// CREATEs, which hold a directory's lock, while a close waits for an invalidation.
     fn serve_held_opens_that_block_closes(&self, awaited: &OpenerThreadByFile) {
         let threads: HashSet<u32> = awaited.values().copied().filter(|tid| *tid != 0).collect();
-        let needs_locks = self.cache.has_awaited_invalidations();
+        let needs_locks = self.cache.has_invalidations_requests_may_await();
         self.gate.serve_chosen_held_requests(|tid, waiter| {
             threads.contains(&tid) || needs_locks && waiter == HeldRequestKind::Create
         });
     }
 
     /// Waits, with opens allowed, until no file of `files` delays the hand-over, or opens must be blocked a final time.
-    fn wait_for_files_with_opens_allowed(&self, mut files: OpenerThreadByFile, drain: &mut DrainDeadlines) {
+    fn await_closes_without_blocking_opens(&self, mut files: OpenerThreadByFile, drain: &mut DrainDeadlines) {
         loop {
             std::thread::sleep(POLL_WHILE_OPENS_ALLOWED);
             let awaited = self.files_to_wait_for(drain);
@@ -432,6 +440,9 @@ impl HandOver {
         for (tid, flags) in self.retries.opens_being_retried() {
             self.inodes.journal_open_refused_with_estale(tid, flags.0);
         }
-        self.gate.leave_held_opens_to_next_daemon(&self.inodes, !kernel::lacks(FuseKernelFeature::Resend));
+        self.gate.leave_held_opens_to_next_daemon(
+            &self.inodes,
+            !kernel::is_feature_missing(FuseKernelFeature::Resend),
+        );
     }
 }

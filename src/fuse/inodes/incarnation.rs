@@ -11,7 +11,7 @@
 use crate::error::{Error, Kind};
 
 /// Bit of the inode numbers of virtual files.
-pub(in crate::fuse) const VIRTUAL_BIT: u64 = 1 << 63;
+pub(in crate::fuse) const VIRTUAL_FILE_INODE_BIT: u64 = 1 << 63;
 /// The position of the daemon's number. The bits below it hold a node's slot and generation, or a count of handles.
 const DAEMON_NUMBER_SHIFT: u32 = 56;
 const DAEMON_NUMBER_MASK: u64 = Incarnation::LAST.0 << DAEMON_NUMBER_SHIFT;
@@ -65,7 +65,7 @@ impl Incarnation {
     }
 
     /// Mixes this daemon's sequence number into an inode number or handle that is about to go to the kernel.
-    pub(in crate::fuse) fn tag_number_for_kernel(self, number: u64) -> u64 {
+    pub(in crate::fuse) fn tag_inode_or_handle_number(self, number: u64) -> u64 {
         debug_assert!(number & DAEMON_NUMBER_MASK == 0, "{number:#x} has no room for the daemon's number");
         number ^ self.xor_mask()
     }
@@ -87,7 +87,7 @@ pub(in crate::fuse) fn earlier_daemon_error() -> Error {
 }
 
 /// A FORGET of this inode number tells an event loop to stop reading during a hand-over. No real inode has it.
-pub(in crate::fuse) const PARK_EVENT_LOOP_INODE: u64 = u64::MAX;
+pub(in crate::fuse) const FAKE_INODE_THAT_PAUSES_EVENT_LOOP: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {
@@ -99,11 +99,11 @@ mod tests {
         let last = Incarnation::LAST;
         let second = first.next().unwrap();
         assert_eq!((last.next(), second.number(), Incarnation::new(128)), (None, 1, None));
-        for number in [0, 1, (1 << DAEMON_NUMBER_SHIFT) - 1, VIRTUAL_BIT | 7] {
-            assert_eq!(first.tag_number_for_kernel(number), number);
+        for number in [0, 1, (1 << DAEMON_NUMBER_SHIFT) - 1, VIRTUAL_FILE_INODE_BIT | 7] {
+            assert_eq!(first.tag_inode_or_handle_number(number), number);
             for (a, b) in [(first, second), (second, last), (last, first)] {
-                assert_eq!(a.untag_node_number(a.tag_number_for_kernel(number)), Some(number));
-                assert_eq!(b.untag_node_number(a.tag_number_for_kernel(number)), None);
+                assert_eq!(a.untag_node_number(a.tag_inode_or_handle_number(number)), Some(number));
+                assert_eq!(b.untag_node_number(a.tag_inode_or_handle_number(number)), None);
             }
         }
     }
@@ -113,17 +113,20 @@ mod tests {
         assert_eq!(Incarnation::LAST.next_with_wraparound(), Incarnation(128));
         let laps = |count: u64| (0..count).map(|lap| Incarnation(lap << 7 | 5));
         for (a, b) in laps(128).flat_map(|a| laps(128).map(move |b| (a, b))) {
-            for number in [3, 1 << 47, 1 << 55 | 9, VIRTUAL_BIT | 7] {
-                assert_eq!(b.untag_own_number(a.tag_number_for_kernel(number)), (a == b).then_some(number));
+            for number in [3, 1 << 47, 1 << 55 | 9, VIRTUAL_FILE_INODE_BIT | 7] {
                 assert_eq!(
-                    a.tag_number_for_kernel(number) & 1 << 55,
+                    b.untag_own_number(a.tag_inode_or_handle_number(number)),
+                    (a == b).then_some(number)
+                );
+                assert_eq!(
+                    a.tag_inode_or_handle_number(number) & 1 << 55,
                     number & 1 << 55,
                     "a later daemon reads this bit of a handle"
                 );
             }
         }
         let slot_ranges: std::collections::HashSet<_> =
-            laps(256).map(|it| it.tag_number_for_kernel(0) as u32 >> 24).collect();
+            laps(256).map(|it| it.tag_inode_or_handle_number(0) as u32 >> 24).collect();
         assert_eq!(slot_ranges.len(), 256);
     }
 }

@@ -65,7 +65,7 @@ impl InheritedDirectoryState {
 
 /// Why a directory is resolved. A missing directory may be created only when a request uses it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum DirectoryResolveCause {
+enum InheritedDirLookupPurpose {
     Use,
     Check,
 }
@@ -167,7 +167,7 @@ impl InheritedInodes {
         let mut known = InheritedInodes {
             stand_in_state: Arc::clone(store.stand_in_transfer()),
             tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removing()),
+            removing: Arc::clone(store.removal_component()),
             records: Arc::clone(store.records()),
 
             top,
@@ -260,7 +260,7 @@ impl InheritedInodes {
     fn resolve_directory_and_ancestors(
         &self,
         at: JournalEntryIndex,
-        cause: DirectoryResolveCause,
+        cause: InheritedDirLookupPurpose,
     ) -> InheritedDirectoryState {
         let mut chain = Vec::new();
         let mut next = at;
@@ -297,7 +297,7 @@ impl InheritedInodes {
         &self,
         parent: NodeId,
         at: JournalEntryIndex,
-        cause: DirectoryResolveCause,
+        cause: InheritedDirLookupPurpose,
     ) -> InheritedDirectoryState {
         let Some(name) = decode(self.places.parent_and_name(at).1.as_bytes()) else {
             return InheritedDirectoryState::Struck;
@@ -308,8 +308,10 @@ impl InheritedInodes {
         }
         let missing = match &self.make_missing {
             _ if self.removing.will_restore_directories_at(parent) => InheritedDirectoryState::Pending,
-            Some(MissingDirectoryCreator(make)) if parent == self.top || self.tree.is_named(parent) => {
-                if cause == DirectoryResolveCause::Use {
+            Some(MissingDirectoryCreator(make))
+                if parent == self.top || self.tree.is_visible_or_staged_in_directory(parent) =>
+            {
+                if cause == InheritedDirLookupPurpose::Use {
                     make(&self.stand_in_state, parent, &name);
                 }
                 InheritedDirectoryState::Pending
@@ -348,7 +350,7 @@ impl InheritedInodes {
     pub(in crate::fuse) fn directory_for_request(&self, number: u64) -> Option<NodeId> {
         self.resolve_directory_and_ancestors(
             self.places.find_by_inode_number(number)?,
-            DirectoryResolveCause::Use,
+            InheritedDirLookupPurpose::Use,
         )
         .node()
     }
@@ -357,7 +359,7 @@ impl InheritedInodes {
     pub(in crate::fuse) fn resolve_without_creating(&self, number: u64) -> Option<NodeId> {
         self.resolve_directory_and_ancestors(
             self.places.find_by_inode_number(number)?,
-            DirectoryResolveCause::Check,
+            InheritedDirLookupPurpose::Check,
         )
         .node()
     }
@@ -365,7 +367,7 @@ impl InheritedInodes {
     /// Resolves the inherited directory with this parent and name, if the journal lists one.
     pub(super) fn resolve_directory_by_name(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.find_by_parent_and_name((parent, &encode(name))) {
-            self.resolve_directory_and_ancestors(at, DirectoryResolveCause::Use);
+            self.resolve_directory_and_ancestors(at, InheritedDirLookupPurpose::Use);
         }
     }
 
@@ -428,7 +430,7 @@ impl InheritedInodes {
     }
 
     /// Notes that an inherited directory is deleted. Returns whether the journal listed it by its old number until now.
-    pub(super) fn note_deleted(&self, id: NodeId) -> bool {
+    pub(super) fn mark_directory_deleted_and_was_adopted(&self, id: NodeId) -> bool {
         let Some(at) = self.journal_index_of(id) else { return false };
         let state = &mut self.states.write().by_position[at as usize];
         std::mem::replace(state, InheritedDirectoryState::Deleted(id)) == InheritedDirectoryState::Adopted(id)
@@ -444,7 +446,7 @@ impl InheritedInodes {
     /// Invalidates the number of the inherited directory with this parent and name, unless the store still has it there.
     pub(super) fn invalidate_name_unless_in_store(&self, parent: u64, name: &[u8]) {
         if let Some(at) = self.places.find_by_parent_and_name((parent, &encode(name))) {
-            self.resolve_directory_and_ancestors(at, DirectoryResolveCause::Check);
+            self.resolve_directory_and_ancestors(at, InheritedDirLookupPurpose::Check);
             self.set_state_if_unresolved(at, InheritedDirectoryState::Struck);
         }
     }

@@ -33,7 +33,7 @@ use crate::store::{NOWHERE, NodeId, UserAndGroups};
 /// The file begins with the offset of its text. So one small write replaces the text atomically.
 const TEXT_OFFSET_HEADER_BYTES: u64 = 8;
 /// The lowest offset of the journal's lines. Before it are the list of backing files and the page of postponed lines.
-const MIN_JOURNAL_TEXT_OFFSET: u64 = postponed::POSTPONED_PAGE_END;
+const MIN_JOURNAL_TEXT_OFFSET: u64 = postponed::JOURNAL_BUFFER_PAGE_END_OFFSET;
 /// The journal is compacted once its line count exceeds twice the number of valid lines plus this margin.
 const EXCESS_LINES_BEFORE_REWRITE: usize = 4096;
 /// How many valid lines one step of the journal's compaction writes again. Look-ups wait meanwhile.
@@ -43,7 +43,7 @@ const USUAL_LINE_BYTES: usize = 128;
 
 /// The in-memory file that tells the next daemon which inode numbers the kernel has, and the state of its text.
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(super) struct InodeNumberJournal {
     file: File,
     length: u64,
     lines: usize,
@@ -60,7 +60,7 @@ pub(super) struct Journal {
     pub(super) has_ended: bool,
 }
 
-tables!(Journal { directories, cached, searches });
+tables!(InodeNumberJournal { directories, cached, searches });
 
 /// The progress of a compaction, which appends all valid lines again in steps, and then drops the text before them.
 #[derive(Debug, Clone, Copy)]
@@ -69,7 +69,7 @@ struct JournalRewriteProgress {
     begin: u64,
     /// The next earlier daemon's directory to rewrite. These lines come first, so that the oldest stay in front.
     inherited: JournalEntryIndex,
-    /// The last directory, and the last node of `Journal::cached`, whose line was written again.
+    /// The last directory, and the last node of `InodeNumberJournal::cached`, whose line was written again.
     directory: NodeId,
     cached: NodeId,
     /// The sequence number of the last unfinished put whose line was written again.
@@ -127,11 +127,11 @@ fn read_text_tail(file: &File, most_bytes: u64) -> std::io::Result<String> {
     Ok(String::from_utf8(text).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
-impl Journal {
+impl InodeNumberJournal {
     pub(super) fn new(file: File) -> Self {
         let length = file.metadata().map_or(0, |meta| meta.len()).max(MIN_JOURNAL_TEXT_OFFSET);
         let unwritten = postponed::read_earlier_daemons_unwritten_lines(&file).unwrap_or_default();
-        let mut journal = Journal {
+        let mut journal = InodeNumberJournal {
             postponed: PostponedJournalLines::new(&file),
             file,
             length,
@@ -185,7 +185,7 @@ impl Journal {
 }
 
 impl InodeNumberMap {
-    pub(super) fn lock_journal(&self) -> Option<MutexGuard<'_, Journal>> {
+    pub(super) fn lock_journal(&self) -> Option<MutexGuard<'_, InodeNumberJournal>> {
         self.journal.as_ref().map(Mutex::lock)
     }
 
@@ -205,7 +205,7 @@ impl InodeNumberMap {
     /// Writes the lines of the inherited directories at `positions` again, as part of the journal's compaction.
     fn rewrite_inherited_directory_lines(
         &self,
-        journal: &mut Journal,
+        journal: &mut InodeNumberJournal,
         positions: std::ops::Range<JournalEntryIndex>,
     ) {
         let places = &self.inherited.places;
@@ -230,7 +230,7 @@ impl InodeNumberMap {
     }
 
     /// Begins or continues the journal's compaction, which appends the valid lines again and then drops the old text.
-    fn advance_journal_rewrite(&self, journal: &mut Journal) {
+    fn advance_journal_rewrite(&self, journal: &mut InodeNumberJournal) {
         let mut rewrite = journal.rewrite.take().unwrap_or_else(|| {
             journal.lines = 0;
             JournalRewriteProgress {
@@ -257,7 +257,7 @@ impl InodeNumberMap {
             let nodes = next_node_batch_after(cached, &mut rewrite.cached);
             is_whole &= nodes.len() < LINES_PER_REWRITE_STEP;
             for id in nodes {
-                match self.tree.is_referred_to(id) {
+                match self.tree.has_nonzero_refcount(id) {
                     true => lines.push(InodeJournalLine::Cached(self.number(id).0)),
                     // Drop the unreferenced node here: a failed request releases it without telling the journal.
                     false => _ = cached.remove(&id),
@@ -280,7 +280,7 @@ impl InodeNumberMap {
     }
 
     /// Takes one step in compacting the journal, if most lines are outdated. Whatever outdates a line must call this.
-    pub(super) fn compact_journal_if_outdated(&self, journal: &mut Journal) {
+    pub(super) fn compact_journal_if_outdated(&self, journal: &mut InodeNumberJournal) {
         let inherited = self.inherited.valid_directory_count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
         let puts = self.puts.lock().list.count();
@@ -371,8 +371,8 @@ impl InodeNumberMap {
         }
     }
 
-    fn drop_directory_from_journal(&self, journal: &mut Journal, id: NodeId) {
-        if journal.directories.remove(&id) || self.inherited.note_deleted(id) {
+    fn drop_directory_from_journal(&self, journal: &mut InodeNumberJournal, id: NodeId) {
+        if journal.directories.remove(&id) || self.inherited.mark_directory_deleted_and_was_adopted(id) {
             let number = self.number(id).0;
             journal.searches.forget(number);
             journal.write(&[InodeJournalLine::Gone(number)]);
@@ -381,11 +381,12 @@ impl InodeNumberMap {
 
     /// Lowers a node's lookup count by `references`, and drops the node from the journal when none is left.
     pub(in crate::fuse) fn lower_lookup_count(&self, id: NodeId, references: u64) {
-        let lists_node = |journal: &Journal| journal.cached.is_some() || journal.directories.contains(&id);
+        let lists_node =
+            |journal: &InodeNumberJournal| journal.cached.is_some() || journal.directories.contains(&id);
         let mut journal = self.lock_journal().filter(|journal| lists_node(journal));
         self.tree.release_references(id, references);
         if let Some(journal) = &mut journal
-            && !self.tree.is_referred_to(id)
+            && !self.tree.has_nonzero_refcount(id)
         {
             self.drop_directory_from_journal(journal, id);
             if let Some(cached) = &mut journal.cached {
@@ -471,7 +472,7 @@ impl InodeNumberMap {
         for (number, target) in &self.inherited.undecided_moves {
             journal.write(&[InodeJournalLine::Moving(*number, target.clone())]);
         }
-        journal.append(&lines::clean_hand_over_line(self.cookies));
+        journal.append(&lines::journal_line_marking_clean_hand_over(self.cookies));
         journal.has_ended = true;
     }
 }
@@ -483,14 +484,14 @@ mod tests {
     #[test]
     fn postponed_lines_outlast_two_crashes_in_a_row() {
         let file = tempfile::tempfile().unwrap();
-        let mut journal = Journal::new(file.try_clone().unwrap());
+        let mut journal = InodeNumberJournal::new(file.try_clone().unwrap());
         journal.drop_text_before(journal.length);
         journal.write_unfinished_put_lines(&[InodeJournalLine::Gone(1)]);
         assert_eq!(
             (read(&file).unwrap().as_str(), file.metadata().unwrap().len()),
             ("x 1\n", MIN_JOURNAL_TEXT_OFFSET)
         );
-        Journal::new(file.try_clone().unwrap()).write(&[InodeJournalLine::Gone(2)]);
+        InodeNumberJournal::new(file.try_clone().unwrap()).write(&[InodeJournalLine::Gone(2)]);
         assert_eq!(read(&file).unwrap(), "x 1\nx 2\n");
     }
 
@@ -499,7 +500,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         assert_eq!(read(&file).unwrap(), "");
         for _ in 0..2 {
-            let mut journal = Journal::new(file.try_clone().unwrap());
+            let mut journal = InodeNumberJournal::new(file.try_clone().unwrap());
             for n in 0..3000 {
                 let begin = journal.length;
                 journal.write(&[InodeJournalLine::Gone(n), InodeJournalLine::Gone(7)]);

@@ -33,7 +33,7 @@ impl JournalParentAndName<'_> {
 const CLEAN_HAND_OVER_PREFIX: &str = "in order, listings ";
 
 /// The journal's last line at a clean hand-over.
-pub(super) fn clean_hand_over_line(cookies: Incarnation) -> String {
+pub(super) fn journal_line_marking_clean_hand_over(cookies: Incarnation) -> String {
     format!("{CLEAN_HAND_OVER_PREFIX}{}\n", cookies.0)
 }
 
@@ -191,16 +191,21 @@ mod tests {
             assert_eq!((text.lines().count(), InodeJournalLine::parse(&text)), (1, Some(line)));
             assert_eq!(InodeJournalLine::parse(text.trim_end()), None, "cut off");
         }
-        for wrong in
-            ["\n", "d\n", "d 1 2\n", "d x 2 a\n", "x 1 2\n", &clean_hand_over_line(Incarnation::LAST)]
-        {
+        for wrong in [
+            "\n",
+            "d\n",
+            "d 1 2\n",
+            "d x 2 a\n",
+            "x 1 2\n",
+            &journal_line_marking_clean_hand_over(Incarnation::LAST),
+        ] {
             assert_eq!(InodeJournalLine::parse(wrong), None, "{wrong}");
         }
     }
 
     #[test]
     fn who_lets_go_in_order_says_so_last() {
-        let end = clean_hand_over_line(Incarnation::LAST);
+        let end = journal_line_marking_clean_hand_over(Incarnation::LAST);
         assert_eq!(parse_readdir_cookie_daemon(&format!("x 1\n{end}")), Some(Incarnation::LAST));
         for cut in [end.trim_end(), &format!("{end}x 1\n"), "x 1\n", ""] {
             assert_eq!(parse_readdir_cookie_daemon(cut), None, "{cut}");

@@ -21,9 +21,9 @@ use fuser::INodeNo;
 use parking_lot::Mutex;
 
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_BIT, earlier_daemon_error};
+use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_FILE_INODE_BIT, earlier_daemon_error};
 use crate::fuse::inodes::inherited::{InheritedInodes, MissingDirectoryCreator};
-use crate::fuse::inodes::journal::Journal;
+use crate::fuse::inodes::journal::InodeNumberJournal;
 use crate::fuse::inodes::puts::UnfinishedPutsAndRenames;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
@@ -43,7 +43,7 @@ pub(super) struct InodeNumberMap {
     cookies: Incarnation,
     inherited: InheritedInodes,
     /// The journal for the next daemon. `None` if no other daemon can take the connection over.
-    journal: Option<Mutex<Journal>>,
+    journal: Option<Mutex<InodeNumberJournal>>,
     /// The puts whose temporary file is not renamed yet. Lock this after the journal, and before the store's index.
     puts: Mutex<UnfinishedPutsAndRenames>,
     /// Whether the journal lists every inode. If it does not, a lookup need not take the journal's lock.
@@ -60,7 +60,7 @@ impl InodeNumberMap {
     pub(super) fn new(store: &crate::store::Store, top: NodeId) -> Self {
         InodeNumberMap {
             tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removing()),
+            removing: Arc::clone(store.removal_component()),
             records: Arc::clone(store.records()),
 
             top,
@@ -94,14 +94,14 @@ impl InodeNumberMap {
         let cookies = inherited.cookies.filter(|_| keeps_cookies).unwrap_or(incarnation);
         let highest_slot =
             AtomicU32::new(if incarnation.is_before_first_wraparound() { u32::MAX } else { 0 });
-        let mut journal = Journal::new(file);
+        let mut journal = InodeNumberJournal::new(file);
         journal.searches = std::mem::take(&mut inherited.searches);
         let journal = Some(Mutex::new(journal));
         inherited.puts.mark_earlier_daemons_writers_lost();
         let puts = Mutex::new(UnfinishedPutsAndRenames::new(std::mem::take(&mut inherited.puts)));
         let inodes = InodeNumberMap {
             tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removing()),
+            removing: Arc::clone(store.removal_component()),
             records: Arc::clone(store.records()),
 
             top,
@@ -123,7 +123,7 @@ impl InodeNumberMap {
         self.top
     }
 
-    pub(super) fn incarnation(&self) -> Incarnation {
+    pub(super) fn daemon_sequence_number(&self) -> Incarnation {
         self.incarnation
     }
 
@@ -169,7 +169,7 @@ impl InodeNumberMap {
         INodeNo(
             self.inherited
                 .inherited_number_of(id)
-                .unwrap_or_else(|| self.incarnation.tag_number_for_kernel(id.0)),
+                .unwrap_or_else(|| self.incarnation.tag_inode_or_handle_number(id.0)),
         )
     }
 
@@ -193,7 +193,7 @@ impl InodeNumberMap {
 
     /// If `ino` belongs to a file in `.fencefs`, returns it without the bits that identify this daemon.
     pub(super) fn untagged_virtual_file_number(&self, ino: INodeNo) -> Option<u64> {
-        self.incarnation.untag_own_number(ino.0).filter(|number| number & VIRTUAL_BIT != 0)
+        self.incarnation.untag_own_number(ino.0).filter(|number| number & VIRTUAL_FILE_INODE_BIT != 0)
     }
 
     /// Whether an inode number comes from an earlier daemon, and is no longer valid.
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(second.node(first.number(gone)).unwrap_err().kind(), Kind::Stale);
         assert_eq!(second.node(second.number(gone)).unwrap(), gone);
         assert_eq!(daemon(2).number(kept), first.number(kept), "and so does the one after it");
-        assert_eq!(first.node(INodeNo(VIRTUAL_BIT | 1)).unwrap_err().kind(), Kind::NotPermitted);
+        assert_eq!(first.node(INodeNo(VIRTUAL_FILE_INODE_BIT | 1)).unwrap_err().kind(), Kind::NotPermitted);
     }
 
     const OWNER: Owner = Owner { mode: 0o755, uid: 0, gid: 0 };
@@ -333,7 +333,7 @@ mod tests {
             assert_eq!(later.node(first.number(kept)).unwrap(), kept);
             assert!(later.is_stale_from_earlier_daemon(first.number(other)));
         }
-        assert!(daemon(128).is_stale_from_earlier_daemon(INodeNo(VIRTUAL_BIT | 1)));
+        assert!(daemon(128).is_stale_from_earlier_daemon(INodeNo(VIRTUAL_FILE_INODE_BIT | 1)));
     }
 
     #[test]

@@ -26,8 +26,8 @@ pub(super) struct JournalDirectoryIndex {
     text: String,
     entries: Vec<JournalDirectoryEntry>,
     hasher: DefaultHashBuilder,
-    by_number: HashChains,
-    by_place: HashChains,
+    by_number: JournalEntryHashTable,
+    by_place: JournalEntryHashTable,
 }
 
 tables!(JournalDirectoryIndex { entries, by_number, by_place });
@@ -93,7 +93,7 @@ impl JournalDirectoryIndex {
         }
         let mut notes = NonDirectoryJournalEntries::default();
         for (line, end) in others {
-            places.apply_non_directory_line(line, end, &mut notes);
+            places.replay_line_that_adds_no_directory(line, end, &mut notes);
         }
         notes.moving.retain(|number, _| places.find_by_inode_number(*number).is_some());
         notes.puts.copy_puts_for_interrupted_renames(&notes.unsettled);
@@ -101,7 +101,7 @@ impl JournalDirectoryIndex {
     }
 
     /// Replays an inode journal line that adds no directory. `end` is the number of directory entries before that line.
-    fn apply_non_directory_line<'a>(
+    fn replay_line_that_adds_no_directory<'a>(
         &mut self,
         line: InodeJournalLine<'a>,
         end: JournalEntryIndex,
@@ -214,17 +214,17 @@ impl JournalDirectoryIndex {
 /// Filling it takes no branch that depends on a bucket, so the processor fetches many buckets at once.
 /// An ordinary table waits for memory at each insertion.
 #[derive(Debug, Default)]
-struct HashChains {
+struct JournalEntryHashTable {
     heads: Vec<JournalEntryIndex>,
     /// For each position, its hash and the next position of its chain.
     links: Vec<(u32, JournalEntryIndex)>,
 }
 
-tables!(HashChains { heads, links });
+tables!(JournalEntryHashTable { heads, links });
 
 const CHAIN_END: JournalEntryIndex = JournalEntryIndex::MAX;
 
-impl HashChains {
+impl JournalEntryHashTable {
     fn push(&mut self, hash: u64) {
         self.links.push((hash as u32, CHAIN_END));
     }

@@ -12,8 +12,8 @@ use crate::os::shared_words::SharedAtomicMapping;
 const WORD_BYTES: usize = size_of::<u64>();
 const PAGE_BYTES: usize = 4096;
 /// The offset, in the inode journal's file, of the page that buffers lines which are not appended yet.
-pub(in crate::fuse) const POSTPONED_PAGE_START: u64 = POSTPONED_PAGE_END - PAGE_BYTES as u64;
-pub(super) const POSTPONED_PAGE_END: u64 = 8 << 20;
+pub(in crate::fuse) const LINE_BUFFER_PAGE_OFFSET: u64 = JOURNAL_BUFFER_PAGE_END_OFFSET - PAGE_BYTES as u64;
+pub(super) const JOURNAL_BUFFER_PAGE_END_OFFSET: u64 = 8 << 20;
 /// How many bytes of lines fit in the page, after its offset and length.
 const MAX_POSTPONED_TEXT_BYTES: usize = PAGE_BYTES - 2 * WORD_BYTES;
 
@@ -27,15 +27,18 @@ pub(super) struct PostponedJournalLines {
 
 impl PostponedJournalLines {
     pub(super) fn new(file: &File) -> Self {
-        let shared =
-            SharedAtomicMapping::map(file, POSTPONED_PAGE_END).inspect_err(|e| log::debug!("{e}")).ok();
+        let shared = SharedAtomicMapping::map(file, JOURNAL_BUFFER_PAGE_END_OFFSET)
+            .inspect_err(|e| log::debug!("{e}"))
+            .ok();
         PostponedJournalLines { text: String::new(), shared }
     }
 
     /// Adds `lines` to the postponed text, which belongs at `offset` in the file. Returns `false` if they do not fit.
     pub(super) fn push(&mut self, offset: u64, lines: &str) -> bool {
-        let page =
-            self.shared.as_ref().map(|shared| &shared.words()[POSTPONED_PAGE_START as usize / WORD_BYTES..]);
+        let page = self
+            .shared
+            .as_ref()
+            .map(|shared| &shared.words()[LINE_BUFFER_PAGE_OFFSET as usize / WORD_BYTES..]);
         let Some([shared_offset, shared_length, words @ ..]) = page else { return false };
         if self.text.len() + lines.len() > MAX_POSTPONED_TEXT_BYTES {
             return false;
@@ -64,11 +67,11 @@ impl PostponedJournalLines {
 /// The lines that an earlier daemon has postponed and never written to the file.
 pub(super) fn read_earlier_daemons_unwritten_lines(file: &File) -> std::io::Result<String> {
     let file_bytes = file.metadata()?.len();
-    if file_bytes < POSTPONED_PAGE_END {
+    if file_bytes < JOURNAL_BUFFER_PAGE_END_OFFSET {
         return Ok(String::new());
     }
     let mut page = [0; PAGE_BYTES];
-    file.read_exact_at(&mut page, POSTPONED_PAGE_START)?;
+    file.read_exact_at(&mut page, LINE_BUFFER_PAGE_OFFSET)?;
     let bytes = page_bytes_past_file_end(&page, file_bytes).unwrap_or_default();
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
@@ -89,7 +92,7 @@ mod tests {
     fn the_file_and_the_copy_give_all_lines_wherever_a_write_ends() {
         let file = tempfile::tempfile().unwrap();
         let mut postponed = PostponedJournalLines::new(&file);
-        let mut offset = POSTPONED_PAGE_END;
+        let mut offset = JOURNAL_BUFFER_PAGE_END_OFFSET;
         for lines in [["t 1/2f 12\n", "t 1/2f\n"], ["t 3\n", ""]] {
             assert!(lines.iter().all(|line| postponed.push(offset, line)));
             let text = postponed.take();
@@ -111,7 +114,7 @@ mod tests {
     #[test]
     fn the_text_of_an_older_daemon_is_not_taken_for_a_copy() {
         let file = tempfile::tempfile().unwrap();
-        file.write_all_at("x 1\n".repeat(PAGE_BYTES).as_bytes(), POSTPONED_PAGE_START).unwrap();
+        file.write_all_at("x 1\n".repeat(PAGE_BYTES).as_bytes(), LINE_BUFFER_PAGE_OFFSET).unwrap();
         assert_eq!(read_earlier_daemons_unwritten_lines(&file).unwrap(), "");
     }
 }

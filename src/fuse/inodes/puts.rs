@@ -9,7 +9,7 @@ use parking_lot::MutexGuard;
 
 use crate::error::Result;
 use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::inodes::journal::Journal;
+use crate::fuse::inodes::journal::InodeNumberJournal;
 use crate::fuse::inodes::lines::InodeJournalLine;
 use crate::fuse::inodes::put_name::HashedKeyPath;
 use crate::fuse::inodes::unfinished::{
@@ -50,7 +50,7 @@ fn hashed_paths_of_directories(
 struct LockedUnfinishedPuts<'a> {
     tree: &'a KeyTree,
     puts: MutexGuard<'a, UnfinishedPutsAndRenames>,
-    journal: Option<MutexGuard<'a, Journal>>,
+    journal: Option<MutexGuard<'a, InodeNumberJournal>>,
 }
 
 impl LockedUnfinishedPuts<'_> {

@@ -3,7 +3,7 @@
 use fuser::INodeNo;
 
 use super::InodeNumberMap;
-use super::incarnation::VIRTUAL_BIT;
+use super::incarnation::VIRTUAL_FILE_INODE_BIT;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::NodeOrVirtualInode;
 use crate::key::RESERVED;
@@ -66,7 +66,7 @@ impl VirtualIno {
 
     /// The inode number that programs see. It is the same for all the inodes that a control file has for its writers.
     pub(crate) fn user_visible_inode_number(self) -> u64 {
-        VIRTUAL_BIT | u64::from(self.scope) << 8 | self.what as u64
+        VIRTUAL_FILE_INODE_BIT | u64::from(self.scope) << 8 | self.what as u64
     }
 
     /// The inode number for the kernel. It includes `twin`, which tells apart the several inodes of one control file.
@@ -84,7 +84,7 @@ impl VirtualIno {
         matches!(self.what, VirtualFile::Control | VirtualFile::Requests | VirtualFile::Fleet)
     }
 
-    pub(crate) fn is_by_key(self) -> bool {
+    pub(crate) fn is_by_key_directory(self) -> bool {
         self.what == VirtualFile::ByKey
     }
 }
@@ -98,12 +98,12 @@ impl InodeNumberMap {
     }
 
     pub(crate) fn virtual_ino(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.incarnation().tag_number_for_kernel(v.user_visible_inode_number()))
+        INodeNo(self.daemon_sequence_number().tag_inode_or_handle_number(v.user_visible_inode_number()))
     }
 
     /// The number by which the kernel knows a virtual inode.
     pub(crate) fn kernel_ino_of_virtual_file(&self, v: VirtualIno) -> INodeNo {
-        INodeNo(self.incarnation().tag_number_for_kernel(v.unique_kernel_inode_number()))
+        INodeNo(self.daemon_sequence_number().tag_inode_or_handle_number(v.unique_kernel_inode_number()))
     }
 
     /// The value of [`VirtualIno::scope`] for a directory's `.fencefs`: its index slot, or 0 for the root of the mount.

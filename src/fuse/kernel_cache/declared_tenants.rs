@@ -54,7 +54,7 @@ impl TenantsFileApplier {
             self.tree.tenant_node(tenant).into_iter().for_each(|node| cache.invalidate_attributes(node));
         };
         let declared = self.tenants.apply_tenants_file(file, &touched);
-        if !cache.wait_for_awaited_invalidations(RELOAD_INVALIDATION_TIMEOUT) {
+        if !cache.wait_for_request_blocking_invalidations(RELOAD_INVALIDATION_TIMEOUT) {
             log::warn!(
                 "gave up after {RELOAD_INVALIDATION_TIMEOUT:?} on a close that waits for a locked directory"
             );

@@ -38,7 +38,7 @@ pub(in crate::fuse) fn start_invalidating_inherited_dirs(
 ) -> Result<()> {
     let mut first: Vec<u64> = cache.inodes.inherited().directory_numbers().collect();
     let rest = first.split_off(directory_count_invalidated_at_start().min(first.len()));
-    cache.invalidate_first_inherited_directories(&invalidator, first);
+    cache.invalidate_inherited_dirs_before_serving(&invalidator, first);
     // To save CPU, a temporary stand-in daemon leaves the remaining directories to the next daemon.
     if rest.is_empty() || cache.disk.path_of_store_being_opened().is_some() {
         return Ok(());
@@ -71,9 +71,9 @@ pub(in crate::fuse) fn start_invalidating_inherited_dirs(
 }
 
 impl KernelCache {
-    fn invalidate_first_inherited_directories(&self, invalidator: &Invalidator, numbers: Vec<u64>) {
+    fn invalidate_inherited_dirs_before_serving(&self, invalidator: &Invalidator, numbers: Vec<u64>) {
         let inherited = self.inodes.inherited();
-        if kernel::lacks(FuseKernelFeature::Epoch) {
+        if kernel::is_feature_missing(FuseKernelFeature::Epoch) {
             for (dir, name) in inherited.vacated.iter().cloned() {
                 self.queue_entry_invalidation(dir, name);
             }

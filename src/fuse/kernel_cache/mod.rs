@@ -94,7 +94,7 @@ pub(super) type StaleEntry = Option<EntryName>;
 type OptionalInvalidationQueue = Mutex<Option<Arc<TenantInvalidationQueues>>>;
 
 /// If a tenant has more queued invalidations than this, each close(2) in that tenant waits for a few to finish.
-const MAX_QUEUED_BEFORE_CLOSES_WAIT: usize = 128;
+const INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE: usize = 128;
 /// Invalidations that each close waits for during a backlog. A put causes one eviction on average, so two shrink the queue.
 const INVALIDATIONS_AWAITED_PER_CLOSE: usize = 2;
 
@@ -139,7 +139,7 @@ tables!(KernelCache {
 
 /// How long the kernel may cache an answer whose invalidation needs this kernel feature: not at all if it is missing.
 pub(super) fn ttl_if_kernel_can_invalidate(invalidation: FuseKernelFeature) -> Duration {
-    if kernel::lacks(invalidation) { ZERO_TTL } else { CACHE_TTL }
+    if kernel::is_feature_missing(invalidation) { ZERO_TTL } else { CACHE_TTL }
 }
 
 fn is_blocked_by_removal(tenant_epoch: &TenantEpoch) -> bool {
@@ -153,7 +153,7 @@ impl KernelCache {
         listed.insert(inodes.mount_root_node(), None);
         KernelCache {
             tree: Arc::clone(store.tree()),
-            removing: Arc::clone(store.removing()),
+            removing: Arc::clone(store.removal_component()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),
             events: Arc::clone(store.events()),
@@ -267,7 +267,7 @@ impl KernelCache {
             true => Vec::new(),
             false => unawaited.take_front_if_over_limit(
                 lane,
-                MAX_QUEUED_BEFORE_CLOSES_WAIT,
+                INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE,
                 INVALIDATIONS_AWAITED_PER_CLOSE * values,
             ),
         };
@@ -283,12 +283,12 @@ impl KernelCache {
 
     /// Sets whether a close waits only for its own cache invalidations. A hand-over needs that: it waits for closes, and
     /// may hold requests that lock directories. The hand-over is short, and the next daemon invalidates every entry.
-    pub(super) fn set_closes_skip_backlog(&self, is_paused: bool) {
+    pub(super) fn set_closes_skip_invalidation_backlog(&self, is_paused: bool) {
         self.is_catching_up_paused.store(is_paused, Ordering::Relaxed);
     }
 
     /// Whether an invalidation that a request may wait for is queued or under way.
-    pub(super) fn has_awaited_invalidations(&self) -> bool {
+    pub(super) fn has_invalidations_requests_may_await(&self) -> bool {
         self.awaited.lock().as_ref().is_some_and(|lanes| lanes.is_busy())
     }
 
@@ -304,7 +304,7 @@ impl KernelCache {
     }
 
     /// Waits at most `wait` for the invalidations that requests wait for. Returns whether they are done.
-    pub(super) fn wait_for_awaited_invalidations(&self, wait: Duration) -> bool {
+    pub(super) fn wait_for_request_blocking_invalidations(&self, wait: Duration) -> bool {
         let (sender, receiver) = mpsc::channel();
         self.queue_awaited_invalidation(Invalidation::Settled { _tell: sender });
         receiver.recv_timeout(wait) != Err(mpsc::RecvTimeoutError::Timeout)
@@ -375,8 +375,10 @@ impl KernelCache {
     /// byte's page is far from any that a reader could have locked, so any thread may call this.
     pub(super) fn force_nonzero_cached_size(&self, ino: INodeNo) {
         // The offset must not be the start of a page, or the kernel would mark that page as up to date.
-        const OFFSET: u64 = (64 << 20) + 1;
-        self.notify("set the size of a file in .fencefs", |kernel| kernel.store(ino, OFFSET, &[0]));
+        const DUMMY_BYTE_OFFSET: u64 = (64 << 20) + 1;
+        self.notify("set the size of a file in .fencefs", |kernel| {
+            kernel.store(ino, DUMMY_BYTE_OFFSET, &[0])
+        });
     }
 
     /// Notes that a writer has opened an inode to replace its value, without passthrough. The kernel now has the new
@@ -394,7 +396,7 @@ impl KernelCache {
         // An earlier daemon's references to a directory are not counted.
         let is_dropped = || match self.inodes.inherited().inherited_number_of(id) {
             Some(_) => !self.tree.exists(id),
-            None => id != self.inodes.mount_root_node() && !self.tree.is_referred_to(id),
+            None => id != self.inodes.mount_root_node() && !self.tree.has_nonzero_refcount(id),
         };
         // A look-up may bring the node back at any time, so each table stays locked from the check to the change.
         for notes in [&self.replaced, &self.listed_early] {
@@ -501,8 +503,10 @@ mod tests {
         let (_dir, fs) = quiet();
         let kernel = listen(&fs.cache.awaited);
         let tenant_epoch = fs.store.home_of(fs.inodes.mount_root_node()).unwrap();
-        let _stuck =
-            fall_behind(&fs.cache, MAX_QUEUED_BEFORE_CLOSES_WAIT + 3 * INVALIDATIONS_AWAITED_PER_CLOSE);
+        let _stuck = fall_behind(
+            &fs.cache,
+            INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE + 3 * INVALIDATIONS_AWAITED_PER_CLOSE,
+        );
         let (reply, answers) = mpsc::channel();
         for n in 0..4 {
             let reply = reply.clone();

@@ -192,7 +192,7 @@ fn stat(root: &OwnedFd, name: &str) -> Result<()> {
 fn call_on_isolated_thread(root: &OwnedFd, calls: impl FnOnce() + Send) -> Result<()> {
     let call = || {
         // Ignore a failure: before Linux 5.9 the thread cannot close its copies of the daemon's descriptors.
-        drop(Number::of(root.as_fd()).unshare_fd_table_keeping_only_self());
+        drop(Number::of(root.as_fd()).unshare_fd_table_and_close_other_fds());
         calls();
     };
     std::thread::scope(|threads| {

@@ -153,7 +153,7 @@ impl DescriptorPassingSockets {
     }
 
     /// Records how far a client's socket is set up, or with `None` forgets the socket.
-    fn set_stage(&self, number: u64, stage: Option<ClientSocketSetupStage>) {
+    fn set_setup_stage_or_forget_socket(&self, number: u64, stage: Option<ClientSocketSetupStage>) {
         let mut all = self.all.lock();
         let tenant = all.remove(&number).map(|(tenant, _)| tenant);
         all.extend(tenant.zip(stage).map(|entry| (number, entry)));
@@ -203,13 +203,13 @@ impl RecordLender {
                 log::debug!("cannot make a channel: {e}");
                 Error::os("cannot make a channel", Errno::BUSY)
             }));
-            lender.channels.set_stage(number, Some(ClientSocketSetupStage::Listening));
+            lender.channels.set_setup_stage_or_forget_socket(number, Some(ClientSocketSetupStage::Listening));
             let opened =
                 listener.ok().and_then(|listener| lender.accept_channel_client(number, &listener).ok());
-            opened.unwrap_or_else(|| lender.channels.set_stage(number, None));
+            opened.unwrap_or_else(|| lender.channels.set_setup_stage_or_forget_socket(number, None));
         };
         if spawn("fencefs-channel", meet).is_err() {
-            self.channels.set_stage(number, None);
+            self.channels.set_setup_stage_or_forget_socket(number, None);
         }
     }
 
@@ -242,7 +242,8 @@ impl RecordLender {
         net::shutdown(&own, net::Shutdown::Read)?;
         let channel =
             DescriptorPassingSocket { socket: own, sent: AtomicUsize::new(0), is_cold: false.into() };
-        self.channels.set_stage(number, Some(ClientSocketSetupStage::Open(Arc::new(channel))));
+        self.channels
+            .set_setup_stage_or_forget_socket(number, Some(ClientSocketSetupStage::Open(Arc::new(channel))));
         send(&connection, &[theirs.as_fd()])
     }
 

@@ -10,7 +10,7 @@ use fuser::{Forget, INodeNo};
 use crate::error::Result;
 use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::inodes::InodeNumberMap;
-use crate::fuse::inodes::incarnation::PARK_EVENT_LOOP_INODE;
+use crate::fuse::inodes::incarnation::FAKE_INODE_THAT_PAUSES_EVENT_LOOP;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::takeover::gate::HandOverGate;
 use crate::store::NodeId;
@@ -48,7 +48,7 @@ impl LookupCounter {
     }
 
     pub(super) fn forget(&self, ino: INodeNo, n: u64) {
-        if ino.0 == PARK_EVENT_LOOP_INODE {
+        if ino.0 == FAKE_INODE_THAT_PAUSES_EVENT_LOOP {
             return self.gate.pause_event_loop();
         }
         if !self.inodes.inherited().is_unresolved(ino.0)

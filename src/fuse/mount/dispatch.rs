@@ -20,7 +20,7 @@
 //! - SETATTR and FSYNC wait only briefly for the invalidation of an entry. The kernel holds the inode's lock
 //!   during these requests. An unlink or a rename may be waiting for that inode while it holds the
 //!   directory's lock, which the invalidation needs.
-//! - Inside the daemon, an ESTALE error says which kind of retry can help. After `Error::lost_race`, the daemon
+//! - Inside the daemon, an ESTALE error says which kind of retry can help. After `Error::retryable_after_lost_race`, the daemon
 //!   itself repeats the operation, away from the event loop. `scheduler/schedule.rs` has the only loop that does so.
 //!   After `Error::stale_inode`, the kernel must look the name up again. Any other ESTALE comes from a removal
 //!   or a restart, and no retry helps.
@@ -73,7 +73,7 @@ use crate::fuse::cut_off::CAPABILITY_XATTR;
 use crate::fuse::loads::RecordLender;
 use crate::fuse::locked_dirs::DirectoryLockingRequest;
 use crate::fuse::namespace::DirectoryEditor;
-use crate::fuse::namespace::dirs::NewEntry;
+use crate::fuse::namespace::dirs::EntryKindToCreate;
 use crate::fuse::open_files::mapped_pages::WriteDataOrigin;
 use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::publisher::ValuePublisher;
@@ -160,7 +160,9 @@ impl RequestGuard<'_> {
     ) {
         let Some(screen) = &self.stand_in else { return serve(&self.resolver, reply) };
         let resolver = Arc::clone(&self.resolver);
-        screen.screen_path_walk(who, ino, name, reply, fail, move |reply| serve(&resolver, reply));
+        screen.serve_lookup_or_getattr_if_allowed(who, ino, name, reply, fail, move |reply| {
+            serve(&resolver, reply)
+        });
     }
 
     /// Serves MKDIR, MKNOD or SYMLINK.
@@ -168,17 +170,17 @@ impl RequestGuard<'_> {
         &self,
         locked: DirectoryLockingRequest,
         at: ParentInodeAndName,
-        what: NewEntry,
+        what: EntryKindToCreate,
         mode: ModeAndUmask,
         reply: ReplyEntry,
     ) {
         self.exempt_new_name_from_miss_count(locked.who, &at, NameCreationKind::Exclusive);
-        let backlog = matches!(what, NewEntry::Directory).then(|| {
+        let backlog = matches!(what, EntryKindToCreate::Directory).then(|| {
             self.store.mover().work_needed_before_mkdir(self.inodes.node_or_invalid_id(at.parent), &at.name)
         });
-        let plan = self.scheduler.plan_change_of_names(locked, &[&at]);
+        let plan = self.scheduler.plan_change_after_pending_closes(locked, &[&at]);
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| editor.make_entry(locked.who, &at, &what, mode);
-        self.scheduler.schedule_under_dir_lock(
+        self.scheduler.schedule_request_that_locks_dirs(
             &self.directory_editor,
             locked,
             backlog.flatten(),
@@ -201,10 +203,10 @@ impl RequestGuard<'_> {
         self.cache.count_negative_entry(self.inodes.node_or_invalid_id(name.parent), &name.name);
         let plan = SchedulingPlan {
             work: PoolJobKind::Free,
-            ..self.scheduler.plan_change_of_names(locked, &[&name])
+            ..self.scheduler.plan_change_after_pending_closes(locked, &[&name])
         };
         let run = move |editor: &Arc<DirectoryEditor>, _: &_| remove(editor, locked.who, &name);
-        self.scheduler.schedule_under_dir_lock(
+        self.scheduler.schedule_request_that_locks_dirs(
             &self.directory_editor,
             locked,
             None,
@@ -351,7 +353,7 @@ impl Filesystem for Dispatcher {
         );
         let locked = fs.creating_caller_with_owner(req, parent, owner);
         let name = ParentInodeAndName::new(parent, name);
-        fs.make_entry(locked, name, NewEntry::Node, ModeAndUmask { mode, umask }, reply);
+        fs.make_entry(locked, name, EntryKindToCreate::Node, ModeAndUmask { mode, umask }, reply);
     }
 
     fn mkdir(
@@ -374,7 +376,7 @@ impl Filesystem for Dispatcher {
         );
         let locked = fs.creating_caller_with_owner(req, parent, owner);
         let name = ParentInodeAndName::new(parent, name);
-        fs.make_entry(locked, name, NewEntry::Directory, ModeAndUmask { mode, umask }, reply);
+        fs.make_entry(locked, name, EntryKindToCreate::Directory, ModeAndUmask { mode, umask }, reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -417,7 +419,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEntry,
     ) {
         let fs = self.begin_timed_request("symlink", FuseOperation::Other, parent);
-        let link = NewEntry::Symlink(target.as_os_str().as_bytes().into());
+        let link = EntryKindToCreate::Symlink(target.as_os_str().as_bytes().into());
         screen!(
             fs,
             req,
@@ -462,7 +464,7 @@ impl Filesystem for Dispatcher {
         let [from, to] = [&old, &new].map(|at| (fs.inodes.node_or_invalid_id(at.parent), &*at.name));
         let is_exchange = flags.contains(RenameFlags::RENAME_EXCHANGE);
         let backlog = fs.store.mover().work_needed_before_rename(from.into(), to.into(), is_exchange);
-        let mut plan = fs.scheduler.plan_change_of_names(locked, &[&old, &new]);
+        let mut plan = fs.scheduler.plan_change_after_pending_closes(locked, &[&old, &new]);
         let deferred = if is_exchange {
             None
         } else {
@@ -476,7 +478,15 @@ impl Filesystem for Dispatcher {
             }
             Err(e) => reply.error(errno(&e)),
         };
-        fs.scheduler.schedule_under_dir_lock(&fs.directory_editor, locked, backlog, plan, reply, run, answer);
+        fs.scheduler.schedule_request_that_locks_dirs(
+            &fs.directory_editor,
+            locked,
+            backlog,
+            plan,
+            reply,
+            run,
+            answer,
+        );
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
@@ -777,8 +787,8 @@ impl Filesystem for Dispatcher {
         #[cfg(feature = "failpoints")]
         if name == at_rest::WAIT_FOR_IDLE_XATTR {
             return at_rest::reply_once_mount_is_idle(
-                fs.store.watch(),
-                fs.store.keeper(),
+                fs.store.write_watch(),
+                fs.store.periodic_task_runner(),
                 &fs.workers,
                 &fs.publisher,
                 size,
@@ -855,7 +865,7 @@ impl Filesystem for Dispatcher {
         };
         let asked = match cmd {
             link_ioctl::LINK => RequestKind::LinkBatch,
-            retain_ioctl::RETAIN => RequestKind::RetainBatch,
+            retain_ioctl::TIMED_PIN_IOCTL_OPCODE => RequestKind::RetainBatch,
             _ => RequestKind::Ioctl,
         };
         screen!(fs, req, reply, asked, RequestTarget::Inode(ino));
@@ -867,14 +877,18 @@ impl Filesystem for Dispatcher {
                     files.control_ioctl(who, v, cmd, &argument)
                 });
             }
-            NodeOrVirtualInode::Virtual(v) if v.is_by_key() && cmd == find_ioctl::FIND => {
+            NodeOrVirtualInode::Virtual(v)
+                if v.is_by_key_directory() && cmd == find_ioctl::FIND_KEYS_IOCTL =>
+            {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.resolver, PoolJobKind::Lookup, reply, move |resolver| {
                     resolver.serve_find_keys_ioctl(who, v, &argument)
                 });
             }
-            NodeOrVirtualInode::Virtual(v) if v.is_by_key() && cmd == retain_ioctl::RETAIN => {
+            NodeOrVirtualInode::Virtual(v)
+                if v.is_by_key_directory() && cmd == retain_ioctl::TIMED_PIN_IOCTL_OPCODE =>
+            {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.attribute_editor, PoolJobKind::Change, reply, move |editor| {

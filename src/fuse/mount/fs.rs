@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use crate::config::MountSettings;
-use crate::control::removals::{Removals, Serving};
+use crate::control::removals::{MountServingStatus, Removals};
 use crate::error::Result;
 use crate::fuse::access::AccessControl;
 use crate::fuse::attributes::AttributeEditor;
@@ -31,7 +31,7 @@ use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::report_disk_errors_to;
 use crate::fuse::resolver::NameResolver;
 use crate::fuse::scheduler::RequestScheduler;
-use crate::fuse::stand_in::StandInScreen;
+use crate::fuse::stand_in::StandInRequestFilter;
 use crate::fuse::takeover::gate::HandOverGate;
 use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
 use crate::fuse::tickets::EstaleRetryTracker;
@@ -47,7 +47,7 @@ pub(in crate::fuse) struct Fs {
     pub(crate) hand_over: Arc<HandOver>,
     pub(crate) event_loops: Arc<EventLoops>,
     /// Holds or refuses requests while a stand-in store serves in place of the real one. Otherwise it is `None`.
-    pub(crate) stand_in: Option<Arc<StandInScreen>>,
+    pub(crate) stand_in: Option<Arc<StandInRequestFilter>>,
     pub(crate) opener: Arc<FileOpener>,
     pub(crate) resolver: Arc<NameResolver>,
     pub(crate) directory_editor: Arc<DirectoryEditor>,
@@ -91,7 +91,7 @@ impl Fs {
         let store = Arc::clone(removals.store());
         let inodes = Arc::new(inodes);
         let workers = Arc::new(Workers::start(store.settings().keep_awake, loops.least)?);
-        *removals.serving.lock() = Some(Serving {
+        *removals.serving.lock() = Some(MountServingStatus {
             event_loops: loops.all,
             keeps_awake: workers.cpus_kept_awake(),
             lending: Some(false),
@@ -100,7 +100,7 @@ impl Fs {
         report_disk_errors_to(store.disk_check());
         let settings = Arc::new(settings.clone());
         let cache = Arc::new(KernelCache::new(&store, &inodes));
-        let opens = Arc::new(OpenFileTable::new(inodes.incarnation()));
+        let opens = Arc::new(OpenFileTable::new(inodes.daemon_sequence_number()));
         let writes = Arc::new(PendingWriteTable::default());
         let gate = Arc::new(HandOverGate::default());
         let retries = Arc::new(EstaleRetryTable::default());
@@ -190,7 +190,7 @@ impl Fs {
         let stand_in = store
             .disk()
             .is_stand_in_store()
-            .then(|| StandInScreen::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
+            .then(|| StandInRequestFilter::new(&store, &settings, &inodes, &cache, &workers, &held, &access));
         let event_loops = EventLoops::new(&workers, &opens, &gate);
         let hand_over = HandOver::new(
             &store,

@@ -198,7 +198,7 @@ impl Mount {
     }
 
     /// Starts passing records' descriptors to clients, or notes for the status why it cannot. Called before [`Mount::run`].
-    pub(crate) fn start_descriptor_lending(&self, users: Result<IdmapUserNamespace>) {
+    pub(crate) fn start_passing_record_fds_to_clients(&self, users: Result<IdmapUserNamespace>) {
         let refusal = users
             .and_then(|users| self.fs.lender.enable_descriptor_passing(&users))
             .err()
@@ -324,7 +324,7 @@ impl Mount {
                 .store(number.is_ok_and(read_window::widen_read_ahead_if_needed), Ordering::Relaxed);
         }
         mount.probe_notifications();
-        if kernel::lacks(FuseKernelFeature::Epoch) {
+        if kernel::is_feature_missing(FuseKernelFeature::Epoch) {
             mount.fs.inodes.journal_all_inodes();
         }
         mount.fs.cache.connect(&mount.session, Arc::clone(&device))?;
@@ -359,7 +359,7 @@ impl Mount {
         let tried = if self.fs.opens.is_passthrough_enabled() {
             let file = self.fs.store.writer().create_unlinked_probe_file()?;
             match self.fs.opener.backing_id_registry() {
-                Some(backings) => backings.probe_passthrough(&self.session, &file),
+                Some(backings) => backings.probe_and_get_first_backing_id(&self.session, &file),
                 None => passthrough::try_register_backing_file(&self.session, &file),
             }
         } else {
@@ -373,7 +373,7 @@ impl Mount {
                 .fs
                 .opener
                 .backing_id_registry()
-                .map_or(Ok(()), |backings| backings.release_inherited(first)),
+                .map_or(Ok(()), |backings| backings.release_earlier_daemons_backing_files(first)),
             Err(why) if wanted == Passthrough::On => {
                 let or = if why.kind() == Kind::NotPermitted { ", or as root" } else { "" };
                 let sentence =
@@ -402,9 +402,10 @@ impl Mount {
             .into_iter()
             .filter(|(_, sent)| sent.is_err())
             .for_each(|(f, _)| kernel::mark_feature_missing(f));
-        let missing: Vec<String> = kernel::missing().into_iter().map(FuseKernelFeature::describe).collect();
+        let missing: Vec<String> =
+            kernel::missing_fuse_features().into_iter().map(FuseKernelFeature::describe).collect();
         if !missing.is_empty() {
-            let is_slower = kernel::lacks(FuseKernelFeature::Passthrough)
+            let is_slower = kernel::is_feature_missing(FuseKernelFeature::Passthrough)
                 && self.fs.settings.passthrough != Passthrough::Off;
             let level = if is_slower { log::Level::Warn } else { log::Level::Info };
             log::log!(level, "Linux {} lacks {}", kernel::release_name(), missing.join("; "));

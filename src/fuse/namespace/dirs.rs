@@ -31,7 +31,7 @@ use crate::key::RecordKind;
 use crate::store::NodeId;
 
 /// What MKDIR, MKNOD and SYMLINK make.
-pub(crate) enum NewEntry {
+pub(crate) enum EntryKindToCreate {
     Directory,
     /// An empty value. Devices, FIFOs and sockets are refused.
     Node,
@@ -44,11 +44,11 @@ impl DirectoryEditor {
         &self,
         who: Caller,
         name: &ParentInodeAndName,
-        what: &NewEntry,
+        what: &EntryKindToCreate,
         mode: ModeAndUmask,
     ) -> Result<AttrWithTtl> {
         let at = self.access.resolve_name_refusing_by_key(name)?;
-        if matches!(what, NewEntry::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
+        if matches!(what, EntryKindToCreate::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
             return Err(Error::new(
                 Kind::NotPermitted,
                 "only regular files, symbolic links and directories can be created",
@@ -61,11 +61,11 @@ impl DirectoryEditor {
         self.namespace.delete_entry_if_expired(at.dir, &at.name)?;
         self.view.require_name_free(&at)?;
         let id = match what {
-            NewEntry::Directory => self.access.make_dir(&owner, who.tid, &at)?,
-            NewEntry::Symlink(target) => {
+            EntryKindToCreate::Directory => self.access.make_dir(&owner, who.tid, &at)?,
+            EntryKindToCreate::Symlink(target) => {
                 self.namespace.make_symlink(at.dir, &at.name, target, owner.owner)?
             }
-            NewEntry::Node => {
+            EntryKindToCreate::Node => {
                 let mut staged = owner.stage_value_with_acl(|owner| {
                     self.writer.stage(at.dir, &at.name, RecordKind::File, owner)
                 })?;

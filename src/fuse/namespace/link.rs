@@ -42,7 +42,10 @@ impl DirectoryEditor {
             });
         };
         // A link never waits for a removal with the directory locked, since the removal cancels the file to be linked.
-        let plan = SchedulingPlan { on: RunOn::Pool, ..self.scheduler.plan_change_of_names(locked, &[&new]) };
+        let plan = SchedulingPlan {
+            on: RunOn::Pool,
+            ..self.scheduler.plan_change_after_pending_closes(locked, &[&new])
+        };
         let run = move |editor: &Arc<Self>, _: &_| {
             editor.link_unnamed(who, &writing, &editor.access.resolve_name_refusing_by_key(&new)?)?;
             editor.view.count_lookup_and_get_attr(who, id)

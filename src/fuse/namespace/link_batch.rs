@@ -114,7 +114,7 @@ impl DirectoryEditor {
                 self.prepare_links_in_background(call, place + 1);
             }
             let error = match pace.of(|| self.link_one(call, link)) {
-                Err(e) if e.kind() == Kind::Busy || e.is_repeatable() => return Err(e),
+                Err(e) if e.kind() == Kind::Busy || e.can_retry_request_unchanged() => return Err(e),
                 Err(e) => errno(&e).code(),
                 Ok(()) => 0,
             };

@@ -200,7 +200,7 @@ impl DirectoryEditor {
         let renamed =
             self.namespace.rename_for_client((from.dir, &from.name), (to.dir, &to.name), how, opener);
         // `Locked` means an open writer prevents a rename by copying. RELEASE may lag behind close(2), so allow a retry.
-        renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.repeatable() } else { e })
+        renamed.map(drop).map_err(|e| if e.kind() == Kind::Locked { e.marked_as_retryable() } else { e })
     }
 
     /// Publishes a value that its writer renames.

@@ -52,7 +52,7 @@ impl NodeView {
             }
             (None, None) => {
                 let successor = self.tree.replacing_node_of_same_kind(id).ok_or_else(Error::stale_inode)?;
-                self.tree.attr(successor)?.ok_or_else(Error::lost_race)?
+                self.tree.attr(successor)?.ok_or_else(Error::retryable_after_lost_race)?
             }
         };
         Ok(AttrWithTtl::uncached(self.file_attr(id, &lost)))
@@ -63,7 +63,7 @@ impl NodeView {
     fn callers_overwrite_on_old_inode(&self, who: Caller, open: &OpenInode) -> Option<Arc<PendingWrite>> {
         self.writes.overwrites_of(open.node, WriteState::uses_old_values_inode).into_iter().rfind(|writing| {
             let process = self.opens.processes.verified_process(who);
-            let is_named = self.tree.is_named(open.node);
+            let is_named = self.tree.is_visible_or_staged_in_directory(open.node);
             writing.state(|write| {
                 let is_writer = write.is_opener(process) || process.is_among(&write.heirs);
                 is_writer && (write.is_staged() || write.is_open() && !is_named)
@@ -117,8 +117,11 @@ impl NodeView {
         id: NodeId,
         writing: &PendingWrite,
     ) -> Result<AttrWithTtl> {
-        let attr =
-            self.value_attr(id, writing.file.attr_without_waiting()?, self.tree.is_named(writing.node));
+        let attr = self.value_attr(
+            id,
+            writing.file.attr_without_waiting()?,
+            self.tree.is_visible_or_staged_in_directory(writing.node),
+        );
         Ok(AttrWithTtl::uncached(attr))
     }
 
@@ -132,7 +135,10 @@ impl NodeView {
         let is_overwritten =
             !self.writes.overwrites_of(open.node, |w| w.is_staged() || w.uses_old_values_inode()).is_empty();
         let ttl = if open.has_writers() || is_overwritten { ZERO_TTL } else { self.cache_ttl(open.node) };
-        Ok(AttrWithTtl { attr: self.value_attr(open.node, attr, self.tree.is_named(open.node)), ttl })
+        Ok(AttrWithTtl {
+            attr: self.value_attr(open.node, attr, self.tree.is_visible_or_staged_in_directory(open.node)),
+            ttl,
+        })
     }
 
     pub(crate) fn value_attr(&self, id: NodeId, attr: os::Attr, is_named: bool) -> FileAttr {
@@ -196,7 +202,7 @@ impl NodeView {
     ) -> Result<Option<&'a Arc<File>>> {
         if open.moved.get().is_none()
             && !self.records.is_in_legacy_directory(open.node)
-            && self.tree.is_named(open.node)
+            && self.tree.is_visible_or_staged_in_directory(open.node)
             && let Some(value) = self.reader.open_without_hit(open.node, None)?.filter(|v| v.span.is_none())
         {
             open.moved.get_or_init(|| Arc::new(value.file));

@@ -17,17 +17,17 @@ use crate::store::status::SpaceReport;
 impl NodeView {
     /// Serves STATFS with the quota's figures. The disk limits only the available space. The name limit is that of `ino`.
     pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
-        const BLOCK: u64 = 4096;
+        const STATFS_BLOCK_BYTES: u64 = 4096;
         let node = self.inodes.node(ino).unwrap_or(self.inodes.mount_root_node());
         let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
             self.reporter.statfs_figures(node, self.settings.tenant.is_some());
-        let blocks = quota_bytes / BLOCK;
-        let free = blocks.saturating_sub(used_bytes.div_ceil(BLOCK));
+        let blocks = quota_bytes / STATFS_BLOCK_BYTES;
+        let free = blocks.saturating_sub(used_bytes.div_ceil(STATFS_BLOCK_BYTES));
         let most_keys = self.store_settings.quota.max_keys.unwrap_or_else(|| (keys + free).max(1));
-        let available = free.min(available_bytes / BLOCK);
-        let longest = self.tree.longest_name(node).min(longest_fuse_name());
+        let available = free.min(available_bytes / STATFS_BLOCK_BYTES);
+        let longest = self.tree.max_name_bytes_in_directory(node).min(longest_fuse_name());
         let free_keys = most_keys.saturating_sub(keys);
-        let block = BLOCK as u32;
+        let block = STATFS_BLOCK_BYTES as u32;
         reply.statfs(blocks, free, available, most_keys, free_keys, block, longest as u32, block);
     }
 }

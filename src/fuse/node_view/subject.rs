@@ -32,7 +32,7 @@ pub(crate) enum RequestTargetFile {
 
 impl RequestTargetFile {
     /// The open file that the request applies to, or `None` if the store must be asked for it.
-    pub(crate) fn file(self) -> Option<Arc<File>> {
+    pub(crate) fn into_staged_or_unlinked_file(self) -> Option<Arc<File>> {
         match self {
             RequestTargetFile::Staged(writing) => Some(Arc::clone(writing.file.file_without_waiting())),
             RequestTargetFile::Unlinked(file) => Some(file),
@@ -55,7 +55,7 @@ impl RequestTargetFile {
                     change(writing.file.file_without_waiting())
                         .inspect(|_| writing.integrity.note_xattr_changed_by_writer(name, true))
                 });
-                Some(changed.unwrap_or_else(|| Err(Error::lost_race())))
+                Some(changed.unwrap_or_else(|| Err(Error::retryable_after_lost_race())))
             }
             RequestTargetFile::Unlinked(file) => Some(change(file)),
             RequestTargetFile::Key => None,
@@ -85,7 +85,7 @@ impl NodeView {
 
     pub(crate) fn target_file_for_caller(&self, who: Caller, id: NodeId) -> RequestTargetFile {
         let unlinked = || match self.opens.open_inode_of(id) {
-            _ if self.tree.is_named(id) => None,
+            _ if self.tree.is_visible_or_staged_in_directory(id) => None,
             // The mount must never change an attached Mooncake file, even after it has lost its name.
             Some(open) => open.span.is_none().then(|| Arc::clone(open.file.file_without_waiting())),
             None => self.retries.valid_value_kept_open(who, id).map(|kept_open| kept_open.file),
@@ -103,7 +103,7 @@ impl NodeView {
             (RequestTargetFile::Staged(writing), _) => {
                 writing.check_not_cancelled_by_removal().map(|()| subject)
             }
-            (_, Some(open)) if !self.tree.is_named(id) => {
+            (_, Some(open)) if !self.tree.is_visible_or_staged_in_directory(id) => {
                 open.check_not_deleted_by_removal().map(|()| subject)
             }
             _ => Ok(subject),
@@ -113,7 +113,7 @@ impl NodeView {
     /// The node that has overwritten `id`. Returns `id` if there is none, or if the caller sees a staged value there.
     pub(crate) fn current_node_after_overwrites(&self, who: Caller, id: NodeId) -> NodeId {
         self.tree
-            .overwritten_by(id)
+            .value_that_overwrote(id)
             .filter(|_| self.staged_write_seen_by_caller(who, id).is_none())
             .unwrap_or(id)
     }
@@ -121,10 +121,12 @@ impl NodeView {
     /// The file that holds the attributes of a node's key, for this caller; `None` for a directory without a record.
     pub(crate) fn file_with_xattrs(&self, who: Caller, id: NodeId) -> Result<Option<Arc<File>>> {
         let key = self.current_node_after_overwrites(who, id);
-        match self.target_file_for_caller(who, key).file() {
+        match self.target_file_for_caller(who, key).into_staged_or_unlinked_file() {
             None if !self.records.is_directory_without_record(key) => {
                 match self.attributes.open_record_for_attributes(key) {
-                    Err(_) if self.current_node_after_overwrites(who, id) != key => Err(Error::lost_race()),
+                    Err(_) if self.current_node_after_overwrites(who, id) != key => {
+                        Err(Error::retryable_after_lost_race())
+                    }
                     file => Ok(file?.map(Arc::new)),
                 }
             }
@@ -136,7 +138,7 @@ impl NodeView {
     pub(crate) fn writes_under_name_of(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let at = match () {
             () if id == self.inodes.mount_root_node() || !self.writes.has_staged() => None,
-            () if self.tree.is_named(id) => self.current_or_last_name(id),
+            () if self.tree.is_visible_or_staged_in_directory(id) => self.current_or_last_name(id),
             () => self
                 .writes
                 .overwrites_of(id, WriteState::is_staged)
@@ -156,7 +158,7 @@ impl NodeView {
 
     /// Whether `e` means that the file `id` has lost its key or expired. Never true for a directory.
     pub(crate) fn is_lost_key_error(&self, id: NodeId, e: &Error) -> bool {
-        let is_lost = || !self.tree.is_named(id) || self.lifetimes.has_expired(id);
+        let is_lost = || !self.tree.is_visible_or_staged_in_directory(id) || self.lifetimes.has_expired(id);
         matches!(e.kind(), Kind::Stale | Kind::NotFound) && is_lost() && !self.records.is_directory(id)
     }
 

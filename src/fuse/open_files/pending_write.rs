@@ -159,7 +159,7 @@ impl PendingWrite {
     }
 
     /// Returns `true` only the first time. That caller must remove this write from the list of unfinished puts.
-    pub(crate) fn claim_removal_from_unfinished_puts(&self) -> bool {
+    pub(crate) fn try_mark_put_as_no_longer_tracked(&self) -> bool {
         !self.has_left_put.swap(true, Ordering::Relaxed)
     }
 
@@ -200,7 +200,7 @@ impl PendingWrite {
 
     pub(crate) fn callers_relation_to_openers(&self, who: Caller) -> RelationToWriter {
         let process = self.processes.verified_process(who);
-        let known = self.state(|write| rules::relation_without_ancestry(write, process));
+        let known = self.state(|write| rules::relation_to_writer_ignoring_ancestors(write, process));
         known.unwrap_or_else(|| {
             if self.descends_from_opener(who) {
                 RelationToWriter::Descendant
@@ -239,7 +239,7 @@ impl PendingWrite {
     }
 
     /// Notes if the caller is unlinking an engine's cache pool that is hidden from it. No UNLINK follows a failed lookup.
-    pub(crate) fn note_unlink_of_hidden_pool_file(&self, who: Caller) {
+    pub(crate) fn note_if_caller_unlinks_presized_file(&self, who: Caller) {
         // If the caller's system call is unknown, assume an unlink, so that an engine that replaces the file can start.
         if self.state(rules::is_presized_read_write_file)
             && calling_thread::is_unlinking(who.tid) != Some(false)
@@ -335,18 +335,18 @@ impl PendingWrite {
         }
         if self.evaluate_open_rule(rules::truncating_thread_starts_new_value, who, flags) {
             // The value was empty when the caller chose to join it, but has data now.
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         if flags.truncates() {
             // A publication holds this lock, and its readers must not see the value emptied.
             let staged = self.staged.lock();
             if !staged.is_staged() || self.is_closing() {
-                return Err(Error::lost_race());
+                return Err(Error::retryable_after_lost_race());
             }
             self.truncate(0)?;
         }
         let action = self.apply_event(WriteEvent::Joined(self.processes.verified_process(who), flags));
-        if action == WriteAction::Refuse { Err(Error::lost_race()) } else { Ok(()) }
+        if action == WriteAction::Refuse { Err(Error::retryable_after_lost_race()) } else { Ok(()) }
     }
 
     /// Hashes bytes that are about to be written.

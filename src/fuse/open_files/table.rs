@@ -107,7 +107,7 @@ impl OpenInode {
         }
         // The request may be retried, because the last close of the old copy may be about to arrive.
         Err(Error::new(Kind::Locked, "a rename has copied the value, and the old copy is still open")
-            .repeatable())
+            .marked_as_retryable())
     }
 
     /// Notes that the inode's value is about to change in place.
@@ -336,7 +336,7 @@ impl OpenFileTable {
         tables.next_handle += 1;
         let number = self
             .incarnation
-            .tag_number_for_kernel(tables.next_handle | if needs_flush { 0 } else { NO_FLUSH_BIT });
+            .tag_inode_or_handle_number(tables.next_handle | if needs_flush { 0 } else { NO_FLUSH_BIT });
         handle.open.uses.readers.fetch_add(handle.only_reads().into(), Ordering::Relaxed);
         tables.clients.adjust_count(handle.client, 1);
         tables.handles.insert(number, Arc::clone(handle));

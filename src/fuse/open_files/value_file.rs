@@ -128,7 +128,7 @@ impl ValueFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::at_once::at_once;
+    use crate::at_once::run_without_blocking;
 
     /// During a write of `written` to a file of 100 bytes: the file's length, and which reads of `ranges` must wait.
     fn waits<const N: usize>(written: Range<u64>, ranges: [Range<u64>; N]) -> (u64, [bool; N]) {
@@ -136,10 +136,11 @@ mod tests {
         file.file_after_write_blocking().set_len(100).unwrap();
         let _write = file.begin_write_behind(written).unwrap();
         assert!(
-            at_once(|| file.file_after_write_if_may_block()).is_err()
+            run_without_blocking(|| file.file_after_write_if_may_block()).is_err()
                 && file.begin_write_behind(0..1).is_none()
         );
-        let reads = ranges.map(|range| at_once(|| file.file_after_overlapping_write(&range)).is_err());
+        let reads =
+            ranges.map(|range| run_without_blocking(|| file.file_after_overlapping_write(&range)).is_err());
         (file.attr_without_waiting().unwrap().size_bytes, reads)
     }
 

@@ -44,7 +44,7 @@ impl FileOpener {
                 mode,
             )
         };
-        self.scheduler.schedule_under_dir_lock(
+        self.scheduler.schedule_request_that_locks_dirs(
             self,
             locked,
             None,
@@ -76,7 +76,7 @@ impl FileOpener {
                 if e.needs_fresh_lookup()
                     || matches!(e.kind(), Kind::NotFound | Kind::Stale) && child() != found =>
             {
-                Err(Error::lost_race())
+                Err(Error::retryable_after_lost_race())
             }
             Err(e) => Err(e),
         }
@@ -98,14 +98,14 @@ impl FileOpener {
 
         // 1. Join a staged value.
         if let Some(open) = self.inode_of_staged_value_to_join(op, &written, &verdicts) {
-            return self.lookups.with_raised_count(open.node, || self.join_staged(op, &open));
+            return self.lookups.with_raised_count(open.node, || self.add_handle_to_staged_inode(op, &open));
         }
         // 2. Open the published value. This follows the join, since a staged value may have been published just now.
         if let Some(id) = self.records.child(at.dir, &at.name) {
             return self.open_published(op, id);
         }
         // 3. If another writer has an empty file (perhaps a lock file) at this name, stage a new value on its inode.
-        if let Some(made) = self.inode_to_stage_separate_value_on(&verdicts) {
+        if let Some(made) = self.open_inode_to_reuse_for_new_value(&verdicts) {
             return self
                 .lookups
                 .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
@@ -170,7 +170,7 @@ impl FileOpener {
             .and_then(|id| self.opens.open_inode_of(id))
     }
 
-    fn inode_to_stage_separate_value_on(
+    fn open_inode_to_reuse_for_new_value(
         &self,
         verdicts: &[(NodeId, StagedOpenVerdict)],
     ) -> Option<Arc<OpenInode>> {

@@ -194,7 +194,7 @@ impl FileOpener {
             && open.staged_write().is_none()
             && !self.publisher.protect_from_eviction(&open)
         {
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
         if edits {
@@ -258,8 +258,10 @@ impl FileOpener {
     fn cache_flags(&self, handle: &Handle, flags: OpenFileFlags, size_bytes: u64) -> FopenFlags {
         let open = &handle.open;
         // Cached pages may be stale if the file can also be changed by passthrough, or was unlinked or replaced.
-        let is_passed_by =
-            || self.opens.is_passthrough_enabled() && open.span.is_none() || !self.tree.is_named(open.node);
+        let is_passed_by = || {
+            self.opens.is_passthrough_enabled() && open.span.is_none()
+                || !self.tree.is_visible_or_staged_in_directory(open.node)
+        };
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.is_overwriting_through_old_inode() => FopenFlags::FOPEN_DIRECT_IO,
@@ -299,7 +301,8 @@ impl FileOpener {
         // This value may still be written through another inode: that of the old value which it has replaced.
         let is_written = || open.has_writers() || self.writes.is_open(open.node);
         // If the key now names a newer value, the kernel may have cached that value's length for this old inode.
-        let may_mislead = || is_written() && !writes_cached || !self.tree.is_named(open.node);
+        let may_mislead =
+            || is_written() && !writes_cached || !self.tree.is_visible_or_staged_in_directory(open.node);
         self.cache.was_opened_for_overwrite(open.node)
             || self.cache.supports_direct_io_mmap() && may_mislead()
     }

@@ -107,7 +107,9 @@ impl FileOpener {
         let only_reads = !op.flags.writes();
         let kept_open = self.retries.value_kept_open(who, id).filter(|_| only_reads);
         let seen = kept_open.as_ref().and_then(|kept_open| kept_open.staged);
-        if seen.is_some_and(|seen| seen != StagedFileVisibility::Readable) && !self.tree.is_named(id) {
+        if seen.is_some_and(|seen| seen != StagedFileVisibility::Readable)
+            && !self.tree.is_visible_or_staged_in_directory(id)
+        {
             return not_found("the value was still being written");
         }
         let has_no_key = || {
@@ -120,7 +122,7 @@ impl FileOpener {
             Ok(opened) => self.truncate_for_read_only_open(op, opened),
             // The key's next value can vanish too. A writer gets no ENOENT but tries again, since it may create the key.
             Err(e) if e.kind() == Kind::NotFound && writes_by_path && self.view.is_lost_key_error(id, &e) => {
-                Err(Error::lost_race())
+                Err(Error::retryable_after_lost_race())
             }
             Err(e) if e.kind() != Kind::Stale => Err(e),
             Err(_) if kept_open.is_some_and(|kept_open| kept_open.is_removed()) => {
@@ -213,7 +215,7 @@ impl FileOpener {
                     if who.arrival == RetryRouteToInode::First
                         && own.evaluate_open_rule(rules::truncating_thread_joins_write, who, flags) =>
                 {
-                    return self.join_overwrite_ahead_of_retry(op, own);
+                    return self.share_overwrite_before_estale_retry(op, own);
                 }
                 // Ask for a retry, whose lookup leads to the overwrite's own inode.
                 (WrittenInode::Own { .. }, _) if who.arrival == RetryRouteToInode::First => {
@@ -242,7 +244,7 @@ impl FileOpener {
             writing.state(WriteState::is_open)
                 && (writing.is_opener(op.who) || writing.descends_from_opener(op.who))
         };
-        let shared = self.writes.overwrites_of(open.node, rules::is_reached_by_reopening_old_inode);
+        let shared = self.writes.overwrites_of(open.node, rules::reopen_of_old_inode_gets_this_write);
         // An orphaned background job cannot be traced to an opener, so it joins the inode's overwrite if there is only one.
         let is_orphaned = |only: &&Arc<PendingWrite>| {
             shared.len() == 1 && only.state(WriteState::is_open) && only.is_any_opener_running() != Some(true)
@@ -254,7 +256,7 @@ impl FileOpener {
         }
         let is_written =
             || open.uses.edits.load(Ordering::Relaxed) > 0 || open.writing.iter().any(is_inherited);
-        (op.flags.truncates() && self.tree.is_named(open.node) && is_written())
+        (op.flags.truncates() && self.tree.is_visible_or_staged_in_directory(open.node) && is_written())
             .then_some(ReopenTarget::InPlace)
     }
 
@@ -287,7 +289,7 @@ impl FileOpener {
 
     /// Joins another thread's overwrite, which has a new inode, before the kernel retries this open after ESTALE. By the
     /// time of the retry that value may have data or be published, and the kernel allows no second retry.
-    fn join_overwrite_ahead_of_retry(
+    fn share_overwrite_before_estale_retry(
         &self,
         op: OpenRequest,
         writing: &Arc<PendingWrite>,
@@ -298,7 +300,7 @@ impl FileOpener {
             writing
                 .try_share_with_truncating_open(op.who, op.flags)
                 .then_some(())
-                .ok_or_else(Error::lost_race)?;
+                .ok_or_else(Error::retryable_after_lost_race)?;
             Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
         })
     }
@@ -310,7 +312,7 @@ impl FileOpener {
         if op.who.arrival != RetryRouteToInode::ByDescriptor
             && !writing.evaluate_open_rule(rules::open_joins_staged_overwrite, op.who, op.flags)
         {
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         // The overwrite may be published by now. O_TRUNC must still empty it, so join first and then truncate.
         writing.add_joining_handle(op.who, op.flags.without_truncation())?;
@@ -330,7 +332,7 @@ impl FileOpener {
     /// Serves an OPEN of a staged value's own inode. The value may be published or discarded at any moment.
     fn open_staged(&self, op: OpenRequest, open: &Arc<OpenInode>) -> Result<OpenedFile> {
         stall!("open.unfinished");
-        let writing = open.writing.as_ref().ok_or_else(Error::lost_race)?;
+        let writing = open.writing.as_ref().ok_or_else(Error::retryable_after_lost_race)?;
         let relation = writing.callers_relation_to_openers(op.who);
         let is_empty = writing.is_empty();
         match writing.state(|write| {
@@ -343,7 +345,7 @@ impl FileOpener {
                     op.flags,
                 ) =>
             {
-                self.join_staged(op, open).map(OpenedFile::mark_overwrite_known_to_kernel)
+                self.add_handle_to_staged_inode(op, open).map(OpenedFile::mark_overwrite_known_to_kernel)
             }
             StagedOpenVerdict::Join | StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
                 self.stage_on_other_writers_inode(op, open)
@@ -354,9 +356,13 @@ impl FileOpener {
     }
 
     /// Adds a handle to an open inode whose value is not published yet.
-    pub(super) fn join_staged(&self, op: OpenRequest, open: &Arc<OpenInode>) -> Result<OpenedFile> {
+    pub(super) fn add_handle_to_staged_inode(
+        &self,
+        op: OpenRequest,
+        open: &Arc<OpenInode>,
+    ) -> Result<OpenedFile> {
         open.check_not_deleted_by_removal()?;
-        let writing = open.writing.clone().ok_or_else(Error::lost_race)?;
+        let writing = open.writing.clone().ok_or_else(Error::retryable_after_lost_race)?;
         let open = self.publisher.count_open_if_still_open(open)?;
         if op.flags.reads() {
             self.survivors.mark_staged_open_for_reading(
@@ -379,7 +385,7 @@ impl FileOpener {
         let who = op.who;
         let opener = self.opens.processes.opener_for_eviction_order(op.who);
         if let Ok(open) = self.publisher.count_inode_open(id, None) {
-            if self.tree.is_named(id) {
+            if self.tree.is_visible_or_staged_in_directory(id) {
                 self.hits.record_use_and_count_hit(id, opener);
                 let opened = self.add_read_or_edit_handle(op, open, HandleAccess::Read)?;
                 self.hits.count_read_bytes(id, opened.attr.size);
@@ -395,7 +401,7 @@ impl FileOpener {
             match (self.reader.open_value(id, opener)?, self.retries.valid_value_kept_open(who, id)) {
                 (Some(value), _) => (Arc::new(value.file), value.span),
                 (None, Some(kept_open)) => (kept_open.file, None),
-                (None, None) if !rules::reader_gets_replacement_value(who.arrival) => {
+                (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
                     return Err(Error::stale_inode());
                 }
                 (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
@@ -414,7 +420,7 @@ impl FileOpener {
             (who.arrival == RetryRouteToInode::ByDescriptor).then(|| self.opens.open_inode_of(id))??;
         let is_usable = open.span.is_none()
             && open.check_not_deleted_by_removal().is_ok()
-            && (!self.tree.is_named(id) || self.tree.is_unpublished_value(id));
+            && (!self.tree.is_visible_or_staged_in_directory(id) || self.tree.is_unpublished_value(id));
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
 

@@ -136,8 +136,8 @@ impl FileOpener {
         };
         let next = self
             .value_of_node(self.tree.replacing_node_of_same_kind(id).ok_or_else(absent)?)?
-            .ok_or_else(Error::lost_race)?;
-        if rules::reader_gets_replacement_value(op.who.arrival) {
+            .ok_or_else(Error::retryable_after_lost_race)?;
+        if rules::stale_inode_open_gets_current_value(op.who.arrival) {
             // The kernel has checked only the old value's permissions.
             self.access.check_open_permission(op.who, next.node, &next.file, op.flags)?;
         }
@@ -259,7 +259,7 @@ impl FileOpener {
         reply: ReplyOpen,
     ) {
         let opener = Arc::clone(self);
-        self.workers.run_job_that_waits_for_request(move || {
+        self.workers.run_job_blocked_on_another_request(move || {
             opener.writes.wait_until_unstaged(
                 &overwrites.iter().map(|writing| writing.node).collect::<Vec<_>>(),
                 SHARED_INODE_READERS_TIMEOUT,
@@ -284,7 +284,7 @@ impl FileOpener {
         if self.tree.is_unpublished_value(made.node) {
             self.begin_overwrite_on_old_inode(op, old.node, &old)
         } else {
-            Err(Error::lost_race())
+            Err(Error::retryable_after_lost_race())
         }
     }
 
@@ -302,14 +302,14 @@ impl FileOpener {
             .open_inode_of(id)
             .is_some_and(|open| open.writing.as_ref().is_some_and(|w| w.state(is_closing)))
         {
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         let open = self.count_inode_open(op, id, &old.file, old.span, !op.flags.is_read_write())?;
         let may_map_old =
             rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), old.attr.size_bytes);
         if may_map_old && op.who.arrival != RetryRouteToInode::ByDescriptor {
             // A reader has opened the inode since the wait for its readers.
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         if old.attr.size_bytes == 0 && !self.publisher.protect_from_eviction(&open) {
             log::debug!("an empty value was evicted while it was opened");
@@ -331,8 +331,8 @@ impl FileOpener {
     /// The current name of a value's key. The key may have been overwritten and renamed since the value was found.
     fn current_name_of(&self, old: &OpenValue) -> Result<EntryName> {
         self.view
-            .current_or_last_name(self.tree.overwritten_by(old.node).unwrap_or(old.node))
-            .ok_or_else(Error::lost_race)
+            .current_or_last_name(self.tree.value_that_overwrote(old.node).unwrap_or(old.node))
+            .ok_or_else(Error::retryable_after_lost_race)
     }
 
     /// Stages a new value for a key, with the owner and the attributes of the old value.
@@ -381,12 +381,12 @@ impl FileOpener {
         let was_moved = self.view.current_or_last_name(writing.node).as_ref() != Some(&at);
         // If a rename has left the old and the new value under different names, publishing would replace another file.
         if self.current_name_of(old)? != at || was_moved || self.has_shareable_overwrite(op, old) {
-            return Err(Error::lost_race());
+            return Err(Error::retryable_after_lost_race());
         }
         self.writes.index_by_name(writing.node);
         drop(name);
         // The kernel has checked only the old value's permissions. Also check any file renamed onto its name meanwhile.
-        let mut checked = vec![Some(old.node), self.tree.overwritten_by(old.node)];
+        let mut checked = vec![Some(old.node), self.tree.value_that_overwrote(old.node)];
         while let Some(now) =
             self.records.child(at.dir, &at.name).filter(|now| !checked.contains(&Some(*now)))
         {
@@ -395,7 +395,7 @@ impl FileOpener {
             {
                 self.access.check_open_permission(op.who, now, &file, op.flags)?;
             }
-            checked = vec![Some(now), self.tree.overwritten_by(now)];
+            checked = vec![Some(now), self.tree.value_that_overwrote(now)];
         }
         Ok(())
     }

@@ -47,7 +47,7 @@ impl FileOpener {
             return reply.answer(Err(e));
         }
         let opener = Arc::clone(self);
-        self.workers.run_job_that_waits_for_request(move || {
+        self.workers.run_job_blocked_on_another_request(move || {
             match calling_thread::is_in_read_syscall(who.tid) {
                 true => opener.open_for_virus_scanner(who, id, reply),
                 false => reply.answer(Err(e)),
@@ -74,7 +74,8 @@ impl FileOpener {
         match (opened, reply) {
             (Err(_), OpenReply::Open(reply)) => {
                 // Handles are numbered from 1, so number 0 names no handle.
-                let unused = FileHandle(self.inodes.incarnation().tag_number_for_kernel(NO_FLUSH_BIT));
+                let unused =
+                    FileHandle(self.inodes.daemon_sequence_number().tag_inode_or_handle_number(NO_FLUSH_BIT));
                 reply.opened(unused, FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH);
             }
             (opened, reply) => reply.answer(opened),

@@ -188,7 +188,7 @@ impl ValuePublisher {
                 || (),
             )
         };
-        if self.disk.has_ample_free_space() && self.workers.may_change_on_event_loop() {
+        if self.disk.has_ample_free_space() && self.workers.may_event_loop_modify_store() {
             finish()
         } else {
             self.workers.run_job_of_kind(PoolJobKind::Free, finish)
@@ -197,7 +197,7 @@ impl ValuePublisher {
 
     /// Creates the staging file for the next temporary file in advance, unless that could block the event loop.
     pub(crate) fn precreate_next_staging_file(&self) {
-        if self.defers_temp_files() && self.workers.may_change_on_event_loop() {
+        if self.defers_temp_files() && self.workers.may_event_loop_modify_store() {
             self.writer.precreate_file_for_next_value();
         }
     }

@@ -50,14 +50,14 @@ impl ValuePublisher {
         self.opens
             .count_open(id, fresh)
             .map(|open| InodeOpenCountGuard { publisher: Some(self), open })
-            .ok_or_else(Error::lost_race)
+            .ok_or_else(Error::retryable_after_lost_race)
     }
 
     /// Raises the inode's open count. Fails if `open` was closed meanwhile, as a later open of the node has another file.
     pub(crate) fn count_open_if_still_open(&self, open: &Arc<OpenInode>) -> Result<InodeOpenCountGuard<'_>> {
         Some(self.count_inode_open(open.node, None)?)
             .filter(|now| Arc::ptr_eq(now, open))
-            .ok_or_else(Error::lost_race)
+            .ok_or_else(Error::retryable_after_lost_race)
     }
 
     /// Protects an empty value from eviction until its inode's last close. Returns whether the value still has its key. The

@@ -53,7 +53,7 @@ impl ValuePublisher {
     pub(crate) fn note_temp_file_closed(&self, writing: &PendingWrite, size_bytes: u64) {
         // Recording the last close in this same update saves most puts a line in the journal that the next daemon reads.
         let has_left = writing.state(WriteState::is_closed_awaiting_rename)
-            && writing.claim_removal_from_unfinished_puts();
+            && writing.try_mark_put_as_no_longer_tracked();
         let change = |put: UnfinishedPutState| {
             let put = if has_left { put.after_writers_last_close() } else { put };
             match (size_bytes, writing.is_for_new_key()) {
@@ -67,7 +67,7 @@ impl ValuePublisher {
 
     /// Notes the last close of a newly created temporary file, so that it no longer counts as having a writer.
     pub(super) fn note_temp_file_last_close(&self, writing: &PendingWrite) {
-        if writing.is_for_new_key() && writing.claim_removal_from_unfinished_puts() {
+        if writing.is_for_new_key() && writing.try_mark_put_as_no_longer_tracked() {
             self.update_unfinished_put(&writing.target_name(), |put| {
                 put.map(UnfinishedPutState::after_writers_last_close)
             });

@@ -79,7 +79,7 @@ impl ValuePublisher {
             tree: Arc::clone(store.tree()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),
-            horizon: Arc::clone(store.horizon()),
+            horizon: Arc::clone(store.last_sync_tracker()),
             counters: Arc::clone(store.shared_counters()),
             store_settings: Arc::clone(store.shared_settings()),
         })

@@ -26,9 +26,12 @@ use crate::store::{NOWHERE, NodeId};
 
 impl NameResolver {
     pub(crate) fn lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
-        self.scheduler.run_path_walk_when_unblocked(self, who.tid, Some(request.parent), move |resolver| {
-            resolver.dispatch_lookup(who, request, reply)
-        });
+        self.scheduler.run_lookup_or_getattr_when_unblocked(
+            self,
+            who.tid,
+            Some(request.parent),
+            move |resolver| resolver.dispatch_lookup(who, request, reply),
+        );
     }
 
     fn dispatch_lookup(self: &Arc<Self>, who: Caller, request: ParentInodeAndName, reply: ReplyEntry) {
@@ -43,7 +46,7 @@ impl NameResolver {
             NodeOrVirtualInode::Node(dir) => {
                 self.lookup_store_entry(who, EntryName { dir, name }, CACHE_TTL, reply)
             }
-            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => {
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => {
                 self.cache.count_cached_by_key_name(parent, &name);
                 match self.access.resolve_by_key_name(who, v, &name, SEARCH) {
                     Ok(at) => self.lookup_store_entry(who, at, ZERO_TTL, reply),
@@ -89,10 +92,10 @@ impl NameResolver {
         }
         // A new file is hidden from this caller. Ask /proc whether it was started to read that file, or is unlinking it.
         let resolver = Arc::clone(self);
-        self.workers.run_job_that_waits_for_request(move || {
+        self.workers.run_job_blocked_on_another_request(move || {
             for writing in unseen {
                 writing.admit_reader_named_in_command_line(who);
-                writing.note_unlink_of_hidden_pool_file(who);
+                writing.note_if_caller_unlinks_presized_file(who);
             }
             look(&resolver);
         });
@@ -207,7 +210,7 @@ impl NameResolver {
                 tenant_epoch,
                 staged: None,
             })),
-            Err(e) if e.kind() == Kind::NotFound => Err(Error::lost_race()),
+            Err(e) if e.kind() == Kind::NotFound => Err(Error::retryable_after_lost_race()),
             Err(e) => Err(e),
         }
     }
@@ -219,9 +222,10 @@ impl NameResolver {
         self.reader.read_link(id).or_else(|e| {
             match (self.retries.valid_value_kept_open(who, id), self.tree.replacing_node_of_same_kind(id)) {
                 (Some(link), _) if is_gone(&e) => crate::os::read_all(&link.file),
-                (_, Some(next)) if is_gone(&e) => {
-                    self.reader.read_link(next).map_err(|e| if is_gone(&e) { Error::lost_race() } else { e })
-                }
+                (_, Some(next)) if is_gone(&e) => self
+                    .reader
+                    .read_link(next)
+                    .map_err(|e| if is_gone(&e) { Error::retryable_after_lost_race() } else { e }),
                 _ => Err(self.tickets.error_for_replaced_inode(who, id, e)),
             }
         })
@@ -234,7 +238,7 @@ impl NameResolver {
         fh: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        self.scheduler.run_path_walk_when_unblocked(self, who.tid, None, move |resolver| {
+        self.scheduler.run_lookup_or_getattr_when_unblocked(self, who.tid, None, move |resolver| {
             resolver.dispatch_getattr(who, ino, fh, reply)
         });
     }

@@ -68,7 +68,7 @@ impl ReaddirReplyBuffer {
     /// Adds an entry. Returns `true`, without adding it, if the reply is full.
     fn add_entry_or_report_full(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
         let offset =
-            if cookie < FIRST_COOKIE { cookie } else { self.incarnation.tag_number_for_kernel(cookie) };
+            if cookie < FIRST_COOKIE { cookie } else { self.incarnation.tag_inode_or_handle_number(cookie) };
         let is_full = match &mut self.reply {
             ReaddirReply::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
             ReaddirReply::Plus(reply) => {
@@ -103,7 +103,7 @@ impl NameResolver {
                 let is_slow = matches!(reply, ReaddirReply::Plus(_))
                     || offset == 0
                     || resolver.tree.may_any_key_expire()
-                    || matches!(resolver.inodes.classify_number(ino), NodeOrVirtualInode::Virtual(v) if v.is_by_key())
+                    || matches!(resolver.inodes.classify_number(ino), NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory())
                     || dir.is_some_and(|dir| !resolver.writes.writes_creating_new_key(dir, None).is_empty());
                 let lister = Arc::clone(resolver);
                 let list = move || lister.answer_listing(who, ino, offset, reply);
@@ -154,7 +154,7 @@ impl NameResolver {
                     self.note_listing_and_get_unpublished(who, id),
                 )
             }
-            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => {
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => {
                 let keys = self.access.directory_of_keys_without_path(v)?;
                 self.tree.note_listed(keys);
                 // The kernel must not cache the listing of `by-key`, because nothing invalidates it when keys change.

@@ -12,7 +12,8 @@ use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::locked_dirs::{
-    DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage, LockingRequestRetry, RequestWaitCause,
+    DirLockingRequestEstaleRetry, DirectoryLockingRequest, EXPECTED_RETRY_LIFETIME, EstaleRetryStage,
+    RequestWaitCause,
 };
 use crate::fuse::reply::errno;
 use crate::fuse::takeover::gate::HeldRequestKind;
@@ -21,12 +22,12 @@ use crate::store::{NOWHERE, ROOT, WorkBeforeMkdirOrRename};
 use crate::workers::pool::PoolJobKind;
 
 /// How long a mkdir or rename waits for store work that must precede it: in effect for ever, as that work always advances.
-const NAME_CHANGE_PREWORK_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+const MKDIR_OR_RENAME_PREPARATION_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 impl RequestScheduler {
     /// Like `schedule`, but tries to release the kernel's directory locks while it awaits a removal or the `backlog` work.
     #[expect(clippy::too_many_arguments, reason = "it adds two to those of `schedule`")]
-    pub(crate) fn schedule_under_dir_lock<Component: Scheduled, R: Send + 'static, T>(
+    pub(crate) fn schedule_request_that_locks_dirs<Component: Scheduled, R: Send + 'static, T>(
         &self,
         component: &Arc<Component>,
         locked: DirectoryLockingRequest,
@@ -37,8 +38,10 @@ impl RequestScheduler {
         answer: impl Finish<Component, R, T>,
     ) {
         let [dir, _] = locked.dirs;
-        let stage =
-            self.locked.with_retries(|retries| retries.remove(&locked.who.tid)).map(|retry| retry.stage);
+        let stage = self
+            .locked
+            .update_retries_by_thread_if_any(|retries| retries.remove(&locked.who.tid))
+            .map(|retry| retry.stage);
         // For a while, a new-looking call may be the retry of the last daemon's ESTALE, and so cannot be retried again.
         let may_be_inherited = self.inodes.follows_another_daemon()
             && self.locked.time_since_creation() < self.settings.fence_wait + EXPECTED_RETRY_LIFETIME;
@@ -132,17 +135,17 @@ impl RequestScheduler {
     }
 
     /// Runs a LOOKUP in `parent`, or a GETATTR. If it begins an ESTALE retry, it first waits for what blocked the call.
-    pub(crate) fn run_path_walk_when_unblocked<Component: Scheduled>(
+    pub(crate) fn run_lookup_or_getattr_when_unblocked<Component: Scheduled>(
         &self,
         component: &Arc<Component>,
         tid: u32,
         parent: Option<INodeNo>,
         then: impl FnOnce(&Arc<Component>) + Send + 'static,
     ) {
-        let sent = self.locked.with_retries(|retries| {
+        let sent = self.locked.update_retries_by_thread_if_any(|retries| {
             retries.get(&tid)?.stage.is_awaiting_first_request().then(|| retries.remove(&tid))?
         });
-        let Some(LockingRequestRetry { locked, stage, .. }) = sent else { return then(component) };
+        let Some(DirLockingRequestEstaleRetry { locked, stage, .. }) = sent else { return then(component) };
         let walk_on = move |component: &Arc<Component>, stage| {
             let scheduler = component.scheduler();
             scheduler.locked.expect_retry(locked, stage);
@@ -178,7 +181,7 @@ impl RequestScheduler {
         let wait = if matches!(obstacle, RequestWaitCause::Fence(_)) {
             self.settings.fence_wait
         } else {
-            NAME_CHANGE_PREWORK_TIMEOUT
+            MKDIR_OR_RENAME_PREPARATION_TIMEOUT
         };
         let component = Arc::clone(component);
         let mut then = Some(then);
@@ -200,7 +203,11 @@ impl RequestScheduler {
         };
         let fences = self.workers.removal_wait_queue();
         // Passing an outdated change count makes the first attempt run at once.
-        fences.park(fences.change_count().wrapping_sub(1), Instant::now() + wait, Box::new(attempt));
+        fences.park(
+            fences.change_notification_count().wrapping_sub(1),
+            Instant::now() + wait,
+            Box::new(attempt),
+        );
     }
 
     /// Plans a request for which the kernel has locked `dirs`. A request that holds the root's lock would block every
@@ -211,13 +218,13 @@ impl RequestScheduler {
     ) -> SchedulingPlan {
         let waits = dirs.iter().all(|dir| match self.inodes.classify_number(*dir) {
             NodeOrVirtualInode::Node(id) => id != ROOT,
-            NodeOrVirtualInode::Virtual(v) => v.is_by_key(),
+            NodeOrVirtualInode::Virtual(v) => v.is_by_key_directory(),
         });
         SchedulingPlan { work: PoolJobKind::Name, waits, ..SchedulingPlan::for_change(!waits) }
     }
 
     /// Plans a change of existing names. The change first waits for pending last closes at and below those names.
-    pub(crate) fn plan_change_of_names(
+    pub(crate) fn plan_change_after_pending_closes(
         &self,
         locked: DirectoryLockingRequest,
         names: &[&ParentInodeAndName],

@@ -75,7 +75,7 @@ impl RequestScheduler {
             return then(component);
         }
         let component = Arc::clone(component);
-        self.workers.run_job_that_waits_for_request(move || {
+        self.workers.run_job_blocked_on_another_request(move || {
             for writing in &closing {
                 writing.wait_for_acknowledged_writes();
             }
@@ -104,7 +104,8 @@ impl RequestScheduler {
             wait *= 2;
             let busy = busy.get_or_insert_with(proc_task::event_loops);
             busy.retain(|event_loop| {
-                !self.workers.event_loop_standby().is_standing_by(event_loop) && event_loop.may_have_request()
+                !self.workers.event_loop_standby().is_loop_asleep_as_surplus(event_loop)
+                    && event_loop.may_have_request()
             });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
                 return closing

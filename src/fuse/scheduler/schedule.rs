@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::RequestScheduler;
-use crate::at_once::{at_once, run_without_slow_work};
+use crate::at_once::{run_without_blocking, run_without_slow_work};
 use crate::error::{Kind, Result};
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::Answer;
@@ -75,7 +75,7 @@ const RACE_RETRY_PAUSE: Duration = Duration::from_micros(10);
 pub(crate) fn retry_on_lost_race<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     for tries in 1..MAX_TRIES_AFTER_LOST_RACE {
         match attempt() {
-            Err(e) if e.is_repeatable() => {
+            Err(e) if e.can_retry_request_unchanged() => {
                 std::thread::sleep(RACE_RETRY_PAUSE * tries.saturating_sub(RACE_TRIES_WITHOUT_PAUSE))
             }
             done => return done,
@@ -104,10 +104,10 @@ impl RequestScheduler {
         // Replacing or deleting a value of an attached Mooncake directory syncs the file that holds it.
         let may_sync = self.publisher.has_fsync_durability() || self.store_settings.attach.is_some();
         let on = if on == RunOn::Loop && may_sync { RunOn::Pool } else { on };
-        let seen = self.workers.removal_wait_queue().change_count();
+        let seen = self.workers.removal_wait_queue().change_notification_count();
         let done = match on {
-            RunOn::LoopIfCached => Some(at_once(|| run(component, &reply))),
-            RunOn::Loop if self.workers.may_change_on_event_loop() => {
+            RunOn::LoopIfCached => Some(run_without_blocking(|| run(component, &reply))),
+            RunOn::Loop if self.workers.may_event_loop_modify_store() => {
                 Some(self.workers.disk_wait_history().of(|| run_without_slow_work(|| run(component, &reply))))
             }
             RunOn::Loop | RunOn::Pool => None,
@@ -115,7 +115,7 @@ impl RequestScheduler {
         let is_slow = on == RunOn::Pool || on == RunOn::Loop && done.is_some();
         let is_fenced = match done {
             None => false,
-            Some(Err(e)) if e.kind() == Kind::WouldWait || e.is_repeatable() => false,
+            Some(Err(e)) if e.kind() == Kind::WouldWait || e.can_retry_request_unchanged() => false,
             Some(Err(e)) if waits && e.kind() == Kind::Busy => true,
             Some(done) => return finish(component, reply, done),
         };
@@ -138,7 +138,7 @@ impl RequestScheduler {
         self.workers.run_job_of_kind(work, move || {
             let _slow = slow;
             let scheduler = component.scheduler();
-            let seen = scheduler.workers.removal_wait_queue().change_count();
+            let seen = scheduler.workers.removal_wait_queue().change_notification_count();
             let is_done = if on == RunOn::Loop {
                 scheduler.workers.disk_wait_history().of(|| attempt(!waits))
             } else {

@@ -61,7 +61,7 @@ impl RequestScheduler {
         }
         let (sender, forgotten) = mpsc::channel::<()>();
         self.cache.run_after_entry_invalidated(stale, move || drop(sender));
-        self.workers.run_job_that_waits_for_request(move || {
+        self.workers.run_job_blocked_on_another_request(move || {
             if forgotten.recv_timeout(wait) == Err(mpsc::RecvTimeoutError::Timeout) {
                 log::debug!("a directory is locked; its cached entry is invalidated after the reply");
             }

@@ -1,4 +1,4 @@
-//! `StandInScreen` applies the rules in `control/stand_in.rs` to requests, while a *stand-in* replaces the real store.
+//! `StandInRequestFilter` applies the rules in `control/stand_in.rs` to requests, while a *stand-in* replaces the real store.
 //! It owns the names of recent creates, and the threads that it has sent into a retry.
 //! It may call the component `AccessControl`.
 //!
@@ -42,7 +42,7 @@ const MAX_REMEMBERED_CREATES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 type CreatedFileDirAndName = (NodeId, Box<[u8]>);
 
-enum ScreeningVerdict {
+enum StandInRequestVerdict {
     Serve,
     /// The request unlinks a file whose write was refused. It is served once the key's old value has been dropped.
     ServeSuperseded,
@@ -51,7 +51,7 @@ enum ScreeningVerdict {
 }
 
 /// Holds or refuses the requests that a stand-in, the fallback for the real store, cannot answer. Other mounts have none.
-pub(super) struct StandInScreen {
+pub(super) struct StandInRequestFilter {
     /// The names of recently created files, including those whose write has failed.
     created: Mutex<LruCache<CreatedFileDirAndName, ()>>,
     /// The IDs of the client threads that got ESTALE. The first request of each thread's retry is held back.
@@ -68,13 +68,13 @@ pub(super) struct StandInScreen {
     disk: Arc<Disk>,
 }
 
-tables!(StandInScreen {
+tables!(StandInRequestFilter {
     created, retrying
 } except {
     access, held, workers, cache, inodes, settings, stand_in_state, tree, records, disk
 });
 
-impl StandInScreen {
+impl StandInRequestFilter {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
     pub(super) fn new(
         store: &crate::store::Store,
@@ -85,7 +85,7 @@ impl StandInScreen {
         held: &Arc<RequestsHeldForNextDaemon>,
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
-        Arc::new(StandInScreen {
+        Arc::new(StandInRequestFilter {
             created: Mutex::new(LruCache::new(MAX_REMEMBERED_CREATES)),
             retrying: Mutex::default(),
             access: Arc::clone(access),
@@ -122,15 +122,15 @@ impl StandInScreen {
 
     fn apply_verdict<R: Send + 'static>(
         &self,
-        verdict: ScreeningVerdict,
+        verdict: StandInRequestVerdict,
         who: Caller,
         reply: R,
         fail: fn(R, Errno),
     ) -> Option<R> {
         match verdict {
-            ScreeningVerdict::Serve | ScreeningVerdict::ServeSuperseded => return Some(reply),
-            ScreeningVerdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
-            ScreeningVerdict::Fail(errno) => fail(reply, errno),
+            StandInRequestVerdict::Serve | StandInRequestVerdict::ServeSuperseded => return Some(reply),
+            StandInRequestVerdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
+            StandInRequestVerdict::Fail(errno) => fail(reply, errno),
         }
         None
     }
@@ -140,24 +140,24 @@ impl StandInScreen {
         who: Caller,
         asked: RequestKind<'_>,
         about: RequestTarget<'_>,
-    ) -> ScreeningVerdict {
+    ) -> StandInRequestVerdict {
         let subject = self.classify_request_target(who, about);
         match (look_up_treatment(&self.disk, asked, subject), subject, about) {
-            (StandInTreatment::Serve | StandInTreatment::Warn, ..) => ScreeningVerdict::Serve,
-            (StandInTreatment::Refuse, ..) => ScreeningVerdict::Fail(Errno::ENOSPC),
-            (StandInTreatment::Fail, ..) => ScreeningVerdict::Fail(Errno::ENODEV),
+            (StandInTreatment::Serve | StandInTreatment::Warn, ..) => StandInRequestVerdict::Serve,
+            (StandInTreatment::Refuse, ..) => StandInRequestVerdict::Fail(Errno::ENOSPC),
+            (StandInTreatment::Fail, ..) => StandInRequestVerdict::Fail(Errno::ENODEV),
             (StandInTreatment::Wait, RequestTargetKind::Unseen, RequestTarget::Name(name))
                 if matches!(asked, RequestKind::Unlink) =>
             {
                 match self.entry_of_refused_put(who, name) {
-                    Some(_) => ScreeningVerdict::ServeSuperseded,
-                    None => self.send_estale_to_wait_unlocked(who, name),
+                    Some(_) => StandInRequestVerdict::ServeSuperseded,
+                    None => self.answer_estale_to_release_dir_lock(who, name),
                 }
             }
             (StandInTreatment::Wait, RequestTargetKind::Protected, RequestTarget::NewName(name, _)) => {
-                self.send_estale_to_wait_unlocked(who, name)
+                self.answer_estale_to_release_dir_lock(who, name)
             }
-            (StandInTreatment::Wait, ..) => ScreeningVerdict::Hold,
+            (StandInTreatment::Wait, ..) => StandInRequestVerdict::Hold,
         }
     }
 
@@ -178,10 +178,14 @@ impl StandInScreen {
     }
 
     /// Answers ESTALE, so that the kernel unlocks the directory and walks the path again. The call then waits in that walk.
-    fn send_estale_to_wait_unlocked(&self, who: Caller, name: &ParentInodeAndName) -> ScreeningVerdict {
+    fn answer_estale_to_release_dir_lock(
+        &self,
+        who: Caller,
+        name: &ParentInodeAndName,
+    ) -> StandInRequestVerdict {
         // The kernel retries a call only once after ESTALE. Without FUSE's RESEND, a change of daemon needs that retry.
-        if kernel::lacks(FuseKernelFeature::Resend) {
-            return ScreeningVerdict::Hold;
+        if kernel::is_feature_missing(FuseKernelFeature::Resend) {
+            return StandInRequestVerdict::Hold;
         }
         self.retrying.lock().insert(who.tid);
         if let RetriedCallKind::Open(flags) = who.call {
@@ -190,6 +194,6 @@ impl StandInScreen {
         if let Ok(dir) = self.inodes.node(name.parent) {
             self.cache.invalidate_attributes(dir);
         }
-        ScreeningVerdict::Fail(Errno::ESTALE)
+        StandInRequestVerdict::Fail(Errno::ESTALE)
     }
 }

@@ -2,7 +2,7 @@
 
 use fuser::INodeNo;
 
-use super::StandInScreen;
+use super::StandInRequestFilter;
 use crate::config::TenantEviction;
 use crate::control::stand_in::RequestTargetKind;
 use crate::fuse::NodeOrVirtualInode;
@@ -20,7 +20,7 @@ pub(in crate::fuse) enum RequestTarget<'a> {
     NewName(&'a ParentInodeAndName, RecordKind),
 }
 
-impl StandInScreen {
+impl StandInRequestFilter {
     pub(super) fn classify_request_target(&self, who: Caller, about: RequestTarget<'_>) -> RequestTargetKind {
         match about {
             RequestTarget::Inode(ino) => self.classify_inode(ino),
@@ -39,7 +39,7 @@ impl StandInScreen {
     fn classify_inode(&self, ino: INodeNo) -> RequestTargetKind {
         let is_directory = match self.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => self.records.is_directory(id),
-            NodeOrVirtualInode::Virtual(v) if v.is_by_key() => true,
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => true,
             NodeOrVirtualInode::Virtual(v) if v.is_control() => return RequestTargetKind::ControlFile,
             NodeOrVirtualInode::Virtual(v) if v.needs_ledger() => return RequestTargetKind::LedgerFile,
             NodeOrVirtualInode::Virtual(_) => return RequestTargetKind::Other,
@@ -80,7 +80,7 @@ impl StandInScreen {
     fn may_be_key_in_real_store(&self, name: &ParentInodeAndName) -> bool {
         match self.inodes.classify_number(name.parent) {
             NodeOrVirtualInode::Node(dir) => dir != ROOT && !self.inodes.is_reserved_name(dir, &name.name),
-            NodeOrVirtualInode::Virtual(v) => v.is_by_key(),
+            NodeOrVirtualInode::Virtual(v) => v.is_by_key_directory(),
         }
     }
 

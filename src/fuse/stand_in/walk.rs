@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use fuser::{Errno, INodeNo};
 
-use super::{RequestTarget, ScreeningVerdict, StandInScreen};
+use super::{RequestTarget, StandInRequestFilter, StandInRequestVerdict};
 use crate::control::stand_in::{RequestKind, RequestTargetKind};
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
@@ -15,9 +15,9 @@ use crate::fuse::reply::errno;
 use crate::os::calling_thread::{self, PathWalkPurpose};
 use crate::store::{NodeId, UserAndGroups};
 
-impl StandInScreen {
+impl StandInRequestFilter {
     /// Calls `serve` for a LOOKUP of `name` in `ino`, or for a GETATTR of `ino`, if the request may be served.
-    pub(crate) fn screen_path_walk<R: Send + 'static>(
+    pub(crate) fn serve_lookup_or_getattr_if_allowed<R: Send + 'static>(
         self: &Arc<Self>,
         who: Caller,
         ino: INodeNo,
@@ -28,7 +28,7 @@ impl StandInScreen {
     ) {
         let screen = Arc::clone(self);
         let name = name.map(|name| ParentInodeAndName { parent: ino, name: name.into() });
-        self.workers.run_job_that_waits_for_request(move || {
+        self.workers.run_job_blocked_on_another_request(move || {
             let verdict = match &name {
                 Some(name) => {
                     screen.mirror_directory_for_lookup(who, name);
@@ -72,12 +72,12 @@ impl StandInScreen {
         who: Caller,
         asked: RequestKind<'_>,
         about: RequestTarget<'_>,
-    ) -> ScreeningVerdict {
+    ) -> StandInRequestVerdict {
         if self.disk.path_of_store_being_opened().is_none() {
             return self.verdict_for_request(who, asked, about);
         }
         if self.retrying.lock().remove(&who.tid) {
-            return ScreeningVerdict::Hold;
+            return StandInRequestVerdict::Hold;
         }
         let asked = match calling_thread::path_walk_purpose(who.tid) {
             Some(PathWalkPurpose::List) => RequestKind::Readdir,
@@ -85,14 +85,14 @@ impl StandInScreen {
             Some(PathWalkPurpose::Unlink) => RequestKind::Unlink,
             // The caller's system call is unknown and may be an unlink, so it must wait.
             None if self.classify_request_target(who, about) == RequestTargetKind::Unseen => {
-                return ScreeningVerdict::Hold;
+                return StandInRequestVerdict::Hold;
             }
             Some(PathWalkPurpose::Other) | None => asked,
         };
         match (self.verdict_for_request(who, asked, about), about) {
-            (ScreeningVerdict::ServeSuperseded, RequestTarget::Name(name)) => self
+            (StandInRequestVerdict::ServeSuperseded, RequestTarget::Name(name)) => self
                 .drop_old_value_of_refused_put(who, name)
-                .map_or_else(|e| ScreeningVerdict::Fail(errno(&e)), |()| ScreeningVerdict::Serve),
+                .map_or_else(|e| StandInRequestVerdict::Fail(errno(&e)), |()| StandInRequestVerdict::Serve),
             (verdict, _) => verdict,
         }
     }

@@ -87,7 +87,7 @@ impl BackingIdRange {
 
 /// A range of backing IDs, and the index of the word that stores it in the shared table.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct BackingIdSlot {
+pub(super) struct BackingIdRangeTableEntry {
     at: usize,
     pub(super) note: BackingIdRange,
 }
@@ -100,7 +100,7 @@ pub(super) struct BackingIdSlot {
 pub(super) struct SharedBackingIdTable {
     shared: SharedAtomicMapping,
     free: Mutex<Vec<usize>>,
-    inherited: Mutex<Vec<BackingIdSlot>>,
+    inherited: Mutex<Vec<BackingIdRangeTableEntry>>,
 }
 
 tables!(SharedBackingIdTable { free, inherited });
@@ -108,7 +108,7 @@ tables!(SharedBackingIdTable { free, inherited });
 impl SharedBackingIdTable {
     /// Maps the table from the inode journal's `file`. This daemon must have rewritten the journal's text already.
     pub(super) fn open(file: &File, was_served: bool) -> Result<SharedBackingIdTable> {
-        let shared = SharedAtomicMapping::map(file, postponed::POSTPONED_PAGE_START)?;
+        let shared = SharedAtomicMapping::map(file, postponed::LINE_BUFFER_PAGE_OFFSET)?;
         let words = shared.words();
         if words[COMPLETENESS_WORD_INDEX].load(SeqCst) != ID_TABLE_COMPLETE_MAGIC {
             journal::erase_old_format_journal_area(file)
@@ -124,7 +124,7 @@ impl SharedBackingIdTable {
         let used = words[USED_SLOTS_WORD_INDEX].load(SeqCst) as usize;
         for (at, word) in words.iter().enumerate().skip(FIRST_SLOT_WORD_INDEX).take(used) {
             match BackingIdRange::from_word(word.load(SeqCst)) {
-                Some(note) => inherited.push(BackingIdSlot { at, note }),
+                Some(note) => inherited.push(BackingIdRangeTableEntry { at, note }),
                 None => free.push(at),
             }
         }
@@ -141,7 +141,7 @@ impl SharedBackingIdTable {
     }
 
     /// Reserves a slot for a file that is about to get a backing ID. If none is left, the next daemon tries all IDs.
-    pub(super) fn reserve_slot(&self) -> Option<BackingIdSlot> {
+    pub(super) fn reserve_slot(&self) -> Option<BackingIdRangeTableEntry> {
         let reused = self.free.lock().pop();
         let at = reused.unwrap_or_else(|| {
             FIRST_SLOT_WORD_INDEX + self.word(USED_SLOTS_WORD_INDEX).fetch_add(1, SeqCst) as usize
@@ -155,32 +155,32 @@ impl SharedBackingIdTable {
             newest: BackingIdRange::OPEN_ENDED,
         };
         word.store(note.to_word(), SeqCst);
-        Some(BackingIdSlot { at, note })
+        Some(BackingIdRangeTableEntry { at, note })
     }
 
     /// Stores in a reserved slot the backing ID that the kernel has given its file.
-    pub(super) fn record_id(&self, slot: &mut BackingIdSlot, number: u32) {
+    pub(super) fn record_id(&self, slot: &mut BackingIdRangeTableEntry, number: u32) {
         self.replace_range(slot, BackingIdRange { oldest: number, newest: number });
         self.word(LAST_ID_WORD_INDEX).store(number.into(), SeqCst);
     }
 
     /// Frees a slot of [`SharedBackingIdTable::reserve_slot`], whose file is not registered any more.
-    pub(super) fn free_own_slot(&self, slot: BackingIdSlot) {
+    pub(super) fn free_own_slot(&self, slot: BackingIdRangeTableEntry) {
         self.clear_slot(slot);
         self.free.lock().push(slot.at);
     }
 
-    pub(super) fn replace_range(&self, slot: &mut BackingIdSlot, note: BackingIdRange) {
+    pub(super) fn replace_range(&self, slot: &mut BackingIdRangeTableEntry, note: BackingIdRange) {
         _ = self.word(slot.at).compare_exchange(slot.note.to_word(), note.to_word(), SeqCst, SeqCst);
         slot.note = note;
     }
 
-    pub(super) fn clear_slot(&self, slot: BackingIdSlot) {
+    pub(super) fn clear_slot(&self, slot: BackingIdRangeTableEntry) {
         _ = self.word(slot.at).compare_exchange(slot.note.to_word(), 0, SeqCst, SeqCst);
     }
 
     /// Takes the ranges of backing IDs that earlier daemons left, the shortest first. `first` is this daemon's first ID.
-    pub(super) fn take_earlier_daemons_ranges(&self, first: u32) -> Vec<BackingIdSlot> {
+    pub(super) fn take_inherited_backing_id_ranges(&self, first: u32) -> Vec<BackingIdRangeTableEntry> {
         let mut slots = std::mem::take(&mut *self.inherited.lock());
         for slot in &mut slots {
             let ended = slot.note.close_open_range_before(first);

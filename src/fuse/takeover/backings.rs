@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use fuser::BackingId;
 
 use super::backing_notes::{
-    BackingIdRange, BackingIdSlot, SharedBackingIdTable, id_steps_before, wrapping_id_distance,
+    BackingIdRange, BackingIdRangeTableEntry, SharedBackingIdTable, id_steps_before, wrapping_id_distance,
 };
 use crate::error::Result;
 use crate::fuse::passthrough;
@@ -40,7 +40,7 @@ tables!(BackingFileRegistry { notes });
 pub(in crate::fuse) struct RegisteredBackingFile {
     /// `None` only during the drop.
     id: Option<BackingId>,
-    noted: Option<(Arc<BackingFileRegistry>, BackingIdSlot)>,
+    noted: Option<(Arc<BackingFileRegistry>, BackingIdRangeTableEntry)>,
 }
 
 impl RegisteredBackingFile {
@@ -90,7 +90,7 @@ impl BackingFileRegistry {
     }
 
     /// Releases one of this daemon's backing files. After a failure its ID stays recorded, for the next daemon to release.
-    fn release(&self, number: u32, slot: BackingIdSlot) {
+    fn release(&self, number: u32, slot: BackingIdRangeTableEntry) {
         match self.device.upgrade().map(|device| close_backing(device.as_fd(), number)) {
             Some(Ok(())) => self.notes.free_own_slot(slot),
             Some(Err(e)) => log::debug!("cannot release a passthrough file: {e}"),
@@ -99,7 +99,11 @@ impl BackingFileRegistry {
     }
 
     /// Tests passthrough with `file`. Returns this daemon's first backing ID, and records it so that a crash leaks nothing.
-    pub(in crate::fuse) fn probe_passthrough(&self, connection: impl AsFd, file: &File) -> Result<u32> {
+    pub(in crate::fuse) fn probe_and_get_first_backing_id(
+        &self,
+        connection: impl AsFd,
+        file: &File,
+    ) -> Result<u32> {
         let slot = self.notes.reserve_slot();
         let tried = passthrough::try_register_backing_file(connection, file);
         if let Some(mut slot) = slot {
@@ -111,8 +115,8 @@ impl BackingFileRegistry {
 
     /// Releases the backing files of earlier daemons on a thread, since freeing their blocks may wait for the disk. Files
     /// that programs have open stay usable. `first` is the first backing ID of this daemon.
-    pub(in crate::fuse) fn release_inherited(self: &Arc<Self>, first: u32) -> Result<()> {
-        let slots = self.notes.take_earlier_daemons_ranges(first);
+    pub(in crate::fuse) fn release_earlier_daemons_backing_files(self: &Arc<Self>, first: u32) -> Result<()> {
+        let slots = self.notes.take_inherited_backing_id_ranges(first);
         if slots.is_empty() {
             return Ok(());
         }
@@ -139,7 +143,7 @@ impl BackingFileRegistry {
 /// Calls `release` for the backing IDs in an earlier daemon's range, the newest first, until it returns `None`.
 fn release_ids_in_range(
     notes: &SharedBackingIdTable,
-    mut slot: BackingIdSlot,
+    mut slot: BackingIdRangeTableEntry,
     first: u32,
     release: &mut impl FnMut(u32) -> Option<()>,
 ) -> Option<()> {
@@ -172,7 +176,7 @@ mod tests {
         crate::os::memory_file("journal").unwrap()
     }
 
-    fn register(notes: &SharedBackingIdTable, number: u32) -> BackingIdSlot {
+    fn register(notes: &SharedBackingIdTable, number: u32) -> BackingIdRangeTableEntry {
         let mut slot = notes.reserve_slot().unwrap();
         notes.record_id(&mut slot, number);
         slot
@@ -184,7 +188,7 @@ mod tests {
         notes.free_own_slot(register(&notes, last));
         let mut numbers = Vec::new();
         let mut release = |number| (numbers.len() < most).then(|| numbers.push(number));
-        let mut slots = notes.take_earlier_daemons_ranges(first).into_iter();
+        let mut slots = notes.take_inherited_backing_id_ranges(first).into_iter();
         _ = slots.try_for_each(|slot| release_ids_in_range(&notes, slot, first, &mut release));
         numbers
     }
@@ -233,7 +237,7 @@ mod tests {
         let old = SharedBackingIdTable::open(&file, false).unwrap();
         let open = register(&old, 1);
         let next = SharedBackingIdTable::open(&file, true).unwrap();
-        next.take_earlier_daemons_ranges(2).into_iter().for_each(|slot| next.clear_slot(slot));
+        next.take_inherited_backing_id_ranges(2).into_iter().for_each(|slot| next.clear_slot(slot));
         register(&SharedBackingIdTable::open(&file, true).unwrap(), 3);
         old.free_own_slot(open);
         assert_eq!(tried(&file, 4, 4, 99), [3]);

@@ -46,7 +46,7 @@ impl RequestsHeldForNextDaemon {
     /// Leaves the requests to the next daemon. If the kernel cannot resend them, they get ESTALE, which makes it retry.
     pub(crate) fn leave_to_next_daemon(&self) {
         for held in self.0.lock().requests.drain(..) {
-            if kernel::lacks(FuseKernelFeature::Resend) {
+            if kernel::is_feature_missing(FuseKernelFeature::Resend) {
                 (held.fail)(Errno::ESTALE);
             } else {
                 // Dropping the reply would answer it.

@@ -164,7 +164,7 @@ impl ConnectionInfo {
 
 impl Takeover {
     /// Keeps earlier daemons' directories that the store lacks for the next daemon. `make` creates one when it is used.
-    pub(crate) fn with_missing_directories_kept(self, make: MissingDirectoryCreator) -> Takeover {
+    pub(crate) fn with_missing_directory_creator(self, make: MissingDirectoryCreator) -> Takeover {
         Takeover { make_missing: Some(make), ..self }
     }
 

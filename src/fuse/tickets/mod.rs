@@ -115,7 +115,7 @@ impl EstaleRetryTracker {
     ) {
         self.undo_reserved_open(self.retries.with_callers_retry(who, |retry| {
             retry.kept_open = kept_open;
-            retry.ticket.end_walk(at?, found);
+            retry.ticket.record_final_lookup_result(at?, found);
             // Cancel a reserved open if the path led to another file. The kernel may refuse that file, and send no OPEN.
             retry.reserved.take_if(|reserved| Some(reserved.node()) != found)
         }));

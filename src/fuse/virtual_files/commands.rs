@@ -68,7 +68,11 @@ impl VirtualFiles {
 
     fn continue_command_batch(self: &Arc<Self>, mut running: RunningCommandBatch) {
         let facts = |asker: &Requester| self.mount_facts(asker.tenant.as_ref());
-        match running.batch.run(&self.removals, facts, self.control_requester(running.who, running.file)) {
+        match running.batch.run_until_failure_or_wait(
+            &self.removals,
+            facts,
+            self.control_requester(running.who, running.file),
+        ) {
             Ok(Some(wait)) => self.poll_removal_wait(running, Arc::new(wait)),
             done => self.finish_command_batch(running, done.map(drop)),
         }
@@ -90,7 +94,9 @@ impl VirtualFiles {
 
     /// Checks on a command that waits for a removal. Continues its batch if the wait is over, or else checks later.
     fn poll_removal_wait(self: &Arc<Self>, mut running: RunningCommandBatch, wait: Arc<RemovalWait>) {
-        if let Some(outcome) = wait.outcome().or_else(|| self.check_signal_or_hand_over(running.who, &wait)) {
+        if let Some(outcome) =
+            wait.outcome().or_else(|| self.end_wait_if_signalled_or_handing_over(running.who, &wait))
+        {
             let files = Arc::clone(self);
             return self.workers.run(move || match running.batch.add_reply_after_wait(&wait, outcome) {
                 Ok(()) => files.continue_command_batch(running),
@@ -112,11 +118,11 @@ impl VirtualFiles {
             }
             true
         };
-        self.streams.waits.park(self.streams.waits.change_count(), due, Box::new(check));
+        self.streams.waits.park(self.streams.waits.change_notification_count(), due, Box::new(check));
     }
 
     /// The error that ends a wait early, because of a signal or a hand-over. `None` if the wait may go on.
-    fn check_signal_or_hand_over(&self, who: Caller, wait: &RemovalWait) -> Option<Result<()>> {
+    fn end_wait_if_signalled_or_handing_over(&self, who: Caller, wait: &RemovalWait) -> Option<Result<()>> {
         if calling_thread::is_asked_to_stop(who.tid) {
             // After EINTR, shells and runtimes repeat the write, which would request another removal.
             return Some(Err(wait.incomplete_removal_error(libc::ECANCELED, "a signal ended the wait")));

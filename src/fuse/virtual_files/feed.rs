@@ -176,7 +176,7 @@ impl VirtualFiles {
         let directories = eviction.directories.iter().map(|&(id, attr)| {
             let mut attr = self.view.file_attr(id, &NodeAttr { kind: RecordKind::Directory, attr, links: 2 });
             let acl = self.access.access_acl(daemon, id);
-            if acl.is_err() || self.disk.has_acls() && !self.tree.is_named(id) {
+            if acl.is_err() || self.disk.has_acls() && !self.tree.is_visible_or_staged_in_directory(id) {
                 // An ACL that cannot be read may have excluded anybody but the owner.
                 attr.perm &= 0o700;
             }
@@ -201,7 +201,7 @@ impl VirtualFiles {
         blocks: bool,
         reply: ReplyData,
     ) {
-        let seen = self.streams.reads.change_count();
+        let seen = self.streams.reads.change_notification_count();
         match self.streams.feed.take_unread_bytes(handle, size) {
             Some(text) => return reply.data(&text),
             None if !blocks => return reply.error(Errno::EAGAIN),

@@ -75,7 +75,7 @@ fn log_command_failure_at_close(error: &Error) {
     log::warn!("a command without a newline failed when its control file was closed: {error}");
 }
 
-fn no_such_file() -> Error {
+fn no_such_virtual_file_error() -> Error {
     Error::new(Kind::NotFound, "no such file in .fencefs")
 }
 
@@ -119,7 +119,7 @@ impl VirtualFiles {
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
         Arc::new(VirtualFiles {
-            streams: OpenVirtualFiles::new(inodes.incarnation(), workers.timer()),
+            streams: OpenVirtualFiles::new(inodes.daemon_sequence_number(), workers.timer()),
             access: Arc::clone(access),
             view: Arc::clone(view),
             gate: Arc::clone(gate),
@@ -185,7 +185,7 @@ impl VirtualFiles {
 
     pub(super) fn lookup_virtual(&self, who: Caller, dir: VirtualIno, name: &[u8]) -> Result<FileAttr> {
         let found = self.directory_entries(dir).into_iter().skip(2).find(|(row, _)| *row == name);
-        let (_, mut file) = found.ok_or_else(no_such_file)?;
+        let (_, mut file) = found.ok_or_else(no_such_virtual_file_error)?;
         if file.is_control() {
             file.twin =
                 self.streams.twins.lock().choose_inode_for_lookup(who.tid, file.user_visible_inode_number());
@@ -225,7 +225,7 @@ impl VirtualFiles {
         match v.what {
             VirtualFile::Control => open(),
             // Use a separate pool: the status is long with many tenants, and must answer while the main pool is stuck.
-            VirtualFile::Status => self.workers.run_job_that_waits_for_request(open),
+            VirtualFile::Status => self.workers.run_job_blocked_on_another_request(open),
             // Opening the other files may be slow: it reads the ledger, from etcd or the disk, or starts the feed's thread.
             _ => self.workers.run(open),
         }
@@ -248,7 +248,9 @@ impl VirtualFiles {
                 Some(to_json_lines(report::requests_json_with_awaited_hosts(&self.removals, &requests)?))
             }
             VirtualFile::Fleet => Some(to_json_lines(report::fleet_file_lines(&self.removals)?)),
-            VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => return Err(no_such_file()),
+            VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => {
+                return Err(no_such_virtual_file_error());
+            }
         };
         let handle = self.streams.open(who.tid, v.user_visible_inode_number(), text);
         if writes

@@ -52,7 +52,7 @@ use super::feed_readers::FeedReaders;
 use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
 use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_reply};
-use crate::control::command::{count_newlines, has_wait_line_without_newline, whole_lines};
+use crate::control::command::{count_newlines, ends_in_unterminated_wait_command, whole_lines};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -174,7 +174,7 @@ impl OpenVirtualFiles {
     pub(super) fn new_handle(&self) -> u64 {
         let mut tables = self.tables.lock();
         tables.next += 1;
-        self.incarnation.tag_number_for_kernel(tables.next)
+        self.incarnation.tag_inode_or_handle_number(tables.next)
     }
 
     /// Registers an open file with a fixed `text`, or a control file's stream if that is `None`. Returns its handle.
@@ -228,7 +228,7 @@ impl OpenVirtualFiles {
             written.text.splice(..0, begun.text);
             written.is_confined |= begun.is_confined;
         }
-        if has_wait_line_without_newline(&written.text) {
+        if ends_in_unterminated_wait_command(&written.text) {
             return written;
         }
         let rest = written.text.split_off(whole_lines(&written.text));
@@ -275,7 +275,7 @@ impl OpenVirtualFiles {
     ) {
         let begun = self.tables.lock().streams.get(&handle).map(|s| s.begun);
         let fresh = if begun == Some(false) { Some(fresh()) } else { None };
-        let seen = self.reads.change_count();
+        let seen = self.reads.change_notification_count();
         let mut tables = self.tables.lock();
         let latest = fresh.map(|fresh| tables.latest.peek(&asker).map_or(fresh, |l| l.text.clone()));
         let Some(stream) = tables.streams.get_mut(&handle) else { return reply.error(Errno::EBADF) };

@@ -16,7 +16,7 @@ pub(super) const INODES_PER_CONTROL_FILE: u16 = 1 << 12;
 const MAX_THREADS_AWAITING_OPEN_RETRY: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 /// The kernel retries an open only once, and a hand-over to a new daemon uses that retry up. So for this long afterwards,
 /// every look-up of a control file gets an extra inode, and no open needs ESTALE.
-const EXTRA_INODE_PERIOD_AFTER_HAND_OVER: Duration = Duration::from_secs(5);
+const INODE_PER_LOOKUP_PERIOD_AFTER_HAND_OVER: Duration = Duration::from_secs(5);
 
 pub(super) struct ControlFileWriterInodes {
     /// For each handle that is open for writing: its control file, and the index of its inode among that file's inodes.
@@ -31,7 +31,8 @@ tables!(ControlFileWriterInodes { writers, sent_back });
 
 impl ControlFileWriterInodes {
     pub(super) fn new(follows_hand_over: bool) -> ControlFileWriterInodes {
-        let unsettled = if follows_hand_over { EXTRA_INODE_PERIOD_AFTER_HAND_OVER } else { Duration::ZERO };
+        let unsettled =
+            if follows_hand_over { INODE_PER_LOOKUP_PERIOD_AFTER_HAND_OVER } else { Duration::ZERO };
         ControlFileWriterInodes {
             writers: HashMap::new(),
             sent_back: LruCache::new(MAX_THREADS_AWAITING_OPEN_RETRY),

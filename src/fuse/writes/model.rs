@@ -331,7 +331,8 @@ impl Machine {
     fn relation(&self, who: usize, node: usize) -> RelationToWriter {
         let descends = self.0.tasks[who].is_fork && self.write(node).is_opener(self.process(who - 1));
         let by_ancestors = if descends { RelationToWriter::Descendant } else { RelationToWriter::Stranger };
-        rules::relation_without_ancestry(self.write(node), self.process(who)).unwrap_or(by_ancestors)
+        rules::relation_to_writer_ignoring_ancestors(self.write(node), self.process(who))
+            .unwrap_or(by_ancestors)
     }
 
     fn sees(&self, who: usize, node: usize) -> bool {
@@ -509,7 +510,10 @@ impl Machine {
         let creating = self.created_at(key);
         let found =
             reserved.or(creating.iter().copied().rfind(|node| self.sees(who, *node))).or(self.0.keys[key]);
-        self.0.tasks[who].ticket.iter_mut().for_each(|ticket| ticket.end_walk(name(key), found.map(id)));
+        self.0.tasks[who]
+            .ticket
+            .iter_mut()
+            .for_each(|ticket| ticket.record_final_lookup_result(name(key), found.map(id)));
         self.0.entries[key] = found.filter(|_| reserved.is_none() && creating.is_empty());
         found
     }
@@ -634,7 +638,7 @@ impl Machine {
                 () if is_kept || is_shared && rules::may_read_unlinked(arrival, is_whole) => {
                     file(inode, inode)
                 }
-                () if !flags.writes() && rules::reader_gets_replacement_value(arrival) => {
+                () if !flags.writes() && rules::stale_inode_open_gets_current_value(arrival) => {
                     file(inode, self.0.keys[key].ok_or("ENOENT")?)
                 }
                 () => self.request_retry(who, call, inode),

@@ -106,7 +106,10 @@ pub(crate) enum RelationToWriter {
 }
 
 /// The relation of a process to a write. `None` if that depends on the process's ancestors, which are costly to read.
-pub(crate) fn relation_without_ancestry(write: &WriteState, process: Process) -> Option<RelationToWriter> {
+pub(crate) fn relation_to_writer_ignoring_ancestors(
+    write: &WriteState,
+    process: Process,
+) -> Option<RelationToWriter> {
     match () {
         () if process == Process::UNKNOWN => Some(RelationToWriter::Unknown),
         () if write.is_opener(process) => Some(RelationToWriter::Opener),
@@ -269,7 +272,9 @@ pub(crate) fn may_link_tmpfile_by_ioctl(
     origin: Option<TmpfileOrigin>,
     process: Process,
 ) -> bool {
-    origin.is_some() && write.origin == origin && write.openers.first().is_some_and(|maker| maker.is(process))
+    origin.is_some()
+        && write.origin == origin
+        && write.openers.first().is_some_and(|maker| maker.is_same_process_as(process))
 }
 
 /// Whether a reader may open an inode that is still open but has lost its key. A discarded value is incomplete, so it may
@@ -281,7 +286,7 @@ pub(crate) fn may_read_unlinked(arrival: RetryRouteToInode, is_whole: bool) -> b
 
 /// Whether a reader that opens a replaced inode, which nobody has open, gets the key's current value. It does if the kernel
 /// cannot retry the open again: it came by an O_PATH descriptor, or through a negative entry that a CREATE has filled.
-pub(crate) fn reader_gets_replacement_value(arrival: RetryRouteToInode) -> bool {
+pub(crate) fn stale_inode_open_gets_current_value(arrival: RetryRouteToInode) -> bool {
     matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::AfterMiss)
 }
 
@@ -298,7 +303,7 @@ pub(crate) fn open_joins_staged_overwrite(write: &WriteState, open: StagedFileOp
 
 /// Whether reopening a descriptor of the old inode gives this overwrite. An unlinked overwrite of an empty file does not
 /// count: the reopen gets that old file, which other descriptors may read (`exec 3>$t 4<$t; rm $t`).
-pub(crate) fn is_reached_by_reopening_old_inode(write: &WriteState) -> bool {
+pub(crate) fn reopen_of_old_inode_gets_this_write(write: &WriteState) -> bool {
     write.uses_old_values_inode()
         && (write.phase != WritePhase::Discarded || write.truncation != TruncationTarget::OfNothing)
 }

@@ -433,7 +433,7 @@ impl WriteState {
         match event {
             WriteEvent::Unnamed(origin) => (self.phase, self.origin) = (WritePhase::Unnamed, Some(origin)),
             WriteEvent::LinkBegun(name) => return self.begin_link(name),
-            WriteEvent::LinkEnded => return self.end_link(),
+            WriteEvent::LinkEnded => return self.finish_tmpfile_link(),
             WriteEvent::Flushed(_) if self.is_unnamed() => {}
             WriteEvent::Claimed if self.phase == WritePhase::Reserved => self.phase = WritePhase::Staged,
             WriteEvent::Joined(..) if !self.is_open() && !self.is_staged_without_writer() => {
@@ -510,7 +510,7 @@ impl WriteState {
         WriteAction::Nothing
     }
 
-    fn end_link(&mut self) -> WriteAction {
+    fn finish_tmpfile_link(&mut self) -> WriteAction {
         self.handles = self.handles.saturating_sub(1);
         if self.phase == WritePhase::Linking {
             (self.phase, self.name) = (WritePhase::Unnamed, EntryName::tmpfile_placeholder());
@@ -527,7 +527,7 @@ impl WriteState {
         let has_written = flush.process.is_among(&self.heirs);
         let is_empty = flush.content.size_bytes == 0;
         self.flushed_bytes = Some(flush.content.size_bytes);
-        match flush.signal.filter(|_| !self.is_stopped_redirected_command(&flush)) {
+        match flush.signal.filter(|_| !self.is_closer_a_terminated_shell_command(&flush)) {
             Some(_) if is_opener && self.intent == FirstOpenIntent::Journal => return WriteAction::Publish,
             // A forked worker that merely held a copy of the descriptor.
             Some(_) if !is_opener && is_empty && flush.program.as_ref().is_some_and(|p| p.is_fork) => {}
@@ -564,10 +564,10 @@ impl WriteState {
     }
 
     /// Whether the closing process is a command with its output redirected to the file, and got a termination signal.
-    fn is_stopped_redirected_command(&self, flush: &FlushFacts) -> bool {
+    fn is_closer_a_terminated_shell_command(&self, flush: &FlushFacts) -> bool {
         let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
         let is_another_program = command.name != shell.program.name;
-        let has_execed = match flush.process.is(shell.process) {
+        let has_execed = match flush.process.is_same_process_as(shell.process) {
             // A new program name alone does not prove an exec, since a program can rename itself.
             true => shell.program.is_fork || shell.program.has_file_as_output && is_another_program,
             false => is_another_program,

@@ -123,7 +123,7 @@ impl EstaleRetryTicket {
     }
 
     /// Records that a LOOKUP has found a regular file, or nothing.
-    pub(crate) fn end_walk(&mut self, at: EntryName, found: Option<NodeId>) {
+    pub(crate) fn record_final_lookup_result(&mut self, at: EntryName, found: Option<NodeId>) {
         self.walk = RetryWalkProgress::Ended { at, found };
     }
 }
@@ -178,7 +178,7 @@ mod tests {
             let mut ticket = EstaleRetryTicket::new(refused, NodeId(10), Some(name("a")));
             let survives = lookups.into_iter().all(|(at, found)| {
                 let is_covered = ticket.record_lookup(&name(at));
-                ticket.end_walk(name(at), found.map(NodeId));
+                ticket.record_final_lookup_result(name(at), found.map(NodeId));
                 is_covered
             });
             let is_covered =

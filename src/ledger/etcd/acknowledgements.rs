@@ -17,9 +17,9 @@ use super::EtcdLedger;
 use super::failure::corrupt;
 use super::keys::{self, encode_generation};
 use super::members::require_token;
-use super::rows::{self, DoneRow, FailRow, RequestRow, SessionRow, StorageRow};
+use super::rows::{self, DoneRow, FailedRemovalAttemptsRow, RequestRow, SessionRow, StorageRow};
 use super::watermarks::not_a_member_error;
-use super::wire::{Compare, Int, KeyValue, Op, Range, RangeResponse};
+use super::wire::{Compare, EtcdTransactionOp, Int, KeyValue, Range, RangeResponse};
 use crate::config::limits;
 use crate::error::{Error, Result};
 use crate::ledger::fleet::StorageProgress;
@@ -53,13 +53,13 @@ impl EtcdLedger {
 
     fn progress_key_ranges(&self, storage: Uuid) -> [Range; 7] {
         [
-            Range::one(&self.keys.storage(storage)),
-            Range::one(&self.keys.retired(storage)),
+            Range::one(&self.keys.store_registration_key(storage)),
+            Range::one(&self.keys.retired_storage_key(storage)),
             Range::one(&self.keys.highest_generation_key()),
             Range::one(&self.keys.last_seen_key(storage)),
             self.keys.range_of_kind("floor"),
             self.keys.acks_of(storage),
-            Range::one(&self.keys.epoch_baseline_key(&Scope::Global)),
+            Range::one(&self.keys.lowest_epoch_key(&Scope::Global)),
         ]
     }
 
@@ -68,7 +68,7 @@ impl EtcdLedger {
         let mut requested = Vec::new();
         let mut marks = BTreeMap::new();
         for entry in &floors.kvs {
-            let Some(scope) = self.parse_key("floor", entry, keys::to_scope) else { continue };
+            let Some(scope) = self.parse_key("floor", entry, keys::parse_removal_scope) else { continue };
             let (floor, mark) = rows::parse_highest_requested(entry)?;
             requested.push((scope, floor));
             marks.insert(floor.highest(), mark);
@@ -97,10 +97,10 @@ impl EtcdLedger {
         }
         let standing = self.parse_storage_progress(storage, found)?;
         // These keys show every change: a submission writes `seq` and a `floor` key, and an acknowledgement writes `seen`.
-        let mut same = Compare::unchanged_since_read(&self.keys.storage(storage), row);
+        let mut same = Compare::unchanged_since_read(&self.keys.store_registration_key(storage), row);
         same.extend(Compare::unchanged_since_read(&self.keys.highest_generation_key(), seq));
         same.extend(Compare::unchanged_since_read(&self.keys.last_seen_key(storage), seen));
-        same.extend(Compare::unchanged_since_read(&self.keys.epoch_baseline_key(&Scope::Global), baseline));
+        same.extend(Compare::unchanged_since_read(&self.keys.lowest_epoch_key(&Scope::Global), baseline));
         if let Some(last) = floors.kvs.iter().max_by_key(|entry| entry.mod_revision) {
             same.extend(Compare::same_revision_and_value(last));
         }
@@ -128,7 +128,7 @@ impl EtcdLedger {
     pub(super) fn latest_removals(&self, floors: &RangeResponse) -> Result<Applied> {
         let mut removed = Applied::default();
         for entry in &floors.kvs {
-            if let Some(scope) = self.parse_key("floor", entry, keys::to_scope) {
+            if let Some(scope) = self.parse_key("floor", entry, keys::parse_removal_scope) {
                 removed.advance(&scope, rows::parse_highest_requested(entry)?.0.highest());
             }
         }
@@ -145,7 +145,7 @@ impl EtcdLedger {
         let size = self.fleet_size.load(Ordering::Relaxed).max(1);
         let is_turn = Uuid::new_v4().as_u128().is_multiple_of(size as u128);
         if self.has_unrecorded_completions.swap(false, Ordering::Relaxed) | is_turn {
-            self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
+            self.mark_completed_removals_or_warn(&Scope::Global, Generation(u64::MAX), None);
         }
     }
 
@@ -156,20 +156,20 @@ impl EtcdLedger {
     }
 
     pub(super) fn acknowledge(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()> {
-        let mine = self.keys.storage(storage);
-        let mark = self.keys.ack(storage, scope);
+        let mine = self.keys.store_registration_key(storage);
+        let mark = self.keys.acknowledgement_key(storage, scope);
         let session_key = self.keys.session(storage);
         let mut has_tried = false;
         self.retry_until_committed(|| {
             let [found, retired, seq, request, global, own, session, floor] = self.read_keys([
                 &mine,
-                &self.keys.retired(storage),
+                &self.keys.retired_storage_key(storage),
                 &self.keys.highest_generation_key(),
                 &self.keys.generation_key("req", generation),
-                &self.keys.ack(storage, &Scope::Global),
+                &self.keys.acknowledgement_key(storage, &Scope::Global),
                 &mark,
                 &session_key,
-                &self.keys.highest_requested_key(scope),
+                &self.keys.key_of_highest_removal_generation(scope),
             ])?;
             Member::require_active(self.parse_registration(storage, &found, &retired)?, storage)?;
             let mut compare = vec![
@@ -212,12 +212,15 @@ impl EtcdLedger {
             }
             step!("ledger.ack");
             has_tried = true;
-            let change = vec![Op::put(&mark, encode_generation(generation)), self.heartbeat_put_op(storage)];
+            let change = vec![
+                EtcdTransactionOp::put(&mark, encode_generation(generation)),
+                self.heartbeat_put_op(storage),
+            ];
             Ok(self.commit_if_unchanged(compare, change)?.then_some(()))
         })?;
         // Record completions after any attempt to commit, since a commit may have succeeded although its reply was lost.
         if has_tried {
-            self.record_completions_or_warn(scope, generation, Some(storage));
+            self.mark_completed_removals_or_warn(scope, generation, Some(storage));
         }
         step!("ledger.acked");
         Ok(())
@@ -234,9 +237,12 @@ impl EtcdLedger {
             if waits.first_entry().is_none() {
                 return Ok(Some(()));
             }
-            let attempts =
-                before.first_entry().map(rows::parse_row::<FailRow>).transpose()?.map_or(0, |f| f.attempts);
-            let row = FailRow {
+            let attempts = before
+                .first_entry()
+                .map(rows::parse_row::<FailedRemovalAttemptsRow>)
+                .transpose()?
+                .map_or(0, |f| f.attempts);
+            let row = FailedRemovalAttemptsRow {
                 attempts: attempts + 1,
                 host: self.host.clone(),
                 storage: self.sole_storage_with_session(),
@@ -248,12 +254,14 @@ impl EtcdLedger {
                 Compare::has_mod_revision(&fail, before.first_mod_revision()),
             ];
             step!("ledger.note");
-            Ok(self.commit_if_unchanged(compare, vec![Op::put(&fail, row::to_text(&row))])?.then_some(()))
+            Ok(self
+                .commit_if_unchanged(compare, vec![EtcdTransactionOp::put(&fail, row::to_text(&row))])?
+                .then_some(()))
         })
     }
 
     /// Like [`Self::record_completions`], but only logs an error, because a later poll can still record the completions.
-    pub(super) fn record_completions_or_warn(&self, scope: &Scope, last: Generation, by: Option<Uuid>) {
+    pub(super) fn mark_completed_removals_or_warn(&self, scope: &Scope, last: Generation, by: Option<Uuid>) {
         if let Err(e) = self.record_completions(scope, last, by) {
             log::warn!("cannot record which requests are complete: {e}");
             self.has_unrecorded_completions.store(true, Ordering::Relaxed);
@@ -266,7 +274,7 @@ impl EtcdLedger {
         // Go through the members as a ring, starting after `by`. The first batch is small, because a storage that
         // acknowledges early soon finds a member that has not, and can stop there.
         let start = by.unwrap_or(Uuid::nil());
-        let start_key = self.keys.storage(start).into_bytes();
+        let start_key = self.keys.store_registration_key(start).into_bytes();
         let mut after = start_key.clone();
         let mut at_once = limits::ETCD_FIRST_MARKS;
         let mut is_round = false;
@@ -299,7 +307,7 @@ impl EtcdLedger {
                 break;
             }
             if is_last {
-                (after, is_round) = (self.keys.storage(Uuid::nil()).into_bytes(), true);
+                (after, is_round) = (self.keys.store_registration_key(Uuid::nil()).into_bytes(), true);
             }
             if !settled.is_empty() {
                 at_once = (4 * at_once).min(limits::ETCD_MARKS_AT_ONCE);
@@ -319,7 +327,7 @@ impl EtcdLedger {
 
     pub(super) fn parse_incomplete_request(&self, entry: &KeyValue) -> Result<Option<(Generation, Scope)>> {
         let Some(generation) = self.generation_in_key("open", entry) else { return Ok(None) };
-        let scope = std::str::from_utf8(&entry.value.0).ok().and_then(keys::to_scope);
+        let scope = std::str::from_utf8(&entry.value.0).ok().and_then(keys::parse_removal_scope);
         Ok(Some((generation, scope.ok_or_else(|| invalid_value_error(entry))?)))
     }
 
@@ -327,8 +335,8 @@ impl EtcdLedger {
         let open = self.keys.generation_key("open", generation);
         let row = DoneRow { completed_ms: now_ms() };
         let change = vec![
-            Op::delete(&open),
-            Op::put(&self.keys.generation_key("done", generation), row::to_text(&row)),
+            EtcdTransactionOp::delete(&open),
+            EtcdTransactionOp::put(&self.keys.generation_key("done", generation), row::to_text(&row)),
         ];
         // If the comparison fails, another daemon has recorded the completion.
         self.commit_if_unchanged(vec![Compare::has_mod_revision(&open, revision)], change).map(drop)
@@ -342,7 +350,9 @@ impl EtcdLedger {
     ) -> Result<BTreeMap<Uuid, Applied>> {
         let with_global = || scopes.iter().filter(|scope| **scope != Scope::Global).chain([&Scope::Global]);
         let keys: Vec<Range> = storages
-            .flat_map(|id| with_global().map(move |scope| Range::one(&self.keys.ack(id, scope))))
+            .flat_map(|id| {
+                with_global().map(move |scope| Range::one(&self.keys.acknowledgement_key(id, scope)))
+            })
             .collect();
         let mut all = RangeResponse::default();
         for some in keys.chunks(limits::ETCD_QUESTIONS) {
@@ -361,7 +371,7 @@ impl EtcdLedger {
         for entry in &found.kvs {
             let named = self.parse_key("ack", entry, |name| {
                 let (id, scope) = name.split_once('/')?;
-                Uuid::parse_str(id).ok().zip(keys::to_scope(scope))
+                Uuid::parse_str(id).ok().zip(keys::parse_removal_scope(scope))
             });
             let Some((id, scope)) = named else { continue };
             let generation =

@@ -415,10 +415,10 @@ fn has_etcd_header(answer: &Value) -> bool {
 
 /// Shortens a server's message to one line, since a proxy may send a whole HTML page.
 fn one_short_line(text: &str) -> String {
-    const LONGEST: usize = 300;
+    const MAX_SERVER_MESSAGE_LENGTH: usize = 300;
     let line = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
     let line = line.collect::<Vec<_>>().join(" ");
-    match line.char_indices().nth(LONGEST) {
+    match line.char_indices().nth(MAX_SERVER_MESSAGE_LENGTH) {
         Some((end, _)) => format!("{}...", &line[..end]),
         None => line,
     }

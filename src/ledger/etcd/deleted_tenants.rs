@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use super::rows::{self, BaselineRow, StorageRow};
-use super::wire::{Compare, KeyValue, Op, Range, RangeResponse};
+use super::wire::{Compare, EtcdTransactionOp, KeyValue, Range, RangeResponse};
 use super::{EtcdLedger, keys};
 use crate::config::limits;
 use crate::error::Result;
@@ -37,7 +37,7 @@ impl EtcdLedger {
     ) -> Result<Baseline> {
         let mut baseline = Baseline::default();
         for entry in &baselines.kvs {
-            match self.parse_key("baseline", entry, keys::to_scope) {
+            match self.parse_key("baseline", entry, keys::parse_removal_scope) {
                 Some(Scope::Global) => {
                     baseline.generation = rows::parse_row::<BaselineRow>(entry)?.generation
                 }
@@ -53,7 +53,7 @@ impl EtcdLedger {
 
     /// Drops the etcd keys of all deleted tenants but the latest ones. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_deleted_tenants(&self, goes_on: &dyn Fn() -> bool) -> Result<()> {
-        let key = self.keys.epoch_baseline_key(&Scope::Global);
+        let key = self.keys.lowest_epoch_key(&Scope::Global);
         let [floors, baselines, open, current] = self.read([
             self.keys.range_of_kind("floor"),
             self.keys.range_of_kind("baseline"),
@@ -79,7 +79,10 @@ impl EtcdLedger {
         let mut unchanged = Compare::unchanged_since_read(&key, &current);
         in_use.retain(|tenant| !floors.contains_key(tenant) && !named.contains_key(tenant));
         let name = |tenant| {
-            Op::put(&self.keys.epoch_baseline_key(&Scope::Tenant(tenant)), row::to_text(&generation))
+            EtcdTransactionOp::put(
+                &self.keys.lowest_epoch_key(&Scope::Tenant(tenant)),
+                row::to_text(&generation),
+            )
         };
         for part in Vec::from_iter(in_use.into_iter().map(name)).chunks(limits::ETCD_MARKS_AT_ONCE) {
             if !self.commit_if_unchanged(unchanged.clone(), part.to_vec())? {
@@ -91,12 +94,15 @@ impl EtcdLedger {
             for DeletedTenant { latest, scope, floor } in part {
                 generation = generation.max(*latest);
                 let revision = floor.map(|entry| entry.mod_revision).unwrap_or_default();
-                unchanged.push(Compare::has_mod_revision(&self.keys.highest_requested_key(scope), revision));
-                change.push(Op::delete(&self.keys.highest_requested_key(scope)));
-                change.push(Op::delete(&self.keys.epoch_baseline_key(scope)));
+                unchanged.push(Compare::has_mod_revision(
+                    &self.keys.key_of_highest_removal_generation(scope),
+                    revision,
+                ));
+                change.push(EtcdTransactionOp::delete(&self.keys.key_of_highest_removal_generation(scope)));
+                change.push(EtcdTransactionOp::delete(&self.keys.lowest_epoch_key(scope)));
             }
             let text = row::to_text(&BaselineRow { generation, mark: Uuid::new_v4() });
-            change.push(Op::put(&key, text.as_str()));
+            change.push(EtcdTransactionOp::put(&key, text.as_str()));
             if !self.commit_if_unchanged(unchanged, change)? {
                 break;
             }
@@ -116,7 +122,7 @@ impl EtcdLedger {
             }
             members.push(storage);
         }
-        self.tenants_of_all(&members)
+        self.tenants_of_all_fleet_members(&members)
     }
 
     /// Deletes a storage's acknowledgements for tenants that etcd has dropped. Stops early once `goes_on` returns `false`.
@@ -130,13 +136,14 @@ impl EtcdLedger {
         let mut unused = Vec::from_iter(self.entries_by_tenant(&format!("ack/{storage}"), &acks));
         unused.retain(|(tenant, _)| !floors.contains_key(tenant));
         for part in unused.chunks(limits::ETCD_MARKS_AT_ONCE).take_while(|_| goes_on()) {
-            let mut compare = vec![Compare::has_mod_revision(&self.keys.retired(storage), super::Int(0))];
+            let mut compare =
+                vec![Compare::has_mod_revision(&self.keys.retired_storage_key(storage), super::Int(0))];
             // A poll reads the acknowledgements again only if the heartbeat key `seen` has changed.
             let mut change = vec![self.heartbeat_put_op(storage)];
             for (tenant, entry) in part {
-                let key = self.keys.ack(storage, &Scope::Tenant(tenant.clone()));
+                let key = self.keys.acknowledgement_key(storage, &Scope::Tenant(tenant.clone()));
                 compare.push(Compare::has_mod_revision(&key, entry.mod_revision));
-                change.push(Op::delete(&key));
+                change.push(EtcdTransactionOp::delete(&key));
             }
             self.commit_if_unchanged(compare, change)?;
         }
@@ -145,7 +152,7 @@ impl EtcdLedger {
 
     /// Maps each tenant to its key of this kind in `found`. The key of the global scope is left out.
     fn entries_by_tenant<'a>(&self, kind: &str, found: &'a RangeResponse) -> BTreeMap<Tenant, &'a KeyValue> {
-        let tenant_of = |entry| self.parse_key(kind, entry, keys::to_scope)?.tenant().cloned();
+        let tenant_of = |entry| self.parse_key(kind, entry, keys::parse_removal_scope)?.tenant().cloned();
         found.kvs.iter().filter_map(|entry| Some((tenant_of(entry)?, entry))).collect()
     }
 }

@@ -10,7 +10,7 @@ use super::rows::{self, RequestRow, StoredRequest};
 use super::wire::{KeyValue, RangeResponse};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::request::Request;
-use crate::ledger::rules::{no_such_generation, no_such_id};
+use crate::ledger::rules::{no_such_generation, unknown_request_id_error};
 use crate::scope::{Generation, Scope};
 
 /// The storages and the scopes whose acknowledgements must be read from etcd.
@@ -35,7 +35,7 @@ impl EtcdLedger {
         self.retry_until_committed(|| {
             let [found] = self.read_keys([&rid])?;
             if found.first_entry().is_none() {
-                return Err(no_such_id(id));
+                return Err(unknown_request_id_error(id));
             }
             let generation = rows::parse_generation_or_zero(&found)?;
             // An old request moves from the key `req` to `past`, and is then dropped. It may move between these reads.
@@ -108,8 +108,8 @@ impl EtcdLedger {
         let mut here = AcknowledgementsToRead::default();
         let mut gone = AcknowledgementsToRead::default();
         for made in &made {
-            let scope = made.row.scope()?;
-            let targets = members.targets_of_generation(made.generation);
+            let scope = made.row.removal_scope()?;
+            let targets = members.stores_that_must_apply_removal(made.generation);
             let (retired, there): (Vec<Uuid>, Vec<Uuid>) =
                 targets.into_iter().partition(|id| members.is_retired(*id));
             gone.add(&scope, retired);

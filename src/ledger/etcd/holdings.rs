@@ -8,12 +8,12 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::watermarks::not_a_member_error;
-use super::wire::{Op, Range, RangeResponse};
+use super::wire::{EtcdTransactionOp, Range, RangeResponse};
 use super::{EtcdLedger, keys, rows};
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::ledger::fleet::Leftovers;
+use crate::ledger::fleet::UndeletedStoreFiles;
 use crate::ledger::row;
 use crate::scope::Generation;
 
@@ -40,7 +40,7 @@ fn is_tenant_list_current(stamp: Option<&str>, has_session: bool, bumped: Genera
     }
 }
 
-fn text_of(found: &RangeResponse) -> Option<&str> {
+fn first_value_as_utf8(found: &RangeResponse) -> Option<&str> {
     std::str::from_utf8(&found.first_entry()?.value.0).ok()
 }
 
@@ -66,23 +66,28 @@ impl EtcdLedger {
         let key = self.keys.tenant_list_stamp_key(storage);
         let [found, bump] = self.read_keys([&key, &self.keys.last_generation_bump_key()])?;
         let wanted = tenant_list_stamp(rows::parse_bump_generation(&bump)?, &tenants, is_final);
-        if text_of(&found) != Some(&wanted) {
-            self.write_tenants(storage, &tenants, Op::put(&key, wanted))?;
+        if first_value_as_utf8(&found) != Some(&wanted) {
+            self.write_tenants(storage, &tenants, EtcdTransactionOp::put(&key, wanted))?;
         }
         *last = Some((storage, tenants, Instant::now()));
         Ok(())
     }
 
     /// Makes etcd's list equal to `tenants`, then writes `stamp` to mark it valid. Between transactions it is invalid.
-    fn write_tenants(&self, storage: Uuid, tenants: &BTreeSet<Tenant>, stamp: Op) -> Result<()> {
+    fn write_tenants(
+        &self,
+        storage: Uuid,
+        tenants: &BTreeSet<Tenant>,
+        stamp: EtcdTransactionOp,
+    ) -> Result<()> {
         let record = |tenant: &Tenant| match self.keys.storage_has_tenant_key(storage, tenant) {
-            key if tenants.contains(tenant) => Op::put(&key, ""),
-            key => Op::delete(&key),
+            key if tenants.contains(tenant) => EtcdTransactionOp::put(&key, ""),
+            key => EtcdTransactionOp::delete(&key),
         };
-        let mut change: Vec<Op> =
+        let mut change: Vec<EtcdTransactionOp> =
             tenants.symmetric_difference(&self.tenants_of(storage)?).map(record).collect();
         if change.len() >= limits::ETCD_MARKS_AT_ONCE {
-            change.insert(0, Op::put(&self.keys.tenant_list_stamp_key(storage), ""));
+            change.insert(0, EtcdTransactionOp::put(&self.keys.tenant_list_stamp_key(storage), ""));
         }
         change.push(stamp);
         change
@@ -94,7 +99,7 @@ impl EtcdLedger {
         let kind = format!("has/{storage}");
         let [found] = self.read_paged([&kind])?;
         let names = found.kvs.iter().filter_map(|entry| self.keys.strip_prefix_and_kind(&kind, &entry.key.0));
-        Ok(names.filter_map(|name| keys::to_scope(name)?.tenant().cloned()).collect())
+        Ok(names.filter_map(|name| keys::parse_removal_scope(name)?.tenant().cloned()).collect())
     }
 
     /// Whether another member than `own` has a tenant, or may have it without etcd's knowledge.
@@ -119,7 +124,11 @@ impl EtcdLedger {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [has, stamp, session] in found.as_chunks().0 {
                 if has.first_entry().is_some()
-                    || !is_tenant_list_current(text_of(stamp), session.first_entry().is_some(), bumped)
+                    || !is_tenant_list_current(
+                        first_value_as_utf8(stamp),
+                        session.first_entry().is_some(),
+                        bumped,
+                    )
                 {
                     return Ok(true);
                 }
@@ -133,20 +142,24 @@ impl EtcdLedger {
     }
 
     /// The tenants of all the stores in `members`. `None` if any store may have tenants that etcd does not list.
-    pub(super) fn tenants_of_all(&self, members: &[Uuid]) -> Result<Option<BTreeSet<Tenant>>> {
+    pub(super) fn tenants_of_all_fleet_members(&self, members: &[Uuid]) -> Result<Option<BTreeSet<Tenant>>> {
         let [bump] = self.read_keys([&self.keys.last_generation_bump_key()])?;
         let bumped = rows::parse_bump_generation(&bump)?;
         let keys_of = |id: &Uuid| [self.keys.tenant_list_stamp_key(*id), self.keys.session(*id)];
         for part in members.chunks(limits::ETCD_QUESTIONS / 2) {
             let found = self.read_all(part.iter().flat_map(keys_of).map(|key| Range::one(&key)).collect())?;
             for [stamp, session] in found.as_chunks().0 {
-                if !is_tenant_list_current(text_of(stamp), session.first_entry().is_some(), bumped) {
+                if !is_tenant_list_current(
+                    first_value_as_utf8(stamp),
+                    session.first_entry().is_some(),
+                    bumped,
+                ) {
                     return Ok(None);
                 }
             }
         }
         let [lists] = self.read_paged(["has"])?;
-        let to_tenant = |rest: &str| keys::to_scope(rest.split_once('/')?.1)?.tenant().cloned();
+        let to_tenant = |rest: &str| keys::parse_removal_scope(rest.split_once('/')?.1)?.tenant().cloned();
         Ok(Some(
             lists
                 .kvs
@@ -157,28 +170,34 @@ impl EtcdLedger {
     }
 
     /// Tells the fleet which files the removals have left in the daemon's store. It is called before each acknowledgement.
-    pub(crate) fn record_undeleted_files(&self, storage: Uuid, left: Leftovers) -> Result<()> {
+    pub(crate) fn record_undeleted_files(&self, storage: Uuid, left: UndeletedStoreFiles) -> Result<()> {
         let key = self.keys.undeleted_files_key(storage);
         let has_any = !left.quarantined.is_empty() || left.attached > Some(0);
-        let text = has_any.then(|| row::to_text(&Leftovers { host: Some(self.host.clone()), ..left }));
+        let text =
+            has_any.then(|| row::to_text(&UndeletedStoreFiles { host: Some(self.host.clone()), ..left }));
         let [found] = self.read_keys([&key])?;
         if found.first_entry().map(|entry| &entry.value.0[..]) == text.as_ref().map(String::as_bytes) {
             return Ok(());
         }
         self.commit_if_still_registered(
             storage,
-            vec![text.map_or_else(|| Op::delete(&key), |text| Op::put(&key, text))],
+            vec![
+                text.map_or_else(
+                    || EtcdTransactionOp::delete(&key),
+                    |text| EtcdTransactionOp::put(&key, text),
+                ),
+            ],
         )
     }
 
     /// The files that removals have left, for each store that has any.
-    pub(crate) fn undeleted_files_by_store(&self) -> Result<BTreeMap<Uuid, Leftovers>> {
+    pub(crate) fn undeleted_files_by_store(&self) -> Result<BTreeMap<Uuid, UndeletedStoreFiles>> {
         let [found] = self.read_paged(["left"])?;
         let named = found.kvs.iter().filter_map(|entry| Some((self.storage_in_key("left", entry)?, entry)));
         named.map(|(storage, entry)| Ok((storage, rows::parse_row(entry)?))).collect()
     }
 
-    fn commit_if_still_registered(&self, storage: Uuid, change: Vec<Op>) -> Result<()> {
+    fn commit_if_still_registered(&self, storage: Uuid, change: Vec<EtcdTransactionOp>) -> Result<()> {
         let token = self.own_registration_token(storage).ok_or_else(|| not_a_member_error(storage))?;
         self.commit_if_token_matches(storage, token, change)?
             .then_some(())

@@ -89,11 +89,11 @@ impl EtcdKeyNames {
         self.with_prefix("mver")
     }
 
-    pub(super) fn storage(&self, id: Uuid) -> String {
+    pub(super) fn store_registration_key(&self, id: Uuid) -> String {
         self.with_prefix(&format!("storage/{id}"))
     }
 
-    pub(super) fn retired(&self, id: Uuid) -> String {
+    pub(super) fn retired_storage_key(&self, id: Uuid) -> String {
         self.with_prefix(&format!("retired/{id}"))
     }
 
@@ -113,15 +113,15 @@ impl EtcdKeyNames {
         self.with_prefix(&format!("rid/{}", encode(request.as_bytes())))
     }
 
-    pub(super) fn highest_requested_key(&self, scope: &Scope) -> String {
+    pub(super) fn key_of_highest_removal_generation(&self, scope: &Scope) -> String {
         self.with_prefix(&format!("floor/{}", scope_name(scope)))
     }
 
-    pub(super) fn epoch_baseline_key(&self, scope: &Scope) -> String {
+    pub(super) fn lowest_epoch_key(&self, scope: &Scope) -> String {
         self.with_prefix(&format!("baseline/{}", scope_name(scope)))
     }
 
-    pub(super) fn ack(&self, id: Uuid, scope: &Scope) -> String {
+    pub(super) fn acknowledgement_key(&self, id: Uuid, scope: &Scope) -> String {
         self.with_prefix(&format!("ack/{id}/{}", scope_name(scope)))
     }
 
@@ -173,7 +173,7 @@ pub(super) fn scope_name(scope: &Scope) -> String {
 }
 
 /// The inverse of [`scope_name`].
-pub(super) fn to_scope(name: &str) -> Option<Scope> {
+pub(super) fn parse_removal_scope(name: &str) -> Option<Scope> {
     if name == "g" {
         return Some(Scope::Global);
     }
@@ -210,10 +210,10 @@ mod tests {
         assert_eq!(keys.highest_generation_key(), "fleet/a/seq");
         assert_eq!(keys.request_id_key("a b/%"), "fleet/a/rid/a%20b%2F%25");
         assert_eq!(keys.generation_key("req", Generation(7)), "fleet/a/req/00000000000000000007");
-        assert_eq!(keys.highest_requested_key(&Scope::Global), "fleet/a/floor/g");
-        assert_eq!(keys.ack(id, &tenant("a_b")), format!("fleet/a/ack/{id}/t/a_b"));
+        assert_eq!(keys.key_of_highest_removal_generation(&Scope::Global), "fleet/a/floor/g");
+        assert_eq!(keys.acknowledgement_key(id, &tenant("a_b")), format!("fleet/a/ack/{id}/t/a_b"));
         assert_eq!(
-            keys.strip_prefix_and_kind("ack", keys.ack(id, &Scope::Global).as_bytes()),
+            keys.strip_prefix_and_kind("ack", keys.acknowledgement_key(id, &Scope::Global).as_bytes()),
             Some(format!("{id}/g").as_str())
         );
         assert_eq!(keys.strip_prefix_and_kind("req", b"fleet/a/requests"), None);
@@ -238,10 +238,10 @@ mod tests {
     #[test]
     fn a_scope_has_one_name() {
         for scope in [Scope::Global, tenant("g"), tenant("a.b-C_9")] {
-            assert_eq!(to_scope(&scope_name(&scope)), Some(scope));
+            assert_eq!(parse_removal_scope(&scope_name(&scope)), Some(scope));
         }
         for bad in ["", "h", "t/", "t", "t/a%2", "t/%61", "t/a%2f", "t/a/b", "t/.a"] {
-            assert_eq!(to_scope(bad), None, "{bad}");
+            assert_eq!(parse_removal_scope(bad), None, "{bad}");
         }
     }
 }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::rows::{self, Members, Registration, SessionRow, StorageRow};
-use super::wire::{Compare, Int, LeaseGranted, LeaseRenewed, Op, RangeResponse};
+use super::wire::{Compare, EtcdTransactionOp, Int, LeaseGranted, LeaseRenewed, RangeResponse};
 use crate::error::{Error, Kind, Result};
 use crate::ledger::Token;
 use crate::ledger::fleet::Census;
@@ -63,8 +63,8 @@ impl EtcdLedger {
         self.count()?;
         let mut session = self.grant_session(next)?;
         let session_key = self.keys.session(storage);
-        let mine = self.keys.storage(storage);
-        let gone = self.keys.retired(storage);
+        let mine = self.keys.store_registration_key(storage);
+        let gone = self.keys.retired_storage_key(storage);
         let seq = self.keys.highest_generation_key();
         let mut has_tried = false;
         let has_joined = self.retry_until_committed(|| {
@@ -110,15 +110,15 @@ impl EtcdLedger {
                 path: self.store_path.clone(),
                 follows_baseline: true,
             };
-            change.push(Op::put(&mine, row::to_text(&row)));
+            change.push(EtcdTransactionOp::put(&mine, row::to_text(&row)));
             if is_new {
                 // Acknowledge all removals up to the generation `first`, since a new store has no value that they cover.
                 compare.push(Compare::has_mod_revision(&seq, highest.first_mod_revision()));
-                change.push(Op::put(
-                    &self.keys.ack(storage, &Scope::Global),
+                change.push(EtcdTransactionOp::put(
+                    &self.keys.acknowledgement_key(storage, &Scope::Global),
                     super::keys::encode_generation(first),
                 ));
-                change.push(Op::put(&self.keys.members_version_key(), storage.to_string()));
+                change.push(EtcdTransactionOp::put(&self.keys.members_version_key(), storage.to_string()));
             }
             step!("ledger.register");
             has_tried = true;
@@ -128,14 +128,14 @@ impl EtcdLedger {
             return Ok(false);
         }
         self.sessions.lock().insert(storage, session);
-        self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
+        self.mark_completed_removals_or_warn(&Scope::Global, Generation(u64::MAX), None);
         // Count again, now that this storage is a member.
         self.count()?;
         Ok(true)
     }
 
     /// All members, cached by the member list's revision `mver`. To detect a change, the caller's commit must check `mver`.
-    pub(super) fn members_at_revision(&self, mver: Int) -> Result<Arc<Members>> {
+    pub(super) fn fleet_members_cached_by_revision(&self, mver: Int) -> Result<Arc<Members>> {
         if let Some((of, members)) = &*self.members.lock()
             && *of == mver
         {
@@ -171,7 +171,10 @@ impl EtcdLedger {
 
     /// Reads a store ID's last registration, even if the ID is retired, since retiring a store does not retire its copies.
     pub(super) fn last_registration(&self, storage: Uuid) -> Result<Option<Registration>> {
-        let [found, retired] = self.read_keys([&self.keys.storage(storage), &self.keys.retired(storage)])?;
+        let [found, retired] = self.read_keys([
+            &self.keys.store_registration_key(storage),
+            &self.keys.retired_storage_key(storage),
+        ])?;
         let Some(entry) = found.first_entry().or(retired.first_entry()) else { return Ok(None) };
         Ok(Some(Registration { revision: entry.mod_revision, ..rows::parse_row(entry)? }))
     }
@@ -258,17 +261,17 @@ impl EtcdLedger {
         &self,
         storage: Uuid,
         token: Token,
-        change: Vec<Op>,
+        change: Vec<EtcdTransactionOp>,
     ) -> Result<bool> {
-        let key = self.keys.storage(storage);
+        let key = self.keys.store_registration_key(storage);
         let [found] = self.read_keys([&key])?;
         let Some(entry) = found.first_entry() else { return Ok(false) };
         require_token(storage, rows::parse_row::<StorageRow>(entry)?.token, token)?;
         self.commit_if_unchanged(vec![Compare::has_mod_revision(&key, found.first_mod_revision())], change)
     }
 
-    pub(super) fn heartbeat_put_op(&self, storage: Uuid) -> Op {
-        Op::put(&self.keys.last_seen_key(storage), now_ms().to_string())
+    pub(super) fn heartbeat_put_op(&self, storage: Uuid) -> EtcdTransactionOp {
+        EtcdTransactionOp::put(&self.keys.last_seen_key(storage), now_ms().to_string())
     }
 
     /// Deletes the session of a daemon that stops, so that other hosts need not wait for its lease to expire. Does nothing
@@ -278,7 +281,8 @@ impl EtcdLedger {
         let Some(session) = session.filter(|_| self.client.fail_if_known_unreachable().is_ok()) else {
             return;
         };
-        let change = vec![Op::delete(&self.keys.session(storage)), self.heartbeat_put_op(storage)];
+        let change =
+            vec![EtcdTransactionOp::delete(&self.keys.session(storage)), self.heartbeat_put_op(storage)];
         if let Err(e) = self.commit_if_token_matches(storage, session.token, change) {
             log::warn!("cannot end this daemon's session: {e}");
         }
@@ -326,14 +330,14 @@ impl EtcdLedger {
         })
     }
 
-    fn session_put_op(&self, storage: Uuid, session: &DaemonSession) -> Op {
+    fn session_put_op(&self, storage: Uuid, session: &DaemonSession) -> EtcdTransactionOp {
         let row = SessionRow {
             token: session.token,
             host: self.host.clone(),
             since_ms: now_ms(),
             lock: self.lock.clone(),
         };
-        Op::put_leased(&self.keys.session(storage), row::to_text(&row), session.lease)
+        EtcdTransactionOp::put_leased(&self.keys.session(storage), row::to_text(&row), session.lease)
     }
 }
 

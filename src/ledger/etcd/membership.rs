@@ -106,7 +106,7 @@ impl Membership {
                 &*self.ledger,
                 &self.ledger.read_storage_progress(identity)?,
             )?;
-            self.take_new_identity(&mut unfinished, &other.host)?;
+            self.rejoin_fleet_under_new_uuid(&mut unfinished, &other.host)?;
         }
         self.ledger.poll_storage_progress(self.storage.identity())
     }
@@ -132,7 +132,7 @@ impl Membership {
             match self.ledger.watch_session(identity, &mut tell)? {
                 Liveness::Silent { session } => silent_session = session,
                 Liveness::Running { host } | Liveness::Stopped { host } => {
-                    return self.take_new_identity(&mut unfinished, &host);
+                    return self.rejoin_fleet_under_new_uuid(&mut unfinished, &host);
                 }
             }
         }
@@ -148,7 +148,11 @@ impl Membership {
     }
 
     /// Joins under a new identity, and leaves the old one to the daemon on `other_host`.
-    fn take_new_identity(&self, unfinished: &mut Option<NewIdentity>, other_host: &str) -> Result<()> {
+    fn rejoin_fleet_under_new_uuid(
+        &self,
+        unfinished: &mut Option<NewIdentity>,
+        other_host: &str,
+    ) -> Result<()> {
         let new = match *unfinished {
             Some(new) => new,
             None => *unfinished.insert(self.choose_identity(other_host)?),

@@ -272,7 +272,7 @@ pub(super) fn fuzz(bytes: &[u8]) {
             );
             drop(rows::parse_row::<rows::DoneRow>(entry));
             drop(rows::parse_row::<rows::BaselineRow>(entry));
-            drop(rows::parse_row::<rows::FailRow>(entry));
+            drop(rows::parse_row::<rows::FailedRemovalAttemptsRow>(entry));
         }
     }
 }

@@ -31,10 +31,8 @@ impl EtcdLedger {
         &self,
         known: Option<&FleetRemovals>,
     ) -> Result<Option<FleetRemovals>> {
-        let [sequence, baseline] = self.read_keys([
-            &self.keys.highest_generation_key(),
-            &self.keys.epoch_baseline_key(&Scope::Global),
-        ])?;
+        let [sequence, baseline] = self
+            .read_keys([&self.keys.highest_generation_key(), &self.keys.lowest_epoch_key(&Scope::Global)])?;
         let version =
             (rows::parse_generation_or_zero(&sequence)?, rows::parse_epoch_baseline_row(&baseline)?);
         if known.is_some_and(|known| known.version == version) {

@@ -13,7 +13,7 @@ use super::failure::corrupt;
 use super::keys::encode_generation;
 use super::liveness::Liveness;
 use super::rows::{self, RetiredRow, StorageRow};
-use super::wire::{Compare, Int, Op, RangeResponse};
+use super::wire::{Compare, EtcdTransactionOp, Int, RangeResponse};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::local::now_ms;
@@ -24,8 +24,8 @@ use crate::scope::{Generation, Scope};
 impl EtcdLedger {
     /// Retires a storage. With `must_be_absent`, it fails if the storage's daemon runs, even if that has only just started.
     pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
-        let mine = self.keys.storage(storage);
-        let gone = self.keys.retired(storage);
+        let mine = self.keys.store_registration_key(storage);
+        let gone = self.keys.retired_storage_key(storage);
         let seq = self.keys.highest_generation_key();
         let seen_key = self.keys.last_seen_key(storage);
         let session_key = self.keys.session(storage);
@@ -61,15 +61,15 @@ impl EtcdLedger {
                 compare.push(Compare::has_mod_revision(&session_key, session.first_mod_revision()));
             }
             let change = vec![
-                Op::put(&gone, row::to_text(&row)),
-                Op::delete(&mine),
-                Op::delete(&session_key),
-                Op::delete(&seen_key),
-                Op::put(
-                    &self.keys.ack(storage, &Scope::Global),
+                EtcdTransactionOp::put(&gone, row::to_text(&row)),
+                EtcdTransactionOp::delete(&mine),
+                EtcdTransactionOp::delete(&session_key),
+                EtcdTransactionOp::delete(&seen_key),
+                EtcdTransactionOp::put(
+                    &self.keys.acknowledgement_key(storage, &Scope::Global),
                     encode_generation(self.acknowledged_through(storage)?),
                 ),
-                Op::put(&self.keys.members_version_key(), storage.to_string()),
+                EtcdTransactionOp::put(&self.keys.members_version_key(), storage.to_string()),
             ];
             step!("ledger.forget");
             Ok(self
@@ -79,7 +79,7 @@ impl EtcdLedger {
                 )?
                 .then_some(()))
         })?;
-        self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
+        self.mark_completed_removals_or_warn(&Scope::Global, Generation(u64::MAX), None);
         if let Err(e) =
             self.delete_redundant_keys_of_retired(storage).and_then(|()| self.drop_oldest_retired())
         {
@@ -112,10 +112,10 @@ impl EtcdLedger {
         Ok(missed.min().map_or(standing.highest, |first| Generation(first.0.saturating_sub(1))))
     }
 
-    fn delete_tenant_and_file_lists_ops(&self, storage: Uuid) -> Vec<Op> {
+    fn delete_tenant_and_file_lists_ops(&self, storage: Uuid) -> Vec<EtcdTransactionOp> {
         vec![
-            Op::DeleteRange(self.keys.range_of_kind(&format!("has/{storage}"))),
-            Op::delete(&self.keys.undeleted_files_key(storage)),
+            EtcdTransactionOp::DeleteRange(self.keys.range_of_kind(&format!("has/{storage}"))),
+            EtcdTransactionOp::delete(&self.keys.undeleted_files_key(storage)),
         ]
     }
 
@@ -127,7 +127,9 @@ impl EtcdLedger {
         let mut change = self.delete_tenant_and_file_lists_ops(storage);
         for (tenant, generation) in acked.tenants {
             if generation <= acked.global {
-                change.push(Op::delete(&self.keys.ack(storage, &Scope::Tenant(tenant))));
+                change.push(EtcdTransactionOp::delete(
+                    &self.keys.acknowledgement_key(storage, &Scope::Tenant(tenant)),
+                ));
             }
         }
         for part in change.chunks(limits::ETCD_MARKS_AT_ONCE) {
@@ -152,10 +154,10 @@ impl EtcdLedger {
         retired.retain(|(.., row)| row.first == row.last || oldest.is_some_and(|oldest| row.last < oldest));
         for (_, storage, _) in retired.into_iter().take(limits::DROPPED_AT_ONCE) {
             let mut change = self.delete_tenant_and_file_lists_ops(storage);
-            change.push(Op::delete(&self.keys.retired(storage)));
-            change.push(Op::put(&self.keys.long_retired_storage_key(storage), ""));
-            change.push(Op::DeleteRange(self.keys.acks_of(storage)));
-            change.push(Op::put(&self.keys.members_version_key(), storage.to_string()));
+            change.push(EtcdTransactionOp::delete(&self.keys.retired_storage_key(storage)));
+            change.push(EtcdTransactionOp::put(&self.keys.long_retired_storage_key(storage), ""));
+            change.push(EtcdTransactionOp::DeleteRange(self.keys.acks_of(storage)));
+            change.push(EtcdTransactionOp::put(&self.keys.members_version_key(), storage.to_string()));
             self.commit_if_unchanged(Vec::new(), change)?;
         }
         Ok(())

@@ -60,7 +60,10 @@ impl EtcdLedger {
                 acked: Applied::default(),
             };
             let neighbours = running_on.get(row.host.as_str()).filter(|_| !is_here);
-            let successor = neighbours.into_iter().flatten().find(|(_, new)| replaces(new, row, seen_ms));
+            let successor = neighbours
+                .into_iter()
+                .flatten()
+                .find(|(_, new)| has_replaced_absent_store(new, row, seen_ms));
             roster.push(FleetStoreListing { status, replaced_by: successor.map(|(storage, _)| *storage) });
         }
         for entry in &retired.kvs {
@@ -97,7 +100,7 @@ impl EtcdLedger {
 
 /// Whether a running store has taken the place of an absent store of its host. The other drives of a host have
 /// other paths. Daemons up to 0.5.0 record no path.
-fn replaces(running: &StorageRow, absent: &StorageRow, last_contact_ms: u64) -> bool {
+fn has_replaced_absent_store(running: &StorageRow, absent: &StorageRow, last_contact_ms: u64) -> bool {
     let paths = running.path.as_ref().zip(absent.path.as_ref());
     running.registered_ms >= last_contact_ms && paths.is_none_or(|(one, other)| one == other)
 }

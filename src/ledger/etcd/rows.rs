@@ -73,7 +73,7 @@ pub(super) struct RetiredRow {
 
 /// The value of the etcd key `bump`, written when an operator accepts a rolled-back ledger with `fencefs bump`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct BumpRow {
+pub(super) struct AcceptedLedgerRollbackRow {
     /// The ledger's highest generation before the bump.
     pub(super) from: Generation,
     /// The ledger's highest generation after the bump.
@@ -114,7 +114,7 @@ pub(super) struct DoneRow {
 
 /// The value of `fail/{gen}`: the failed attempts to apply a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct FailRow {
+pub(super) struct FailedRemovalAttemptsRow {
     pub(super) attempts: u64,
     /// The host of the last failed attempt.
     #[serde(default)]
@@ -140,7 +140,7 @@ impl RequestRow {
         }
     }
 
-    pub(super) fn scope(&self) -> Result<Scope> {
+    pub(super) fn removal_scope(&self) -> Result<Scope> {
         Scope::from_words(&self.scope, self.tenant.as_deref()).ok_or_else(|| {
             corrupt(format!("a request has an invalid scope: {} {:?}", self.scope, self.tenant))
         })
@@ -148,7 +148,7 @@ impl RequestRow {
 
     /// Converts the row to a request without targets, which is complete only if the row has `completed_ms`.
     pub(super) fn request(&self, generation: Generation) -> Result<Request> {
-        let scope = self.scope()?;
+        let scope = self.removal_scope()?;
         let id = self.id.clone();
         let made = Request::new(generation, scope, self.mode, id, Vec::new(), self.submitted_ms);
         let state = if self.completed_ms.is_some() { RequestState::Complete } else { RequestState::Pending };
@@ -186,7 +186,9 @@ pub(super) fn parse_timestamp_ms(entry: &KeyValue) -> Result<u64> {
 
 /// The generation that the last bump moved the ledger to, from the key `bump`. It is 0 if there was no bump.
 pub(super) fn parse_bump_generation(found: &RangeResponse) -> Result<Generation> {
-    found.first_entry().map_or(Ok(Generation(0)), |entry| Ok(parse_row::<BumpRow>(entry)?.to))
+    found
+        .first_entry()
+        .map_or(Ok(Generation(0)), |entry| Ok(parse_row::<AcceptedLedgerRollbackRow>(entry)?.to))
 }
 
 /// Parses the key `baseline/g`, the lowest epoch of unknown tenant names, if the fleet has that key.
@@ -254,7 +256,7 @@ impl Members {
     }
 
     /// The storages that must apply the request of this generation, in order of their identity.
-    pub(super) fn targets_of_generation(&self, generation: Generation) -> Vec<Uuid> {
+    pub(super) fn stores_that_must_apply_removal(&self, generation: Generation) -> Vec<Uuid> {
         let is_target = |stay: &JoinAndRetireGenerations| {
             stay.first < generation && stay.last.is_none_or(|last| generation <= last)
         };
@@ -272,7 +274,7 @@ pub(super) struct StoredRequest {
     pub(super) generation: Generation,
     pub(super) row: RequestRow,
     pub(super) done: Option<DoneRow>,
-    pub(super) failed: Option<FailRow>,
+    pub(super) failed: Option<FailedRemovalAttemptsRow>,
 }
 
 /// Derives which stores must apply a removal, and its state. Once it is complete, `marks` needs only retired stores' acks.
@@ -287,7 +289,7 @@ pub(super) fn derive_request_state(
         (done.is_some() && !members.is_retired(*id))
             || marks.get(id).is_some_and(|marks| marks.covers(&request.scope, generation))
     };
-    let targets = members.targets_of_generation(generation);
+    let targets = members.stores_that_must_apply_removal(generation);
     let (acked, others): (Vec<Uuid>, Vec<Uuid>) = targets.iter().partition(|id| has_done(id));
     let (retired, waited): (Vec<Uuid>, Vec<Uuid>) =
         others.into_iter().partition(|id| members.is_retired(*id));
@@ -325,9 +327,9 @@ mod tests {
     fn targets_are_those_who_were_there() {
         let members =
             Members([(id(1), stay(0, None)), (id(2), stay(3, None)), (id(3), stay(0, Some(3)))].into());
-        assert_eq!(members.targets_of_generation(Generation(1)), [id(1), id(3)]);
-        assert_eq!(members.targets_of_generation(Generation(3)), [id(1), id(3)]);
-        assert_eq!(members.targets_of_generation(Generation(4)), [id(1), id(2)]);
+        assert_eq!(members.stores_that_must_apply_removal(Generation(1)), [id(1), id(3)]);
+        assert_eq!(members.stores_that_must_apply_removal(Generation(3)), [id(1), id(3)]);
+        assert_eq!(members.stores_that_must_apply_removal(Generation(4)), [id(1), id(2)]);
     }
 
     #[test]
@@ -336,7 +338,7 @@ mod tests {
             Members([(id(1), stay(0, None)), (id(2), stay(0, None)), (id(3), stay(0, Some(9)))].into());
         let row = RequestRow::new(&Scope::Global, Mode::Physical, None, id(7), 5);
         let mark = |global| Applied { global: Generation(global), ..Applied::default() };
-        let failed = Some(FailRow {
+        let failed = Some(FailedRemovalAttemptsRow {
             attempts: 2,
             host: "h".into(),
             storage: Some(id(2)),
@@ -349,7 +351,7 @@ mod tests {
         assert_eq!((half.state, half.acked, half.retired), (RequestState::Failed, vec![id(1)], vec![id(3)]));
         assert_eq!((half.last_error.as_deref(), half.failed_attempts), (Some("at h: no"), 2));
         assert_eq!(half.failed_ms, Some(6));
-        let of_another = failed.clone().map(|f| FailRow { storage: Some(id(1)), ..f });
+        let of_another = failed.clone().map(|f| FailedRemovalAttemptsRow { storage: Some(id(1)), ..f });
         let over =
             derive_request_state(StoredRequest { failed: of_another, ..made.clone() }, &members, &marks)
                 .unwrap();

@@ -7,8 +7,8 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::keys::{encode_generation, scope_name};
-use super::rows::{self, BumpRow, DoneRow, RequestRow};
-use super::wire::{Compare, KeyValue, Op, Range, RangeResponse};
+use super::rows::{self, AcceptedLedgerRollbackRow, DoneRow, RequestRow};
+use super::wire::{Compare, EtcdTransactionOp, KeyValue, Range, RangeResponse};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::local::now_ms;
@@ -37,7 +37,7 @@ impl EtcdLedger {
                 &self.keys.highest_generation_key(),
                 &self.keys.members_version_key(),
                 &rid,
-                &self.keys.highest_requested_key(scope),
+                &self.keys.key_of_highest_removal_generation(scope),
             ])?;
             if let Some(id) = id
                 && used.first_entry().is_some()
@@ -45,10 +45,10 @@ impl EtcdLedger {
                 return rules::answer_repeated_submission(self.request_by_id(id)?, scope, mode).map(Some);
             }
             let generation = Generation(rows::parse_generation_or_zero(&seq)?.0 + 1);
-            let members = self.members_at_revision(mver.first_mod_revision())?;
+            let members = self.fleet_members_cached_by_revision(mver.first_mod_revision())?;
             let now_ms = now_ms();
             let row = RequestRow::new(scope, mode, id, nonce, now_ms);
-            let targets = members.targets_of_generation(generation);
+            let targets = members.stores_that_must_apply_removal(generation);
             let request = Request::new(generation, scope.clone(), mode, row.id.clone(), targets, now_ms);
 
             let mut compare = vec![
@@ -56,7 +56,7 @@ impl EtcdLedger {
                 Compare::has_mod_revision(&self.keys.members_version_key(), mver.first_mod_revision()),
                 // A scope's `floor` key changes only together with `seq`. This comparison guards against edits by hand.
                 Compare::has_mod_revision(
-                    &self.keys.highest_requested_key(scope),
+                    &self.keys.key_of_highest_removal_generation(scope),
                     floor.first_mod_revision(),
                 ),
             ];
@@ -64,23 +64,25 @@ impl EtcdLedger {
                 floor.first_entry().map(rows::parse_highest_requested).transpose()?.unwrap_or_default();
             raised.raise(mode, generation);
             let mut change = vec![
-                Op::put(&self.keys.highest_generation_key(), encode_generation(generation)),
-                Op::put(&self.keys.generation_key("req", generation), row::to_text(&row)),
-                Op::put(
-                    &self.keys.highest_requested_key(scope),
+                EtcdTransactionOp::put(&self.keys.highest_generation_key(), encode_generation(generation)),
+                EtcdTransactionOp::put(&self.keys.generation_key("req", generation), row::to_text(&row)),
+                EtcdTransactionOp::put(
+                    &self.keys.key_of_highest_removal_generation(scope),
                     rows::encode_highest_requested(raised, nonce),
                 ),
             ];
             if id.is_some() {
                 compare.push(Compare::has_mod_revision(&rid, used.first_mod_revision()));
-                change.push(Op::put(&rid, encode_generation(generation)));
+                change.push(EtcdTransactionOp::put(&rid, encode_generation(generation)));
             }
             change.push(match request.completed_ms {
-                Some(completed_ms) => Op::put(
+                Some(completed_ms) => EtcdTransactionOp::put(
                     &self.keys.generation_key("done", generation),
                     row::to_text(&DoneRow { completed_ms }),
                 ),
-                None => Op::put(&self.keys.generation_key("open", generation), scope_name(scope)),
+                None => {
+                    EtcdTransactionOp::put(&self.keys.generation_key("open", generation), scope_name(scope))
+                }
             });
             step!("ledger.submit");
             tried = Some(generation);
@@ -104,7 +106,7 @@ impl EtcdLedger {
             }
             let unchanged = vec![Compare::has_mod_revision(&key, seq.first_mod_revision())];
             Ok(self
-                .commit_if_unchanged(unchanged, vec![Op::put(&key, encode_generation(least))])?
+                .commit_if_unchanged(unchanged, vec![EtcdTransactionOp::put(&key, encode_generation(least))])?
                 .then_some(()))
         })
     }
@@ -124,13 +126,15 @@ impl EtcdLedger {
             }
             let from = rows::parse_generation_or_zero(&seq)?;
             let to = Generation(from.0.saturating_add(limits::BUMP_GENERATIONS));
-            let row = BumpRow { from, to, host: self.host.clone(), bumped_ms: now_ms() };
+            let row = AcceptedLedgerRollbackRow { from, to, host: self.host.clone(), bumped_ms: now_ms() };
             let compare = vec![
                 Compare::has_mod_revision(&seq_key, seq.first_mod_revision()),
                 Compare::has_mod_revision(&bump_key, bump.first_mod_revision()),
             ];
-            let change =
-                vec![Op::put(&seq_key, encode_generation(to)), Op::put(&bump_key, row::to_text(&row))];
+            let change = vec![
+                EtcdTransactionOp::put(&seq_key, encode_generation(to)),
+                EtcdTransactionOp::put(&bump_key, row::to_text(&row)),
+            ];
             Ok(self.commit_if_unchanged(compare, change)?.then_some((from, to)))
         })
     }
@@ -142,7 +146,7 @@ impl EtcdLedger {
         if !oldest.is_empty() {
             let requests = oldest.iter().map(|(generation, _)| self.keys.generation_key("req", *generation));
             let requests = self.read_all(requests.map(|key| Range::one(&key)).collect())?;
-            self.drop_requests(&oldest, &requests)?;
+            self.delete_oldest_removal_requests(&oldest, &requests)?;
         }
         let oldest = self.oldest_entries_over_limit("past", self.kept.ids)?;
         if oldest.is_empty() {
@@ -153,27 +157,31 @@ impl EtcdLedger {
         for (generation, entry) in &oldest {
             let key = self.keys.generation_key("past", *generation);
             compare.push(Compare::has_mod_revision(&key, entry.mod_revision));
-            change.push(Op::delete(&key));
+            change.push(EtcdTransactionOp::delete(&key));
             if let Some(id) = rows::parse_row::<RequestRow>(entry)?.id {
-                change.push(Op::delete(&self.keys.request_id_key(&id)));
+                change.push(EtcdTransactionOp::delete(&self.keys.request_id_key(&id)));
             }
         }
         self.commit_if_unchanged(compare, change).map(drop)
     }
 
-    fn drop_requests(&self, oldest: &[(Generation, KeyValue)], requests: &[RangeResponse]) -> Result<()> {
+    fn delete_oldest_removal_requests(
+        &self,
+        oldest: &[(Generation, KeyValue)],
+        requests: &[RangeResponse],
+    ) -> Result<()> {
         let mut compare = Vec::new();
         let mut change = Vec::new();
         for ((generation, done), request) in oldest.iter().zip(requests) {
             let key = |kind: &str| self.keys.generation_key(kind, *generation);
             compare.push(Compare::has_mod_revision(&key("done"), done.mod_revision));
-            change.extend(["done", "req", "fail"].map(|kind| Op::delete(&key(kind))));
+            change.extend(["done", "req", "fail"].map(|kind| EtcdTransactionOp::delete(&key(kind))));
             if let Some(request) = request.first_entry() {
                 let DoneRow { completed_ms } = rows::parse_row(done)?;
                 let row: RequestRow = rows::parse_row(request)?;
                 if row.id.is_some() {
                     let past = RequestRow { completed_ms: Some(completed_ms), ..row };
-                    change.push(Op::put(&key("past"), row::to_text(&past)));
+                    change.push(EtcdTransactionOp::put(&key("past"), row::to_text(&past)));
                 }
             }
         }

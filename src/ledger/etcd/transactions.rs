@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::EtcdLedger;
 use super::failure::corrupt;
-use super::wire::{Compare, Op, Range, RangeResponse, Txn, TxnAnswer};
+use super::wire::{Compare, EtcdTransactionOp, Range, RangeResponse, Txn, TxnAnswer};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
@@ -45,8 +45,8 @@ impl EtcdLedger {
     fn read_transaction(&self, same: Vec<Compare>, ranges: Vec<Range>) -> Result<Option<Vec<RangeResponse>>> {
         let asked = ranges.len();
         let compares = !same.is_empty();
-        let which = Op::Range(Range::one(&self.keys.ledger_id()));
-        let ranges = ranges.into_iter().map(Op::Range).chain([which.clone()]).collect();
+        let which = EtcdTransactionOp::Range(Range::one(&self.keys.ledger_id()));
+        let ranges = ranges.into_iter().map(EtcdTransactionOp::Range).chain([which.clone()]).collect();
         let txn = match compares {
             true => Txn { compare: same, success: vec![which], failure: ranges },
             false => Txn { success: ranges, ..Txn::default() },
@@ -89,7 +89,11 @@ impl EtcdLedger {
     }
 
     /// Commits `success` if all of `compare` succeeds and the ledger's ID is unchanged. Returns whether it committed.
-    pub(super) fn commit_if_unchanged(&self, mut compare: Vec<Compare>, success: Vec<Op>) -> Result<bool> {
+    pub(super) fn commit_if_unchanged(
+        &self,
+        mut compare: Vec<Compare>,
+        success: Vec<EtcdTransactionOp>,
+    ) -> Result<bool> {
         let id = self.known_ledger_id()?;
         compare.push(Compare::has_value(&self.keys.ledger_id(), &id.to_string()));
         let asked = self.client.call(TXN_URL_PATH, &Txn { compare, success, ..Txn::default() });
@@ -139,7 +143,7 @@ impl EtcdLedger {
             let key = self.keys.ledger_id();
             let txn = Txn {
                 compare: vec![Compare::has_mod_revision(&key, super::Int(0))],
-                success: vec![Op::put(&key, Uuid::new_v4().to_string())],
+                success: vec![EtcdTransactionOp::put(&key, Uuid::new_v4().to_string())],
                 ..Txn::default()
             };
             let _: TxnAnswer = self.client.call(TXN_URL_PATH, &txn)?;
@@ -182,13 +186,19 @@ use crate::scope::{Generation, Scope};
 impl EtcdLedger {
     /// Deletes every key below the prefix, as an operator might.
     pub(in super::super) fn empty_for_a_test(&self) {
-        let txn = Txn { success: vec![Op::DeleteRange(self.keys.whole_prefix_range())], ..Txn::default() };
+        let txn = Txn {
+            success: vec![EtcdTransactionOp::DeleteRange(self.keys.whole_prefix_range())],
+            ..Txn::default()
+        };
         self.client.call::<TxnAnswer>(TXN_URL_PATH, &txn).unwrap();
     }
 
     /// Writes an acknowledgement without recording any completion, like a daemon that dies between the two.
     pub(super) fn write_bare_ack_for_a_test(&self, storage: Uuid, scope: &Scope, generation: Generation) {
-        let put = Op::put(&self.keys.ack(storage, scope), super::keys::encode_generation(generation));
+        let put = EtcdTransactionOp::put(
+            &self.keys.acknowledgement_key(storage, scope),
+            super::keys::encode_generation(generation),
+        );
         assert!(self.commit_if_unchanged(Vec::new(), vec![put]).unwrap());
     }
 
@@ -214,7 +224,7 @@ impl EtcdLedger {
     /// Replaces all keys below the prefix with a backup from [`Self::dump_for_a_test`].
     pub(crate) fn restore_for_a_test(&self, backup: &[(String, String)]) {
         self.empty_for_a_test();
-        let success = backup.iter().map(|(key, value)| Op::put(key, value.as_str())).collect();
+        let success = backup.iter().map(|(key, value)| EtcdTransactionOp::put(key, value.as_str())).collect();
         self.client.call::<TxnAnswer>(TXN_URL_PATH, &Txn { success, ..Txn::default() }).unwrap();
     }
 }

@@ -12,7 +12,7 @@ impl EtcdLedger {
     /// # Errors
     /// [`Kind::NotFound`] if the storage is no member of this ledger; etcd's errors, as when it is full or denies access.
     pub fn try_out(&self, storage: Uuid) -> Result<()> {
-        let mine = self.keys.storage(storage);
+        let mine = self.keys.store_registration_key(storage);
         let [found] = self.read_keys([&mine])?;
         if found.first_entry().is_none() {
             let why = format!("storage {storage} is not a member of the ledger {}", self.name);

@@ -5,7 +5,7 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::keys::encode_generation;
 use super::rows::{self, StorageRow};
-use super::wire::{Op, Range};
+use super::wire::{EtcdTransactionOp, Range};
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::ledger::markers::Applied;
@@ -19,7 +19,7 @@ impl EtcdLedger {
         let storage = disk.identity();
         let applied = disk.applied();
         let [row, acked] =
-            self.read([Range::one(&self.keys.storage(storage)), self.keys.acks_of(storage)])?;
+            self.read([Range::one(&self.keys.store_registration_key(storage)), self.keys.acks_of(storage)])?;
         let first =
             rows::parse_row::<StorageRow>(row.first_entry().ok_or_else(|| not_a_member_error(storage))?)?
                 .first;
@@ -43,7 +43,7 @@ impl EtcdLedger {
         first: Generation,
     ) -> Result<()> {
         self.write_acknowledged_generations(storage, &scopes_removed_after(applied, first))?;
-        self.record_completions_or_warn(&Scope::Global, Generation(u64::MAX), None);
+        self.mark_completed_removals_or_warn(&Scope::Global, Generation(u64::MAX), None);
         Ok(())
     }
 
@@ -57,7 +57,10 @@ impl EtcdLedger {
             // A poll reads the acknowledgements again only if the heartbeat key `seen` has changed.
             let mut change = vec![self.heartbeat_put_op(storage)];
             for (scope, generation) in part {
-                change.push(Op::put(&self.keys.ack(storage, scope), encode_generation(*generation)));
+                change.push(EtcdTransactionOp::put(
+                    &self.keys.acknowledgement_key(storage, scope),
+                    encode_generation(*generation),
+                ));
             }
             if !self.commit_if_token_matches(storage, token, change)? {
                 return Err(not_a_member_error(storage));

@@ -140,7 +140,7 @@ impl Compare {
 
 /// An operation of an etcd transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(super) enum Op {
+pub(super) enum EtcdTransactionOp {
     #[serde(rename = "request_range")]
     Range(Range),
     #[serde(rename = "request_put")]
@@ -154,20 +154,20 @@ pub(super) enum Op {
     DeleteRange(Range),
 }
 
-impl Op {
-    pub(super) fn put(key: &str, value: impl Into<String>) -> Op {
+impl EtcdTransactionOp {
+    pub(super) fn put(key: &str, value: impl Into<String>) -> EtcdTransactionOp {
         let value = Bytes(value.into().into_bytes());
-        Op::Put { key: Bytes(key.into()), value, lease: None }
+        EtcdTransactionOp::Put { key: Bytes(key.into()), value, lease: None }
     }
 
     /// Puts a key that etcd deletes when the lease expires.
-    pub(super) fn put_leased(key: &str, value: impl Into<String>, lease: Int) -> Op {
+    pub(super) fn put_leased(key: &str, value: impl Into<String>, lease: Int) -> EtcdTransactionOp {
         let value = Bytes(value.into().into_bytes());
-        Op::Put { key: Bytes(key.into()), value, lease: Some(lease) }
+        EtcdTransactionOp::Put { key: Bytes(key.into()), value, lease: Some(lease) }
     }
 
-    pub(super) fn delete(key: &str) -> Op {
-        Op::DeleteRange(Range::one(key))
+    pub(super) fn delete(key: &str) -> EtcdTransactionOp {
+        EtcdTransactionOp::DeleteRange(Range::one(key))
     }
 }
 
@@ -176,9 +176,9 @@ impl Op {
 pub(super) struct Txn {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) compare: Vec<Compare>,
-    pub(super) success: Vec<Op>,
+    pub(super) success: Vec<EtcdTransactionOp>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(super) failure: Vec<Op>,
+    pub(super) failure: Vec<EtcdTransactionOp>,
 }
 
 /// A key and its value, as etcd returned them.
@@ -337,10 +337,10 @@ mod tests {
         let txn = Txn {
             compare: vec![Compare::has_mod_revision("p/seq", Int(7)), Compare::has_value("p/ledger_id", "u")],
             success: vec![
-                Op::put("p/seq", "8"),
-                Op::put_leased("p/session/x", "", Int(i64::MAX)),
-                Op::delete("p/open/1"),
-                Op::Range(Range::below("p/req/").with_limit(2)),
+                EtcdTransactionOp::put("p/seq", "8"),
+                EtcdTransactionOp::put_leased("p/session/x", "", Int(i64::MAX)),
+                EtcdTransactionOp::delete("p/open/1"),
+                EtcdTransactionOp::Range(Range::below("p/req/").with_limit(2)),
             ],
             failure: Vec::new(),
         };

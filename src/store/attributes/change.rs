@@ -228,7 +228,7 @@ impl AttributeWriter {
             return Ok(false);
         };
         let attr = os::stat(&file)?;
-        if self.horizon.may_be_damaged_by_known_errors(id.0, &file, &attr)? {
+        if self.horizon.may_be_damaged_by_known_write_error(id.0, &file, &attr)? {
             return Ok(false);
         }
         permit(&file, attr)?;
@@ -273,7 +273,7 @@ impl AttributeWriter {
         if self.index.lock().tenant_of(id)?.ttl_seconds.is_some() {
             return Ok(true);
         }
-        if !self.lifetimes.ttls().is_any_ttl_in_use() {
+        if !self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() {
             return Ok(false);
         }
         self.open_record_for_attributes(id)?.map_or(Ok(false), |file| Ok(own_ttl(&file)?.is_some()))
@@ -306,7 +306,7 @@ impl AttributeWriter {
     /// Checks that a pinned value has not grown in place beyond the limit on pinned bytes. If it has, unpins the value,
     /// which is kept, and fails with [`Kind::TenantQuota`]. A protection with a deadline that no longer fits ends silently.
     pub(in crate::store) fn unpin_and_fail_if_over_pin_limit(&self, id: NodeId, file: &File) -> Result<()> {
-        self.quotas.require_not_unpinned_for_growth(id)?;
+        self.quotas.fail_if_growth_cost_value_its_pin(id)?;
         // Filesystems allocate blocks ahead of a writer, so count no more than the file's length rounded up to a
         // block.
         let attr = os::stat(file)?;

@@ -29,14 +29,14 @@ impl FdPassingRefusalReason {
 /// The member `refused_loans` of a tenant's status.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct RefusedLoans {
+pub(crate) struct FdPassingRefusalCounts {
     private: u64,
     client: u64,
     legacy: u64,
     unverified: u64,
 }
 
-impl RefusedLoans {
+impl FdPassingRefusalCounts {
     pub(super) fn count(&mut self, why: FdPassingRefusalReason) {
         match why {
             FdPassingRefusalReason::Private => self.private += 1,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
 
-use super::refused_loans::{FdPassingRefusalReason, RefusedLoans};
+use super::refused_loans::{FdPassingRefusalCounts, FdPassingRefusalReason};
 use crate::os::Timespec;
 use crate::store::evict::Slot;
 use crate::tables::SparseArray;
@@ -75,7 +75,7 @@ pub(crate) struct TenantTraffic {
     pub(crate) eviction_age_seconds: EvictionAgeHistogram,
     /// How many requests to pin keys until a deadline were refused for the tenant's limit. A batch of keys counts once.
     pub(crate) refused_retentions: u64,
-    pub(crate) refused_loans: RefusedLoans,
+    pub(crate) refused_loans: FdPassingRefusalCounts,
 }
 
 /// The traffic of all tenants, and which values have had no hit yet.
@@ -91,7 +91,7 @@ tables!(TrafficByTenant { by_tenant_number, unread });
 
 impl TrafficByTenant {
     /// The traffic of the tenant with this number.
-    pub(in crate::store) fn of(&self, tenant: u32) -> TenantTraffic {
+    pub(in crate::store) fn traffic_of_tenant(&self, tenant: u32) -> TenantTraffic {
         self.by_tenant_number.get(&tenant).copied().unwrap_or_default()
     }
 

@@ -6,11 +6,11 @@ use crate::os;
 impl Disk {
     /// Checks for a filesystem quota that statfs does not show, under which a passthrough write could fail unnoticed.
     pub(in crate::store) fn detect_quota_hidden_from_statfs(&self) {
-        if !self.headroom.has_hidden_quota() && os::has_hidden_quota(&self.data) {
+        if !self.headroom.has_hidden_quota() && os::has_quota_invisible_to_statfs(&self.data) {
             log::info!(
                 "the store's filesystem enforces quotas, so new values are written through the daemon"
             );
-            self.headroom.note_hidden_quota();
+            self.headroom.note_quota_hidden_from_statfs();
         }
     }
 

@@ -60,7 +60,7 @@ impl Disk {
     }
 
     /// On XFS, waits until evicted records have usually been freed. The kernel gives no notice of that.
-    pub(in crate::store) fn let_xfs_free_blocks(&self) {
+    pub(in crate::store) fn sleep_while_xfs_frees_blocks(&self) {
         if self.is_xfs {
             std::thread::sleep(XFS_BLOCK_FREEING_WAIT);
         }
@@ -68,7 +68,7 @@ impl Disk {
 
     /// Gives the filesystem the time to free the blocks of evicted records.
     pub(in crate::store) fn await_freed_blocks(&self) {
-        self.let_xfs_free_blocks();
+        self.sleep_while_xfs_frees_blocks();
         if self.has_subvolumes
             && let Err(e) =
                 self.late_space.sync_if_free_space_is_stale(Instant::now, || self.data.sync_filesystem())
@@ -94,7 +94,7 @@ impl Disk {
             return Ok(false);
         }
         crate::at_once::require_blocking_allowed("a sync")?;
-        self.late_space.request_sync();
+        self.late_space.force_sync_at_next_check();
         self.await_freed_blocks();
         Ok(true)
     }
@@ -102,7 +102,7 @@ impl Disk {
     /// Truncates a file and measures the free space, which makes a full btrfs release the blocks.
     pub(in crate::store) fn truncate_to_release_blocks(&self, file: &File) -> Result<()> {
         os::truncate(file, 0)?;
-        self.late_space.request_sync();
+        self.late_space.force_sync_at_next_check();
         self.measure_usable_space().map(drop)
     }
 

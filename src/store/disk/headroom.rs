@@ -35,7 +35,7 @@ impl FreeSpaceSampleState {
         self.shortages.fetch_add(u64::from(is_nearly_full), Ordering::SeqCst);
     }
 
-    pub(in crate::store) fn note_hidden_quota(&self) {
+    pub(in crate::store) fn note_quota_hidden_from_statfs(&self) {
         self.has_hidden_quota.store(true, Ordering::SeqCst);
     }
 

@@ -222,11 +222,11 @@ impl LastSyncTracker {
             self.disk.health().note_damaged(value, &error);
             return Ok(true);
         }
-        self.may_be_damaged_by_known_errors(value, file, attr)
+        self.may_be_damaged_by_known_write_error(value, file, attr)
     }
 
     /// Like [`LastSyncTracker::check_for_writeback_damage`], but considers only the errors reported so far. Makes no system call on a sound disk.
-    pub(in crate::store) fn may_be_damaged_by_known_errors(
+    pub(in crate::store) fn may_be_damaged_by_known_write_error(
         &self,
         value: ValueId,
         file: &File,
@@ -255,7 +255,7 @@ impl LastSyncTracker {
     ) -> Result<()> {
         // A disk that fails the sync may fail a later stat too.
         let attr = os::stat_unsettled(file)?;
-        if self.may_be_damaged_by_known_errors(value, file, &attr)? {
+        if self.may_be_damaged_by_known_write_error(value, file, &attr)? {
             return Err(lost_writes_error());
         }
         sync(file).inspect_err(|e| {
@@ -308,7 +308,7 @@ impl LastSyncTracker {
     }
 
     /// Returns whether the clock was set back by more than the time between two syncs.
-    pub(in crate::store) fn is_ahead_of_clock(&self) -> bool {
+    pub(in crate::store) fn is_last_sync_time_in_future(&self) -> bool {
         let soon = Timespec::now().sec.saturating_add(limits::SYNC_INTERVAL.as_secs().cast_signed());
         self.times.lock().noted.is_some_and(|at| at != ALWAYS_SYNCED_TIME && at.sec > soon)
     }

@@ -36,13 +36,13 @@ pub(in crate::store) struct FreeSpaceLagTracker {
 
 impl FreeSpaceLagTracker {
     /// Makes the next [`FreeSpaceLagTracker::sync_if_free_space_is_stale`] sync.
-    pub(super) fn request_sync(&self) {
+    pub(super) fn force_sync_at_next_check(&self) {
         self.needs_sync.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn note_written(&self, bytes: u64) {
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.request_sync();
+        self.force_sync_at_next_check();
     }
 
     /// An upper bound on the bytes that were written but that the filesystem still shows as free.
@@ -51,7 +51,7 @@ impl FreeSpaceLagTracker {
     }
 
     pub(super) fn note_evicted(&self, bytes: u64, now: Instant) {
-        self.request_sync();
+        self.force_sync_at_next_check();
         let mut periods = self.periods.lock();
         match &mut periods[0] {
             Some(period) if now < period.begun + DELAYED_FREE_PERIOD => period.bytes += bytes,

@@ -211,7 +211,7 @@ impl Disk {
         &self.tenants
     }
 
-    pub(super) fn shards(&self) -> &OpenShardDirCache {
+    pub(super) fn open_shard_dir_cache(&self) -> &OpenShardDirCache {
         &self.shards
     }
 
@@ -251,7 +251,7 @@ impl Disk {
     }
 
     /// The longest key that a tenant can have here, in bytes.
-    pub(super) fn longest_key(&self, tenant: &Tenant) -> usize {
+    pub(super) fn max_key_bytes(&self, tenant: &Tenant) -> usize {
         record::longest_key(self.record_bytes, tenant).min(MAX_KEY_BYTES)
     }
 

@@ -105,12 +105,12 @@ impl Disk {
         digest: Digest,
     ) -> Result<Option<Arc<Dir>>> {
         let id = ShardId::of(tenant_epoch, digest);
-        if let Some(open) = self.shards().get(id)? {
+        if let Some(open) = self.open_shard_dir_cache().get(id)? {
             return Ok(Some(open));
         }
         let path = tenant_epoch.shards.path(digest);
         if let Some(known) = tenant_epoch.dir.open_known_dir(&path)? {
-            return Ok(Some(self.shards().insert_if_room(id, known)));
+            return Ok(Some(self.open_shard_dir_cache().insert_if_room(id, known)));
         }
         self.read_shards_ahead(tenant_epoch);
         Ok(tenant_epoch.dir.open_dir_if_any(path)?.map(Arc::new))

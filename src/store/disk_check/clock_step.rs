@@ -21,14 +21,14 @@ use crate::store::index::NodeState;
 impl DiskCheck {
     /// Returns whether the clock was set back behind the last sync's time, and that time can be corrected now.
     pub(in crate::store) fn is_last_sync_time_in_future(&self) -> bool {
-        self.root.notes_syncs && self.horizon.is_ahead_of_clock() && !self.disk.is_disk_failed()
+        self.root.notes_syncs && self.horizon.is_last_sync_time_in_future() && !self.disk.is_disk_failed()
     }
 
     /// Moves the time before which values count as durable back to the present. Opens every value, while requests go on.
     pub(in crate::store) fn correct_future_sync_time(&self) -> Result<()> {
         self.horizon.reset_future_sync_time_to_now(|now| {
             for id in self.index.nodes_where(|node| node.state == NodeState::Linked && node.dir.is_none()) {
-                if self.removing.is_stopping() {
+                if self.removing.are_long_walks_told_to_stop() {
                     return Err(Error::new(Kind::Busy, "the store is being closed"));
                 }
                 self.disk.health().set_last_check_time_to_now();

@@ -178,7 +178,7 @@ impl DiskCheck {
         let before = lost_values();
         let mut outcome = Ok(());
         for id in self.index.nodes_where(is_value) {
-            if self.removing.is_stopping() {
+            if self.removing.are_long_walks_told_to_stop() {
                 return Err(Error::new(Kind::Busy, "the store is being closed"));
             }
             self.disk.health().require_working()?;

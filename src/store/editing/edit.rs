@@ -69,7 +69,7 @@ impl ValueEditor {
             }
             RecordLookup::Record(file, attr, mut record) => {
                 self.horizon.note_unsynced_edit();
-                self.writes.count_edit(id);
+                self.writes.increment_edit_count(id);
                 if !record.editing {
                     record.editing = true;
                     record.checksum = None;
@@ -121,7 +121,7 @@ impl ValueEditor {
         // Release the space that was promised to the open value (its grant) only now. Before the call above, the tenant's
         // usage did not include everything that was written.
         let mut index = self.index.lock();
-        index.release_promised_space(id);
+        index.release_space_grant_unless_written(id);
         // The value can be evicted from now on.
         index.waiting.wake(None);
         if ended.is_err() {

@@ -37,7 +37,7 @@ struct ProvenRecordHashSums {
 }
 
 impl ProvenRecordHashSums {
-    fn sum(&self, group: u16) -> u64 {
+    fn hash_sum_of_digest_prefix(&self, group: u16) -> u64 {
         self.sums.get(&group).copied().unwrap_or(0)
     }
 
@@ -73,12 +73,12 @@ impl ShardListingComparison {
     }
 
     /// Returns whether the shard holds exactly the records that are already proven to be the tenant's.
-    pub(in crate::store) fn has_exactly_proven_records(&self) -> bool {
+    pub(in crate::store) fn matches_all_ownership_checksums(&self) -> bool {
         !self.has_others && self.are_known.iter().all(|known| *known)
     }
 
     /// Returns whether the checksums prove that `entry` is the tenant's record, so that it need not be read.
-    pub(in crate::store) fn is_entry_proven(&self, entry: &DirEntry) -> bool {
+    pub(in crate::store) fn is_entry_known_to_be_tenants(&self, entry: &DirEntry) -> bool {
         self.group_of(entry).is_some_and(|(group, _)| self.are_known[group])
     }
 }
@@ -115,7 +115,7 @@ impl OwnershipChecksums {
 
     fn update_group_sum(&self, digest: Digest, to: impl FnOnce(u64) -> u64) {
         let mut known = self.known.lock();
-        let sum = to(known.sum(digest_prefix_of(digest)));
+        let sum = to(known.hash_sum_of_digest_prefix(digest_prefix_of(digest)));
         known.set(digest_prefix_of(digest), sum);
         known.unchanged_since.remove(&self.shards.of(digest));
         known.changes = known.changes.saturating_add(1);
@@ -142,7 +142,8 @@ impl OwnershipChecksums {
     /// Returns the checksum over all records of a shard that are proven to be the tenant's.
     pub(in crate::store) fn checksum_of_shard(&self, shard: u16) -> u64 {
         let known = self.known.lock();
-        self.digest_prefixes_in_shard(shard).fold(0, |sum, group| sum.wrapping_add(known.sum(group)))
+        self.digest_prefixes_in_shard(shard)
+            .fold(0, |sum, group| sum.wrapping_add(known.hash_sum_of_digest_prefix(group)))
     }
 
     /// Returns whether a shard still has the ctime that it had when a listing found only proven records.
@@ -174,7 +175,7 @@ impl OwnershipChecksums {
             }
         }
         let known = self.known.lock();
-        let same = |(group, sum): (u16, &u64)| known.sum(group) == *sum;
+        let same = |(group, sum): (u16, &u64)| known.hash_sum_of_digest_prefix(group) == *sum;
         listed.are_known = self.digest_prefixes_in_shard(shard).zip(&listed.sums).map(same).collect();
         listed
     }
@@ -184,7 +185,7 @@ impl OwnershipChecksums {
     ///
     /// A very recent ctime is not stored: filesystem clocks are coarse, so a further change in the same tick
     /// would go unnoticed.
-    pub(in crate::store) fn store_sums_of_proven_listing(
+    pub(in crate::store) fn save_checksums_of_verified_shard(
         &self,
         listed: &ShardListingComparison,
         before: u64,
@@ -206,15 +207,15 @@ impl OwnershipChecksums {
     }
 
     /// Stores the ctime of a shard that the recovery scan has read, if it holds only proven records.
-    pub(in crate::store) fn store_ctime_if_shard_proven(
+    pub(in crate::store) fn save_shard_ctime_if_ownership_verified(
         &self,
         shard: u16,
         times: ShardChangeAndListingTimes,
         entries: &[DirEntry],
     ) {
         let listed = self.compare_with_listing(shard, entries);
-        if listed.has_exactly_proven_records() {
-            self.store_sums_of_proven_listing(&listed, self.checksum_of_shard(shard), times);
+        if listed.matches_all_ownership_checksums() {
+            self.save_checksums_of_verified_shard(&listed, self.checksum_of_shard(shard), times);
         }
     }
 
@@ -290,7 +291,7 @@ mod tests {
             }
             evidence.subtract_record(Digest::from_u128(3), 12);
             let covers = |shard, entries: &[DirEntry]| {
-                evidence.compare_with_listing(shard, entries).has_exactly_proven_records()
+                evidence.compare_with_listing(shard, entries).matches_all_ownership_checksums()
             };
             assert!(covers(0, &[entry(2, 11), entry(1, 10)]));
             assert!(!covers(0, std::slice::from_ref(&a)), "one is gone");
@@ -312,8 +313,8 @@ mod tests {
         entries.push(entry(9 << 112 | 1, 1));
         let listed = evidence.compare_with_listing(0, &entries);
         let unknown: Vec<usize> =
-            (0..entries.len()).filter(|n| !listed.is_entry_proven(&entries[*n])).collect();
-        assert_eq!((unknown, listed.has_exactly_proven_records()), (vec![7, 9, 256], false));
+            (0..entries.len()).filter(|n| !listed.is_entry_known_to_be_tenants(&entries[*n])).collect();
+        assert_eq!((unknown, listed.matches_all_ownership_checksums()), (vec![7, 9, 256], false));
     }
 
     #[test]
@@ -323,7 +324,7 @@ mod tests {
             let at = |sec| Timespec { sec, nsec: 7 };
             evidence.add_record(digest, 10);
             let learn = |changed, listed| {
-                evidence.store_sums_of_proven_listing(
+                evidence.save_checksums_of_verified_shard(
                     &evidence.compare_with_listing(0, &[entry(1, 10)]),
                     evidence.checksum_of_shard(0),
                     ShardChangeAndListingTimes { changed, listed },

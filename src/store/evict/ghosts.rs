@@ -18,20 +18,23 @@ const FREQUENCY_BITS: u32 = 5;
 
 /// The table's entry for a fingerprint.
 #[derive(Clone, Copy)]
-struct EvictedKeyEntry {
+struct EvictedKeyFingerprintEntry {
     /// How often the fingerprint is in the ring. The entry is deleted when that reaches 0.
     occurrences: u8,
     /// The key's frequency at its last eviction, or 0 once the key has been written again.
     frequency: u8,
 }
 
-impl EvictedKeyEntry {
+impl EvictedKeyFingerprintEntry {
     fn packed(self) -> u8 {
         self.occurrences << FREQUENCY_BITS | self.frequency
     }
 
-    fn unpacked(byte: u8) -> EvictedKeyEntry {
-        EvictedKeyEntry { occurrences: byte >> FREQUENCY_BITS, frequency: byte & ((1 << FREQUENCY_BITS) - 1) }
+    fn unpacked(byte: u8) -> EvictedKeyFingerprintEntry {
+        EvictedKeyFingerprintEntry {
+            occurrences: byte >> FREQUENCY_BITS,
+            frequency: byte & ((1 << FREQUENCY_BITS) - 1),
+        }
     }
 }
 
@@ -39,7 +42,7 @@ impl EvictedKeyEntry {
 #[derive(Default)]
 pub(super) struct EvictedKeyHistory {
     ring: ChunkedQueue<Fingerprint>,
-    /// The packed [`EvictedKeyEntry`] of each fingerprint in the ring.
+    /// The packed [`EvictedKeyFingerprintEntry`] of each fingerprint in the ring.
     table: SplitMap<Fingerprint, u8>,
 }
 
@@ -56,11 +59,11 @@ impl EvictedKeyHistory {
     /// Updates the table for a fingerprint that was taken off the ring.
     fn uncount_fingerprint(&mut self, fingerprint: Fingerprint) {
         let Some(entry) = self.table.get_mut(&fingerprint) else { return };
-        let ghost = EvictedKeyEntry::unpacked(*entry);
+        let ghost = EvictedKeyFingerprintEntry::unpacked(*entry);
         if ghost.occurrences <= 1 {
             self.table.remove(&fingerprint);
         } else {
-            *entry = EvictedKeyEntry { occurrences: ghost.occurrences - 1, ..ghost }.packed();
+            *entry = EvictedKeyFingerprintEntry { occurrences: ghost.occurrences - 1, ..ghost }.packed();
         }
     }
 
@@ -73,21 +76,23 @@ impl EvictedKeyHistory {
             }
         }
         let fingerprint = fingerprint_of(key);
-        let occurrences =
-            self.table.get(&fingerprint).map_or(0, |entry| EvictedKeyEntry::unpacked(*entry).occurrences);
+        let occurrences = self
+            .table
+            .get(&fingerprint)
+            .map_or(0, |entry| EvictedKeyFingerprintEntry::unpacked(*entry).occurrences);
         if occurrences < MAX_FINGERPRINT_OCCURRENCES {
             self.ring.push_back(fingerprint);
         }
         let occurrences = (occurrences + 1).min(MAX_FINGERPRINT_OCCURRENCES);
-        self.table.insert(fingerprint, EvictedKeyEntry { occurrences, frequency }.packed());
+        self.table.insert(fingerprint, EvictedKeyFingerprintEntry { occurrences, frequency }.packed());
     }
 
     /// Returns an evicted key's frequency and forgets it.
     pub(super) fn take_frequency(&mut self, key: u64) -> Option<u8> {
         let fingerprint = fingerprint_of(key);
         let entry = self.table.get_mut(&fingerprint)?;
-        let ghost = EvictedKeyEntry::unpacked(*entry);
-        *entry = EvictedKeyEntry { frequency: 0, ..ghost }.packed();
+        let ghost = EvictedKeyFingerprintEntry::unpacked(*entry);
+        *entry = EvictedKeyFingerprintEntry { frequency: 0, ..ghost }.packed();
         if self.ring.back() == Some(&fingerprint) {
             // When a value is replaced, its entry is taken right after it was added. Free its place in the ring, so that
             // replacements do not push the entries of other evicted keys out.

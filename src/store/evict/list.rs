@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::skip_ranges::{SkipRange, SkipRanges};
+use super::skip_ranges::{UnevictableSlotRange, UnevictableSlotRanges};
 use super::{SearchScope, Slot, VictimVerdict};
 use crate::tables::SparseArray;
 
@@ -22,14 +22,14 @@ const NOT_IN_LIST: Slot = Slot::MAX - 1;
 pub(super) struct SlotList {
     cold: Slot,
     hot: Slot,
-    pub(super) skip_ranges: SkipRanges,
+    pub(super) skip_ranges: UnevictableSlotRanges,
 }
 
 tables!(SlotList { skip_ranges });
 
 impl Default for SlotList {
     fn default() -> Self {
-        SlotList { cold: NIL, hot: NIL, skip_ranges: SkipRanges::default() }
+        SlotList { cold: NIL, hot: NIL, skip_ranges: UnevictableSlotRanges::default() }
     }
 }
 
@@ -138,7 +138,7 @@ impl<T: Copy + Default> SlotLinkTable<T> {
             NIL => list.hot = colder,
             hotter => self.entries.get_mut_or_default(hotter as usize).colder = colder,
         }
-        list.skip_ranges.on_unlink(slot, colder, hotter);
+        list.skip_ranges.shorten_ranges_for_removed_slot(slot, colder, hotter);
         self.cursors.retain(|cursor| {
             if cursor.load(Ordering::Relaxed) == slot {
                 cursor.store(hotter, Ordering::Relaxed);
@@ -157,7 +157,7 @@ impl<T: Copy + Default> SlotLinkTable<T> {
         list: &SlotList,
         scope: SearchScope,
         ask: &mut dyn FnMut(Slot) -> VictimVerdict,
-    ) -> (Option<Slot>, Option<SkipRange>) {
+    ) -> (Option<Slot>, Option<UnevictableSlotRange>) {
         let saved = list.skip_ranges.get(scope);
         let mut longest = None;
         let mut passed = None;
@@ -165,18 +165,18 @@ impl<T: Copy + Default> SlotLinkTable<T> {
         while let Some(entry) = self.entry(at) {
             let mut next = entry.hotter;
             if let Some(range) = saved.filter(|range| range.cold == at) {
-                passed = Some(SkipRange::joined(passed, range));
+                passed = Some(UnevictableSlotRange::merged_with_next_range(passed, range));
                 next = self.entry(range.hot).map_or(NIL, |hot| hot.hotter);
             } else {
                 match ask(at) {
-                    VictimVerdict::Goes => return (Some(at), SkipRange::longer(longest, passed)),
-                    VictimVerdict::Passed => passed = Some(SkipRange::extended(passed, at)),
-                    VictimVerdict::Stays => longest = SkipRange::longer(longest, passed.take()),
+                    VictimVerdict::Goes => return (Some(at), UnevictableSlotRange::longer(longest, passed)),
+                    VictimVerdict::Passed => passed = Some(UnevictableSlotRange::extended(passed, at)),
+                    VictimVerdict::Stays => longest = UnevictableSlotRange::longer(longest, passed.take()),
                 }
             }
             at = next;
         }
-        (None, SkipRange::longer(longest, passed))
+        (None, UnevictableSlotRange::longer(longest, passed))
     }
 
     /// Passes the next slots of a walk to `visit`, at most `most`: list after list, each from its cold end. `list_from`

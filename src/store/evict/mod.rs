@@ -48,7 +48,7 @@ pub enum VictimVerdict {
 
 /// The ranges of slots that later searches for a victim can skip, because their keys are pinned or belong to other
 /// tenants. Each range is paired with the number of the queue that contains it.
-pub type Passed = Vec<(u8, skip_ranges::SkipRange)>;
+pub type Passed = Vec<(u8, skip_ranges::UnevictableSlotRange)>;
 
 /// The result of a victim search.
 #[derive(Debug, Default)]
@@ -81,11 +81,11 @@ impl Default for Heat {
 
 impl Heat {
     /// The highest frequency. Counting stops there.
-    pub const MOST: u8 = (1 << Self::BITS) - 1;
-    const BITS: u32 = 5;
+    pub const MOST: u8 = (1 << Self::USE_COUNT_BITS) - 1;
+    const USE_COUNT_BITS: u32 = 5;
 
     fn new(queue: u8, frequency: u8) -> Heat {
-        Heat(queue << Self::BITS | frequency.min(Self::MOST))
+        Heat(queue << Self::USE_COUNT_BITS | frequency.min(Self::MOST))
     }
 
     /// Decodes a key's rank (use count and queue) from the byte that was saved. Every byte is valid.
@@ -102,8 +102,8 @@ impl Heat {
         (self.0 & Self::MOST).max(1)
     }
 
-    fn queue(self) -> u8 {
-        self.0 >> Self::BITS
+    fn eviction_queue_index(self) -> u8 {
+        self.0 >> Self::USE_COUNT_BITS
     }
 
     fn incremented_frequency(frequency: u8) -> u8 {

@@ -18,9 +18,9 @@ use crate::config::EvictOptions;
 /// [`EvictOptions::lifetime_percent`] are given in these accesses.
 const TICKS_PER_ACCESS: u32 = 16;
 /// The ticks by which a hit advances the clock. In `scripts/replay`, values from 40 to 48 do about equally well.
-const HIT_TICKS: u32 = 44;
+const CLOCK_TICKS_PER_HIT: u32 = 44;
 /// The ticks by which the clock advances when a key is written again after its eviction or replacement.
-const TICKS_PER_REWRITTEN_KEY: u32 = TICKS_PER_ACCESS;
+const AGING_CLOCK_TICKS_PER_KEY_REWRITE: u32 = TICKS_PER_ACCESS;
 /// The ticks by which the clock advances for a new key, or for a hit that closely follows another on the same key. It is
 /// not 0, so that unused keys age under any traffic.
 const MIN_TICKS_PER_USE: u32 = 1;
@@ -40,7 +40,7 @@ struct QueueEntry {
 }
 
 impl QueueEntry {
-    fn heat(self) -> Heat {
+    fn eviction_rank(self) -> Heat {
         Heat::new(self.queue, self.frequency)
     }
 }
@@ -86,7 +86,7 @@ impl MultiQueuePolicy {
         ticks.min(u64::from(u32::MAX / 2)) as u32
     }
 
-    fn age(&self, entry: QueueEntry) -> u32 {
+    fn ticks_since_placed_in_queue(&self, entry: QueueEntry) -> u32 {
         self.clock.wrapping_sub(entry.placed_at)
     }
 
@@ -114,10 +114,11 @@ impl MultiQueuePolicy {
         self.clock = self.clock.wrapping_add(ticks);
         // Make the lifetime at least two hits long. In a tiny store, a key could otherwise be demoted before the next key
         // that the same process uses is queued after it.
-        let lifetime = self.period_ticks(self.options.lifetime_percent).max(2 * HIT_TICKS);
+        let lifetime = self.period_ticks(self.options.lifetime_percent).max(2 * CLOCK_TICKS_PER_HIT);
         for queue in 1..self.options.queues {
             if let Some(slot) = self.queues[usize::from(queue)].coldest()
-                && let Some(entry) = self.links.get(slot).filter(|entry| self.age(*entry) > lifetime)
+                && let Some(entry) =
+                    self.links.get(slot).filter(|entry| self.ticks_since_placed_in_queue(*entry) > lifetime)
             {
                 self.move_to_hot_end_or_predecessor(
                     slot,
@@ -141,7 +142,7 @@ impl Policy for MultiQueuePolicy {
         let frequency = old.map_or(1, |old| old.frequency).max(ghost.map_or(1, Heat::incremented_frequency));
         self.move_to_hot_end_or_predecessor(slot, self.entry_for_just_used_key(frequency), admission.after);
         match (ghost, old) {
-            (Some(_), _) => self.advance_clock_and_demote_idle(TICKS_PER_REWRITTEN_KEY),
+            (Some(_), _) => self.advance_clock_and_demote_idle(AGING_CLOCK_TICKS_PER_KEY_REWRITE),
             (None, None) => self.advance_clock_and_demote_idle(MIN_TICKS_PER_USE),
             // The key was only renamed. That is not another use, so the clock stands still.
             (None, Some(_)) => {}
@@ -149,7 +150,7 @@ impl Policy for MultiQueuePolicy {
     }
 
     fn restore(&mut self, slot: Slot, heat: Heat) {
-        let queue = heat.queue().min(self.options.queues - 1);
+        let queue = heat.eviction_queue_index().min(self.options.queues - 1);
         self.move_to_hot_end_or_predecessor(
             slot,
             QueueEntry { queue, ..self.entry_for_just_used_key(heat.frequency()) },
@@ -161,10 +162,13 @@ impl Policy for MultiQueuePolicy {
         let Some(old) = self.links.get(slot) else { return };
         let is_correlated = old.frequency > 1
             && old.queue == self.queue_for_frequency(old.frequency)
-            && self.age(old) < self.period_ticks(CORRELATED_HIT_PERIOD_PERCENT);
+            && self.ticks_since_placed_in_queue(old) < self.period_ticks(CORRELATED_HIT_PERIOD_PERCENT);
         let (entry, ticks) = match is_correlated {
             true => (old, MIN_TICKS_PER_USE),
-            false => (self.entry_for_just_used_key(Heat::incremented_frequency(old.frequency)), HIT_TICKS),
+            false => (
+                self.entry_for_just_used_key(Heat::incremented_frequency(old.frequency)),
+                CLOCK_TICKS_PER_HIT,
+            ),
         };
         self.move_to_hot_end_or_predecessor(slot, entry, after);
         self.advance_clock_and_demote_idle(ticks);
@@ -208,7 +212,7 @@ impl Policy for MultiQueuePolicy {
     }
 
     fn heat(&self, slot: Slot) -> Option<Heat> {
-        self.links.get(slot).map(QueueEntry::heat)
+        self.links.get(slot).map(QueueEntry::eviction_rank)
     }
 
     fn order_later(&self) -> Later {
@@ -216,13 +220,14 @@ impl Policy for MultiQueuePolicy {
         let queues = self.queues.clone();
         Box::new(move || {
             let all = queues.iter().flat_map(|list| links.iter(list));
-            all.filter_map(|s| Some((s, links.get(s)?.heat()))).collect()
+            all.filter_map(|s| Some((s, links.get(s)?.eviction_rank()))).collect()
         })
     }
 
     fn walk(&mut self, walk: &mut Walk, most: usize, found: &mut Vec<(Slot, Heat)>) -> bool {
         let queue = |number| Some((number, self.queues.get(number as usize)?));
-        self.links.visit_next_slots(walk, queue, most, |slot, entry| found.push((slot, entry.heat())))
+        self.links
+            .visit_next_slots(walk, queue, most, |slot, entry| found.push((slot, entry.eviction_rank())))
     }
 
     fn len(&self) -> usize {

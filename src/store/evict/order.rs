@@ -53,7 +53,7 @@ impl Order {
 
     /// Records a use of a key. If possible, places the key next to the key that the same process used before it, and
     /// returns that earlier key. `apply` must report the use to the policy, and pass its own second argument on as `after`.
-    fn record_use(
+    fn record_use_and_place_by_previous_key(
         &mut self,
         access: Option<KeyAccess>,
         is_linked: impl Fn(NodeId) -> bool,
@@ -69,9 +69,9 @@ impl Order {
         // A key that a process uses again within one sequence of keys keeps its place, so that the keys that followed it
         // are still evicted first. It moves only if the use takes it to another queue.
         let is_repeat = self.runs.record_access(&access, self.len());
-        let old_queue = self.policy.heat(slot).map(Heat::queue).filter(|_| is_repeat);
+        let old_queue = self.policy.heat(slot).map(Heat::eviction_queue_index).filter(|_| is_repeat);
         apply(&mut *self.policy, is_repeat.then_some(slot));
-        let queue_of = |slot| self.policy.heat(slot).map(Heat::queue);
+        let queue_of = |slot| self.policy.heat(slot).map(Heat::eviction_queue_index);
         let queue = queue_of(slot).filter(|queue| Some(*queue) != old_queue)?;
         let is_in_queue = |id: NodeId| is_linked(id) && queue_of(id.slot()) == Some(queue);
         let predecessor = self.runs.enter_queue_and_find_predecessor(&access, queue, is_in_queue)?;
@@ -102,7 +102,9 @@ impl Order {
             self.return_to_policy(id.slot());
         }
         let access = by.map(|by| KeyAccess { by, tenant, id, publishes: false });
-        self.record_use(access, is_linked, |policy, after| policy.touch(id.slot(), after));
+        self.record_use_and_place_by_previous_key(access, is_linked, |policy, after| {
+            policy.touch(id.slot(), after)
+        });
     }
 
     /// Records that a value was closed and published. It is evicted last until it is renamed or a short time has passed.
@@ -167,7 +169,9 @@ impl Order {
         self.return_to_policy(id.slot());
         self.young.remove(id.slot());
         let access = by.map(|by| KeyAccess { by, tenant, id, publishes: true });
-        self.record_use(access, is_linked, |policy, after| policy.insert(id.slot(), Admission { key, after }))
+        self.record_use_and_place_by_previous_key(access, is_linked, |policy, after| {
+            policy.insert(id.slot(), Admission { key, after })
+        })
     }
 
     /// Turns just-closed keys, which are evicted last, into normal candidates for eviction: those that are old enough, and
@@ -253,7 +257,7 @@ impl Order {
     pub fn set_aside(&mut self, slot: Slot, tenant: u32) {
         if let Some(heat) = self.policy.heat(slot) {
             self.policy.remove(slot);
-            self.protected.put(tenant, slot, heat);
+            self.protected.push_to_tenant_queue(tenant, slot, heat);
         }
     }
 
@@ -316,7 +320,9 @@ impl Order {
     }
 
     pub(in crate::store) fn contains(&self, slot: Slot) -> bool {
-        self.policy.heat(slot).is_some() || self.protected.contains(slot) || self.young.is_out_of_policy(slot)
+        self.policy.heat(slot).is_some()
+            || self.protected.contains(slot)
+            || self.young.is_taken_out_of_eviction_policy(slot)
     }
 
     /// Appends about `most` further slots of a walk to `found`, and returns whether the walk has ended. Restoring the
@@ -327,8 +333,8 @@ impl Order {
         most: usize,
         found: &mut Vec<(Slot, Heat)>,
     ) -> bool {
-        walk.is_in_policy =
-            walk.is_in_policy || self.protected.list_next_slots(&mut walk.protected, most, found);
+        walk.is_in_policy = walk.is_in_policy
+            || self.protected.list_next_batch_of_protected_keys(&mut walk.protected, most, found);
         let has_ended = walk.is_in_policy && self.policy.walk(&mut walk.policy, most, found);
         if has_ended {
             found.extend(self.young.keys_out_of_policy());
@@ -352,7 +358,7 @@ impl Order {
                 // Just-closed keys that were taken out of the policy belong at the hot end of their queues. Appending them
                 // achieves that, because the sort by queue is stable.
                 rest.extend(young);
-                rest.sort_by_key(|(_, heat)| heat.queue());
+                rest.sort_by_key(|(_, heat)| heat.eviction_queue_index());
             }
             all.extend(rest);
             all
@@ -366,7 +372,7 @@ impl Order {
 
     /// The number of slots in the order.
     pub fn len(&self) -> usize {
-        self.policy.len() + self.protected.len() + self.young.count_out_of_policy()
+        self.policy.len() + self.protected.len() + self.young.count_taken_out_of_eviction_policy()
     }
 
     /// Whether the order has no slots.

@@ -19,7 +19,7 @@ tables!(ReserveProtectedKeys { links, queues });
 
 impl ReserveProtectedKeys {
     /// Adds a protected key at the back of its tenant's queue. `heat` is kept for the key's return to the policy.
-    pub(super) fn put(&mut self, tenant: u32, slot: Slot, heat: Heat) {
+    pub(super) fn push_to_tenant_queue(&mut self, tenant: u32, slot: Slot, heat: Heat) {
         self.links.link(
             self.queues.entry(tenant).or_default(),
             slot,
@@ -55,7 +55,7 @@ impl ReserveProtectedKeys {
     }
 
     /// Lists the keys of [`ReserveProtectedKeys::all`] in steps, like [`super::Policy::walk`].
-    pub(super) fn list_next_slots(
+    pub(super) fn list_next_batch_of_protected_keys(
         &mut self,
         walk: &mut Walk,
         most: usize,
@@ -79,11 +79,11 @@ mod tests {
         let heat = Heat::new(1, 3);
         let mut protected = ReserveProtectedKeys::default();
         for (tenant, slot) in [(2, 9), (1, 5), (2, 4), (1, 6)] {
-            protected.put(tenant, slot, heat);
+            protected.push_to_tenant_queue(tenant, slot, heat);
         }
         assert_eq!(protected.all(), [(5, heat), (6, heat), (9, heat), (4, heat)]);
         assert_eq!((protected.take(9), protected.take(9), protected.take(7)), (Some(heat), None, None));
-        protected.put(2, 9, heat);
+        protected.push_to_tenant_queue(2, 9, heat);
         assert_eq!(protected.of_tenant(2).collect::<Vec<_>>(), [4, 9]);
         assert_eq!(protected.len(), 4);
         assert!([4, 5, 6, 9].into_iter().all(|slot| protected.take(slot).is_some()));

@@ -28,11 +28,11 @@ impl Opener {
     const PID_BITS: u32 = 22;
 
     /// The thread `tid` of a process.
-    pub(crate) fn thread_of(process: u32, tid: u32) -> Opener {
+    pub(crate) fn from_pid_and_tid(process: u32, tid: u32) -> Opener {
         Opener(process | tid.wrapping_sub(process) << Self::PID_BITS)
     }
 
-    fn process(self) -> u32 {
+    fn process_id(self) -> u32 {
         self.0 % (1 << Self::PID_BITS)
     }
 }
@@ -67,7 +67,7 @@ pub(super) struct KeyAccess {
 
 impl KeyAccess {
     fn process_and_tenant(&self) -> ProcessAndTenant {
-        ProcessAndTenant { process: self.by.opener.process(), tenant: self.tenant.number }
+        ProcessAndTenant { process: self.by.opener.process_id(), tenant: self.tenant.number }
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
         for policy in CHAINED {
             let mut engine = Engine::new(policy);
             for chunk in 0..4 {
-                engine.by.opener = Opener::thread_of(1, 2 + chunk);
+                engine.by.opener = Opener::from_pid_and_tid(1, 2 + chunk);
                 engine.put([2 * chunk, 2 * chunk + 1]);
                 engine.pause();
                 // Another request reads the system prompt, and stores a block.

@@ -16,49 +16,60 @@ use crate::config::limits;
 
 /// Consecutive slots of a list, from `cold` to `hot` inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SkipRange {
+pub struct UnevictableSlotRange {
     pub(super) cold: Slot,
     pub(super) hot: Slot,
     /// An estimate of the range's length, which misses the slots that enter or leave in its middle.
     slots: usize,
 }
 
-impl SkipRange {
+impl UnevictableSlotRange {
     /// Adds a slot at a range's hot end, or starts a range with it.
-    pub(super) fn extended(range: Option<SkipRange>, slot: Slot) -> SkipRange {
-        SkipRange::joined(range, SkipRange { cold: slot, hot: slot, slots: 1 })
+    pub(super) fn extended(range: Option<UnevictableSlotRange>, slot: Slot) -> UnevictableSlotRange {
+        UnevictableSlotRange::merged_with_next_range(
+            range,
+            UnevictableSlotRange { cold: slot, hot: slot, slots: 1 },
+        )
     }
 
     /// Merges a range with the one that follows it on the hot side.
-    pub(super) fn joined(range: Option<SkipRange>, hotter: SkipRange) -> SkipRange {
+    pub(super) fn merged_with_next_range(
+        range: Option<UnevictableSlotRange>,
+        hotter: UnevictableSlotRange,
+    ) -> UnevictableSlotRange {
         match range {
-            Some(range) => SkipRange { cold: range.cold, hot: hotter.hot, slots: range.slots + hotter.slots },
+            Some(range) => {
+                UnevictableSlotRange { cold: range.cold, hot: hotter.hot, slots: range.slots + hotter.slots }
+            }
             None => hotter,
         }
     }
 
-    pub(super) fn longer(a: Option<SkipRange>, b: Option<SkipRange>) -> Option<SkipRange> {
+    pub(super) fn longer(
+        a: Option<UnevictableSlotRange>,
+        b: Option<UnevictableSlotRange>,
+    ) -> Option<UnevictableSlotRange> {
         if b.map_or(0, |range| range.slots) > a.map_or(0, |range| range.slots) { b } else { a }
     }
 }
 
 /// The ranges of one list that searches for a victim skip: at most one per tenant, and one for searches of all tenants.
 #[derive(Debug, Clone, Default)]
-pub(super) struct SkipRanges {
-    by_scope: HashMap<SearchScope, SkipRange>,
+pub(super) struct UnevictableSlotRanges {
+    by_scope: HashMap<SearchScope, UnevictableSlotRange>,
     /// How many ranges begin or end at each slot.
     endpoints: HashMap<Slot, usize>,
 }
 
-tables!(SkipRanges { by_scope, endpoints });
+tables!(UnevictableSlotRanges { by_scope, endpoints });
 
-impl SkipRanges {
-    pub(super) fn get(&self, scope: SearchScope) -> Option<SkipRange> {
+impl UnevictableSlotRanges {
+    pub(super) fn get(&self, scope: SearchScope) -> Option<UnevictableSlotRange> {
         self.by_scope.get(&scope).copied()
     }
 
     /// Replaces a scope's range. A short range is ignored, because walking it is as fast as looking it up.
-    pub(super) fn save(&mut self, scope: SearchScope, range: SkipRange) {
+    pub(super) fn save(&mut self, scope: SearchScope, range: UnevictableSlotRange) {
         if self.get(scope) != Some(range) && range.slots >= limits::GAP_SLOTS {
             self.clear(scope);
             self.by_scope.insert(scope, range);
@@ -86,7 +97,7 @@ impl SkipRanges {
 
     /// Keeps the ranges valid when `slot` leaves the list: shortens each range that begins or ends at `slot`. `colder`
     /// and `hotter` are the slot's neighbours.
-    pub(super) fn on_unlink(&mut self, slot: Slot, colder: Slot, hotter: Slot) {
+    pub(super) fn shorten_ranges_for_removed_slot(&mut self, slot: Slot, colder: Slot, hotter: Slot) {
         if self.endpoints.remove(&slot).is_none() {
             return;
         }
@@ -111,13 +122,13 @@ impl SkipRanges {
 mod tests {
     use super::*;
 
-    fn range(slots: std::ops::Range<Slot>) -> SkipRange {
-        slots.fold(None, |range, slot| Some(SkipRange::extended(range, slot))).unwrap()
+    fn range(slots: std::ops::Range<Slot>) -> UnevictableSlotRange {
+        slots.fold(None, |range, slot| Some(UnevictableSlotRange::extended(range, slot))).unwrap()
     }
 
     #[test]
     fn a_range_shrinks_from_both_ends_and_leaves_nothing() {
-        let mut ranges = SkipRanges::default();
+        let mut ranges = UnevictableSlotRanges::default();
         ranges.save(Some(1), range(0..15));
         assert_eq!((ranges.get(Some(1)), ranges.endpoints.len()), (None, 0), "too short to be noted");
         for scope in [None, Some(1)] {
@@ -125,16 +136,16 @@ mod tests {
         }
         ranges.save(None, range(0..25));
         for slot in 0..5 {
-            ranges.on_unlink(slot, Slot::MAX, slot + 1);
+            ranges.shorten_ranges_for_removed_slot(slot, Slot::MAX, slot + 1);
         }
         for slot in (7..20).rev() {
-            ranges.on_unlink(slot, slot - 1, slot + 1);
+            ranges.shorten_ranges_for_removed_slot(slot, slot - 1, slot + 1);
         }
         assert_eq!(ranges.get(None).map(|range| (range.cold, range.hot)), Some((5, 24)));
         let shorter = ranges.get(Some(1)).unwrap();
         assert_eq!((shorter.cold, shorter.hot, shorter.slots), (5, 6, 2));
-        ranges.on_unlink(5, 4, 6);
-        ranges.on_unlink(6, 4, 20);
+        ranges.shorten_ranges_for_removed_slot(5, 4, 6);
+        ranges.shorten_ranges_for_removed_slot(6, 4, 20);
         assert_eq!(ranges.get(Some(1)), None);
         ranges.clear(None);
         assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());
@@ -143,14 +154,14 @@ mod tests {
     /// Another tenant's new keys are inserted next to its earlier ones, which may be inside a skipped range.
     #[test]
     fn a_range_shrinks_past_slots_that_entered_in_its_middle() {
-        let mut ranges = SkipRanges::default();
+        let mut ranges = UnevictableSlotRanges::default();
         ranges.save(Some(1), range(0..20));
         let list: Vec<Slot> = (0..10).chain(100..110).chain(10..20).collect();
         for pair in list.windows(2) {
-            ranges.on_unlink(pair[0], Slot::MAX, pair[1]);
+            ranges.shorten_ranges_for_removed_slot(pair[0], Slot::MAX, pair[1]);
             assert_eq!(ranges.get(Some(1)).map(|range| (range.cold, range.hot)), Some((pair[1], 19)));
         }
-        ranges.on_unlink(19, Slot::MAX, 20);
+        ranges.shorten_ranges_for_removed_slot(19, Slot::MAX, 20);
         assert!(ranges.by_scope.is_empty() && ranges.endpoints.is_empty());
     }
 }

@@ -144,7 +144,7 @@ fn ghosts_are_twice_as_many_as_keys() {
 }
 
 fn heat(policy: &dyn Policy, slot: Slot) -> (u8, u8) {
-    policy.heat(slot).map(|heat| (heat.queue(), heat.frequency())).unwrap()
+    policy.heat(slot).map(|heat| (heat.eviction_queue_index(), heat.frequency())).unwrap()
 }
 
 /// An idle key drops one queue when its lifetime is over. With 22 keys the lifetime is 11 accesses, or 176 clock ticks,

@@ -115,7 +115,7 @@ impl RecentlyClosedKeys {
     }
 
     /// Whether a recently closed key has been taken out of the eviction policy, so that searches need not step over it.
-    pub(super) fn is_out_of_policy(&self, slot: Slot) -> bool {
+    pub(super) fn is_taken_out_of_eviction_policy(&self, slot: Slot) -> bool {
         self.entries.get(&slot).is_some_and(|entry| entry.parked.is_some())
     }
 
@@ -192,7 +192,7 @@ impl RecentlyClosedKeys {
     }
 
     /// The number of recently closed keys that were taken out of the eviction policy.
-    pub(super) fn count_out_of_policy(&self) -> usize {
+    pub(super) fn count_taken_out_of_eviction_policy(&self) -> usize {
         self.parked
     }
 }
@@ -264,13 +264,16 @@ mod tests {
         young.insert(2, 1, EvictLastReason::Closed, None, now);
         young.mark_out_of_policy(1, heat);
         young.mark_out_of_policy(6, heat);
-        assert_eq!((young.keys_out_of_policy(), young.count_out_of_policy()), (vec![(1, heat)], 1));
+        assert_eq!(
+            (young.keys_out_of_policy(), young.count_taken_out_of_eviction_policy()),
+            (vec![(1, heat)], 1)
+        );
         assert_eq!(
             (young.mark_back_in_policy(1), young.mark_back_in_policy(1), young.contains(1)),
             (Some(heat), None, true)
         );
         young.mark_out_of_policy(1, heat);
         assert_eq!((young.remove(1), young.remove(1)), (Some((heat, Some(NodeId(8)))), None));
-        assert_eq!((young.remove(2), young.count_out_of_policy()), (None, 0));
+        assert_eq!((young.remove(2), young.count_taken_out_of_eviction_policy()), (None, 0));
     }
 }

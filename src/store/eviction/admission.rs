@@ -193,7 +193,7 @@ pub(in crate::store) fn put_step_after_eviction(
     end: EvictionOutcome,
 ) -> PutStepAfterEviction {
     match end {
-        _ if limit.is_of_disk() => PutStepAfterEviction::Pass,
+        _ if limit.limits_disk_blocks_or_inodes() => PutStepAfterEviction::Pass,
         EvictionOutcome::MayPass => PutStepAfterEviction::Pass,
         EvictionOutcome::Enough | EvictionOutcome::TurnOver => PutStepAfterEviction::LookAgain,
         EvictionOutcome::RoomComes => PutStepAfterEviction::Sleep,
@@ -432,8 +432,9 @@ mod tests {
                 self.puts[number].is_admitted = true;
                 return;
             }
-            let place =
-                put.place.unwrap_or_else(|| self.queue.join(0, Usage { bytes: put.bytes, keys: 1 }, false));
+            let place = put
+                .place
+                .unwrap_or_else(|| self.queue.enqueue_put(0, Usage { bytes: put.bytes, keys: 1 }, false));
             self.puts[number].place = Some(place);
             self.queue.record_space_needed(
                 place,

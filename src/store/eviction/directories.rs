@@ -122,7 +122,7 @@ impl Evictor {
 
     /// The tenant whose empty directories take most of a quota, if any take room and may be reclaimed.
     pub(in crate::store) fn tenant_with_most_empty_directories(&self, limit: CapacityLimit) -> Option<u32> {
-        if limit.counts_keys() || limit.is_of_disk() {
+        if limit.counts_keys() || limit.limits_disk_blocks_or_inodes() {
             return None;
         }
         let only = limit.tenant();
@@ -152,7 +152,11 @@ impl Evictor {
             .into_iter()
             .filter(|level| !level.limit.counts_keys());
         let size = |level: EvictionGoal| {
-            if level.limit.is_of_disk() { level.size.max(least_disk_bytes) } else { level.size }
+            if level.limit.limits_disk_blocks_or_inodes() {
+                level.size.max(least_disk_bytes)
+            } else {
+                level.size
+            }
         };
         of_bytes.filter(is_full).map(size).min()
     }

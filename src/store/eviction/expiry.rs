@@ -14,7 +14,7 @@ use crate::store::threads::turn::TimeSlice;
 impl Evictor {
     /// Deletes the key of this name if it has expired, so that the name can be created again.
     pub(in crate::store) fn delete_entry_if_expired(&self, parent: NodeId, name: &[u8]) -> Result<()> {
-        if !self.lifetimes.ttls().is_any_ttl_in_use() {
+        if !self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() {
             return Ok(());
         }
         match self.records.child(parent, name).filter(|id| self.lifetimes.has_expired(*id)) {
@@ -26,7 +26,7 @@ impl Evictor {
     /// Scans one batch of keys for times to live, and deletes one batch of expired keys, each for one time slice at most.
     /// Returns the time until there is more to do.
     pub(in crate::store) fn scan_deadlines_and_delete_expired(&self, turn: TimeSlice) -> Duration {
-        if !self.lifetimes.ttls().is_any_ttl_in_use() || !self.settings.evicts {
+        if !self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() || !self.settings.evicts {
             return Duration::MAX;
         }
         let looks_on = self.lifetimes.scan_for_deadlines(turn);

@@ -57,7 +57,12 @@ struct DiskUseMeasurement {
 impl DiskShortageHistory {
     /// Returns the most bytes to evict now, or 0 during a pause. `defended_bytes` is the free space that eviction tries
     /// to keep.
-    fn most_to_evict(&mut self, found: DiskUseMeasurement, defended_bytes: u64, now: Instant) -> u64 {
+    fn max_bytes_to_evict_now(
+        &mut self,
+        found: DiskUseMeasurement,
+        defended_bytes: u64,
+        now: Instant,
+    ) -> u64 {
         let DiskUseMeasurement { others_bytes, doubt_bytes, coming_bytes, written_bytes } = found;
         let most_others_bytes = others_bytes.saturating_add(doubt_bytes);
         // Decide whether the last shortage is over. A quiet period alone does not prove that: eviction frees a margin,
@@ -162,7 +167,7 @@ impl Evictor {
         let in_quota = self.quotas.learned_filesystem_quotas().bytes_of(None).unwrap_or(u64::MAX);
         let mut relief = self.relief.lock();
         let times = relief.futile_rounds;
-        let most = relief.most_to_evict(found, defended, Instant::now());
+        let most = relief.max_bytes_to_evict_now(found, defended, Instant::now());
         // Estimate other programs' use without the blocks of discarded values, which may not be freed yet but are the
         // store's.
         let known_others = relief.others_bytes.max(others.saturating_sub(relief.written_bytes));
@@ -214,7 +219,7 @@ mod tests {
         let mut evicted = 0;
         // Simulate a program that takes each MiB as soon as it is freed, trying every 10 ms for an hour.
         for _ in 0..360_000 {
-            if relief.most_to_evict(of_others(others), 64 * MIB, now) > 0 {
+            if relief.max_bytes_to_evict_now(of_others(others), 64 * MIB, now) > 0 {
                 evicted += 1;
                 others += MIB;
             }
@@ -224,7 +229,7 @@ mod tests {
         // The program that filled the disk has ended. Eviction resumes after its longest pause, and never pauses again.
         now += limits::RELIEF_PAUSE * (1 << limits::RELIEF_DOUBLINGS);
         for _ in 0..1000 {
-            assert!(relief.most_to_evict(of_others(others), 64 * MIB, now) >= 4 * MIB);
+            assert!(relief.max_bytes_to_evict_now(of_others(others), 64 * MIB, now) >= 4 * MIB);
             now += Duration::from_millis(10);
         }
     }
@@ -233,28 +238,35 @@ mod tests {
     fn what_was_written_and_given_up_is_not_others() {
         let mut relief = DiskShortageHistory::default();
         let now = Instant::now();
-        relief.most_to_evict(
+        relief.max_bytes_to_evict_now(
             DiskUseMeasurement { written_bytes: 300 * MIB, ..of_others(100 * MIB) },
             16 * MIB,
             now,
         );
-        assert_eq!(relief.most_to_evict(of_others(400 * MIB), 16 * MIB, now), u64::MAX);
+        assert_eq!(relief.max_bytes_to_evict_now(of_others(400 * MIB), 16 * MIB, now), u64::MAX);
         // Growth beyond the 300 MiB that the store wrote must be another program's, so eviction pauses.
-        assert_eq!(relief.most_to_evict(of_others(500 * MIB), 16 * MIB, now), 0);
+        assert_eq!(relief.max_bytes_to_evict_now(of_others(500 * MIB), 16 * MIB, now), 0);
     }
 
     #[test]
     fn evicted_bytes_that_are_not_free_yet_are_not_others() {
         let now = Instant::now();
         let mut relief = DiskShortageHistory::default();
-        relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now);
+        relief.max_bytes_to_evict_now(of_others(100 * MIB), 16 * MIB, now);
         let late = DiskUseMeasurement { coming_bytes: 300 * MIB, ..of_others(400 * MIB) };
-        assert_eq!((relief.most_to_evict(late, 16 * MIB, now), relief.futile_rounds), (0, 0));
-        assert_eq!(relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
+        assert_eq!((relief.max_bytes_to_evict_now(late, 16 * MIB, now), relief.futile_rounds), (0, 0));
+        assert_eq!(relief.max_bytes_to_evict_now(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
         // A victim that the disk has freed but the index still counts makes other programs' use seem that much smaller.
-        relief.most_to_evict(DiskUseMeasurement { doubt_bytes: 100 * MIB, ..of_others(0) }, 16 * MIB, now);
-        assert_eq!(relief.most_to_evict(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
-        assert_eq!((relief.most_to_evict(of_others(400 * MIB), 16 * MIB, now), relief.futile_rounds), (0, 1));
+        relief.max_bytes_to_evict_now(
+            DiskUseMeasurement { doubt_bytes: 100 * MIB, ..of_others(0) },
+            16 * MIB,
+            now,
+        );
+        assert_eq!(relief.max_bytes_to_evict_now(of_others(100 * MIB), 16 * MIB, now), u64::MAX);
+        assert_eq!(
+            (relief.max_bytes_to_evict_now(of_others(400 * MIB), 16 * MIB, now), relief.futile_rounds),
+            (0, 1)
+        );
     }
 
     #[test]
@@ -263,7 +275,11 @@ mod tests {
         let now = Instant::now();
         // The program takes 10 MiB a second, and uses up the margin every 10 seconds.
         let allowed = [0, 1, 2].map(|n| {
-            relief.most_to_evict(of_others(n * 100 * MIB), 64 * MIB, now + Duration::from_secs(n * 10))
+            relief.max_bytes_to_evict_now(
+                of_others(n * 100 * MIB),
+                64 * MIB,
+                now + Duration::from_secs(n * 10),
+            )
         });
         assert_eq!(allowed, [u64::MAX, u64::MAX, 0]);
     }
@@ -273,7 +289,7 @@ mod tests {
         let mut relief = DiskShortageHistory::default();
         let mut now = Instant::now();
         for n in 0..1000 {
-            assert_eq!(relief.most_to_evict(of_others(n * MIB), 64 * MIB, now), u64::MAX);
+            assert_eq!(relief.max_bytes_to_evict_now(of_others(n * MIB), 64 * MIB, now), u64::MAX);
             now += limits::RELIEF_QUIET * 2;
         }
     }

@@ -140,7 +140,7 @@ impl<'a> VictimChooser<'a> {
     pub(super) fn new(evicting: &'a Evictor, level: EvictionGoal, by: EvictionRequester) -> Self {
         let index = evicting.index.lock();
         let payers = evicting.tenants_over_their_share(&index, level);
-        let is_bounded = level.limit.is_of_disk() || by == EvictionRequester::Command;
+        let is_bounded = level.limit.limits_disk_blocks_or_inodes() || by == EvictionRequester::Command;
         let most = if is_bounded { level.usage_above_target(&index) } else { u64::MAX };
         VictimChooser { evicting, level, by, payers, stuck: Vec::new(), most, is_patient: true, swap: None }
     }
@@ -381,7 +381,7 @@ impl Evictor {
         let mut payers = self.tenants_over_their_share(&index, level);
         let by = EvictionRequester::writer(put.tenant, put.replaces);
         let lacking = level.usage_above_target(&index);
-        let needed = lacking.min(level.amount_to_free_beyond_timed_pins(&index, lacking, adds));
+        let needed = lacking.min(level.shortfall_minus_timed_pin_usage(&index, lacking, adds));
         let mut chosen = Vec::new();
         while (chosen.len() as u64) < needed {
             let except = VictimSearchExclusions {
@@ -445,7 +445,7 @@ impl Evictor {
             if index
                 .tenants
                 .get(payer as usize)
-                .is_some_and(|tenant| self.usage_above_share(index, tenant, level) > paid)
+                .is_some_and(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level) > paid)
             {
                 match index.find_victim_excluding(
                     Some(payer),
@@ -470,9 +470,12 @@ impl Evictor {
         if level.limit.tenant().is_some() {
             return Vec::new();
         }
-        let mut over: Vec<_> =
-            index.tenants.iter().filter(|tenant| self.usage_above_share(index, tenant, level) > 0).collect();
-        over.sort_by_key(|tenant| self.usage_above_share(index, tenant, level));
+        let mut over: Vec<_> = index
+            .tenants
+            .iter()
+            .filter(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level) > 0)
+            .collect();
+        over.sort_by_key(|tenant| self.tenant_usage_above_share_of_limit(index, tenant, level));
         over.into_iter().map(|tenant| tenant.home.number).collect()
     }
 
@@ -480,10 +483,19 @@ impl Evictor {
     /// bytes, the share is the tenant's quota, and on the disk its open files count too. Under a limit on keys only empty
     /// keys count, since the quota bounds the others: the share is the same fraction of the limit as the tenant's quota
     /// is of the store's.
-    fn usage_above_share(&self, index: &Index, tenant: &TenantEntry, level: EvictionGoal) -> u64 {
+    fn tenant_usage_above_share_of_limit(
+        &self,
+        index: &Index,
+        tenant: &TenantEntry,
+        level: EvictionGoal,
+    ) -> u64 {
         let Some(quota) = tenant.quota_bytes else { return 0 };
         if !level.limit.counts_keys() {
-            let open = if level.limit.is_of_disk() { index.open_bytes.of(tenant.home.number) } else { 0 };
+            let open = if level.limit.limits_disk_blocks_or_inodes() {
+                index.open_bytes.total_bytes_of_tenant(tenant.home.number)
+            } else {
+                0
+            };
             return (tenant.charged_bytes() + open).saturating_sub(quota);
         }
         let share = u128::from(level.size) * u128::from(quota) / u128::from(self.quotas.quota_bytes().max(1));
@@ -503,7 +515,7 @@ fn keys_excluded_from_eviction(
     VictimSearchExclusions {
         protect,
         skip: stuck,
-        frees_disk: level.limit.is_of_disk(),
+        frees_disk: level.limit.limits_disk_blocks_or_inodes(),
         ..VictimSearchExclusions::default()
     }
 }

@@ -75,7 +75,7 @@ impl Evictor {
         let stored = CapacityLimit::DiskBytes.used_by_published_records(&self.index.lock());
         let Ok(space) = self.quotas.sample_disk(stored - percent(stored, self.settings.quota.high_percent))
         else {
-            unfinished.evictions.retain(|limit, _| !limit.is_of_disk());
+            unfinished.evictions.retain(|limit, _| !limit.limits_disk_blocks_or_inodes());
             return;
         };
         // Measure the values being written again. The last sample may include values that have since been published,
@@ -87,7 +87,7 @@ impl Evictor {
         evicted += self.evict_for_limit(CapacityLimit::Inodes, 0, unfinished, turn.restart());
         if evicted > 0 {
             // The next round would otherwise evict for the same shortage again.
-            self.disk.let_xfs_free_blocks();
+            self.disk.sleep_while_xfs_frees_blocks();
         }
     }
 
@@ -104,7 +104,8 @@ impl Evictor {
         let index = self.index.lock();
         let size = self.quotas.eviction_goal_of(&index, limit).size.saturating_sub(ahead);
         let mut level = EvictionGoal { limit, size, target: percent(size, self.settings.quota.low_percent) };
-        if limit.used_by_published_records(&index) <= self.quotas.high_watermark(&index, level) {
+        if limit.used_by_published_records(&index) <= self.quotas.background_eviction_threshold(&index, level)
+        {
             let Some(left) = left else { return 0 };
             level.target = level.target.max(limit.used(&index).saturating_sub(left));
         }

@@ -6,7 +6,7 @@ use super::HitCounter;
 use crate::key::{Digest, RecordKind, Tenant};
 use crate::store::index::NodeId;
 use crate::store::index::check::IndexLockGuard;
-use crate::store::report::sizing::SizingReport;
+use crate::store::report::sizing::HitRatioByQuotaReport;
 use crate::store::report::sizing::estimator::KeyUse;
 use crate::store::report::sizing::miniature::SimulatedByteLimits;
 
@@ -46,7 +46,7 @@ impl HitCounter {
     }
 
     /// Tells the hit-ratio estimator that a value was renamed from one key to another, perhaps in place of another value.
-    pub(in crate::store) fn sample_rename(
+    pub(in crate::store) fn report_rename_to_hit_ratio_estimator(
         &self,
         index: IndexLockGuard<'_>,
         id: NodeId,
@@ -77,12 +77,12 @@ impl HitCounter {
     }
 
     /// The hit ratios that other quotas would give: for the store and its tenants, or for the tenant `only` alone.
-    pub(crate) fn hit_ratio_estimates(&self, only: Option<&Tenant>) -> SizingReport {
+    pub(crate) fn hit_ratio_estimates(&self, only: Option<&Tenant>) -> HitRatioByQuotaReport {
         let index = self.index.lock();
         let store_quota = self.quotas.quota_bytes();
         let estimator = self.sizing.0.lock();
         let mut report =
-            SizingReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };
+            HitRatioByQuotaReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };
         for tenant in
             index.tenants.iter().filter(|t| t.live && only.is_none_or(|only| t.home.tenant == *only))
         {

@@ -165,7 +165,7 @@ impl Importer {
         let import = ImportJob { importer: self, tree, options, summary: Mutex::default() };
         let rows = import.list_records_oldest_first(progress)?;
         import.check_capacity(&rows)?;
-        let copied = import.make_tenants(&rows).and_then(|()| import.copy_all(&rows, progress));
+        let copied = import.create_missing_tenants(&rows).and_then(|()| import.copy_all(&rows, progress));
         let done = copied.and_then(|()| import.report_changes_since_listing(&rows, progress));
         if let Err(e) = done {
             // The index may now hold parent directories that were added for keys that were never copied. Those directories
@@ -240,7 +240,7 @@ impl ImportJob<'_> {
             match entry {
                 TreeEntry::Record(LegacyFile { storage_key, layout, tenant, key, value, attr }) => {
                     let row = RecordToImport { storage_key, layout, bytes: value.bytes, mtime: attr.mtime };
-                    let longest = self.importer.disk.longest_key(&tenant);
+                    let longest = self.importer.disk.max_key_bytes(&tenant);
                     if key.as_bytes().len() > longest {
                         return self.report_issue(&row, ImportIssue::KeyTooLong { longest });
                     }
@@ -306,7 +306,7 @@ impl ImportJob<'_> {
     }
 
     /// Creates the missing tenants, with the owner and mode of the Mooncake directory.
-    fn make_tenants(&self, rows: &[RecordToImport]) -> Result<()> {
+    fn create_missing_tenants(&self, rows: &[RecordToImport]) -> Result<()> {
         let attr = self.tree.fsdir().attr()?;
         let Owner { mode, uid, gid } = owner_of_copy(&self.importer.disk, &attr);
         let mut seen = BTreeSet::new();

@@ -276,7 +276,7 @@ impl<'a> BulkLoad<'a> {
                 Ok(Vec::new())
             }
         };
-        let threads = pipeline::threads_for(hashes.len() as u64);
+        let threads = pipeline::thread_count_for_key_count(hashes.len() as u64);
         names.fill_subtables_in_parallel(threads.max(1), |shares| {
             let mut tasks = std::iter::once(BulkLoadFinishTask::Listings(positions))
                 .chain(shares.into_iter().map(BulkLoadFinishTask::Names));

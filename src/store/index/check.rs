@@ -61,7 +61,7 @@ impl CheckedIndexLock {
             of: self,
             changed: false,
             #[cfg(test)]
-            accesses_before: crate::tables::work::thread_access_count(),
+            accesses_before: crate::tables::work::entries_accessed_by_this_thread(),
         }
     }
 }
@@ -84,7 +84,7 @@ impl IndexLockGuard<'_> {
     fn check_invariants_if_due(guard: &mut Self) {
         #[cfg(test)]
         if guard.index.is_some() {
-            let accesses = crate::tables::work::thread_access_count() - guard.accesses_before;
+            let accesses = crate::tables::work::entries_accessed_by_this_thread() - guard.accesses_before;
             guard.of.longest_hold.fetch_max(accesses, Ordering::Relaxed);
         }
         let is_due = cfg!(debug_assertions) && guard.changed && !std::thread::panicking();
@@ -142,10 +142,10 @@ impl Index {
 
     /// Compares the index's counters with the sums over all its nodes.
     pub(in crate::store) fn check_totals(&self, sums: &RecomputedTotals, found: &mut Vec<String>) {
-        self.check_sums(sums, found);
+        self.check_usage_counters_against_nodes(sums, found);
         let directories = [sums.directories, sums.empty_directories, sums.directory_bytes];
-        found.extend(self.check_directories(directories));
-        found.extend(self.deadlines.check_length());
+        found.extend(self.describe_directory_count_mismatch(directories));
+        found.extend(self.deadlines.describe_queue_length_mismatch());
         let RecomputedTotals { listed, in_directories, named, .. } = *sums;
         if (listed, sums.subdirectories) != (in_directories, sums.directories) {
             found.push(format!("directories list {listed} nodes, and {in_directories} are in one"));
@@ -162,7 +162,7 @@ impl Index {
         }
     }
 
-    fn check_sums(&self, of_nodes: &RecomputedTotals, found: &mut Vec<String>) {
+    fn check_usage_counters_against_nodes(&self, of_nodes: &RecomputedTotals, found: &mut Vec<String>) {
         let with_hidden = |tenant: &TenantEntry| {
             let mut sum = of_nodes.tenants.get(&tenant.home.number).copied().unwrap_or_default();
             sum.usage.add(tenant.hidden);

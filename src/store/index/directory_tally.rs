@@ -156,7 +156,7 @@ impl Index {
 
     /// Compares the tally with a recount of the directories, the empty ones and their bytes. Returns a sentence if they
     /// differ.
-    pub(super) fn check_directories(&self, found: [u64; 3]) -> Option<String> {
+    pub(super) fn describe_directory_count_mismatch(&self, found: [u64; 3]) -> Option<String> {
         let counted = self.directories.values().fold([0; 3], |sum, tally| {
             let empty: usize = tally.empty.iter().map(SplitMap::len).sum();
             [sum[0] + tally.count, sum[1] + empty as u64, sum[2] + tally.bytes]

@@ -15,7 +15,7 @@ use crate::tables::SplitMap;
 
 /// The facts from a key's record that determine when the key expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Life {
+pub struct KeyExpiryData {
     /// The last change of content.
     pub changed: Timespec,
     /// The key's own time to live, which overrides its tenant's.
@@ -26,7 +26,7 @@ pub struct Life {
 /// ([`Deadlines::check_node_invariants`]).
 #[derive(Debug, Default)]
 pub struct Deadlines {
-    lives: SplitMap<NodeId, (Life, Timespec)>,
+    lives: SplitMap<NodeId, (KeyExpiryData, Timespec)>,
     /// The keys, ordered by when the background keeper thread must next check whether they have expired.
     queue: BTreeSet<(Timespec, NodeId)>,
 }
@@ -34,7 +34,7 @@ pub struct Deadlines {
 tables!(Deadlines { lives, queue });
 
 impl Deadlines {
-    fn set(&mut self, id: NodeId, life: Life, due_at: Timespec) {
+    fn set(&mut self, id: NodeId, life: KeyExpiryData, due_at: Timespec) {
         self.forget(id);
         self.lives.insert(id, (life, due_at));
         self.queue.insert((due_at, id));
@@ -48,7 +48,7 @@ impl Deadlines {
     }
 
     /// Returns a key's expiry data, if it has a time to live.
-    pub(super) fn expiry_data_of(&self, id: NodeId) -> Option<Life> {
+    pub(super) fn expiry_data_of(&self, id: NodeId) -> Option<KeyExpiryData> {
         self.lives.get(&id).map(|(life, _)| *life)
     }
 
@@ -82,7 +82,7 @@ impl Deadlines {
     }
 
     /// Checks that the queue has as many entries as there are keys with a time to live. Returns a sentence if not.
-    pub(super) fn check_length(&self) -> Option<String> {
+    pub(super) fn describe_queue_length_mismatch(&self) -> Option<String> {
         let lives = self.lives.len();
         let queued = self.queue.len();
         (lives != queued)
@@ -96,7 +96,7 @@ impl Deadlines {
 }
 
 impl Index {
-    fn compute_expiry_deadline(&self, id: NodeId, life: Life) -> Option<Timespec> {
+    fn compute_expiry_deadline(&self, id: NodeId, life: KeyExpiryData) -> Option<Timespec> {
         let node = self.linked(id).ok().filter(|node| node.dir.is_none() && !node.pinned)?;
         if self.is_served_from_legacy_dir(id) {
             return None;
@@ -119,7 +119,7 @@ impl Index {
     }
 
     /// Updates a linked value's deadline from its record. Returns whether it is now the next to expire.
-    pub fn note_life(&mut self, id: NodeId, life: Life) -> bool {
+    pub fn note_life(&mut self, id: NodeId, life: KeyExpiryData) -> bool {
         let Some(deadline) = self.compute_expiry_deadline(id, life) else {
             self.deadlines.forget(id);
             return false;
@@ -133,7 +133,7 @@ impl Index {
     /// Finds values that may have a time to live (with `all`, every value), in one batch of a scan of the index. The
     /// batch starts at slot `at`, and ends after `slots` slots or `most` values. Also returns the slot at which the next
     /// batch starts, or `Slot::MAX` if the scan is complete.
-    pub(in crate::store) fn values_with_ttl_from(
+    pub(in crate::store) fn scan_batch_for_values_with_ttl(
         &self,
         at: Slot,
         all: bool,
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn turns_come_in_order_and_each_key_has_one() {
         let mut deadlines = Deadlines::default();
-        let life = Life { changed: at(1, 0), own_seconds: None };
+        let life = KeyExpiryData { changed: at(1, 0), own_seconds: None };
         let a = NodeId(1);
         let b = NodeId(2);
         let c = NodeId(3);
@@ -193,7 +193,10 @@ mod tests {
             deadlines.set(id, life, due_at);
         }
         assert_eq!(
-            ([a, b, c].map(|id| deadlines.check_node_invariants(id, true)), deadlines.check_length()),
+            (
+                [a, b, c].map(|id| deadlines.check_node_invariants(id, true)),
+                deadlines.describe_queue_length_mismatch()
+            ),
             Default::default()
         );
         assert_eq!(deadlines.next_due_time(), Some(at(10, 4)));
@@ -207,7 +210,10 @@ mod tests {
         deadlines.forget(b);
         assert_eq!((deadlines.expiry_data_of(b), deadlines.expiry_data_of(a)), (None, Some(life)));
         assert_eq!(
-            ([a, b, c].map(|id| deadlines.check_node_invariants(id, true)), deadlines.check_length()),
+            (
+                [a, b, c].map(|id| deadlines.check_node_invariants(id, true)),
+                deadlines.describe_queue_length_mismatch()
+            ),
             Default::default()
         );
         assert_eq!(

@@ -31,7 +31,7 @@ impl Index {
     }
 
     /// Releases the space that was promised to a node's open file, unless the node still has a writer.
-    pub(in crate::store) fn release_promised_space(&mut self, id: NodeId) {
+    pub(in crate::store) fn release_space_grant_unless_written(&mut self, id: NodeId) {
         if !self.grants.is_empty() && !self.get(id).is_ok_and(|node| node.writers > 0) {
             self.grants.remove(&id);
         }
@@ -65,7 +65,7 @@ impl Index {
 
     /// What [`Index::bytes_against_tenant_quota`] would return if the tenant had this mode of eviction.
     pub(in crate::store) fn quota_usage_in_eviction_mode(&self, number: u32, evict: TenantEviction) -> u64 {
-        let by_key = self.promised_bytes_by_key(number);
+        let by_key = self.bytes_reserved_for_open_files_by_key(number);
         let tenant = &self.tenants[number as usize];
         let uncounted = by_key.into_iter().map(|(id, bytes)| bytes.saturating_sub(self.counted_bytes(id)));
         // A record's key is in an extended attribute, and a longer key may take an extra block. Allow one block for each
@@ -79,7 +79,7 @@ impl Index {
     }
 
     /// Sums the space promised to a tenant's open files, by the value that each will replace, or else by the file itself.
-    pub(in crate::store) fn promised_bytes_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
+    pub(in crate::store) fn bytes_reserved_for_open_files_by_key(&self, number: u32) -> HashMap<NodeId, u64> {
         let mut by_key: HashMap<NodeId, u64> = HashMap::new();
         for (&id, grant) in self.grants.iter().filter(|(_, grant)| grant.tenant == number) {
             let bytes = by_key.entry(self.value_replaced_by_staged(id).unwrap_or(id)).or_default();

@@ -41,7 +41,7 @@ pub(in crate::store) struct CompactScannedRecord {
     pub(in crate::store) length: u16,
     pub(in crate::store) heat: Heat,
     pub(in crate::store) handle: FileHandle,
-    /// Bit flags: [`FLAG_PINNED`], [`FLAG_UNVERIFIED`], [`FLAG_ATTACHED`], [`FLAG_SYMLINK`], [`FLAG_ALLOCATED_AHEAD`].
+    /// Bit flags: [`FLAG_PINNED`], [`FLAG_UNVERIFIED`], [`FLAG_ATTACHED`], [`FLAG_SYMLINK`], [`FLAG_HAS_PREALLOCATED_BLOCKS`].
     pub(in crate::store) marks: u8,
 }
 
@@ -49,7 +49,7 @@ pub(in crate::store) const FLAG_PINNED: u8 = 1;
 pub(in crate::store) const FLAG_UNVERIFIED: u8 = 2;
 pub(in crate::store) const FLAG_ATTACHED: u8 = 4;
 pub(in crate::store) const FLAG_SYMLINK: u8 = 8;
-pub(in crate::store) const FLAG_ALLOCATED_AHEAD: u8 = 16;
+pub(in crate::store) const FLAG_HAS_PREALLOCATED_BLOCKS: u8 = 16;
 
 impl CompactScannedRecord {
     pub(in crate::store) fn has_flag(&self, mark: u8) -> bool {

@@ -44,7 +44,7 @@ impl DeletedRecordsClientsMayHold {
 
 impl Index {
     /// Lists a record that is deleted, or that a removal will delete, for a later check of whether it is still open.
-    pub(in crate::store) fn queue_check_if_still_open(
+    pub(in crate::store) fn queue_deleted_record_for_open_check(
         &mut self,
         loan: MaybeOpenDeletedRecord,
         is_removed: bool,

@@ -305,7 +305,7 @@ impl Index {
         let slot = id.slot();
         let Node { blocks, handle, tenant, .. } = self.nodes[slot as usize];
         self.set_unlinked_bytes(id, blocks * 512);
-        self.queue_check_if_still_open(
+        self.queue_deleted_record_for_open_check(
             loans::MaybeOpenDeletedRecord { handle, tenant, node: id },
             self.is_hidden_by_removal(id),
         );

@@ -31,7 +31,7 @@ pub(in crate::store) struct OpenFileBytesByTenant {
 tables!(OpenFileBytesByTenant { unlinked, written });
 
 impl OpenFileBytesByTenant {
-    pub(in crate::store) fn of(&self, tenant: u32) -> u64 {
+    pub(in crate::store) fn total_bytes_of_tenant(&self, tenant: u32) -> u64 {
         [&self.unlinked, &self.written].into_iter().filter_map(|bytes| bytes.get(&tenant)).sum()
     }
 }

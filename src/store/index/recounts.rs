@@ -51,7 +51,7 @@ impl BlockRecountSchedule {
         self.waiting.contains_key(&id)
     }
 
-    pub(in crate::store) fn all(&self) -> Vec<NodeId> {
+    pub(in crate::store) fn scheduled_nodes(&self) -> Vec<NodeId> {
         self.waiting.keys().copied().collect()
     }
 

@@ -78,7 +78,10 @@ impl WaitingPut {
         self.shares.iter().find(|share| share.account == account)
     }
 
-    fn need_under_limit_mut(&mut self, account: ExactlyCountedLimit) -> Option<&mut SpaceNeededAndFreed> {
+    fn space_needed_and_freed_mut(
+        &mut self,
+        account: ExactlyCountedLimit,
+    ) -> Option<&mut SpaceNeededAndFreed> {
         self.shares.iter_mut().find(|share| share.account == account)
     }
 
@@ -105,7 +108,7 @@ pub(in crate::store) struct WaitingPutQueue {
 tables!(WaitingPutQueue { puts });
 
 impl WaitingPutQueue {
-    pub(in crate::store) fn join(
+    pub(in crate::store) fn enqueue_put(
         &mut self,
         tenant: u32,
         adds: Usage,
@@ -138,7 +141,7 @@ impl WaitingPutQueue {
     pub(in crate::store) fn leave(&mut self, place: PutQueuePosition, is_admitted: bool) {
         let Some(at) = self.position(place) else { return };
         if is_admitted {
-            self.record_progress_from(at);
+            self.note_progress_for_this_and_later_puts(at);
         }
         let tenant = self.puts.remove(at).tenant;
         self.wake(Some(tenant));
@@ -153,7 +156,7 @@ impl WaitingPutQueue {
         target: u64,
     ) {
         let Some(put) = self.get_mut(place).filter(|put| account.amount_in(put.adds) > 0) else { return };
-        if let Some(share) = put.need_under_limit_mut(account).filter(|share| share.ceiling.is_none()) {
+        if let Some(share) = put.space_needed_and_freed_mut(account).filter(|share| share.ceiling.is_none()) {
             share.need = share.need.max(used.saturating_sub(target));
             share.ceiling = Some(target.saturating_add(share.need));
         }
@@ -169,13 +172,13 @@ impl WaitingPutQueue {
         let Some(at) = self.position(place) else { return };
         let mut has_gained = false;
         for account in ExactlyCountedLimit::all_for_tenant(tenant) {
-            let Some(share) = self.puts[at].need_under_limit_mut(account) else { continue };
+            let Some(share) = self.puts[at].space_needed_and_freed_mut(account) else { continue };
             let gain = account.amount_in(freed).min(share.need - share.freed);
             share.freed += gain;
             has_gained |= gain > 0;
         }
         if has_gained {
-            self.record_progress_from(at);
+            self.note_progress_for_this_and_later_puts(at);
         }
     }
 
@@ -191,10 +194,10 @@ impl WaitingPutQueue {
     ) -> bool {
         let Some(at) = self.position(place) else { return false };
         let Some((put, later)) = self.puts[at..].split_first_mut() else { return false };
-        let Some(share) = put.need_under_limit_mut(account) else { return false };
+        let Some(share) = put.space_needed_and_freed_mut(account) else { return false };
         let wanted = amount.min(share.need - share.freed);
         let mut taken = 0;
-        for other in later.iter_mut().rev().filter_map(|other| other.need_under_limit_mut(account)) {
+        for other in later.iter_mut().rev().filter_map(|other| other.space_needed_and_freed_mut(account)) {
             let part = other.freed.min(wanted - taken);
             other.freed -= part;
             taken += part;
@@ -270,7 +273,7 @@ impl WaitingPutQueue {
         self.puts[self.position(place)?].advanced_at
     }
 
-    fn record_progress_from(&mut self, at: usize) {
+    fn note_progress_for_this_and_later_puts(&mut self, at: usize) {
         let now = Instant::now();
         self.puts[at..].iter_mut().for_each(|put| put.advanced_at = Some(now));
     }

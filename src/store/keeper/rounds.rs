@@ -52,10 +52,10 @@ impl BackgroundKeeper {
                         directories_due = Instant::now() + limits::DIRECTORY_RECLAIM_INTERVAL;
                     }
                 }
-                is_work_left |= keeper.records.probe_deleted_in_time_slice(TimeSlice::begin());
+                is_work_left |= keeper.records.account_open_deleted_records_in_slice(TimeSlice::begin());
                 is_work_left |= keeper.evicting.run_background_eviction_round(TimeSlice::begin());
                 keeper.mover.advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::begin());
-                keeper.disk.shards().close_all_if_expired(Instant::now());
+                keeper.disk.open_shard_dir_cache().close_all_if_expired(Instant::now());
                 keeper.disk.delete_idle_precreated_files(false);
                 keeper.recovery.save_eviction_order_if_due();
                 keeper.survivors.poll_open_files_when_due();

@@ -25,7 +25,7 @@ impl Lifecycle {
         }
         memory::release_free_pages();
         self.recovery.save_sync_time_and_report_losses()?;
-        self.lifetimes.ttls().restart_deadline_scan();
+        self.lifetimes.ttl_tracking_state().restart_deadline_scan();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
         if let Err(e) = self.removing.count_usage_of_undeleted_records(undeleted) {
             self.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
@@ -62,7 +62,7 @@ impl Lifecycle {
         self.disk_check.delete_values_with_write_errors()?;
         self.mover
             .advance_all_directory_renames(crate::config::limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
-        if !self.meter.recount_all_scheduled() {
+        if !self.meter.remeasure_all_scheduled_value_sizes() {
             self.run_state.invalidate_checkpoint();
         }
         self.recovery.join_eviction_order_writer();

@@ -45,7 +45,7 @@ impl KeyLifetimes {
         meter: &Arc<SpaceMeter>,
     ) -> Result<Self> {
         Ok(KeyLifetimes {
-            ttls: ttl::TtlTrackingState::read(base.disk.data_dir())?,
+            ttls: ttl::TtlTrackingState::load_from_data_dir_xattr(base.disk.data_dir())?,
             has_had_retentions: AtomicBool::new(
                 os::xattr_get(base.disk.data_dir(), retention::STORE_HAS_RETENTIONS_XATTR, 8)?.is_some(),
             ),
@@ -70,7 +70,7 @@ impl KeyLifetimes {
         Ok(())
     }
 
-    pub(super) fn ttls(&self) -> &ttl::TtlTrackingState {
+    pub(super) fn ttl_tracking_state(&self) -> &ttl::TtlTrackingState {
         &self.ttls
     }
 }

@@ -40,7 +40,7 @@ pub(in crate::store) static TEST_CLOCK_ADVANCE_SECONDS: std::sync::atomic::Atomi
     std::sync::atomic::AtomicU32::new(0);
 
 /// The wall clock's current second.
-pub(in crate::store) fn now() -> RetentionEndUnixSeconds {
+pub(in crate::store) fn now_unix_seconds() -> RetentionEndUnixSeconds {
     let seconds = Timespec::now().sec;
     #[cfg(test)]
     let seconds = seconds + i64::from(TEST_CLOCK_ADVANCE_SECONDS.load(Ordering::Relaxed));
@@ -49,13 +49,14 @@ pub(in crate::store) fn now() -> RetentionEndUnixSeconds {
 
 /// The deadline of a protection from eviction that begins now. It is rounded up, so that it lasts at least `seconds`.
 pub(in crate::store) fn retention_end_after(seconds: u64) -> RetentionEndUnixSeconds {
-    RetentionEndUnixSeconds::try_from(seconds)
-        .map_or(RetentionEndUnixSeconds::MAX, |seconds| now().saturating_add(seconds).saturating_add(1))
+    RetentionEndUnixSeconds::try_from(seconds).map_or(RetentionEndUnixSeconds::MAX, |seconds| {
+        now_unix_seconds().saturating_add(seconds).saturating_add(1)
+    })
 }
 
 /// The whole seconds left until a protection from eviction ends at `until`, and at least one. `None` if it is over.
 pub(in crate::store) fn seconds_left(until: RetentionEndUnixSeconds) -> Option<u32> {
-    until.checked_sub(now().saturating_add(1)).map(|seconds| seconds.max(1))
+    until.checked_sub(now_unix_seconds().saturating_add(1)).map(|seconds| seconds.max(1))
 }
 
 /// Reads from a file's attribute when its protection from eviction ends. `None` if it has none, or that has passed.
@@ -63,7 +64,7 @@ pub(in crate::store) fn unexpired_retention_end(file: &File) -> Result<Option<Re
     let text = os::xattr_get(file, RETENTION_END_XATTR, 64)?;
     Ok(text
         .and_then(|text| RetentionEndUnixSeconds::try_from(parse_own(&text)?).ok())
-        .filter(|until| *until > now()))
+        .filter(|until| *until > now_unix_seconds()))
 }
 
 impl KeyLifetimes {
@@ -177,19 +178,19 @@ impl KeyLifetimes {
         }
         let next = self.index.lock().retentions.earliest_deadline();
         let Some(until) = next else { return Duration::MAX };
-        let from = Timespec { sec: now().into(), ..Timespec::now() };
+        let from = Timespec { sec: now_unix_seconds().into(), ..Timespec::now() };
         time_between(from, Timespec { sec: until.into(), nsec: 0 })
     }
 
     /// Unpins one batch of keys whose protection has ended, without a call to the disk. Returns whether more may be due.
     fn end_batch_of_retentions(&self) -> bool {
         let mut index = self.index.lock();
-        let due = index.retentions.expired_slots(now(), limits::EXPIRED_AT_ONCE);
+        let due = index.retentions.expired_slots(now_unix_seconds(), limits::EXPIRED_AT_ONCE);
         let mut ended: Vec<_> = due.map(|slot| index.id_of(slot)).collect();
         ended.retain(|id| index.set_pinned_until(*id, None).is_ok());
         IndexLockGuard::unlock_fair(index);
         // Pinned keys are not in the expiry queue, so the background thread must read these keys' TTL deadlines again.
-        self.ttls().queue_keys_for_deadline_read(&ended);
+        self.ttl_tracking_state().queue_keys_for_deadline_read(&ended);
         ended.len() == limits::EXPIRED_AT_ONCE
     }
 
@@ -225,11 +226,11 @@ impl EvictionGoal {
         lacking: u64,
         adds: Usage,
     ) -> bool {
-        self.amount_to_free_beyond_timed_pins(index, lacking, adds) == 0
+        self.shortfall_minus_timed_pin_usage(index, lacking, adds) == 0
     }
 
     /// How much of its shortfall `lacking` a put must free, given that it may exceed the limit by the keys with timed pins.
-    pub(in crate::store) fn amount_to_free_beyond_timed_pins(
+    pub(in crate::store) fn shortfall_minus_timed_pin_usage(
         &self,
         index: &Index,
         lacking: u64,

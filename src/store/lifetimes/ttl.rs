@@ -34,7 +34,7 @@ use crate::os::{self, Attr, Dir, Timespec, XattrMode};
 use crate::store::Event;
 use crate::store::evict::Slot;
 use crate::store::index::NodeId;
-use crate::store::index::expiry::{Life, time_between};
+use crate::store::index::expiry::{KeyExpiryData, time_between};
 use crate::store::index::listing::ListedEntry;
 use crate::store::records::lookup::LockedKey;
 use crate::store::threads::turn::TimeSlice;
@@ -67,7 +67,7 @@ struct DeadlineScanProgress {
 }
 
 impl TtlTrackingState {
-    pub(in crate::store) fn read(data: &Dir) -> Result<TtlTrackingState> {
+    pub(in crate::store) fn load_from_data_dir_xattr(data: &Dir) -> Result<TtlTrackingState> {
         let own = os::xattr_get(data, STORE_HAS_PER_KEY_TTLS_XATTR, 8)?.is_some();
         // No scan for deadlines is under way yet. The first one is started after recovery.
         let round = Mutex::new(DeadlineScanProgress { number: 0, at: Slot::MAX });
@@ -136,12 +136,16 @@ pub(in crate::store) fn write_per_key_ttl(file: &File, seconds: Option<u64>) -> 
 impl KeyLifetimes {
     /// Reads from a key's record what determines its deadline: its last change and its own TTL. `None` if the store uses
     /// no TTL.
-    pub(in crate::store) fn read_expiry_data(&self, file: &File, attr: &Attr) -> Result<Option<Life>> {
+    pub(in crate::store) fn read_expiry_data(
+        &self,
+        file: &File,
+        attr: &Attr,
+    ) -> Result<Option<KeyExpiryData>> {
         if !self.ttls.is_any_ttl_in_use() {
             return Ok(None);
         }
         let own_seconds = if self.ttls.own.load(Ordering::Relaxed) { own_ttl(file)? } else { None };
-        Ok(Some(Life { changed: attr.mtime, own_seconds }))
+        Ok(Some(KeyExpiryData { changed: attr.mtime, own_seconds }))
     }
 
     /// Reads a value's deadline from its record and stores it in the index. Returns whether the value has expired.
@@ -279,7 +283,7 @@ impl KeyLifetimes {
             return false;
         }
         let all = self.ttls.own.load(Ordering::Relaxed);
-        let (ids, mut next) = self.index.lock().values_with_ttl_from(
+        let (ids, mut next) = self.index.lock().scan_batch_for_values_with_ttl(
             round.at,
             all,
             limits::AGED_SLOTS_AT_ONCE,

@@ -67,12 +67,12 @@ struct TenantSpaceSnapshot {
 }
 
 impl TenantSpaceSnapshot {
-    fn open_bytes(&self) -> u64 {
+    fn bytes_in_open_files(&self) -> u64 {
         self.written_bytes.saturating_add(self.unlinked_bytes)
     }
 
     fn is_above_quota(&self) -> bool {
-        self.open_bytes() > self.quota_bytes
+        self.bytes_in_open_files() > self.quota_bytes
     }
 }
 
@@ -103,7 +103,7 @@ impl OpenFileSpaceSnapshot {
     }
 
     /// The bytes of all open files.
-    pub(in crate::store) fn open_bytes(&self) -> u64 {
+    pub(in crate::store) fn total_bytes_of_open_files(&self) -> u64 {
         self.written_bytes.saturating_add(self.unlinked_bytes)
     }
 
@@ -144,21 +144,21 @@ impl OpenFileSpaceSnapshot {
     /// Returns whether there is this shortage, and the tenant's writes are refused because of it.
     pub(super) fn is_tenant_refused_for(&self, tenant: u32, shortage: OpenFileSpaceShortage) -> bool {
         let own = self.tenants.get(&tenant).copied().unwrap_or_default();
-        let is_store_short = self.open_bytes() > self.quota_bytes;
+        let is_store_short = self.total_bytes_of_open_files() > self.quota_bytes;
         match shortage {
             OpenFileSpaceShortage::AboveQuota => {
                 // A store as large as its disk is always short of space, so exempt writes up to eviction's free margin.
                 let passing =
                     self.space.map_or(0, |space| free_bytes_kept_by_eviction(&space)).min(own.written_bytes);
                 own.is_above_quota() && is_store_short
-                    || own.open_bytes() - passing > own.quota_bytes && self.is_disk_short()
+                    || own.bytes_in_open_files() - passing > own.quota_bytes && self.is_disk_short()
             }
             OpenFileSpaceShortage::StoreQuota => {
                 let within_quota = self.tenants.values().filter(|holding| !holding.is_above_quota());
-                let is_reserved = own.reserve_bytes > 0 && own.open_bytes() <= own.reserve_bytes;
+                let is_reserved = own.reserve_bytes > 0 && own.bytes_in_open_files() <= own.reserve_bytes;
                 is_store_short
                     && !is_reserved
-                    && within_quota.map(TenantSpaceSnapshot::open_bytes).fold(0, u64::saturating_add)
+                    && within_quota.map(TenantSpaceSnapshot::bytes_in_open_files).fold(0, u64::saturating_add)
                         > self.quota_bytes
             }
             OpenFileSpaceShortage::Reserves => self.space.is_some_and(|space| {
@@ -170,8 +170,8 @@ impl OpenFileSpaceSnapshot {
                 let ahead =
                     if own.unlinked_bytes > floor / 2 { self.unused_reserve_bytes - own_unused } else { 0 };
                 of_others > 0
-                    && own.open_bytes() > floor / 2
-                    && own.stored_bytes.saturating_add(own.open_bytes()) > own.reserve_bytes
+                    && own.bytes_in_open_files() > floor / 2
+                    && own.stored_bytes.saturating_add(own.bytes_in_open_files()) > own.reserve_bytes
                     && space.available_bytes.saturating_add(self.evictable_bytes)
                         < floor + of_others.min(floor) + ahead
             }),
@@ -256,8 +256,8 @@ impl SpaceMeter {
             format_size(own.unlinked_bytes)
         );
         self.errors.note_error_about(ErrorSubject::Keys(tenant), sentence.clone());
-        let is_own_quota =
-            shortage == OpenFileSpaceShortage::AboveQuota && holdings.open_bytes() <= holdings.quota_bytes;
+        let is_own_quota = shortage == OpenFileSpaceShortage::AboveQuota
+            && holdings.total_bytes_of_open_files() <= holdings.quota_bytes;
         Error::new(if is_own_quota { Kind::TenantQuota } else { Kind::NoSpace }, sentence)
     }
 

@@ -104,8 +104,8 @@ impl SpaceMeter {
     }
 
     /// Recounts every value with a scheduled recount, due or not. Returns whether all could be measured.
-    pub(in crate::store) fn recount_all_scheduled(&self) -> bool {
-        let waiting = self.index.lock().recounts.all();
+    pub(in crate::store) fn remeasure_all_scheduled_value_sizes(&self) -> bool {
+        let waiting = self.index.lock().recounts.scheduled_nodes();
         self.recount_each(waiting)
     }
 

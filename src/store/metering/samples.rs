@@ -44,7 +44,7 @@ pub(in crate::store) struct WrittenFileSizeSample {
 impl WrittenFileSizeSample {
     /// Adds this sample to its value's history. All samples of a round have the same time `at`.
     pub(in crate::store) fn add_to_history(&self, at: Instant) {
-        self.state.note_sample(FileSizeSample {
+        self.state.add_size_sample_to_growth_history(FileSizeSample {
             at,
             size_bytes: self.size_bytes,
             allocated_bytes: self.growth.bytes,
@@ -80,7 +80,11 @@ impl SpaceMeter {
     }
 
     /// The default inputs for deciding whether a file of `bytes` may go on growing, given a limit of `most_bytes`.
-    pub(in crate::store) fn default_growth_facts(&self, bytes: u64, most_bytes: u64) -> FileGrowthFacts {
+    pub(in crate::store) fn default_growth_check_inputs(
+        &self,
+        bytes: u64,
+        most_bytes: u64,
+    ) -> FileGrowthFacts {
         let is_in_stand_in = self.disk.health().is_stand_in_store();
         FileGrowthFacts { bytes, most_bytes, is_in_stand_in, ..FileGrowthFacts::default() }
     }
@@ -91,11 +95,11 @@ impl SpaceMeter {
         self.writes
             .all()
             .into_iter()
-            .filter_map(|write| self.sample_written_file(write, largest_bytes))
+            .filter_map(|write| self.measure_size_of_written_file(write, largest_bytes))
             .collect()
     }
 
-    fn sample_written_file(
+    fn measure_size_of_written_file(
         &self,
         ValueBeingWritten { file, state, node, staged_by }: ValueBeingWritten,
         largest_bytes: u64,
@@ -110,7 +114,7 @@ impl SpaceMeter {
             tenant: staged_by.unwrap_or_else(|| index.at(node.slot()).tenant),
             is_edited: edited.is_some(),
             is_granted: index.has_space_grant_of_at_least(node, attr.size_bytes),
-            ..self.default_growth_facts(attr.allocated_bytes(), most_in_place.unwrap_or(largest_bytes))
+            ..self.default_growth_check_inputs(attr.allocated_bytes(), most_in_place.unwrap_or(largest_bytes))
         };
         let bytes = attr.allocated_bytes().saturating_sub(edited.map_or(0, counted));
         let size_bytes = attr.size_bytes;

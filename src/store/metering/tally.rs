@@ -179,7 +179,10 @@ impl SpaceMeter {
     ) -> u64 {
         let spared = LazyCell::new(|| self.values_skipped_by_eviction(index, put, obstacle));
         let is_evictable = |id| index.linked(id).is_ok_and(|node| !node.pinned) && !spared.contains(&id);
-        let grants = index.promised_bytes_by_key(tenant).into_iter().filter(|(id, _)| is_evictable(*id));
+        let grants = index
+            .bytes_reserved_for_open_files_by_key(tenant)
+            .into_iter()
+            .filter(|(id, _)| is_evictable(*id));
         grants.map(|(id, bytes)| bytes.min(index.counted_bytes(id))).sum()
     }
 

@@ -184,7 +184,7 @@ pub(in crate::store) fn attach(
             Some(noted) => format!(
                 "removals are pending that cover a legacy directory too: mount with {}, as before, until \
                  they are complete",
-                as_mount_options(noted)
+                format_attach_legacy_options(noted)
             ),
             None => {
                 "pending removals were requested without the legacy directory: mount without it until they \
@@ -215,7 +215,7 @@ fn encode_mooncake_dir_settings(path: &Path, tenants: &[OsString]) -> Vec<u8> {
 }
 
 /// Formats the saved path and tenant rules of a Mooncake directory as the mount options that would attach it.
-fn as_mount_options(note: &[u8]) -> String {
+fn format_attach_legacy_options(note: &[u8]) -> String {
     let mut words = note.split(|b| *b == 0).map(|word| word.escape_ascii());
     let path = words.next().map(|path| format!("--attach-legacy {path}")).unwrap_or_default();
     words.fold(path, |all, word| format!("{all} --map-tenant {word}"))

@@ -149,17 +149,21 @@ impl MooncakePackFiles {
                     let parts = [(values, Part::Values), (index, Part::Index)]
                         .into_iter()
                         .filter(|(is_there, _)| *is_there);
-                    rejected.extend(parts.map(|(_, part)| self.reject(pack, part, Why::Unread(pack, part))));
+                    rejected.extend(
+                        parts.map(|(_, part)| self.build_rejected_entry(pack, part, Why::Unread(pack, part))),
+                    );
                 }
                 (true, true) => packs.push(pack),
-                (true, false) => rejected.push(self.reject(pack, Part::Values, Why::NoIndex(pack))),
-                _ => rejected.push(self.reject(pack, Part::Index, Why::NoValues(pack))),
+                (true, false) => {
+                    rejected.push(self.build_rejected_entry(pack, Part::Values, Why::NoIndex(pack)))
+                }
+                _ => rejected.push(self.build_rejected_entry(pack, Part::Index, Why::NoValues(pack))),
             }
         }
         Ok((packs, rejected))
     }
 
-    fn reject(&self, pack: Pack, part: Part, why: Why) -> Rejected {
+    fn build_rejected_entry(&self, pack: Pack, part: Part, why: Why) -> Rejected {
         Rejected { path: self.path(pack, part).into(), at: None, why }
     }
 
@@ -167,7 +171,7 @@ impl MooncakePackFiles {
     pub(super) fn list_all_as_rejected(&self) -> Result<Vec<Rejected>> {
         let files = entries_of(&self.dir)?.into_iter().filter(|entry| entry.kind == EntryType::File);
         let packs = files.filter_map(|entry| Pack::of(&entry.name));
-        Ok(packs.map(|(pack, part)| self.reject(pack, part, Why::Unread(pack, part))).collect())
+        Ok(packs.map(|(pack, part)| self.build_rejected_entry(pack, part, Why::Unread(pack, part))).collect())
     }
 
     /// Returns whether the directory has none of Mooncake's multi-value files, and none of their index files.
@@ -195,7 +199,7 @@ impl MooncakePackFiles {
         else {
             return Ok(None);
         };
-        let bad = |why| Some(self.reject(pack, Part::Values, Why::BadIndex(pack, why)));
+        let bad = |why| Some(self.build_rejected_entry(pack, Part::Values, Why::BadIndex(pack, why)));
         if pack != Pack::Pool {
             return match bucket::read_index(&index, attr.size_bytes).map_err(read_error)? {
                 Ok(found) => {

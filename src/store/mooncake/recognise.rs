@@ -59,7 +59,7 @@ fn search_for_values(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> 
             EntryType::File => {
                 matches!(Pack::of(name), Some((_, Part::Values))) || is_distributed_backend_file_name(name)
             }
-            EntryType::Dir if may_be_fsdir(name) && has_shards(&inside, name) => true,
+            EntryType::Dir if may_be_fsdir(name) && may_contain_shard_dirs(&inside, name) => true,
             _ => levels > 1 && search_for_values(&inside, &entry, fsdir, levels - 1)?,
         };
         if is_found {
@@ -70,7 +70,7 @@ fn search_for_values(dir: &Dir, entry: &DirEntry, fsdir: &Path, levels: u32) -> 
 }
 
 /// Returns whether the directory `fsdir` has shard directories. If it cannot be read, assumes that it has.
-fn has_shards(above: &Dir, fsdir: &[u8]) -> bool {
+fn may_contain_shard_dirs(above: &Dir, fsdir: &[u8]) -> bool {
     let entries = above.read_dir(fsdir).and_then(|dir| dir.as_ref().map_or(Ok(Vec::new()), entries_of));
     entries.map_or(true, |entries| entries.iter().any(|entry| is_shard_dir_name(&entry.name)))
 }

@@ -527,7 +527,7 @@ impl TreeWalk<'_> {
         };
         match list() {
             Err(e) if is_obstructed_path_error(&e) => {
-                self.report_rejection(&path, rejection_reason(&e)).map(|()| None)
+                self.report_rejection(&path, rejection_reason_for_open_error(&e)).map(|()| None)
             }
             done => done.map_err(|e| e.context(self.tree.display_path(&path))),
         }
@@ -540,7 +540,7 @@ impl TreeWalk<'_> {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(()),
             Err(e) if is_obstructed_path_error(&e) => {
-                return self.report_rejection(path, rejection_reason(&e));
+                return self.report_rejection(path, rejection_reason_for_open_error(&e));
             }
             Err(e) => return Err(e),
         };
@@ -664,7 +664,7 @@ impl TreeWalk<'_> {
 }
 
 /// Converts the error from opening an entry of an unexpected type into a reason for rejection.
-fn rejection_reason(e: &Error) -> Why {
+fn rejection_reason_for_open_error(e: &Error) -> Why {
     match e.errno() {
         libc::ELOOP => Why::Symlink,
         libc::EXDEV => Why::Mount,

@@ -133,7 +133,7 @@ impl StagedState {
     }
 
     /// Records that the value is open for reading too. Returns whether that is new.
-    pub(in crate::store) fn mark_readable(&self) -> bool {
+    pub(in crate::store) fn mark_open_for_reading(&self) -> bool {
         !self.is_readable.swap(true, Ordering::AcqRel)
     }
 
@@ -193,7 +193,7 @@ impl StagedState {
     }
 
     /// Adds a periodic measurement of the file's size to the value's history of growth.
-    pub(in crate::store) fn note_sample(&self, found: FileSizeSample) {
+    pub(in crate::store) fn add_size_sample_to_growth_history(&self, found: FileSizeSample) {
         let has_failed = self.has_failed();
         self.history.lock().add_sample(found, has_failed);
     }

@@ -32,7 +32,7 @@ struct StagedEntry {
 }
 
 /// The table's entry for a value that is edited in place. It stays until the last editor closes.
-struct EditedEntry {
+struct InPlaceEditEntry {
     file: Arc<File>,
     state: Arc<StagedState>,
     editors: u32,
@@ -49,7 +49,7 @@ struct EditedEntry {
 struct StagedAndEditedEntries {
     /// The staged values, by file name in staging.
     staged: HashMap<String, StagedEntry>,
-    edited: HashMap<NodeId, EditedEntry>,
+    edited: HashMap<NodeId, InPlaceEditEntry>,
 }
 
 tables!(StagedAndEditedEntries { staged, edited });
@@ -149,7 +149,7 @@ impl OpenWriteTable {
     }
 
     fn insert_editor(&self, id: NodeId, file: &Arc<File>, closed_at: Option<Instant>) {
-        let new = || EditedEntry {
+        let new = || InPlaceEditEntry {
             file: Arc::clone(file),
             state: Arc::default(),
             editors: 0,
@@ -266,7 +266,7 @@ impl OpenWriteTable {
         self.edits[id.slot() as usize % self.edits.len()].load(Ordering::Acquire)
     }
 
-    pub(in crate::store) fn count_edit(&self, id: NodeId) {
+    pub(in crate::store) fn increment_edit_count(&self, id: NodeId) {
         self.edits[id.slot() as usize % self.edits.len()].fetch_add(1, Ordering::AcqRel);
     }
 

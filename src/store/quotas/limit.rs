@@ -50,7 +50,7 @@ impl CapacityLimit {
 
     /// Returns whether the limit is on the disk's blocks or inodes. A write may exceed such a limit, because the limit is
     /// set below the disk's real capacity, by the margin that eviction keeps free.
-    pub(in crate::store) fn is_of_disk(self) -> bool {
+    pub(in crate::store) fn limits_disk_blocks_or_inodes(self) -> bool {
         matches!(self, CapacityLimit::DiskBytes | CapacityLimit::Inodes | CapacityLimit::OwnerQuota(_))
     }
 
@@ -106,7 +106,7 @@ impl CapacityLimit {
             CapacityLimit::TenantQuota(number) | CapacityLimit::OwnerQuota(number) => {
                 index.tenants.get(number as usize).map_or(0, |t| t.charged_bytes())
             }
-            _ if self.is_of_disk() && index.attached.is_on_other_filesystem => {
+            _ if self.limits_disk_blocks_or_inodes() && index.attached.is_on_other_filesystem => {
                 self.amount_in(index.charged()).saturating_sub(self.amount_in(index.attached.served))
             }
             _ => self.amount_in(index.charged()),
@@ -166,7 +166,7 @@ impl EvictionGoal {
         let used = self.limit.used(index);
         let target = self.size.saturating_sub(room);
         // Leave reserved space out when testing the quota: a new value counts as both used and reserved for a moment.
-        if !self.limit.is_of_disk()
+        if !self.limit.limits_disk_blocks_or_inodes()
             && used.saturating_sub(self.limit.reserved_by_publications(index)) <= self.size
         {
             return EvictionGoal { target, ..self };
@@ -236,7 +236,7 @@ impl Quotas {
     }
 
     /// The usage above which background eviction starts for a limit. For a tenant that never evicts, it is the whole quota.
-    pub(in crate::store) fn high_watermark(&self, index: &Index, level: EvictionGoal) -> u64 {
+    pub(in crate::store) fn background_eviction_threshold(&self, index: &Index, level: EvictionGoal) -> u64 {
         let tenant = level.limit.tenant().and_then(|number| index.tenants.get(number as usize));
         let kept =
             tenant.map_or(0, |t| if t.never_evicts() { level.size } else { t.reserve_bytes.min(level.size) });
@@ -245,8 +245,8 @@ impl Quotas {
 
     /// Returns whether any limit that applies to a tenant is above its high watermark, so that background eviction is due.
     pub(in crate::store) fn is_above_high_watermark(&self, index: &Index, tenant: u32) -> bool {
-        self.eviction_goals_for_tenant(index, tenant)
-            .into_iter()
-            .any(|level| level.limit.used_by_published_records(index) > self.high_watermark(index, level))
+        self.eviction_goals_for_tenant(index, tenant).into_iter().any(|level| {
+            level.limit.used_by_published_records(index) > self.background_eviction_threshold(index, level)
+        })
     }
 }

@@ -12,7 +12,7 @@ use crate::store::index::tenant_entry::Usage;
 
 impl Quotas {
     /// Returns whether a closed value may keep a reservation: all reservations must stay a small part of each limit.
-    pub(in crate::store) fn may_closed_value_keep_reservation(
+    pub(in crate::store) fn may_keep_space_reserved_after_close(
         &self,
         tenant_epoch: &TenantEpoch,
         needs: SpaceRequest,
@@ -46,7 +46,7 @@ impl Quotas {
         for level in self.eviction_goals_for_tenant(&index, tenant_epoch.map_or(u32::MAX, |of| of.number)) {
             let more = level.limit.amount_in(more);
             let used = level.limit.used(&index);
-            let high = self.high_watermark(&index, level);
+            let high = self.background_eviction_threshold(&index, level);
             if used.saturating_add(more) <= high {
                 continue;
             }

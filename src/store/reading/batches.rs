@@ -25,7 +25,7 @@ impl ValueReader {
         }
         drop(index);
         let is_in_doubt = self.disk.health().may_have_lost_value(id.0);
-        let is_there = match is_in_doubt || self.lifetimes.ttls().has_unread_deadlines() {
+        let is_there = match is_in_doubt || self.lifetimes.ttl_tracking_state().has_unread_deadlines() {
             true => self.tree.attr(id)?.is_some(),
             false => !self.lifetimes.has_expired(id),
         };

@@ -5,7 +5,7 @@
 //! use. A record that is missing or invalid is a miss, and leaves the index.
 
 use super::ValueReader;
-use crate::at_once::at_once;
+use crate::at_once::run_without_blocking;
 use crate::error::{Error, Kind, Result};
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
@@ -79,8 +79,8 @@ impl ValueReader {
     /// Returns whether a value is so large that deleting it takes milliseconds, since its cached pages are
     /// dropped one by one.
     pub(crate) fn is_slow_to_delete(&self, id: NodeId) -> bool {
-        const LARGE_BYTES: u64 = 16 << 20;
-        self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > LARGE_BYTES)
+        const SLOW_DELETE_THRESHOLD_BYTES: u64 = 16 << 20;
+        self.index.lock().get(id).is_ok_and(|node| node.blocks * 512 > SLOW_DELETE_THRESHOLD_BYTES)
     }
 
     /// Returns whether changing this node is likely to block, because its record is not in the kernel's cache or
@@ -98,7 +98,7 @@ impl ValueReader {
             Some(locked) => Ok(locked.tenant_epoch.dir.open_known(locked.place.path())?.is_none()),
             None => Ok(false),
         };
-        at_once(probe).unwrap_or(true)
+        run_without_blocking(probe).unwrap_or(true)
     }
 
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to copy

@@ -76,8 +76,8 @@ impl Records {
         nodes: &[NodeId],
         mut visit: impl FnMut(Key, RecordKind) -> Result<()>,
     ) -> Result<()> {
-        const BATCH: usize = 512;
-        for batch in nodes.chunks(BATCH) {
+        const NODES_READ_PER_INDEX_LOCK: usize = 512;
+        for batch in nodes.chunks(NODES_READ_PER_INDEX_LOCK) {
             let records = self.index.lock().records_of(batch)?;
             records.into_iter().try_for_each(|(key, kind)| visit(key, kind))?;
         }

@@ -40,7 +40,7 @@ impl Records {
 
     /// Returns an opener for file handles on the mount of the descriptor `on`. `None` if the daemon cannot use handles.
     pub(in crate::store) fn handle_opener_for_mount(&self, on: OwnedFd) -> Option<Handles> {
-        self.handles.through_mount_of(on).filter(|handles| handles.of(self.disk.data_dir()).is_known())
+        self.handles.with_mount_fd(on).filter(|handles| handles.of(self.disk.data_dir()).is_known())
     }
 
     /// The attributes of a file, whether or not it has a name. `None` if it is gone.

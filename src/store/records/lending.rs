@@ -16,7 +16,7 @@ impl Records {
             "the daemon cannot open the store's files by their handles, which needs CAP_DAC_READ_SEARCH";
         let handles = self.handle_opener_for_mount(users.open_in_idmapped_mount(self.disk.data_dir())?);
         let handles = handles.ok_or_else(|| Error::new(Kind::Unsupported, why))?;
-        os::lending::require_owner_cannot_lease(&handles, self.disk.staging()).map(|()| handles)
+        os::lending::require_idmap_blocks_file_leases(&handles, self.disk.staging()).map(|()| handles)
     }
 
     /// Records, for this and all later daemons, that descriptors are passed to clients. Call it before passing the first.

@@ -14,7 +14,7 @@ impl Records {
     }
 
     /// Counts the bytes of deleted records that are still open, for one time slice. Returns `true` if time ran out first.
-    pub(in crate::store) fn probe_deleted_in_time_slice(&self, turn: TimeSlice) -> bool {
+    pub(in crate::store) fn account_open_deleted_records_in_slice(&self, turn: TimeSlice) -> bool {
         while self.probe_deleted_records_batch(1, false) {
             if turn.is_over() {
                 return true;
@@ -79,7 +79,7 @@ impl Records {
                 Ok(found) if found.is_none() || !may_be_in_trash => {}
                 // The stat failed, or the record may still be in the trash. Check it again in the next round.
                 _ => {
-                    index.queue_check_if_still_open(loan, of_removals);
+                    index.queue_deleted_record_for_open_check(loan, of_removals);
                     return false;
                 }
             }
@@ -114,7 +114,7 @@ impl Records {
             tenant: node.tenant,
             node: NOWHERE,
         };
-        index.queue_check_if_still_open(loan, false);
+        index.queue_deleted_record_for_open_check(loan, false);
     }
 }
 

@@ -85,7 +85,7 @@ impl Records {
     /// Fails if `name` in `parent` would make a key that is too long for a record.
     pub(in crate::store) fn refuse_long_key(&self, index: &Index, parent: NodeId, name: &[u8]) -> Result<()> {
         let bytes = index.key_bytes(parent.slot(), name);
-        let longest = self.disk.longest_key(&index.tenant_of(parent)?.home.tenant);
+        let longest = self.disk.max_key_bytes(&index.tenant_of(parent)?.home.tenant);
         if bytes <= longest {
             return Ok(());
         }

@@ -37,7 +37,7 @@ use crate::store::root::store_root::StoreRoot;
 use key_locks::{KeyLocks, ShardLocks};
 
 /// An open that takes less than this was served from memory: even a fast SSD needs longer for one read.
-const MAX_CACHED_OPEN_TIME: Duration = Duration::from_micros(40);
+const MAX_OPEN_DURATION_WITHOUT_DISK_IO: Duration = Duration::from_micros(40);
 
 /// Opens, places, moves and deletes records.
 pub(crate) struct Records {
@@ -72,7 +72,7 @@ impl Records {
             keys: KeyLocks::default(),
             shards: ShardLocks::default(),
             handles: Handles::on(base.disk.data_dir()),
-            pace: Pace::new(MAX_CACHED_OPEN_TIME),
+            pace: Pace::new(MAX_OPEN_DURATION_WITHOUT_DISK_IO),
             stopped_at,
             attached,
             disk: Arc::clone(&base.disk),

@@ -63,7 +63,7 @@ impl Records {
         old: Option<NodeId>,
     ) -> Result<Arc<Dir>> {
         let cached = (old.is_none() && !self.disk.syncs_every_change())
-            .then(|| self.disk.shards().get_even_if_deleted(ShardId::of(tenant_epoch, digest)));
+            .then(|| self.disk.open_shard_dir_cache().get_even_if_deleted(ShardId::of(tenant_epoch, digest)));
         cached.flatten().map_or_else(|| self.ensure_shard(tenant_epoch, digest), Ok)
     }
 
@@ -183,7 +183,8 @@ impl Records {
         let &LockedKey { id, ref tenant_epoch, ref place, .. } = locked;
         let digest = place.current_location_during_rename(tenant_epoch).digest;
         let _shard = self.shards.lock(tenant_epoch, [digest; 2]);
-        if let Some(shard) = self.disk.shards().get_even_if_deleted(ShardId::of(tenant_epoch, digest))
+        if let Some(shard) =
+            self.disk.open_shard_dir_cache().get_even_if_deleted(ShardId::of(tenant_epoch, digest))
             && let Some((attr, _kept_open)) = shard.stat_and_open_o_path(digest.to_string())?
             && self.index.lock().linked(id).is_ok_and(|node| node.stamp == FileChangeHash::of(&attr))
         {

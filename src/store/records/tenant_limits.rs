@@ -56,7 +56,7 @@ impl TenantLimits {
     }
 
     /// Checks that a tenant with `pinned` and `used` bytes may change its limits from `old` to these.
-    pub(in crate::store) fn check_change(
+    pub(in crate::store) fn validate_change_from_old_limits(
         &self,
         tenant: &Tenant,
         old: &Self,

@@ -18,8 +18,8 @@ use crate::os::{Attr, FileHandle, has_excess_blocks, memory};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Slot;
 use crate::store::index::load_row::{
-    CompactScannedRecord, FLAG_ALLOCATED_AHEAD, FLAG_ATTACHED, FLAG_PINNED, FLAG_SYMLINK, FLAG_UNVERIFIED,
-    add_directory_without_record, link_recovered_node,
+    CompactScannedRecord, FLAG_ATTACHED, FLAG_HAS_PREALLOCATED_BLOCKS, FLAG_PINNED, FLAG_SYMLINK,
+    FLAG_UNVERIFIED, add_directory_without_record, link_recovered_node,
 };
 use crate::store::index::{DirAttr, Directory, Index, NodeId};
 
@@ -103,7 +103,7 @@ impl ScannedRecordBatch {
                 | (u8::from(seen.unverified) * FLAG_UNVERIFIED)
                 | (u8::from(seen.attached) * FLAG_ATTACHED)
                 | (u8::from(has_excess_blocks(seen.attr.blocks, seen.attr.size_bytes))
-                    * FLAG_ALLOCATED_AHEAD)
+                    * FLAG_HAS_PREALLOCATED_BLOCKS)
                 | (u8::from(seen.kind == RecordKind::Symlink) * FLAG_SYMLINK),
         };
         self.keys.extend_from_slice(key);
@@ -171,11 +171,15 @@ fn link_directories(index: &mut Index, batches: &mut [ScannedRecordBatch]) -> Re
         }
         step.advance(1);
     }
-    batches.iter_mut().try_for_each(|batch| link_parents(index, batch, &step))
+    batches.iter_mut().try_for_each(|batch| add_missing_parent_dirs_to_index(index, batch, &step))
 }
 
 /// Adds the missing parent directories of a batch's values to the index, and notes each value's parent in the batch.
-fn link_parents(index: &mut Index, batch: &mut ScannedRecordBatch, step: &LongStep) -> Result<()> {
+fn add_missing_parent_dirs_to_index(
+    index: &mut Index,
+    batch: &mut ScannedRecordBatch,
+    step: &LongStep,
+) -> Result<()> {
     let ScannedRecordBatch { tenant_epoch, keys, values, .. } = batch;
     let mut last_path: &[u8] = &[];
     let mut last_parent = index.tenants[tenant_epoch.number as usize].node;
@@ -263,7 +267,7 @@ fn link_value(
         _ => link_recovered_node(index, pathless_dir, key.as_bytes(), row, None)?,
     };
     index.get_mut(id)?.handle = row.handle;
-    if row.has_flag(FLAG_ALLOCATED_AHEAD) && !row.has_flag(FLAG_ATTACHED) {
+    if row.has_flag(FLAG_HAS_PREALLOCATED_BLOCKS) && !row.has_flag(FLAG_ATTACHED) {
         index.recounts.schedule_first(id, Instant::now());
     }
     Ok(())

@@ -190,7 +190,7 @@ pub struct FsckSummary {
 
 impl FsckSummary {
     /// Returns the number of errors that were not repaired.
-    pub fn left(&self) -> u64 {
+    pub fn unrepaired_error_count(&self) -> u64 {
         self.errors - self.repaired
     }
 }

@@ -35,7 +35,7 @@ use crate::store::threads::walkers::ParallelWalkSettings;
 /// The keys that one thread encodes at a time.
 const KEYS_PER_ENCODING_JOB: usize = 4096;
 /// How many keys' nodes are prefetched into the processor's cache in one batch.
-const KEYS_PER_CPU_PREFETCH: usize = 32;
+const KEYS_PER_CPU_CACHE_PREFETCH_BATCH: usize = 32;
 
 /// What a checkpoint will hold, apart from the values.
 #[derive(Default)]
@@ -192,7 +192,7 @@ impl Recovery {
             for node in slots.iter().map(|slot| index.at(*slot)) {
                 encode_entry(
                     &mut bytes,
-                    &checkpoint_entry_of(node, plan.entry_number_of_directory(node.parent)?),
+                    &checkpoint_entry_of(node, plan.directory_number_in_checkpoint(node.parent)?),
                     false,
                 );
             }
@@ -209,7 +209,7 @@ impl Recovery {
             Ok((!had_ended).then_some(slots))
         };
         let nodes = &*nodes;
-        let threads = pipeline::threads_for(plan.keys);
+        let threads = pipeline::thread_count_for_key_count(plan.keys);
         let encode = |slots: Vec<_>| plan.encode(nodes, retentions, &slots, with_order);
         let mut retained = Vec::new();
         pipeline::run_parallel_in_order(threads, next_keys, encode, |encoded| {
@@ -328,7 +328,7 @@ impl CheckpointPlan {
         self.tenants.get(node.tenant as usize)?.as_ref()
     }
 
-    fn entry_number_of_directory(&self, dir: Slot) -> Result<u32> {
+    fn directory_number_in_checkpoint(&self, dir: Slot) -> Result<u32> {
         self.numbers.get(&dir).copied().ok_or_else(|| no_checkpoint_error("a value has no directory"))
     }
 
@@ -341,7 +341,7 @@ impl CheckpointPlan {
     ) -> Result<EncodedCheckpointChunk> {
         let mut encoded = EncodedCheckpointChunk::default();
         let mut key = Vec::new();
-        for slots in slots.chunks(KEYS_PER_CPU_PREFETCH) {
+        for slots in slots.chunks(KEYS_PER_CPU_CACHE_PREFETCH_BATCH) {
             nodes.prefetch_into_cpu_cache(slots.iter().map(|(slot, _)| *slot));
             for &(slot, heat) in slots {
                 let node =
@@ -349,7 +349,7 @@ impl CheckpointPlan {
                 let node = node.ok_or_else(eviction_order_mismatch_error)?;
                 let Some(tenant) = self.tenant_of(node) else { continue };
                 let mut handle = [0; _];
-                let entry = checkpoint_entry_of(node, self.entry_number_of_directory(node.parent)?);
+                let entry = checkpoint_entry_of(node, self.directory_number_in_checkpoint(node.parent)?);
                 let handle = node.handle.encode(&mut handle);
                 let until = entry.pinned.then(|| retentions.of(slot)).flatten();
                 encoded.retained.extend(until.map(|until| (encoded.keys as u32, until)));

@@ -46,7 +46,10 @@ impl Removing {
             let _names = self.lock_tenants();
             storage.raise_epoch_baseline_for_dropped(&deleted, &self.tenants_in_use()?)?;
         }
-        for part in deleted.chunks(limits::TENANTS_DROPPED_AT_ONCE).take_while(|_| !self.is_stopping()) {
+        for part in deleted
+            .chunks(limits::TENANTS_DROPPED_AT_ONCE)
+            .take_while(|_| !self.are_long_walks_told_to_stop())
+        {
             let _names = self.lock_tenants();
             let in_use = self.tenants_in_use()?;
             // A tenant may have been created and deleted again since the sync above.

@@ -7,7 +7,7 @@ use super::Removing;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::{Digest, Tenant};
-use crate::ledger::Leftovers;
+use crate::ledger::UndeletedStoreFiles;
 use crate::os::{self, Dir, EntryType, RenameHow};
 use crate::scope::Scope;
 use crate::store::disk::record_attribute::record_of;
@@ -84,8 +84,8 @@ impl Removing {
     }
 
     /// Counts the files that no removal deletes: quarantined ones of unknown owner, and invalid legacy files.
-    pub(crate) fn count_files_no_removal_deletes(&self) -> Result<Leftovers> {
-        let mut left = Leftovers::default();
+    pub(crate) fn count_files_no_removal_deletes(&self) -> Result<UndeletedStoreFiles> {
+        let mut left = UndeletedStoreFiles::default();
         for file in self.list_quarantine()?.into_iter().filter(|file| file.owner.is_none()) {
             *left.quarantined.entry(file.found_under.to_string()).or_default() += 1;
         }

@@ -17,26 +17,30 @@ use super::status::{StoreStatus, TenantCounts};
 
 /// The member `served` of the status.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ServedReport {
+pub(crate) struct HitRatioReport {
     #[serde(flatten)]
-    pub(crate) whole: Served,
-    pub(crate) tenants: BTreeMap<String, Served>,
+    pub(crate) whole: HitAndPutCounts,
+    pub(crate) tenants: BTreeMap<String, HitAndPutCounts>,
 }
 
 /// The counts of the store or of one tenant since the store was opened, with the names that they have in the status.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Served {
+pub(crate) struct HitAndPutCounts {
     /// `None` before the first hit or put.
     ratio: Option<f64>,
     pub(crate) hits: u64,
     pub(crate) puts: u64,
 }
 
-impl Served {
-    fn new(hits: u64, puts: u64) -> Served {
+impl HitAndPutCounts {
+    fn new(hits: u64, puts: u64) -> HitAndPutCounts {
         let uses = hits.saturating_add(puts);
-        Served { ratio: (uses > 0).then(|| (hits as f64 / uses as f64 * 1e4).round() / 1e4), hits, puts }
+        HitAndPutCounts {
+            ratio: (uses > 0).then(|| (hits as f64 / uses as f64 * 1e4).round() / 1e4),
+            hits,
+            puts,
+        }
     }
 }
 
@@ -48,17 +52,17 @@ impl StatusReporter {
         status: &StoreStatus,
         counts: &[TenantCounts],
         is_of_tenant: bool,
-    ) -> ServedReport {
+    ) -> HitRatioReport {
         let puts = if is_of_tenant {
             counts.iter().map(|counts| counts.puts).sum()
         } else {
             self.counters.get().publications.load(Ordering::Relaxed)
         };
         let tenants = status.tenants.iter().zip(counts);
-        ServedReport {
-            whole: Served::new(status.hits, puts),
+        HitRatioReport {
+            whole: HitAndPutCounts::new(status.hits, puts),
             tenants: tenants
-                .map(|(t, counts)| (t.name.clone(), Served::new(counts.hits, counts.puts)))
+                .map(|(t, counts)| (t.name.clone(), HitAndPutCounts::new(counts.hits, counts.puts)))
                 .collect(),
         }
     }

@@ -133,7 +133,7 @@ pub(crate) const STATE_OPENING: &str = "opening";
 pub(crate) const STATE_DISK_FAILED: &str = "disk_failed";
 
 /// `failed` if the removal of any closed scope has failed, `removing` if any scope is closed, else `ready`.
-fn state_name<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str {
+fn removal_state_name_for_status<'a>(closed: impl Iterator<Item = &'a ScopeState>) -> &'static str {
     closed.fold(
         "ready",
         |state, scope| if scope.failed.is_some() || state == "failed" { "failed" } else { "removing" },
@@ -177,7 +177,7 @@ impl StatusReporter {
         let line = |t: &TenantEntry| TenantStatus {
             name: t.home.tenant.to_string(),
             epoch: self.root.storage().epoch_shown_to_programs(&t.home.tenant, t.home.fence.epoch()).0,
-            state: state_name(scopes.states_covering_tenant(&t.home.tenant)),
+            state: removal_state_name_for_status(scopes.states_covering_tenant(&t.home.tenant)),
             keys: t.usage.keys,
             bytes: t.usage.bytes,
             quota_bytes: t.quota_bytes,
@@ -194,7 +194,7 @@ impl StatusReporter {
             state: match self.disk.path_of_store_being_opened() {
                 Some(_) => STATE_OPENING,
                 None if has_no_disk => STATE_DISK_FAILED,
-                None => state_name(scopes.all()),
+                None => removal_state_name_for_status(scopes.all()),
             },
             quota_bytes: self.quotas.quota_bytes(),
             used_bytes: index.usage.bytes,
@@ -209,7 +209,7 @@ impl StatusReporter {
             staged_bytes: self.writes.staged_bytes(),
             pinned_bytes: index.pinned_bytes,
             quarantined: count(&counters.quarantined),
-            longest_key_bytes: self.disk.longest_key(&Tenant::default_tenant()),
+            longest_key_bytes: self.disk.max_key_bytes(&Tenant::default_tenant()),
             generation: tenants.iter().map(|t| t.epoch).max().unwrap_or(0),
             last_error,
             last_error_ms,
@@ -231,11 +231,11 @@ impl StatusReporter {
                 puts: tenant_epoch.counters.publications.load(Ordering::Relaxed),
                 directories: tally.map_or(0, |tally| tally.count),
                 directory_bytes: tally.map_or(0, |tally| tally.bytes),
-                open_bytes: index.open_bytes.of(tenant_epoch.number),
+                open_bytes: index.open_bytes.total_bytes_of_tenant(tenant_epoch.number),
                 retained_bytes: index.retentions.usage(Some(tenant_epoch.number)).bytes,
                 evicted_keys: tenant_epoch.counters.evicted_keys(),
                 evicted_bytes: tenant_epoch.counters.evicted_bytes.load(Ordering::Relaxed),
-                traffic: index.traffic.of(tenant_epoch.number),
+                traffic: index.traffic.traffic_of_tenant(tenant_epoch.number),
             })
         };
         status.tenants.iter().map(|line| counts(line).unwrap_or_default()).collect()

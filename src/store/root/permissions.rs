@@ -46,7 +46,7 @@ pub(super) fn check_owner(store: &Dir, path: &Path) -> Result<()> {
 
 /// Restricts the group and other users: they lose write access to the store's directory and all access to `data`, so
 /// they can reach values only through the mount. A `chmod -R` or a volume's defaults may have granted such access.
-pub(super) fn restrict_modes(store: &Dir, path: &Path) -> Result<()> {
+pub(super) fn restrict_group_and_other_access(store: &Dir, path: &Path) -> Result<()> {
     clear_mode_bits(store, 0o022, path)?;
     let data = store.open_dir_if_any(layout::DATA)?;
     data.map_or(Ok(()), |data| clear_mode_bits(&data, 0o077, &path.join(layout::DATA)))

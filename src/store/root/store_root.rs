@@ -113,7 +113,7 @@ impl StoreRoot {
         }
         let text = read_or_create_superblock(&dir, &path)?;
         let superblock = parse_superblock(&text, &path)?;
-        permissions::restrict_modes(&dir, &path)?;
+        permissions::restrict_group_and_other_access(&dir, &path)?;
         require_rename_noreplace_support(&dir, &path)?;
         check_ledger_against_data(&dir, &path, superblock.storage_id, check_removals)?;
         let spare = SpareDiskBlocks::open(&dir)?;

@@ -28,7 +28,7 @@ impl SpaceAllocator {
     /// closed, but on a nearly full disk the writes could fail before then. The value's length is unknown, so this makes
     /// room for two of the average size, and leaves the rest of the shortage to background eviction.
     pub(in crate::store) fn evict_before_create_if_disk_low(&self, by: EvictionRequester) -> Result<()> {
-        self.keep_min_free_inodes(by)?;
+        self.free_inode_if_at_minimum_or_fail(by)?;
         if !self.disk.free_space_samples().is_nearly_full() {
             return Ok(());
         }
@@ -41,7 +41,7 @@ impl SpaceAllocator {
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
             let lacking = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + expected);
-            self.evict_from_disk(0, lacking, DiskEvictionPurpose::Writing, by);
+            self.evict_to_free_disk_space(0, lacking, DiskEvictionPurpose::Writing, by);
         }
         Ok(())
     }
@@ -56,7 +56,7 @@ impl SpaceAllocator {
     }
 
     /// Returns whether the filesystem may refuse a write of `bytes` until something is evicted.
-    pub(crate) fn may_refuse_write(&self, bytes: u64) -> bool {
+    pub(crate) fn might_filesystem_refuse_write(&self, bytes: u64) -> bool {
         self.has_filesystem_quota() || self.disk.may_overreport_free_space() || self.could_fill_disk(bytes)
     }
 
@@ -94,7 +94,7 @@ impl SpaceAllocator {
         let least = self.lacking_bytes(&space, limits::FULL_DISK_BYTES + bytes);
         if least < self.evictable_bytes().min(limits::STAGED_RUSH_BYTES) {
             let lacking = self.lacking_bytes(&space, free_bytes_needed_for_write(bytes));
-            self.evict_from_disk(
+            self.evict_to_free_disk_space(
                 bytes,
                 lacking,
                 DiskEvictionPurpose::Writing,
@@ -105,7 +105,7 @@ impl SpaceAllocator {
 
     /// Frees an inode for a new file if only those of `--min-free-inodes` are left, and fails if it cannot. Background
     /// eviction alone cannot keep them free, because it evicts neither pinned keys nor open files.
-    fn keep_min_free_inodes(&self, by: EvictionRequester) -> Result<()> {
+    fn free_inode_if_at_minimum_or_fail(&self, by: EvictionRequester) -> Result<()> {
         if !self.disk.is_at_min_free_inodes() {
             return Ok(());
         }
@@ -142,7 +142,7 @@ impl SpaceAllocator {
                 DiskAllocationStep::Evict => {
                     require_blocking_allowed("eviction")?;
                     let most = room.lacking.saturating_add(bytes);
-                    self.evict_from_disk(
+                    self.evict_to_free_disk_space(
                         bytes,
                         most,
                         DiskEvictionPurpose::Allocation,
@@ -238,7 +238,7 @@ impl SpaceAllocator {
     }
 
     /// Evicts until `room` bytes are free beyond the disk's usual margin, but at most `most` bytes. Returns the key count.
-    fn evict_from_disk(
+    fn evict_to_free_disk_space(
         &self,
         room: u64,
         most: u64,
@@ -298,7 +298,7 @@ impl SpaceAllocator {
     fn remove_empty_shard_directories(&self) -> usize {
         let tenant_epochs = self.records.tenant_epochs_in(&Scope::Global);
         let removed = |removed: Result<bool>| usize::from(removed.is_ok_and(|there| there));
-        self.disk.shards().close_all();
+        self.disk.open_shard_dir_cache().close_all();
         let mut pruned = 0;
         for tenant_epoch in tenant_epochs {
             for upper in tenant_epoch.dir.entries().unwrap_or_default() {

@@ -99,11 +99,11 @@ impl SpaceAllocator {
 
     /// Records that the filesystem has refused a call for a quota, and tells the operator.
     pub(in crate::store) fn note_filesystem_quota_refusal(&self) {
-        const REACHED: &str = "a quota of the store's filesystem is reached, so keys are evicted as on a full \
+        const QUOTA_REACHED_WARNING: &str = "a quota of the store's filesystem is reached, so keys are evicted as on a full \
                                disk; set --size or the tenant's quota below that quota to evict ahead of time";
-        self.disk.free_space_samples().note_hidden_quota();
-        self.filesystem_quota_warning.call_once(|| log::warn!("{REACHED}"));
-        self.errors.note_error(REACHED.to_owned());
+        self.disk.free_space_samples().note_quota_hidden_from_statfs();
+        self.filesystem_quota_warning.call_once(|| log::warn!("{QUOTA_REACHED_WARNING}"));
+        self.errors.note_error(QUOTA_REACHED_WARNING.to_owned());
     }
 
     /// The limit to evict for after a quota of the filesystem has refused a write of tenant `writer`. For a user's quota,

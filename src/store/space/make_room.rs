@@ -167,13 +167,18 @@ impl SpaceAllocator {
     }
 
     fn value_does_not_fit_error(&self, level: EvictionGoal) -> Error {
-        const BESIDE: &str = "beside the pinned, reserved and open data that cannot be evicted";
+        const UNEVICTABLE_DATA_MESSAGE_PART: &str =
+            "beside the pinned, reserved and open data that cannot be evicted";
         let Some(number) = level.limit.tenant() else {
-            return self.quotas.no_space_error(&format!("the value does not fit {BESIDE}"));
+            return self
+                .quotas
+                .no_space_error(&format!("the value does not fit {UNEVICTABLE_DATA_MESSAGE_PART}"));
         };
         let tenant = self.index.lock().tenants[number as usize].home.tenant.clone();
-        let why =
-            format!("the value does not fit the quota of {} bytes of tenant {tenant}, {BESIDE}", level.size);
+        let why = format!(
+            "the value does not fit the quota of {} bytes of tenant {tenant}, {UNEVICTABLE_DATA_MESSAGE_PART}",
+            level.size
+        );
         Error::new(Kind::TenantQuota, why)
     }
 }

@@ -37,7 +37,7 @@ impl<'a> PutQueueEntry<'a> {
     pub(super) fn join(&mut self, states: &[LimitStateForPut]) -> PutQueuePosition {
         *self.place.get_or_insert_with(|| {
             let mut index = self.index.lock();
-            let place = index.waiting.join(self.put.tenant, self.adds, self.put.replaces.is_some());
+            let place = index.waiting.enqueue_put(self.put.tenant, self.adds, self.put.replaces.is_some());
             record_shortfalls(&mut index, place, states);
             place
         })

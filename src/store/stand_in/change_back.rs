@@ -29,7 +29,7 @@ impl StandInTransfer {
                 let alike = copy_directories_from_stand_in(stand_in, self, is_blank);
                 self.copy_files_from_stand_in(stand_in, &written, &alike);
             }
-            None if is_replacement => self.recreate_replaced_stores_directories(last, is_blank),
+            None if is_replacement => self.recreate_dirs_of_previous_store(last, is_blank),
             None => {}
         }
         if list.is_some() {

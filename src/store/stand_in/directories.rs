@@ -4,13 +4,13 @@ use std::collections::{HashMap, VecDeque};
 
 use super::StandInTransfer;
 use super::access::UserAndGroups;
-use super::directory_settings::Directory;
+use super::directory_settings::DirectorySettings;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 use crate::store::index::{NodeId, ROOT};
 
 /// The most directory records copied from the stand-in per tenant: half for those it started with, and half for new ones.
-const MAX_DIRECTORY_RECORDS_PER_TENANT: usize = 2 * limits::MIN_EMPTY_DIRECTORIES_KEPT;
+const MAX_COPIED_DIR_RECORDS_PER_TENANT: usize = 2 * limits::MIN_EMPTY_DIRECTORIES_KEPT;
 
 /// Maps a directory's node in the stand-in store to its node in the real store, if its whole path has the same permissions
 /// in both. Whatever the kernel has allowed in such a directory, it would also have allowed in the real store.
@@ -53,7 +53,7 @@ pub(super) fn copy_directories_from_stand_in(
 impl DirectoryCopier<'_> {
     /// Copies one tenant's directories to the real store, breadth first. Goes on after an error, and returns the first one.
     fn copy_tenant_directories(&mut self, top: NodeId) -> Result<()> {
-        self.records_left = MAX_DIRECTORY_RECORDS_PER_TENANT;
+        self.records_left = MAX_COPIED_DIR_RECORDS_PER_TENANT;
         let mut outcome = Ok(());
         // Queues of (stand-in directory, its parent in the real store). Directories without a record are copied last.
         let mut recorded = VecDeque::from([(top, ROOT)]);
@@ -111,7 +111,7 @@ impl DirectoryCopier<'_> {
         let too_many = || {
             Error::new(
                 Kind::NoSpace,
-                format!("it has made more than {MAX_DIRECTORY_RECORDS_PER_TENANT} directories"),
+                format!("it has made more than {MAX_COPIED_DIR_RECORDS_PER_TENANT} directories"),
             )
         };
         self.records_left = self.records_left.checked_sub(1).ok_or_else(too_many)?;
@@ -119,7 +119,12 @@ impl DirectoryCopier<'_> {
     }
 
     /// Fails unless the user who made the stand-in store's directory `id` may also make it in the real store's `parent`.
-    fn require_creator_may_mkdir(&self, id: NodeId, directory: &Directory, parent: NodeId) -> Result<()> {
+    fn require_creator_may_mkdir(
+        &self,
+        id: NodeId,
+        directory: &DirectorySettings,
+        parent: NodeId,
+    ) -> Result<()> {
         let above = self.stand_in.tree.parent(id)?;
         let attr = self.stand_in.index.lock().dir(above)?.attr;
         let was_made_by_root = attr.uid == 0 && attr.mode & 0o022 == 0;
@@ -137,7 +142,7 @@ impl DirectoryCopier<'_> {
             return self.store.apply_directory_settings(stored_id, &now);
         }
         let stored = self.store.read_directory_settings(stored_id, None, true)?;
-        let Some(origin) = self.stand_in.initial_settings(id) else {
+        let Some(origin) = self.stand_in.read_initial_directory_settings(id) else {
             // A directory without a record was missing in the stand-in store, so its owner may have created it again there.
             let is_made_anew = id != ROOT
                 && self.store.records.is_directory_without_record(stored_id)
@@ -153,13 +158,17 @@ impl DirectoryCopier<'_> {
             self.store
                 .apply_directory_permissions(stored_id, &now.clone().with_group_access_xattr_reset())?;
         }
-        match now.limits() {
-            Some(limits) if Some(limits) != origin.limits() && stored.limits() == origin.limits() => self
-                .store
-                .tenants
-                .change_tenant_limits(&self.store.records.tenant_epoch_of(stored_id)?.tenant, |it| {
-                    *it = limits
-                }),
+        match now.tenant_limits() {
+            Some(limits)
+                if Some(limits) != origin.tenant_limits()
+                    && stored.tenant_limits() == origin.tenant_limits() =>
+            {
+                self.store
+                    .tenants
+                    .change_tenant_limits(&self.store.records.tenant_epoch_of(stored_id)?.tenant, |it| {
+                        *it = limits
+                    })
+            }
             _ => Ok(()),
         }
     }

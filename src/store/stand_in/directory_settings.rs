@@ -25,7 +25,7 @@ type XattrMap = BTreeMap<String, Vec<u8>>;
 /// The settings of one directory. Daemons of different releases exchange them as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(in crate::store) struct Directory {
+pub(in crate::store) struct DirectorySettings {
     uid: u32,
     gid: u32,
     mode: u32,
@@ -51,48 +51,53 @@ impl TenantPart {
         TenantPart { epoch, quota_bytes, reserve_bytes, ttl_seconds, never_evicts }
     }
 
-    fn limits(&self) -> TenantLimits {
+    fn to_tenant_limits(&self) -> TenantLimits {
         let TenantPart { quota_bytes, reserve_bytes, ttl_seconds, .. } = *self;
         let evict = if self.never_evicts { TenantEviction::Never } else { TenantEviction::Auto };
         TenantLimits { quota_bytes, reserve_bytes, ttl_seconds, evict }
     }
 }
 
-impl Directory {
-    fn new(attr: DirAttr) -> Directory {
-        Directory { uid: attr.uid, gid: attr.gid, mode: attr.mode & 0o7777, ..Directory::default() }
+impl DirectorySettings {
+    fn new(attr: DirAttr) -> DirectorySettings {
+        DirectorySettings {
+            uid: attr.uid,
+            gid: attr.gid,
+            mode: attr.mode & 0o7777,
+            ..DirectorySettings::default()
+        }
     }
 
     /// The permissions of the root or of a tenant, from its directory in a store.
-    pub(in crate::store) fn of_root_or_tenant_dir(top: &Dir) -> Result<Directory> {
-        Ok(Directory {
+    pub(in crate::store) fn read_root_or_tenant_permissions(top: &Dir) -> Result<DirectorySettings> {
+        Ok(DirectorySettings {
             attributes: tenant_attributes(top)?,
-            ..Directory::new(shown_attr_of_root_or_tenant_dir(top)?)
+            ..DirectorySettings::new(shown_attr_of_root_or_tenant_dir(top)?)
         })
     }
 
     /// The permissions of any other directory, from its record.
-    pub(in crate::store) fn of_record(record: &File) -> Result<Directory> {
+    pub(in crate::store) fn of_record(record: &File) -> Result<DirectorySettings> {
         let os::Attr { uid, gid, mode, .. } = os::stat(record)?;
         let attributes = acls_in(record)?.into_iter().map(|(name, acl)| (name.to_owned(), acl)).collect();
-        Ok(Directory { uid, gid, mode: mode & 0o7777, attributes, tenant: None })
+        Ok(DirectorySettings { uid, gid, mode: mode & 0o7777, attributes, tenant: None })
     }
 
     pub(in crate::store) fn is_tenant(&self) -> bool {
         self.tenant.is_some()
     }
 
-    pub(in crate::store) fn limits(&self) -> Option<TenantLimits> {
-        self.tenant.as_ref().map(TenantPart::limits)
+    pub(in crate::store) fn tenant_limits(&self) -> Option<TenantLimits> {
+        self.tenant.as_ref().map(TenantPart::to_tenant_limits)
     }
 
     /// Whether both have the same owner, mode and attributes.
-    pub(in crate::store) fn has_same_permissions_as(&self, other: &Directory) -> bool {
+    pub(in crate::store) fn has_same_permissions_as(&self, other: &DirectorySettings) -> bool {
         self.owner() == other.owner() && self.attributes == other.attributes
     }
 
     /// Resets a tenant's note that all its directories are open to its group, since the stand-in store saw only some.
-    pub(in crate::store) fn with_group_access_xattr_reset(mut self) -> Directory {
+    pub(in crate::store) fn with_group_access_xattr_reset(mut self) -> DirectorySettings {
         if let Some(state) = self.attributes.get_mut(layout::GROUP_DIRECTORIES_XATTR) {
             *state = b"new".into();
         }
@@ -119,10 +124,10 @@ impl StandInTransfer {
     pub(in crate::store) fn read_directory_settings(
         &self,
         id: NodeId,
-        last: Option<&Directory>,
+        last: Option<&DirectorySettings>,
         reads_disk: bool,
-    ) -> Result<Directory> {
-        let mut directory = Directory::new(self.index.lock().dir(id)?.attr);
+    ) -> Result<DirectorySettings> {
+        let mut directory = DirectorySettings::new(self.index.lock().dir(id)?.attr);
         if id == ROOT {
             return Ok(directory);
         }
@@ -135,7 +140,7 @@ impl StandInTransfer {
         } else if !self.disk.has_acls() {
             return Ok(directory);
         }
-        match (reads_disk.then(|| self.read_attributes(id)), last) {
+        match (reads_disk.then(|| self.read_directory_xattrs(id)), last) {
             (Some(Ok(attributes)), _) => directory.attributes = attributes,
             (_, Some(last)) if last.mode == directory.mode || directory.tenant.is_some() => {
                 directory.attributes = last.attributes.clone();
@@ -147,7 +152,7 @@ impl StandInTransfer {
         Ok(directory)
     }
 
-    fn read_attributes(&self, id: NodeId) -> Result<XattrMap> {
+    fn read_directory_xattrs(&self, id: NodeId) -> Result<XattrMap> {
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
         if self.records.is_tenant_dir(id) {
             return tenant_epoch.top.with(tenant_attributes);
@@ -162,7 +167,7 @@ impl StandInTransfer {
         &self,
         parent: NodeId,
         name: &[u8],
-        directory: &Directory,
+        directory: &DirectorySettings,
     ) -> Result<NodeId> {
         if parent == ROOT {
             let id = self.namespace.make_dir(parent, name, directory.owner())?;
@@ -177,17 +182,21 @@ impl StandInTransfer {
         Ok(staged.node())
     }
 
-    pub(in crate::store) fn apply_directory_settings(&self, id: NodeId, directory: &Directory) -> Result<()> {
+    pub(in crate::store) fn apply_directory_settings(
+        &self,
+        id: NodeId,
+        directory: &DirectorySettings,
+    ) -> Result<()> {
         self.apply_directory_permissions(id, directory)?;
-        directory.limits().map_or(Ok(()), |limits| self.apply_tenant_limits(id, limits))
+        directory.tenant_limits().map_or(Ok(()), |limits| self.apply_tenant_limits(id, limits))
     }
 
     pub(in crate::store) fn apply_directory_permissions(
         &self,
         id: NodeId,
-        directory: &Directory,
+        directory: &DirectorySettings,
     ) -> Result<()> {
-        let Directory { uid, gid, mode, .. } = *directory;
+        let DirectorySettings { uid, gid, mode, .. } = *directory;
         let now = self.read_directory_settings(id, None, true)?;
         if now.owner() != directory.owner() {
             let keep = SetTime::Keep;

@@ -68,7 +68,7 @@ impl StoreRoot {
     }
 
     /// Reads which removals the store at this path has applied or accepted. Works while another process opens the store.
-    pub(crate) fn removals_of(store: &Path) -> Result<LedgerSummary> {
+    pub(crate) fn read_applied_and_accepted_removals(store: &Path) -> Result<LedgerSummary> {
         let look = || {
             if !store.join(layout::DATA).join(layout::TENANTS).exists() {
                 return Ok(LedgerSummary::default());

@@ -6,7 +6,7 @@
 use std::os::fd::{AsFd, BorrowedFd};
 
 use super::StandInTransfer;
-use super::directory_settings::Directory;
+use super::directory_settings::DirectorySettings;
 use super::outline::StoreDirectorySummary;
 use crate::config::TenantEviction;
 use crate::error::{Error, Result};
@@ -30,7 +30,7 @@ impl StandInTransfer {
         self.apply_unseen_removals(&outline.known_removals(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
         {
-            match (self.node_of_path(path), directory.limits()) {
+            match (self.node_of_path(path), directory.tenant_limits()) {
                 (None, _) => self.create_directory_from_summary(path, directory)?,
                 (Some(id), _) if is_new => self.apply_directory_settings(id, directory)?,
                 // While the drive was missing, the stand-in store may not have known that this tenant never evicts.
@@ -67,7 +67,7 @@ impl StandInTransfer {
         self.save_directory_summary(Some(&StoreDirectorySummary::default()))
     }
 
-    fn create_directory_from_summary(&self, path: &str, directory: &Directory) -> Result<()> {
+    fn create_directory_from_summary(&self, path: &str, directory: &DirectorySettings) -> Result<()> {
         let Some((parent, name)) = self.parent_and_name_of_path(path) else { return Ok(()) };
         self.save_initial_settings(self.make_directory_with_settings(parent, &name, directory)?)
     }
@@ -81,7 +81,7 @@ impl StandInTransfer {
         })
     }
 
-    pub(in crate::store) fn initial_settings(&self, id: NodeId) -> Option<Directory> {
+    pub(in crate::store) fn read_initial_directory_settings(&self, id: NodeId) -> Option<DirectorySettings> {
         if id != ROOT && self.records.is_directory_without_record(id) {
             return None;
         }

@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::StandInTransfer;
-use super::directory_settings::{Directory, TenantPart};
+use super::directory_settings::{DirectorySettings, TenantPart};
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::format::layout;
@@ -31,7 +31,7 @@ const MAX_DIRECTORIES_IN_STORE_SUMMARY: usize = 4096;
 pub(crate) struct StoreDirectorySummary {
     storage_id: String,
     /// By path, so that parents come first. The root's path is empty, and each name adds a slash and its encoding.
-    directories: BTreeMap<String, Directory>,
+    directories: BTreeMap<String, DirectorySettings>,
     /// The generation of each tenant's latest removal, recently deleted tenants included. The global scope's name is empty.
     removals: BTreeMap<String, u64>,
     /// The minimum epoch of each tenant name. It takes the place of the ledger's removals of long-deleted tenants.
@@ -50,7 +50,7 @@ impl StoreDirectorySummary {
     }
 
     /// The directories with their paths, parents first.
-    pub(in crate::store) fn directories(&self) -> impl Iterator<Item = (&String, &Directory)> {
+    pub(in crate::store) fn directories(&self) -> impl Iterator<Item = (&String, &DirectorySettings)> {
         self.directories.iter()
     }
 
@@ -128,7 +128,8 @@ impl StoreDirectorySummary {
         if !self.is_empty() && self.storage_id != storage_id {
             return Ok(None);
         }
-        let mut directories = BTreeMap::from([(String::new(), Directory::of_root_or_tenant_dir(&tenants)?)]);
+        let mut directories =
+            BTreeMap::from([(String::new(), DirectorySettings::read_root_or_tenant_permissions(&tenants)?)]);
         for entry in tenants.entries()? {
             let (Ok(tenant), EntryType::Dir) = (Tenant::new(&entry.name), entry.kind) else { continue };
             let top = tenants.open_dir(&entry.name)?;
@@ -140,7 +141,7 @@ impl StoreDirectorySummary {
                 let below = self.directories.range(format!("{path}/")..format!("{path}0"));
                 directories.extend(below.map(|(path, directory)| (path.clone(), directory.clone())));
             }
-            let mut directory = Directory::of_root_or_tenant_dir(&top)?;
+            let mut directory = DirectorySettings::read_root_or_tenant_permissions(&top)?;
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
@@ -247,7 +248,7 @@ impl StandInTransfer {
 
     /// Makes the tenants and directories of the `last` store, which this one replaces. If this store `is_blank`, the
     /// directories that it already has get that store's settings too.
-    pub(in crate::store) fn recreate_replaced_stores_directories(
+    pub(in crate::store) fn recreate_dirs_of_previous_store(
         &self,
         last: &StoreDirectorySummary,
         is_blank: bool,

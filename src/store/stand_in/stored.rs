@@ -6,7 +6,7 @@
 use std::fs::File;
 
 use super::StandInTransfer;
-use super::directory_settings::Directory;
+use super::directory_settings::DirectorySettings;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
 use crate::format::record::Record;
@@ -26,7 +26,7 @@ impl StandInTransfer {
         let Some(record) = self.open_real_store_record(parent, name, RecordKind::Directory)? else {
             return Ok(());
         };
-        let directory = Directory::of_record(&record)?;
+        let directory = DirectorySettings::of_record(&record)?;
         let _alone = opening.learning.lock();
         if !is_missing() {
             return Ok(());
@@ -101,12 +101,12 @@ impl StandInTransfer {
         while dir != ROOT {
             let (parent, name) = self.tree.parent_and_name(dir)?;
             let stored = match parent {
-                ROOT => {
-                    self.open_real_store_tenant_dir(dir)?.map(|top| Directory::of_root_or_tenant_dir(&top))
-                }
+                ROOT => self
+                    .open_real_store_tenant_dir(dir)?
+                    .map(|top| DirectorySettings::read_root_or_tenant_permissions(&top)),
                 _ => self
                     .open_real_store_record(parent, &name, RecordKind::Directory)?
-                    .map(|it| Directory::of_record(&it)),
+                    .map(|it| DirectorySettings::of_record(&it)),
             };
             let own = self.read_directory_settings(dir, None, true)?;
             if stored.transpose()?.is_some_and(|stored| !stored.has_same_permissions_as(&own)) {

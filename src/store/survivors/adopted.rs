@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::InheritedOpenFileTracker;
-use super::descriptors::{Descriptors, Holder};
+use super::descriptors::{Descriptors, FuseConnectionAndInode};
 use crate::error::Result;
 use crate::key::{RecordKind, Tenant};
 use crate::os;
@@ -14,21 +14,25 @@ use crate::store::index::{NodeId, ROOT};
 
 /// The FUSE inodes through which programs have a file of the store open.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub(super) struct Holders {
-    pub(super) known: BTreeSet<Holder>,
+pub(super) struct FuseInodesHoldingFileOpen {
+    pub(super) known: BTreeSet<FuseConnectionAndInode>,
     /// Whether the file may also be open through unknown FUSE inodes, whose descriptors the daemon cannot disable.
     pub(super) has_unknown: bool,
     /// Whether the mount has seen the file opened for reading.
     pub(super) can_read: bool,
 }
 
-impl Holders {
+impl FuseInodesHoldingFileOpen {
     /// A set of one FUSE inode through which a file is open. `None` stands for an inode that the mount could not name.
-    pub(super) fn single(holder: Option<Holder>) -> Holders {
-        Holders { known: holder.into_iter().collect(), has_unknown: holder.is_none(), can_read: false }
+    pub(super) fn single(holder: Option<FuseConnectionAndInode>) -> FuseInodesHoldingFileOpen {
+        FuseInodesHoldingFileOpen {
+            known: holder.into_iter().collect(),
+            has_unknown: holder.is_none(),
+            can_read: false,
+        }
     }
 
-    pub(super) fn add(&mut self, others: &Holders) {
+    pub(super) fn add(&mut self, others: &FuseInodesHoldingFileOpen) {
         self.known.extend(&others.known);
         self.has_unknown |= others.has_unknown;
         self.can_read |= others.can_read;
@@ -39,7 +43,7 @@ impl Holders {
 #[derive(Debug)]
 pub(in crate::store) struct InheritedOpenFile {
     pub(super) file: Arc<File>,
-    pub(super) holders: Holders,
+    pub(super) holders: FuseInodesHoldingFileOpen,
     is_written: bool,
     /// No descriptor can read the file, or all its descriptors have been revoked.
     is_unreadable: AtomicBool,
@@ -65,7 +69,7 @@ impl InheritedOpenFileTracker {
         self.by_node.lock().is_empty()
     }
 
-    pub(super) fn mount_descriptors(&self) -> Option<Arc<dyn Descriptors>> {
+    pub(super) fn open_files_of_fuse_mount(&self) -> Option<Arc<dyn Descriptors>> {
         self.mount.lock().clone()
     }
 
@@ -89,12 +93,21 @@ impl InheritedOpenFileTracker {
     }
 
     /// Starts tracking the record of the linked node `id`, which programs opened read-only under an earlier daemon.
-    pub(super) fn adopt_read_only_record(&self, id: NodeId, file: File, holders: Holders) -> Result<()> {
+    pub(super) fn adopt_read_only_record(
+        &self,
+        id: NodeId,
+        file: File,
+        holders: FuseInodesHoldingFileOpen,
+    ) -> Result<()> {
         self.track_inherited_file(id, Arc::new(file), holders, InheritedFileAccessMode::Read)
     }
 
     /// Resumes an earlier daemon's edit in place of the linked node `id`. Returns `false` if it can no longer be edited.
-    pub(super) fn resume_inherited_edit(&self, id: NodeId, holders: &Holders) -> Result<bool> {
+    pub(super) fn resume_inherited_edit(
+        &self,
+        id: NodeId,
+        holders: &FuseInodesHoldingFileOpen,
+    ) -> Result<bool> {
         // A value does not expire while it has a writer, and the program has been one all along.
         self.index.lock().add_writers(id, 1)?;
         let edited = self.editor.open_and_mark_as_edited(id, None);
@@ -109,7 +122,7 @@ impl InheritedOpenFileTracker {
         &self,
         tenant: Option<u32>,
         file: File,
-        holders: Holders,
+        holders: FuseInodesHoldingFileOpen,
         access: InheritedFileAccessMode,
     ) -> Result<()> {
         let is_written = access != InheritedFileAccessMode::Read;
@@ -135,7 +148,7 @@ impl InheritedOpenFileTracker {
         &self,
         id: NodeId,
         file: Arc<File>,
-        holders: Holders,
+        holders: FuseInodesHoldingFileOpen,
         access: InheritedFileAccessMode,
     ) -> Result<()> {
         {
@@ -204,7 +217,8 @@ impl InheritedOpenFileTracker {
             }
             return true;
         }
-        let mount = self.mount_descriptors().filter(|_| is_room_needed && !survivor.holders.has_unknown);
+        let mount =
+            self.open_files_of_fuse_mount().filter(|_| is_room_needed && !survivor.holders.has_unknown);
         if mount.is_none() || survivor.has_failed_revoke.load(Ordering::SeqCst) {
             self.make_written_file_immutable(&survivor);
         }

@@ -15,7 +15,7 @@ use crate::store::open_writes::StagedState;
 
 /// An inode of a mount, through which programs have a file of the store open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Holder {
+pub(crate) struct FuseConnectionAndInode {
     /// Identifies the mount's FUSE connection among all since the host booted.
     pub(crate) connection: u64,
     pub(crate) inode: u64,
@@ -34,10 +34,10 @@ pub(crate) trait Descriptors: Send + Sync {
     fn open_files(&self) -> Vec<OpenFile>;
 
     /// The FUSE inode of a node. `None` if the FUSE connection ends with this daemon.
-    fn holder(&self, id: NodeId) -> Option<Holder>;
+    fn holder(&self, id: NodeId) -> Option<FuseConnectionAndInode>;
 
     /// Makes every read and write through these inodes fail, and then calls `done`.
-    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>);
+    fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>);
 }
 
 /// The xattr on a staged file that is open for reading. It names its tenant and FUSE inode. Daemons up to 0.4 omit both.
@@ -45,7 +45,7 @@ pub(crate) trait Descriptors: Send + Sync {
 pub(in crate::store) struct ReadableStagedFileXattr {
     /// A hash of the tenant's name, since a long name would cost the attribute a block of its own.
     pub(in crate::store) tenant: Option<u64>,
-    pub(in crate::store) holder: Option<Holder>,
+    pub(in crate::store) holder: Option<FuseConnectionAndInode>,
 }
 
 impl ReadableStagedFileXattr {
@@ -61,7 +61,7 @@ impl ReadableStagedFileXattr {
         let holder = numbers.next().zip(numbers.next());
         Some(ReadableStagedFileXattr {
             tenant,
-            holder: holder.map(|(connection, inode)| Holder { connection, inode }),
+            holder: holder.map(|(connection, inode)| FuseConnectionAndInode { connection, inode }),
         })
     }
 
@@ -84,7 +84,7 @@ pub(super) fn has_open_for_reading_lock(file: &File) -> bool {
 impl InheritedOpenFileTracker {
     /// Records that the value being written for a node is open for reading too, also on its staged `file`.
     pub(crate) fn mark_staged_open_for_reading(&self, id: NodeId, state: &StagedState, file: &File) {
-        if !state.mark_readable() || state.is_published() {
+        if !state.mark_open_for_reading() || state.is_published() {
             return;
         }
         let tenant = self
@@ -95,7 +95,7 @@ impl InheritedOpenFileTracker {
             .map(|entry| ReadableStagedFileXattr::hash_tenant_name(&entry.home.tenant));
         let label = ReadableStagedFileXattr {
             tenant,
-            holder: self.mount_descriptors().and_then(|mount| mount.holder(id)),
+            holder: self.open_files_of_fuse_mount().and_then(|mount| mount.holder(id)),
         };
         let labelled =
             os::xattr_set(file, STAGED_OPEN_FOR_READING_XATTR, &label.encode(), os::XattrMode::Set);

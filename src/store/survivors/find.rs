@@ -8,7 +8,7 @@ use std::fs::File;
 use rustix::process::Resource;
 
 use super::InheritedOpenFileTracker;
-use super::adopted::{Holders, InheritedFileAccessMode};
+use super::adopted::{FuseInodesHoldingFileOpen, InheritedFileAccessMode};
 use super::descriptors::{ReadableStagedFileXattr, has_open_for_reading_lock};
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
@@ -32,7 +32,7 @@ pub(in crate::store) struct InterruptedEdit {
 /// The files that programs may still have open from an earlier daemon, by inode number. Each is opened here read-only.
 #[derive(Default)]
 pub(in crate::store) struct PossiblyOpenFiles {
-    files: HashMap<u64, (File, Holders)>,
+    files: HashMap<u64, (File, FuseInodesHoldingFileOpen)>,
     /// The deleted records that clients still had open through descriptors that the daemon had passed to them.
     lent: Vec<MaybeOpenDeletedRecord>,
     /// The ID of the clean stop that wrote the list of open files, if all of that list could be used.
@@ -41,7 +41,7 @@ pub(in crate::store) struct PossiblyOpenFiles {
 
 impl PossiblyOpenFiles {
     /// Adds a file, unless one with the same inode number is listed already.
-    fn add(&mut self, file: File, holders: Holders) -> Result<()> {
+    fn add(&mut self, file: File, holders: FuseInodesHoldingFileOpen) -> Result<()> {
         self.files.entry(os::stat(&file)?.ino).or_insert((file, holders));
         Ok(())
     }
@@ -111,7 +111,9 @@ impl InheritedOpenFileTracker {
         step!("recover.staging");
         self.disk.staging().unlink(name)?;
         let Some(file) = file else { return Ok(()) };
-        let holders = Holders::single(ReadableStagedFileXattr::read(&file).and_then(|label| label.holder));
+        let holders = FuseInodesHoldingFileOpen::single(
+            ReadableStagedFileXattr::read(&file).and_then(|label| label.holder),
+        );
         found.add(file, holders)
     }
 
@@ -127,14 +129,14 @@ impl InheritedOpenFileTracker {
             if let Some(file) =
                 is_written.then(|| self.attributes.open_record_for_attributes(id).ok()).flatten().flatten()
             {
-                found.add(file, Holders::single(None))?;
+                found.add(file, FuseInodesHoldingFileOpen::single(None))?;
             }
-            self.evict_if_outgrown(id, has_grown)?;
+            self.evict_if_grown_past_quota(id, has_grown)?;
         }
         Ok(())
     }
 
-    fn evict_if_outgrown(&self, id: NodeId, has_grown: bool) -> Result<()> {
+    fn evict_if_grown_past_quota(&self, id: NodeId, has_grown: bool) -> Result<()> {
         if has_grown && self.settings.evicts && self.capacity.is_value_too_large_to_keep(id) {
             let (tenant_epoch, place) = self.records.tenant_epoch_and_record_path(id)?;
             log::warn!(
@@ -177,11 +179,18 @@ impl InheritedOpenFileTracker {
         }
         for loan in loans {
             let node = nodes.get(&loan.handle.to_bytes()).copied().unwrap_or(NOWHERE);
-            self.index.lock().queue_check_if_still_open(MaybeOpenDeletedRecord { node, ..loan }, false);
+            self.index
+                .lock()
+                .queue_deleted_record_for_open_check(MaybeOpenDeletedRecord { node, ..loan }, false);
         }
     }
 
-    fn adopt_candidate_file(&self, file: File, holders: Holders, tenants: &HashMap<u64, u32>) -> Result<()> {
+    fn adopt_candidate_file(
+        &self,
+        file: File,
+        holders: FuseInodesHoldingFileOpen,
+        tenants: &HashMap<u64, u32>,
+    ) -> Result<()> {
         let record = record_of(&file);
         if let Some((id, record)) = self.linked_node_of_record(&file).zip(record.as_ref()) {
             if record.editing && os::is_written(&file) {

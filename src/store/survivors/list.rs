@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::InheritedOpenFileTracker;
-use super::adopted::Holders;
+use super::adopted::FuseInodesHoldingFileOpen;
 use super::descriptors::OpenFile;
 use crate::error::Result;
 use crate::format::layout;
@@ -34,7 +34,7 @@ pub(super) struct OpenFileList {
     data: Vec<u8>,
     /// The ID of the clean stop that wrote the list; `None` if a running daemon wrote it.
     pub(super) stop: Option<u128>,
-    pub(super) files: Vec<(Vec<u8>, Holders)>,
+    pub(super) files: Vec<(Vec<u8>, FuseInodesHoldingFileOpen)>,
     /// The deleted records that clients keep open through passed descriptors: each one's file handle and its tenant's name.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) lent: BTreeSet<(Vec<u8>, String)>,
@@ -50,7 +50,7 @@ impl OpenFileList {
 struct FileOpenInMount {
     id: NodeId,
     file: Arc<File>,
-    holders: Holders,
+    holders: FuseInodesHoldingFileOpen,
 }
 
 /// The state of the background polls that keep `open-files` up to date.
@@ -102,13 +102,16 @@ impl InheritedOpenFileTracker {
 
     fn files_open_in_mount(&self) -> Arc<[FileOpenInMount]> {
         let at_end = self.listing.at_end.lock().clone();
-        let Some(mount) = self.mount_descriptors().filter(|_| at_end.is_none()) else {
+        let Some(mount) = self.open_files_of_fuse_mount().filter(|_| at_end.is_none()) else {
             return at_end.unwrap_or_default();
         };
         let open = |OpenFile { id, file, can_read }| FileOpenInMount {
             id,
             file,
-            holders: Holders { can_read, ..Holders::single(mount.holder(id)) },
+            holders: FuseInodesHoldingFileOpen {
+                can_read,
+                ..FuseInodesHoldingFileOpen::single(mount.holder(id))
+            },
         };
         mount.open_files().into_iter().map(open).collect()
     }
@@ -166,7 +169,11 @@ impl InheritedOpenFileTracker {
     pub(in crate::store) fn save_open_files_at_stop(&self, stop: u128) -> HashSet<NodeId> {
         let edits = self.writes.all().into_iter().filter(|write| write.staged_by.is_none());
         let edits: Vec<_> = edits
-            .map(|it| FileOpenInMount { id: it.node, file: it.file, holders: Holders::default() })
+            .map(|it| FileOpenInMount {
+                id: it.node,
+                file: it.file,
+                holders: FuseInodesHoldingFileOpen::default(),
+            })
             .collect();
         let (list, listed) =
             self.build_open_file_list(self.files_open_in_mount().iter().chain(&edits), Some(stop));
@@ -188,7 +195,7 @@ impl InheritedOpenFileTracker {
         open: impl Iterator<Item = &'a FileOpenInMount>,
         stop: Option<u128>,
     ) -> (OpenFileList, HashSet<NodeId>) {
-        let mut files = BTreeMap::<_, Holders>::new();
+        let mut files = BTreeMap::<_, FuseInodesHoldingFileOpen>::new();
         let mut listed = HashSet::new();
         for FileOpenInMount { id, file, holders } in open {
             // A file of the legacy directory may be on another filesystem, where a handle means something else.
@@ -199,14 +206,16 @@ impl InheritedOpenFileTracker {
             files.entry(handle).or_default().add(holders);
             listed.insert(*id);
         }
-        let mount = self.mount_descriptors();
+        let mount = self.open_files_of_fuse_mount();
         for (id, survivor) in self.all() {
             let Some(handle) = self.records.any_length_file_handle_of(&*survivor.file) else { continue };
             let holders = files.entry(handle).or_default();
             holders.add(&survivor.holders);
             // A program may reopen the key just before a crash, so list this daemon's FUSE inode for it as open already.
             if stop.is_none() && self.index.lock().linked(id).is_ok() {
-                holders.add(&Holders::single(mount.as_ref().and_then(|mount| mount.holder(id))));
+                holders.add(&FuseInodesHoldingFileOpen::single(
+                    mount.as_ref().and_then(|mount| mount.holder(id)),
+                ));
             }
         }
         let data = self.records.any_length_file_handle_of(self.disk.data_dir()).unwrap_or_default();

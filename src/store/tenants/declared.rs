@@ -118,8 +118,12 @@ pub(crate) fn check_tenants_file_for_empty_store(file: &TenantsFile, quota_bytes
     let changes: Vec<_> =
         file.tenants.iter().map(|declared| TenantSettingsChange { declared, stored: None }).collect();
     for change in &changes {
-        let checked =
-            change.wanted_settings().limits.check_change(change.tenant(), &TenantLimits::default(), 0, 0);
+        let checked = change.wanted_settings().limits.validate_change_from_old_limits(
+            change.tenant(),
+            &TenantLimits::default(),
+            0,
+            0,
+        );
         checked.map_err(|e| file.prefix_error_with_line(change.declared.limits_line, e))?;
     }
     check_reserves_fit_store_quota(file, &changes, 0, quota_bytes)

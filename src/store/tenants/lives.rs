@@ -74,7 +74,7 @@ impl TenantEditor {
         let attr = shown_attr_of_root_or_tenant_dir(&top)?;
         let limits = TenantLimits::read(&top, tenant)?;
         if limits.ttl_seconds.is_some() {
-            self.lifetimes.ttls().note_tenant_has_ttl();
+            self.lifetimes.ttl_tracking_state().note_tenant_has_ttl();
         }
         let mut index = self.index.lock();
         let number = index.next_tenant_number();

@@ -46,8 +46,8 @@ impl TenantEditor {
             self.sizing.reset_counts_after_quota_change(Some(tenant_epoch.number));
         }
         if limits.ttl_seconds != old.ttl_seconds {
-            self.lifetimes.ttls().note_tenant_has_ttl();
-            self.lifetimes.ttls().restart_deadline_scan();
+            self.lifetimes.ttl_tracking_state().note_tenant_has_ttl();
+            self.lifetimes.ttl_tracking_state().restart_deadline_scan();
         }
         self.quotas.wake_background_eviction();
         Ok(())
@@ -63,7 +63,7 @@ impl TenantEditor {
         let used = index.quota_usage_in_eviction_mode(number, limits.evict);
         let others = index.guaranteed_bytes_except(Some(number));
         drop(index);
-        limits.check_change(tenant, &old, pinned, used)?;
+        limits.validate_change_from_old_limits(tenant, &old, pinned, used)?;
         if limits.guaranteed_bytes() > old.guaranteed_bytes() {
             let reserved = others.saturating_add(limits.guaranteed_bytes());
             require_reserves_within_quota(self.quotas.quota_bytes(), reserved)?;

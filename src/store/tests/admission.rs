@@ -169,7 +169,7 @@ fn a_put_outlasts_an_earlier_one_that_fails() {
     let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 60 * KIB, key: true, is_content: true };
-    let _never_published = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap();
+    let _never_published = bench.space_allocator().reserve(&tenant_epoch, needs, None).unwrap();
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&pauses);
     // Stall the large put in its first pause until the small put has paused twice, so the small put's timeout starts first.

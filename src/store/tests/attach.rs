@@ -545,7 +545,7 @@ fn eviction_takes_legacy_values_in_order() {
             assert!(files(dir.path()).is_empty());
         }
         let (used, _, _) = bench.usage(None);
-        bench.evicting().evict_down_to(used - 1);
+        bench.evictor().evict_down_to(used - 1);
         assert_eq!(get(&bench, &order[0]), None, "first in, first out");
         assert!(order[1..].iter().all(|name| get(&bench, name).is_some()));
         sound_with(&bench, &files(dir.path()));
@@ -561,11 +561,11 @@ fn nothing_of_a_running_transaction_is_evicted() {
     let id = id_of(&bench, "a", b"one");
     let running = bench.records().protect_from_eviction(Some(id));
     bench.evict_to_percent(1);
-    bench.evicting().evict_down_to(0);
+    bench.evictor().evict_down_to(0);
     assert_eq!(get_of(&bench, "a", b"one").unwrap(), b"first");
     assert_eq!(bench.usage(None).1, 1);
     drop(running);
-    bench.evicting().evict_down_to(0);
+    bench.evictor().evict_down_to(0);
     assert_eq!(bench.usage(None).1, 0);
     assert!(files(dir.path()).is_empty());
 }

@@ -91,7 +91,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
             None
         }),
         ("eviction", |r| {
-            r.bench.evicting().evict_down_to(0);
+            r.bench.evictor().evict_down_to(0);
             assert_eq!(r.bench.usage(None), (0, 0, r.bench.quota_bytes()));
             None
         }),
@@ -120,7 +120,7 @@ fn a_legacy_file_that_stays_is_counted_and_retried() {
                 let at = rig.bench.tenant_node(&tenant("a")).unwrap();
                 rig.bench.unlink(at, b"one").unwrap_err();
                 rig.bench
-                    .evicting()
+                    .evictor()
                     .evict(id_of(&rig.bench, "a", b"one"), crate::store::counters::Reason::Command)
                     .unwrap_err();
                 assert_eq!(get_of(&rig.bench, "a", b"one").unwrap(), b"first+");
@@ -245,7 +245,7 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
         let evict = {
             let met = Arc::clone(&met);
             move || {
-                store.evicting().evict_down_to(0);
+                store.evictor().evict_down_to(0);
                 met.store(1 + usize::from(path.exists()), Ordering::SeqCst);
             }
         };
@@ -264,13 +264,13 @@ fn eviction_leaves_the_pair_of_a_running_transaction() {
 fn a_crash_in_an_unlink_brings_no_older_copy_up() {
     let remove: fn(&Store) = |s| s.unlink(default_dir(s), b"k").unwrap();
     let evict: fn(&Store) = |s| {
-        s.evicting().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.evictor().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     let replace_and_evict: fn(&Store) = |s| {
         fail::cfg("retire.begin", "return").unwrap();
         s.migrate(id_of(s, "default", b"k")).unwrap();
         fail::remove("retire.begin");
-        s.evicting().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
+        s.evictor().evict(id_of(s, "default", b"k"), crate::store::counters::Reason::Command).unwrap();
     };
     for (what, run) in [("unlink", remove), ("evict", evict), ("replace and evict", replace_and_evict)] {
         for times_before in 0..2 {

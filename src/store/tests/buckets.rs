@@ -123,7 +123,7 @@ fn keys_leave_their_bucket_one_by_one() {
     let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
     bench.unlink(tenant_a, b"one").unwrap();
     assert!(!holds(dir.path(), b"first of a") && holds(dir.path(), b"first of b"));
-    bench.evicting().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
+    bench.evictor().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap();
     put_in(&bench, tenant_b, b"one", b"new of b").unwrap();
     bench.migrate(id_of(&bench, "b", b"two")).unwrap();
     assert_eq!(names(dir.path()), ["1.bucket", "1.meta", "2.bucket", "2.meta"]);
@@ -161,7 +161,7 @@ fn a_value_that_is_open_is_read_to_its_end() {
     };
     let one = open(b"one");
     let three = open(b"three");
-    bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
+    bench.evictor().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap();
     assert_eq!((one(), get_of(&bench, "a", b"one")), (b"first of a".to_vec(), None));
     let removal = of_tenant("a", 1);
     bench.prove_ownership(&removal.scope).unwrap();
@@ -185,7 +185,7 @@ fn an_open_value_of_another_tenant_does_not_delay_a_removal() {
     let open = [(&b"two"[..], &[b'B'; 20_000][..]), (b"four", b"fourth of b")].map(|(key, value)| {
         let id = id_of(&bench, "b", key);
         let open = bench.open_value(id, None).unwrap().unwrap();
-        assert!(bench.evicting().evict(id, Reason::Command).unwrap());
+        assert!(bench.evictor().evict(id, Reason::Command).unwrap());
         (open, value)
     });
     remove(&bench, &of_tenant("a", 1));
@@ -227,7 +227,7 @@ fn buckets_count_and_are_evicted_to_fit() {
     write_bucket(dir.path(), 1, &values);
     let quota = Quota::new(Some(1 << 20), None, None, None).unwrap();
     let bench = Bench::new(StoreSettings { quota, ..attaching(dir.path(), &[]) });
-    bench.evicting().evict_down_to(1 << 20);
+    bench.evictor().evict_down_to(1 << 20);
     let (used, left, _) = bench.usage(None);
     assert!(left > 40 && left < 60 && used <= 1 << 20, "{left} keys, {used} bytes");
     assert!(allocated(dir.path()) < (1 << 20) + 50_000, "{} bytes", allocated(dir.path()));
@@ -293,7 +293,7 @@ mod crashes {
         fail::cfg_callback("bucket.index", move || _ = count.fetch_add(1, Ordering::Relaxed)).unwrap();
         assert_eq!(
             (
-                bench.evicting().evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
+                bench.evictor().evict_keys_to_free_inodes(60, EvictionRequester::Keeper),
                 indexes.load(Ordering::Relaxed)
             ),
             (60, 1)
@@ -313,10 +313,10 @@ mod crashes {
         let tenant_a = bench.tenant_node(&tenant("a")).unwrap();
         fail::cfg("bucket.index", "return").unwrap();
         let batch = bench.records().begin_legacy_eviction_batch();
-        assert!(bench.evicting().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
+        assert!(bench.evictor().evict(id_of(&bench, "a", b"one"), Reason::Command).unwrap());
         drop(batch);
         assert_eq!(
-            bench.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
+            bench.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper),
             0,
             "nothing more is given up while no space comes of it"
         );
@@ -338,7 +338,7 @@ mod crashes {
             fail::cfg(step, "return(enospc)").unwrap();
             let before = allocated(dir.path());
             bench.unlink(bench.tenant_node(&tenant("a")).unwrap(), b"one").unwrap();
-            assert!(bench.evicting().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
+            assert!(bench.evictor().evict(id_of(&bench, "a", b"three"), Reason::Command).unwrap());
             assert!(allocated(dir.path()) < before - 20_000);
             bench.reopen();
             assert_eq!((get_of(&bench, "a", b"one"), get_of(&bench, "a", b"three")), (None, None));

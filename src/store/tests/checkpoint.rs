@@ -308,7 +308,7 @@ fn a_stop_during_a_removal_leaves_a_checkpoint_without_the_removed_keys() {
             "accepted" => {}
             "hidden" => {
                 _ = bench
-                    .removing()
+                    .removal_component()
                     .drop_tenant_keys_from_index(&bench.home(&tenant("a")).unwrap(), &mut Vec::new())
             }
             _ => bench.remove(&removal).unwrap(),

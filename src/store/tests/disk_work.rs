@@ -156,5 +156,5 @@ fn an_ordinary_value_is_not_measured_again_after_a_scan() {
     let Quiet(bench) = &mut Quiet::new(StoreSettings::default());
     put(bench, b"k", &VALUE).unwrap();
     bench.reopen();
-    assert_eq!(calls_of(|| bench.meter().recount_all_scheduled()), [""; 0]);
+    assert_eq!(calls_of(|| bench.meter().remeasure_all_scheduled_value_sizes()), [""; 0]);
 }

@@ -10,7 +10,9 @@ fn write_under_quota(store: &Store, name: &str, most_kib: u64) -> Result<()> {
         true => Err(Error::os("cannot write", rustix::io::Errno::DQUOT)),
         false => Ok(()),
     };
-    store.capacity().run_with_eviction_on_filesystem_quota(store.home(&tenant(name)).unwrap().number, write)
+    store
+        .space_allocator()
+        .run_with_eviction_on_filesystem_quota(store.home(&tenant(name)).unwrap().number, write)
 }
 
 fn fill(store: &Arc<Store>, dir: NodeId, keys: std::ops::Range<u32>) {
@@ -40,10 +42,10 @@ fn only_the_tenants_of_the_refused_user_pay_and_none_below_its_reserve() {
 #[test]
 fn the_keeper_stays_below_a_quota_that_has_refused_a_write() {
     let bench = of_size(100_000);
-    let _keeper_rests = bench.keeper().keeper_rounds.lock();
+    let _keeper_rests = bench.periodic_task_runner().keeper_rounds.lock();
     fill(&bench, default_dir(&bench), 0..16);
     write_under_quota(&bench, "default", 15 * 64).unwrap();
     fill(&bench, default_dir(&bench), 16..19);
-    bench.evicting().evict_to_watermarks();
+    bench.evictor().evict_to_watermarks();
     assert!((11..=12).contains(&bench.usage(None).1), "{:?}", bench.usage(None));
 }

@@ -66,10 +66,10 @@ fn whatever_makes_room_leaves_a_finished_value_until_it_has_its_name() {
     };
     let cut_quota = |bench: &Bench, _| {
         bench.set_quota_bytes(30 * 66 * KIB).unwrap();
-        bench.evicting().evict_to_watermarks();
+        bench.evictor().evict_to_watermarks();
     };
     let free_space = |bench: &Bench, _| {
-        assert!(bench.evicting().evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
+        assert!(bench.evictor().evict_keys_to_free_inodes(10, EvictionRequester::Keeper) > 0)
     };
     for (_, policy) in PolicyName::NAMES {
         for (way, make_room) in [

@@ -74,7 +74,7 @@ fn found_and_repaired(bench: &mut Bench, what: FsckIssue, path: &str, key: Optio
     assert_eq!((one.what, one.path.as_str()), (what, path), "{found:?}");
     assert_eq!(one.key.as_ref().map(|k| k.as_bytes()), key);
     let (summary, found) = checked(bench, FsckOptions { verify_data: true, ..REPAIR });
-    assert_eq!((summary.errors, summary.left()), (1, 0), "{found:?}");
+    assert_eq!((summary.errors, summary.unrepaired_error_count()), (1, 0), "{found:?}");
     assert!(found[0].repaired && found[0].path == path);
     let (summary, found) = checked(bench, FsckOptions { verify_data: true, ..REPAIR });
     assert_eq!(summary.errors, 0, "{found:?}");
@@ -150,7 +150,7 @@ fn each_way_a_record_can_be_wrong() {
         assert_eq!((summary.errors, found.len()), (1, 1), "{found:?}");
         assert_eq!((found[0].what, &found[0].path), (FsckIssue::Record, &path));
         assert_eq!(found[0].key.as_ref().map(|k| k.as_bytes()), known);
-        assert_eq!(checked(&bench, REPAIR).0.left(), 0);
+        assert_eq!(checked(&bench, REPAIR).0.unrepaired_error_count(), 0);
         assert_eq!(checked(&bench, LOOK).0.errors, 0);
         bench.open();
         assert_eq!(get(&bench, b"a"), None);
@@ -193,7 +193,7 @@ fn what_removals_left() {
     std::fs::write(taken.join("mine"), b"mine").unwrap();
     std::fs::write(root.join("data/.trash/mine"), b"mine").unwrap();
     let (summary, found) = checked(&bench, REPAIR);
-    assert_eq!((summary.errors, summary.left(), summary.warnings), (1, 0, 1), "{found:?}");
+    assert_eq!((summary.errors, summary.unrepaired_error_count(), summary.warnings), (1, 0, 1), "{found:?}");
     assert_eq!((found[0].what, found[0].path.as_str()), (FsckIssue::Trash, "data/.trash/3/other@0.1"));
     assert_eq!(found[0].tenant, Some(tenant("other")));
     assert_eq!(names_in(&root.join("data/.trash")), ["mine"]);
@@ -234,7 +234,7 @@ fn epochs_are_judged_by_the_ledger() {
     let (summary, found) = checked(&bench, LOOK);
     assert_eq!(summary.errors, 1, "{found:?}");
     assert_eq!((found[0].what, found[0].path.as_str()), (FsckIssue::Epoch, "data/t/other/0"));
-    assert_eq!(checked(&bench, REPAIR).0.left(), 0);
+    assert_eq!(checked(&bench, REPAIR).0.unrepaired_error_count(), 0);
     assert!(!root.join("data/t/other/0").exists());
     assert_eq!(names_in(&root.join("data/.trash")), [""; 0]);
     assert_eq!(is_clean(&bench).records, 4);
@@ -336,7 +336,7 @@ fn format_file_and_ledger_are_never_made_anew() {
     std::fs::write(&superblock, b"{").unwrap();
     let (summary, found) = checked(&bench, REPAIR);
     assert_eq!(
-        (summary.left(), found[0].what, found[0].path.as_str()),
+        (summary.unrepaired_error_count(), found[0].what, found[0].path.as_str()),
         (1, FsckIssue::Superblock, "FENCEFS")
     );
     assert_eq!(std::fs::read(&superblock).unwrap(), b"{");
@@ -358,7 +358,7 @@ fn format_file_and_ledger_are_never_made_anew() {
         assert!(left.exists());
     }
     std::fs::write(&ledger, whole).unwrap();
-    assert_eq!(checked(&bench, REPAIR).0.left(), 0);
+    assert_eq!(checked(&bench, REPAIR).0.unrepaired_error_count(), 0);
     is_clean(&bench);
 }
 

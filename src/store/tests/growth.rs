@@ -60,7 +60,7 @@ fn a_block_that_the_filesystem_adds_does_not_cost_the_earlier_value() {
     let earlier = sampled(&bench, b"earlier", 600);
     let later = sampled(&bench, b"later", 400);
     os::fallocate(earlier.file(), libc::FALLOC_FL_KEEP_SIZE, 600 * KIB, 32 * KIB).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
@@ -73,7 +73,7 @@ fn blocks_that_a_sample_has_missed_do_not_cost_the_earlier_value() {
     os::fallocate(earlier.file(), punch, 0, 600 * KIB).unwrap();
     let later = sampled(&bench, b"later", 500);
     os::fallocate(earlier.file(), 0, 0, 600 * KIB).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert_eq!((earlier.is_doomed(), later.is_doomed()), (false, true));
 }
 
@@ -84,14 +84,14 @@ fn a_value_that_is_truncated_and_written_again_is_the_later_one() {
     os::truncate(rewritten.file(), 0).unwrap();
     let other = sampled(&bench, b"other", 500);
     os::fallocate(rewritten.file(), 0, 0, 600 * KIB).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert_eq!((rewritten.is_doomed(), other.is_doomed()), (true, false));
 }
 
 /// Stages a value of `kib` KiB, and has the store sample the sizes of all files that are being written.
 fn sampled(bench: &Bench, name: &[u8], kib: usize) -> Staged {
     let staged = stage(bench, default_dir(bench), name, &vec![1; kib << 10]).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     staged
 }
 
@@ -148,11 +148,11 @@ fn deleted_values_count_until_their_close(bench: &Bench) {
     put(bench, b"f", b"small").unwrap();
     // The open values and this staged one together exceed the quota.
     let staged = stage(bench, default_dir(bench), b"g", &VALUE).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert!(staged.is_doomed());
     drop((staged, open));
     let staged = stage(bench, default_dir(bench), b"g", &VALUE).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert!(!staged.is_doomed());
     drop(staged);
     bench.sound();
@@ -164,13 +164,13 @@ fn a_value_on_its_way_into_the_index_is_not_taken_for_growth() {
     let bench = of_size(256);
     bench.lifecycle().stop_periodic_threads();
     let mut whole = stage(&bench, default_dir(&bench), b"a", &[7; 160 << 10]).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     let other = stage(&bench, default_dir(&bench), b"b", &[8; 64 << 10]).unwrap();
     let store = Arc::clone(&bench);
     let file = Arc::clone(other.file());
     let look = move || {
         file.write_all_at(&[8; 64 << 10], 64 << 10).unwrap();
-        store.watch().sample_writes();
+        store.write_watch().sample_writes();
     };
     fail::cfg_callback("publish.link", look).unwrap();
     bench.publish(&mut whole, true).unwrap();
@@ -186,13 +186,13 @@ fn free_space_is_not_looked_for_in_what_is_open() {
     bench.lifecycle().stop_periodic_threads();
     let nodes = [b"a", b"b", b"c"].map(|name| put(&bench, name, &VALUE).unwrap());
     let open = bench.keep_open(nodes[0]);
-    assert_eq!(bench.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
+    assert_eq!(bench.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 1);
     assert_eq!(names(&bench), ["a", "c"]);
     // Eviction for the quota does take an open value. Its readers can still finish.
     bench.evict_to_percent(0);
     assert_eq!(names(&bench), [""; 0]);
     drop(open);
-    assert_eq!(bench.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
+    assert_eq!(bench.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper), 0);
     bench.sound();
 }
 
@@ -215,7 +215,7 @@ fn a_quota_below_what_is_pinned_takes_no_pinned_key() {
     let a = child(&bench, b"a");
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(b"in place").unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     bench.closes_edit(a, &file).unwrap();
     bench.end_edit(a, &file).unwrap();
     assert_eq!(names(&bench), ["a", "b"]);
@@ -262,7 +262,7 @@ fn writers_outlive_their_daemon() {
     bench.open();
     let mut emptied = || {
         while os::stat(&staged).unwrap().size_bytes > 0 {
-            bench.watch().sample_writes();
+            bench.write_watch().sample_writes();
         }
         staged.write_all(&VALUE).unwrap();
     };
@@ -291,7 +291,7 @@ fn an_idle_edit_outlives_its_daemon_and_its_time_to_live() {
     bench.change_tenant_limits(&tenant("default"), |limits| limits.ttl_seconds = Some(60)).unwrap();
     file.set_modified(std::time::UNIX_EPOCH).unwrap();
     bench.close_and_reopen();
-    bench.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
+    bench.evictor().scan_deadlines_and_delete_expired(TimeSlice::endless());
     assert_eq!((names(&bench), bench.writes().in_place_edits().len()), (vec!["log".to_owned()], 1));
 }
 
@@ -309,7 +309,7 @@ fn an_edit_that_outgrows_the_quota_unwatched_takes_only_its_own_key() {
         file = file.filter(|_| is_written);
         bench.open();
         assert_eq!(names(&bench), ["a", "b"], "written: {is_written}");
-        bench.watch().sample_writes();
+        bench.write_watch().sample_writes();
         // The file is not truncated, because the new daemon cannot know whether its writer reads it too.
         assert!(file.as_ref().is_none_or(|f| os::stat(&**f).unwrap().size_bytes == 320 << 10));
         drop(file);

@@ -9,7 +9,7 @@ use super::*;
 use crate::config::limits;
 use crate::format::renamed_directory::{DirectoryRename, Target};
 use crate::os::Timespec;
-use crate::store::index::expiry::Life;
+use crate::store::index::expiry::KeyExpiryData;
 use crate::store::index::victims::Search;
 use crate::store::index::{Directory, Index};
 
@@ -39,7 +39,7 @@ impl Large {
         let bench = Bench::in_memory(StoreSettings::default());
         // Stop background eviction, which would evict these keys, although they have no records.
         bench.lifecycle().stop_periodic_threads();
-        drop(bench.keeper().keeper_rounds.lock());
+        drop(bench.periodic_task_runner().keeper_rounds.lock());
         let top = bench.make_own_tenant(b"large", 0o755).unwrap();
         let dir = if are_pathless { bench.index().lock().tenant_of(top).unwrap().unspelled } else { top };
         let keys = (0..KEYS).map(|n| add(&mut bench.index().lock(), dir, &format!("{n}"), None)).collect();
@@ -95,7 +95,7 @@ fn walks_over_all_keys_release_the_lock() {
     large.assert_short("the search for subdirectories");
     assert!(bench.index().lock().subtree(*top, limits::NODES_VISITED_PER_LOCK).is_err());
     large.assert_short("a subtree that is too large");
-    let life = Life { changed: Timespec::now(), own_seconds: Some(3600) };
+    let life = KeyExpiryData { changed: Timespec::now(), own_seconds: Some(3600) };
     keys.iter().for_each(|id| _ = bench.index().lock().note_life(*id, life));
     large.assert_short("the growth of the expiry queue");
 }
@@ -164,7 +164,7 @@ fn a_search_for_a_victim_releases_the_lock_and_gets_on() {
         (Search::Found(own), Search::Nothing)
     );
     large.assert_short("the keys of a tenant that is being removed");
-    bench.removing().drop_tenant_keys_from_index(&tenant_epoch, &mut Vec::new());
+    bench.removal_component().drop_tenant_keys_from_index(&tenant_epoch, &mut Vec::new());
     assert_eq!(bench.index().lock().order.len(), 1);
     large.assert_short("a removal");
 }

@@ -11,7 +11,7 @@ fn declaring_quota(kib: u64) -> TenantsFile {
 }
 
 fn quota_after_retry(store: &Store) -> Option<u64> {
-    let _keeper_rests = store.keeper().keeper_rounds.lock();
+    let _keeper_rests = store.periodic_task_runner().keeper_rounds.lock();
     store.tenants().retry_unapplied_limits();
     store.tenant_limits(&tenant("default")).unwrap().quota_bytes
 }

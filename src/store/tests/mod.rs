@@ -161,10 +161,10 @@ impl Bench {
     /// Opens the store and waits for the start's background work, which could otherwise run at any point in the test.
     fn open(&mut self) {
         self.store = Some(open_when_free(&self.root(), &self.settings).unwrap());
-        while !crate::step::is_single_threaded() && *self.keeper().keeper_rounds.lock() == 0 {
+        while !crate::step::is_single_threaded() && *self.periodic_task_runner().keeper_rounds.lock() == 0 {
             std::thread::yield_now();
         }
-        self.removing().ownership_proof_task().join();
+        self.removal_component().ownership_proof_task().join();
     }
 
     /// Drops the store without a clean stop, and waits until its background threads have released the lock.
@@ -220,7 +220,7 @@ fn assert_sound(store: &Store) {
 #[track_caller]
 fn assert_sound_with(store: &Store, legacy_bytes: u64) {
     // Pause the background eviction thread: in mid-eviction a record is already deleted but still counted as usage.
-    let _idle = store.keeper().keeper_rounds.lock();
+    let _idle = store.periodic_task_runner().keeper_rounds.lock();
     assert_eq!(store.check(), [""; 0]);
     assert_eq!(store.usage(None).0, disk_bytes(store.path()) + legacy_bytes, "usage differs from the files");
     assert_eq!(names_in(&store.path().join("data/.staging")), [""; 0]);
@@ -237,8 +237,10 @@ fn assert_known(store: &Store) {
             for lower in levels(dir.entries().unwrap()) {
                 let entries = dir.open_dir(&lower).unwrap().entries().unwrap();
                 let shard = tenant_epoch.shards.number([&upper, &lower]);
-                let is_known =
-                    tenant_epoch.known.compare_with_listing(shard, &entries).has_exactly_proven_records();
+                let is_known = tenant_epoch
+                    .known
+                    .compare_with_listing(shard, &entries)
+                    .matches_all_ownership_checksums();
                 assert!(is_known, "{} {shard}: {entries:?}", tenant_epoch.tenant);
             }
         }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::*;
-use crate::at_once::at_once;
+use crate::at_once::run_without_blocking;
 use crate::store::record_file::RecordPath;
 
 /// Reads a value through its file handle, even if its path is cached.
@@ -51,16 +51,16 @@ fn after_a_record_that_was_on_the_disk_the_next_are_not_read_at_once() {
     }
     let bench = Bench::new(StoreSettings::default());
     let id = put(&bench, b"a", b"one").unwrap();
-    assert!(at_once(|| by_handle(&bench, id)).unwrap().is_some());
+    assert!(run_without_blocking(|| by_handle(&bench, id)).unwrap().is_some());
     bench
         .records()
         .handle_open_speed_tracker()
         .of(|| std::thread::sleep(std::time::Duration::from_millis(1)));
-    assert_eq!(at_once(|| by_handle(&bench, id)).unwrap_err().kind(), Kind::WouldWait);
+    assert_eq!(run_without_blocking(|| by_handle(&bench, id)).unwrap_err().kind(), Kind::WouldWait);
     // On a busy machine, an open from memory can be slow too.
     let is_quick_again = (0..1000).any(|_| {
         assert!(by_handle(&bench, id).unwrap().is_some(), "who may wait is served");
-        at_once(|| by_handle(&bench, id)).is_ok_and(|value| value.is_some())
+        run_without_blocking(|| by_handle(&bench, id)).is_ok_and(|value| value.is_some())
     });
     assert!(is_quick_again, "they were in memory");
 }

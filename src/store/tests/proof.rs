@@ -26,7 +26,7 @@ fn the_records_of_a_tenant_stay_known() {
     let sub = bench.child(dir, b"sub").unwrap();
     bench.remove_dir(sub, b"empty").unwrap();
     bench.truncate(bench.child(dir, b"k8").unwrap(), 7).unwrap();
-    assert!(bench.evicting().evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
+    assert!(bench.evictor().evict_keys_to_free_inodes(3, EvictionRequester::Keeper) > 0);
     assert_known(&bench);
     bench.close_and_reopen();
     assert_known(&bench);
@@ -72,7 +72,7 @@ impl Looks<'_> {
         let looks = Looks(&tenant_epoch.known, AtomicUsize::new(0), AtomicUsize::new(0), AtomicUsize::new(0));
         let walk = |dir: &Dir| {
             EpochDir { dir, tenant: &tenant_epoch.tenant, shards: tenant_epoch.shards, display_path: name }
-                .walk(&bench.removing().parallel_walk_settings(), &looks)
+                .walk(&bench.removal_component().parallel_walk_settings(), &looks)
         };
         tenant_epoch.dir.with(walk).unwrap();
         let uppers = tenant_epoch.dir.entries().unwrap().len();
@@ -157,7 +157,7 @@ fn a_proof_costs_no_more_for_more_keys() {
         }
         assert!(Looks::of(&bench, "a").2 > 0);
         rest(&mut bench, &|bench| {
-            bench.removing().refresh_ownership_checksums(&bench.home(&tenant("a")).unwrap())
+            bench.removal_component().refresh_ownership_checksums(&bench.home(&tenant("a")).unwrap())
         });
         assert_eq!(Looks::of(&bench, "a"), (0, 0, 0), "{many} keys");
     }

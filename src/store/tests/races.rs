@@ -105,7 +105,7 @@ fn a_key_is_locked_while_its_attributes_change() {
     let value = put(store, b"value", b"value").unwrap();
     let directory = store.make_dir(default_dir(store), b"directory", owner()).unwrap();
     for id in [value, directory] {
-        let try_lock = || crate::at_once::at_once(|| store.records().lock_key(id).map(drop));
+        let try_lock = || crate::at_once::run_without_blocking(|| store.records().lock_key(id).map(drop));
         let is_locked = || std::thread::scope(|scope| scope.spawn(try_lock).join().unwrap().is_err());
         assert!(store.attributes().change_record_and_update_usage(id, |_| Ok(is_locked())).unwrap());
         assert!(!is_locked());

@@ -15,10 +15,10 @@ fn blocks_beyond_the_end_are_counted_until_they_are_freed() {
         if restarts {
             bench.reopen();
         }
-        bench.meter().recount_all_scheduled();
+        bench.meter().remeasure_all_scheduled_value_sizes();
         assert!(bench.usage(None).0 >= 1 << 20);
         os::truncate(&*file, 8192).unwrap();
-        bench.meter().recount_all_scheduled();
+        bench.meter().remeasure_all_scheduled_value_sizes();
         assert_eq!(bench.usage(None).0, 8192);
         assert_eq!(bench.index().lock().recounts.next_due_time(), None);
     }
@@ -74,6 +74,6 @@ fn a_change_that_an_error_has_hidden_is_counted_later() {
     crate::step::at_calls(Some(Box::new(|_| Some(libc::EIO))));
     assert_eq!(bench.end_edit(id, &file).unwrap_err().errno(), libc::EIO);
     crate::step::at_calls(None);
-    bench.meter().recount_all_scheduled();
+    bench.meter().remeasure_all_scheduled_value_sizes();
     assert_eq!(bench.usage(None).0, 4096);
 }

@@ -676,7 +676,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
     let bench = Bench::new(StoreSettings::default());
     bench.lifecycle().stop_periodic_threads();
     let entries = || {
-        bench.evicting().evict_to_watermarks();
+        bench.evictor().evict_to_watermarks();
         bench.index().lock().tenants_in_use()
     };
     let dirs = ["gone", "written", "open"].map(|name| fill(&bench, name));
@@ -694,7 +694,7 @@ fn a_removed_tenant_is_forgotten_once_nothing_refers_to_it() {
         bench.remove_tenant(name.as_bytes()).unwrap();
     }
     assert_eq!(
-        (entries(), bench.removing().ownership_checksum_set_count(), bench.status().last_error),
+        (entries(), bench.removal_component().ownership_checksum_set_count(), bench.status().last_error),
         (3, 0, None)
     );
     assert_eq!(bench.publish(&mut staged, false).unwrap_err().kind(), Kind::Stale);
@@ -718,7 +718,7 @@ fn the_table_of_tenants_does_not_grow_with_those_that_come_and_go() {
             remove(&bench, &of_tenant(&format!("pod-{n}"), n));
             bench.remove_tenant(format!("pod-{n}").as_bytes()).unwrap();
         }
-        bench.evicting().evict_to_watermarks();
+        bench.evictor().evict_to_watermarks();
         assert!(bench.index().lock().tenants.len() <= 3);
         bench.sound();
     }

@@ -343,7 +343,7 @@ fn other_tenants_go_on_during_a_removal() {
         assert_eq!(read(&store, id).unwrap(), [3; 9000], "{step}");
         store.unlink(b, b"link").expect(step);
         store.truncate(id, 10).expect(step);
-        assert!(store.evicting().evict(id, crate::store::counters::Reason::Command).expect(step), "{step}");
+        assert!(store.evictor().evict(id, crate::store::counters::Reason::Command).expect(step), "{step}");
         assert_eq!(status_of(&store, "b").1, "ready", "{step}");
         let a = store.tenant_node(&tenant("a")).unwrap();
         assert_eq!(put_in(&store, a, b"k", b"v").unwrap_err().kind(), Kind::Busy, "{step}");

@@ -153,7 +153,7 @@ fn a_quota_below_what_is_pinned_is_refused() {
     }
     assert_eq!((bench.quota_bytes(), bench.tenant_limits(&default).unwrap().quota_bytes), (256 * KIB, None));
     bench.set_tenant_quota(&default, Some(150 * KIB)).unwrap();
-    bench.evicting().evict_to_watermarks();
+    bench.evictor().evict_to_watermarks();
     assert_eq!(names(&bench), ["a", "b"]);
     bench.sound();
 }
@@ -322,7 +322,7 @@ fn a_put_does_not_wait_for_all_that_a_smaller_quota_asks_for() {
     let large = vec![1; 21 * one as usize];
     assert_eq!(put_in(&bench, node, b"z", &large).unwrap_err().kind(), Kind::TenantQuota);
     assert_eq!((bench.usage(None).1, inline()), (98, 4));
-    bench.evicting().evict_to_watermarks();
+    bench.evictor().evict_to_watermarks();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one && bench.usage(None).0 <= 40 * one);
     put_in(&bench, node, b"z", &VALUE).unwrap();
     assert!(bench.usage(Some(&tenant("t"))).0 <= 20 * one);
@@ -351,12 +351,12 @@ fn an_edit_that_outgrows_the_quota_takes_only_its_own_key() {
     let (file, _) = bench.begin_edit(a).unwrap().unwrap();
     let (second, _) = bench.begin_edit(a).unwrap().unwrap();
     (&*file).write_all(&vec![1; 128 * 1024]).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert_eq!((names(&bench).len(), bench.usage(None).0), (2, used), "it fits, and grows");
     assert_eq!(bench.status().staged_bytes, 128 * KIB - used / 2);
     bench.keeps_edit(a).unwrap();
     (&*second).write_all(&vec![1; 320 * 1024]).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     assert_eq!(bench.keeps_edit(a).unwrap_err().kind(), Kind::NoSpace);
     assert_eq!(names(&bench), ["b"]);
     while crate::os::stat(&*file).unwrap().size_bytes > 0 {
@@ -384,7 +384,7 @@ fn a_tenant_over_its_quota_costs_others_nothing() {
         put_in(&bench, node, name, &VALUE).unwrap();
     }
     bench.set_tenant_quota(&tenant("t"), Some(64 * KIB)).unwrap();
-    bench.evicting().evict_to_watermarks();
+    bench.evictor().evict_to_watermarks();
     assert_eq!((names(&bench).len(), bench.usage(Some(&tenant("t"))).1), (4, 1));
     bench.sound();
 }
@@ -430,7 +430,7 @@ fn a_value_on_its_way_into_place_is_not_emptied() {
     let look = move || {
         let store = store.upgrade().unwrap();
         store.set_quota_bytes(KIB).unwrap();
-        store.watch().sample_writes();
+        store.write_watch().sample_writes();
         store.set_quota_bytes(256 * KIB).unwrap();
         counted.fetch_add(1, Ordering::Relaxed);
     };
@@ -465,18 +465,18 @@ fn values_are_emptied_beside_each_other() {
     };
     fail::cfg_callback("staged.empty", stall).unwrap();
     let mut first = stage(&bench, default_dir(&bench), b"a", &[1; 128 * 1024]).unwrap();
-    bench.watch().sample_writes();
+    bench.write_watch().sample_writes();
     stalled.recv().unwrap();
     let second = stage(&bench, default_dir(&bench), b"b", &[2; 128 * 1024]).unwrap();
     let size = |staged: &Staged| crate::os::stat(&**staged.file()).unwrap().size_bytes;
     while size(&second) > 0 {
-        bench.watch().sample_writes();
+        bench.write_watch().sample_writes();
     }
     assert_eq!((size(&first), first.is_doomed()), (128 * KIB, true), "its disk is slow");
     assert_eq!(bench.publish(&mut first, false).unwrap_err().kind(), Kind::NoSpace);
     go_on.send(()).unwrap();
     while size(&first) > 0 {
-        bench.watch().sample_writes();
+        bench.write_watch().sample_writes();
     }
 }
 
@@ -514,7 +514,7 @@ fn the_watermarks_leave_what_was_published_last() {
             bench.touch(id, None);
         }
         put(&bench, b"large", &[1; 400 * 1024]).unwrap();
-        bench.evicting().evict_to_watermarks();
+        bench.evictor().evict_to_watermarks();
         let left = names(&bench);
         assert!(left.iter().any(|name| name == "large"), "{policy:?}: {left:?}");
         assert!(bench.usage(None).0 <= 512 * KIB, "{policy:?}: {left:?}");
@@ -530,7 +530,7 @@ fn the_watermarks_leave_a_tenant_its_only_key() {
     bench.set_tenant_quota(&tenant("t"), Some(80 * KIB)).unwrap();
     put_in(&bench, node, b"only", &VALUE).unwrap();
     put(&bench, b"newer", b"x").unwrap();
-    bench.evicting().evict_to_watermarks();
+    bench.evictor().evict_to_watermarks();
     assert!(bench.child(node, b"only").is_some());
 }
 
@@ -542,7 +542,8 @@ fn a_publication_waits_for_the_room_that_another_has_reserved() {
     let tenant_epoch = bench.records().tenant_epoch(&Tenant::default_tenant()).unwrap();
     let needs =
         crate::store::quotas::reservation::SpaceRequest { bytes: 64 * KIB, key: true, is_content: true };
-    let other = bench.capacity().reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
+    let other =
+        bench.space_allocator().reserve(&tenant_epoch, needs, None).unwrap().into_staged_value_reservation();
     let store = Arc::clone(&bench);
     let other = std::sync::Mutex::new(Some(other));
     let end_other = move || {
@@ -560,6 +561,6 @@ fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
     let victims = [b"a", b"b", b"c"].map(|name| bench.child(default_dir(&bench), name).unwrap());
     pin(&bench, b"a");
     let _edit = bench.begin_edit(victims[1]).unwrap().unwrap();
-    assert_eq!(victims.map(|id| bench.evicting().evict(id, Reason::Quota).unwrap()), [false, false, true]);
+    assert_eq!(victims.map(|id| bench.evictor().evict(id, Reason::Quota).unwrap()), [false, false, true]);
     assert_eq!(names(&bench), ["a", "b"]);
 }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use shuttle::thread::{self, JoinHandle};
 
 use super::*;
-use crate::at_once::at_once;
+use crate::at_once::run_without_blocking;
 use crate::config::Quota;
 use crate::os::{self, RenameHow};
 use crate::scope::{Generation, Mode, Scope};
@@ -34,8 +34,8 @@ fn quiet(values: u64) -> Bench {
     let bench = Bench::in_memory(StoreSettings { quota, ..StoreSettings::default() });
     bench.lifecycle().stop_periodic_threads();
     // Wait until the background threads have ended. Each holds a weak reference to its component until then.
-    while Arc::weak_count(bench.keeper())
-        + Arc::weak_count(bench.watch())
+    while Arc::weak_count(bench.periodic_task_runner())
+        + Arc::weak_count(bench.write_watch())
         + Arc::weak_count(bench.disk_check())
         > 0
     {
@@ -78,7 +78,7 @@ fn put_beside(store: &Arc<Store>, dir: NodeId, name: &[u8]) -> Option<Epoch> {
 
 /// Runs `serve` as the mount does: first without blocking, as on the event loop, then again if it must wait.
 fn as_a_request<T>(serve: impl Fn() -> Result<T>) -> Result<T> {
-    match at_once(&serve) {
+    match run_without_blocking(&serve) {
         Err(e) if e.kind() == Kind::WouldWait => serve(),
         served => served,
     }
@@ -237,7 +237,7 @@ fn in_every_order_puts_evict_no_more_together_than_one_after_another() {
         }
         assert_eq!(store.counters.evicted_keys() - before, 1);
         assert_whole(&store);
-        store.evicting().evict_down_to(0);
+        store.evictor().evict_down_to(0);
     });
 }
 
@@ -258,7 +258,7 @@ fn in_every_order_puts_that_cannot_fit_at_once_all_end() {
             put.join().unwrap().unwrap();
         }
         assert_whole(&store);
-        store.evicting().evict_down_to(0);
+        store.evictor().evict_down_to(0);
     });
 }
 
@@ -268,7 +268,7 @@ fn in_every_order_a_full_store_keeps_its_quota_and_its_values() {
     let store = Arc::clone(&bench);
     explore_interleavings(1000, move || {
         puts_beside_eviction(&store, |store| {
-            _ = store.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+            _ = store.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
         })
     });
 }
@@ -388,7 +388,9 @@ fn put_beside_watch(store: &Arc<Store>, look: fn(&Arc<Store>, &std::fs::File)) {
 fn in_every_order_the_watch_leaves_what_is_published() {
     let bench = quiet(3);
     let store = Arc::clone(&bench);
-    explore_interleavings(1000, move || put_beside_watch(&store, |store, _| store.watch().sample_writes()));
+    explore_interleavings(1000, move || {
+        put_beside_watch(&store, |store, _| store.write_watch().sample_writes())
+    });
 }
 
 /// Two threads can sample the sizes of open files at once, since a status request and a fallocate sample them too.
@@ -399,13 +401,13 @@ fn in_every_order_of_two_rounds_the_watch_refuses_the_later_value() {
     explore_interleavings(200, move || {
         let dir = default_dir(&store);
         let first = stage(&store, dir, b"first", b"").unwrap();
-        let watch = beside(&store, |store| store.watch().sample_writes());
+        let watch = beside(&store, |store| store.write_watch().sample_writes());
         allow_thread_switch();
         first.file().write_all_at(&[7; 40 << 10], 0).unwrap();
-        store.watch().sample_writes();
+        store.write_watch().sample_writes();
         watch.join().unwrap();
         let later = stage(&store, dir, b"later", &[8; 32 << 10]).unwrap();
-        store.watch().sample_writes();
+        store.write_watch().sample_writes();
         assert_eq!([first.is_doomed(), later.is_doomed()], [false, true]);
     });
 }
@@ -507,7 +509,7 @@ fn in_every_order_a_renamed_directory_has_what_was_in_it() {
             beside(&store, move |store| assert!(put_beside(store, from, b"a").is_some())),
             beside(&store, move |store| drop(store.unlink(from, b"b"))),
             beside(&store, move |store| {
-                _ = store.evicting().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
+                _ = store.evictor().evict_keys_to_free_inodes(1, EvictionRequester::Keeper)
             }),
         ];
         store.rename((top, b"from"), (top, b"to"), RenameHow::Replace).unwrap();
@@ -561,15 +563,15 @@ fn in_every_order_who_syncs_is_served_by_a_later_sync() {
     let shared = Arc::new(AtomicU64::new(0));
     let told = Arc::clone(&shared);
     explore_interleavings(100, move || {
-        let first = store.horizon().syncs_begun();
+        let first = store.last_sync_tracker().syncs_begun();
         let sync = |store: &Arc<Store>| {
-            let asked = store.horizon().syncs_begun();
+            let asked = store.last_sync_tracker().syncs_begun();
             store.sync_names().unwrap();
-            assert!(store.horizon().last_sync() > asked, "it was begun before");
+            assert!(store.last_sync_tracker().last_sync() > asked, "it was begun before");
         };
         let others: Vec<_> = (0..3).map(|_| beside(&store, sync)).collect();
         others.into_iter().for_each(|other| other.join().unwrap());
-        let made = store.horizon().syncs_begun() - first;
+        let made = store.last_sync_tracker().syncs_begun() - first;
         told.fetch_add(3 - made, Ordering::SeqCst);
     });
     assert!(shared.load(Ordering::SeqCst) > 0, "nobody ever shared one");

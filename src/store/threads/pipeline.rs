@@ -12,7 +12,7 @@ const MIN_KEYS_PER_THREAD: u64 = 1 << 14;
 const MAX_JOBS_QUEUED_PER_THREAD: usize = 2;
 
 /// How many threads to start for work on this many keys. 0 means that the calling thread does all the work.
-pub(in crate::store) fn threads_for(keys: u64) -> usize {
+pub(in crate::store) fn thread_count_for_key_count(keys: u64) -> usize {
     let processors = || std::thread::available_parallelism().map_or(1, |n| n.get());
     if keys < MIN_KEYS_PER_THREAD { 0 } else { processors().min(limits::START_THREADS) }
 }

@@ -14,7 +14,7 @@ impl KeyTree {
 
     /// Returns whether any key may have a time to live.
     pub(crate) fn may_any_key_expire(&self) -> bool {
-        self.lifetimes.ttls().is_any_ttl_in_use()
+        self.lifetimes.ttl_tracking_state().is_any_ttl_in_use()
     }
 
     /// Returns a value's readdir cookie. A staged value is assigned the cookie that it will have once published.

@@ -10,13 +10,13 @@ use crate::store::index::{NodeId, ROOT};
 
 impl KeyTree {
     /// The longest name that can be created in a directory, in bytes. For the root, the longest key of the default tenant.
-    pub(crate) fn longest_name(&self, dir: NodeId) -> usize {
+    pub(crate) fn max_name_bytes_in_directory(&self, dir: NodeId) -> usize {
         let index = self.index.lock();
         match index.tenant_of(dir) {
             Ok(tenant) if dir != ROOT && index.dir(dir).is_ok() => {
-                self.disk.longest_key(&tenant.home.tenant).saturating_sub(index.key_bytes(dir.slot(), b""))
+                self.disk.max_key_bytes(&tenant.home.tenant).saturating_sub(index.key_bytes(dir.slot(), b""))
             }
-            _ => self.disk.longest_key(&Tenant::default_tenant()),
+            _ => self.disk.max_key_bytes(&Tenant::default_tenant()),
         }
     }
 }

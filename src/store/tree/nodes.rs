@@ -26,7 +26,7 @@ pub struct NodeAttr {
 
 /// The tenant and key of a node, and the location of its record.
 #[derive(Debug, Clone)]
-pub struct Identity {
+pub struct NodeKeyAndRecordLocation {
     /// The tenant that owns the key.
     pub tenant: crate::key::Tenant,
     /// The node's key within its tenant.
@@ -104,7 +104,7 @@ impl KeyTree {
             };
         if let Some(file) = file
             && (self.lifetimes.refresh_deadline_and_check_expired(id, &file, &attr)?
-                || self.horizon.may_be_damaged_by_known_errors(id.0, &file, &attr)?)
+                || self.horizon.may_be_damaged_by_known_write_error(id.0, &file, &attr)?)
         {
             return Ok(None);
         }
@@ -141,7 +141,7 @@ impl KeyTree {
 
     /// Finds the value that has overwritten this one, which clients see as the same file. `None` if there is
     /// none, or it is unlinked too.
-    pub(crate) fn overwritten_by(&self, id: NodeId) -> Option<NodeId> {
+    pub(crate) fn value_that_overwrote(&self, id: NodeId) -> Option<NodeId> {
         let index = self.index.lock();
         index
             .overwritten
@@ -166,7 +166,7 @@ impl KeyTree {
     }
 
     /// Returns whether a node has a name: it is linked and no removal hides it, or it is staged under a directory.
-    pub(crate) fn is_named(&self, id: NodeId) -> bool {
+    pub(crate) fn is_visible_or_staged_in_directory(&self, id: NodeId) -> bool {
         let index = self.index.lock();
         index.get(id).is_ok_and(|n| match n.state {
             crate::store::index::NodeState::Linked => !index.is_hidden_by_removal(id),
@@ -188,7 +188,7 @@ impl KeyTree {
     }
 
     /// The tenant and key of a node, and the location of its record.
-    pub(crate) fn tenant_key_and_record_location(&self, id: NodeId) -> Result<Identity> {
+    pub(crate) fn tenant_key_and_record_location(&self, id: NodeId) -> Result<NodeKeyAndRecordLocation> {
         let index = self.index.lock();
         let kind = index.get(id)?.kind;
         let tenant_epoch = &index.tenant_of(id)?.home;
@@ -196,7 +196,7 @@ impl KeyTree {
         let digest = RecordPath::new(tenant_epoch, key.clone(), kind)
             .current_location_during_rename(tenant_epoch)
             .digest;
-        Ok(Identity {
+        Ok(NodeKeyAndRecordLocation {
             tenant: tenant_epoch.tenant.clone(),
             key,
             epoch: tenant_epoch.epoch,
@@ -241,7 +241,7 @@ impl KeyTree {
     }
 
     /// Returns whether there are references to a node.
-    pub(crate) fn is_referred_to(&self, id: NodeId) -> bool {
+    pub(crate) fn has_nonzero_refcount(&self, id: NodeId) -> bool {
         self.index.lock().get(id).is_ok_and(crate::store::index::node::Node::is_referred_to)
     }
 
@@ -273,7 +273,8 @@ impl KeyTree {
             .records
             .tenant_epoch_of(parent)
             .is_ok_and(|tenant_epoch| tenant_epoch.fence.closed_towards().is_some());
-        let hides_values = self.lifetimes.ttls().is_any_ttl_in_use() || self.disk.health().has_ever_failed();
+        let hides_values =
+            self.lifetimes.ttl_tracking_state().is_any_ttl_in_use() || self.disk.health().has_ever_failed();
         !is_closed && (!hides_values || self.records.child(parent, name).is_none())
     }
 

@@ -38,7 +38,7 @@ impl KeyTree {
     }
 
     /// Finds the tenant whose directory node has this slot of the index.
-    pub(crate) fn tenant_in_slot(&self, slot: u32) -> Result<Tenant> {
+    pub(crate) fn tenant_of_directory_slot(&self, slot: u32) -> Result<Tenant> {
         let index = self.index.lock();
         let number = index.nodes.get(slot as usize).map(|node| node.tenant as usize);
         let entry = number.and_then(|number| index.tenants.get(number));
@@ -50,7 +50,7 @@ impl KeyTree {
 
     /// Finds the directory node of a tenant by its slot in the index.
     pub(crate) fn tenant_node_in_slot(&self, slot: u32) -> Result<NodeId> {
-        self.tenant_in_slot(slot).and_then(|t| self.tenant_node(&t))
+        self.tenant_of_directory_slot(slot).and_then(|t| self.tenant_node(&t))
     }
 
     /// A tenant's own limits.

@@ -95,7 +95,7 @@ impl WriteWatch {
         let mut holdings =
             self.meter.snapshot_open_file_space(&sum_bytes_by_tenant(samples.iter().chain(&lost)), space);
         let is_disk_short = holdings.is_disk_short();
-        let open_bytes = holdings.open_bytes();
+        let open_bytes = holdings.total_bytes_of_open_files();
         lost.iter().for_each(|sample| holdings.subtract_discarded_file(sample.growth.tenant, sample.bytes));
         let written = holdings.written_bytes();
         let near = written > 0 && written.saturating_add(limits::STAGED_RUSH_BYTES) > quota;
@@ -129,8 +129,8 @@ impl WriteWatch {
         holdings: &mut OpenFileSpaceSnapshot,
     ) -> Vec<WrittenFileSizeSample> {
         // Values that have already failed give up their room first, before any healthy value is discarded.
-        let is_crowded =
-            holdings.open_bytes() > self.quotas.quota_bytes() / 2 || holdings.is_any_tenant_refused();
+        let is_crowded = holdings.total_bytes_of_open_files() > self.quotas.quota_bytes() / 2
+            || holdings.is_any_tenant_refused();
         let mut refused: Vec<_> = samples.extract_if(.., |s| is_crowded && s.state.has_failed()).collect();
         refused
             .iter()

@@ -277,7 +277,7 @@ impl Staged {
 impl Drop for Staged {
     fn drop(&mut self) {
         self.discard();
-        self.writer.index.lock().release_promised_space(self.node);
+        self.writer.index.lock().release_space_grant_unless_written(self.node);
         // The writer of a discarded value could still write to its file, so its size was still sampled. Stop that now.
         if self.progress == PublishProgress::Discarded {
             self.writer.writes.forget_staged(&self.name);

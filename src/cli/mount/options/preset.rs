@@ -11,7 +11,7 @@ pub(in crate::cli::mount) enum Preset {
     Engines,
 }
 
-pub(in crate::cli::mount) const NAMES: [(&str, Preset); 1] = [("engines", Preset::Engines)];
+pub(in crate::cli::mount) const PRESETS_BY_NAME: [(&str, Preset); 1] = [("engines", Preset::Engines)];
 
 /// The preset's options. They are parsed before all others, so that any other wins.
 pub(in crate::cli) fn options(mount: &ArgMatches) -> Vec<OsString> {

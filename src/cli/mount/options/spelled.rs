@@ -94,7 +94,10 @@ pub(in crate::cli::mount) fn split_off_supervisor_options(argv: &[OsString]) -> 
 }
 
 /// The options in force under `argv`, a result of [`daemon_argv`]. A coordinator's user and key files are left out.
-pub(in crate::cli::mount) fn options_in_force(argv: &[OsString], is_supervised: bool) -> Vec<String> {
+pub(in crate::cli::mount) fn effective_options_for_display(
+    argv: &[OsString],
+    is_supervised: bool,
+) -> Vec<String> {
     let is_shown = |row: table::OptionProperties| {
         row.shown != OptionVisibility::Nobody && row.reach != OptionForwarding::Supervisor
     };
@@ -119,7 +122,7 @@ mod tests {
         let line = "fencefs mount /s /m -o noexec,size=1G,nofail --supervise --watchdog 5s --coordinator etcd://h:1/p?ca=c";
         let (_, argv) = crate::cli::parse_mount(line.split(' ').map(Into::into).collect()).unwrap();
         let shown = "--supervise --watchdog=5s --size=1G --coordinator=etcd://h:1/p --options=noexec";
-        assert_eq!(options_in_force(&argv, true).join(" "), shown);
+        assert_eq!(effective_options_for_display(&argv, true).join(" "), shown);
         assert_eq!(crate::cli::parse_mount([&["fencefs".into()], &argv[..]].concat()).unwrap().1, argv);
     }
 

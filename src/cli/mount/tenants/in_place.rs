@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::channels::lock_file::ProgressXattrWriter;
 use crate::channels::mailbox::{ReloadAnswer, ReloadMailbox};
-use crate::cli::mount::in_force::FilesInForce;
+use crate::cli::mount::in_force::AppliedConfigFileContents;
 use crate::cli::mount::reporter::LifecycleReporter;
 use crate::config::{Coordinator, TenantsFile};
 use crate::error::Result;
@@ -21,7 +21,7 @@ pub(in crate::cli::mount) struct InPlaceReloader {
     pub(in crate::cli::mount) store: Arc<Store>,
     pub(in crate::cli::mount) declarer: TenantsFileApplier,
     pub(in crate::cli::mount) coordinator: Coordinator,
-    pub(in crate::cli::mount) files: FilesInForce,
+    pub(in crate::cli::mount) files: AppliedConfigFileContents,
 }
 
 impl InPlaceReloader {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use crate::config::EtcdSettings;
 use crate::key::Tenant;
 use crate::ledger::etcd::EtcdLedger;
-use crate::ledger::etcd::wire::Op;
+use crate::ledger::etcd::wire::EtcdTransactionOp;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::tests::gateway::{passing_on, serving, this};
 use crate::ledger::{Database, Ledger, Membership, StorageFile};
@@ -112,7 +112,7 @@ fn a_copy_leaves_an_older_daemon_its_identity_and_owes_what_it_has_not_applied()
     original
         .commit_if_unchanged(
             Vec::new(),
-            vec![Op::delete(&original.keys.generation_key("req", dropped.generation))],
+            vec![EtcdTransactionOp::delete(&original.keys.generation_key("req", dropped.generation))],
         )
         .unwrap();
 

@@ -9,7 +9,7 @@ use crate::key::Tenant;
 use crate::ledger::Ledger;
 use crate::ledger::etcd::EtcdLedger;
 use crate::ledger::etcd::rows::encode_highest_requested;
-use crate::ledger::etcd::wire::Op;
+use crate::ledger::etcd::wire::EtcdTransactionOp;
 use crate::ledger::rules::HighestRequested;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::scope::{Generation, Mode, Scope};
@@ -23,8 +23,8 @@ fn aged(server: &EtcdServer) -> (EtcdLedger, Uuid) {
     let ledger = EtcdLedger::new(&server.settings()).unwrap();
     let put = |n| {
         let floor = HighestRequested { physical: Generation(n), ..HighestRequested::default() };
-        Op::put(
-            &ledger.keys.highest_requested_key(&Scope::Tenant(tenant(&format!("t{n}")))),
+        EtcdTransactionOp::put(
+            &ledger.keys.key_of_highest_removal_generation(&Scope::Tenant(tenant(&format!("t{n}")))),
             encode_highest_requested(floor, Uuid::new_v4()),
         )
     };
@@ -62,16 +62,16 @@ fn nothing_is_dropped_beside_an_older_daemon_or_one_that_lost_contact() {
     let with = |change| assert!(ledger.commit_if_unchanged(Vec::new(), vec![change]).unwrap());
     let value_of =
         |key: &str| ledger.dump_for_a_test().into_iter().find(|(found, _)| found == key).unwrap().1;
-    let key = ledger.keys.storage(storage);
+    let key = ledger.keys.store_registration_key(storage);
     let row = value_of(&key);
-    with(Op::put(&key, row.replace(r#","follows_baseline":true"#, "")));
+    with(EtcdTransactionOp::put(&key, row.replace(r#","follows_baseline":true"#, "")));
     assert_eq!(floors_after_dropping(&ledger), 100);
-    with(Op::put(&key, row));
+    with(EtcdTransactionOp::put(&key, row));
 
     let key = ledger.keys.session(storage);
     let session = value_of(&key);
-    with(Op::delete(&key));
+    with(EtcdTransactionOp::delete(&key));
     assert_eq!(floors_after_dropping(&ledger), 100);
-    with(Op::put(&key, session));
+    with(EtcdTransactionOp::put(&key, session));
     assert_eq!(floors_after_dropping(&ledger), limits::KEPT_DELETED_TENANTS);
 }

@@ -5,7 +5,7 @@ use uuid::Uuid;
 use crate::config::EtcdSettings;
 use crate::error::Kind;
 use crate::ledger::etcd::EtcdLedger;
-use crate::ledger::etcd::wire::Op;
+use crate::ledger::etcd::wire::EtcdTransactionOp;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Census, Ledger, RequestName, RequestState};
 use crate::scope::{Mode, Scope};
@@ -51,7 +51,12 @@ fn fleets_that_are_one_within_the_other_go_on_and_say_what_to_do() {
         let storages = [join(&outer), join(&outer)];
         let key = format!("{}{more}/ledger_id", settings.prefix);
         assert!(
-            outer.commit_if_unchanged(Vec::new(), vec![Op::put(&key, Uuid::new_v4().to_string())]).unwrap()
+            outer
+                .commit_if_unchanged(
+                    Vec::new(),
+                    vec![EtcdTransactionOp::put(&key, Uuid::new_v4().to_string())]
+                )
+                .unwrap()
         );
         let guest = join(&inner);
         // A daemon that starts now gets the advice, and each ledger ignores the other's keys.
@@ -89,7 +94,7 @@ fn a_foreign_key_is_counted_as_no_host() {
         let ledger = below(&settings, "");
         join(&ledger);
         let key = format!("{}/{kind}/junk", settings.prefix);
-        assert!(ledger.commit_if_unchanged(Vec::new(), vec![Op::put(&key, "x")]).unwrap());
+        assert!(ledger.commit_if_unchanged(Vec::new(), vec![EtcdTransactionOp::put(&key, "x")]).unwrap());
         for _ in 0..2 {
             assert_eq!(ledger.count().unwrap(), 1);
             assert_eq!(ledger.census(), Some(Census { present: 1, absent: 0 }), "{kind}");
@@ -103,8 +108,8 @@ fn what_is_damaged_in_etcd_is_not_blamed_on_the_disk() {
     let Some(server) = EtcdServer::shared() else { return };
     let ledger = below(&server.settings(), "");
     let storage = join(&ledger);
-    let key = ledger.keys.storage(storage);
-    assert!(ledger.commit_if_unchanged(Vec::new(), vec![Op::put(&key, "scribbled")]).unwrap());
+    let key = ledger.keys.store_registration_key(storage);
+    assert!(ledger.commit_if_unchanged(Vec::new(), vec![EtcdTransactionOp::put(&key, "scribbled")]).unwrap());
     for e in [ledger.poll(storage).unwrap_err(), ledger.storages().unwrap_err()] {
         assert!(!e.is_of_disk() && e.to_string().contains("etcd") && e.to_string().contains(&key), "{e}");
         assert_eq!(e.errno(), libc::EIO);

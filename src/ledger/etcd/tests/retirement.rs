@@ -9,7 +9,7 @@ use crate::key::Tenant;
 use crate::ledger::etcd::EtcdLedger;
 use crate::ledger::local::{DEFAULT_HISTORY_LIMITS, HistoryLimits};
 use crate::ledger::tests::etcd_server::EtcdServer;
-use crate::ledger::{Ledger, Leftovers};
+use crate::ledger::{Ledger, UndeletedStoreFiles};
 use crate::scope::{Mode, Scope};
 
 fn tenant(name: &str) -> Tenant {
@@ -46,7 +46,10 @@ fn forget_deletes_a_stores_tenants_leftovers_and_acknowledgements() {
     for storage in [stays, goes] {
         ledger.record_tenants(storage, BTreeSet::from([tenant("a")]), false).unwrap();
         ledger
-            .record_undeleted_files(storage, Leftovers { attached: Some(1), ..Leftovers::default() })
+            .record_undeleted_files(
+                storage,
+                UndeletedStoreFiles { attached: Some(1), ..UndeletedStoreFiles::default() },
+            )
             .unwrap();
     }
     clear(&ledger, "a", &[stays, goes]);

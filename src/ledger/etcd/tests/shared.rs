@@ -10,7 +10,7 @@ use crate::error::Kind;
 use crate::key::Tenant;
 use crate::ledger::etcd::EtcdLedger;
 use crate::ledger::etcd::rows::{self, StorageRow};
-use crate::ledger::etcd::wire::{Op, Range};
+use crate::ledger::etcd::wire::{EtcdTransactionOp, Range};
 use crate::ledger::local::now_ms;
 use crate::ledger::row;
 use crate::ledger::tests::etcd_server::EtcdServer;
@@ -279,11 +279,15 @@ fn the_last_contact_is_what_was_noted_last() {
     let [ledger] = daemons(server);
     let storage = join(&ledger);
     ledger.leave(storage);
-    let key = ledger.keys.storage(storage);
+    let key = ledger.keys.store_registration_key(storage);
     let [found] = ledger.read([Range::one(&key)]).unwrap();
     let row: StorageRow = rows::parse_row(found.first_entry().unwrap()).unwrap();
     let ahead = StorageRow { registered_ms: 2 * now_ms(), ..row };
-    assert!(ledger.commit_if_unchanged(Vec::new(), vec![Op::put(&key, row::to_text(&ahead))]).unwrap());
+    assert!(
+        ledger
+            .commit_if_unchanged(Vec::new(), vec![EtcdTransactionOp::put(&key, row::to_text(&ahead))])
+            .unwrap()
+    );
     let status = ledger.storages().unwrap().remove(0);
     assert_eq!(status.presence, Presence::Absent);
     assert!(status.last_contact_ms <= now_ms(), "{status:?}");

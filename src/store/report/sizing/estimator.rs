@@ -9,8 +9,10 @@
 
 use hashbrown::HashMap;
 
-use super::miniature::{SimulatedByteLimits, SimulatedStore, SimulatedValue, ValueNamingOperation};
-use super::tally::{ActualAndSimulatedMisses, Estimates, HitMissCounts, SIMULATED_QUOTA_FACTORS};
+use super::miniature::{SimulatedByteLimits, SimulatedStore, SimulatedValue, WrittenOrRenamed};
+use super::tally::{
+    ActualAndSimulatedMisses, HitMissCounts, HitRatioEstimatesByQuota, SIMULATED_QUOTA_FACTORS,
+};
 use crate::config::{EvictOptions, PolicyName};
 use crate::store::evict::{self, Slot};
 
@@ -81,7 +83,7 @@ impl HitRatioEstimator {
         if !self.is_sampled(access.digest) {
             return;
         }
-        let absent_from = self.absence_per_simulated_store(access.digest);
+        let absent_from = self.is_key_absent_per_simulated_store(access.digest);
         // A key that no simulated store has, such as one written before the daemon started, was still a hit in the real
         // store. Assume that any larger store would have it too, and count a miss only for the smaller sizes.
         let is_known = self.keys.contains_key(&access.digest);
@@ -89,7 +91,7 @@ impl HitRatioEstimator {
             std::array::from_fn(|at| absent_from[at] && (is_known || SIMULATED_QUOTA_FACTORS[at] < 1.0));
         self.count_sampled_use(access.tenant, ActualAndSimulatedMisses { actual: false, simulated });
         self.touch(access.digest);
-        self.put_in_simulated_stores(absent_from, access, ValueNamingOperation::Written, LastUse::Hit);
+        self.put_in_simulated_stores(absent_from, access, WrittenOrRenamed::Written, LastUse::Hit);
     }
 
     /// Records a look-up of a missing key. The miss counts only if a simulated store has the key, and only once
@@ -106,7 +108,7 @@ impl HitRatioEstimator {
                 tenant,
                 ActualAndSimulatedMisses {
                     actual: true,
-                    simulated: self.absence_per_simulated_store(digest),
+                    simulated: self.is_key_absent_per_simulated_store(digest),
                 },
             );
             self.touch(digest);
@@ -115,7 +117,7 @@ impl HitRatioEstimator {
 
     /// Records a put. An overwrite (`replaces`) is a miss at every simulated size, since no larger store would avoid it.
     pub(in crate::store) fn record_written_value(&mut self, access: KeyUse, replaces: bool) {
-        self.record_put(access, replaces, ValueNamingOperation::Written);
+        self.record_put(access, replaces, WrittenOrRenamed::Written);
     }
 
     /// Records a rename from the key with the digest `from`. A value that was never read under its old name is
@@ -130,15 +132,15 @@ impl HitRatioEstimator {
             }
             self.record_unlink(from);
         }
-        self.record_put(access, replaces, ValueNamingOperation::Renamed);
+        self.record_put(access, replaces, WrittenOrRenamed::Renamed);
     }
 
-    fn record_put(&mut self, access: KeyUse, replaces: bool, arrival: ValueNamingOperation) {
+    fn record_put(&mut self, access: KeyUse, replaces: bool, arrival: WrittenOrRenamed) {
         if !self.is_sampled(access.digest) {
             return;
         }
         let simulated =
-            self.absence_per_simulated_store(access.digest).map(|is_absent| is_absent || replaces);
+            self.is_key_absent_per_simulated_store(access.digest).map(|is_absent| is_absent || replaces);
         let missed = ActualAndSimulatedMisses { actual: true, simulated };
         if !self.keys.get(&access.digest).is_some_and(|key| matches!(key.last, LastUse::Miss)) {
             self.count_sampled_use(access.tenant, missed);
@@ -168,7 +170,11 @@ impl HitRatioEstimator {
     }
 
     /// The estimates of a tenant, or of the store.
-    pub(in crate::store) fn estimates(&self, tenant: Option<u32>, quota_bytes: u64) -> Estimates {
+    pub(in crate::store) fn estimates(
+        &self,
+        tenant: Option<u32>,
+        quota_bytes: u64,
+    ) -> HitRatioEstimatesByQuota {
         let tally = tenant.map_or(Some(&self.store), |tenant| self.tenants.get(&tenant));
         tally.unwrap_or(&HitMissCounts::default()).estimates(quota_bytes)
     }
@@ -207,7 +213,7 @@ impl HitRatioEstimator {
     }
 
     /// For each simulated store, whether the key is absent from it.
-    fn absence_per_simulated_store(&self, digest: u64) -> [bool; SIMULATED_QUOTA_FACTORS.len()] {
+    fn is_key_absent_per_simulated_store(&self, digest: u64) -> [bool; SIMULATED_QUOTA_FACTORS.len()] {
         let key = self.keys.get(&digest);
         self.miniatures.each_ref().map(|miniature| !key.is_some_and(|key| miniature.holds(key.slot)))
     }
@@ -223,7 +229,7 @@ impl HitRatioEstimator {
         &mut self,
         chosen: [bool; SIMULATED_QUOTA_FACTORS.len()],
         access: KeyUse,
-        arrival: ValueNamingOperation,
+        arrival: WrittenOrRenamed,
         last: LastUse,
     ) {
         let KeyUse { digest, tenant, bytes, limits, is_evictable } = access;

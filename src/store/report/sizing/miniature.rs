@@ -15,7 +15,7 @@ pub(super) struct SimulatedValue {
 
 /// How a value got its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ValueNamingOperation {
+pub(super) enum WrittenOrRenamed {
     Written,
     Renamed,
 }
@@ -61,7 +61,7 @@ impl SimulatedStore {
         slot: Slot,
         value: SimulatedValue,
         limits: SimulatedByteLimits,
-        arrival: ValueNamingOperation,
+        arrival: WrittenOrRenamed,
         evicted: &mut Vec<(Slot, SimulatedValue)>,
     ) {
         self.evict(slot);
@@ -81,7 +81,7 @@ impl SimulatedStore {
         self.used_bytes += value.bytes;
         *self.tenant_bytes.entry(value.tenant).or_default() += value.bytes;
         if value.is_evictable {
-            if arrival == ValueNamingOperation::Renamed {
+            if arrival == WrittenOrRenamed::Renamed {
                 // A renamed value must advance the policy's clock only once, and the put of its temporary file already
                 // did. `insert` advances the clock for a slot that is new to the policy, so register the slot first.
                 self.policy.restore(slot, Heat::default());

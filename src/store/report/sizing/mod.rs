@@ -21,7 +21,7 @@ use crate::key::Digest;
 use crate::sync::Mutex;
 use estimator::HitRatioEstimator;
 
-pub(crate) use tally::Estimates;
+pub(crate) use tally::HitRatioEstimatesByQuota;
 
 /// Estimates the hit ratio at other quotas.
 pub(in crate::store) struct SharedHitRatioEstimator(pub(in crate::store) Mutex<HitRatioEstimator>);
@@ -30,11 +30,11 @@ tables!(SharedHitRatioEstimator { 0 });
 
 /// The member `sizing` of the status: the estimated hit ratios at other quotas, for the store and for each tenant.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SizingReport {
+pub(crate) struct HitRatioByQuotaReport {
     #[serde(flatten)]
-    pub(crate) whole: Estimates,
+    pub(crate) whole: HitRatioEstimatesByQuota,
     /// The estimates of each tenant that has enough traffic, by name.
-    pub(crate) tenants: BTreeMap<String, Estimates>,
+    pub(crate) tenants: BTreeMap<String, HitRatioEstimatesByQuota>,
 }
 
 impl SharedHitRatioEstimator {

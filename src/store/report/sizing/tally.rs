@@ -12,18 +12,18 @@ const HALVE_AFTER_SAMPLED_USES: u64 = 1 << 18;
 
 /// What the hit ratio of the store or of a tenant would be with other quotas.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Estimates {
+pub(crate) struct HitRatioEstimatesByQuota {
     /// The quota that applies now.
     pub(crate) quota_bytes: u64,
     /// Hits as a share of hits and puts; `None` while there is too little traffic for an estimate.
     pub(crate) hit_ratio: Option<f64>,
     /// The hit ratio for each multiple of the quota; empty while there is too little traffic.
-    pub(crate) estimates: Vec<Estimate>,
+    pub(crate) estimates: Vec<HitRatioAtQuotaFactor>,
 }
 
 /// The hit ratio with all quotas multiplied by `factor`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Estimate {
+pub(crate) struct HitRatioAtQuotaFactor {
     pub(crate) factor: f64,
     pub(crate) hit_ratio: f64,
     /// Whether the simulated store of this size has evicted a key yet. Until then its ratio may still rise.
@@ -83,18 +83,18 @@ impl HitMissCounts {
         }
     }
 
-    pub(super) fn estimates(&self, quota_bytes: u64) -> Estimates {
+    pub(super) fn estimates(&self, quota_bytes: u64) -> HitRatioEstimatesByQuota {
         let uses = self.hits + self.misses;
         if self.sampled_uses < MIN_SAMPLED_USES || uses <= 0.0 {
-            return Estimates { quota_bytes, hit_ratio: None, estimates: Vec::new() };
+            return HitRatioEstimatesByQuota { quota_bytes, hit_ratio: None, estimates: Vec::new() };
         }
         let ratio = |misses: f64| ((1.0 - misses / uses).max(0.0) * 1e4).round() / 1e4;
-        let estimate = |at: usize| Estimate {
+        let estimate = |at: usize| HitRatioAtQuotaFactor {
             factor: SIMULATED_QUOTA_FACTORS[at],
             hit_ratio: ratio(self.simulated_misses[at]),
             filled: self.filled[at],
         };
         let estimates = (0..SIMULATED_QUOTA_FACTORS.len()).map(estimate).collect();
-        Estimates { quota_bytes, hit_ratio: Some(ratio(self.misses)), estimates }
+        HitRatioEstimatesByQuota { quota_bytes, hit_ratio: Some(ratio(self.misses)), estimates }
     }
 }

@@ -230,12 +230,12 @@ impl World<'_> {
                 Ok(())
             }
             Op::Background => {
-                store.watch().sample_writes();
+                store.write_watch().sample_writes();
                 store.disk().delete_idle_precreated_files(true);
-                store.evicting().scan_deadlines_and_delete_expired(TimeSlice::endless());
+                store.evictor().scan_deadlines_and_delete_expired(TimeSlice::endless());
                 store.mover().advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
-                store.evicting().reclaim_excess_empty_directories(TimeSlice::endless());
-                store.evicting().evict_to_watermarks();
+                store.evictor().reclaim_excess_empty_directories(TimeSlice::endless());
+                store.evictor().evict_to_watermarks();
                 store.survivors().poll_open_files();
                 Ok(())
             }

@@ -495,7 +495,7 @@ impl World<'_> {
         let store = self.store();
         require!(store.check().is_empty(), "the index is inconsistent: {:?}", store.check());
         // Measure the scheduled records again now, as the background thread would within milliseconds.
-        store.meter().recount_all_scheduled();
+        store.meter().remeasure_all_scheduled_value_sizes();
         let accounts = self.read_accounts();
         for (name, account) in accounts.iter().filter(|(name, _)| !self.is_closed(name)) {
             let keys = seen
@@ -635,7 +635,11 @@ impl World<'_> {
         let Some(value) = self.model.value(path) else { return Ok(()) };
         let read_bytes = || {
             let index = self.store().index().lock();
-            index.tenants.iter().map(|t| index.traffic.of(t.home.number).read_bytes).sum::<u64>()
+            index
+                .tenants
+                .iter()
+                .map(|t| index.traffic.traffic_of_tenant(t.home.number).read_bytes)
+                .sum::<u64>()
         };
         let read_before = read_bytes();
         let opened = node(self.store(), path).and_then(|id| self.store().open_value(id, None));

@@ -64,7 +64,8 @@ fn takes_room(store: &Store, tenant_epoch: &TenantEpoch) -> bool {
     // Suspend fault injection, since the step's fault is meant for the waiting put's calls alone.
     let injector = crate::step::at_calls(None);
     let needs = SpaceRequest { bytes: GRANT_BLOCK_BYTES, key: false, is_content: false };
-    let is_admitted = run_without_slow_work(|| store.capacity().reserve(tenant_epoch, needs, None)).is_ok();
+    let is_admitted =
+        run_without_slow_work(|| store.space_allocator().reserve(tenant_epoch, needs, None)).is_ok();
     crate::step::at_calls(injector);
     is_admitted
 }

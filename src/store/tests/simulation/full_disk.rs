@@ -42,10 +42,10 @@ fn a_value_above_its_tenants_quota_is_discarded_on_a_short_disk_with_that_quotas
     let store = open_store(&disk.store(), &StoreSettings::default()).unwrap();
     store.set_tenant_quota(&Tenant::default_tenant(), Some(1 << 20)).unwrap();
     let staged = stage(&store, default_dir(&store), b"k", &VALUE.repeat(64)).unwrap();
-    store.watch().sample_writes();
+    store.write_watch().sample_writes();
     assert!(!staged.is_doomed());
     disk.leave_bytes(4 << 20);
-    store.watch().sample_writes();
+    store.write_watch().sample_writes();
     assert_eq!(staged.lost().kind(), Kind::TenantQuota);
     crate::step::set_single_threaded(false);
 }

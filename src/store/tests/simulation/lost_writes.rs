@@ -27,8 +27,8 @@ impl World<'_> {
             else {
                 return Ok(false);
             };
-            let is_recent = !store.horizon().was_created_before_last_sync(&file)
-                || !store.horizon().is_before_last_sync(attr.mtime);
+            let is_recent = !store.last_sync_tracker().was_created_before_last_sync(&file)
+                || !store.last_sync_tracker().is_before_last_sync(attr.mtime);
             if store.is_attached(id) || !is_recent || is_marked_synced(&file)? {
                 return Ok(false);
             }

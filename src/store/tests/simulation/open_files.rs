@@ -15,7 +15,7 @@ use super::survivors::{BORROWER, Survivor};
 use super::world::{World, Writer};
 use crate::error::{Kind, Result};
 use crate::store::index::open_nodes::OpenGuard;
-use crate::store::survivors::descriptors::{Descriptors, Holder, OpenFile};
+use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::store::{Event, NodeId, Staged, Store};
 use crate::sync::Mutex;
 
@@ -63,12 +63,12 @@ struct Mount {
     /// How many daemons have served the FUSE connection.
     daemons: u64,
     /// The FUSE inodes of earlier daemons whose open descriptors the store has disabled.
-    revoked: Vec<Holder>,
+    revoked: Vec<FuseConnectionAndInode>,
 }
 
 impl Mount {
-    fn holder(&self, id: NodeId) -> Holder {
-        Holder { connection: 1, inode: self.daemons << 48 ^ id.0 }
+    fn holder(&self, id: NodeId) -> FuseConnectionAndInode {
+        FuseConnectionAndInode { connection: 1, inode: self.daemons << 48 ^ id.0 }
     }
 }
 
@@ -81,11 +81,11 @@ impl Descriptors for Mutex<Mount> {
         open.iter().filter_map(described).collect()
     }
 
-    fn holder(&self, id: NodeId) -> Option<Holder> {
+    fn holder(&self, id: NodeId) -> Option<FuseConnectionAndInode> {
         Some(self.lock().holder(id))
     }
 
-    fn revoke(&self, holders: Vec<Holder>, done: Box<dyn FnOnce(Result<()>) + Send>) {
+    fn revoke(&self, holders: Vec<FuseConnectionAndInode>, done: Box<dyn FnOnce(Result<()>) + Send>) {
         self.lock().revoked.extend(holders);
         done(Ok(()));
     }
@@ -96,7 +96,7 @@ pub(super) struct OpenFiles {
     held: VecDeque<Held>,
     mount: Arc<Mutex<Mount>>,
     /// A staged file that was open for reading and writing at the last crash, and still is.
-    left_in_staging: Option<(Arc<File>, Data, Holder)>,
+    left_in_staging: Option<(Arc<File>, Data, FuseConnectionAndInode)>,
     pub(super) survivors: VecDeque<Survivor>,
     /// Whether the next start must use a checkpoint: the store has just stopped, and only open files could prevent one.
     pub(super) expects_checkpoint: bool,
@@ -111,7 +111,7 @@ impl OpenFiles {
         *self.mount.lock() = Mount { daemons: daemons + 1, revoked, ..Mount::default() };
         store.survivors().set_mount_descriptors(self.mount.clone());
         let mount = Arc::clone(&self.mount);
-        store.watch().set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
+        store.write_watch().set_disable_descriptors_callback(Arc::new(move |id, _, is_room_needed| {
             let readable = &mut mount.lock().readable;
             !readable.contains(&id) || is_room_needed && readable.remove(&id)
         }));
@@ -179,7 +179,7 @@ impl OpenFiles {
         self.survivors.iter_mut().for_each(|it| it.must_count &= it.tenant != tenant);
     }
 
-    pub(super) fn is_revoked(&self, holder: Holder) -> bool {
+    pub(super) fn is_revoked(&self, holder: FuseConnectionAndInode) -> bool {
         self.mount.lock().revoked.contains(&holder)
     }
 

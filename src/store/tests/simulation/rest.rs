@@ -16,7 +16,7 @@ fn written_bytes_at_rest(store: &Arc<Store>) -> u64 {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         store.survivors().poll_open_files();
-        store.watch().sample_writes();
+        store.write_watch().sample_writes();
         let bytes = store.writes().staged_bytes();
         if bytes == 0 || Instant::now() > deadline {
             return bytes;

@@ -15,17 +15,17 @@ use super::steps::{Data, Op};
 use super::world::World;
 use crate::os;
 use crate::store::Store;
-use crate::store::survivors::descriptors::{Holder, ReadableStagedFileXattr};
+use crate::store::survivors::descriptors::{FuseConnectionAndInode, ReadableStagedFileXattr};
 use crate::store::tests::tenant;
 
 /// The dummy holder of every descriptor that the store passed to a client, since no FUSE inode stands for those.
-pub(super) const BORROWER: Holder = Holder { connection: 0, inode: 0 };
+pub(super) const BORROWER: FuseConnectionAndInode = FuseConnectionAndInode { connection: 0, inode: 0 };
 
 /// A file that a program opened under an earlier daemon, or got as a passed descriptor, and still has open.
 pub(super) struct Survivor {
     pub(super) file: Arc<File>,
     pub(super) tenant: &'static str,
-    pub(super) holder: Holder,
+    pub(super) holder: FuseConnectionAndInode,
     pub(super) edits: bool,
     /// The data that was first written, if the file is a staged one.
     pub(super) staged: Option<Data>,
@@ -97,7 +97,7 @@ impl World<'_> {
                 drop(survivor.file.write_all_at(&vec![7; bytes], end));
             }
             // If the file is too large, the first check disables its descriptor, and the second truncates it.
-            (0..2).for_each(|_| self.store().watch().sample_writes());
+            (0..2).for_each(|_| self.store().write_watch().sample_writes());
         }
     }
 
@@ -142,9 +142,9 @@ impl World<'_> {
                 (attr.ino, os::unlinked_bytes(&*it.file).min(attr.size_bytes))
             };
             let held: u64 = counted.map(inode).collect::<std::collections::HashMap<_, _>>().values().sum();
-            let open = store
-                .home(&tenant(name))
-                .map_or(0, |tenant_epoch| store.index().lock().open_bytes.of(tenant_epoch.number));
+            let open = store.home(&tenant(name)).map_or(0, |tenant_epoch| {
+                store.index().lock().open_bytes.total_bytes_of_tenant(tenant_epoch.number)
+            });
             require!(
                 open >= held,
                 "survivors escape their tenant: {name} holds {held} bytes, and {open} count"
