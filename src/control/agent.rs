@@ -634,7 +634,7 @@ impl RemovalAgent {
             // The ledger may have been restored meanwhile, and may have given this generation to another request.
             self.progress_unless_ledger_rolled_back()?;
         }
-        self.stand_in_state.prune_saved_directory_summary()?;
+        self.stand_in_state.prune_saved_directory_outline()?;
         if let Some(membership) = &self.membership {
             membership.ledger().record_undeleted_files(
                 storage.identity(),

@@ -26,7 +26,7 @@ use crate::ledger::{
 };
 use crate::os::kernel;
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{Store, StoreDirectorySummary, StoreRoot};
+use crate::store::{Store, StoreDirectoryOutline, StoreRoot};
 
 /// An open store and its removals.
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Removals {
     ) -> Result<Arc<Removals>> {
         let root = StoreRoot::lock(root)?;
         let prepare = |store: &Arc<Store>, _: &dyn Fn()| {
-            store.stand_in_transfer().take_over_from_stand_in_store(None, &StoreDirectorySummary::default())
+            store.stand_in_transfer().take_over_from_stand_in_store(None, &StoreDirectoryOutline::default())
         };
         let removals =
             Removals::open_without_store_background_thread(root, settings, coordinator, progress, prepare)?;

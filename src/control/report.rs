@@ -58,7 +58,7 @@ use super::status::{AttachedEntry, FleetHealth, ProgressByStep, Status, TenantEn
 use crate::channels::lock_file;
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::ledger::{FleetStoreListing, Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
+use crate::ledger::{FleetMemberStatus, Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
 use crate::long_step::{self, RecentlyAdvancedStep};
 use crate::os::kernel;
 use crate::store::Store;
@@ -323,12 +323,12 @@ pub(crate) fn requests_json_with_awaited_hosts<'a>(
 
 fn add_hosts_to_awaited_storages(
     mut object: Map<String, Value>,
-    storages: &BTreeMap<String, FleetStoreListing>,
+    storages: &BTreeMap<String, FleetMemberStatus>,
 ) -> Map<String, Value> {
     let waits = object.get_mut("waits_for").and_then(Value::as_array_mut);
     for awaited in waits.into_iter().flatten().filter_map(Value::as_object_mut) {
         let known = awaited.get("storage").and_then(Value::as_str).and_then(|id| storages.get(id));
-        if let Some(FleetStoreListing { status: known, replaced_by }) = known {
+        if let Some(FleetMemberStatus { status: known, replaced_by }) = known {
             awaited.insert("host".into(), json!(known.host));
             awaited.insert("state".into(), json!(known.presence.as_str()));
             awaited.insert("last_contact_ms".into(), json!(known.last_contact_ms));
@@ -350,7 +350,7 @@ pub(crate) fn fleet_file_lines(removals: &Removals) -> Result<Vec<Map<String, Va
     Ok(lines)
 }
 
-/// The member `replaced_by`, which only a replaced storage has.
+/// The member `replaced_by`, which only a replaced store has.
 fn replaced_by_json_field(replaced_by: Option<uuid::Uuid>) -> Option<(String, Value)> {
     replaced_by.map(|storage| ("replaced_by".to_owned(), json!(storage)))
 }

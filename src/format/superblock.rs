@@ -1,4 +1,4 @@
-//! The format file `FENCEFS`: format version and storage identity, as JSON for people to read.
+//! The format file `FENCEFS`: format version and store identity, as JSON for people to read.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

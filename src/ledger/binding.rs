@@ -1,4 +1,4 @@
-//! Binds a storage to one ledger for good. Another ledger uses the same generations for other requests, so the storage
+//! Binds a store to one ledger for good. Another ledger uses the same generations for other requests, so the store
 //! would take those for applied, and would acknowledge removals that it never carried out.
 
 use redb::{ReadTransaction, TableDefinition, TableError};
@@ -18,13 +18,13 @@ use crate::scope::Generation;
 /// Stores the [`JoinedFleetLedger`], under the keys `ledger`, `name`, `registered` and `bumped`. Missing with a local ledger.
 const FLEET_BINDING: TableDefinition<&str, &str> = TableDefinition::new("coordinator");
 
-/// The fleet's ledger that a storage has joined.
+/// The fleet's ledger that a store has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct JoinedFleetLedger {
     ledger: Uuid,
     name: String,
     registered: bool,
-    /// The generation that the last `fencefs bump` had moved the ledger to when the storage last registered.
+    /// The generation that the last `fencefs bump` had moved the ledger to when the store last registered.
     bumped: Generation,
 }
 
@@ -44,11 +44,11 @@ fn read_binding(tx: &ReadTransaction) -> Result<Option<JoinedFleetLedger>> {
 }
 
 impl StorageFile {
-    /// Registers the storage with a ledger, which must be the one that it used before, if any. At the first registration,
-    /// the ledger's generations are raised above all that the storage has seen.
+    /// Registers the store with a ledger, which must be the one that it used before, if any. At the first registration,
+    /// the ledger's generations are raised above all that the store has seen.
     ///
     /// # Errors
-    /// [`Kind::Invalid`] if a fleet's storage is given a local ledger, or would join a fleet with local removals pending;
+    /// [`Kind::Invalid`] if a fleet's store is given a local ledger, or would join a fleet with local removals pending;
     /// [`Kind::Stale`] for another fleet's ledger, or one that went backwards; the errors of [`Ledger::register`].
     pub fn take_part(&self, ledger: &dyn Ledger) -> Result<()> {
         self.join_fleet_with(ledger, || self.register_with(ledger))
@@ -82,7 +82,7 @@ impl StorageFile {
             )),
             (Some(_), Some(bound)) => {
                 let bumped = ledger.bumped()?;
-                // If `fencefs bump` has skipped all generations that this storage knows, no new request can look applied.
+                // If `fencefs bump` has skipped all generations that this store knows, no new request can look applied.
                 let is_vouched_for = bumped > bound.bumped && bumped >= self.highest_known_generation()?;
                 if !is_vouched_for {
                     self.refuse_outdated_ledger(ledger, bound.registered)?;
@@ -102,12 +102,12 @@ impl StorageFile {
         }
     }
 
-    /// Whether this storage has joined a fleet's ledger.
+    /// Whether this store has joined a fleet's ledger.
     pub(super) fn has_joined_fleet(&self) -> Result<bool> {
         Ok(self.database().read(read_binding)?.is_some())
     }
 
-    /// The name of the fleet's ledger that this storage has joined, for messages. `None` if its ledger is local.
+    /// The name of the fleet's ledger that this store has joined, for messages. `None` if its ledger is local.
     pub fn coordinator(&self) -> Result<Option<String>> {
         Ok(self.database().read(read_binding)?.map(|bound| bound.name))
     }
@@ -147,20 +147,20 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Refuses a ledger that has lost what this storage has seen. It would reuse those generations for other requests.
+    /// Refuses a ledger that has lost what this store has seen. It would reuse those generations for other requests.
     fn refuse_outdated_ledger(&self, ledger: &dyn Ledger, registered: bool) -> Result<()> {
         let standing = match ledger.standing(self.identity()) {
             Err(e) if e.kind() == Kind::NotFound && registered => {
                 return Err(went_backwards_error(ledger, "it does not know this store any more"));
             }
-            // The storage has not registered yet, or may not register. The registration that follows handles both cases.
+            // The store has not registered yet, or may not register. The registration that follows handles both cases.
             Err(e) if matches!(e.kind(), Kind::NotFound | Kind::Stale) => return Ok(()),
             standing => standing?,
         };
         self.require_ledger_not_rolled_back(ledger, &standing)
     }
 
-    /// Refuses a ledger that lacks a request or a generation which this storage knows.
+    /// Refuses a ledger that lacks a request or a generation which this store knows.
     pub(super) fn require_ledger_not_rolled_back(
         &self,
         ledger: &dyn Ledger,
@@ -190,7 +190,7 @@ impl StorageFile {
         }
     }
 
-    /// The highest generation that this storage has applied, or has seen requested.
+    /// The highest generation that this store has applied, or has seen requested.
     pub(super) fn highest_known_generation(&self) -> Result<Generation> {
         let own = LocalLedger::new(self.database().clone()).highest()?;
         let applied = self.applied();

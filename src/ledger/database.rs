@@ -16,7 +16,7 @@ use super::tables;
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
 
-/// Checks the tables of a storage's ledger.
+/// Checks the tables of a store's ledger.
 type TableCheck = fn(&ReadTransaction, Uuid) -> Result<()>;
 
 /// An open ledger file.
@@ -79,7 +79,7 @@ impl Database {
     /// error. `path` is only for messages.
     ///
     /// # Errors
-    /// [`Kind::Corrupt`] if the file is damaged or is not this storage's ledger; [`Kind::Locked`] if it is open already;
+    /// [`Kind::Corrupt`] if the file is damaged or is not this store's ledger; [`Kind::Locked`] if it is open already;
     /// the errors of `source` and of the disk.
     pub fn open(
         path: &Path,
@@ -119,7 +119,7 @@ impl Database {
         Ok(Arc::new(database))
     }
 
-    /// The identity of the storage whose ledger this is.
+    /// The identity of the store whose ledger this is.
     pub fn storage(&self) -> Uuid {
         self.storage
     }

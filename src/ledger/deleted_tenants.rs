@@ -1,4 +1,4 @@
-//! Drops the rows of deleted tenants from a storage's file, and adopts its fleet's baseline, the lowest epoch of each
+//! Drops the rows of deleted tenants from a store's file, and adopts its fleet's baseline, the lowest epoch of each
 //! tenant name, which replaces those rows. `baseline.rs` has the rules.
 
 use std::collections::BTreeSet;

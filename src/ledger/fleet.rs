@@ -1,4 +1,4 @@
-//! The types that describe a storage's progress in a ledger, and the members of a fleet.
+//! The types that describe a store's progress in a ledger, and the members of a fleet.
 
 use std::collections::BTreeMap;
 
@@ -9,18 +9,18 @@ use super::markers::Applied;
 use super::request::Pending;
 use crate::scope::{Generation, Scope};
 
-/// What a storage has acknowledged and what it has yet to apply, as the ledger saw it at one moment.
+/// What a store has acknowledged and what it has yet to apply, as the ledger saw it at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StorageProgress {
     /// The highest generation that the ledger has assigned.
     pub highest: Generation,
-    /// The storage's watermarks: the highest generation that it has acknowledged for each scope.
+    /// The store's watermarks: the highest generation that it has acknowledged for each scope.
     pub acked: Applied,
-    /// The removals that the storage has not acknowledged, one per scope, in order of generation.
+    /// The removals that the store has not acknowledged, one per scope, in order of generation.
     pub pending: Vec<Pending>,
     /// The random ID (mark) of each scope's latest request. A restored ledger may reuse a generation, but never a mark.
     pub marks: BTreeMap<Generation, Uuid>,
-    /// The ledger's highest generation when the storage joined its fleet.
+    /// The ledger's highest generation when the store joined its fleet.
     pub joined_after: Generation,
     /// The highest removal generation of the deleted tenants that the fleet has forgotten. etcd may lack rows up to it.
     pub baseline: Generation,
@@ -28,37 +28,37 @@ pub struct StorageProgress {
     pub baseline_mark: Option<Uuid>,
 }
 
-/// The number of storages in a fleet, without the retired ones.
+/// The number of stores in a fleet, without the retired ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Census {
-    /// The storages whose daemon is running.
+    /// The stores whose daemon is running.
     pub present: usize,
-    /// The storages whose daemon has stopped or lost contact.
+    /// The stores whose daemon has stopped or lost contact.
     pub absent: usize,
 }
 
-/// A storage's entry in the status of its fleet.
+/// A store's entry in the status of its fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StorageStatus {
-    /// The storage's identity.
+    /// The store's identity.
     pub storage: Uuid,
-    /// The host from which the storage last registered.
+    /// The host from which the store last registered.
     pub host: String,
-    /// Whether the storage is running, absent or retired.
+    /// Whether the store is running, absent or retired.
     pub presence: Presence,
-    /// When the storage last registered, in milliseconds since 1970.
+    /// When the store last registered, in milliseconds since 1970.
     pub registered_ms: u64,
     /// When its daemon was last known to be running, in milliseconds since 1970.
     pub last_contact_ms: u64,
-    /// The highest generation that the storage has acknowledged for each scope.
+    /// The highest generation that the store has acknowledged for each scope.
     pub acked: Applied,
 }
 
-/// A storage in the list of its fleet.
+/// One row of the list of a fleet's stores.
 #[derive(Debug)]
-pub(crate) struct FleetStoreListing {
+pub(crate) struct FleetMemberStatus {
     pub(crate) status: StorageStatus,
-    /// If this storage is absent, the storage that its host now runs in its place.
+    /// If this store is absent, the store that its host now runs in its place.
     pub(crate) replaced_by: Option<Uuid>,
 }
 
@@ -83,14 +83,14 @@ impl UndeletedStoreFiles {
     }
 }
 
-/// Whether a storage of a fleet is running, absent or retired.
+/// Whether a store of a fleet is running, absent or retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// The storage's daemon is running.
+    /// The store's daemon is running.
     Present,
-    /// The daemon has stopped or cannot reach etcd. Requests keep waiting for the storage.
+    /// The daemon has stopped or cannot reach etcd. Requests keep waiting for the store.
     Absent,
-    /// An operator has retired the storage with `fencefs forget`. No request waits for it.
+    /// An operator has retired the store with `fencefs forget`. No request waits for it.
     Retired,
 }
 

@@ -1,9 +1,9 @@
-//! A storage's own record of the last request that its fleet made for each scope. It is durable before the removal begins.
+//! A store's own record of the last request that its fleet made for each scope. It is durable before the removal begins.
 //!
 //! An etcd that is restored from a backup assigns generations a second time. The new request would then look applied, and
-//! the storage would acknowledge a removal that it never carried out. So the storage records each request's random ID (its
-//! *mark*) with the generation. It trusts a ledger only if that has the very request, or this storage's acknowledgement of
-//! it. A fleet forgets a deleted tenant's removal, and raises its *baseline* to that generation, only after this storage
+//! the store would acknowledge a removal that it never carried out. So the store records each request's random ID (its
+//! *mark*) with the generation. It trusts a ledger only if that has the very request, or this store's acknowledgement of
+//! it. A fleet forgets a deleted tenant's removal, and raises its *baseline* to that generation, only after this store
 //! has acknowledged a request at least as late. So the baseline counts as such an acknowledgement.
 
 use redb::WriteTransaction;
@@ -60,7 +60,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// The generation of the last recorded request of the fleet for each scope. `None` if the storage's ledger is local.
+    /// The generation of the last recorded request of the fleet for each scope. `None` if the store's ledger is local.
     pub fn asked_elsewhere(&self) -> Result<Option<Vec<(Scope, Generation)>>> {
         let asked = self
             .last_requests()
@@ -70,7 +70,7 @@ impl StorageFile {
         Ok(self.has_joined_fleet()?.then_some(asked))
     }
 
-    /// Fails if the ledger has lost a request that this storage has recorded.
+    /// Fails if the ledger has lost a request that this store has recorded.
     ///
     /// # Errors
     /// [`Kind::Stale`] if the ledger went backwards; the errors of reading the ledger.
@@ -102,7 +102,7 @@ impl StorageFile {
     }
 }
 
-/// The error for a ledger that has lost something which this storage has seen in it.
+/// The error for a ledger that has lost something which this store has seen in it.
 pub(super) fn went_backwards_error(ledger: &dyn Ledger, what: &str) -> Error {
     Error::new(
         Kind::Stale,

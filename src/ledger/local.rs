@@ -71,7 +71,7 @@ impl Ledger for LocalLedger {
             let mut storages = tx.open_table(tables::STORAGES)?;
             let before = tables::read_registration(&storages, storage)?;
             if before.is_none() {
-                // A new storage has no values that earlier requests remove, so it counts as having acknowledged them.
+                // A new store has no values that earlier requests remove, so it counts as having acknowledged them.
                 let highest = tables::read_highest_generation(&tx.open_table(tables::HIGHEST_GENERATION)?)?;
                 let key = (storage.as_u128(), tables::GLOBAL_SCOPE_KEY);
                 tx.open_table(tables::HIGHEST_ACKNOWLEDGED)?.insert(key, highest.0)?;
@@ -352,7 +352,7 @@ pub(super) fn raise_requested_generation(
     Ok(())
 }
 
-/// Every storage that is registered and not retired.
+/// Every store that is registered and not retired.
 fn active_storages(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
     let mut targets = Vec::new();
     for entry in tx.open_table(tables::STORAGES)?.iter()? {
@@ -364,7 +364,7 @@ fn active_storages(tx: &WriteTransaction) -> Result<Vec<Uuid>> {
     Ok(targets)
 }
 
-/// What a storage has acknowledged for `scope` and globally. Either acknowledgement can cover a request of `scope`.
+/// What a store has acknowledged for `scope` and globally. Either acknowledgement can cover a request of `scope`.
 fn read_acks_covering_scope(
     watermarks: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,

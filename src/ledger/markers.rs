@@ -1,4 +1,4 @@
-//! The highest generation of each scope, as used for the removals that a storage has applied or has acknowledged.
+//! The highest generation of each scope, as used for the removals that a store has applied or has acknowledged.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,10 @@
-//! The ledger: the durable record of removal requests, and of the *storages* (stores, known by a UUID) that have applied
+//! The ledger: the durable record of removal requests, and of the stores (*storages* in exported names) that have applied
 //! them. A single store keeps it in its own file ([`LocalLedger`]), and a fleet shares one in etcd ([`EtcdLedger`]).
 //!
 //! A *request* has a fixed *scope* (one tenant, or all) and a *generation*, the next number of one sequence. Its *targets*
-//! are the storages that are registered when it is made. It is *complete* once each has acknowledged it or was retired. The
-//! ledger keeps each scope's *floor* (the highest generation requested), and each storage's *watermark* for the scope (the
-//! highest acknowledged). A floor above both that watermark and the storage's global one is *pending*. So a poll changes
+//! are the stores that are registered when it is made. It is *complete* once each has acknowledged it or was retired. The
+//! ledger keeps each scope's *floor* (the highest generation requested), and each store's *watermark* for the scope (the
+//! highest acknowledged). A floor above both that watermark and the store's global one is *pending*. So a poll changes
 //! nothing, and dropping old requests loses no removal. A deleted tenant's numbers give way to the [`Baseline`].
 //!
 //! A removal takes these steps. The daemon's *agent* (`control/agent.rs`) drives steps 2 to 6 on each target.
@@ -13,7 +13,7 @@
 //! 2. The store closes the scope's *fences*, which hide its keys, cancel its unfinished writes and make new writers wait.
 //! 3. The store deletes the old values (a logical removal only moves them to the trash), and syncs its disk.
 //! 4. [`StorageFile::mark`] writes the *marker*, a durable note in the store's own file that it has applied the request.
-//! 5. [`Ledger::ack`] raises the storage's watermark. This also acknowledges the earlier requests within the scope.
+//! 5. [`Ledger::ack`] raises the store's watermark. This also acknowledges the earlier requests within the scope.
 //! 6. The store opens the fences. The tenants are empty, and their new *epoch* is the request's generation.
 //!
 //! After a crash, a start closes the fences of all pending removals before it mounts. If there is no marker yet, step 3 is
@@ -59,7 +59,7 @@ pub use database::Database;
 pub use etcd::EtcdLedger;
 pub(crate) use etcd::membership::Membership;
 pub use fleet::{Census, Presence, StorageProgress, StorageStatus};
-pub(crate) use fleet::{FleetStoreListing, UndeletedStoreFiles};
+pub(crate) use fleet::{FleetMemberStatus, UndeletedStoreFiles};
 pub use local::LocalLedger;
 pub use markers::Applied;
 pub use request::{Pending, Request, RequestName, RequestState, Submitted};
@@ -71,7 +71,7 @@ pub use trouble::{Lasting, Trouble};
 use crate::error::Result;
 use crate::scope::{Generation, Mode, Scope};
 
-/// A random value that changes at each registration. It proves that a storage is not a copy or an older state of itself.
+/// A random value that changes at each registration. It proves that a store is not a copy or an older state of itself.
 pub type Token = Uuid;
 
 /// The transactions of the removal protocol. Each is atomic, and durable once it returns `Ok`. After an error it may still
@@ -90,14 +90,14 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(Generation(0))
     }
 
-    /// Makes all future generations exceed `least`. A joining storage calls it, so that no new request looks applied to it.
+    /// Makes all future generations exceed `least`. A joining store calls it, so that no new request looks applied to it.
     fn raise(&self, least: Generation) -> Result<()>;
 
-    /// Registers a storage, which must then apply all later requests, and stores `next` as its proof of identity. A storage
+    /// Registers a store, which must then apply all later requests, and stores `next` as its proof of identity. A store
     /// that has registered before must present its last such token among `known`, which has several if replies were lost.
     ///
     /// # Errors
-    /// [`crate::Kind::Stale`] if the storage is retired, or lacks the token because it is a copy or an older state.
+    /// [`crate::Kind::Stale`] if the store is retired, or lacks the token because it is a copy or an older state.
     fn register(&self, storage: Uuid, known: &[Token], next: Token) -> Result<()>;
 
     /// Records a new request durably, or returns the one that was submitted with the same `id`.
@@ -106,13 +106,13 @@ pub trait Ledger: Send + Sync + Debug {
     /// [`crate::Kind::Invalid`] if `id` was used for another scope or mode.
     fn submit(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted>;
 
-    /// Reads a consistent snapshot of the removals that a storage has acknowledged and has yet to apply. Changes nothing.
+    /// Reads a consistent snapshot of the removals that a store has acknowledged and has yet to apply. Changes nothing.
     ///
     /// # Errors
     /// [`crate::Kind::NotFound`] for an identity that never registered, [`crate::Kind::Stale`] for a retired one.
     fn standing(&self, storage: Uuid) -> Result<StorageProgress>;
 
-    /// The removals that a storage has not acknowledged yet, one per scope, in order of generation.
+    /// The removals that a store has not acknowledged yet, one per scope, in order of generation.
     ///
     /// # Errors
     /// As [`Ledger::standing`].
@@ -120,7 +120,7 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(self.standing(storage)?.pending)
     }
 
-    /// A fleet's lowest epoch for each tenant name. It is empty in a local ledger, whose storage keeps these itself.
+    /// A fleet's lowest epoch for each tenant name. It is empty in a local ledger, whose store keeps these itself.
     fn baseline(&self) -> Result<Baseline> {
         Ok(Baseline::default())
     }
@@ -130,13 +130,13 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(true)
     }
 
-    /// Records that a storage has applied a request, and with it every earlier request within its scope. The storage's
+    /// Records that a store has applied a request, and with it every earlier request within its scope. The store's
     /// watermark only rises, so repeating an acknowledgement changes nothing.
     ///
     /// # Errors
     /// [`crate::Kind::NotFound`] for an identity that never registered or a generation that was never assigned;
     /// [`crate::Kind::Stale`] for a retired identity; [`crate::Kind::Invalid`] if the generation is of another scope;
-    /// [`crate::Kind::StaleGeneration`] if the storage has already acknowledged a higher generation of that scope.
+    /// [`crate::Kind::StaleGeneration`] if the store has already acknowledged a higher generation of that scope.
     fn ack(&self, storage: Uuid, scope: &Scope, generation: Generation) -> Result<()>;
 
     /// Records the error of a failed attempt at a request, for people to see. The request stays pending.
@@ -164,12 +164,12 @@ pub trait Ledger: Send + Sync + Debug {
         Ok(())
     }
 
-    /// Every current or retired storage of the fleet. Empty for a local ledger.
+    /// Every current or retired store of the fleet. Empty for a local ledger.
     fn storages(&self) -> Result<Vec<StorageStatus>> {
         Ok(Vec::new())
     }
 
-    /// The numbers of present and absent storages, as last counted. `None` for a local ledger.
+    /// The numbers of present and absent stores, as last counted. `None` for a local ledger.
     fn census(&self) -> Option<Census> {
         None
     }
@@ -184,19 +184,19 @@ pub trait Ledger: Send + Sync + Debug {
         None
     }
 
-    /// Tells the fleet that a storage's daemon is stopping cleanly. Skipped if the coordinator is known to be unreachable.
+    /// Tells the fleet that a store's daemon is stopping cleanly. Skipped if the coordinator is known to be unreachable.
     fn leave(&self, _storage: Uuid) {}
 
     /// The highest generation that the ledger has assigned.
     fn highest(&self) -> Result<Generation>;
 
-    /// Retires a storage identity for good: no request waits for it, and its acknowledgements are refused.
+    /// Retires a store identity for good: no request waits for it, and its acknowledgements are refused.
     ///
     /// # Errors
     /// [`crate::Kind::NotFound`] for an identity that never registered.
     fn forget(&self, storage: Uuid) -> Result<()>;
 
-    /// Like [`Ledger::forget`], but only if the storage's daemon is not running.
+    /// Like [`Ledger::forget`], but only if the store's daemon is not running.
     ///
     /// # Errors
     /// [`crate::Kind::Busy`] if the daemon runs, since it would keep serving values that later removals report as removed.

@@ -14,7 +14,7 @@ pub enum RequestState {
     Pending = 0,
     /// An attempt is under way.
     Removing = 1,
-    /// This storage has applied the request, but it or another target has yet to acknowledge it.
+    /// This store has applied the request, but it or another target has yet to acknowledge it.
     Applied = 2,
     /// Acknowledged by every target that was not retired.
     Complete = 3,
@@ -46,7 +46,7 @@ pub struct Request {
     pub mode: Mode,
     /// The id that the caller gave, so that a repeated submission finds this request.
     pub id: Option<String>,
-    /// The storages that must apply it.
+    /// The stores that must apply it.
     pub targets: Vec<Uuid>,
     /// The targets that have acknowledged the request.
     pub acked: Vec<Uuid>,

@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result, invalid};
 use crate::printable;
 use crate::scope::{Generation, Mode, Scope};
 
-/// A storage's registration in a ledger.
+/// A store's registration in a ledger.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) token: Token,
@@ -35,7 +35,7 @@ impl Member {
         }
     }
 
-    /// Returns the registration, or an error if the storage never registered or is retired.
+    /// Returns the registration, or an error if the store never registered or is retired.
     pub(super) fn require_active(member: Option<Member>, storage: Uuid) -> Result<Member> {
         let member = Member::require_registered(member, storage)?;
         if member.retired {
@@ -47,7 +47,7 @@ impl Member {
         Ok(member)
     }
 
-    /// Returns the registration, or an error if the storage never registered.
+    /// Returns the registration, or an error if the store never registered.
     pub(super) fn require_registered(member: Option<Member>, storage: Uuid) -> Result<Member> {
         member.ok_or_else(|| {
             let why = format!(
@@ -80,7 +80,7 @@ impl HighestRequested {
     }
 }
 
-/// A storage's pending removals, in order of generation: each scope's latest request (`floors`) that its acknowledgements
+/// A store's pending removals, in order of generation: each scope's latest request (`floors`) that its acknowledgements
 /// (`marks`) do not cover.
 ///
 /// A tenant's request before a pending global one is listed too. Applying both in order is harmless, and the tenant's
@@ -103,7 +103,7 @@ pub(super) fn pending_removals(floors: &[(Scope, HighestRequested)], marks: &App
     found
 }
 
-/// Whether an acknowledgement goes beyond the storage's earlier ones (`marks`). Fails if it is invalid. `kept` is the
+/// Whether an acknowledgement goes beyond the store's earlier ones (`marks`). Fails if it is invalid. `kept` is the
 /// request of that generation, or `None` if it was dropped, which happens only after all its targets have acknowledged it.
 pub(super) fn check_ack_is_new(
     scope: &Scope,
@@ -229,7 +229,7 @@ impl Request {
         self.failed_attempts += 1;
     }
 
-    /// The request without its lists of storages, which is enough to answer a repeated submission of its id.
+    /// The request without its lists of stores, which is enough to answer a repeated submission of its id.
     pub(super) fn without_storage_lists(self) -> Request {
         Request { targets: Vec::new(), acked: Vec::new(), retired: Vec::new(), ..self }
     }

@@ -1,4 +1,4 @@
-//! A storage's own durable state: its identity, registration tokens, applied removals and tenants' lowest epochs.
+//! A store's own durable state: its identity, registration tokens, applied removals and tenants' lowest epochs.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ use crate::error::Result;
 use crate::key::{Epoch, Tenant};
 use crate::scope::{Generation, Scope};
 
-/// The storage's own part of `ledger.redb`.
+/// The store's own part of `ledger.redb`.
 #[derive(Debug)]
 pub struct StorageFile {
     database: Arc<Database>,
     identity: RwLock<Uuid>,
     /// The markers, which say which removals the store has applied. This copy changes only after the change is durable.
     applied: RwLock<Arc<Applied>>,
-    /// The removals that the fleet had before this storage joined. They delete nothing here, but count for the epochs.
+    /// The removals that the fleet had before this store joined. They delete nothing here, but count for the epochs.
     before_joining: RwLock<Applied>,
     baseline: RwLock<Arc<Baseline>>,
     /// The random ID of the fleet's baseline (lowest epochs) that this process adopted last. Locked while it adopts one.
@@ -33,7 +33,7 @@ pub struct StorageFile {
     last_requests: Mutex<LastRequests>,
 }
 
-/// Each proof of identity that the ledger may have for this storage, oldest first. There are several if replies were lost.
+/// Each proof of identity that the ledger may have for this store, oldest first. There are several if replies were lost.
 #[derive(Debug)]
 struct RegistrationTokens {
     known: Vec<Token>,
@@ -42,7 +42,7 @@ struct RegistrationTokens {
 }
 
 impl StorageFile {
-    /// Loads the storage's identity, registration tokens, applied removals and lowest epochs from its file.
+    /// Loads the store's identity, registration tokens, applied removals and lowest epochs from its file.
     pub fn open(database: Arc<Database>) -> Result<StorageFile> {
         let (applied, known, asked) = database.read(|tx| {
             let mut known = Vec::new();
@@ -69,7 +69,7 @@ impl StorageFile {
         })
     }
 
-    /// The storage's identity. It changes only if a copy of the store runs in the same fleet.
+    /// The store's identity. It changes only if a copy of the store runs in the same fleet.
     pub fn identity(&self) -> Uuid {
         *self.identity.read()
     }
@@ -97,7 +97,7 @@ impl StorageFile {
         self.last_requests.lock()
     }
 
-    /// The last removal of each scope that the storage has applied. All of them are durable.
+    /// The last removal of each scope that the store has applied. All of them are durable.
     pub fn applied(&self) -> Arc<Applied> {
         self.applied.read().clone()
     }
@@ -164,7 +164,7 @@ impl StorageFile {
         self.covers(scope, generation) || scope.tenant().is_some_and(is_dropped)
     }
 
-    /// Whether the storage has recorded this removal as applied, or a later one that includes it.
+    /// Whether the store has recorded this removal as applied, or a later one that includes it.
     pub fn covers(&self, scope: &Scope, generation: Generation) -> bool {
         self.applied.read().covers(scope, generation)
     }
@@ -209,7 +209,7 @@ impl StorageFile {
         Ok(())
     }
 
-    /// Registers this storage with a ledger, under a new random token that will prove its identity at the next start.
+    /// Registers this store with a ledger, under a new random token that will prove its identity at the next start.
     ///
     /// # Errors
     /// The errors of [`Ledger::register`] and of the disk.
@@ -225,7 +225,7 @@ impl StorageFile {
         self.tokens.lock().known.clone()
     }
 
-    /// Returns the token for the next registration. It is written to the disk before the ledger gets it, so the storage can
+    /// Returns the token for the next registration. It is written to the disk before the ledger gets it, so the store can
     /// prove its identity even if the reply is lost. The next start then keeps that token, which the ledger may have, but
     /// offers a new one. If it offered the same token, a copy of the disk from that time would pass as the original.
     pub fn prepare(&self) -> Result<Token> {
@@ -243,7 +243,7 @@ impl StorageFile {
         Ok(next)
     }
 
-    /// Records that the ledger has accepted `token` as this storage's proof of identity, and drops all earlier tokens.
+    /// Records that the ledger has accepted `token` as this store's proof of identity, and drops all earlier tokens.
     pub fn registered(&self, token: Token) -> Result<()> {
         let mut tokens = self.tokens.lock();
         self.write_registration_tokens(&[token])?;

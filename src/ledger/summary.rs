@@ -22,21 +22,21 @@ use crate::error::{Error, Kind, Result};
 /// The file is copied in pieces, because a second buffer of its size would double the page faults.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 
-/// The removals that a ledger's file records, and whether its storage has ever been in use.
+/// The removals that a ledger's file records, and whether its store has ever been in use.
 #[derive(Debug, Default)]
 pub struct LedgerSummary {
     /// The highest generation that was applied or requested for each scope.
     pub removed: Applied,
     /// The lowest epoch of each tenant name, which replaces the rows of deleted tenants.
     pub baseline: Baseline,
-    /// Whether the storage has ever registered. If so, the store's data must exist.
+    /// Whether the store has ever registered. If so, the store's data must exist.
     pub registered: bool,
 }
 
 /// Checks and summarises the ledger of `storage`, through a copy of the file in memory. `path` is only for messages.
 ///
 /// # Errors
-/// [`Kind::Corrupt`] if the file is damaged or is not this storage's ledger.
+/// [`Kind::Corrupt`] if the file is damaged or is not this store's ledger.
 pub fn look(path: &Path, storage: Uuid, file: &File) -> Result<LedgerSummary> {
     summarise(path, storage, || copy_of(file))
 }

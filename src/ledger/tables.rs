@@ -23,18 +23,18 @@ use crate::scope::{Generation, Scope};
 pub(super) const IDENTITY: TableDefinition<&str, &str> = TableDefinition::new("identity");
 /// The key in [`IDENTITY`] of the new UUID that a store took because a copy of the store was running under its first one.
 pub(super) const REPLACEMENT_UUID_KEY: &str = "member";
-/// The random tokens with which the storage proves its identity when it registers, oldest first.
+/// The random tokens with which the store proves its identity when it registers, oldest first.
 pub(super) const REGISTRATION_TOKENS: TableDefinition<u64, u128> = TableDefinition::new("tokens");
 /// Maps a removal scope (one tenant, or all) to the generation of the latest removal that this store has applied.
 pub(super) const HIGHEST_APPLIED: TableDefinition<&str, u64> = TableDefinition::new("applied");
 
 /// The highest generation that was assigned to a request.
 pub(super) const HIGHEST_GENERATION: TableDefinition<(), u64> = TableDefinition::new("sequence");
-/// Every storage that ever registered.
+/// Every store that ever registered.
 pub(super) const STORAGES: TableDefinition<u128, &str> = TableDefinition::new("storages");
 /// Maps a scope to its floor: the highest generations of its physical and of its logical requests.
 pub(super) const HIGHEST_REQUESTED: TableDefinition<&str, (u64, u64)> = TableDefinition::new("floors");
-/// Maps a storage and a scope to the highest generation that the storage has acknowledged.
+/// Maps a store and a scope to the highest generation that the store has acknowledged.
 pub(super) const HIGHEST_ACKNOWLEDGED: TableDefinition<(u128, &str), u64> =
     TableDefinition::new("watermarks");
 /// The incomplete requests, by generation. They are never dropped.
@@ -128,7 +128,7 @@ pub(super) fn read_reassigned_store_uuid(tx: &ReadTransaction) -> Result<Option<
         .map_err(|_| corrupt_ledger_error(format!("its member ID {text:?} is invalid")))
 }
 
-/// Fails unless the ledger belongs to this storage, and has a known format.
+/// Fails unless the ledger belongs to this store, and has a known format.
 pub(super) fn check_identity(tx: &ReadTransaction, storage: Uuid) -> Result<()> {
     let identity = tx.open_table(IDENTITY)?;
     let text = |name: &str| -> Result<String> {
@@ -153,7 +153,7 @@ pub(super) fn read_highest_generation(table: &impl ReadableTable<(), u64>) -> Re
     Ok(Generation(entry.value()))
 }
 
-/// Reads from [`HIGHEST_APPLIED`] the last removal of each scope that the storage has applied.
+/// Reads from [`HIGHEST_APPLIED`] the last removal of each scope that the store has applied.
 pub(super) fn read_applied_markers(table: &impl ReadableTable<&'static str, u64>) -> Result<Applied> {
     let mut applied = Applied::default();
     for entry in table.iter()? {
@@ -182,7 +182,7 @@ pub(super) fn requests_in(range: Range<'_, u64, &'static str>) -> impl Iterator<
     })
 }
 
-/// The highest generation that a storage has acknowledged, for each scope.
+/// The highest generation that a store has acknowledged, for each scope.
 pub(super) fn read_acknowledged_generations(
     table: &impl ReadableTable<(u128, &'static str), u64>,
     storage: Uuid,

@@ -62,7 +62,7 @@ use crate::store::tree::nodes::{NodeAttr, NodeKeyAndRecordLocation};
 use crate::store::write_watch::WriteWatch;
 use crate::store::writing::ValueWriter;
 use crate::store::writing::staged::Staged;
-use crate::store::{Event, StoreDirectorySummary};
+use crate::store::{Event, StoreDirectoryOutline};
 
 /// An open store. Dropping it stops its threads, and the lock is released once they and every [`Staged`] have ended.
 pub struct Store {
@@ -141,7 +141,7 @@ impl Store {
         progress: &mut dyn FnMut(&str, u64),
     ) -> Result<Arc<Store>> {
         let store = Store::open_without_background_work(root, settings, pending, progress)?;
-        store.stand_in_state.take_over_from_stand_in_store(None, &StoreDirectorySummary::default())?;
+        store.stand_in_state.take_over_from_stand_in_store(None, &StoreDirectoryOutline::default())?;
         store.removing.count_trash_bytes_from_before_start();
         store.keeper.start_keeper()?;
         Ok(store)

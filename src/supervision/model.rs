@@ -460,7 +460,7 @@ impl Model for Supervision {
         if world.has_exited || world.broken.is_some() {
             return;
         }
-        // To bound the states, a run with a stand-in store has many failures or else reloads and take-overs.
+        // To keep the model small, a mount with a stand-in store gets few failures once a reload or a take-over has begun.
         let has_commands = world.reloads > 0 || world.successor != Successor::Absent;
         if world.has_stand_in && has_commands && world.failures > FEW_FAILURES {
             return;

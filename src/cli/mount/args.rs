@@ -27,7 +27,7 @@ use crate::format::legacy;
 use crate::fuse::ConnectionInfo;
 use crate::key::Tenant;
 use crate::store::legacy::{TenantMap, TenantRule};
-use crate::store::{MountSizeSettings, StoreDirectorySummary};
+use crate::store::{MountSizeSettings, StoreDirectoryOutline};
 use crate::supervision::running_daemon::{self, RunningDaemon};
 use crate::supervision::serving::{DaemonStartReason, StandInConditions};
 
@@ -524,15 +524,15 @@ impl MountArgs {
             .map_or_else(|| store_filesystem_bytes(&self.store), |_| Ok(drive::MISSING_DRIVE_NOMINAL_BYTES))
     }
 
-    /// The store's settings and sizes for a daemon. If it `continues` a mount, a quota that was set at run time stays.
-    /// After a drive outage that quota comes from `last`, the supervisor's summary of the store that served last.
+    /// The store's settings and sizes for a daemon. If it `continues_mount` a mount, a quota that was set at run time stays.
+    /// After a drive outage that quota comes from `last`, the supervisor's outline of the store that served last.
     pub(super) fn daemon_settings(
         &self,
-        continues: bool,
-        last: &StoreDirectorySummary,
+        continues_mount: bool,
+        last: &StoreDirectoryOutline,
     ) -> Result<(StoreSettings, MountSizeSettings)> {
         self.min_free_bytes()?;
-        let continues = continues && self.drive_fault().is_none();
+        let continues_mount = continues_mount && self.drive_fault().is_none();
         let size = self.quota.size.unwrap_or(BytesOrDiskPercent::DEFAULT_QUOTA);
         let sizes = MountSizeSettings {
             size,
@@ -540,7 +540,7 @@ impl MountArgs {
             min_free: self.min_free.unwrap_or(BytesOrDiskPercent::Bytes(0)),
             min_free_inodes_percent: self.min_free_inodes.unwrap_or(0),
         };
-        let sizes = if continues { sizes.with_saved_runtime_quota(&self.store) } else { sizes }
+        let sizes = if continues_mount { sizes.with_saved_runtime_quota(&self.store) } else { sizes }
             .or_runtime_quota_from_text(last.runtime_quota_text());
         let mut settings = self.store_settings()?;
         // Apply a quota that was set at run time already now, since recovery and the tenants file are checked against it.

@@ -64,7 +64,7 @@ pub(super) fn serve(
 ) -> Result<()> {
     logging::abort_on_panic();
     let mut start = DaemonStartup::new(args, reporter)?;
-    let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.previous_store_summary())?;
+    let (settings, sizes) = args.daemon_settings(start.continues_mount, &start.previous_store_outline())?;
     let settings =
         StoreSettings { attach: args.attach_legacy_settings(&start.place.mountpoint)?, ..settings };
     let mut files = AppliedConfigFileContents::inherited_if_restart();
@@ -87,10 +87,10 @@ pub(super) fn serve(
     let mut limits = PostMountSettings { sizes, tenants, users, coordinator, files };
     if served.is_stand_in() {
         // Apply the tenants file to the stand-in store before mounting, since containers have those tenants as volumes.
-        limits.tenants.apply(served.removals().store(), start.previous_store_summary().is_empty())?;
+        limits.tenants.apply(served.removals().store(), start.previous_store_outline().is_empty())?;
         limits.sizes = stand_in::STAND_IN_STORE_SIZE_SETTINGS;
         limits.users = Err(Error::new(Kind::Unsupported, "a stand-in serves in place of the store"));
-    } else if start.previous_store_summary().is_of_another_store(served.removals().store().root()) {
+    } else if start.previous_store_outline().is_of_another_store(served.removals().store().root()) {
         limits.tenants.mark_store_as_replaced();
     }
     let daemon = Daemon {

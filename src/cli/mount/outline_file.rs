@@ -13,7 +13,7 @@ use crate::channels::memory;
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::os;
-use crate::store::{Store, StoreDirectorySummary};
+use crate::store::{Store, StoreDirectoryOutline};
 use crate::supervision::supervised;
 use crate::sync::spawn;
 
@@ -21,7 +21,7 @@ const THREAD_NAME: &str = "fencefs-outline";
 const MIN_UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after an update is at least this many times as long as the update, up to [`MAX_UPDATE_PAUSE`].
 const PAUSE_TO_UPDATE_TIME_RATIO: u32 = 500;
-/// Even if removals keep requesting updates of the store's summary, each pause is this many times an update's duration.
+/// Even if removals keep requesting updates of the store's outline, each pause is this many times an update's duration.
 const MIN_PAUSE_TO_UPDATE_TIME_RATIO: u32 = 10;
 const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(60);
 /// How long the last update may wait for a lock that a thread on a hung drive holds.
@@ -30,10 +30,10 @@ const FINAL_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A daemon's handle on the supervisor's memfd with the store's outline, a summary of its tenants and directories.
 pub(super) struct StoreSummaryMemfd {
     file: File,
-    /// The summary of tenants and directories that this process has last read from the memfd or written to it.
-    last: Mutex<Arc<StoreDirectorySummary>>,
-    /// The summary of tenants and directories that this process has last saved in the store.
-    saved: Mutex<Arc<StoreDirectorySummary>>,
+    /// The outline of tenants and directories that this process has last read from the memfd or written to it.
+    last: Mutex<Arc<StoreDirectoryOutline>>,
+    /// The outline of tenants and directories that this process has last saved in the store.
+    saved: Mutex<Arc<StoreDirectoryOutline>>,
 }
 
 impl StoreSummaryMemfd {
@@ -43,14 +43,14 @@ impl StoreSummaryMemfd {
         Some(Arc::new(StoreSummaryMemfd { file, last: Mutex::default(), saved: Mutex::default() }))
     }
 
-    /// Reads the summary of the store's tenants and directories. It is empty if no daemon has written a complete one.
-    pub(super) fn read(&self) -> Arc<StoreDirectorySummary> {
-        let outline = Arc::new(StoreDirectorySummary::parse(&os::read_all(&self.file).unwrap_or_default()));
+    /// Reads the outline of the store's tenants and directories. It is empty if no daemon has written a complete one.
+    pub(super) fn read(&self) -> Arc<StoreDirectoryOutline> {
+        let outline = Arc::new(StoreDirectoryOutline::parse(&os::read_all(&self.file).unwrap_or_default()));
         *self.last.lock() = Arc::clone(&outline);
         outline
     }
 
-    pub(super) fn write(&self, outline: StoreDirectorySummary) {
+    pub(super) fn write(&self, outline: StoreDirectoryOutline) {
         let mut last = self.last.lock();
         if **last == outline {
             return;
@@ -64,7 +64,7 @@ impl StoreSummaryMemfd {
     pub(super) fn update(&self, store: &Store, uses_disk: bool) {
         let uses_disk = uses_disk && !store.disk().is_disk_failed();
         let last = Arc::clone(&self.last.lock());
-        self.write(store.stand_in_transfer().build_directory_summary(&last, uses_disk));
+        self.write(store.stand_in_transfer().build_directory_outline(&last, uses_disk));
         if uses_disk {
             self.save_in_store_if_changed(store);
         }
@@ -74,14 +74,14 @@ impl StoreSummaryMemfd {
         let mut saved = self.saved.lock();
         let outline = Arc::clone(&self.last.lock());
         if *saved != outline {
-            match store.stand_in_transfer().save_directory_summary(Some(&outline)) {
+            match store.stand_in_transfer().save_directory_outline(Some(&outline)) {
                 Ok(()) => *saved = outline,
                 Err(e) => log::debug!("cannot save the outline in the store: {e}"),
             }
         }
     }
 
-    /// Updates the summary of tenants and directories without using the failed drive. Waits only briefly for the update.
+    /// Updates the outline of tenants and directories without using the failed drive. Waits only briefly for the update.
     pub(super) fn update_without_disk_access(self: Arc<Self>, store: Arc<Store>) {
         let (done, is_done) = channel::<()>();
         drop(spawn(THREAD_NAME, move || {
@@ -91,8 +91,8 @@ impl StoreSummaryMemfd {
         _ = is_done.recv_timeout(FINAL_UPDATE_TIMEOUT);
     }
 
-    /// Starts a thread that keeps the memfd's summary of the store current while `serves` returns true, since the daemon
-    /// may crash at any moment. Each removal triggers an update, so that the summary has the tenant's new epoch.
+    /// Starts a thread that keeps the memfd's outline of the store current while `serves` returns true, since the daemon
+    /// may crash at any moment. Each removal triggers an update, so that the outline has the tenant's new epoch.
     pub(super) fn spawn_updater_thread(
         self: Arc<Self>,
         removals: &Removals,

@@ -13,7 +13,7 @@ use crate::config::{BytesOrDiskPercent, Coordinator, Durability, EtcdSettings, Q
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
-use crate::store::{MissingDrive, MountSizeSettings, StandInCause, Store, StoreDirectorySummary, StoreRoot};
+use crate::store::{MissingDrive, MountSizeSettings, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
 use crate::sync::spawn;
 
 /// The nominal quota of the in-memory stand-in store, which is never reached. Its tmpfs is the real limit.
@@ -47,7 +47,7 @@ impl StandIn {
         drive: &Path,
         cause: StandInCause,
         why: &str,
-        outline: &StoreDirectorySummary,
+        outline: &StoreDirectoryOutline,
         keep_awake: bool,
     ) -> Result<StandIn> {
         log::error!(
@@ -62,7 +62,7 @@ impl StandIn {
             why.to_owned(),
             !outline.is_empty(),
         ));
-        if let Err(e) = store.stand_in_transfer().create_dirs_from_summary_once(outline, is_new) {
+        if let Err(e) = store.stand_in_transfer().create_dirs_from_outline_once(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
         Ok(stand_in)
@@ -71,10 +71,10 @@ impl StandIn {
     /// Opens a stand-in store while the store at `path` is being opened. Also returns `known` with the tenants now on disk.
     pub(super) fn open_while_store_opens(
         path: &Path,
-        known: &StoreDirectorySummary,
+        known: &StoreDirectoryOutline,
         has_attached: bool,
         keep_awake: bool,
-    ) -> Result<(StandIn, StoreDirectorySummary)> {
+    ) -> Result<(StandIn, StoreDirectoryOutline)> {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         let ledger = StoreRoot::read_applied_and_accepted_removals(path)?;
@@ -84,11 +84,11 @@ impl StandIn {
             Some(mut outline) => {
                 outline.note_removals(ledger.removed.generations_by_scope());
                 outline.merge_minimum_epochs(&ledger.baseline);
-                store.stand_in_transfer().create_tenants_from_summary(&outline, is_new)?;
+                store.stand_in_transfer().create_tenants_from_outline(&outline, is_new)?;
                 outline
             }
             None => {
-                store.stand_in_transfer().create_dirs_from_summary_once(known, is_new)?;
+                store.stand_in_transfer().create_dirs_from_outline_once(known, is_new)?;
                 known.clone()
             }
         };
@@ -174,7 +174,7 @@ impl StandIn {
 pub(super) fn carry_contents_over_to_store(
     store: &Arc<Store>,
     dir: StandInDir,
-    outline: &StoreDirectorySummary,
+    outline: &StoreDirectoryOutline,
 ) -> Result<()> {
     log::warn!("the store {} serves again in place of the stand-in", store.path().display());
     // The stand-in store's files are outdated once the real store serves, so it must never serve again.

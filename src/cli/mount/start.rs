@@ -19,7 +19,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::{MissingDirectoryCreator, Takeover};
 use crate::os::mountinfo::MountEntry;
 use crate::store::stand_in::StandInTransfer;
-use crate::store::{NodeId, ROOT, StandInCause, Store, StoreDirectorySummary, StoreRoot};
+use crate::store::{NodeId, ROOT, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
 use crate::supervision::place::MountPaths;
 use crate::supervision::serving::{
     DRIVE_RETRY_PAUSE, DaemonStartReason, StandInConditions, StoreOrStandIn, StoreUnavailableCause,
@@ -40,7 +40,7 @@ pub(super) struct DaemonStartup<'a> {
     pub(super) continues_mount: bool,
     situation: StandInConditions,
     drive: Option<Drive>,
-    /// The supervisor's summary of tenants and directories, if it keeps one and the mount may use a stand-in store.
+    /// The supervisor's outline of tenants and directories, if it keeps one and the mount may use a stand-in store.
     pub(super) outline: Option<Arc<StoreSummaryMemfd>>,
     watched: Option<WatchedStore>,
 }
@@ -166,7 +166,7 @@ impl<'a> DaemonStartup<'a> {
             &drive.path,
             cause,
             &error.to_string(),
-            &self.previous_store_summary(),
+            &self.previous_store_outline(),
             settings.keep_awake,
         )?;
         self.recreate_missing_dirs_on_use();
@@ -174,9 +174,9 @@ impl<'a> DaemonStartup<'a> {
     }
 
     fn open_temporary_stand_in_store(&mut self, keep_awake: bool) -> Result<ServedStore> {
-        let known = Some(self.previous_store_summary()).filter(|outline| !outline.is_empty());
+        let known = Some(self.previous_store_outline()).filter(|outline| !outline.is_empty());
         let known =
-            known.unwrap_or_else(|| Arc::new(StoreDirectorySummary::read_saved_in_store(&self.place.store)));
+            known.unwrap_or_else(|| Arc::new(StoreDirectoryOutline::read_saved_in_store(&self.place.store)));
         let has_attached = !self.args.attach_legacy.is_empty();
         let (stand_in, outline) =
             StandIn::open_while_store_opens(&self.place.store, &known, has_attached, keep_awake)?;
@@ -218,7 +218,7 @@ impl<'a> DaemonStartup<'a> {
             if !self.continues_mount {
                 second_mount::refuse_if_supervisor_claims_store(&self.place)?;
             }
-            let last = self.previous_store_summary();
+            let last = self.previous_store_outline();
             root.inherit_epochs_of_replaced_store(&last.known_removals(), last.baseline())?;
             Removals::open_without_store_background_thread(
                 root,
@@ -240,7 +240,7 @@ impl<'a> DaemonStartup<'a> {
     /// Takes the FUSE connection, and carries over to the store what programs have made or used in a stand-in store.
     fn take_over_from_stand_in_store(&mut self, store: &Arc<Store>) -> Result<()> {
         self.wait_for_fuse_connection()?;
-        let outline = self.previous_store_summary();
+        let outline = self.previous_store_outline();
         if outline.is_of_another_store(store.root()) {
             self.recreate_missing_dirs_on_use();
         }
@@ -249,7 +249,7 @@ impl<'a> DaemonStartup<'a> {
             None => store.stand_in_transfer().take_over_from_stand_in_store(None, &outline)?,
         }
         if self.outline.is_none()
-            && let Err(e) = store.stand_in_transfer().save_directory_summary(None)
+            && let Err(e) = store.stand_in_transfer().save_directory_outline(None)
         {
             log::debug!("cannot delete the outline of an earlier mount: {e}");
         }
@@ -270,8 +270,8 @@ impl<'a> DaemonStartup<'a> {
         Ok(())
     }
 
-    /// The summary of the tenants and directories of the store that served last. It is empty if that is not known.
-    pub(super) fn previous_store_summary(&self) -> Arc<StoreDirectorySummary> {
+    /// The outline of the tenants and directories of the store that served last. It is empty if that is not known.
+    pub(super) fn previous_store_outline(&self) -> Arc<StoreDirectoryOutline> {
         self.outline.as_ref().map(|file| file.read()).unwrap_or_default()
     }
 

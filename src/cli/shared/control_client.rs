@@ -175,13 +175,13 @@ impl<T: DeserializeOwned> Reply<T> {
 }
 
 /// Warns on stderr if a reply or a status comes from a stand-in store, and returns whether it does.
-pub(in crate::cli) fn warn_if_from_stand_in_store(sent: &Value) -> bool {
+pub(in crate::cli) fn warn_if_from_stand_in_store(reply: &Value) -> bool {
     static TOLD: Once = Once::new();
-    let Some(reason) = sent["stand_in"].as_str() else { return false };
+    let Some(reason) = reply["stand_in"].as_str() else { return false };
     TOLD.call_once(|| {
         print_to_stderr(&format!("warning: a stand-in answers in place of the store: {reason}"))
     });
-    if let Some(warning) = sent["warning"].as_str() {
+    if let Some(warning) = reply["warning"].as_str() {
         print_to_stderr(&format!("warning: {warning}"));
     }
     true

@@ -44,7 +44,7 @@
 //! | no ack before the marker; no marker before empty | "Cleanup failure never advances the applied marker, sends an ACK" |
 //! | counters never lie | "... resets counters" |
 //! | a failed attempt leaves nothing in sight | "Failed cleanup remains visible and retryable": the failure does, not the values |
-//! | a request is never lost; an id is one request | "The master retains each request until every targeted stable storage identity ACKs"; "Polling is non-destructive and idempotent" |
+//! | a request is never lost; an id is one request | "The master retains each request until every targeted stable store identity ACKs"; "Polling is non-destructive and idempotent" |
 //! | no ready before the ack | "`ScanMeta` and offload are blocked for a pending scope until cleanup is committed and acknowledged" |
 //! | a global request dominates what is earlier, and nothing later | "a global clear fences all scopes and dominates earlier tenant requests" |
 //! | logical is never reported physical | "do not report physical cleanup as completed" |
@@ -101,7 +101,7 @@ enum Action {
     },
     /// The daemon hides the scope's values (`removal.accept`), after which this caller gets its answer.
     Answer(usize),
-    /// The other storage applies and acknowledges this pending removal.
+    /// The other store applies and acknowledges this pending removal.
     PeerAcks(Pending),
     /// The removal agent polls the ledger (`ledger.poll`), and chooses this pending removal to work on.
     Poll(Pending),

@@ -93,7 +93,7 @@ pub(super) struct Ledger {
     pub(super) requests: Vec<Request>,
     /// Highest generation requested of each scope.
     pub(super) floors: Marks,
-    /// Highest generation acknowledged, per storage.
+    /// Highest generation acknowledged, per store.
     pub(super) watermarks: [Marks; STORAGES],
     /// (only for the invariants) The acknowledgements that store 0 has really sent.
     pub(super) sent: Marks,
@@ -271,7 +271,7 @@ pub(in crate::control) struct History {
 pub(super) struct System {
     pub(super) callers: Vec<Caller>,
     pub(super) ledger: Ledger,
-    /// The last removal of each scope that the storage has applied. It is durable at once, in the storage's own file.
+    /// The last removal of each scope that the store has applied. It is durable at once, in the store's own file.
     pub(super) marker: Marks,
     pub(super) disk: Disk,
     /// The disk as of the last sync, to which a power loss reverts.

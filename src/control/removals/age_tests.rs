@@ -14,7 +14,7 @@ use crate::key::Tenant;
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::tests::rows_by_table;
 use crate::scope::{Mode, Scope};
-use crate::store::StoreDirectorySummary;
+use crate::store::StoreDirectoryOutline;
 
 const KEPT: usize = limits::KEPT_DELETED_TENANTS;
 
@@ -55,7 +55,7 @@ fn sizes(hosts: &[Arc<Removals>]) -> Vec<BTreeMap<String, usize>> {
         let outline = host
             .store
             .stand_in_transfer()
-            .build_directory_summary(&StoreDirectorySummary::default(), true)
+            .build_directory_outline(&StoreDirectoryOutline::default(), true)
             .to_json();
         sizes.insert("(outline)".to_owned(), outline.iter().filter(|byte| **byte == b':').count());
         sizes

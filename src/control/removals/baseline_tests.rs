@@ -12,7 +12,7 @@ use crate::key::{RecordKind, Tenant};
 use crate::ledger::tests::etcd_server::EtcdServer;
 use crate::ledger::{Applied, Baseline, EtcdLedger, Ledger, Pending};
 use crate::scope::{Generation, Mode, Scope};
-use crate::store::{NodeId, Owner, ROOT, Store, StoreDirectorySummary, StoreRoot};
+use crate::store::{NodeId, Owner, ROOT, Store, StoreDirectoryOutline, StoreRoot};
 
 const NAME: &str = "returns";
 
@@ -198,8 +198,8 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
         .unwrap();
     stand_in
         .stand_in_transfer()
-        .create_tenants_from_summary(
-            &host.store.stand_in_transfer().build_directory_summary(&StoreDirectorySummary::default(), true),
+        .create_tenants_from_outline(
+            &host.store.stand_in_transfer().build_directory_outline(&StoreDirectoryOutline::default(), true),
             true,
         )
         .unwrap();
@@ -208,7 +208,7 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
     put(stand_in, top);
     host.store
         .stand_in_transfer()
-        .take_over_from_stand_in_store(Some(stand_in.stand_in_transfer()), &StoreDirectorySummary::default())
+        .take_over_from_stand_in_store(Some(stand_in.stand_in_transfer()), &StoreDirectoryOutline::default())
         .unwrap();
     assert!(has_value(&host.store));
     [host, interim].into_iter().for_each(close);

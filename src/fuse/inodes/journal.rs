@@ -67,7 +67,7 @@ tables!(InodeNumberJournal { directories, cached, searches });
 struct JournalRewriteProgress {
     /// The offset of the new text. The old text stays valid until the new one is complete.
     begin: u64,
-    /// The next earlier daemon's directory to rewrite. These lines come first, so that the oldest stay in front.
+    /// The next entry to copy among the directories from earlier daemons. They are copied first, to keep the order of age.
     inherited: JournalEntryIndex,
     /// The last directory, and the last node of `InodeNumberJournal::cached`, whose line was written again.
     directory: NodeId,

@@ -144,7 +144,7 @@ impl InodeNumberMap {
     }
 
     /// Invalidates the earlier daemons' numbers of unresolved directories that a removal has deleted from these tenants.
-    pub(super) fn invalidate_removed_inherited_dirs(&self, tenants: impl Iterator<Item = NodeId>) {
+    pub(super) fn invalidate_earlier_daemons_removed_dirs(&self, tenants: impl Iterator<Item = NodeId>) {
         if self.inherited.has_unresolved_directories() {
             let emptied = tenants.filter(|dir| !self.removing.will_restore_directories_at(*dir));
             let numbers: HashSet<u64> = emptied.map(|dir| self.number(dir).0).collect();
@@ -290,7 +290,7 @@ mod tests {
         let b = inodes.node(INodeNo(12)).unwrap();
         assert_eq!(fs.store.parent(b).ok(), fs.store.child(top, b"a"));
         inodes.journal_deleted_nodes(&[b]);
-        inodes.invalidate_removed_inherited_dirs([top].into_iter());
+        inodes.invalidate_earlier_daemons_removed_dirs([top].into_iter());
         assert!(inodes.is_stale_from_earlier_daemon(INodeNo(14)));
         let next = follow(&fs, &file, Some(make()));
         assert!((12..15).all(|number| next.is_stale_from_earlier_daemon(INodeNo(number))));

@@ -51,12 +51,12 @@ pub(super) mod boundary;
 pub(super) mod declared_tenants;
 pub(super) mod inherited;
 pub(super) mod invalidate;
-mod lanes;
 mod listings;
 mod misses;
 pub(super) mod probe;
 mod removed;
 pub(super) mod store_events;
+mod tenant_queues;
 pub(super) mod unused;
 
 use std::collections::HashSet;
@@ -70,7 +70,7 @@ use fuser::{Filesystem, INodeNo, Notifier, Session};
 use crate::error::Result;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
-use crate::fuse::kernel_cache::lanes::{TenantInvalidationQueues, TenantQueueId};
+use crate::fuse::kernel_cache::tenant_queues::{TenantInvalidationQueues, TenantQueueId};
 use crate::fuse::writes::EntryName;
 use crate::fuse::{CACHE_TTL, ZERO_TTL};
 use crate::os::device::Number;
@@ -178,7 +178,7 @@ impl KernelCache {
 
     /// Starts the threads that notify. Before this call and after [`KernelCache::disconnect`], invalidations do nothing.
     pub(super) fn connect<F: Filesystem>(&self, session: &Session<F>, device: Arc<OwnedFd>) -> Result<()> {
-        let start = |name| lanes::start(name, session.notifier(), Number::of(session.as_fd()));
+        let start = |name| tenant_queues::start(name, session.notifier(), Number::of(session.as_fd()));
         *self.awaited.lock() = Some(start("fencefs-notify")?);
         *self.unawaited.lock() = Some(start("fencefs-late")?);
         *self.notifier.lock() = Some(session.notifier());
@@ -232,9 +232,9 @@ impl KernelCache {
     }
 
     fn enqueue_invalidation(&self, queue: &OptionalInvalidationQueue, invalidation: Invalidation) {
-        let lanes = queue.lock().clone();
-        match (lanes, invalidation) {
-            (Some(lanes), invalidation) => lanes.push(self.tenant_queue_of(&invalidation), invalidation),
+        let queues = queue.lock().clone();
+        match (queues, invalidation) {
+            (Some(queues), invalidation) => queues.push(self.tenant_queue_of(&invalidation), invalidation),
             (None, Invalidation::Entry { then: Some(then), .. }) => then(),
             (None, _) => {}
         }
@@ -251,7 +251,7 @@ impl KernelCache {
         linked: Vec<EntryName>,
         then: Job,
     ) {
-        let lane = Some(tenant_epoch.number);
+        let queue_id = Some(tenant_epoch.number);
         let awaited = self.awaited.lock().clone();
         let unawaited = self.unawaited.lock().clone();
         let Some((awaited, unawaited)) = awaited.zip(unawaited) else { return then() };
@@ -260,13 +260,13 @@ impl KernelCache {
         let own = (!own.is_empty()).then_some(Invalidation::Entries(own));
         if is_blocked_by_removal(tenant_epoch) {
             // The directory may be locked for as long as the removal takes.
-            own.into_iter().for_each(|entries| unawaited.push(lane, entries));
+            own.into_iter().for_each(|entries| unawaited.push(queue_id, entries));
             return then();
         }
         let excess = match self.is_catching_up_paused.load(Ordering::Relaxed) {
             true => Vec::new(),
             false => unawaited.take_front_if_over_limit(
-                lane,
+                queue_id,
                 INVALIDATION_BACKLOG_THAT_DELAYS_CLOSE,
                 INVALIDATIONS_AWAITED_PER_CLOSE * values,
             ),
@@ -278,7 +278,7 @@ impl KernelCache {
             .into_iter()
             .chain(excess)
             .chain([Invalidation::Then(Box::new(bind_to_current_request(then)))]);
-        jobs.for_each(|next| awaited.push(lane, next));
+        jobs.for_each(|next| awaited.push(queue_id, next));
     }
 
     /// Sets whether a close waits only for its own cache invalidations. A hand-over needs that: it waits for closes, and
@@ -289,7 +289,7 @@ impl KernelCache {
 
     /// Whether an invalidation that a request may wait for is queued or under way.
     pub(super) fn has_invalidations_requests_may_await(&self) -> bool {
-        self.awaited.lock().as_ref().is_some_and(|lanes| lanes.is_busy())
+        self.awaited.lock().as_ref().is_some_and(|queues| queues.is_busy())
     }
 
     fn tenant_queue_of(&self, invalidation: &Invalidation) -> TenantQueueId {
@@ -534,7 +534,7 @@ mod tests {
             .unwrap();
         let (unlock, ran) = fall_behind(&fs.cache, 100);
         let forgotten = fs.cache.invalidate_entries_with_priority(&[dir, link]);
-        assert_eq!(forgotten.try_recv(), Err(mpsc::TryRecvError::Empty), "the lane is stuck");
+        assert_eq!(forgotten.try_recv(), Err(mpsc::TryRecvError::Empty), "the queue is stuck");
         drop(unlock);
         let names = |next| match next {
             Invalidation::Entry { name, .. } => vec![name.to_vec()],

@@ -43,7 +43,8 @@ impl KernelCache {
         directories: &[(NodeId, Tenant)],
         known: Vec<NodeId>,
     ) {
-        self.inodes.invalidate_removed_inherited_dirs(directories.iter().map(|(directory, _)| *directory));
+        self.inodes
+            .invalidate_earlier_daemons_removed_dirs(directories.iter().map(|(directory, _)| *directory));
         self.drop_state_of_deleted_nodes(&known);
         for (directory, _) in directories {
             self.listed.lock().remove(directory);
@@ -104,7 +105,7 @@ impl KernelCache {
     /// unless the file is open.
     pub(super) fn invalidate_entries_with_priority(&self, nodes: &[NodeId]) -> Receiver<()> {
         let (sender, forgotten) = mpsc::channel();
-        let Some(lanes) = self.unawaited.lock().clone() else { return forgotten };
+        let Some(queues) = self.unawaited.lock().clone() else { return forgotten };
         let is_topmost = |id: &&NodeId| {
             self.records.is_directory(**id)
                 && self.tree.parent(**id).is_ok_and(|dir| self.records.is_tenant_dir(dir))
@@ -117,7 +118,7 @@ impl KernelCache {
                 let sender = sender.clone();
                 let then = Some(Box::new(move || _ = sender.send(())) as Job);
                 let entry = Invalidation::Entry { parent: self.inodes.number(parent), name, then };
-                lanes.push_front(self.tenant_queue_of(&entry), entry);
+                queues.push_front(self.tenant_queue_of(&entry), entry);
             }
         }
         forgotten

@@ -65,7 +65,7 @@ impl NodeView {
             let process = self.opens.processes.verified_process(who);
             let is_named = self.tree.is_visible_or_staged_in_directory(open.node);
             writing.state(|write| {
-                let is_writer = write.is_opener(process) || process.is_among(&write.heirs);
+                let is_writer = write.is_opener(process) || process.is_among(&write.inheriting_writers);
                 is_writer && (write.is_staged() || write.is_open() && !is_named)
             })
         })

@@ -98,7 +98,7 @@ pub(crate) struct WriteState {
     pub(crate) flushes: u32,
     pub(crate) openers: Vec<Process>,
     /// Processes that inherited a descriptor and wrote through the daemon.
-    pub(crate) heirs: Vec<Process>,
+    pub(crate) inheriting_writers: Vec<Process>,
     /// Processes that were started by a process that opened the file, with the file's name on their command line.
     pub(crate) readers: Vec<Process>,
     /// Processes that listed the file's directory while the file was hidden from them.
@@ -355,7 +355,7 @@ impl WriteState {
             is_synced: false,
             flushes: 0,
             openers: vec![opener],
-            heirs: Vec::new(),
+            inheriting_writers: Vec::new(),
             readers: Vec::new(),
             hidden_from: Vec::new(),
             is_mapped: false,
@@ -468,7 +468,7 @@ impl WriteState {
             WriteEvent::Crowded => self.is_crowded = true,
             WriteEvent::Mapped => self.is_mapped = true,
             WriteEvent::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {
-                add_once(&mut self.heirs, process);
+                add_once(&mut self.inheriting_writers, process);
             }
             WriteEvent::UnlinkAttempted => self.is_unlink_attempted = true,
             WriteEvent::Scanned => self.is_scanned = true,
@@ -524,7 +524,7 @@ impl WriteState {
     /// Decides whether a FLUSH publishes the value. See "When a value is published" in docs/semantics.md.
     fn flush(&mut self, flush: FlushFacts) -> WriteAction {
         let is_opener = self.is_opener(flush.process);
-        let has_written = flush.process.is_among(&self.heirs);
+        let has_written = flush.process.is_among(&self.inheriting_writers);
         let is_empty = flush.content.size_bytes == 0;
         self.flushed_bytes = Some(flush.content.size_bytes);
         match flush.signal.filter(|_| !self.is_closer_a_terminated_shell_command(&flush)) {
@@ -758,10 +758,10 @@ pub(super) mod tests {
                 Discard,
             ),
             ("lock file with data", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), killed(4)], Discard),
-            ("idle heir", O_WRONLY, vec![killed(4), close(OTHER, "b", 4)], Discard),
-            ("heir writes on", O_WRONLY, vec![killed(4), close(OTHER, "b", 8)], Publish),
+            ("idle inheritor", O_WRONLY, vec![killed(4), close(OTHER, "b", 4)], Discard),
+            ("inheritor writes on", O_WRONLY, vec![killed(4), close(OTHER, "b", 8)], Publish),
             (
-                "heir wrote before",
+                "inheritor wrote before",
                 O_WRONLY,
                 vec![WriteEvent::Wrote(OTHER), killed(4), close(OTHER, "b", 4)],
                 Publish,

@@ -1,4 +1,4 @@
-//! Reads a storage's pending removals from etcd, records its acknowledgements, and records which requests are complete.
+//! Reads a store's pending removals from etcd, records its acknowledgements, and records which requests are complete.
 //!
 //! - A daemon's poll of etcd first checks whether anything has changed. Every tenant that has been cleared has rows in
 //!   etcd, so reading them all each time would be costly. etcd returns the rows only if they have changed. The poll
@@ -30,7 +30,7 @@ use crate::ledger::rules::{self, Member, no_such_generation};
 use crate::scope::{Generation, Scope};
 
 impl EtcdLedger {
-    /// Polls a storage's progress, and renews its session if that is due. Every tenant that was ever cleared has two keys,
+    /// Polls a store's progress, and renews its session if that is due. Every tenant that was ever cleared has two keys,
     /// for its last request and its acknowledgement. They are read only if one may have changed, or else the cache answers.
     pub(super) fn poll_storage_progress(&self, storage: Uuid) -> Result<StorageProgress> {
         let (same, known) = self.standings.lock().get(&storage).cloned().unzip();
@@ -46,7 +46,7 @@ impl EtcdLedger {
         Ok(standing)
     }
 
-    /// Reads the progress of a storage identity, without checking which daemon has that identity now.
+    /// Reads the progress of a store identity, without checking which daemon has that identity now.
     pub(super) fn read_storage_progress(&self, storage: Uuid) -> Result<StorageProgress> {
         self.parse_storage_progress(storage, &self.read(self.progress_key_ranges(storage))?)
     }
@@ -269,9 +269,9 @@ impl EtcdLedger {
     }
 
     /// Records the completion of each open request in `scope`, up to `last`, that all its targets have acknowledged. Of two
-    /// storages that acknowledge at the same time, each calls this afterwards, so one sees both acknowledgements.
+    /// stores that acknowledge at the same time, each calls this afterwards, so one sees both acknowledgements.
     fn record_completions(&self, scope: &Scope, last: Generation, by: Option<Uuid>) -> Result<()> {
-        // Go through the members as a ring, starting after `by`. The first batch is small, because a storage that
+        // Go through the members as a ring, starting after `by`. The first batch is small, because a store that
         // acknowledges early soon finds a member that has not, and can stop there.
         let start = by.unwrap_or(Uuid::nil());
         let start_key = self.keys.store_registration_key(start).into_bytes();
@@ -294,7 +294,7 @@ impl EtcdLedger {
                 some.push((id, rows::parse_row::<StorageRow>(entry)?.first));
             }
             let is_last = page.kvs.len() < at_once;
-            // Continue after the page's last key, even if that is a foreign key and names no storage.
+            // Continue after the page's last key, even if that is a foreign key and names no store.
             after = page.kvs.last().map_or(after, |entry| entry.key.0.clone());
             some.retain(|(id, _)| !is_round || *id <= start);
             let scopes = settled.iter().map(|(_, of, _)| of.clone()).collect();
@@ -362,7 +362,7 @@ impl EtcdLedger {
         self.parse_acknowledged_generations(&all)
     }
 
-    /// Parses `ack` keys into the highest generation that each storage has acknowledged for each scope.
+    /// Parses `ack` keys into the highest generation that each store has acknowledged for each scope.
     pub(super) fn parse_acknowledged_generations(
         &self,
         found: &RangeResponse,
@@ -385,7 +385,7 @@ impl EtcdLedger {
         self.parse_key(kind, entry, |name| keys::decode_generation(name.as_bytes()))
     }
 
-    /// Parses the storage's identity from a key of the form `{kind}/{id}`.
+    /// Parses the store's identity from a key of the form `{kind}/{id}`.
     pub(super) fn storage_in_key(&self, kind: &str, entry: &KeyValue) -> Option<Uuid> {
         self.parse_key(kind, entry, |name| Uuid::parse_str(name).ok())
     }

@@ -125,7 +125,7 @@ impl EtcdLedger {
         self.tenants_of_all_fleet_members(&members)
     }
 
-    /// Deletes a storage's acknowledgements for tenants that etcd has dropped. Stops early once `goes_on` returns `false`.
+    /// Deletes a store's acknowledgements for tenants that etcd has dropped. Stops early once `goes_on` returns `false`.
     pub(crate) fn drop_acks_of_dropped_tenants(
         &self,
         storage: Uuid,

@@ -13,7 +13,7 @@ use crate::ledger::request::Request;
 use crate::ledger::rules::{no_such_generation, unknown_request_id_error};
 use crate::scope::{Generation, Scope};
 
-/// The storages and the scopes whose acknowledgements must be read from etcd.
+/// The stores and the scopes whose acknowledgements must be read from etcd.
 #[derive(Default)]
 struct AcknowledgementsToRead {
     storages: BTreeSet<Uuid>,
@@ -100,7 +100,7 @@ impl EtcdLedger {
         self.add_targets_and_state(made.collect::<Result<_>>()?)
     }
 
-    /// Adds the targets and the state to stored requests. A storage that joined after they were read is not their target.
+    /// Adds the targets and the state to stored requests. A store that joined after they were read is not their target.
     fn add_targets_and_state(&self, made: Vec<StoredRequest>) -> Result<Vec<Request>> {
         let [storages, retired] = self.read_paged(["storage", "retired"])?;
         let members = self.to_members(&storages, &retired)?;

@@ -7,8 +7,8 @@
 //! | `bump` | how far an operator moved `seq` on, after the ledger went backwards |
 //! | `mver` | the members' version: written whenever they change; only its revision is used |
 //! | `storage/{id}` | a member: its token, and the generation that it joined after |
-//! | `retired/{id}` | a retired storage, and the last generation that it was a target of |
-//! | `gone/{id}` | nothing; it replaces the row of a storage that was retired long ago, and is never listed |
+//! | `retired/{id}` | a retired store, and the last generation that it was a target of |
+//! | `gone/{id}` | nothing; it replaces the row of a store that was retired long ago, and is never listed |
 //! | `session/{id}` | a member's running daemon, under a lease |
 //! | `seen/{id}` | when the member's daemon was last known to run |
 //! | `rid/{request}` | generation of the request with this id |
@@ -20,10 +20,10 @@
 //! | `floor/g`, `floor/t/{tenant}` | highest generations requested: physical, logical; the later request's random ID |
 //! | `baseline/g` | the lowest epoch of all other names, and a random ID that changes whenever any lowest epoch does |
 //! | `baseline/t/{tenant}` | the earlier lowest epoch of a tenant that exists and has no `floor` key |
-//! | `ack/{id}/g`, `ack/{id}/t/{tenant}` | highest generation that a storage acknowledged |
-//! | `has/{id}/t/{tenant}` | nothing; the storage has this tenant |
+//! | `ack/{id}/g`, `ack/{id}/t/{tenant}` | highest generation that a store acknowledged |
+//! | `has/{id}/t/{tenant}` | nothing; the store has this tenant |
 //! | `has/{id}/g` | the bump at which that list was complete, a digest of it, and `running` or `final` |
-//! | `left/{id}` | the files that no removal deletes, if the storage had any at its last acknowledgement |
+//! | `left/{id}` | the files that no removal deletes, if the store had any at its last acknowledgement |
 
 use uuid::Uuid;
 
@@ -154,7 +154,7 @@ impl EtcdKeyNames {
         self.range_of_kind("storage").starting_at([key, b"\0"].concat())
     }
 
-    /// Every acknowledgement of a storage.
+    /// Every acknowledgement of a store.
     pub(super) fn acks_of(&self, id: Uuid) -> Range {
         Range::below(&self.with_prefix(&format!("ack/{id}/")))
     }

@@ -1,4 +1,4 @@
-//! The members of a fleet: registers storages, keeps their sessions alive under etcd leases, and counts them.
+//! The members of a fleet: registers stores, keeps their sessions alive under etcd leases, and counts them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use crate::ledger::row;
 use crate::ledger::rules::Member;
 use crate::scope::{Generation, Scope};
 
-/// A running daemon's session, a key under an etcd lease. It shows presence only: a storage stays a member without it.
+/// A running daemon's session, a key under an etcd lease. It shows presence only: a store stays a member without it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DaemonSession {
     pub(super) token: Token,
@@ -41,7 +41,7 @@ impl DaemonSession {
 /// What is checked when a daemon registers its store's ID in etcd, given that another daemon may use the same ID.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum IdentityClaimMode {
-    /// Only the storage's registration token is checked, even if another daemon has a session under this identity.
+    /// Only the store's registration token is checked, even if another daemon has a session under this identity.
     ByToken,
     /// No other daemon may have an etcd session, except that of revision `silent_session`, which has stopped renewing.
     IfVacant { silent_session: Int },
@@ -50,7 +50,7 @@ pub(super) enum IdentityClaimMode {
 }
 
 impl EtcdLedger {
-    /// Registers a storage. Returns `false`, and changes nothing, if the claim is `IfVacant` and another daemon may run.
+    /// Registers a store. Returns `false`, and changes nothing, if the claim is `IfVacant` and another daemon may run.
     pub(super) fn join(
         &self,
         storage: Uuid,
@@ -129,7 +129,7 @@ impl EtcdLedger {
         }
         self.sessions.lock().insert(storage, session);
         self.mark_completed_removals_or_warn(&Scope::Global, Generation(u64::MAX), None);
-        // Count again, now that this storage is a member.
+        // Count again, now that this store is a member.
         self.count()?;
         Ok(true)
     }
@@ -161,7 +161,7 @@ impl EtcdLedger {
         Ok(entry.mod_revision != silent_session && rows::parse_row::<SessionRow>(entry)?.lock != self.lock)
     }
 
-    /// The registration of another daemon that has taken this storage's identity since this daemon registered. A restored
+    /// The registration of another daemon that has taken this store's identity since this daemon registered. A restored
     /// ledger also has a different token, but in an older revision, and does not count.
     pub(super) fn registration_by_other_daemon(&self, storage: Uuid) -> Result<Option<Registration>> {
         let Some(session) = self.sessions.lock().get(&storage).copied() else { return Ok(None) };
@@ -179,12 +179,12 @@ impl EtcdLedger {
         Ok(Some(Registration { revision: entry.mod_revision, ..rows::parse_row(entry)? }))
     }
 
-    /// The token with which this process registered the storage, or `None` if it has no session for the storage.
+    /// The token with which this process registered the store, or `None` if it has no session for the store.
     pub(super) fn own_registration_token(&self, storage: Uuid) -> Option<Token> {
         self.sessions.lock().get(&storage).map(|session| session.token)
     }
 
-    /// Renews the lease of a storage's session if that is due, or begins a new session. An error is only logged, because
+    /// Renews the lease of a store's session if that is due, or begins a new session. An error is only logged, because
     /// removals do not depend on the session.
     pub(super) fn keep_session_alive(&self, storage: Uuid) {
         let trouble = self.write_trouble.now();
@@ -242,7 +242,7 @@ impl EtcdLedger {
         Ok(size)
     }
 
-    /// The storage that has a session in this process, if there is exactly one.
+    /// The store that has a session in this process, if there is exactly one.
     pub(super) fn sole_storage_with_session(&self) -> Option<Uuid> {
         let sessions = self.sessions.lock();
         sessions.keys().next().copied().filter(|_| sessions.len() == 1)
@@ -256,7 +256,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Commits `change` only if the storage is still registered with `token`, as another daemon may have its identity now.
+    /// Commits `change` only if the store is still registered with `token`, as another daemon may have its identity now.
     pub(super) fn commit_if_token_matches(
         &self,
         storage: Uuid,
@@ -300,10 +300,10 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Begins a new session for a storage whose lease has expired or is too short.
+    /// Begins a new session for a store whose lease has expired or is too short.
     ///
     /// # Errors
-    /// [`Kind::Stale`] if another daemon has registered the storage since.
+    /// [`Kind::Stale`] if another daemon has registered the store since.
     pub(super) fn begin_session(&self, storage: Uuid) -> Result<()> {
         let Some(token) = self.own_registration_token(storage) else { return Ok(()) };
         let session = self.grant_session(token)?;
@@ -341,7 +341,7 @@ impl EtcdLedger {
     }
 }
 
-/// Fails if the token `found` in etcd is not this daemon's `own`, as after another daemon has registered the storage.
+/// Fails if the token `found` in etcd is not this daemon's `own`, as after another daemon has registered the store.
 pub(super) fn require_token(storage: Uuid, found: Token, own: Token) -> Result<()> {
     if found == own {
         return Ok(());

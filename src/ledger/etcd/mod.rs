@@ -62,7 +62,7 @@ pub struct EtcdLedger {
     kept: HistoryLimits,
     /// The ledger's UUID at the first read. If it changes, the prefix was emptied or replaced, and is refused.
     ledger_id: OnceLock<Uuid>,
-    /// The sessions of the storages that this process has registered.
+    /// The sessions of the stores that this process has registered.
     sessions: Mutex<BTreeMap<Uuid, DaemonSession>>,
     /// A cache of the fleet's members, with the revision of the key `mver` (the members' version) at which they were read.
     members: Mutex<Option<(Int, Arc<Members>)>>,
@@ -73,11 +73,11 @@ pub struct EtcdLedger {
     lock: Option<String>,
     /// Locked while a session is renewed.
     renewing: Mutex<()>,
-    /// The last polled progress of each storage in `sessions`, with comparisons that succeed while it is still current.
+    /// The last polled progress of each store in `sessions`, with comparisons that succeed while it is still current.
     standings: Mutex<BTreeMap<Uuid, (Vec<Compare>, StorageProgress)>>,
     /// Each scope's last removal from before this store joined the fleet. The first poll sets them, and they are read once.
     before_joining: OnceLock<Mutex<Applied>>,
-    /// The list of tenants that the daemon last compared with etcd, with the storage's identity and the time.
+    /// The list of tenants that the daemon last compared with etcd, with the store's identity and the time.
     recorded_tenants: Mutex<Option<(Uuid, BTreeSet<Tenant>, Instant)>>,
     /// The number of members, as last counted.
     fleet_size: AtomicUsize,

@@ -1,8 +1,8 @@
-//! Retires a storage, and deletes its keys.
+//! Retires a store, and deletes its keys.
 //!
 //! Two keys stay. `retired/{id}` refuses the store if it returns. `ack/{id}/g` tells the requests that it has acknowledged
 //! from those that it has missed. An acknowledgement of a tenant stays only if it followed a missed request.
-//! All of them go once the storage is not among the latest retired ones, and no kept request has it as a target.
+//! All of them go once the store is not among the latest retired ones, and no kept request has it as a target.
 //! The empty key `gone/{id}` then stays for good. Without it the store would look like one that a restore has lost, and
 //! would rejoin after a `fencefs bump` with the values of all removals that it has missed.
 
@@ -22,7 +22,7 @@ use crate::ledger::rules::Member;
 use crate::scope::{Generation, Scope};
 
 impl EtcdLedger {
-    /// Retires a storage. With `must_be_absent`, it fails if the storage's daemon runs, even if that has only just started.
+    /// Retires a store. With `must_be_absent`, it fails if the store's daemon runs, even if that has only just started.
     pub(super) fn retire(&self, storage: Uuid, must_be_absent: bool) -> Result<()> {
         let mine = self.keys.store_registration_key(storage);
         let gone = self.keys.retired_storage_key(storage);
@@ -46,7 +46,7 @@ impl EtcdLedger {
             }
             let seen_ms =
                 seen.first_entry().map(rows::parse_timestamp_ms).transpose()?.unwrap_or(registered_ms);
-            // The requests up to `last` stop waiting for this storage, and it is not a target of later ones.
+            // The requests up to `last` stop waiting for this store, and it is not a target of later ones.
             let last = rows::parse_generation_or_zero(&highest)?;
             let retired_ms = now_ms();
             let row = RetiredRow { token, first, last, host, registered_ms, seen_ms, retired_ms };
@@ -88,7 +88,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// A storage's registration, from its `storage` and `retired` keys. If it has neither, its `gone` key is read.
+    /// A store's registration, from its `storage` and `retired` keys. If it has neither, its `gone` key is read.
     pub(super) fn parse_registration(
         &self,
         storage: Uuid,
@@ -102,7 +102,7 @@ impl EtcdLedger {
         Ok(gone.first_entry().map(|_| Member { token: Uuid::nil(), retired: true }))
     }
 
-    /// The generation up to which a storage has acknowledged every request.
+    /// The generation up to which a store has acknowledged every request.
     fn acknowledged_through(&self, storage: Uuid) -> Result<Generation> {
         let standing = self.read_storage_progress(storage)?;
         let mut open = self.incomplete_requests()?;
@@ -138,7 +138,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Leaves only the tombstone `gone/{id}` of the storages retired longest ago, except those that a kept request names.
+    /// Leaves only the tombstone `gone/{id}` of the stores retired longest ago, except those that a kept request names.
     fn drop_oldest_retired(&self) -> Result<()> {
         let [found] = self.read_paged(["retired"])?;
         let mut retired = Vec::new();
@@ -163,7 +163,7 @@ impl EtcdLedger {
         Ok(())
     }
 
-    /// Fails if the storage's daemon runs. A crashed daemon keeps its lease for a while, so this waits until a renewal is
+    /// Fails if the store's daemon runs. A crashed daemon keeps its lease for a while, so this waits until a renewal is
     /// overdue, or fails if that would take too long. Returns the revision of the dead daemon's session, or 0.
     fn require_daemon_not_running(&self, storage: Uuid) -> Result<Int> {
         let takes_long =
@@ -179,7 +179,7 @@ impl EtcdLedger {
     }
 }
 
-/// The error that keeps an operator from retiring a storage whose daemon is running.
+/// The error that keeps an operator from retiring a store whose daemon is running.
 fn daemon_running_error(storage: Uuid, host: &str) -> Error {
     Error::new(
         Kind::Busy,

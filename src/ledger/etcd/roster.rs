@@ -7,13 +7,13 @@ use uuid::Uuid;
 use super::EtcdLedger;
 use super::rows::{self, RetiredRow, StorageRow};
 use crate::error::Result;
-use crate::ledger::fleet::{FleetStoreListing, Presence, StorageStatus};
+use crate::ledger::fleet::{FleetMemberStatus, Presence, StorageStatus};
 use crate::ledger::local::now_ms;
 use crate::ledger::markers::Applied;
 
 impl EtcdLedger {
     /// Every current or retired store of the fleet, with the highest generation that it has acknowledged for each scope.
-    pub(crate) fn list_stores_with_acks(&self) -> Result<Vec<FleetStoreListing>> {
+    pub(crate) fn list_stores_with_acks(&self) -> Result<Vec<FleetMemberStatus>> {
         let mut roster = self.list_stores()?;
         let [acked] = self.read_paged(["ack"])?;
         let mut acked = self.parse_acknowledged_generations(&acked)?;
@@ -24,7 +24,7 @@ impl EtcdLedger {
     }
 
     /// Lists the fleet's current and retired stores. Each `acked` is left empty, to avoid reading one etcd key per tenant.
-    pub(crate) fn list_stores(&self) -> Result<Vec<FleetStoreListing>> {
+    pub(crate) fn list_stores(&self) -> Result<Vec<FleetMemberStatus>> {
         let [storages, retired, sessions, seen] =
             self.read_paged(["storage", "retired", "session", "seen"])?;
         let now_ms = now_ms();
@@ -64,7 +64,7 @@ impl EtcdLedger {
                 .into_iter()
                 .flatten()
                 .find(|(_, new)| has_replaced_absent_store(new, row, seen_ms));
-            roster.push(FleetStoreListing { status, replaced_by: successor.map(|(storage, _)| *storage) });
+            roster.push(FleetMemberStatus { status, replaced_by: successor.map(|(storage, _)| *storage) });
         }
         for entry in &retired.kvs {
             let Some(storage) = self.storage_in_key("retired", entry) else { continue };
@@ -77,7 +77,7 @@ impl EtcdLedger {
                 last_contact_ms: row.seen_ms,
                 acked: Applied::default(),
             };
-            roster.push(FleetStoreListing { status, replaced_by: None });
+            roster.push(FleetMemberStatus { status, replaced_by: None });
         }
         Ok(roster)
     }
@@ -88,7 +88,7 @@ impl EtcdLedger {
         let Some(own) = self.sole_storage_with_session() else { return Ok(Vec::new()) };
         let is_new = self.sessions.lock().get(&own).is_some_and(|session| session.is_storages_first_join());
         let mut found = Vec::new();
-        for FleetStoreListing { status, replaced_by } in self.list_stores()? {
+        for FleetMemberStatus { status, replaced_by } in self.list_stores()? {
             let is_absent_here = status.presence == Presence::Absent && status.host == self.host;
             if replaced_by == Some(own) || (is_new && is_absent_here) {
                 found.push(status);

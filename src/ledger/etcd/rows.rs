@@ -1,6 +1,6 @@
 //! The values of the ledger's keys in etcd, and how a request's state is derived from them.
 //!
-//! A request's targets and acknowledgements are not stored with it. They follow from when each storage joined and left, and
+//! A request's targets and acknowledgements are not stored with it. They follow from when each store joined and left, and
 //! from its highest acknowledged generations, one small key each. So a request is no larger in a fleet of ten thousand.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub(super) struct StorageRow {
     pub(super) first: Generation,
     pub(super) host: String,
     pub(super) registered_ms: u64,
-    /// The generation that the last `fencefs bump` had moved the ledger to when the storage registered.
+    /// The generation that the last `fencefs bump` had moved the ledger to when the store registered.
     #[serde(default)]
     pub(super) bumped: Generation,
     /// The store's directory on its host. Daemons up to 0.5.0 do not write it.
@@ -44,7 +44,7 @@ pub(super) struct BaselineRow {
     pub(super) mark: Uuid,
 }
 
-/// The fields that `StorageRow` and `RetiredRow` share, which describe the storage's last registration.
+/// The fields that `StorageRow` and `RetiredRow` share, which describe the store's last registration.
 #[derive(Debug, Deserialize)]
 pub(super) struct Registration {
     pub(super) token: Token,
@@ -55,12 +55,12 @@ pub(super) struct Registration {
     pub(super) revision: super::wire::Int,
 }
 
-/// The value of `retired/{id}`: a storage that an operator has retired.
+/// The value of `retired/{id}`: a store that an operator has retired.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RetiredRow {
     pub(super) token: Token,
     pub(super) first: Generation,
-    /// The highest generation when the storage was retired. It is not a target of later requests.
+    /// The highest generation when the store was retired. It is not a target of later requests.
     pub(super) last: Generation,
     pub(super) host: String,
     #[serde(default)]
@@ -119,7 +119,7 @@ pub(super) struct FailedRemovalAttemptsRow {
     /// The host of the last failed attempt.
     #[serde(default)]
     pub(super) host: String,
-    /// The storage of the last failed attempt. The failure is no longer reported once that storage has acknowledged.
+    /// The store of the last failed attempt. The failure is no longer reported once that store has acknowledged.
     #[serde(default)]
     pub(super) storage: Option<Uuid>,
     #[serde(default)]
@@ -214,7 +214,7 @@ pub(super) fn parse_highest_requested(entry: &KeyValue) -> Result<(HighestReques
     floor.ok_or_else(|| corrupt(format!("{} does not hold two numbers and a UUID", key_name(entry))))
 }
 
-/// A storage's registration, from its `storage` and `retired` keys.
+/// A store's registration, from its `storage` and `retired` keys.
 pub(super) fn parse_registration(storage: &RangeResponse, retired: &RangeResponse) -> Result<Option<Member>> {
     if let Some(entry) = retired.first_entry() {
         let token = parse_row::<RetiredRow>(entry)?.token;
@@ -224,14 +224,14 @@ pub(super) fn parse_registration(storage: &RangeResponse, retired: &RangeRespons
     Ok(Some(Member { token: parse_row::<StorageRow>(entry)?.token, retired: false }))
 }
 
-/// The ledger's highest generation when a storage joined, and when it was retired.
+/// The ledger's highest generation when a store joined, and when it was retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct JoinAndRetireGenerations {
     first: Generation,
     last: Option<Generation>,
 }
 
-/// Every current or retired storage, with the generations that it is a target of.
+/// Every current or retired store, with the generations that it is a target of.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Members(BTreeMap<Uuid, JoinAndRetireGenerations>);
 
@@ -255,7 +255,7 @@ impl Members {
         Ok(Members(members))
     }
 
-    /// The storages that must apply the request of this generation, in order of their identity.
+    /// The stores that must apply the request of this generation, in order of their identity.
     pub(super) fn stores_that_must_apply_removal(&self, generation: Generation) -> Vec<Uuid> {
         let is_target = |stay: &JoinAndRetireGenerations| {
             stay.first < generation && stay.last.is_none_or(|last| generation <= last)
@@ -363,7 +363,7 @@ mod tests {
         marks.insert(id(2), mark(5));
         let whole = derive_request_state(made.clone(), &members, &marks).unwrap();
         assert_eq!((whole.state, whole.last_error, whole.failed_attempts), (RequestState::Complete, None, 2));
-        // A complete request needs only the acknowledgements of the retired storages.
+        // A complete request needs only the acknowledgements of the retired stores.
         let made = StoredRequest { done: Some(DoneRow { completed_ms: 9 }), ..made };
         let whole = derive_request_state(made, &members, &[(id(3), mark(4))].into()).unwrap();
         assert_eq!((whole.acked, whole.retired), (vec![id(1), id(2), id(3)], vec![]));

@@ -19,7 +19,7 @@ use crate::scope::{Generation, Mode, Scope};
 
 impl EtcdLedger {
     /// Submits a request in one compare-and-swap. It compares `seq`, so that each generation is assigned once; `mver`, so
-    /// that the targets are exactly the registered storages; and the id's key, so that an id names one request.
+    /// that the targets are exactly the registered stores; and the id's key, so that an id names one request.
     pub(super) fn submit_request(&self, scope: &Scope, mode: Mode, id: Option<&str>) -> Result<Submitted> {
         rules::check_id(id)?;
         self.get_or_create_id()?;

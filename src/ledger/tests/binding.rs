@@ -1,4 +1,4 @@
-//! Tests that a storage stays bound to one ledger, and refuses a ledger that went backwards.
+//! Tests that a store stays bound to one ledger, and refuses a ledger that went backwards.
 
 use super::etcd_server::EtcdServer;
 use super::*;
@@ -48,7 +48,7 @@ fn a_request_that_is_newer_than_a_standing_is_no_loss() {
     file.require_no_loss(&ledger, &earlier).unwrap();
 }
 
-/// The fleet's generations continue above those that the storage has applied, so that no future request looks applied.
+/// The fleet's generations continue above those that the store has applied, so that no future request looks applied.
 #[test]
 fn a_storage_with_a_past_joins_after_it() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -71,7 +71,7 @@ fn a_storage_with_a_past_joins_after_it() {
     assert_eq!(ledger.poll(file.identity()).unwrap(), [entry(&tenant("a"), 6, Mode::Physical)]);
 }
 
-/// A ledger from an older backup lacks a request that the storage has seen, and would reuse its generation.
+/// A ledger from an older backup lacks a request that the store has seen, and would reuse its generation.
 #[test]
 fn a_ledger_that_went_backwards_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -89,7 +89,7 @@ fn a_ledger_that_went_backwards_is_refused() {
     assert_eq!(etcd(&settings).highest().unwrap(), Generation(0), "nothing was changed there");
 }
 
-/// A backup from before the storage joined is refused, whatever its highest generation is.
+/// A backup from before the store joined is refused, whatever its highest generation is.
 #[test]
 fn a_ledger_that_forgot_a_storage_is_refused() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -182,7 +182,7 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     let ledger = etcd(&settings);
     storage(&one).take_part(&ledger).unwrap();
     let older = ledger.dump_for_a_test();
-    // After the backup, the first storage restarts and applies a removal, and a second storage joins.
+    // After the backup, the first store restarts and applies a removal, and a second store joins.
     let ledger = etcd(&settings);
     storage(&one).take_part(&ledger).unwrap();
     storage(&late).take_part(&ledger).unwrap();
@@ -224,7 +224,7 @@ fn a_bump_has_storages_accept_a_ledger_that_went_backwards() {
     error_message(storage(&one).take_part(&etcd(&settings)), Kind::Stale);
 }
 
-/// The list shows each storage's presence, last contact and acknowledgements, and includes the retired storages.
+/// The list shows each store's presence, last contact and acknowledgements, and includes the retired stores.
 #[test]
 fn the_fleet_is_listed() {
     let Some(server) = EtcdServer::shared() else { return };

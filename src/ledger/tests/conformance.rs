@@ -13,7 +13,7 @@ pub(in crate::ledger) trait Conforming {
     /// Closes the ledger and opens it again, as at a restart of the daemon.
     fn reopen(&mut self);
 
-    /// Registers a new storage, and returns its identity.
+    /// Registers a new store, and returns its identity.
     fn member(&self) -> Uuid {
         let storage = Uuid::new_v4();
         self.ledger().register(storage, &[], Uuid::new_v4()).unwrap();

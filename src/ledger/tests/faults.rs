@@ -3,7 +3,7 @@
 use super::*;
 use crate::scope::Mode::Physical;
 
-/// Serves as both the UUID and the registration token of a storage that registers.
+/// Serves as both the UUID and the registration token of a store that registers.
 const NEW: Uuid = Uuid::from_u128(7);
 
 /// Everything that a transaction can change, as one string for comparisons.
@@ -42,7 +42,7 @@ const TRANSACTIONS: [(&str, Transaction); 6] = [
     ("register", |bench| bench.ledger().register(NEW, &[NEW], NEW)),
 ];
 
-/// A ledger with one request that its storage has yet to apply.
+/// A ledger with one request that its store has yet to apply.
 fn bench() -> Bench {
     let bench = Bench::new();
     bench.ledger().register(bench.storage, &[], Uuid::new_v4()).unwrap();

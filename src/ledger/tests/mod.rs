@@ -101,7 +101,7 @@ impl Bench {
         LocalLedger::with_history_limits(self.database(), self.kept)
     }
 
-    /// Registers a new storage, and returns its identity.
+    /// Registers a new store, and returns its identity.
     fn member(&self) -> Uuid {
         let storage = Uuid::new_v4();
         self.ledger().register(storage, &[], Uuid::new_v4()).unwrap();
@@ -109,7 +109,7 @@ impl Bench {
     }
 }
 
-/// The number of rows in every table that a storage's file has, and in the storage's memory.
+/// The number of rows in every table that a store's file has, and in the store's memory.
 pub(crate) fn rows_by_table(storage: &StorageFile) -> BTreeMap<String, usize> {
     use redb::{ReadableTableMetadata, TableHandle};
     let in_file = storage.database().read(|tx| {

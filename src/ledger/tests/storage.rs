@@ -1,11 +1,11 @@
-//! Tests of a storage's record of applied removals, and of the registration tokens that expose a copy of a storage.
+//! Tests of a store's record of applied removals, and of the registration tokens that expose a copy of a store.
 
 use super::*;
 use crate::config::limits;
 use crate::error::assert_refused;
 use crate::key::Epoch;
 
-/// A storage with a file of its own, which registers with a ledger in another file.
+/// A store with a file of its own, which registers with a ledger in another file.
 struct Disk {
     _dir: TempDir,
     path: PathBuf,
@@ -85,7 +85,7 @@ fn a_copied_disk_is_found_out() {
     disk.start().register_with(&ledger).unwrap();
     assert_eq!(kind(copy.start().register_with(&ledger)), Kind::Stale);
     disk.start().register_with(&ledger).unwrap();
-    // If the copy registers first, it counts as the storage, and the original is refused.
+    // If the copy registers first, it counts as the store, and the original is refused.
     let copy = disk.copy();
     copy.start().register_with(&ledger).unwrap();
     assert_eq!(kind(disk.start().register_with(&ledger)), Kind::Stale);

@@ -43,7 +43,7 @@ use crate::os::Dir;
 use crate::sync::Mutex;
 
 /// Reads a whole file, and returns its XXH3-64 and its length.
-pub fn read_file_checksum_and_length(file: &File) -> Result<(u64, u64)> {
+pub fn read_sum(file: &File) -> Result<(u64, u64)> {
     let file = Dir::reopen_unmarked(file)?;
     let mut hasher = Xxh3::new();
     let mut buf = vec![0; limits::SUM_BUFFER_BYTES];
@@ -171,6 +171,6 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         let bytes: Vec<u8> = (0..3_000_001u32).map(|n| (n % 251) as u8).collect();
         std::io::Write::write_all(&mut &file, &bytes).unwrap();
-        assert_eq!(read_file_checksum_and_length(&file).unwrap(), (xxh3_64(&bytes), 3_000_001));
+        assert_eq!(read_sum(&file).unwrap(), (xxh3_64(&bytes), 3_000_001));
     }
 }

@@ -126,7 +126,7 @@ impl DiskHealth {
         self.missing_drive.get().is_some() || self.opening.get().is_some()
     }
 
-    /// In the stand-in for a store that is being opened, notes in that store's file `superseded` that a key will change.
+    /// If this is a stand-in for a store that is still opening, notes in the real store that its value of `key` is outdated.
     pub(in crate::store) fn list_key_as_superseded(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         self.opening.get().map_or(Ok(()), |store| store.list_key_as_superseded(tenant, key))
     }

@@ -90,7 +90,7 @@ impl Index {
         }
     }
 
-    /// Stops counting a tenant's hidden usage, once its removal has deleted the records.
+    /// Stops counting the space of the keys that a tenant's removal has hidden, once it has deleted their records.
     pub fn forget_hidden(&mut self, number: u32) {
         let hidden = self.tenants.get(number as usize).map_or_else(Usage::default, |t| t.hidden);
         self.change_tenant(number, |tenant| {

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use super::ValueReader;
 use crate::config::Checksum;
 use crate::error::Result;
-use crate::store::disk::checksum::{
-    ChecksumComputedWithoutLock, StreamingChecksum, read_file_checksum_and_length,
-};
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum, read_sum};
 use crate::store::index::NodeId;
 use crate::store::record_file::RecordLookup;
 
@@ -42,7 +40,7 @@ impl ValueReader {
             return None;
         }
         let edits = self.writes.edit_count_of(id);
-        match read_file_checksum_and_length(file) {
+        match read_sum(file) {
             Ok((value, size_bytes)) => Some(ChecksumComputedWithoutLock { value, size_bytes, edits }),
             Err(e) => {
                 log::warn!("cannot compute a value's checksum, so it has none: {e}");
@@ -80,7 +78,7 @@ impl ValueReader {
             // Release the key's lock during the read. The last attempt keeps it, so that no edit can disturb the read.
             let lock = (attempt == MAX_UNLOCKED_VERIFY_ATTEMPTS).then_some(lock);
             let is_sound = match record.checksum {
-                Some(expected) => read_file_checksum_and_length(&file)?.0 == expected,
+                Some(expected) => read_sum(&file)?.0 == expected,
                 None => true,
             };
             if is_sound {

@@ -20,7 +20,7 @@ use crate::format::renamed_directory;
 use crate::key::{Digest, Epoch, Key, RecordKind, Tenant};
 use crate::os::{self, Attr, Dir, DirEntry, EntryType, RenameHow, Timespec, XattrMode};
 use crate::scope::Generation;
-use crate::store::disk::checksum::read_file_checksum_and_length;
+use crate::store::disk::checksum::read_sum;
 use crate::store::disk::record_attribute::record_of;
 use crate::store::disk::trash::{self, TrashedEpochDir};
 use crate::store::moving::noted_rename::StoredDirectoryRename;
@@ -648,7 +648,7 @@ impl RecordCheckVisitor<'_> {
         }
         match record.checksum {
             None => self.check.sums.lock().unverifiable += 1,
-            Some(sum) => match read_file_checksum_and_length(file) {
+            Some(sum) => match read_sum(file) {
                 Ok((found, _)) if found == sum => self.check.sums.lock().verified += 1,
                 Ok(_) => {
                     let why = "its content does not match its checksum";

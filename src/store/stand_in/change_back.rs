@@ -4,7 +4,7 @@
 
 use super::StandInTransfer;
 use super::directories::copy_directories_from_stand_in;
-use super::outline::StoreDirectorySummary;
+use super::outline::StoreDirectoryOutline;
 use crate::error::Result;
 use crate::format::layout;
 use crate::store::disk::superseded;
@@ -16,7 +16,7 @@ impl StandInTransfer {
     pub(crate) fn take_over_from_stand_in_store(
         &self,
         stand_in: Option<&StandInTransfer>,
-        last: &StoreDirectorySummary,
+        last: &StoreDirectoryOutline,
     ) -> Result<()> {
         let is_replacement = last.is_of_another_store(&self.root);
         let is_blank = is_replacement && self.has_no_keys_or_extra_tenants();

@@ -7,7 +7,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use super::StandInTransfer;
 use super::directory_settings::DirectorySettings;
-use super::outline::StoreDirectorySummary;
+use super::outline::StoreDirectoryOutline;
 use crate::config::TenantEviction;
 use crate::error::{Error, Result};
 use crate::format::layout;
@@ -21,17 +21,17 @@ const INITIAL_SETTINGS_XATTR: &str = "user.fencefs.origin";
 
 impl StandInTransfer {
     /// Creates the tenants that this stand-in store lacks, from `outline`, a summary of the real store's directories. If
-    /// this store `is_new`, its root and its default tenant also get the summary's settings.
-    pub(crate) fn create_tenants_from_summary(
+    /// this store `is_new`, its root and its default tenant also get the outline's settings.
+    pub(crate) fn create_tenants_from_outline(
         &self,
-        outline: &StoreDirectorySummary,
+        outline: &StoreDirectoryOutline,
         is_new: bool,
     ) -> Result<()> {
         self.apply_unseen_removals(&outline.known_removals(), outline.baseline(), Generation(0))?;
         for (path, directory) in outline.directories().filter(|(path, it)| path.is_empty() || it.is_tenant())
         {
             match (self.node_of_path(path), directory.tenant_limits()) {
-                (None, _) => self.create_directory_from_summary(path, directory)?,
+                (None, _) => self.create_directory_from_outline(path, directory)?,
                 (Some(id), _) if is_new => self.apply_directory_settings(id, directory)?,
                 // While the drive was missing, the stand-in store may not have known that this tenant never evicts.
                 (Some(id), Some(limits))
@@ -50,24 +50,24 @@ impl StandInTransfer {
     }
 
     /// Creates the real store's directories in `outline` in this stand-in store, only once, so deleted ones stay deleted.
-    pub(crate) fn create_dirs_from_summary_once(
+    pub(crate) fn create_dirs_from_outline_once(
         &self,
-        outline: &StoreDirectorySummary,
+        outline: &StoreDirectoryOutline,
         is_new: bool,
     ) -> Result<()> {
         if self.root.dir.stat(layout::DIRECTORY_SKELETON_FILE)?.is_some() {
             return Ok(());
         }
-        self.create_tenants_from_summary(outline, is_new)?;
+        self.create_tenants_from_outline(outline, is_new)?;
         for (path, directory) in outline.directories() {
             if self.node_of_path(path).is_none() {
-                self.create_directory_from_summary(path, directory)?;
+                self.create_directory_from_outline(path, directory)?;
             }
         }
-        self.save_directory_summary(Some(&StoreDirectorySummary::default()))
+        self.save_directory_outline(Some(&StoreDirectoryOutline::default()))
     }
 
-    fn create_directory_from_summary(&self, path: &str, directory: &DirectorySettings) -> Result<()> {
+    fn create_directory_from_outline(&self, path: &str, directory: &DirectorySettings) -> Result<()> {
         let Some((parent, name)) = self.parent_and_name_of_path(path) else { return Ok(()) };
         self.save_initial_settings(self.make_directory_with_settings(parent, &name, directory)?)
     }
@@ -76,7 +76,7 @@ impl StandInTransfer {
     pub(in crate::store) fn save_initial_settings(&self, id: NodeId) -> Result<()> {
         let origin = (self.key_below_tenant(id)?, self.read_directory_settings(id, None, true)?);
         let text = serde_json::to_vec(&origin).unwrap_or_default();
-        self.with_directory_attribute_fd(id, |fd| {
+        self.with_fd_that_holds_directory_xattrs(id, |fd| {
             os::xattr_set(fd, INITIAL_SETTINGS_XATTR, &text, XattrMode::Set)
         })
     }
@@ -86,7 +86,7 @@ impl StandInTransfer {
             return None;
         }
         let text = self
-            .with_directory_attribute_fd(id, |fd| os::xattr_get(fd, INITIAL_SETTINGS_XATTR, 1 << 16))
+            .with_fd_that_holds_directory_xattrs(id, |fd| os::xattr_get(fd, INITIAL_SETTINGS_XATTR, 1 << 16))
             .ok()??;
         let (key, directory): (String, _) = serde_json::from_slice(&text).ok()?;
         (key == self.key_below_tenant(id).ok()?).then_some(directory)
@@ -100,7 +100,7 @@ impl StandInTransfer {
     }
 
     /// Calls `work` with the file that has a directory's attributes.
-    fn with_directory_attribute_fd<T>(
+    fn with_fd_that_holds_directory_xattrs<T>(
         &self,
         id: NodeId,
         work: impl Fn(BorrowedFd<'_>) -> Result<T>,

@@ -25,10 +25,10 @@ use crate::store::tenants::tenant_limits::TenantLimits;
 /// The most directories below the tenants that are recreated in a stand-in store. Clients wait while they are made.
 const MAX_DIRECTORIES_IN_STORE_SUMMARY: usize = 4096;
 
-/// A summary of a store's tenants and upper directories. Releases exchange it as JSON, so do not rename the fields.
+/// An outline of a store's tenants and upper directories. Releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct StoreDirectorySummary {
+pub(crate) struct StoreDirectoryOutline {
     storage_id: String,
     /// By path, so that parents come first. The root's path is empty, and each name adds a slash and its encoding.
     directories: BTreeMap<String, DirectorySettings>,
@@ -40,7 +40,7 @@ pub(crate) struct StoreDirectorySummary {
     mount_quota: String,
 }
 
-impl StoreDirectorySummary {
+impl StoreDirectoryOutline {
     pub(crate) fn is_empty(&self) -> bool {
         self.directories.is_empty()
     }
@@ -92,13 +92,13 @@ impl StoreDirectorySummary {
         }
     }
 
-    /// Whether this summary of directories was made by a store other than `root`, as after a drive's replacement.
+    /// Whether this outline of directories was made by a store other than `root`, as after a drive's replacement.
     pub(crate) fn is_of_another_store(&self, root: &StoreRoot) -> bool {
         !self.is_empty() && self.storage_id != root.storage_id().to_string()
     }
 
     /// Parses the JSON form, ignoring trailing bytes left from a longer text. Incomplete JSON gives an empty result.
-    pub(crate) fn parse(text: &[u8]) -> StoreDirectorySummary {
+    pub(crate) fn parse(text: &[u8]) -> StoreDirectoryOutline {
         let first = serde_json::Deserializer::from_slice(text).into_iter().next();
         first.and_then(|parsed| parsed.ok()).unwrap_or_default()
     }
@@ -107,19 +107,19 @@ impl StoreDirectorySummary {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Reads the summary of directories that a store's last daemon saved, for the stand-in store at the next boot.
-    pub(crate) fn read_saved_in_store(store: &Path) -> StoreDirectorySummary {
+    /// Reads the outline of directories that a store's last daemon saved, for the stand-in store at the next boot.
+    pub(crate) fn read_saved_in_store(store: &Path) -> StoreDirectoryOutline {
         let text = Dir::open_root(store)
             .and_then(|root| read_root_file(&root, layout::DIRECTORY_SKELETON_FILE, "the outline"));
-        StoreDirectorySummary {
+        StoreDirectoryOutline {
             mount_quota: String::new(),
-            ..StoreDirectorySummary::parse(&text.ok().flatten().unwrap_or_default())
+            ..StoreDirectoryOutline::parse(&text.ok().flatten().unwrap_or_default())
         }
     }
 
-    /// Updates this summary of directories from the tenants of a store that another process has locked. A tenant keeps its
+    /// Updates this outline of directories from the tenants of a store that another process has locked. A tenant keeps its
     /// directories unless a removal has cleared it since. `None` if the store is new, or is not the one summarized.
-    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<StoreDirectorySummary>> {
+    pub(crate) fn updated_from_tenants_on_disk(&self, store: &Path) -> Result<Option<StoreDirectoryOutline>> {
         let tenants = match Dir::open_root(&store.join(layout::DATA).join(layout::TENANTS)) {
             Err(e) if e.kind() == Kind::NotFound => return Ok(None),
             opened => opened?,
@@ -145,7 +145,7 @@ impl StoreDirectorySummary {
             directory.tenant = Some(TenantPart::new(epoch, TenantLimits::read(&top, &tenant)?));
             directories.insert(path, directory);
         }
-        Ok(Some(StoreDirectorySummary {
+        Ok(Some(StoreDirectoryOutline {
             storage_id,
             directories,
             removals: self.removals.clone(),
@@ -157,15 +157,15 @@ impl StoreDirectorySummary {
 
 impl StandInTransfer {
     /// Summarizes the store's tenants and upper directories, from which a stand-in store can start. Directories without a
-    /// record are left out. Without `reads_disk`, or if a read fails, attributes come from the `last` summary.
-    pub(crate) fn build_directory_summary(
+    /// record are left out. Without `reads_disk`, or if a read fails, attributes come from the `last` outline.
+    pub(crate) fn build_directory_outline(
         &self,
-        last: &StoreDirectorySummary,
+        last: &StoreDirectoryOutline,
         reads_disk: bool,
-    ) -> StoreDirectorySummary {
-        let mut outline = StoreDirectorySummary {
+    ) -> StoreDirectoryOutline {
+        let mut outline = StoreDirectoryOutline {
             storage_id: self.root.storage_id().to_string(),
-            ..StoreDirectorySummary::default()
+            ..StoreDirectoryOutline::default()
         };
         outline.note_removals(
             self.removing.closed_scopes().into_iter().map(|(scope, state)| (scope, state.generation)),
@@ -201,13 +201,13 @@ impl StandInTransfer {
         outline
     }
 
-    /// Saves the summary of the store's directories in the store. `None` deletes it, for a daemon that will not update it.
-    pub(crate) fn save_directory_summary(&self, outline: Option<&StoreDirectorySummary>) -> Result<()> {
+    /// Saves the outline of the store's directories in the store. `None` deletes it, for a daemon that will not update it.
+    pub(crate) fn save_directory_outline(&self, outline: Option<&StoreDirectoryOutline>) -> Result<()> {
         // A store that somebody is deleting must get no new file.
         self.disk_check.require_store_files_exist()?;
-        // A removal may have run meanwhile. The lock orders this write with `prune_saved_directory_summary`.
+        // A removal may have run meanwhile. The lock orders this write with `prune_saved_directory_outline`.
         let _order = self.removing.lock_tenants();
-        match outline.map(|outline| self.summary_without_removed_dirs(outline)) {
+        match outline.map(|outline| self.outline_without_removed_dirs(outline)) {
             Some(outline) => {
                 write_root_file(&self.root.dir, layout::DIRECTORY_SKELETON_FILE, &outline.to_json(), false)
             }
@@ -215,20 +215,20 @@ impl StandInTransfer {
         }
     }
 
-    /// Takes the directories that removals have deleted out of the store's saved summary of its directories.
-    pub(crate) fn prune_saved_directory_summary(&self) -> Result<()> {
+    /// Takes the directories that removals have deleted out of the store's saved outline of its directories.
+    pub(crate) fn prune_saved_directory_outline(&self) -> Result<()> {
         // Wait for a write that began before the removal.
         drop(self.removing.lock_tenants());
-        let saved = StoreDirectorySummary::read_saved_in_store(self.root.path.as_path());
-        if self.summary_without_removed_dirs(&saved) == saved {
+        let saved = StoreDirectoryOutline::read_saved_in_store(self.root.path.as_path());
+        if self.outline_without_removed_dirs(&saved) == saved {
             return Ok(());
         }
-        // If the pruned summary cannot be saved, delete the summary, because a full disk must not stop a removal.
-        self.save_directory_summary(Some(&saved)).or_else(|_| self.save_directory_summary(None))
+        // If the pruned outline cannot be saved, delete the outline, because a full disk must not stop a removal.
+        self.save_directory_outline(Some(&saved)).or_else(|_| self.save_directory_outline(None))
     }
 
-    /// Copies a summary of directories, without those of the tenants that a removal has cleared since it was made.
-    fn summary_without_removed_dirs(&self, outline: &StoreDirectorySummary) -> StoreDirectorySummary {
+    /// Copies an outline of directories, without those of the tenants that a removal has cleared since it was made.
+    fn outline_without_removed_dirs(&self, outline: &StoreDirectoryOutline) -> StoreDirectoryOutline {
         let is_removed = |path: &str| {
             let (name, _) = path.strip_prefix('/')?.split_once('/')?;
             let epoch: u64 =
@@ -250,7 +250,7 @@ impl StandInTransfer {
     /// directories that it already has get that store's settings too.
     pub(in crate::store) fn recreate_dirs_of_previous_store(
         &self,
-        last: &StoreDirectorySummary,
+        last: &StoreDirectoryOutline,
         is_blank: bool,
     ) {
         for (path, directory) in last.directories() {
@@ -267,7 +267,7 @@ impl StandInTransfer {
         }
     }
 
-    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`StoreDirectorySummary`].
+    /// Finds the node of a path from the root, whose names are percent-encoded as in an [`StoreDirectoryOutline`].
     pub(in crate::store) fn node_of_path(&self, path: &str) -> Option<NodeId> {
         path.split('/').skip(1).try_fold(ROOT, |dir, name| self.records.child(dir, &decode(name.as_bytes())?))
     }

@@ -1,4 +1,4 @@
-//! Tests of present and absent storages, and of an etcd that refuses writes.
+//! Tests of present and absent stores, and of an etcd that refuses writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -67,7 +67,7 @@ fn who_is_forgotten_while_its_acknowledgement_is_on_its_way_has_not_acknowledged
     );
 }
 
-/// The last storage to acknowledge records the request's completion, even if the reply to its acknowledgement is lost.
+/// The last store to acknowledge records the request's completion, even if the reply to its acknowledgement is lost.
 #[test]
 fn who_does_not_hear_of_his_acknowledgement_completes_the_request() {
     let Some(server) = EtcdServer::shared() else { return };

@@ -1,4 +1,4 @@
-//! Tests of which keys stay in etcd after a storage is retired.
+//! Tests of which keys stay in etcd after a store is retired.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,7 @@ fn clear(ledger: &EtcdLedger, name: &str, by: &[Uuid]) {
     }
 }
 
-/// The keys that have a storage's ID, with `ID` in its place.
+/// The keys that have a store's ID, with `ID` in its place.
 fn keys_of(ledger: &EtcdLedger, storage: Uuid) -> Vec<String> {
     let id = storage.to_string();
     let keys = ledger.dump_for_a_test().into_iter().filter(|(key, _)| key.contains(&id));

@@ -85,7 +85,7 @@ fn a_ledger_is_begun_by_several_threads_at_once() {
     }
 }
 
-/// If several storages acknowledge at the same time, one of them records that the request is complete.
+/// If several stores acknowledge at the same time, one of them records that the request is complete.
 #[test]
 fn the_last_acknowledgement_completes_whoever_it_was() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -110,7 +110,7 @@ fn the_last_acknowledgement_completes_whoever_it_was() {
     }
 }
 
-/// A storage that registers during a submission is listed as a target exactly if the request is pending for it.
+/// A store that registers during a submission is listed as a target exactly if the request is pending for it.
 #[test]
 fn joining_and_submitting_have_an_order() {
     let Some(server) = EtcdServer::shared() else { return };
@@ -204,7 +204,7 @@ fn another_ledger_at_the_same_place_is_refused() {
     }
 }
 
-/// The last acknowledgement completes a request, also if the members need several batches. If the last storage dies before
+/// The last acknowledgement completes a request, also if the members need several batches. If the last store dies before
 /// it records the completion, a later poll records it.
 #[test]
 fn a_request_of_many_members_is_complete_with_the_last_of_them() {
@@ -272,7 +272,7 @@ fn a_large_fleet_is_read_in_parts() {
     }
 }
 
-/// A clock that was ahead when a storage registered does not hide how long the storage has been absent.
+/// A clock that was ahead when a store registered does not hide how long the store has been absent.
 #[test]
 fn the_last_contact_is_what_was_noted_last() {
     let Some(server) = EtcdServer::shared() else { return };

@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn entries_are_merged_in_order_up_to_one_that_is_waited_for() {
-        let queue = TenantInvalidationQueues::start("lanes", drop).unwrap();
+        let queue = TenantInvalidationQueues::start("queues", drop).unwrap();
         let entry = |n: u64| {
             let then = (n == 20).then(|| Box::new(|| ()) as _);
             Invalidation::Entry { parent: INodeNo(n), name: Box::default(), then }
@@ -156,11 +156,11 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_is_stuck_keeps_its_order_and_holds_up_no_other() {
+    fn a_queue_that_is_stuck_keeps_its_order_and_holds_up_no_other() {
         let (sender, done) = mpsc::channel();
         let lock = Arc::new(Barrier::new(2));
         let locked = Arc::clone(&lock);
-        let queue = TenantInvalidationQueues::start("lanes", move |invalidation| {
+        let queue = TenantInvalidationQueues::start("queues", move |invalidation| {
             let Invalidation::Inode { ino } = invalidation else { return };
             if ino.0 == 1 {
                 locked.wait();
