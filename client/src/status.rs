@@ -16,7 +16,7 @@ use crate::health::{DriveHealth, SyscallKind};
 use crate::pool::Pool;
 
 /// Another host's timestamp of a removal is trusted only if the tenant's epoch was read within this time after the put.
-const MAX_DELAY_TO_TRUST_REMOTE_CLOCK: Duration = Duration::from_millis(50);
+const MAX_TIME_FROM_PUT_TO_EPOCH_READ: Duration = Duration::from_millis(50);
 
 /// A put this recent trusts a status of "never cleared". It takes longer until a cleared, deleted tenant is forgotten.
 const MAX_DELAY_TO_TRUST_NEVER_CLEARED: Duration = Duration::from_secs(1);
@@ -140,7 +140,7 @@ impl StatusReader {
         if !status.was_cleared && delay <= MAX_DELAY_TO_TRUST_NEVER_CLEARED {
             return Ok(Some(status));
         }
-        if status.is_fleet && delay > MAX_DELAY_TO_TRUST_REMOTE_CLOCK {
+        if status.is_fleet && delay > MAX_TIME_FROM_PUT_TO_EPOCH_READ {
             return Ok(None);
         }
         let requested = self.shared.health.run_with_hang_detection(SyscallKind::Metadata, || {

@@ -7,7 +7,7 @@
 //!    The asked host answers once its own fences are closed. The other hosts of a fleet accept when they see the request.
 //! 3. **Apply.** `Removing::remove` waits for the changes under way, moves the scope's files to the trash, deletes them,
 //!    verifies the result and syncs. A *logical* removal, unlike a *physical* one, empties the trash later.
-//! 4. **Mark.** The store writes the *marker*, its own durable note that it has applied this generation.
+//! 4. **Mark.** `Removing::remove` ends by writing the *marker*, the store's durable note that it has applied this generation.
 //! 5. **Acknowledge.** The agent tells the ledger. The request is complete once all its target stores have done so.
 //! 6. **Open.** The agent opens the fences without waiting for other hosts. Each tenant continues in a new, empty epoch.
 //!
@@ -490,7 +490,7 @@ impl RemovalAgent {
             accepting.insert(scope.clone());
             MutexGuard::unlocked(accepting, || {
                 self.removing.accept_removal(removal);
-                // An applied removal does not close its scope again, and is not published in the event feed.
+                // The store does not accept a removal that it has applied already, so the event feed does not repeat it.
                 if self.removing.has_accepted(removal) {
                     self.events.publish_event(EventsFileEntry::Removed(scope.clone(), *generation));
                 }

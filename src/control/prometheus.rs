@@ -12,7 +12,7 @@
 //!   other tenants.
 //! - `request_duration_seconds` counts a close under `flush`. It counts the wait for a removal under `lookup`
 //!   or `getattr`.
-//! - `bytes_promised_to_open_files` counts against the quota.
+//! - `granted_bytes` counts against the quota.
 //! - `dead_mount_holders` is at most 10 s old.
 //! - `generation` is absent while the daemon cannot query the ledger.
 //! - `removal_requests` is absent while the ledger's disk hangs. In a fleet, it leaves out complete requests.

@@ -289,7 +289,7 @@ impl Removals {
             };
         }
         if mode == Mode::Physical {
-            self.store.removal_component().verify_files_belong_to_tenants(scope)
+            self.store.removal_component().prove_scope_ownership(scope)
         } else {
             Ok(())
         }

@@ -485,7 +485,7 @@ impl Store {
     /// [`UnsupportedCleanup`](crate::error::Kind::UnsupportedCleanup), with the path;
     /// [`UnknownTenant`](crate::error::Kind::UnknownTenant).
     pub fn prove_ownership(&self, scope: &Scope) -> Result<()> {
-        self.removing.verify_files_belong_to_tenants(scope)
+        self.removing.prove_scope_ownership(scope)
     }
 
     /// Accepts a removal: hides every key in its scope, both at its path and in `by-key`, and makes changes in the scope

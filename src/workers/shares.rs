@@ -34,9 +34,9 @@ impl TenantConcurrency {
     }
 }
 
-/// Whether a tenant that has `own` of the `taken` job slots gets another. A tenant that is alone gets `depth` slots.
-pub(crate) fn may_tenant_take_slot(depth: usize, own: usize, taken: usize) -> bool {
-    own + taken < 2 * depth
+/// Whether a tenant that has `own` of the `taken` job slots gets another.
+pub(crate) fn may_tenant_take_slot(slots_of_lone_tenant: usize, own: usize, taken: usize) -> bool {
+    own + taken < 2 * slots_of_lone_tenant
 }
 
 /// Shares the slots for running one kind of job among the tenants, and queues the jobs that wait for a slot.

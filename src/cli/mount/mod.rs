@@ -54,7 +54,7 @@ use in_force::AppliedConfigFileContents;
 use options::spelled;
 use outline_file::StoreSummaryMemfd;
 use reporter::LifecycleReporter;
-use underlay::MountpointPreparation;
+use underlay::UndoableMountpointChanges;
 
 /// Runs `fencefs mount`. The daemon or supervisor runs in this process, or in a child that is started in the background.
 pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), EarlyExit> {
@@ -72,7 +72,7 @@ pub(super) fn run(args: &MountArgs, daemon_argv: &[OsString]) -> Result<(), Earl
         drive::require_store_on_mounted_drive
     };
     args.required_drive().map_or(Ok(()), |drive| require(drive, &args.store)).map_err(cannot_mount)?;
-    let mut underlay = MountpointPreparation::default();
+    let mut underlay = UndoableMountpointChanges::default();
     let run_here = |reporter: Arc<LifecycleReporter>| match args.supervise
         && args.connection_from_supervisor().is_none()
     {

@@ -7,7 +7,7 @@ use super::args::MountArgs;
 use super::changes;
 use super::options::spelled;
 use super::options::table::{self, OptionReloadRule};
-use super::underlay::MountpointPreparation;
+use super::underlay::UndoableMountpointChanges;
 use crate::channels::mailbox::ReloadMailbox;
 use crate::cli::shared::progress::Progress;
 use crate::cli::shared::{control_client, mountpoint, shrink_warning, tenant_changes};
@@ -53,7 +53,7 @@ fn reload(args: &MountArgs, argv: &[OsString], tenants: Option<&TenantsFile>) ->
         [running_options(daemon, &running_argv, &status), spelled::effective_options_for_display(argv, true)];
     let was_sealed = running.seal_mountpoint || options[0].iter().any(|option| option == "--seal-mountpoint");
     let mut argv = argv.to_vec();
-    let mut underlay = MountpointPreparation::default();
+    let mut underlay = UndoableMountpointChanges::default();
     if was_sealed {
         // If the directory under the mount was made immutable, a reload keeps it so, whatever the new options say.
         argv.push(spelled::IMMUTABLE_MOUNTPOINT_ARG.into());

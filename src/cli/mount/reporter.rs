@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::args::MountArgs;
 use super::logging;
-use super::underlay::MountpointPreparation;
+use super::underlay::UndoableMountpointChanges;
 use crate::channels::lock_file::ProgressXattrWriter;
 use crate::channels::pipe::ParentPipe;
 use crate::cli::shared::progress::Progress;
@@ -35,7 +35,7 @@ pub(super) struct LifecycleReporter {
     /// Whether this process notifies the service manager. Only a supervisor does, or a daemon in the foreground.
     is_main_process: bool,
     progress_line: Mutex<Option<Progress>>,
-    underlay: Mutex<MountpointPreparation>,
+    underlay: Mutex<UndoableMountpointChanges>,
 }
 
 impl LifecycleReporter {
@@ -43,7 +43,7 @@ impl LifecycleReporter {
     pub(super) fn new(
         args: &MountArgs,
         parent: Option<Arc<ParentPipe>>,
-        underlay: MountpointPreparation,
+        underlay: UndoableMountpointChanges,
     ) -> Result<Arc<LifecycleReporter>> {
         Ok(Arc::new(LifecycleReporter {
             // Make the path absolute now, since the daemon changes its directory later.

@@ -15,15 +15,15 @@ use crate::error::Result;
 use crate::os::mountinfo;
 use crate::supervision::place::MountPaths;
 
-/// A command's changes to the mountpoint. Dropping it without [`MountpointPreparation::commit`] leaves the mountpoint as it was.
+/// A command's changes to the mountpoint. Dropping it without [`UndoableMountpointChanges::commit`] leaves the mountpoint as it was.
 #[derive(Default)]
-pub(super) struct MountpointPreparation {
+pub(super) struct UndoableMountpointChanges {
     /// The directories that were made, innermost first.
     made: Vec<PathBuf>,
     to_seal: Option<(PathBuf, std::io::Result<OwnedFd>)>,
 }
 
-impl MountpointPreparation {
+impl UndoableMountpointChanges {
     /// Makes the mountpoint and its parents where they are missing.
     pub(super) fn create_missing_dirs(&mut self, mountpoint: &Path) -> Result<()> {
         let is_missing = |dir: &&Path| dir.symlink_metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
@@ -63,7 +63,7 @@ impl MountpointPreparation {
     }
 }
 
-impl Drop for MountpointPreparation {
+impl Drop for UndoableMountpointChanges {
     fn drop(&mut self) {
         // A directory that another program has filled or mounted on stays.
         self.made.iter().for_each(|dir| drop(std::fs::remove_dir(dir)));

@@ -44,7 +44,7 @@ impl NameResolver {
         if self.lifetimes.has_expired(id) {
             return Err(Error::no_key());
         }
-        if !self.lifetimes.has_cached_read_permission(id, &caller.credentials) {
+        if !self.lifetimes.is_known_to_be_readable_by(id, &caller.credentials) {
             let attr = self.view.attr_of(id, who)?.attr;
             if is_use {
                 require_permissions(&caller.credentials, READ, &attr, self.access.access_acl(who, id)?)?;

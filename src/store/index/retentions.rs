@@ -127,7 +127,7 @@ impl Index {
     }
 
     /// Returns whether a node is a key that is pinned until a deadline, and that `who` is known to be allowed to read.
-    pub(in crate::store) fn has_cached_read_permission(&self, id: NodeId, who: &Credentials) -> bool {
+    pub(in crate::store) fn is_known_to_be_readable_by(&self, id: NodeId, who: &Credentials) -> bool {
         self.retentions.readers.get(&id.slot()).is_some_and(|known| **known == *who)
             && self.linked(id).is_ok()
     }

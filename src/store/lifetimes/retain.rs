@@ -96,12 +96,12 @@ impl KeyLifetimes {
     }
 
     /// Returns whether the index alone shows that a value is there, and that `who` may read it.
-    pub(crate) fn has_cached_read_permission(&self, id: NodeId, who: &Credentials) -> bool {
+    pub(crate) fn is_known_to_be_readable_by(&self, id: NodeId, who: &Credentials) -> bool {
         if !self.has_had_retentions() || self.disk.health().may_have_lost_value(id.0) {
             return false;
         }
         let index = self.index.lock();
-        index.has_cached_read_permission(id, who) && !index.is_hidden_by_removal(id)
+        index.is_known_to_be_readable_by(id, who) && !index.is_hidden_by_removal(id)
     }
 
     /// For how many more seconds a linked value is protected from eviction, if its protection has a deadline.
