@@ -223,8 +223,8 @@ const FAIL_POINT_NAME_PREFIXES: [&str; 8] =
     ["removal.", "ledger.", "recover.", "migrate.", "retire.", "attach.", "legacy.", "publish."];
 
 /// Asserts that everything exists that the tables of a Markdown page name. A lower-case path with `::` is a test, a word
-/// with a prefix of `FAIL_POINT_NAME_PREFIXES` is a fail point, and identifiers after a path in src/ must occur in that file. Returns the
-/// numbers of tests and of identifiers, and the number of rows for each letter of the rows' IDs.
+/// with a prefix of `FAIL_POINT_NAME_PREFIXES` is a fail point, and identifiers after a path in src/ must occur in that
+/// file. Returns the numbers of tests and of identifiers, and the number of rows for each letter of the rows' IDs.
 fn check_matrix(matrix: &str) -> (usize, usize, BTreeMap<String, usize>) {
     let text = read(matrix);
     let mounted = read("mount-tests/main.rs");

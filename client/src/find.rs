@@ -107,7 +107,7 @@ pub(crate) fn call_batch_ioctl<const OPCODE: Opcode>(
 
 #[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
 fn ioctl<const OPCODE: Opcode>(file: &File, argument: &mut FindIoctlArgument) -> rustix::io::Result<()> {
-    // SAFETY: the kernel reads and writes at most the size that the opcode states, which for each one here is that of `FindIoctlArgument`. That has no
-    // padding, and any bytes are a valid value of it.
+    // SAFETY: the kernel reads and writes at most the size that the opcode states, which for each one here is that of
+    // `FindIoctlArgument`. That has no padding, and any bytes are a valid value of it.
     unsafe { rustix::ioctl::ioctl(file, Updater::<OPCODE, FindIoctlArgument>::new(argument)) }
 }

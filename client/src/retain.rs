@@ -117,8 +117,8 @@ fn send_retain_batch<B>(
         (count, at) = (count + 1, at + key.len() + 1);
     }
     argument.count = count as u32;
-    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `RetainIoctlArgument`. That has no padding,
-    // and any bytes are a valid value of it.
+    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `RetainIoctlArgument`.
+    // That has no padding, and any bytes are a valid value of it.
     unsafe {
         rustix::ioctl::ioctl(by_key, Updater::<RETAIN_IOCTL, RetainIoctlArgument>::new(&mut argument))
     }?;

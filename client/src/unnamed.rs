@@ -100,7 +100,7 @@ pub(crate) fn is_link_ioctl_unavailable(error: Errno) -> bool {
 
 #[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
 fn ioctl(file: &File, argument: &mut LinkIoctlArgument) -> rustix::io::Result<()> {
-    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `LinkIoctlArgument`. That has no padding,
-    // and any bytes are a valid value of it.
+    // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `LinkIoctlArgument`.
+    // That has no padding, and any bytes are a valid value of it.
     unsafe { rustix::ioctl::ioctl(file, Updater::<LINK_IOCTL, LinkIoctlArgument>::new(argument)) }
 }

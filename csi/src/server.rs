@@ -1,7 +1,7 @@
 //! gRPC on a Unix socket. Each call runs to its end on a blocking thread, even if the caller hangs up.
 //!
-//! The HTTP/2 library refuses a call whose `:authority` is the socket's path. kubelet sends `localhost` since Kubernetes 1.26, and so
-//! does any gRPC-Go client that dials a `unix:` address, as the sidecars do.
+//! The HTTP/2 library refuses a call whose `:authority` is the socket's path. kubelet sends `localhost` since Kubernetes
+//! 1.26, and so does any gRPC-Go client that dials a `unix:` address, as the sidecars do.
 
 use std::convert::Infallible;
 use std::os::unix::fs::FileTypeExt;

@@ -33,7 +33,8 @@ pub(crate) fn filesystem_uid_and_gid_of(tid: u32) -> Option<(u32, u32)> {
     for_files("Uid").zip(for_files("Gid")).filter(|_| status.number("Kthread") == Some(0))
 }
 
-/// Whether /proc belongs to this process's PID namespace. Otherwise [`filesystem_uid_and_gid_of`] would read the wrong thread's status.
+/// Whether /proc belongs to this process's PID namespace. Otherwise [`filesystem_uid_and_gid_of`] would read the wrong
+/// thread's status.
 pub(crate) fn is_proc_of_own_pid_namespace() -> bool {
     ThreadStatus::own().numbers("NSpid").is_some_and(|numbers| numbers.len() == 1)
 }

@@ -110,7 +110,8 @@ impl ExitWatch {
             return true;
         }
         let mut info = PidfdInfo { mask: INFO_EXIT, ..PidfdInfo::default() };
-        // SAFETY: PIDFD_GET_INFO reads and writes at most the size in its opcode, which is that of `info`; any bytes are valid there.
+        // SAFETY: PIDFD_GET_INFO reads and writes at most the size in its opcode, which is that of `info`; any bytes are
+        // valid there.
         let asked = unsafe {
             rustix::ioctl::ioctl(&self.pidfd, rustix::ioctl::Updater::<GET_INFO, _>::new(&mut info))
         };

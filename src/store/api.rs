@@ -1055,7 +1055,8 @@ impl Store {
     }
 
     /// Checks the limits when a value that was edited in place is closed. Fails with [`NoSpace`](crate::error::Kind::NoSpace) or
-    /// [`TenantQuota`](crate::error::Kind::TenantQuota) if the value has outgrown a quota. Such a value is deleted, now or at its last close.
+    /// [`TenantQuota`](crate::error::Kind::TenantQuota) if the value has outgrown a quota. Such a value is deleted, now or
+    /// at its last close.
     pub fn closes_edit(&self, id: NodeId, file: &File) -> Result<()> {
         self.editor.enforce_limits_at_edit_close(id, file)
     }

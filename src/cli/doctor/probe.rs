@@ -58,7 +58,8 @@ pub(super) struct UserDirectoryRights {
     pub(super) fs_group: Option<u32>,
 }
 
-/// Asks the kernel for the [`UserDirectoryRights`] in `dir` of the [`User`] on the next line of stdin, so that ACLs and mount options count.
+/// Asks the kernel for the [`UserDirectoryRights`] in `dir` of the [`User`] on the next line of stdin, so that ACLs and
+/// mount options count.
 pub(in crate::cli) fn probe_user_rights(dir: &Path) -> io::Result<Value> {
     let user: User = serde_json::from_str(&io::stdin().lines().next().transpose()?.unwrap_or_default())?;
     let opened = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;

@@ -15,7 +15,8 @@ use crate::error::Result;
 use crate::os::mountinfo;
 use crate::supervision::place::MountPaths;
 
-/// A command's changes to the mountpoint. Dropping it without [`UndoableMountpointChanges::commit`] leaves the mountpoint as it was.
+/// A command's changes to the mountpoint. Dropping it without [`UndoableMountpointChanges::commit`] leaves the mountpoint
+/// as it was.
 #[derive(Default)]
 pub(super) struct UndoableMountpointChanges {
     /// The directories that were made, innermost first.

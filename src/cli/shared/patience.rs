@@ -187,7 +187,8 @@ impl MountCallHelperProcess {
         Ok(said.and_then(|said| Ok(serde_json::from_str(&said)?)))
     }
 
-    /// Like [`MountCallHelperProcess::receive`], but the reply stays text, and the limit begins again whenever `advances` returns true.
+    /// Like [`MountCallHelperProcess::receive`], but the reply stays text, and the limit begins again whenever `advances`
+    /// returns true.
     pub(in crate::cli) fn receive_while_progressing(
         &mut self,
         limit: Duration,

@@ -50,8 +50,8 @@ pub(in crate::fuse) fn register_removal_callbacks(cache: &Arc<KernelCache>) {
 
 impl KernelCache {
     /// Invalidates every entry of the mount by raising the connection's epoch, which takes constant time and no lock. Returns
-    /// `false` if the removed nodes must be invalidated one by one instead: before Linux 6.16, and when the mount has other tenants.
-    /// The kernel detaches what is mounted on an invalidated entry, and shows its open files as deleted.
+    /// `false` if the removed nodes must be invalidated one by one instead: before Linux 6.16, and when the mount has other
+    /// tenants. The kernel detaches what is mounted on an invalidated entry, and shows its open files as deleted.
     ///
     /// Open files are not affected. A cached listing is dropped by invalidating its directory's attributes.
     fn invalidate_all_entries_by_epoch(&self) -> bool {

@@ -225,7 +225,8 @@ impl LastSyncTracker {
         self.may_be_damaged_by_known_write_error(value, file, attr)
     }
 
-    /// Like [`LastSyncTracker::check_for_writeback_damage`], but considers only the errors reported so far. Makes no system call on a sound disk.
+    /// Like [`LastSyncTracker::check_for_writeback_damage`], but considers only the errors reported so far. Makes no system
+    /// call on a sound disk.
     pub(in crate::store) fn may_be_damaged_by_known_write_error(
         &self,
         value: ValueId,

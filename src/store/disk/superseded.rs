@@ -54,7 +54,8 @@ impl StoreBeingOpened {
         self.listed.lock().get(tenant).is_some_and(|keys| keys.contains(key))
     }
 
-    /// Durably appends a key to the file `superseded`. Fails if the tenant already has [`MAX_SUPERSEDED_KEYS_PER_TENANT`] other keys listed.
+    /// Durably appends a key to the file `superseded`. Fails if the tenant already has [`MAX_SUPERSEDED_KEYS_PER_TENANT`]
+    /// other keys listed.
     pub(in crate::store) fn list_key_as_superseded(&self, tenant: &Tenant, key: &Key) -> Result<()> {
         match self.listed.lock().get(tenant) {
             Some(keys) if keys.contains(key) => return Ok(()),

@@ -37,5 +37,6 @@ pub fn copy_attributes(from: &File, to: &File) -> Result<()> {
     }
 }
 
-/// Marks a staged file that a client has open for reading, so that the next daemon does not truncate it. Holds a `ReadableStagedFileXattr`.
+/// Marks a staged file that a client has open for reading, so that the next daemon does not truncate it. Holds a
+/// `ReadableStagedFileXattr`.
 pub(in crate::store) const STAGED_OPEN_FOR_READING_XATTR: &str = "user.fencefs.readable";

@@ -28,8 +28,8 @@ const KEYS_PER_PROGRESS_REPORT: usize = 1 << 10;
 /// The batches' memory is released about this many times during a load.
 const MEMORY_RELEASES_PER_LOAD: usize = 32;
 
-/// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_SAVED_EVICTION_RANK`, so that the
-/// record sorts after every record that has a position in the saved eviction order.
+/// Returns a record's ctime in nanoseconds, as its sort key for eviction. The result is at least `NO_SAVED_EVICTION_RANK`,
+/// so that the record sorts after every record that has a position in the saved eviction order.
 fn ctime_rank(attr: &Attr) -> u64 {
     let sec = u64::try_from(attr.ctime.sec).unwrap_or(0);
     sec.saturating_mul(1_000_000_000)

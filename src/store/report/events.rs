@@ -99,8 +99,9 @@ impl StoreEventChannels {
         self.send(Event::Gone { parent, name: name.into(), node });
     }
 
-    /// Builds the entry of `.fencefs/events` for the eviction of a node, to pass to [`StoreEventChannels::publish_to_events_file`]. Call
-    /// it while the node is still linked. `None` if nobody reads that file.
+    /// Builds the entry of `.fencefs/events` for the eviction of a node, to pass to
+    /// [`StoreEventChannels::publish_to_events_file`]. Call it while the node is still linked. `None` if nobody reads that
+    /// file.
     pub(in crate::store) fn build_eviction_event(
         &self,
         index: &Index,

@@ -1,5 +1,5 @@
-//! The file `open-files`: the files that programs have open, for the next daemon. It names each by its file handle, since a deleted file
-//! has no other name.
+//! The file `open-files`: the files that programs have open, for the next daemon. It names each by its file handle, since a
+//! deleted file has no other name.
 //!
 //! The list is a hint. It is rewritten in the background while files stay open, and at a stop. Only the list of a stop is complete,
 //! and a checkpoint that holds values being edited is valid only with it.
