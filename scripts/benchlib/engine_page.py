@@ -91,7 +91,7 @@ def method(measured: Measured) -> str:
   fencefs is mounted with `{" ".join(measured["options"])}`.
 - Puts go into a full store of {FULL_MIB} MiB, so fencefs has to evict. On plain ext4, a thread of the client deletes the oldest
   files during the puts, so that both sides pay for eviction.
-- Cold gets read from a simulated disk on which each read takes {READ_US / 1000:g} ms. The kernel's caches are dropped before each round.
+- Cold gets read from a simulated drive on which each read takes {READ_US / 1000:g} ms. The kernel's caches are dropped before each round.
   The other gets and the puts use a loop device whose image file is in memory.
 - Each time is the median of {measured["rounds"]} rounds. In each round, plain ext4 and the mounts take their turns in a random order.
   A turn moves {measured["round_mib"]} MiB, but at most {MOST_KEYS} values. A turn of cold gets can be shorter.

@@ -98,7 +98,7 @@ def library_block(results: str) -> dict[str, str]:
             times = [by_heading[setting] for setting in settings if by_heading[setting]]
             return f"{times[0]} / {min(times, key=lambda time: float(time.replace(',', '')))}"
 
-        return [by_heading["Request"], *map(default_and_best, BACKENDS), by_heading["library, fencefs"]]
+        return [by_heading["Request"].replace("disk", "drive"), *map(default_and_best, BACKENDS), by_heading["library, fencefs"]]
 
     lines = [line(dict(zip(table[0], cells, strict=True))) for cells in table[1:] if re.search(LIBRARY_ROWS, cells[0])]
     return {"library": markdown_table(["Milliseconds: defaults / best setting", *(settings[0] for settings in BACKENDS), "library"], lines)}
@@ -124,7 +124,7 @@ def large_block(results: str) -> dict[str, str]:
 on ext4, and measures with warm kernel caches. `benches/results/bench.md` describes the machine and the method, and has more rows.
 
 Two cases take longer than the table shows. If a crash is followed by a reboot, the daemon's scan at its next start also has to read
-the inode of each value's file from the disk. And large values take longer to delete than empty ones.
+the inode of each value's file from the drive. And large values take longer to delete than empty ones.
 
 {markdown_table(head, lines)}
 

@@ -2,7 +2,7 @@
 //!
 //! # Disk failures (docs/reference/operations.md)
 //!
-//! The daemon's [regular test of the disk](../operators.md#disk-failures) writes a block.
+//! The daemon's [regular test of the disk](../operators.md#drive-failures) writes a block.
 //! The test also runs at once after an I/O error.
 //! The log reports a failure once.
 //! While the disk hangs, the daemon serves the calls that do not need it, as long as no more than 64 programs

@@ -5,7 +5,7 @@
 //! # Quotas of the filesystem (docs/reference/capacity.md)
 //!
 //! A project quota on the store's filesystem shows in the free space, so the rules of a
-//! [full disk](../capacity.md#when-the-disk-is-full) apply to it.
+//! [full disk](../capacity.md#when-the-drive-is-full) apply to it.
 //!
 //! When the quota of a user, a group or a btrfs subvolume refuses a write, fencefs evicts 5 % of the data, up
 //! to 128 MiB, and repeats the write. The store stays at that size for ten minutes, and then grows again.
