@@ -15,6 +15,7 @@ fn survivors(path: &str, use_prompt: &str) -> Vec<String> {
     // Some directories take a block, so step down until a prompt has lost part of its blocks.
     for percent in (40..70).rev() {
         m.control(&format!("evict to={percent}")).0.unwrap();
+        m.wait_for_rest();
         let left = a.text("' '.join(''.join('.#'[os.path.basename(k) in os.listdir(os.path.dirname(k))] for k in p) for p in prompts)");
         if left.split(' ').any(|prompt| prompt.contains('#') && prompt.contains('.')) {
             return left.split(' ').map(str::to_owned).collect();
