@@ -80,7 +80,7 @@ pub(in crate::store) enum GrowthRefusalCause {
     Shortage(OpenFileSpaceShortage),
 }
 
-/// Decides whether a file may grow, by the rules of "Writes in progress" and "When the disk is full" in docs/capacity.md.
+/// Decides whether a file may grow, by the rules of "Writes in progress" and "When the drive is full" in docs/capacity.md.
 pub(in crate::store) fn decide_whether_file_may_grow(
     file: &FileGrowthFacts,
     moment: GrowthCheckOccasion<'_>,
