@@ -23,6 +23,6 @@ impl Disk {
         how: RenameHow,
     ) -> Result<()> {
         self.spare_blocks()
-            .release_and_retry_for_quarantine(|| dir.rename(name, &self.quarantine, new_name, how))
+            .release_and_retry_also_on_ext4(|| dir.rename(name, &self.quarantine, new_name, how))
     }
 }

@@ -3,7 +3,8 @@
 //! XFS reserves blocks for every create and every change of an attribute, though it seldom uses them. btrfs needs a
 //! new block for every write, even one that deletes a value from a legacy bucket (a file of many values). So the
 //! file `STORE/spare` occupies a few blocks, which are released for one such operation and allocated again right
-//! after it. ext4 needs them only when the quarantine's directory grows. On other filesystems the file is not created.
+//! after it. ext4 needs them only when the quarantine's directory grows, or to copy a block of attributes that two files
+//! share before it changes that block. On other filesystems the file is not created.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -33,15 +34,15 @@ struct SpareFile {
     users: usize,
     /// The spare file has all its blocks allocated.
     is_complete: bool,
-    is_only_for_quarantine: bool,
+    is_ext4: bool,
 }
 
 impl SpareDiskBlocks {
     /// Opens or creates the spare file, if the filesystem needs one. If the disk is too full for that, there
     /// are no spare blocks.
     pub(in crate::store) fn open(root: &Dir) -> Result<SpareDiskBlocks> {
-        let is_only_for_quarantine = os::is_ext4(root);
-        if !os::needs_spare_blocks(root) && !is_only_for_quarantine {
+        let is_ext4 = os::is_ext4(root);
+        if !os::needs_spare_blocks(root) && !is_ext4 {
             return Ok(SpareDiskBlocks::default());
         }
         let file = match root.open_file(layout::RESERVED_BLOCKS_FILE, true)? {
@@ -51,7 +52,7 @@ impl SpareDiskBlocks {
                 created => created?,
             },
         };
-        let state = SpareFile { file, users: 0, is_complete: false, is_only_for_quarantine };
+        let state = SpareFile { file, users: 0, is_complete: false, is_ext4 };
         let spare = SpareDiskBlocks(Some(Arc::new(Mutex::new(state))));
         spare.refill();
         Ok(spare)
@@ -63,11 +64,15 @@ impl SpareDiskBlocks {
         &self,
         run: impl FnMut() -> Result<T>,
     ) -> Result<T> {
-        self.release_and_retry_if(|state| !state.is_only_for_quarantine, run)
+        self.release_and_retry_if(|state| !state.is_ext4, run)
     }
 
-    /// [`SpareDiskBlocks::release_and_retry_if_disk_full`] for a rename into the quarantine.
-    pub(super) fn release_and_retry_for_quarantine(&self, run: impl FnMut() -> Result<()>) -> Result<()> {
+    /// [`SpareDiskBlocks::release_and_retry_if_disk_full`] for the few operations that may use up ext4's spare blocks: a
+    /// rename into the quarantine, and the release of a retention.
+    pub(in crate::store) fn release_and_retry_also_on_ext4<T>(
+        &self,
+        run: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
         self.release_and_retry_if(|_| true, run)
     }
 
@@ -86,7 +91,7 @@ impl SpareDiskBlocks {
             }
             state.is_complete = false;
             os::truncate(&state.file, 0)?;
-            if state.is_only_for_quarantine {
+            if state.is_ext4 {
                 // ext4 reuses freed blocks only once its journal has committed.
                 os::sync_file(&state.file)?;
             }
@@ -102,7 +107,7 @@ impl SpareDiskBlocks {
     pub(in crate::store) fn refill(&self) {
         let Some(mut state) = self.0.as_deref().map(Mutex::lock) else { return };
         if state.users == 0 && !state.is_complete {
-            let bytes = if state.is_only_for_quarantine { EXT4_SPARE_FILE_BYTES } else { SPARE_FILE_BYTES };
+            let bytes = if state.is_ext4 { EXT4_SPARE_FILE_BYTES } else { SPARE_FILE_BYTES };
             state.is_complete = os::reserve_blocks(&state.file, bytes);
         }
     }

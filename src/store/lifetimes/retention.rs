@@ -100,7 +100,7 @@ impl KeyLifetimes {
             None => self
                 .disk
                 .spare_blocks()
-                .release_and_retry_if_disk_full(|| os::xattr_remove(file, RETENTION_END_XATTR))
+                .release_and_retry_also_on_ext4(|| os::xattr_remove(file, RETENTION_END_XATTR))
                 .map(drop),
         }
     }

@@ -686,3 +686,19 @@ fn a_reserve_is_kept_when_a_victim_takes_its_shadow_along() {
     ];
     passes("ext4", WITH_BUCKETS_FSYNC_AND_FIFO, ops);
 }
+
+#[test]
+fn a_full_ext4_releases_a_retention_from_a_block_of_attributes_that_two_keys_share() {
+    let [first, second] = ["o", "p"].map(|letter| Path::top("a").join(&letter.repeat(30)));
+    let ops = [
+        put(&first, 100),
+        put(&second, 100),
+        Op::Retain(first.clone(), 2),
+        Op::Retain(second.clone(), 2),
+        Op::SetTtl(first, true),
+        Op::FillDisk,
+        Op::SetTtl(second.clone(), true),
+        Op::Retain(second, 0),
+    ];
+    passes("ext4", WITHOUT_SYNCS, ops);
+}
