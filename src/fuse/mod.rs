@@ -2,6 +2,7 @@
 //!
 //! `mount/dispatch.rs` hands each request to a *component*: a folder with one type, whose fields list all that it can
 //! reach. A component calls only the shared tables and lower components. `mount/fs.rs` builds them in that order.
+//! The head of each folder lists the mount's components that it calls. Its fields also show those of the store.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -44,6 +45,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 mod tickets;
+#[allow(clippy::disallowed_types, reason = "the control file's commands run on `Removals`")]
 mod virtual_files;
 mod writes;
 

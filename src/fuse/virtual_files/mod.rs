@@ -1,7 +1,7 @@
 //! `VirtualFiles` serves the files in `.fencefs`. It owns their open streams, and the readers of the event feed. It may
-//! call the components `AccessControl` and `NodeView`.
+//! call the components `AccessControl` and `NodeView`, and it runs commands on `Removals`.
 //!
-//! The files are control, status, metrics, requests, fleet, events, and by-key.
+//! The files are control, status, metrics, requests, fleet, events, and by-key. `inodes/virtual_ino.rs` names and numbers them.
 //!
 //! # The files in .fencefs (docs/reference/control-file.md)
 //!

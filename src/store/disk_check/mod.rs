@@ -1,5 +1,5 @@
 //! `DiskCheck` probes and syncs the disk, corrects the last sync's time if the clock was set back, and deletes the values
-//! that a disk error has damaged. It owns the thread that does so.
+//! that a disk error has damaged. It starts the thread that does so.
 //!
 //! It may call `AttributeWriter`, `KeyTree`, `Removing`, `SpaceAllocator` and `Records`.
 

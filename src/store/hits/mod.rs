@@ -1,5 +1,5 @@
 //! `HitCounter` counts hits and misses, and feeds the estimator of hit ratios. It owns the hits and misses that are
-//! not certain yet.
+//! not certain yet. The counts themselves are in `counting/`.
 //!
 //! It may call `Quotas`.
 

@@ -7,7 +7,7 @@
 //! immutable, which only ext4 applies to descriptors that are open already.
 //!
 //! `InheritedOpenFileTracker` owns the list of these files. It may call `ValueEditor`, `AttributeWriter`, `SpaceAllocator`, and
-//! the lower components among its fields.
+//! the lower components among its fields. It revokes descriptors through a callback to the mount's `DescriptorRevoker`.
 //!
 //! # Files that stay open (docs/reference/operations.md)
 //!

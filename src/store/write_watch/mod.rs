@@ -1,5 +1,5 @@
-//! `WriteWatch` samples the files that are being written, and discards those that cannot be kept. It owns the thread
-//! that does so.
+//! `WriteWatch` samples the files that are being written, and discards those that cannot be kept. It starts the thread
+//! that does so. A callback lets the mount's `DescriptorRevoker` stop the writers of a discarded file.
 //!
 //! It may call `InheritedOpenFileTracker`, `AttributeWriter`, `SpaceAllocator`, `SpaceMeter` and `Quotas`.
 
