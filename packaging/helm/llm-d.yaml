@@ -14,7 +14,7 @@ decode:
   initContainers:
     - name: adapters
       # Put your registry before the name.
-      image: fencefs-adapters:0.7.0
+      image: fencefs-adapters:0.8.0
       args: [/adapters]
       volumeMounts:
         - {name: adapters, mountPath: /adapters}

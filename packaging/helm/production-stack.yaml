@@ -17,7 +17,7 @@ servingEngineSpec:
       initContainer:
         name: adapters
         # Put your registry before the name.
-        image: fencefs-adapters:0.7.0
+        image: fencefs-adapters:0.8.0
         args: [/adapters]
         extraVolumeMounts:
           - {name: adapters, mountPath: /adapters}

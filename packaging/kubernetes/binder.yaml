@@ -76,7 +76,7 @@ spec:
       serviceAccountName: fencefs-binder
       containers:
         - name: binder
-          image: fencefs-csi:0.7.0
+          image: fencefs-csi:0.8.0
           args: [bind-claims]
           resources: {requests: {cpu: "0", memory: "0"}}
           securityContext:

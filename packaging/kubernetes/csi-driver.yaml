@@ -137,7 +137,7 @@ spec:
       serviceAccountName: fencefs-csi
       containers:
         - name: driver
-          image: fencefs-csi:0.7.0
+          image: fencefs-csi:0.8.0
           args:
             - --endpoint=unix:///csi/csi.sock
             - --mount=/srv/fencefs/mnt

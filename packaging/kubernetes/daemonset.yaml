@@ -64,7 +64,7 @@ spec:
       initContainers:
         # Does nothing, but its limit makes the pod Burstable. All BestEffort pods together have the lowest weight.
         - name: cpu-weight
-          image: fencefs-csi:0.7.0
+          image: fencefs-csi:0.8.0
           args: [--version]
           resources:
             requests: {cpu: "0", memory: "0"}
@@ -78,7 +78,7 @@ spec:
       # A second container could make this pod unready, and a rollout deletes an unready pod together with its mount.
       containers:
         - name: fencefs
-          image: fencefs:0.7.0
+          image: fencefs:0.8.0
           args:
             - mount
             - --foreground

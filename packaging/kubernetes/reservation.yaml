@@ -46,7 +46,7 @@ spec:
       automountServiceAccountToken: false
       containers:
         - name: reservation
-          image: fencefs-csi:0.7.0
+          image: fencefs-csi:0.8.0
           args: [idle]
           resources:
             requests: {cpu: 250m, memory: 4Gi}

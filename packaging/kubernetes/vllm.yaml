@@ -51,7 +51,7 @@ spec:
       securityContext: {runAsUser: 2000, runAsGroup: 0, fsGroup: 2000}
       initContainers:
         - name: adapters
-          image: fencefs-adapters:0.7.0
+          image: fencefs-adapters:0.8.0
           args: [/adapters]
           volumeMounts:
             - {name: adapters, mountPath: /adapters}
