@@ -114,7 +114,7 @@ def page(rows: list[Row], args: argparse.Namespace) -> str:
 
     filesystem = subprocess.run(["findmnt", "-no", "FSTYPE", "-T", args.directory], check=True, capture_output=True, text=True).stdout
     return (f"Milliseconds for one request, median of {args.rounds} interleaved rounds, on {os.cpu_count()} CPUs with Linux "
-            f"{'.'.join(platform.release().split('.')[:2])}. The machine's own disk has {filesystem.strip()}.\n\n"
+            f"{'.'.join(platform.release().split('.')[:2])}. The machine's own drive has {filesystem.strip()}.\n\n"
             f"{table(rows, milliseconds)}\n\nProcessor seconds for each GiB, of the client and the daemon:\n\n{table(rows, cpu)}\n")
 
 def main() -> None:
@@ -131,7 +131,7 @@ def main() -> None:
 
     rows: list[Row] = []
     start = time.monotonic()
-    parts = [(slow_disk, "load, 1 ms disk", True), (own_disk, "load, own disk", True), (own_disk, "put, own disk", False)]
+    parts = [(slow_disk, "load, 1 ms drive", True), (own_disk, "load, own drive", True), (own_disk, "put, own drive", False)]
     for disk, name, is_load in parts:
         with disk(args) as place:
             # The clients' user may not be able to read the environment, so root has the engines import what they need.

@@ -1,7 +1,6 @@
 """A mount with the README's options and its client, each in a cgroup of its own, for the part `age`."""
 
 import contextlib
-import json
 import multiprocessing
 import os
 import signal
@@ -9,7 +8,6 @@ import subprocess
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
 from typing import NamedTuple
 
 from benchlib import age_work, recipe
@@ -94,7 +92,7 @@ class AgedMount:
         return self._processor_seconds() - before < REST_SHARE * REST_SECONDS
 
     def _is_ready(self) -> bool:
-        return bool(json.loads(Path(self.mountpoint, ".fencefs/status").read_text())["state"] == "ready")
+        return recipe.state_of(self.mountpoint) == "ready"
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + PATIENCE_SECONDS

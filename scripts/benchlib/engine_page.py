@@ -114,8 +114,8 @@ def section(measured: Measured) -> str:
 - **overwrite** puts a key that exists. **mmap** gets a value through a map, and **pread** in reads of 4 KiB.
 - **stat** and **lookup-missing** repeat their names, so the kernel's cache can answer. **create-unlink** makes and deletes an empty file.
 - **readdir** lists a directory{listed} that has just changed, and **readdir-again** one that has not. Their time is for each name.
-- Cold puts use the simulated disk too, where a sync takes {SYNC_US / 1000:g} ms. Rows that say XFS run on XFS and are compared with it.
-- The real disk is the machine's own, with {measured["real disk"]}. Its rows include a sync at the end of each round.
+- Cold puts use the simulated drive too, where a sync takes {SYNC_US / 1000:g} ms. Rows that say XFS run on XFS and are compared with it.
+- The real drive is the machine's own, with {measured["real drive"]}. Its rows include a sync at the end of each round.
 - Puts begin beside {STANDING_KEYS:,} small values. Before a buffered round, a scratch file of its size is written and deleted.
 - load of the machine before: {measured["load"]:.1f}
 - command: `scripts/bench --parts engines --rounds {measured["rounds"]} --round-mib {measured["round_mib"]} --seed {measured["seed"]}`
@@ -126,7 +126,7 @@ def section(measured: Measured) -> str:
 
 ### Processor time
 
-Of the client and the server together, as a multiple of ext4's. Kernel threads and the simulated disk are left out.
+Of the client and the server together, as a multiple of ext4's. Kernel threads and the simulated drive are left out.
 
 {times(measured, "processor")}
 

@@ -52,7 +52,7 @@ class Row(NamedTuple):
             "fsync" if self.syncs else "",
             f"{self.threads} thread{'s' if self.threads > 1 else ''}",
             "" if self.is_full else "with room",
-            {REAL: "real disk", XFS: "XFS"}.get(self.disk, ""),
+            {REAL: "real drive", XFS: "XFS"}.get(self.disk, ""),
             f"{self.busy_processes} busy processes" if self.busy_processes else "",
         ]
         return ", ".join(filter(None, parts))

@@ -183,7 +183,7 @@ def begin(args: argparse.Namespace) -> tuple[dict[str, Any], list[Row]]:
     method = {"rounds": args.rounds, "seed": args.seed, "round_mib": args.round_mib, "options": options}
     measured: dict[str, Any] = {**method} | {table: {} for table in (*TABLES, "counts")} | {
         "load": os.getloadavg()[0],
-        "real disk": first_line("findmnt", "-no", "FSTYPE", "-T", args.disk),
+        "real drive": first_line("findmnt", "-no", "FSTYPE", "-T", args.disk),
     }
     if args.resume:
         measured = read_json(args.figures)

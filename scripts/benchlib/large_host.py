@@ -109,7 +109,7 @@ def measure_lone_puts(cells: list[Cell], args: argparse.Namespace) -> Measured:
 def method(args: argparse.Namespace) -> str:
     mergerfs = f"{args.peers[MERGERFS].version} has {MERGERFS_THREADS} threads" if args.peers else "mergerfs was not run"
     return f"""- mounts: fencefs has `{' '.join(recipe.words_of(recipe.options_of(args.binary)))}`, and {mergerfs}.
-- disk: a read takes {LATENCY:g} s ({LargeGets.latency:g} s for gets of 8 MiB, {BufferedGets.latency:g} s for buffered gets), and a write
+- drive: a read takes {LATENCY:g} s ({LargeGets.latency:g} s for gets of 8 MiB, {BufferedGets.latency:g} s for buffered gets), and a write
   takes no time. With direct puts it is the reverse. By default a loop device holds 128 requests, which is the ceiling of all rows.
   Read-ahead is {READ_AHEAD_KIB} KiB. Each inode has its own block, and costs one read, as the scattered inodes of an aged store do.
 - clients: the threads of an ordinary user make vLLM's calls in {DIRECTORIES} directories of one tenant.
@@ -120,7 +120,7 @@ def method(args: argparse.Namespace) -> str:
   Without fencefs, each writer deletes one victim itself, and the directories are the shards.
   On a mount, the daemon counts the puts. Cold shards with {VARYING_THREADS} threads show the worst of {VARYING_RUNS} runs.
   Shards have the size that 150,000 keys give them. The neighbour is another tenant, which makes {Neighbour.gets} direct gets.
-  One thread's buffered puts are SGLang's, into a store with room on a disk in memory, and are medians of {args.rounds} rounds.
+  One thread's buffered puts are SGLang's, into a store with room on a drive in memory, and are medians of {args.rounds} rounds.
 """
 
 

@@ -32,6 +32,6 @@ def run_library(args: argparse.Namespace) -> str:
 - method: a load is the lookup and the read of one request after all caches are dropped. A put is timed until the call returns, so the
   buffered ones (`fast_file`, `fs_native` without O_DIRECT, `direct=False`) have only reached the page cache. The engines' backends run on
   plain ext4, at their defaults and with as many threads as the library has. The library runs as vLLM's tier, and fio reads its files at
-  the same depth. The 1 ms disk is simulated in memory, on the same processors, and is formatted with `mkfs.ext4 -I 512`.
+  the same depth. The 1 ms drive is simulated in memory, on the same processors, and is formatted with `mkfs.ext4 -I 512`.
   The engines run as an ordinary user, and the mount has the README's options.
 """

@@ -15,7 +15,7 @@ MILLIONS = (1, 10, 100)
 # The columns of client/bench/table.py for each engine, with its defaults first; and the rows that the manual shows.
 BACKENDS = (("vLLM `fs`", "`fs`, 32 threads"), ("SGLang `fast_file`", "`fast_file`, 32 readers"),
             ("LMCache `fs_native`", "`fs_native`, 32 workers", "the same, O_DIRECT"))
-LIBRARY_ROWS = r"1 ms disk, \d+ x (128|768) KiB| x 2 MiB"
+LIBRARY_ROWS = r"1 ms drive, \d+ x (128|768) KiB| x 2 MiB"
 SIZES = [size_name(kib) for kib in SIZES_KIB]
 
 
@@ -98,7 +98,7 @@ def library_block(results: str) -> dict[str, str]:
             times = [by_heading[setting] for setting in settings if by_heading[setting]]
             return f"{times[0]} / {min(times, key=lambda time: float(time.replace(',', '')))}"
 
-        return [by_heading["Request"].replace("disk", "drive"), *map(default_and_best, BACKENDS), by_heading["library, fencefs"]]
+        return [by_heading["Request"], *map(default_and_best, BACKENDS), by_heading["library, fencefs"]]
 
     lines = [line(dict(zip(table[0], cells, strict=True))) for cells in table[1:] if re.search(LIBRARY_ROWS, cells[0])]
     return {"library": markdown_table(["Milliseconds: defaults / best setting", *(settings[0] for settings in BACKENDS), "library"], lines)}

@@ -310,7 +310,7 @@ For the figures in brackets, both tenants do the same work in two directories on
 {markdown_table(head, rows)}
 
 {machine}
-- method: the filesystem is ext4, on a simulated disk where a read takes {READ_US / 1000:g} ms and a sync takes {SYNC_US / 1000:g} ms.
+- method: the filesystem is ext4, on a simulated drive where a read takes {READ_US / 1000:g} ms and a sync takes {SYNC_US / 1000:g} ms.
   Each load runs once, on a new store with the README's options. Both tenants run as an ordinary user.
   - Every {args.pace:g} ms, the quiet tenant gets one value of {QUIET_BYTES >> 10} KiB from the page cache, and overwrites another value.
   - The writers with fsync put values of {QUIET_BYTES >> 10} KiB. All other writers put values of 2 MiB, and delete each one after its put.
@@ -318,7 +318,7 @@ For the figures in brackets, both tenants do the same work in two directories on
   - The load "directory renames" renames a directory of {scene.scaled(RENAMED):,} keys back and forth.
   - The load "listings" repeatedly lists a directory of {scene.scaled(LISTED):,} names.
   - The writers, the O_DIRECT readers, the renames and the listings each run for {SECONDS * scene.scale:g} s.
-  - The cold readers and `fencefs prefetch` read {scene.scaled(COLD_VALUES):,} values of 1 MiB from the disk, each value once.
+  - The cold readers and `fencefs prefetch` read {scene.scaled(COLD_VALUES):,} values of 1 MiB from the drive, each value once.
     "Attached values" are files in Mooncake's format, which the mount serves with `--attach-legacy`.
   - The huge put writes one value that is half as large as the busy tenant's quota of {scene.scaled(FULL_MIB):,} MiB.
     That quota is full, so fencefs has to evict small values. On plain ext4, nothing is deleted to make room.

@@ -72,13 +72,13 @@ def made_up_engines(fence: float) -> dict[str, Any]:
     figures = {"native": 100, "fencefs": fence, engine_rows.COPYING: 300, engine_rows.MERGERFS: 200}
     rows = {str(row): {name: [figures.get(name, 150)] * 2 for name in row.columns} for row in engine_rows.ROWS}
     counted = {"fencefs": {"requests": {"LOOKUP": 3, "CREATE": 5}, "system calls": {"read": 8}}}
-    return {"about": "- kernel: Linux 6.1.0", "rounds": 7, "seed": 1, "round_mib": 8, "options": [], "load": 0, "mergerfs": "", "real disk": "",
+    return {"about": "- kernel: Linux 6.1.0", "rounds": 7, "seed": 1, "round_mib": 8, "options": [], "load": 0, "mergerfs": "", "real drive": "",
             "rows": rows, "processor": rows, "event loop": rows, "counts": {str(row): counted for row in engine_rows.ROWS if row.is_counted}}
 
 
 def test_library() -> None:
     head = ["Request", *(setting for settings in manual.BACKENDS for setting in settings), "library, fencefs"]
-    table = markdown_table(head, [["put, own disk, 8 x 2 MiB", "1,100", "900", "5", "", "7", "9", "6", "4"]])
+    table = markdown_table(head, [["put, own drive, 8 x 2 MiB", "1,100", "900", "5", "", "7", "9", "6", "4"]])
     block = manual.library_block(page({"library": f"{table}\n"}, ""))["library"]
     expect(block.endswith("| 1,100 / 900 | 5 / 5 | 7 / 6 | 4 |"), "the manual has the defaults and the best setting")
 

@@ -163,9 +163,9 @@ def run_stock(args: argparse.Namespace) -> str:
 {about(args, True, " and off")}
 - method: each time is the median of {args.rounds} rounds, in which the rows of one kind take turns.
   - The AIO reads load {BATCH} files of {PAGE_BYTES >> 10} KiB with O_RDWR and O_DIRECT, as SGLang's `nixl` does.
-    A read of the disk takes {READ_SECONDS * 1000:g} ms.
+    A read of the drive takes {READ_SECONDS * 1000:g} ms.
   - A cached hit is a stat(2) of a key, through the mountpoint unless the row says otherwise.
   - A buffered load reads {VALUE_BYTES / (1 << 20):g} MiB without passthrough.
-    A read of the disk takes {LocalDevice.read_us / 1000:g} ms.
+    A read of the drive takes {LocalDevice.read_us / 1000:g} ms.
     The load reads {SHORT_READ_BYTES >> 10} KiB at a time, which gives the requests of a kernel before Linux 7.3.
 """

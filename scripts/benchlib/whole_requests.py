@@ -172,15 +172,15 @@ def run_requests(args: argparse.Namespace) -> str:
         small_work = time_small_work(*places)
     return f"""{markdown_table([HEAD, *SHAPES], local_loads + puts)}
 
-{markdown_table([f"From a disk with {SlowDevice.read_us / 1000:g} ms reads", *SHAPES], slow_loads)}
+{markdown_table([f"From a drive with {SlowDevice.read_us / 1000:g} ms reads", *SHAPES], slow_loads)}
 
 {small_work}
 
 {about(args, True, " and off")}
 - method: each figure is a client's time on a mount, divided by the same client's time on plain ext4. The time on ext4 is in brackets.
   Each time is the median of {args.rounds} rounds, in which plain ext4 and the mounts take turns.
-  The first table's loads read a simulated disk on which a read takes {LocalDevice.read_us / 1000:g} ms.
-  That disk also needs processor time.
+  The first table's loads read a simulated drive on which a read takes {LocalDevice.read_us / 1000:g} ms.
+  That drive also needs processor time.
   The puts and the last table use a loop device whose image file is in memory.
   The clients run as an ordinary user, on mounts with the README's options.
   The stores have free space, so fencefs evicts nothing. The kernel's caches are dropped before each load and each cold lookup.
