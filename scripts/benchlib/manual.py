@@ -16,6 +16,9 @@ MILLIONS = (1, 10, 100)
 BACKENDS = (("vLLM `fs`", "`fs`, 32 threads"), ("SGLang `fast_file`", "`fast_file`, 32 readers"),
             ("LMCache `fs_native`", "`fs_native`, 32 workers", "the same, O_DIRECT"))
 LIBRARY_ROWS = r"1 ms drive, \d+ x (128|768) KiB| x 2 MiB"
+# The README's words for the calls that can be the slowest of all.
+PLAIN_NAMES = {"SGLang create-unlink": "create and delete an empty file", "SGLang get 4 KiB": "load 4 KiB from memory",
+               "SGLang lookup-missing": "look up a missing key", "SGLang stat": "look up a key"}
 SIZES = [size_name(kib) for kib in SIZES_KIB]
 
 
@@ -82,8 +85,8 @@ def headline_block(results: str) -> dict[str, str]:
     lines = [[f"{cells[0]}, {size}", *re.findall(r"[\d.]+", cells[2])[:2]] for cells in requests[1:] if "library" not in cells[0]]
     lines += [["Put with SGLang's calls, 2 MiB", *cells[2:4]] for cells in calls if cells[0] == "SGLang put 2 MiB, 8 threads"]
     slowest = max(calls[1:], key=lambda cells: float(cells[2] or 0))
-    work = slowest[0].partition(",")[0].replace("SGLang create-unlink", "create and delete an empty file")
-    lines.append([f"Slowest case: {work}", slowest[2], slowest[3] or "not measured"])
+    work = slowest[0].partition(",")[0]
+    lines.append([f"Slowest case: {PLAIN_NAMES.get(work, work)}", slowest[2], slowest[3] or "not measured"])
     return {"headline": markdown_table(["Work", "With passthrough", "Without"], lines)}
 
 

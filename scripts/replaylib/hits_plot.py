@@ -41,7 +41,7 @@ def draw(played: list[Series]) -> str:
 
     out = ['<svg xmlns="http://www.w3.org/2000/svg" width="800" height="325" font-family="sans-serif" font-size="13" fill="#1f2328">',
            '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
-           '<text x="20" y="32" font-size="17" font-weight="bold">Prompt blocks that vLLM loads from each of three equal disks</text>',
+           '<text x="20" y="32" font-size="17" font-weight="bold">Prompt blocks that vLLM loads from each of three equal drives</text>',
            f'<text x="{x(prompts / 2)}" y="{BOTTOM + 40}" text-anchor="middle">Requests</text>']
     for percent in range(0, most + 1, 10):
         out.append(f'<path d="M{LEFT},{y(percent)}H{RIGHT}" stroke="#d0d7de"/>')
