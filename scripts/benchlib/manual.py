@@ -17,7 +17,7 @@ BACKENDS = (("vLLM `fs`", "`fs`, 32 threads"), ("SGLang `fast_file`", "`fast_fil
             ("LMCache `fs_native`", "`fs_native`, 32 workers", "the same, O_DIRECT"))
 LIBRARY_ROWS = r"1 ms drive, \d+ x (128|768) KiB| x 2 MiB"
 # The README's words for the calls that can be the slowest of all.
-PLAIN_NAMES = {"SGLang create-unlink": "create and delete an empty file", "SGLang get 4 KiB": "load 4 KiB from memory",
+PLAIN_NAMES = {"SGLang create-unlink": "create and delete an empty file", "SGLang get 4 KiB": "load a cached file of 4 KiB",
                "SGLang lookup-missing": "look up a missing key", "SGLang stat": "look up a key"}
 SIZES = [size_name(kib) for kib in SIZES_KIB]
 
