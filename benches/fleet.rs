@@ -41,10 +41,15 @@ fn main() -> Result<()> {
         ledger.submit(&Scope::Tenant(tenant), Mode::Physical, None)?;
     }
     measure("start", members, &|n| ledger.register(storages[n], &[], Uuid::new_v4()))?;
+    // The fleet's size decides how often a poll also looks for completed requests.
+    ledger.count()?;
+    // A ledger skips the unchanged rows only for a store that it has registered.
+    let newest = storages[members - 1];
+    ledger.standing(newest)?;
+    measure("poll", calls, &|_| ledger.standing(newest).map(drop))?;
     // One that keeps no leases: those of so many daemons would run out in one, and be renewed all the time.
     let ledger = EtcdLedger::new(&settings)?;
     measure("poll after a change", calls.min(members), &|n| ledger.standing(any(n)).map(drop))?;
-    measure("poll", calls, &|n| ledger.standing(any(n)).map(drop))?;
     measure("look for open requests", calls, &|_| ledger.unfinished().map(drop))?;
     let raw = Raw::new(&settings.endpoints[0], calls.min(members))?;
     measure("renew a lease", calls, &|n| raw.renew(n))?;

@@ -13,6 +13,9 @@ from benchlib.devices import LONGEST_REMOVAL, Devices, daemon_of, helper, memory
 from benchlib.page import about
 from benchlib.trees import KEYS_A_DIRECTORY, tree_name
 
+# XFS reserves 20 KiB for a small file until it writes the file back. Without that room, the store would evict records.
+SPARE_BYTES_A_RECORD = 28 << 10
+
 
 def look_natively(tree):
     """find -type f, and then one attribute of each file; seconds, and how many files."""
@@ -138,7 +141,7 @@ def recovery_section(by_kind, args, passthrough):
 
 def run_recovery(args):
     args.writer = helper("records", args.binary)
-    image_bytes = (2 << 30) + args.records * ((args.record_bytes + 4095) // 4096 * 4096 + 6144)
+    image_bytes = (2 << 30) + args.records * ((args.record_bytes + 4095) // 4096 * 4096 + SPARE_BYTES_A_RECORD)
     by_kind, passthrough = {}, None
     for kind in args.on:
         # An inode a record, and one for each shard.
