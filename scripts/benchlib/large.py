@@ -234,8 +234,8 @@ def run_large(args: argparse.Namespace) -> str:
     lines = [[f"{row.label}, {row.unit}", *(f"{figures[row]:,.2f}" for figures in by_size.values())] for row in ROWS]
     return f"""{about(args, passthrough, "")}
 - method: empty values with names of 64 digits in one directory, each used once in shuffled order. ext4 with inodes of 512 bytes, on a loop
-  device on the drive. One run, with caches as warm as the memory allows. Another tenant gets one value every 2 ms, and the eviction order is
-  saved every 5 s. The puts add a key for every {KEYS_A_PUT}. An upgrade is `mount --reload`.
+  device on the drive. One run, with caches as warm as the memory allows. Another tenant gets one value every 2 ms, and the eviction order
+  is saved every 5 s. The puts add a key for every {KEYS_A_PUT}. An upgrade is `mount --reload`.
   The mount has the README's options, and the clients are an ordinary user. A start lasts until the store serves in place of the stand-in.
   The bare loop is `bare_scan.c`, on as many processors as the scan.
 
