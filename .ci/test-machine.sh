@@ -35,6 +35,7 @@ missing_packages() {
         need tar tar
         [[ $stage != @(mount|client) ]] || need fincore util-linux-extra
         case $stage in
+        lib) need groff groff-base ;;
         mount)
             need openssl openssl
             need ip iproute2

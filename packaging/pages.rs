@@ -1,10 +1,16 @@
 //! Manual pages and shell completions, from the tree that `--help` prints: `pages DIRECTORY`.
+//!
+//! If groff is installed, a page that it warns of is an error.
 
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::process::Command;
 
 use clap_complete::{Shell, generate_to};
+
+/// The width of indented text in a page of 80 columns.
+const TEXT_COLUMNS: usize = 64;
 
 /// Command lines. Each is parsed before it is printed, and every command needs one.
 const EXAMPLES: &str = "\
@@ -115,8 +121,28 @@ fn seen(command: &clap::Command) -> clap::Command {
 
 fn write_page(directory: &Path, name: &str, command: clap::Command, more: &str) -> io::Result<()> {
     let man = clap_mangen::Man::new(command).title(name.to_uppercase()).section("8").manual("fencefs");
-    let mut page = Vec::new();
-    man.render(&mut page)?;
-    page.extend_from_slice(more.as_bytes());
-    fs::write(directory.join(format!("{name}.8")), page)
+    let mut rendered = Vec::new();
+    man.render(&mut rendered)?;
+    let page: String = String::from_utf8_lossy(&rendered).lines().map(with_long_words_whole).collect();
+    let path = directory.join(format!("{name}.8"));
+    fs::write(&path, page + more)?;
+    check_with_groff(&path)
+}
+
+/// Turns filling off for a line with a word that is wider than the text, such as fstab's options. troff would hyphenate that word.
+fn with_long_words_whole(line: &str) -> String {
+    // Only the text between escapes is measured, because an escape for a font takes no columns.
+    let is_too_wide = |word: &str| word.split('\\').any(|plain| plain.len() > TEXT_COLUMNS);
+    if line.split(' ').any(is_too_wide) { format!(".nf\n{line}\n.fi\n") } else { format!("{line}\n") }
+}
+
+fn check_with_groff(page: &Path) -> io::Result<()> {
+    let output = match Command::new("groff").args(["-man", "-Tutf8", "-ww", "-z"]).arg(page).output() {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        output => output?,
+    };
+    if output.status.success() && output.stderr.is_empty() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("groff rejects a page: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
