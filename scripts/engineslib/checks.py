@@ -181,7 +181,6 @@ def retain(session: Session) -> str:
     session.store(plain)
     server.hints = {}
     for _ in range(24):
-        server.make_room()
         session.store(session.new_prompt())
     lost = values.keys() - session.tenant.values().keys()
     assert not lost, f"{len(lost)} of the prompt's {len(values)} values were evicted"

@@ -115,6 +115,7 @@ class Session:
     def store(self, prompt: Prompt) -> dict[str, int]:
         """Computes a prompt, and returns the values that the engine stored for it."""
         before = self.tenant.values()
+        self.server.make_room()
         self.compute(prompt)
         return self.tenant.new_values(before)
 
