@@ -177,8 +177,9 @@ def test_day() -> None:
     expect(removal.forbidden == {"a got close ESTALE": 1, "b got close ESTALE": 1, "a got close ENOSPC": 1},
            "an event excuses no other tenant, later put or other errno")
     crash = verdict.Event("crash", 0, verdict.DEATH)
-    lost = [crash.allows(call(tenant, "create", 1, 2, errno.ENOENT)) for tenant in ("vllm", "sglang")]
-    expect(lost == [True, False], "a crash loses only directories that were made on demand")
+    for name, error in (("create", errno.ENOENT), ("mkdir", errno.ESTALE)):
+        lost = [crash.allows(call(tenant, name, 1, 2, error)) for tenant in ("vllm", "sglang")]
+        expect(lost == [True, False], "a crash loses only directories that were made on demand")
     figures = {"large put beside small ones": 2.0, "large put alone": 1.0, "lateness of expiry under overload": math.inf,
                "lateness of retention under overload": 2.0}
     results = {"is_complete": True, "events": {"a reload, with a stand-in": vars(removal)}, "figures": figures}

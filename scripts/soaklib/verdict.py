@@ -23,8 +23,9 @@ def failures(**calls_by_errno: str) -> Failures:
 NONE = failures()
 # docs/operators.md, "When the daemon dies", and docs/semantics.md, "Temporary files".
 DEATH = failures(ECONNABORTED=ALL_CALLS, ESTALE="write, close, fstat, read, close after reading", ENOENT="rename")
-# docs/capacity.md, "Directories": a daemon's death also loses the empty directories of the engines that make them on demand.
-LOST_DIRECTORY = failures(ENOENT="mkdir, create")
+# docs/operators.md, "When the daemon dies": the engines that make directories on demand also lose the empty ones.
+# Only mkdir shows ESTALE. The kernel retries a create whose last lookup got that error, but not a mkdir.
+LOST_DIRECTORY = failures(ENOENT="mkdir, create", ESTALE="mkdir")
 DIRECTORY_MAKERS = {engine.tenant for engine in ENGINES if engine.backend.makes_directories}
 # docs/operators.md and docs/reference/operations.md, "The stand-in". These apply only if the log says that a stand-in has served.
 STAND_IN = failures(ENOSPC=PUT_CALLS, ENOENT=PUT_CALLS, ESTALE=PUT_CALLS)
