@@ -95,7 +95,8 @@ os.setxattr(R + '/a/acl', 'system.posix_acl_access', struct.pack('<I', 2) + b''.
         peer
     });
     Control::open(&m).ask("evict to=0");
-    remove(&m, "tenant=a");
+    // This removal only marks the end of the events. A removal of `a` could delete its ACLs before the feed has read them.
+    remove(&m, "tenant=default");
     let all = ["acl/k", "closed/sub/k", "open/k", "unlisted/k", "unlisted/sub/k"];
     assert_eq!(peers[0].run("keys(fd)"), json!(all));
     assert_eq!(peers[1].run("keys(fd)"), json!(["open/k", "unlisted/sub/k"]));

@@ -8,7 +8,8 @@
 //! In [`.fencefs/events`](../control-file.md#events), an event for a key goes only to readers who could see
 //! that key in a directory listing. The reader needs read permission on the key's directory, and search
 //! permission on the directories above it. The daemon checks this with the credentials that the reader had
-//! when it opened the feed.
+//! when it opened the feed. If the directory is removed before the event is sent, its ACL is unknown, and the
+//! event may reach only the directory's owner and root.
 //!
 //! - A read returns only whole lines. The exception is a buffer that is too short for the next line, which
 //!   gets the first part of that line.
