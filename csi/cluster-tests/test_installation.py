@@ -9,6 +9,7 @@ from cluster import (
     OF_MANIFESTS,
     REGISTRY,
     STATE,
+    WAIT,
     assert_undisturbed,
     claim,
     cluster,
@@ -87,6 +88,8 @@ def test_a_mounted_drive_may_come_late_and_keeps_its_other_files(device):
     install("--set=drive.type=mounted,drive.path=/var/lib/drive", waits=False)
     wait_for_refusal("no drive is mounted at /var/lib/drive")
     start_client_without_drive()
+    # A rollout would delete a pod that is still on probation, together with its mount.
+    kubectl("-n", "fencefs", "rollout", "status", "ds/fencefs", WAIT)
     daemon = daemon_pid()
     kubectl("-n", "fencefs", "rollout", "restart", "ds/fencefs")
     wait_for_daemon_sets()
