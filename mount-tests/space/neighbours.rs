@@ -1,7 +1,7 @@
 //! What a tenant's open files, and a shortage of the disk, cost the other tenants.
 
-use crate::harness::{Mount, each_with};
-use crate::space::full_disk::{modes_of, on_disk};
+use crate::harness::{Mount, each_with, has_program};
+use crate::space::full_disk::{modes_of, on_disk, on_filesystem};
 
 /// A put as the engines make it.
 const PUT: &str = "def put(path, size=1 << 20):
@@ -105,6 +105,34 @@ PY
             [ $(used evicted_keys) = 0 ]"#;
         on_disk(m, "512M", "-m 0", mount, script);
     });
+}
+
+/// btrfs shows written bytes as free until its next commit.
+#[test]
+fn a_file_above_a_quota_is_discarded_before_it_fills_a_btrfs() {
+    if !has_program("mkfs.btrfs") {
+        return eprintln!("skipped: mkfs.btrfs is missing");
+    }
+    let script = "$F quota $W/mnt --tenant default 8MiB
+        python3 - $W/mnt $S <<'PY'
+import contextlib, json, os, sys, time
+mount, store = sys.argv[1:]
+def last_error():
+    with open(mount + '/.fencefs/status') as file: return str(json.load(file)['last_error'])
+space = os.statvfs(store)
+free_mib = space.f_bavail * space.f_frsize >> 20
+pool = os.open(mount + '/default/pool', os.O_RDWR | os.O_CREAT)
+def append(mib):
+    with contextlib.suppress(OSError): os.write(pool, b'v' * (mib << 20))
+for _ in range(free_mib - 200): append(1)
+# The status makes the write watch sample. The pause limits the writer to 100 MiB a second.
+for _ in range(80):
+    if 'they exceed the quota' in last_error(): break
+    append(2)
+    time.sleep(0.02)
+else: sys.exit('40 MiB before the disk is full, the last error is ' + last_error())
+PY";
+    modes_of("1GiB", |m, mount| on_filesystem(m, "750M", "mkfs.btrfs -qf", mount, script));
 }
 
 #[test]

@@ -41,6 +41,11 @@ impl Disk {
         self.is_xfs || self.has_subvolumes
     }
 
+    /// On btrfs, written bytes still show up as free until the filesystem has synced.
+    pub(in crate::store) fn shows_writes_late(&self) -> bool {
+        self.has_subvolumes
+    }
+
     pub(in crate::store) fn note_evicted(&self, bytes: u64) {
         if self.frees_blocks_late() {
             self.late_space.note_evicted(bytes, Instant::now());

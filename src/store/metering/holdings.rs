@@ -102,6 +102,14 @@ impl OpenFileSpaceSnapshot {
         self.space.iter_mut().for_each(|space| space.available_bytes += bytes);
     }
 
+    /// The worst case of this snapshot, in which the measured free space still includes all files being written.
+    pub(in crate::store) fn with_written_bytes_taken_from_free_space(mut self) -> OpenFileSpaceSnapshot {
+        if let Some(space) = &mut self.space {
+            space.available_bytes = space.available_bytes.saturating_sub(self.written_bytes);
+        }
+        self
+    }
+
     /// The bytes of all open files.
     pub(in crate::store) fn total_bytes_of_open_files(&self) -> u64 {
         self.written_bytes.saturating_add(self.unlinked_bytes)

@@ -113,6 +113,27 @@ impl WriteWatch {
         for (n, sample) in lost.iter().enumerate() {
             self.discard_sampled_value(sample, is_room_needed, n < limits::EMPTIED_AT_ONCE);
         }
+        self.sync_if_shortage_may_be_hidden(&samples, holdings, now);
+    }
+
+    /// btrfs shows written bytes as free until it has synced, so a growing file could fill the disk unnoticed. If those
+    /// bytes may hide a shortage that would stop a file that has just grown, this syncs, and the next round sees it.
+    fn sync_if_shortage_may_be_hidden(
+        &self,
+        kept: &[WrittenFileSizeSample],
+        holdings: OpenFileSpaceSnapshot,
+        sampled_at: Instant,
+    ) {
+        if !self.disk.shows_writes_late() {
+            return;
+        }
+        let worst = holdings.with_written_bytes_taken_from_free_space();
+        let mut grown = kept.iter().filter(|sample| sample.state.last_growth().at == Some(sampled_at));
+        if grown.any(|sample| worst.first_shortage_refusing_tenant(sample.growth.tenant).is_some())
+            && let Err(e) = self.disk.measure_space_syncing_if_low(u64::MAX)
+        {
+            log::debug!("cannot sync the store to measure the space of open files: {e}");
+        }
     }
 
     fn update_open_written_bytes(&self, written: BytesByTenant) {
