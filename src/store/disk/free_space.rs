@@ -54,7 +54,7 @@ impl Disk {
 
     /// Notes that a value of `bytes` was written, because btrfs shows those bytes as free until it writes them back.
     pub(in crate::store) fn note_written(&self, bytes: u64) {
-        if self.has_subvolumes {
+        if self.shows_writes_late() {
             self.late_space.note_written(bytes);
         }
     }
@@ -174,7 +174,7 @@ impl Disk {
 
     /// Returns whether the disk may be full although it shows room. btrfs shows recent writes only after a sync.
     pub(in crate::store) fn may_overreport_free_space(&self) -> bool {
-        self.has_subvolumes && !self.has_ample_free_space()
+        self.shows_writes_late() && !self.has_ample_free_space()
     }
 
     /// Returns whether the last free-space check found so much room that metadata can be changed without evicting.

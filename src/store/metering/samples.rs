@@ -51,6 +51,11 @@ impl WrittenFileSizeSample {
             uncounted_bytes: self.bytes,
         });
     }
+
+    /// Whether the round of samples with the time `at` has found that the value grew.
+    pub(in crate::store) fn grew_in_round(&self, at: Instant) -> bool {
+        self.state.last_growth().at == Some(at)
+    }
 }
 
 /// Sums the bytes of samples by tenant.

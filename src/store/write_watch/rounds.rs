@@ -104,7 +104,7 @@ impl WriteWatch {
         let lost_bytes: u64 = lost.iter().map(|sample| sample.bytes).sum();
         let is_room_needed = open_bytes > quota.saturating_add(limits::STAGED_RUSH_BYTES)
             || is_disk_short && lost_bytes > limits::EDIT_ON_FULL_DISK_BYTES;
-        let lost_grew = lost.iter().any(|sample| sample.state.last_growth().at == Some(now));
+        let lost_grew = lost.iter().any(|sample| sample.grew_in_round(now));
         let is_disk_near = self.disk.free_space_samples().token_if_space_is_ample().is_none()
             && samples.iter().any(|l| l.state.allows_passthrough());
         let near = (near || is_disk_near || lost_grew) && watched <= limits::WATCHED_CLOSELY;
@@ -128,7 +128,7 @@ impl WriteWatch {
             return;
         }
         let worst = holdings.with_written_bytes_taken_from_free_space();
-        let mut grown = kept.iter().filter(|sample| sample.state.last_growth().at == Some(sampled_at));
+        let mut grown = kept.iter().filter(|sample| sample.grew_in_round(sampled_at));
         if grown.any(|sample| worst.first_shortage_refusing_tenant(sample.growth.tenant).is_some())
             && let Err(e) = self.disk.measure_space_syncing_if_low(u64::MAX)
         {
