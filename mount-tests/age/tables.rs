@@ -15,10 +15,11 @@ const MORE_ROUNDS: usize = 40;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Tables that keep a history on purpose, by the ends of their names, each with its bound.
-const HISTORIES: [(&str, usize); 12] = [
+const HISTORIES: [(&str, usize); 13] = [
     (".index.missed", 1 << 16),
     (".index.vacancies", 1 << 14),
     (".misses.sample", 1 << 9),
+    (".unfinished_listings.0", 1 << 10),
     (".processes.threads", 4096),
     (".processes.writers", 128),
     (".hits.clients.0", 4096),

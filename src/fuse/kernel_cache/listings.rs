@@ -6,11 +6,15 @@
 //! its entries are. The daemon therefore *spoils* (invalidates) the cache when the first listing after a change starts, and
 //! whenever a listing other than that first one ends.
 //!
+//! A reply from before a change may reach the cache even after that, and the kernel then prefers it to newer replies.
+//! So the first listing keeps its cache only if no other listing of the directory was unfinished when it began.
+//!
 //! A listing whose last entry has been deleted does not find its position in a newer cache. The kernel then asks the
 //! daemon, unless the cache ends exactly with a page: in that case it takes the listing for finished. So the daemon
 //! spoils such a cache too.
 
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use fuser::INodeNo;
 use rustix::param::page_size;
@@ -19,12 +23,16 @@ use super::KernelCache;
 use crate::store::NodeId;
 
 /// The size of a `fuse_dirent` without its name.
-const FUSE_DIRENT_HEADER_BYTES: usize = 24;
+pub(in crate::fuse) const FUSE_DIRENT_HEADER_BYTES: usize = 24;
+/// Marks the cookie of a directory's last entry, which differs between replies (`fuse/resolver/readdir_reply.rs`).
+pub(in crate::fuse) const LAST_ENTRY_COOKIE_BIT: u64 = 1 << 47;
 
 /// The listing that fills the kernel's cache: the first one since the directory's last change.
 #[derive(Clone, Copy)]
 pub(super) struct CacheFillingReaddir {
     tid: u32,
+    /// Whether no other listing of the directory was unfinished at this one's start.
+    began_alone: bool,
     /// The cookie of the last entry that this listing was sent.
     cookie: u64,
     /// The bytes that this listing's entries take in the last page of the kernel's readdir cache.
@@ -34,7 +42,8 @@ pub(super) struct CacheFillingReaddir {
 impl CacheFillingReaddir {
     /// Counts an entry's bytes as the kernel's `fuse_add_dirent_to_cache` does. An entry that is sent again counts once.
     fn count_dirent_bytes(&mut self, cookie: u64, name_bytes: usize) {
-        if cookie > self.cookie {
+        let has_last_entry = self.cookie >= LAST_ENTRY_COOKIE_BIT;
+        if cookie > self.cookie && !has_last_entry {
             let bytes = (FUSE_DIRENT_HEADER_BYTES + name_bytes).next_multiple_of(8);
             let fits = self.page_bytes + bytes <= page_size();
             self.page_bytes = if fits { self.page_bytes + bytes } else { bytes };
@@ -52,8 +61,15 @@ impl KernelCache {
         }
     }
 
-    /// Notes that a thread begins to list a directory. Do not call this on the event loop.
-    pub(in crate::fuse) fn begin_listing(&self, dir: NodeId, tid: u32) {
+    /// Notes a thread's READDIR, before its entries are read. With offset 0, do not call this on the event loop.
+    pub(in crate::fuse) fn note_readdir(&self, dir: NodeId, tid: u32, offset: u64) {
+        self.unfinished_listings.lock().note_request(dir, tid, offset, Instant::now());
+        if offset == 0 {
+            self.begin_listing(dir, tid);
+        }
+    }
+
+    fn begin_listing(&self, dir: NodeId, tid: u32) {
         let is_inherited = dir == self.inodes.mount_root_node()
             || self.inodes.inherited().inherited_number_of(dir).is_some();
         let may_be_cached = self.tree.note_listed(dir) || is_inherited;
@@ -62,11 +78,13 @@ impl KernelCache {
         }
         // If the directory changes from now on, it leaves `listed`, and this readdir is not recorded as filling the cache.
         self.note_listing_cached(dir);
+        // A listing that ends before this count has cached its replies, so the invalidation below drops them.
+        let began_alone = self.unfinished_listings.lock().count_in(dir) == 1;
         if may_be_cached {
             self.drop_first_page_of_listing(self.inodes.number(dir));
         }
         if let Some(first) = self.listed.lock().get_mut(&dir) {
-            first.get_or_insert(CacheFillingReaddir { tid, cookie: 0, page_bytes: 0 });
+            first.get_or_insert(CacheFillingReaddir { tid, began_alone, cookie: 0, page_bytes: 0 });
         }
     }
 
@@ -81,8 +99,11 @@ impl KernelCache {
 
     /// Notes that a thread's listing ends at the cookie `at`. Returns whether the kernel may keep its cache.
     pub(in crate::fuse) fn end_listing(&self, dir: NodeId, tid: u32, at: u64) -> bool {
+        self.unfinished_listings.lock().remove(dir, tid);
         let filler = self.listed.lock().get_mut(&dir).and_then(Option::take);
-        filler.is_some_and(|it| it.tid == tid && it.cookie == at && it.page_bytes != page_size())
+        filler.is_some_and(|it| {
+            it.began_alone && it.tid == tid && it.cookie == at && it.page_bytes != page_size()
+        })
     }
 
     /// Drops the first page of a cached listing, so that its next reader discards all of it. Not for the event

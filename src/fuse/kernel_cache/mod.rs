@@ -51,12 +51,13 @@ pub(super) mod boundary;
 pub(super) mod declared_tenants;
 pub(super) mod inherited;
 pub(super) mod invalidate;
-mod listings;
+pub(super) mod listings;
 mod misses;
 pub(super) mod probe;
 mod removed;
 pub(super) mod store_events;
 mod tenant_queues;
+mod unfinished_listings;
 pub(super) mod unused;
 
 use std::collections::HashSet;
@@ -120,6 +121,7 @@ pub(super) struct KernelCache {
     listed: Mutex<SplitMap<NodeId, Option<listings::CacheFillingReaddir>>>,
     /// Directories listed while a key was being created in them. That key may be published only after its close(2) returns.
     listed_early: Mutex<HashSet<NodeId>>,
+    unfinished_listings: Mutex<unfinished_listings::UnfinishedListings>,
     /// The kernel may still have an earlier daemon's listing of any directory.
     has_inherited_listings: AtomicBool,
     replaced: Mutex<HashSet<NodeId>>,
@@ -134,7 +136,7 @@ pub(super) struct KernelCache {
 }
 
 tables!(KernelCache {
-    awaited, unawaited, stale, listed, listed_early, replaced, overdue, misses
+    awaited, unawaited, stale, listed, listed_early, unfinished_listings, replaced, overdue, misses
 } except { tree, removing, records, disk, inodes });
 
 /// How long the kernel may cache an answer whose invalidation needs this kernel feature: not at all if it is missing.
@@ -166,6 +168,7 @@ impl KernelCache {
             stale: Arc::default(),
             listed: Mutex::new(listed),
             listed_early: Mutex::default(),
+            unfinished_listings: Mutex::default(),
             has_inherited_listings: AtomicBool::new(false),
             replaced: Mutex::default(),
             maps_uncached: AtomicBool::new(false),

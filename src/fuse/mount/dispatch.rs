@@ -33,8 +33,8 @@
 //! - Without passthrough, reads of a file that is being written bypass the page cache. The kernel releases a
 //!   changed page before the daemon has received the change. A cached read at that moment would put the old
 //!   bytes back into the page cache.
-//! - OPENDIR answers ENOSYS, which lets the kernel cache directory listings. An entry keeps its
-//!   readdir offset (cookie), so an interrupted listing continues at the right place.
+//! - OPENDIR answers ENOSYS, which lets the kernel cache directory listings. A readdir offset (cookie)
+//!   keeps its meaning, so an interrupted listing continues at the right place.
 //! - In two cases the daemon reads from /proc which system call its caller is in, because the FUSE request
 //!   does not say. An unlink of a hidden, unpublished file reaches the daemon only as a LOOKUP. An OPEN for
 //!   an on-access scanner looks like any other OPEN. In both cases the daemon reads /proc on a worker thread,
@@ -79,7 +79,7 @@ use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::publisher::ValuePublisher;
 use crate::fuse::reply::{Answer, AttrWithTtl, errno};
 use crate::fuse::resolver::NameResolver;
-use crate::fuse::resolver::readdir::ReaddirReply;
+use crate::fuse::resolver::readdir_reply::ReaddirReply;
 use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
 use crate::fuse::stand_in::RequestTarget;
 use crate::fuse::takeover::gate::HeldRequestKind;

@@ -4,7 +4,8 @@
 
 mod find;
 mod lookup;
-pub(super) mod readdir;
+mod readdir;
+pub(super) mod readdir_reply;
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Lists directories, one batch of entries for each request. An empty reply ends the listing.
 //!
-//! A position in a listing is a *cookie*, marked with the daemon that gave it. After a clean hand-over, the next daemon
+//! A position in a listing is a *cookie*, tagged with the daemon that gave it. After a clean hand-over, the next daemon
 //! accepts the old cookies if the store has kept them. Otherwise the listing must be started again.
 //!
 //! An unpublished new file is listed for the processes that can find it by name. So while a directory has such files,
@@ -13,19 +13,17 @@
 //! over. So can a name that is renamed and then created again.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
-use std::time::Duration;
 
-use fuser::{FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use fuser::{FileAttr, FileType, INodeNo};
 
 use super::NameResolver;
+use super::readdir_reply::{ReaddirReply, ReaddirReplyBuffer, is_untagged, unmarked_cookie};
 use crate::error::Result;
 use crate::fuse::access::by_key::encoded_name_if_listable;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
-use crate::fuse::reply::{AttrWithTtl, errno, fuse_file_type_of, negative_entry_attr};
+use crate::fuse::inodes::incarnation::earlier_daemon_error;
+use crate::fuse::reply::{AttrWithTtl, fuse_file_type_of, negative_entry_attr};
 use crate::fuse::writes::rules::StagedFileVisibility;
 use crate::fuse::writes::state::WriteEvent;
 use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
@@ -35,52 +33,6 @@ use crate::workers::pool::PoolJobKind;
 
 /// The most entries that a listing takes from the index at a time.
 const LISTING_BATCH_ENTRIES: usize = 128;
-
-/// The reply to READDIR, or to READDIRPLUS, which looks each entry up.
-pub(crate) enum ReaddirReply {
-    Plain(ReplyDirectory),
-    Plus(ReplyDirectoryPlus),
-}
-
-impl ReaddirReply {
-    fn send(self, listed: Result<()>) {
-        match (listed, self) {
-            (Ok(()), ReaddirReply::Plain(reply)) => reply.ok(),
-            (Ok(()), ReaddirReply::Plus(reply)) => reply.ok(),
-            (Err(e), ReaddirReply::Plain(reply)) => reply.error(errno(&e)),
-            (Err(e), ReaddirReply::Plus(reply)) => reply.error(errno(&e)),
-        }
-    }
-}
-
-/// A reply that is being filled. An empty one ends the listing.
-struct ReaddirReplyBuffer {
-    reply: ReaddirReply,
-    /// The cookie after which this reply begins.
-    at: u64,
-    /// The cookie of each entry, and the length of its name.
-    entries: Vec<(u64, usize)>,
-    /// The daemon's sequence number on the FUSE connection, with which the cookies are tagged for the kernel.
-    incarnation: Incarnation,
-}
-
-impl ReaddirReplyBuffer {
-    /// Adds an entry. Returns `true`, without adding it, if the reply is full.
-    fn add_entry_or_report_full(&mut self, cookie: u64, name: &[u8], attr: &FileAttr, ttl: Duration) -> bool {
-        let offset =
-            if cookie < FIRST_COOKIE { cookie } else { self.incarnation.tag_inode_or_handle_number(cookie) };
-        let is_full = match &mut self.reply {
-            ReaddirReply::Plain(reply) => reply.add(attr.ino, offset, attr.kind, OsStr::from_bytes(name)),
-            ReaddirReply::Plus(reply) => {
-                reply.add(attr.ino, offset, OsStr::from_bytes(name), &ttl, attr, Generation(0))
-            }
-        };
-        if !is_full {
-            self.entries.push((cookie, name.len()));
-        }
-        is_full
-    }
-}
 
 /// A file that is listed before it is published.
 struct UnpublishedDirEntry {
@@ -114,13 +66,9 @@ impl NameResolver {
 
     /// Fills and sends one reply of a listing. The final, empty reply may make the kernel cache the whole listing.
     fn answer_listing(self: Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
-        let mut page = ReaddirReplyBuffer {
-            reply,
-            at: offset,
-            entries: Vec::new(),
-            incarnation: Incarnation::default(),
-        };
+        let mut page = ReaddirReplyBuffer::new(reply, offset);
         let listed = self.fill_listing(who, ino, offset, &mut page);
+        page.finish(who.request);
         let NodeOrVirtualInode::Node(dir) = self.inodes.classify_number(ino) else {
             return page.reply.send(listed);
         };
@@ -144,9 +92,7 @@ impl NameResolver {
     ) -> Result<()> {
         let (dir, above, early) = match self.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => {
-                if offset == 0 {
-                    self.cache.begin_listing(id, who.tid);
-                }
+                self.cache.note_readdir(id, who.tid, offset);
                 let above = self.tree.parent(id).ok().filter(|_| id != self.inodes.mount_root_node());
                 (
                     id,
@@ -178,12 +124,12 @@ impl NameResolver {
         // The root's cookies are invalid under the next daemon, since each start may find the tenants in another order.
         let cookies = self.inodes.daemon_of_readdir_cookies(dir);
         let by_key = self.inodes.untagged_virtual_file_number(ino).is_some();
-        let mut at = if offset < FIRST_COOKIE {
+        reply.at = if is_untagged(offset) {
             offset
         } else {
             cookies.untag_own_number(offset).ok_or_else(earlier_daemon_error)?
         };
-        reply.at = at;
+        let mut at = unmarked_cookie(reply.at);
         reply.incarnation = cookies;
         for (cookie, ino, name) in [(1, ino, b".".as_slice()), (2, above, b"..")] {
             let bare = FileAttr { ino, kind: FileType::Directory, ..negative_entry_attr() };
