@@ -6,6 +6,8 @@ mod cases;
 mod checksum;
 mod early_names;
 mod inplace;
+#[cfg(feature = "failpoints")]
+mod late_listings;
 mod layered;
 mod listings;
 mod locks;
