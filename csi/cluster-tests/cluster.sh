@@ -15,8 +15,8 @@
 #
 # Each machine has its own network, mount, PID, IPC, UTS and cgroup namespaces. Its cgroups lie below the caller's. kubelet
 # insists on six sysctls of the whole machine: a node sees read-only files with the wanted values in their place, and the real
-# ones stay as they are. A node's /var/lib is a tmpfs of 2 GiB, with an inode for every 16 KiB as on ext4.
-# kubelet evicts pods at its default thresholds.
+# ones stay as they are. A node's /var/lib is a tmpfs of 4 GiB, with an inode for every 16 KiB as on ext4.
+# kubelet evicts pods at its default thresholds, and deletes images only then. The images of a whole run take nearly 2 GiB.
 set -euo pipefail
 
 self=$(realpath "$0")
@@ -237,7 +237,7 @@ up() {
     [ -e /sys/fs/cgroup/memory/cgroup.procs ] || die "needs cgroup v1"
     for machine in control "${nodes[@]}"; do
         mkdir -p "$state/$machine"/{lib,log}
-        mount --make-private -t tmpfs -o size=2G,nr_inodes=128k,mode=755 fencefs-cluster "$state/$machine/lib"
+        mount --make-private -t tmpfs -o size=4G,nr_inodes=256k,mode=755 fencefs-cluster "$state/$machine/lib"
         for controller in "${controllers[@]}"; do
             group=/sys/fs/cgroup/$controller$(sed -n "s/^[0-9]*:$controller://p" /proc/self/cgroup)/fencefs-$machine.$$
             mkdir "$group"

@@ -50,12 +50,12 @@ def test_the_example_runs():
 
 
 def test_a_full_cache_evicts_no_pod():
-    volumes = [of_claim("cache"), inline("scratch", size="1500Mi")]
-    start(claim("cache", "1500Mi"), pod("filler", "", volumes, [mount("cache"), mount("scratch")]), pod("bystander"))
+    volumes = [of_claim("cache"), inline("scratch", size="3000Mi")]
+    start(claim("cache", "3000Mi"), pod("filler", "", volumes, [mount("cache"), mount("scratch")]), pod("bystander"))
     disk = shutil.disk_usage(STATE / "node1/lib")
     room = disk.free - 0.2 * disk.total
     fill = """set -e; for n in $(seq 150); do for dir in /cache /scratch; do
-                  dd if=/dev/zero of=$dir/$n bs=1M count=8 status=none; done; done"""
+                  dd if=/dev/zero of=$dir/$n bs=1M count=16 status=none; done; done"""
     assert sh("filler", fill) == ""
     assert status()["evictions"]["free_space"] > 0 and status()["used_bytes"] > 0.7 * room
     # kubelet looks at the disk every ten seconds, and acts within as many again.
