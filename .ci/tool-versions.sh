@@ -1,7 +1,6 @@
 # shellcheck shell=bash disable=SC2034
 # The versions of the tools that the scripts install from crates.io and conda-forge. The files requirements.txt pin those from PyPI.
 
-# scripts/oldest-rust checks that our oldest Rust builds each of these crates.
 declare -gA CRATE_VERSIONS=([cargo-deb]=3.8.0 [cargo-deny]=0.19.0 [fsx]=0.3.2 [pjdfstest]=0.2.2)
 declare -gA CONDA_VERSIONS=(
     [actionlint]=1.7.12

@@ -53,7 +53,7 @@ pub(crate) fn describe_non_ascii_space(text: &str) -> Option<String> {
 /// bytes become U+FFFD.
 pub fn saved_text(bytes: &[u8]) -> String {
     let utf16 = |read: fn([u8; 2]) -> u16, bytes: &[u8]| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
+        let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(read).collect();
         String::from_utf16_lossy(&units)
     };
     let text = match bytes {

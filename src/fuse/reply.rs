@@ -56,7 +56,8 @@ answers! {
     fuser::ReplyEntry, AttrWithTtl: |reply, found| reply.entry(&found.ttl, &found.attr, Generation(0));
     fuser::ReplyAttr, AttrWithTtl: |reply, found| reply.attr(&found.ttl, &found.attr);
     fuser::ReplyWrite, u32: |reply, bytes| reply.written(bytes);
-    fuser::ReplyLseek, u64: |reply, offset| reply.offset(offset as i64);
+    fuser::ReplyLseek, u64: |reply, offset| reply.offset(offset);
+    fuser::ReplyCopyFileRange, u64: |reply, bytes| reply.copied(bytes);
     fuser::ReplyIoctl, Vec<u8>: |reply, argument| reply.ioctl(0, &argument);
 }
 

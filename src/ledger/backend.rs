@@ -129,11 +129,11 @@ fn disk_fail_point() -> Result<()> {
 }
 
 impl StorageBackend for PreallocatingRedbFile {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.file.metadata()?.len())
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.file.read_exact_at(out, offset)?;
         if offset == 0 && out.len() >= HEADER_BYTES {
             make_redb_pick_newest_commit(out);
@@ -141,12 +141,12 @@ impl StorageBackend for PreallocatingRedbFile {
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.check_injected_fault()?;
         if len > self.len()? {
             match self.preallocate(len) {
                 Ok(()) | Err(Errno::OPNOTSUPP) => {}
-                Err(errno) => return Err(errno.into()),
+                Err(errno) => return Err(io::Error::from(errno).into()),
             }
         }
         self.file.set_len(len)?;
@@ -155,17 +155,17 @@ impl StorageBackend for PreallocatingRedbFile {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.check_injected_fault()?;
         if self.lacks_preallocation.load(Ordering::Relaxed) {
             self.preallocate_next_growth();
         }
-        self.file.sync_data()
+        Ok(self.file.sync_data()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.check_injected_fault()?;
-        self.file.write_all_at(data, offset)
+        Ok(self.file.write_all_at(data, offset)?)
     }
 
     /// Locks the whole file, so that it is open only once. redb falls back to the whole file if a range is unsupported.
@@ -187,7 +187,7 @@ impl StorageBackend for PreallocatingRedbFile {
         self.file.unlock().map_err(BackendError::Io)
     }
 
-    fn close(&self) -> io::Result<()> {
-        self.file.unlock()
+    fn close(&self) -> Result<(), BackendError> {
+        Ok(self.file.unlock()?)
     }
 }

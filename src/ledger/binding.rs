@@ -1,7 +1,7 @@
 //! Binds a store to one ledger for good. Another ledger uses the same generations for other requests, so the store
 //! would take those for applied, and would acknowledge removals that it never carried out.
 
-use redb::{ReadTransaction, TableDefinition, TableError};
+use redb::{ReadTransaction, ReadableTable, TableDefinition, TableError};
 use uuid::Uuid;
 
 use super::database::WriteOutcome;

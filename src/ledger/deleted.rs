@@ -1,6 +1,6 @@
 //! The number of records that each removal has deleted in this store, kept for as many removals as the ledger keeps.
 
-use redb::TableError;
+use redb::{ReadableTable, TableError};
 
 use super::storage::StorageFile;
 use super::tables::{self, RECORDS_DELETED_BY_REMOVAL};

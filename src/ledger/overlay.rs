@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 
 use parking_lot::Mutex;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 const BLOCK_BYTES: u64 = 4096;
 
@@ -78,11 +78,11 @@ impl CopyOnWriteFileView {
 }
 
 impl StorageBackend for CopyOnWriteFileView {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.changes.lock().length)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let changes = self.changes.lock();
         let pieces = changes.split_into_blocks(offset, out.len())?;
         changes.read_file(&self.file, offset, out)?;
@@ -94,7 +94,7 @@ impl StorageBackend for CopyOnWriteFileView {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let mut changes = self.changes.lock();
         changes.length = length;
         changes.file_end = changes.file_end.min(length);
@@ -105,11 +105,11 @@ impl StorageBackend for CopyOnWriteFileView {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut changes = self.changes.lock();
         for piece in changes.split_into_blocks(offset, data.len())? {
             let mut block = match changes.blocks.remove(&piece.block) {

@@ -121,7 +121,8 @@ pub(super) fn check_tables_decode(tx: &ReadTransaction, storage: Uuid) -> Result
 
 /// The UUID that the store took because a copy of it was running under its first one, if that has happened.
 pub(super) fn read_reassigned_store_uuid(tx: &ReadTransaction) -> Result<Option<Uuid>> {
-    let Some(entry) = tx.open_table(IDENTITY)?.get(REPLACEMENT_UUID_KEY)? else { return Ok(None) };
+    let identity = tx.open_table(IDENTITY)?;
+    let Some(entry) = identity.get(REPLACEMENT_UUID_KEY)? else { return Ok(None) };
     let text = entry.value();
     Uuid::parse_str(text)
         .map(Some)

@@ -24,7 +24,7 @@ pub struct Pace {
 }
 
 fn count_down(counter: &AtomicU32) {
-    let _at_zero = counter.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+    let _at_zero = counter.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
 }
 
 impl Pace {

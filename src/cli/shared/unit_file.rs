@@ -136,15 +136,14 @@ fn check_value(name: &str, value: &ConfValue) -> Option<ConfigMistake> {
         (format!("systemd does not expand $ or ~ in {name}"), "write the value out")
     } else if value.text.starts_with(['\u{201c}', '\u{2018}', '\u{a0}']) {
         (format!("{name} begins with a typographic quote or space"), "remove it")
-    } else if let Some(space) = describe_non_ascii_space(&value.text) {
+    } else {
+        let space = describe_non_ascii_space(&value.text)?;
         // This is only a warning, since a path with such a space is still a valid place to create a store.
         return Some(mistake(
             false,
             format!("{name} has {space}"),
             "remove it, or type a plain space instead",
         ));
-    } else {
-        return None;
     };
     // Only a suspicious path that does not exist is fatal. Stray words in OPTIONS are left to the argument parser.
     Some(mistake(is_path && !Path::new(&value.text).exists(), message, cure))

@@ -115,8 +115,9 @@ impl PoolIndex {
             )? {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let used = nodes.chunks_exact(ALLOCATOR_NODE_BYTES).filter(|node| node[24] != 0).map(|node| {
-                let [offset, bytes] = [0, 4].map(|at| u64::from(u32_at(node, at)) << self.shift);
+            let (nodes, _) = nodes.as_chunks::<ALLOCATOR_NODE_BYTES>();
+            let used = nodes.iter().filter(|node| node[24] != 0).map(|node| {
+                let [offset, bytes] = [0, 4].map(|at| u64::from(u32_at(&node[..], at)) << self.shift);
                 Extent(Span { offset: self.base.saturating_add(offset), bytes })
             });
             Ok(used.collect())

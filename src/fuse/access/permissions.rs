@@ -28,6 +28,12 @@ pub(crate) struct ModeAndUmask {
     pub(crate) umask: u32,
 }
 
+impl ModeAndUmask {
+    pub(crate) fn new(mode: fuser::Mode, umask: fuser::Mode) -> ModeAndUmask {
+        ModeAndUmask { mode: mode.bits().into(), umask: umask.bits().into() }
+    }
+}
+
 /// The owner, mode and ACLs of a new file or directory.
 pub(crate) struct NewNodePermissions {
     pub(crate) owner: Owner,

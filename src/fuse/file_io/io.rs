@@ -237,14 +237,12 @@ impl FileIo {
     }
 
     /// LSEEK for holes and data.
-    pub(crate) fn lseek(&self, fh: FileHandle, offset: i64, whence: i32) -> Result<u64> {
+    pub(crate) fn lseek(&self, fh: FileHandle, offset: u64, whence: fuser::Whence) -> Result<u64> {
         let outside = || Error::new(Kind::Io(libc::ENXIO), "past the end of the value");
         let what = match whence {
-            libc::SEEK_HOLE => os::Hole::Hole,
-            libc::SEEK_DATA => os::Hole::Data,
-            _ => return Err(Error::new(Kind::Invalid, "only SEEK_HOLE and SEEK_DATA are supported")),
+            fuser::Whence::Hole => os::Hole::Hole,
+            fuser::Whence::Data => os::Hole::Data,
         };
-        let offset = u64::try_from(offset).map_err(|_| outside())?;
         let ReadSource { file, span } =
             self.source_after_overlapping_write(&*self.opens.require_handle(fh)?, &WHOLE_FILE_RANGE)?;
         match span {
@@ -261,7 +259,7 @@ impl FileIo {
         from: FileHandleOffset,
         to: FileHandleOffset,
         length: u64,
-    ) -> Result<u32> {
+    ) -> Result<u64> {
         let source = self.opens.require_handle(from.fh)?;
         let target = self.opens.require_handle(to.fh)?;
         let file = target.file_to_change()?;
@@ -281,6 +279,6 @@ impl FileIo {
         {
             writing.integrity.mark_failed_with_cause(e);
         }
-        copied.map(|bytes| bytes as u32)
+        copied.map(|bytes| bytes as u64)
     }
 }

@@ -46,14 +46,13 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use fuser::{
-    AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, Forget, INodeNo,
-    IoctlFlags, KernelConfig, LockOwner, OpenFlags, Owner, PollEvents, PollFlags, PollNotifier, RenameFlags,
-    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry,
-    ReplyIoctl, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite, ReplyXattr, Request, RequestId,
-    TimeOrNow, WriteFlags,
+    AccessFlags, CopyFileRangeFlags, Errno, FallocateFlags, FileHandle, FileType, Filesystem, Forget,
+    INodeNo, IoctlFlags, KernelConfig, LockOwner, Mode, OpenFlags, Owner, PollEvents, PollNotifier,
+    RenameFlags, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus,
+    ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLseek, ReplyOpen, ReplyPoll, ReplyStatfs, ReplyWrite,
+    ReplyXattr, Request, RequestId, SecurityContext, Whence, WriteFlags, XattrFlags,
 };
 
 use super::in_hand::{Dispatcher, RequestGuard};
@@ -290,31 +289,26 @@ impl Filesystem for Dispatcher {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         _kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
         let fs = self.begin_timed_request("setattr", FuseOperation::Setattr, ino);
         known!(fs, ino, reply);
         screen!(fs, req, reply, RequestKind::Setattr, RequestTarget::Inode(ino));
-        let set =
-            SetAttr { mode, uid, gid, atime: convert_fuse_time(atime), mtime: convert_fuse_time(mtime) };
+        let set = SetAttr {
+            mode: changes.mode.map(|mode| mode.bits().into()),
+            uid: changes.uid,
+            gid: changes.gid,
+            atime: convert_fuse_time(changes.atime),
+            mtime: convert_fuse_time(changes.mtime),
+        };
         fs.attribute_editor.setattr(
             fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino),
             ino,
             fh,
-            size,
+            changes.size,
             set,
             reply,
         );
@@ -334,10 +328,12 @@ impl Filesystem for Dispatcher {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         _rdev: u32,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let fs = self.begin_timed_request("mknod", FuseOperation::Other, parent);
@@ -351,9 +347,12 @@ impl Filesystem for Dispatcher {
             RequestKind::Mknod,
             RequestTarget::NewName(&ParentInodeAndName::new(parent, name), File)
         );
+        if kind != FileType::RegularFile {
+            return reply.error(Errno::EPERM);
+        }
         let locked = fs.creating_caller_with_owner(req, parent, owner);
         let name = ParentInodeAndName::new(parent, name);
-        fs.make_entry(locked, name, EntryKindToCreate::Node, ModeAndUmask { mode, umask }, reply);
+        fs.make_entry(locked, name, EntryKindToCreate::Node, ModeAndUmask::new(mode, umask), reply);
     }
 
     fn mkdir(
@@ -361,9 +360,10 @@ impl Filesystem for Dispatcher {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let fs = self.begin_timed_request("mkdir", FuseOperation::Mkdir, parent);
@@ -376,7 +376,7 @@ impl Filesystem for Dispatcher {
         );
         let locked = fs.creating_caller_with_owner(req, parent, owner);
         let name = ParentInodeAndName::new(parent, name);
-        fs.make_entry(locked, name, EntryKindToCreate::Directory, ModeAndUmask { mode, umask }, reply);
+        fs.make_entry(locked, name, EntryKindToCreate::Directory, ModeAndUmask::new(mode, umask), reply);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -416,6 +416,7 @@ impl Filesystem for Dispatcher {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let fs = self.begin_timed_request("symlink", FuseOperation::Other, parent);
@@ -543,11 +544,12 @@ impl Filesystem for Dispatcher {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        OpenFlags(flags): OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let fs = self.begin_timed_request("create", FuseOperation::Create, parent);
@@ -576,7 +578,7 @@ impl Filesystem for Dispatcher {
         fs.store.namespace().mark_thread_as_value_creator(locked.who.tid);
         let opener = Arc::clone(&fs.opener);
         let create = move |reply| {
-            opener.create(locked, name, ModeAndUmask { mode, umask }, OpenFileFlags(flags), reply)
+            opener.create(locked, name, ModeAndUmask::new(mode, umask), OpenFileFlags(flags), reply)
         };
         fs.scheduler.serve_or_hold_create_in_hand_over(locked, reply, create);
     }
@@ -585,11 +587,12 @@ impl Filesystem for Dispatcher {
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        OpenFlags(flags): OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _security_contexts: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let fs = self.begin_timed_request("tmpfile", FuseOperation::Create, parent);
@@ -602,7 +605,7 @@ impl Filesystem for Dispatcher {
             HeldRequestKind::Open,
             reply,
             ReplyCreate::error,
-            move |reply| opener.tmpfile(locked, ModeAndUmask { mode, umask }, OpenFileFlags(flags), reply),
+            move |reply| opener.tmpfile(locked, ModeAndUmask::new(mode, umask), OpenFileFlags(flags), reply),
         );
     }
 
@@ -763,8 +766,9 @@ impl Filesystem for Dispatcher {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
         let fs = self.begin_timed_request("setxattr", FuseOperation::Other, ino);
@@ -778,8 +782,9 @@ impl Filesystem for Dispatcher {
         let who = fs.caller_of_possible_retry(req, RetriedCallKind::Change, ino);
         let name = name.as_bytes().to_vec();
         let value = value.to_vec();
-        fs.attribute_editor
-            .change_xattr(who, ino, reply, move |editor, id| editor.setxattr(who, id, &name, &value, flags));
+        fs.attribute_editor.change_xattr(who, ino, reply, move |editor, id| {
+            editor.setxattr(who, id, &name, &value, flags.bits())
+        });
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
@@ -925,9 +930,8 @@ impl Filesystem for Dispatcher {
         req: &Request,
         ino: INodeNo,
         fh: FileHandle,
-        notifier: PollNotifier,
         events: PollEvents,
-        flags: PollFlags,
+        notifier: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         let fs = self.begin_untimed_request("poll");
@@ -935,8 +939,7 @@ impl Filesystem for Dispatcher {
         match fs.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => reply.poll(events),
             NodeOrVirtualInode::Virtual(v) => {
-                let wanted = flags.contains(PollFlags::FUSE_POLL_SCHEDULE_NOTIFY).then_some(notifier);
-                fs.virtual_files.poll_virtual(fs.caller_outside_retry(req), v, fh, events, wanted, reply);
+                fs.virtual_files.poll_virtual(fs.caller_outside_retry(req), v, fh, events, notifier, reply);
             }
         }
     }
@@ -948,11 +951,11 @@ impl Filesystem for Dispatcher {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let fs = self.begin_timed_request("fallocate", FuseOperation::Other, ino);
-        let range = Allocation { mode, offset, length };
+        let range = Allocation { mode: mode.bits(), offset, length };
         screen!(fs, req, reply, RequestKind::Fallocate, RequestTarget::Inode(ino));
         match fs.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
@@ -968,8 +971,8 @@ impl Filesystem for Dispatcher {
         req: &Request,
         ino: INodeNo,
         fh: FileHandle,
-        offset: i64,
-        whence: i32,
+        offset: u64,
+        whence: Whence,
         reply: ReplyLseek,
     ) {
         let fs = self.begin_untimed_request("lseek");
@@ -993,7 +996,7 @@ impl Filesystem for Dispatcher {
         offset_out: u64,
         len: u64,
         _flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         let fs = self.begin_timed_request("copy_file_range", FuseOperation::Other, ino_out);
         screen!(fs, req, reply, RequestKind::CopyRange, RequestTarget::Inode(ino_out));

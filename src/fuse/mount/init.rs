@@ -7,9 +7,11 @@ use crate::config::Passthrough;
 use crate::fuse::{MAX_WRITE_BYTES, passthrough};
 use crate::os::kernel;
 
-/// The capabilities that the mount asks for. `FUSE_ASYNC_DIO` is left out: with it, the kernel does not invalidate its page
-/// cache after an asynchronous direct write, so a concurrent reader would keep seeing old bytes. Older daemons could not
-/// take such a connection over either. `file_io/read_ahead.rs` makes large reads parallel without it.
+/// The capabilities that fuser asks for by itself, and the mount declines. With `FUSE_ASYNC_DIO`, the kernel does not
+/// invalidate its page cache after an asynchronous direct write, so a concurrent reader would keep seeing old bytes.
+/// `file_io/read_ahead.rs` makes large reads parallel without it. Neither may change while a connection lives.
+const DECLINED_CAPABILITIES: InitFlags = InitFlags::FUSE_ASYNC_DIO.union(InitFlags::FUSE_SETXATTR_EXT);
+/// The capabilities that the mount asks for.
 const WANTED_CAPABILITIES: [InitFlags; 14] = [
     InitFlags::FUSE_ATOMIC_O_TRUNC,
     InitFlags::FUSE_BIG_WRITES,
@@ -36,6 +38,7 @@ impl Fs {
         if self.is_greeted.swap(true, std::sync::atomic::Ordering::Relaxed) {
             return;
         }
+        config.remove_capabilities(DECLINED_CAPABILITIES);
         // With `FUSE_POSIX_ACL`, the kernel checks permissions whatever the mount's options say.
         let unwanted = self.settings.only_root_sees_it().then_some(InitFlags::FUSE_POSIX_ACL);
         for flag in WANTED_CAPABILITIES.into_iter().filter(|flag| Some(*flag) != unwanted) {

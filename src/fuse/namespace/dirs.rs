@@ -48,12 +48,6 @@ impl DirectoryEditor {
         mode: ModeAndUmask,
     ) -> Result<AttrWithTtl> {
         let at = self.access.resolve_name_refusing_by_key(name)?;
-        if matches!(what, EntryKindToCreate::Node) && !matches!(mode.mode & libc::S_IFMT, 0 | libc::S_IFREG) {
-            return Err(Error::new(
-                Kind::NotPermitted,
-                "only regular files, symbolic links and directories can be created",
-            ));
-        }
         let owner = self.access.permissions_for_new_node(who, at.dir, mode)?;
         let names = [&at];
         // The kernel's lock on the directory is not enough, since the ioctl that links a batch does not take it.

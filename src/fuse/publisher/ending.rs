@@ -49,7 +49,7 @@ impl ValuePublisher {
             self.discard(writing);
         }
         // For a value that is no longer staged, `publish` only tells the store that the writing has ended.
-        let own_inode = Some(&*handle.open).filter(|_| !handle.is_overwriting_through_old_inode());
+        let own_inode = (!handle.is_overwriting_through_old_inode()).then_some(&*handle.open);
         self.clean_up_after_last_close(writing, own_inode, kept.and_then(|_| self.publish(writing, false)))
     }
 

@@ -131,7 +131,7 @@ impl ReaddirReplyBuffer {
         let name = OsStr::from_bytes(&self.held_name);
         let is_full = match &mut self.reply {
             ReaddirReply::Plain(reply) => reply.add(attr.ino, offset, attr.kind, name),
-            ReaddirReply::Plus(reply) => reply.add(attr.ino, offset, name, &ttl, &attr, Generation(0)),
+            ReaddirReply::Plus(reply) => reply.add(offset, name, &ttl, &attr, Generation(0)),
         };
         debug_assert!(!is_full, "the entry's size is wrong");
         self.entries.push((cookie, name.len()));

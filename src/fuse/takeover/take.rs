@@ -148,7 +148,7 @@ impl ConnectionInfo {
     pub(in crate::fuse) fn accepts_init_reply(&self, answer: &[u8]) -> bool {
         self.answer
             .as_ref()
-            .is_none_or(|first| are_init_replies_compatible(first, &init_reply_without_export_flag(answer)))
+            .is_none_or(|first| are_init_replies_compatible(first, &comparable_init_reply(answer)))
     }
 
     /// The connection's number in fusectl.
@@ -229,13 +229,13 @@ impl Takeover {
             told.map_err(|e| Error::os("cannot take the mount over", e))?;
         }
         device::Number::of(session.as_fd()).becomes(self.own.as_fd())?;
-        Ok((session, init_reply_without_export_flag(&answer)))
+        Ok((session, comparable_init_reply(&answer)))
     }
 }
 
-/// An answer to INIT without `FUSE_NO_EXPORT_SUPPORT`, for which only the first daemon's choice counts. Daemons up to
-/// version 0.4 do not set that flag, and would refuse to take over after an answer that has it.
-fn init_reply_without_export_flag(answer: &[u8]) -> Vec<u8> {
+/// An answer to INIT as daemons compare it. It lacks `FUSE_NO_EXPORT_SUPPORT`, for which only the first daemon's choice
+/// counts. Its minor version is the newest that 0.8.0 accepts, since later ones only add what the mount declines.
+fn comparable_init_reply(answer: &[u8]) -> Vec<u8> {
     let mut answer = answer.to_vec();
     let flag = (InitFlags::FUSE_NO_EXPORT_SUPPORT.bits() >> 32) as u32;
     answer
@@ -243,6 +243,9 @@ fn init_reply_without_export_flag(answer: &[u8]) -> Vec<u8> {
         .skip(INIT_REPLY_HIGH_FLAGS.start)
         .zip(flag.to_ne_bytes())
         .for_each(|(byte, bits)| *byte &= !bits);
+    if let Some(minor) = answer.get_mut(INIT_REPLY_MINOR_VERSION) {
+        minor.copy_from_slice(&COMPATIBLE_FUSE_MINOR_VERSIONS.end().to_ne_bytes());
+    }
     answer
 }
 

@@ -64,7 +64,7 @@ impl EventQueueCounts {
     fn try_count_queued_event(&self, event: &EventsFileEntry) -> bool {
         let is_end = matches!(event, EventsFileEntry::End);
         let add = |queued| (is_end || queued < MAX_QUEUED_FEED_EVENTS).then_some(queued + 1);
-        self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
+        self.queued.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
 }
 

@@ -731,7 +731,7 @@ impl Machine {
                 && !(is_opener && self.has(Fault::RedirectionNeedsNewName)),
             has_file_as_output: task.has_execed || self.has(Fault::NewNameProvesExec),
         };
-        let program = Some(program).filter(|_| !self.has(Fault::EveryHolderWrites) || is_opener);
+        let program = (!self.has(Fault::EveryHolderWrites) || is_opener).then_some(program);
         let content = self.content(node);
         self.step(
             node,

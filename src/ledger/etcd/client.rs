@@ -473,9 +473,11 @@ fn tls_config(tls: &EtcdTls, pem_files: &mut Vec<Vec<u8>>) -> Result<TlsConfig> 
             Some(ClientCert::new_with_certs(&certificates(certificate)?, private))
         }
     };
+    #[expect(deprecated, reason = "ring lacks post-quantum key exchange, and ureq and kube offer it")]
+    let provider = rustls::crypto::ring::default_provider();
     Ok(TlsConfig::builder()
         .root_certs(RootCerts::Specific(Arc::new(certificates(&tls.ca)?)))
         .client_cert(client)
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .unversioned_rustls_crypto_provider(Arc::new(provider))
         .build())
 }

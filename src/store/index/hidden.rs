@@ -31,7 +31,7 @@ impl Index {
             return Err(Error::new(Kind::NotFound, "no such directory any more"));
         }
         let tenant = self.tenants.get(self.at(dir.slot()).tenant as usize);
-        Ok(Some(children).filter(|_| !tenant.is_some_and(TenantEntry::is_hidden_by_removal)))
+        Ok((!tenant.is_some_and(TenantEntry::is_hidden_by_removal)).then_some(children))
     }
 
     /// Prefetches what [`Index::hide`] changes for these nodes into the processor's cache, so that cache misses overlap.

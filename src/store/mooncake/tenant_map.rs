@@ -80,7 +80,7 @@ impl TenantMap {
         let others = self.0.iter().filter(|(_, new)| *new == tenant).map(|(old, _)| &**old);
         let of_name = |name: &[u8]| {
             let scoped = StorageKey::new([name, &[0], key.as_bytes()].concat());
-            let bare = Some(Tenant::default_tenant()).filter(|_| name == DEFAULT_TENANT.as_bytes());
+            let bare = (name == DEFAULT_TENANT.as_bytes()).then(Tenant::default_tenant);
             [scoped, bare.and_then(|default| StorageKey::bare(&default, key))]
         };
         own.into_iter().chain(others).flat_map(of_name).flatten().collect()

@@ -165,7 +165,7 @@ impl StagedState {
     /// then may the caller truncate the file.
     pub(in crate::store) fn mark_failed_unless_claimed(&self) -> bool {
         let unclaimed = |marks| (marks & FLAG_CLAIMED_FOR_PUBLICATION == 0).then_some(marks | FLAG_DATA_LOST);
-        self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
+        self.marks.try_update(Ordering::AcqRel, Ordering::Acquire, unclaimed).is_ok()
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -250,7 +250,7 @@ impl StagedState {
     /// Claims the value for a publication, so that it cannot be truncated. `None` if the value has failed.
     pub(in crate::store) fn claim_for_publication(self: &Arc<Self>) -> Option<PublicationClaim> {
         let whole = |marks| (marks & FLAG_DATA_LOST == 0).then_some(marks | FLAG_CLAIMED_FOR_PUBLICATION);
-        self.marks.fetch_update(Ordering::AcqRel, Ordering::Acquire, whole).ok()?;
+        self.marks.try_update(Ordering::AcqRel, Ordering::Acquire, whole).ok()?;
         Some(PublicationClaim { state: Arc::clone(self) })
     }
 }

@@ -108,7 +108,7 @@ fn rig(medium: Medium, durability: Durability, extras: Extras) -> Bench {
     bench.make_own_tenant(b"nobody", 0o755).unwrap();
     if extras.long_keys {
         put(&bench, &long(b'L'), b"the old value").unwrap();
-        for letter in [b'L', b'M'] {
+        for letter in *b"LM" {
             let top = bench.make_dir(dir, &[letter; 1000], owner()).unwrap();
             bench.make_dir(top, &[letter; 1000], owner()).unwrap();
         }

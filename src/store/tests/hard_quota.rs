@@ -19,7 +19,7 @@ fn cap(store: &Store, spare_bytes: u64) -> u64 {
 fn a_rename_to_a_key_that_is_no_longer_takes_no_space() {
     let bench = Bench::new(StoreSettings::default());
     let dir = default_dir(&bench);
-    let [a, b, c] = [b'a', b'b', b'c'].map(|letter| [letter; 24]);
+    let [a, b, c] = b"abc".map(|letter| [letter; 24]);
     put(&bench, &a, b"a").unwrap();
     put(&bench, &b, b"b").unwrap();
     let inner = bench.make_dir(dir, &c, owner()).unwrap();
