@@ -34,6 +34,7 @@ mod machine;
 mod many;
 mod operators;
 mod peer;
+mod privacy;
 mod quickstart;
 mod readme;
 mod recipe;

@@ -14,7 +14,7 @@ use crate::removal::{OTHER, OWNER};
 use crate::space::eviction::Immutable;
 
 /// A process of another user.
-fn user(m: &Mount, uid: u32) -> Peer {
+pub(crate) fn user(m: &Mount, uid: u32) -> Peer {
     fs::set_permissions(m.scratch.parent().unwrap(), Permissions::from_mode(0o755)).unwrap();
     let mut peer = m.peer();
     peer.run(&format!("becomes({uid})"));
@@ -22,7 +22,7 @@ fn user(m: &Mount, uid: u32) -> Peer {
 }
 
 /// Two tenants, each its owner's alone.
-fn private_tenants(m: &Mount) {
+pub(crate) fn private_tenants(m: &Mount) {
     m.shell(&format!(
         "for t in a b; do mkdir -m 700 $R/$t; mkdir $R/$t/d; echo of-$t > $R/$t/d/secret-name; done
          chown -R {OWNER}:{OWNER} $R/a; chown -R {OTHER}:{OTHER} $R/b"
@@ -74,7 +74,7 @@ fn another_tenant_is_closed_in_every_way() {
     });
 }
 
-/// Everybody may read the status of the mount, and a key's name is its tenant's.
+/// Whoever may enter a tenant may read its errors, and may not be allowed to list its keys.
 #[test]
 fn what_went_wrong_names_no_key_to_everybody() {
     let log = tempfile::NamedTempFile::new().unwrap();
@@ -88,7 +88,9 @@ fn what_went_wrong_names_no_key_to_everybody() {
                 return;
             };
             m.shell("for i in $(seq 40); do head -c 1M /dev/zero > $M/$i; done").ok();
-            let told = user(m, OTHER).text("read(R + '/.fencefs/status')");
+            let told = user(m, OWNER).text("read(R + '/.fencefs/status')");
+            let told_to_other = user(m, OTHER).text("read(R + '/.fencefs/status')");
+            assert!(!told_to_other.contains("cannot evict"), "{told_to_other}");
             drop(stuck);
             assert!(
                 told.contains("cannot evict: a key of tenant a") && !told.contains("secret-name"),

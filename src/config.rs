@@ -464,7 +464,7 @@ pub mod limits {
     pub const OPEN_TOKENS: usize = 64;
     /// The longest HTTP request that the metrics endpoint accepts.
     pub const SCRAPE_BYTES: usize = 8 << 10;
-    /// How long a client of the metrics endpoint may take to send its request, and to receive the response.
+    /// How long a client of the metrics endpoint may take to send its request.
     pub const SCRAPE_WAIT: Duration = Duration::from_secs(2);
     /// The pause after the metrics endpoint has failed to accept a connection.
     pub const SCRAPE_RETRY: Duration = Duration::from_millis(100);

@@ -1,5 +1,6 @@
-//! The scope, the mode and the generation (sequence number) of a removal.
+//! The scope, the mode and the generation (sequence number) of a removal, and the tenants that a report covers.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,50 @@ impl From<Generation> for Epoch {
         Epoch(generation.0)
     }
 }
+
+/// The tenants that a reader may learn about.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Audience {
+    /// An administrator at the mount's root learns everything.
+    Store,
+    /// Another user at the mount's root learns about the tenants that this user may enter.
+    Tenants(BTreeSet<Tenant>),
+    /// The reader of a tenant's own `.fencefs` learns about that tenant.
+    Tenant(Tenant),
+}
+
+impl Audience {
+    /// The tenant whose own `.fencefs` is read.
+    pub(crate) fn own_tenant(&self) -> Option<&Tenant> {
+        if let Audience::Tenant(own) = self { Some(own) } else { None }
+    }
+
+    pub(crate) fn is_store(&self) -> bool {
+        *self == Audience::Store
+    }
+
+    pub(crate) fn includes(&self, tenant: &Tenant) -> bool {
+        match self {
+            Audience::Store => true,
+            Audience::Tenants(tenants) => tenants.contains(tenant),
+            Audience::Tenant(own) => own == tenant,
+        }
+    }
+
+    /// Whether the reader may learn of a removal with this scope. A global one concerns everybody.
+    pub(crate) fn may_see(&self, scope: &Scope) -> bool {
+        scope.tenant().is_none_or(|tenant| self.includes(tenant))
+    }
+
+    /// Whether the reader may learn what a removal with this scope has deleted, and which file made it fail.
+    pub(crate) fn covers(&self, scope: &Scope) -> bool {
+        scope.tenant().map_or(self.is_store(), |tenant| self.includes(tenant))
+    }
+}
+
+/// What a reader is told of a failed removal that also covers other tenants.
+pub(crate) const HIDDEN_REMOVAL_ERROR: &str =
+    "a removal of all tenants has failed; an administrator can see why";
 
 /// What a removal covers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

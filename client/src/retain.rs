@@ -53,14 +53,14 @@ fn send_timed_pin_ioctls<B>(
     action: &str,
 ) -> Result<()> {
     let unsupported = |why| Error::new(ErrorKind::Unsupported, why);
-    let (by_key, prefix) = drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
+    let (control, prefix) = drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
         let tenant = drive.directory.tenant()?.ok_or_else(|| unsupported("it is not on a fencefs mount"))?;
-        Ok((File::open(tenant.virtual_file("by-key"))?, &tenant.prefix))
+        Ok((File::options().write(true).open(tenant.virtual_file("control"))?, &tenant.prefix))
     })?;
     while keys.first().is_some_and(|key| !key.is_answered()) {
         let errors =
             drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
-                match send_retain_batch(&by_key, prefix, keys, seconds) {
+                match send_retain_batch(&control, prefix, keys, seconds) {
                     Err(Errno::NOTTY) => {
                         Err(unsupported("the mount's daemon is too old for retentions; upgrade it"))
                     }
@@ -92,7 +92,7 @@ fn send_timed_pin_ioctls<B>(
 /// Makes one ioctl for as many of the first `keys` as fit, and at least one. Returns 0 or an errno for each.
 #[expect(unsafe_code, reason = "rustix has no safe form of an ioctl")]
 fn send_retain_batch<B>(
-    by_key: &File,
+    control: &File,
     prefix: &Path,
     keys: &[JobKeyOnDrive<B>],
     seconds: u32,
@@ -120,7 +120,7 @@ fn send_retain_batch<B>(
     // SAFETY: the kernel reads and writes at most the size that the opcode states, which is that of `RetainIoctlArgument`.
     // That has no padding, and any bytes are a valid value of it.
     unsafe {
-        rustix::ioctl::ioctl(by_key, Updater::<RETAIN_IOCTL, RetainIoctlArgument>::new(&mut argument))
+        rustix::ioctl::ioctl(control, Updater::<RETAIN_IOCTL, RetainIoctlArgument>::new(&mut argument))
     }?;
     Ok(argument.errors[..count].to_vec())
 }

@@ -43,7 +43,8 @@ def options_of(pod: Any, node: Node) -> list[str]:
     for volume in pod["volumes"]:
         if path := volume.get("hostPath", {}).get("path"):
             sources[volume["name"]] = path if path == "/dev/fuse" else node.root / path.lstrip("/")
-    for mount in container["volumeMounts"]:
+    absent = {volume["name"] for volume in pod["volumes"] if volume.get("secret", {}).get("optional")}
+    for mount in (mount for mount in container["volumeMounts"] if mount["name"] not in absent):
         source, propagation = sources[mount["name"]], PROPAGATION[mount.get("mountPropagation")]
         options.append(f"--volume={source}:{mount['mountPath']}:{propagation}")
     return options

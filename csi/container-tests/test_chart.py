@@ -118,11 +118,23 @@ def test_monitoring_has_the_shipped_alerts_and_dashboard():
     assert monitor["spec"]["podMetricsEndpoints"][0]["port"] == daemon["spec"]["containers"][0]["ports"][0]["name"]
 
 
+def test_only_the_monitor_has_the_token_for_the_metrics_of_volumes():
+    rendered = render(MONITORING)
+    credentials = rendered["PodMonitor", "fencefs"]["spec"]["podMetricsEndpoints"][0]["authorization"]["credentials"]
+    assert len(rendered["Secret", credentials["name"]]["data"][credentials["key"]]) > 40
+    for pod in (pod_of(rendered, "fencefs"), pod_of(render("erase=false"), "fencefs")):
+        (volume,) = [it for it in pod["volumes"] if it.get("secret", {}).get("secretName") == credentials["name"]]
+        (mount,) = [it for it in pod["containers"][0]["volumeMounts"] if it["name"] == volume["name"]]
+        assert f"--options=x-fencefs.metrics-token-file={mount['mountPath']}/{credentials['key']}" in pod["containers"][0]["args"]
+
+
 def test_a_value_that_is_left_blank_is_an_empty_one():
     fields = "image.tag image.pullSecrets drive.path drive.devices drive.size drive.minFree daemon.extraArgs driver.extraArgs etcd.url"
     blank = ",".join(f"{field}=null" for field in [*fields.split(), "etcd.secret", "monitoring.labels", "monitoring.alerts"])
     shown = "monitoring.podMonitor=true,monitoring.dashboard=true"
-    assert render(f"{shown},{blank}") == render(shown)
+    one, other = render(f"{shown},{blank}"), render(shown)
+    assert one.pop(("Secret", "fencefs-metrics"))["data"] != other.pop(("Secret", "fencefs-metrics"))["data"]
+    assert one == other
     assert ("DaemonSet", "fencefs-reservation") not in render("daemon.resources=null")
 
 

@@ -16,7 +16,7 @@ int main(int argc, char **argv)
         errx(2, "usage: clear-tenant MOUNTPOINT/.fencefs/control TENANT");
     strcpy(request.tenant, argv[2]);
 
-    int control = open(argv[1], O_RDONLY);
+    int control = open(argv[1], O_RDWR);
     if (control < 0)
         err(1, "cannot open %s", argv[1]);
     if (ioctl(control, FENCEFS_IOC_REMOVE_ALL, &request) < 0)

@@ -39,7 +39,7 @@ struct fencefs_remove_all {
 #define FENCEFS_IOC_QUERY _IOWR(0xFC, 2, struct fencefs_remove_all)
 
 /*
- * The control file may be open for reading only. The calls follow the rules and permissions of the commands
+ * The calls follow the rules and permissions of the commands
  * `remove-all` and `query`, and fail with these errors:
  *
  * - EINVAL: `version`, `scope` or a flag is unknown, or `reserved` is not 0.
@@ -48,8 +48,7 @@ struct fencefs_remove_all {
  *   scope.
  * - ENOENT: The tenant does not exist, or no request has this `generation`.
  * - EHOSTUNREACH: The store is part of a fleet, and the fleet's etcd does not answer.
- * - EROFS: The call requests a removal, and the mount is read-only. A read-only bind mount of a writable
- *   mount does not count.
+ * - EBADF: The call requests a removal, and the control file is not open for writing.
  * - ENOTTY: The ioctl number is unknown, or the descriptor is not that of a control file.
  */
 
@@ -180,7 +179,7 @@ struct fencefs_find {
  * - ENOTTY: The daemon is of version 0.4.0 or older.
  */
 
-/* Protects keys from eviction and expiry. Make the call on the directory TENANT/.fencefs/by-key. */
+/* Protects keys from eviction and expiry. Make the call on TENANT/.fencefs/control. */
 
 struct fencefs_retain {
     uint32_t version;
@@ -210,11 +209,8 @@ struct fencefs_retain {
  *
  * - EINVAL: `version` is unknown, `count` or `reserved` is out of range, or `keys` has fewer than `count`
  *   keys.
- * - EROFS: The store is mounted with `--read-only`.
- * - ENOTTY: The descriptor is not that of a `by-key` directory, or the daemon is of version 0.4.0 or older.
- *
- * The ioctl still works through a read-only bind mount, because the daemon cannot see that the bind mount is
- * read-only.
+ * - EBADF: The control file is not open for writing.
+ * - ENOTTY: The descriptor is not that of a control file, or the daemon is older than 0.9.0.
  */
 
 #endif

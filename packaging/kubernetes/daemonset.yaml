@@ -98,6 +98,8 @@ spec:
             - --allow-idmap
             # Version 0.5.0 keeps the first address, since it fails with the second on a kernel without IPv6.
             - --options=metrics-listen=0.0.0.0:9469,x-fencefs.metrics-listen=[::]:9469
+            # Other pods must not learn the volumes' names and figures.
+            - --options=x-fencefs.metrics-token-file=/etc/fencefs-metrics/token
             - /srv/fencefs/store
             - /srv/fencefs/mnt
           env:
@@ -133,6 +135,7 @@ spec:
           volumeMounts:
             - name: fuse
               mountPath: /dev/fuse
+            - {name: metrics, mountPath: /etc/fencefs-metrics, readOnly: true}
             # The parent of the mountpoint: a mount below it is to be seen outside.
             - name: fencefs
               mountPath: /srv/fencefs
@@ -146,6 +149,7 @@ spec:
           hostPath:
             path: /dev/fuse
             type: CharDevice
+        - {name: metrics, secret: {secretName: fencefs-metrics, optional: true, defaultMode: 256}}
         - name: fencefs
           hostPath:
             path: /var/lib/fencefs

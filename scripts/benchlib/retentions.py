@@ -21,7 +21,7 @@ LAST_KEY = "last"
 
 def retain(store: Store, names: list[str], deadline: int | None) -> None:
     """Retains keys of the tenant `default` until the start of the second `deadline`, or releases them."""
-    by_key = os.open(f"{store.mountpoint}/default/.fencefs/by-key", os.O_RDONLY)
+    control = os.open(f"{store.mountpoint}/default/.fencefs/control", os.O_WRONLY)
     try:
         for first in range(0, len(names), KEYS_AT_ONCE):
             batch = names[first:first + KEYS_AT_ONCE]
@@ -32,11 +32,11 @@ def retain(store: Store, names: list[str], deadline: int | None) -> None:
             if deadline and seconds < 1:
                 sys.exit("bench: retaining the keys took too long")
             argument = bytearray(ARGUMENT.pack(1, len(batch), seconds, 0, b"", "\0".join(batch).encode()))
-            fcntl.ioctl(by_key, RETAIN, argument)
+            fcntl.ioctl(control, RETAIN, argument)
             if any(ARGUMENT.unpack(argument)[4]):
                 sys.exit("bench: a key was not retained")
     finally:
-        os.close(by_key)
+        os.close(control)
 
 
 def measure(store: Store, names: list[str]) -> dict[str, float]:

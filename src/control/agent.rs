@@ -30,7 +30,6 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::config::limits;
 use crate::error::{Error, Kind, Result};
-use crate::key::Tenant;
 use crate::ledger::{Applied, Lasting, Ledger, Membership, Pending, Request, StorageProgress, Trouble};
 use crate::scope::{Generation, Mode, Scope};
 use crate::store::records::Records;
@@ -330,10 +329,9 @@ impl RemovalAgent {
         self.work.lock().listeners.push(RemovalAttemptListener(Box::new(listener)));
     }
 
-    /// The number of unfinished requests. With a tenant, only those whose scope includes that tenant count.
-    pub(super) fn unfinished_request_count(&self, tenant: Option<&Tenant>) -> usize {
-        let open = &self.work.lock().unfinished;
-        tenant.map_or(open.len(), |tenant| open.values().filter(|of| of.includes_tenant(tenant)).count())
+    /// How many unfinished requests `audience` may see.
+    pub(super) fn unfinished_request_count(&self, audience: &crate::scope::Audience) -> usize {
+        self.work.lock().unfinished.values().filter(|scope| audience.may_see(scope)).count()
     }
 
     pub(super) fn unfinished_requests(&self) -> BTreeMap<Generation, Scope> {

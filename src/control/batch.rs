@@ -119,7 +119,7 @@ impl ControlCommandBatch {
                 "too many commands in one write: the replies are too long; this command and those after it were not carried out",
             ));
         }
-        let command = parse_line(line, asker.tenant.as_ref())?;
+        let command = parse_line(line, asker.audience.own_tenant())?;
         self.restrictions.require_allowed(&command)?;
         let (fields, wait) = execute_line(removals, facts, asker, &command)?;
         self.replies.text.extend_from_slice(reply::ok(&fields).as_bytes());

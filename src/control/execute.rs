@@ -33,9 +33,9 @@ pub fn execute(
                 all_commands().map(|(name, words)| format!("{name} {words}").trim_end().to_owned()).collect();
             Ok(into_json_map(json!({ "commands": commands })))
         }
-        Command::Status => report::status(removals, facts, asker.tenant.as_ref()),
+        Command::Status => report::status(removals, facts, &asker.audience),
         Command::Tenants => {
-            let status = report::status(removals, facts, asker.tenant.as_ref())?;
+            let status = report::status(removals, facts, &asker.audience)?;
             Ok(status.into_iter().filter(|(name, _)| name == "tenants").collect())
         }
         Command::Epoch { tenant } => {
@@ -81,17 +81,16 @@ pub fn execute(
         Command::Query { request } => removal_state_reply(
             removals,
             &require_visible_request(removals, asker, request)?,
-            asker.tenant.as_ref(),
+            &asker.audience,
         ),
         Command::Retry { generation } => execute_retry(removals, asker, *generation),
         Command::Requests => {
-            let mut requests = removals.requests()?;
-            requests.retain(|r| asker.may_see(&r.scope));
+            let requests = report::requests_shown_to(removals, &asker.audience)?;
             Ok(into_json_map(json!({ "requests": report::named(removals, &requests)? })))
         }
         Command::Poll { storage } => {
             let mut pending = removals.poll(parse_storage_id(storage)?)?;
-            pending.retain(|p| asker.may_see(&p.scope));
+            pending.retain(|p| asker.audience.may_see(&p.scope));
             let pending: Vec<_> = pending.iter().map(report::pending).collect();
             Ok(into_json_map(json!({ "storage": storage, "pending": pending })))
         }
@@ -117,7 +116,7 @@ pub(crate) fn execute_line(
     line: &ControlLine,
 ) -> Result<(Map<String, Value>, Option<RemovalWait>)> {
     let store = removals.store();
-    let Some(reason) = report::stand_in_reason(store, asker.tenant.is_none()) else {
+    let Some(reason) = report::stand_in_reason(store, asker.audience.is_store()) else {
         return dispatch_command(removals, facts, asker, line);
     };
     let treatment = require_allowed_in_stand_in(store, asker, line)?;
@@ -138,7 +137,7 @@ pub(super) fn require_allowed_in_stand_in(
     line: &ControlLine,
 ) -> Result<StandInTreatment> {
     let names_tenant = matches!(line, ControlLine::Command(Command::Quota { tenant: Some(_), .. }));
-    let subject = if names_tenant || asker.tenant.is_some() {
+    let subject = if names_tenant || asker.audience.own_tenant().is_some() {
         RequestTargetKind::Directory
     } else {
         RequestTargetKind::Other
@@ -201,10 +200,12 @@ fn execute_prefetch(
     asker.must_administer()?;
     let store = removals.store();
     let prefetcher = &removals.prefetcher;
-    let is_visible = || asker.tenant.as_ref().is_none_or(|tenant| prefetcher.is_limited_to_tenant(tenant));
+    let is_visible =
+        || asker.audience.own_tenant().is_none_or(|tenant| prefetcher.is_limited_to_tenant(tenant));
     match action {
         PrefetchAction::Start { path, bounds } => {
-            let top = asker.tenant.as_ref().map_or(Ok(ROOT), |tenant| store.tree().tenant_node(tenant))?;
+            let top =
+                asker.audience.own_tenant().map_or(Ok(ROOT), |tenant| store.tree().tenant_node(tenant))?;
             let at = path.iter().try_fold(top, |dir, name| store.records().child(dir, name));
             let at = at.ok_or_else(|| Error::new(Kind::NotFound, "there is no such key or directory"))?;
             prefetcher.start(store, at, *bounds)?;
@@ -219,7 +220,7 @@ fn execute_prefetch(
 /// Admits only an administrator who uses the root's control file. `what` names the refused action in the error.
 fn require_store_admin(asker: &Requester, what: &str) -> Result<()> {
     asker.must_administer()?;
-    if asker.tenant.is_none() {
+    if asker.audience.own_tenant().is_none() {
         return Ok(());
     }
     Err(Error::new(
@@ -235,7 +236,7 @@ pub(super) fn find_request_if_visible(
     name: &RequestName,
 ) -> Result<Option<Request>> {
     let request = removals.request(name)?;
-    Ok(asker.may_see(&request.scope).then_some(request))
+    Ok(report::request_shown_to(request, &asker.audience))
 }
 
 fn require_visible_request(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
@@ -248,7 +249,7 @@ fn require_visible_request(removals: &Removals, asker: &Requester, name: &Reques
 fn hide_other_tenants_request(removals: &Removals, asker: &Requester, id: Option<&str>, why: Error) -> Error {
     let Some(id) = id.filter(|_| why.kind() == Kind::Invalid) else { return why };
     let may_be_told = match removals.request(&RequestName::Id(id.to_owned())) {
-        Ok(used) => asker.may_see(&used.scope),
+        Ok(used) => asker.audience.may_see(&used.scope),
         Err(e) => e.kind() == Kind::NotFound,
     };
     if may_be_told { why } else { invalid("this id is taken; take another id") }
@@ -269,7 +270,7 @@ fn execute_retry(
 ) -> Result<Map<String, Value>> {
     let Some(generation) = generation.map(Generation) else {
         asker.must_administer()?;
-        let retried = retry_failed(removals, asker.tenant.as_ref())?;
+        let retried = retry_failed(removals, asker.audience.own_tenant())?;
         return Ok(into_json_map(json!({ "retried": retried })));
     };
     let name = RequestName::Generation(generation);
@@ -332,7 +333,11 @@ fn execute_quota(
             None => {}
         },
     }
-    let (used, keys, bound) = store.quotas().usage(tenant);
+    let (mut used, mut keys, bound) = store.quotas().usage(tenant);
+    if tenant.is_none() && !asker.audience.is_store() {
+        let visible = store.reporter().status_for(&asker.audience)?;
+        (used, keys) = (visible.used_bytes, visible.keys);
+    }
     let limits = tenant.map(|tenant| store.tree().tenant_limits(tenant)).transpose()?;
     let mut reply = into_json_map(json!({
         "tenant": tenant.map(Tenant::as_str),
@@ -369,6 +374,7 @@ mod tests {
     use super::*;
     use crate::config::{Coordinator, StoreSettings};
     use crate::os::access::Credentials;
+    use crate::scope::Audience;
 
     #[test]
     fn a_wrong_count_is_found_and_named() {
@@ -378,7 +384,7 @@ mod tests {
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
         let facts = MountFacts { passthrough: false, unlinked_bytes: 0, tells_clients_apart: true };
         let ask = |asker: &Requester| execute(&removals, facts, asker, &Command::Check);
-        let root = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
+        let root = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, audience: Audience::Store };
         assert_eq!(Value::Object(ask(&root).unwrap()), json!({ "keys": 0, "faults": [] }));
         removals.store().tree().corrupt_key_count_for_test(Tenant::default_tenant());
         let said = Value::Object(ask(&root).unwrap()).to_string();
@@ -386,7 +392,7 @@ mod tests {
             said.contains("tenant default has 0 keys with 0 bytes, but the accounting says 1 keys with"),
             "{said}"
         );
-        let own = Requester { tenant: Some(Tenant::default_tenant()), ..root.clone() };
+        let own = Requester { audience: Audience::Tenant(Tenant::default_tenant()), ..root.clone() };
         assert_eq!(ask(&own).unwrap_err().kind(), Kind::NotPermitted);
         assert_eq!(
             ask(&Requester { who: Credentials::plain(7, 7), ..root }).unwrap_err().kind(),
@@ -410,7 +416,7 @@ mod tests {
         let [ta, tb] = [b"ta", b"tb"].map(|name| Tenant::new(name).unwrap());
         let ask = |uid, own: Option<&Tenant>, scope: Scope, id: &str| {
             let who = Credentials::plain(uid, uid);
-            let asker = Requester { who, daemon_uid: 0, tenant: own.cloned() };
+            let asker = Requester::new(removals.store().tree(), who, own.cloned());
             let command = Command::RemoveAll { scope, mode: Mode::Physical, id: Some(id.to_owned()) };
             execute(&removals, facts, &asker, &command)
         };
@@ -421,8 +427,10 @@ mod tests {
             (refused.kind(), refused.to_string().as_str()),
             (Kind::Invalid, "this id is taken; take another id")
         );
-        // The root's control file may see every request, and a tenant's control file may see the global ones.
         let told = ask(1502, None, of_ta.clone(), "nightly").unwrap_err().to_string();
+        assert_eq!(told, "this id is taken; take another id");
+        // An administrator may see every request, and everybody may see the global ones.
+        let told = ask(0, None, of_ta.clone(), "nightly").unwrap_err().to_string();
         assert!(told.contains("generation 1, a physical removal of tenant tb"), "{told}");
         ask(0, None, Scope::Global, "all").unwrap();
         let told = ask(1502, Some(&ta), of_ta.clone(), "all").unwrap_err().to_string();
@@ -439,7 +447,7 @@ mod tests {
         let root = dir.path().join("store");
         let settings = StoreSettings::default();
         let removals = Removals::open(&root, &settings, &Coordinator::Local, &mut |_, _| {}).unwrap();
-        let asker = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, tenant: None };
+        let asker = Requester { who: Credentials::plain(0, 0), daemon_uid: 0, audience: Audience::Store };
         let refused =
             execute_quota(removals.store(), &asker, None, Some(QuotaValue::Bytes(0)), (None, None, None));
         let told = refused.unwrap_err().to_string();

@@ -1,14 +1,13 @@
-//! A minimal HTTP server for the page `/metrics`. It serves one connection at a time.
+//! A minimal HTTP server for the page `/metrics`. Each client has a thread, so none waits for another.
 //!
 //! A readiness probe asks for `/metrics?after-probation`. Versions up to 0.7 ignore the query, so it suits every image.
 //!
-//! Clients are not trusted: a request is limited in length and time, and only its first line is parsed. There is no
-//! authentication, so anybody who can reach the address may read the metrics.
+//! Clients are not trusted: their number, and the length and time of a request, are limited.
 
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -25,9 +24,35 @@ const NOT_READY_YET_REPLY: HttpReply =
     ("503 Service Unavailable", "the daemon has not yet served for the time of --probation\n");
 const REQUEST_TOO_LONG: HttpReply = ("431 Request Header Fields Too Large", "the request is too long\n");
 
-struct MetricsRequest {
+/// The most clients that are served at once. A further one displaces another.
+const MAX_CLIENTS: usize = 32;
+/// How long a client may take to receive the whole page.
+const REPLY_TIME: Duration = Duration::from_secs(60);
+
+/// What a client has asked for.
+pub(crate) struct MetricsRequest<'a> {
     head_only: bool,
-    after_probation: bool,
+    /// Whether the page is wanted only once `--probation` has passed.
+    pub(crate) after_probation: bool,
+    /// The token of the header `Authorization: Bearer`.
+    pub(crate) token: Option<&'a str>,
+}
+
+/// Makes the page for a request. `None` means that the daemon is not ready.
+type Page = dyn Fn(&MetricsRequest<'_>) -> Option<String> + Send + Sync;
+
+struct Client {
+    stream: TcpStream,
+    has_asked: AtomicBool,
+}
+
+impl Client {
+    /// Ends the connection, and with it the client's thread.
+    fn disconnect(&self) {
+        if let Err(e) = self.stream.shutdown(Shutdown::Both) {
+            log::debug!("a client of the metrics has left already: {e}");
+        }
+    }
 }
 
 /// A socket that is bound to the metrics address, but is not served yet.
@@ -40,7 +65,7 @@ pub struct Listener {
 /// The running metrics server. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Scrapes {
-    address: SocketAddr,
+    listener: Arc<TcpListener>,
     is_stopped: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -80,35 +105,29 @@ impl Listener {
         self.address
     }
 
-    /// Starts the server's thread, which calls `text` for the body of each reply.
-    pub fn serve(self, text: impl Fn() -> String + Send + 'static) -> Result<Scrapes> {
-        self.serve_with_readiness_gate(text, || true)
-    }
-
-    /// Like [`Listener::serve`], but a probe gets status 503 until `is_over` says that `--probation` has passed.
-    pub(crate) fn serve_with_readiness_gate(
+    /// Starts the server's thread.
+    pub(crate) fn serve(
         self,
-        text: impl Fn() -> String + Send + 'static,
-        is_over: impl Fn() -> bool + Send + 'static,
+        page: impl Fn(&MetricsRequest<'_>) -> Option<String> + Send + Sync + 'static,
     ) -> Result<Scrapes> {
-        let Listener { listener, address } = self;
-        let text = move |asked: &MetricsRequest| (!asked.after_probation || is_over()).then(&text);
+        let listener = Arc::new(self.listener);
         let is_stopped = Arc::new(AtomicBool::new(false));
-        let ending = Arc::clone(&is_stopped);
+        let (accepting, ending) = (Arc::clone(&listener), Arc::clone(&is_stopped));
         let thread = std::thread::Builder::new()
             .name("fencefs-metrics".into())
-            .spawn(move || run_accept_loop(&listener, &ending, &text))
+            .spawn(move || run_accept_loop(&accepting, &ending, Arc::new(page)))
             .map_err(|e| Error::os("cannot start the thread fencefs-metrics", e))?;
-        log::info!("metrics are at http://{address}/metrics");
-        Ok(Scrapes { address, is_stopped, thread: Some(thread) })
+        log::info!("metrics are at http://{}/metrics", self.address);
+        Ok(Scrapes { listener, is_stopped, thread: Some(thread) })
     }
 }
 
 impl Drop for Scrapes {
+    /// Frees the address, and waits for no client.
     fn drop(&mut self) {
         self.is_stopped.store(true, Ordering::SeqCst);
-        // A connection wakes the thread from accept(2). If connecting fails, the thread ends with the process.
-        let woken = TcpStream::connect_timeout(&self.address, limits::SCRAPE_WAIT).is_ok();
+        // A shutdown wakes the thread from accept(2). If that fails, the thread ends with the process.
+        let woken = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both).is_ok();
         if let Some(thread) = self.thread.take().filter(|_| woken)
             && thread.join().is_err()
         {
@@ -117,22 +136,19 @@ impl Drop for Scrapes {
     }
 }
 
-fn run_accept_loop(
-    listener: &TcpListener,
-    is_stopped: &AtomicBool,
-    text: &impl Fn(&MetricsRequest) -> Option<String>,
-) {
+fn run_accept_loop(listener: &TcpListener, is_stopped: &AtomicBool, page: Arc<Page>) {
+    let mut clients = Vec::new();
     loop {
         let accepted = listener.accept();
         if is_stopped.load(Ordering::SeqCst) {
-            return;
+            return clients
+                .iter()
+                .filter_map(Weak::upgrade)
+                .for_each(|client: Arc<Client>| client.disconnect());
         }
-        match accepted {
-            Ok((stream, peer)) => {
-                if let Err(e) = serve_connection(stream, text) {
-                    log::debug!("a request for metrics from {peer} ended early: {e}");
-                }
-            }
+        make_room_for_client(&mut clients);
+        match accepted.and_then(|(stream, _)| start_client_thread(stream, Arc::clone(&page))) {
+            Ok(client) => clients.push(client),
             Err(e) => {
                 // The process may be out of descriptors, so pause before the next accept(2).
                 log::warn!("cannot accept a connection for metrics: {e}");
@@ -142,32 +158,59 @@ fn run_accept_loop(
     }
 }
 
-fn serve_connection(
-    mut stream: TcpStream,
-    text: &impl Fn(&MetricsRequest) -> Option<String>,
-) -> io::Result<()> {
+/// At the limit, disconnects the oldest client that has sent no request, or else the oldest of all.
+fn make_room_for_client(clients: &mut Vec<Weak<Client>>) {
+    clients.retain(|client| client.strong_count() > 0);
+    if clients.len() < MAX_CLIENTS {
+        return;
+    }
+    let is_silent =
+        |client: &Weak<Client>| client.upgrade().is_none_or(|it| !it.has_asked.load(Ordering::Relaxed));
+    let displaced = clients.remove(clients.iter().position(is_silent).unwrap_or(0));
+    if let Some(client) = displaced.upgrade() {
+        client.disconnect();
+    }
+}
+
+fn start_client_thread(stream: TcpStream, page: Arc<Page>) -> io::Result<Weak<Client>> {
+    let client = Arc::new(Client { stream, has_asked: AtomicBool::new(false) });
+    let known = Arc::downgrade(&client);
+    std::thread::Builder::new().name("fencefs-scrape".into()).spawn(move || {
+        if let Err(e) = serve_client(&client, &*page) {
+            log::debug!("a request for metrics ended early: {e}");
+        }
+    })?;
+    Ok(known)
+}
+
+/// The time until `deadline`, or an error if it has passed.
+fn time_left(deadline: Instant) -> io::Result<Duration> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left.is_zero() { Err(io::ErrorKind::TimedOut.into()) } else { Ok(left) }
+}
+
+fn serve_client(client: &Client, page: &Page) -> io::Result<()> {
+    let mut stream = &client.stream;
     let deadline = Instant::now() + limits::SCRAPE_WAIT;
-    stream.set_write_timeout(Some(limits::SCRAPE_WAIT))?;
     let mut request = Vec::new();
     while !has_complete_http_header(&request) {
         if request.len() >= limits::SCRAPE_BYTES {
-            return reply(&mut stream, REQUEST_TOO_LONG, false);
+            return reply(stream, REQUEST_TOO_LONG, false);
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        stream.set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
+        stream.set_read_timeout(Some(time_left(deadline)?))?;
         let mut part = [0; 1024];
         match stream.read(&mut part)? {
             0 => return Ok(()),
-            _ if left.is_zero() => return Err(io::ErrorKind::TimedOut.into()),
             n => request.extend_from_slice(&part[..n]),
         }
     }
+    client.has_asked.store(true, Ordering::Relaxed);
     match parse_request(&request) {
-        Ok(asked) => match text(&asked) {
-            Some(text) => reply(&mut stream, ("200 OK", &text), asked.head_only),
-            None => reply(&mut stream, NOT_READY_YET_REPLY, asked.head_only),
+        Ok(asked) => match page(&asked) {
+            Some(text) => reply(stream, ("200 OK", &text), asked.head_only),
+            None => reply(stream, NOT_READY_YET_REPLY, asked.head_only),
         },
-        Err(refusal) => reply(&mut stream, refusal, false),
+        Err(refusal) => reply(stream, refusal, false),
     }
 }
 
@@ -175,8 +218,8 @@ fn has_complete_http_header(request: &[u8]) -> bool {
     request.windows(4).any(|end| end == b"\r\n\r\n") || request.windows(2).any(|end| end == b"\n\n")
 }
 
-/// Judges the first line of a request. Returns what it asks for, or else its refusal.
-fn parse_request(request: &[u8]) -> Result<MetricsRequest, HttpReply<'static>> {
+/// Judges a request. Returns what it asks for, or else its refusal.
+fn parse_request(request: &[u8]) -> Result<MetricsRequest<'_>, HttpReply<'static>> {
     let line = request.split(|b| *b == b'\n').next().unwrap_or_default();
     let Ok(line) = std::str::from_utf8(line) else { return Err(BAD_REQUEST) };
     let words: Vec<&str> = line.trim_end_matches('\r').split(' ').collect();
@@ -188,11 +231,19 @@ fn parse_request(request: &[u8]) -> Result<MetricsRequest, HttpReply<'static>> {
     let after_probation = query == "after-probation";
     match method {
         "GET" | "HEAD" if path == "/metrics" => {
-            Ok(MetricsRequest { head_only: method == "HEAD", after_probation })
+            Ok(MetricsRequest { head_only: method == "HEAD", after_probation, token: bearer_token(request) })
         }
         "GET" | "HEAD" => Err(NOT_FOUND),
         _ => Err(METHOD_NOT_ALLOWED),
     }
+}
+
+fn bearer_token(request: &[u8]) -> Option<&str> {
+    let mut headers =
+        request.split(|b| *b == b'\n').filter_map(|line| str::from_utf8(line).ok()?.split_once(':'));
+    let (_, value) = headers.find(|(name, _)| name.eq_ignore_ascii_case("authorization"))?;
+    let (scheme, token) = value.trim().split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
 
 /// (fuzzing) Parses an HTTP request, and asserts that only a GET or HEAD of `/metrics` is accepted.
@@ -203,17 +254,21 @@ pub fn judges(request: &[u8]) {
     }
 }
 
-fn reply(stream: &mut TcpStream, (status, body): HttpReply<'_>, head_only: bool) -> io::Result<()> {
+fn reply(mut stream: &TcpStream, (status, body): HttpReply<'_>, head_only: bool) -> io::Result<()> {
     let head = format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n\r\n",
         body.len()
     );
-    stream.write_all(head.as_bytes())?;
-    if !head_only {
-        stream.write_all(body.as_bytes())?;
+    let deadline = Instant::now() + REPLY_TIME;
+    for part in [head.as_str(), if head_only { "" } else { body }] {
+        let mut rest = part.as_bytes();
+        while !rest.is_empty() {
+            stream.set_write_timeout(Some(time_left(deadline)?))?;
+            rest = &rest[stream.write(rest)?..];
+        }
     }
-    stream.shutdown(std::net::Shutdown::Write)
+    stream.shutdown(Shutdown::Write)
 }
 
 #[cfg(test)]
@@ -222,11 +277,11 @@ mod tests {
 
     fn served() -> Scrapes {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        listener.serve(|| "fencefs_keys 7\n".to_owned()).unwrap()
+        listener.serve(|_| Some("fencefs_keys 7\n".to_owned())).unwrap()
     }
 
     fn ask(scrapes: &Scrapes, request: &[u8]) -> String {
-        let mut stream = TcpStream::connect(scrapes.address).unwrap();
+        let mut stream = TcpStream::connect(scrapes.listener.local_addr().unwrap()).unwrap();
         stream.write_all(request).unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
@@ -266,23 +321,41 @@ mod tests {
             assert!(!text.contains("fencefs_keys"), "{request:?}");
         }
         // The server still works after a client that left without a request, and after an overlong request.
-        drop(TcpStream::connect(scrapes.address).unwrap());
+        drop(TcpStream::connect(scrapes.listener.local_addr().unwrap()).unwrap());
         let long = format!("GET /{} HTTP/1.1", "x".repeat(limits::SCRAPE_BYTES - 14));
         assert!(ask(&scrapes, long.as_bytes()).starts_with("HTTP/1.1 431 "));
         assert!(ask(&scrapes, b"GET /metrics HTTP/1.1\r\n\r\n").contains("fencefs_keys 7"));
     }
 
     #[test]
-    fn who_says_nothing_keeps_the_others_waiting_for_a_while_only() {
-        let scrapes = served();
-        let _silent = TcpStream::connect(scrapes.address).unwrap();
+    fn neither_a_client_nor_the_stop_waits_for_a_client() {
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        let (entered, has_entered) = std::sync::mpsc::channel();
+        let held = parking_lot::Mutex::new(held);
+        let page = move |asked: &MetricsRequest<'_>| {
+            if asked.token == Some("slow") {
+                entered.send(()).unwrap();
+                held.lock().recv().unwrap();
+            }
+            Some("fencefs_keys 7\n".to_owned())
+        };
+        let listener = Listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = listener.address();
+        let scrapes = listener.serve(page).unwrap();
+        let mut slow = TcpStream::connect(address).unwrap();
+        slow.write_all(b"GET /metrics HTTP/1.1\r\nauthorization: Bearer slow\r\n\r\n").unwrap();
+        has_entered.recv().unwrap();
+        let _silent: Vec<_> = (0..2 * MAX_CLIENTS).map(|_| TcpStream::connect(address).unwrap()).collect();
         assert!(ask(&scrapes, b"GET /metrics HTTP/1.1\r\n\r\n").contains("fencefs_keys 7"));
+        drop(scrapes);
+        assert_eq!(slow.read(&mut [0]).unwrap(), 0);
+        release.send(()).unwrap();
     }
 
     #[test]
     fn an_address_is_given_back_and_one_that_is_taken_is_named() {
         let scrapes = served();
-        let address = scrapes.address;
+        let address = scrapes.listener.local_addr().unwrap();
         let taken = Listener::bind(address).unwrap_err().to_string();
         assert!(
             taken.contains(&address.to_string()) && taken.contains("another process has that port"),

@@ -20,9 +20,10 @@ use super::command::{Command, ControlLine};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::access::{self, Credentials, Guard};
-use crate::scope::Scope;
+use crate::scope::{Audience, Scope};
 use crate::store::Store;
 use crate::store::tenants::lives::unknown_tenant_error;
+use crate::store::tree::KeyTree;
 
 /// The user who sends a command, and the control file through which it comes.
 #[derive(Debug, Clone)]
@@ -31,11 +32,23 @@ pub struct Requester {
     pub who: Credentials,
     /// The user that the daemon runs as, who may do everything.
     pub daemon_uid: u32,
-    /// The tenant whose control file it is; `None` for the one at the root of the mount.
-    pub tenant: Option<Tenant>,
+    /// The tenants that the user may learn about through this control file.
+    pub audience: Audience,
 }
 
 impl Requester {
+    /// The user of a file in `.fencefs`, which is the tenant `own`'s or else the root's.
+    pub(crate) fn new(tree: &KeyTree, who: Credentials, own: Option<Tenant>) -> Requester {
+        let daemon_uid = rustix::process::geteuid().as_raw();
+        let mut asker = Requester { who, daemon_uid, audience: Audience::Store };
+        if let Some(own) = own {
+            asker.audience = Audience::Tenant(own);
+        } else if !asker.is_administrator() {
+            asker.audience = Audience::Tenants(tree.tenants_open_to(&asker.who));
+        }
+        asker
+    }
+
     fn is_administrator(&self) -> bool {
         self.who.uid == 0 || self.who.uid == self.daemon_uid
     }
@@ -58,16 +71,15 @@ impl Requester {
 
     /// The tenant that a command applies to. A tenant's control file implies its own tenant, and refuses any other name.
     pub fn tenant<'a>(&'a self, named: Option<&'a Tenant>) -> Result<Option<&'a Tenant>> {
-        match (&self.tenant, named) {
-            (Some(own), Some(named)) if own != named => Err(other_tenant_error(own)),
-            (Some(own), _) => Ok(Some(own)),
-            (None, named) => Ok(named),
+        match (&self.audience, named) {
+            (Audience::Tenant(own), Some(named)) if own != named => Err(other_tenant_error(own)),
+            (Audience::Tenant(own), _) => Ok(Some(own)),
+            (audience, Some(named)) if !audience.includes(named) => Err(access_denied_error(format!(
+                "user {} may not enter the directory of tenant {named}, or there is no such tenant",
+                self.who.uid
+            ))),
+            (_, named) => Ok(named),
         }
-    }
-
-    /// Whether this control file may show a request with this scope. A tenant sees its own and the global requests.
-    pub fn may_see(&self, scope: &Scope) -> bool {
-        self.tenant.as_ref().is_none_or(|own| scope.includes_tenant(own))
     }
 }
 
@@ -81,12 +93,14 @@ fn other_tenant_error(own: &Tenant) -> Error {
 /// could delete every entry of the tenant's directory, which with the sticky bit only the directory's owner can.
 pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()> {
     let Some(tenant) = scope.tenant() else {
-        if let Some(own) = &asker.tenant {
+        if let Some(own) = asker.audience.own_tenant() {
             return Err(other_tenant_error(own));
         }
         return asker.must_administer();
     };
-    asker.tenant(Some(tenant))?;
+    if let Some(own) = asker.audience.own_tenant().filter(|own| *own != tenant) {
+        return Err(other_tenant_error(own));
+    }
     if asker.is_administrator() {
         return Ok(());
     }
@@ -103,12 +117,13 @@ pub fn may_remove(store: &Store, asker: &Requester, scope: &Scope) -> Result<()>
     }
 }
 
-/// What the mount forbids a caller beyond the rules for its user. Every line and every ioctl of a control file
+/// What a caller may not do, whatever its user may. Every line and every ioctl of a control file
 /// passes [`MountRestrictions::require_allowed`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MountRestrictions {
     /// The caller is uid 0 without `CAP_SYS_ADMIN` in a tenant's control file: root of a container.
     pub(crate) is_confined: bool,
+    /// The file is not open for writing, as on a read-only mount or volume.
     pub(crate) is_read_only: bool,
 }
 
@@ -122,9 +137,9 @@ impl MountRestrictions {
     }
 }
 
-pub(crate) fn read_only_error() -> Error {
+fn read_only_error() -> Error {
     // `Kind::Io` would count as an error of the store's disk.
-    Error::new(Kind::Coordinator(libc::EROFS), "the mount is read-only")
+    Error::new(Kind::Coordinator(libc::EBADF), "the control file is not open for writing")
 }
 
 /// Refuses the commands that need an administrator, and admits those that a tenant's owner may send.

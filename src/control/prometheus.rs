@@ -8,8 +8,9 @@
 //!
 //! - The `attached_` metrics exist only with `--attach-legacy`. The `coordinator_` and `fleet_` metrics exist
 //!   only in a fleet.
-//! - A tenant's own file lacks `request_duration_seconds`, `dead_mount_holders` and the `tenant_` metrics of
-//!   other tenants.
+//! - A tenant's own file lacks the `tenant_` metrics of other tenants.
+//! - For a user who is no administrator, the figures cover only [that user's tenants](../operators.md#security), and
+//!   the metrics that are not counted by tenant are left out.
 //! - `request_duration_seconds` counts a close under `flush`. It counts the wait for a removal under `lookup`
 //!   or `getattr`.
 //! - `granted_bytes` counts against the quota.

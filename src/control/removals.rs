@@ -25,7 +25,7 @@ use crate::ledger::{
     StorageStatus, Submitted, Trouble,
 };
 use crate::os::kernel;
-use crate::scope::{Generation, Mode, Scope};
+use crate::scope::{Audience, Generation, Mode, Scope};
 use crate::store::{Store, StoreDirectoryOutline, StoreRoot};
 
 /// An open store and its removals.
@@ -234,8 +234,8 @@ impl Removals {
     }
 
     /// The number of requests that are not complete. With a tenant, only those whose scope includes that tenant count.
-    pub fn pending_count(&self, tenant: Option<&Tenant>) -> usize {
-        self.agent.unfinished_request_count(tenant)
+    pub fn pending_count(&self, audience: &Audience) -> usize {
+        self.agent.unfinished_request_count(audience)
     }
 
     /// Requests a removal, without waiting for the deletion. When this returns, the request is durable, none of the scope's
@@ -634,13 +634,13 @@ mod tests {
         let made = removals.submit(&scope, Mode::Physical, None).unwrap().request;
         assert_eq!(outcomes.recv_timeout(Duration::from_secs(60)), Ok(made.generation));
         assert!(wait_until(|| removals.store().closed_scopes().is_empty()));
-        assert_eq!(removals.pending_count(None), 1);
+        assert_eq!(removals.pending_count(&Audience::Store), 1);
         // This store cannot acknowledge on behalf of the other store.
         let e = removals.ack(other, &scope, made.generation).unwrap_err();
-        assert_eq!((e.kind(), removals.pending_count(None)), (Kind::Invalid, 1), "{e}");
+        assert_eq!((e.kind(), removals.pending_count(&Audience::Store)), (Kind::Invalid, 1), "{e}");
         removals.ledger.ack(other, &scope, made.generation).unwrap();
         removals.ack(other, &scope, made.generation).unwrap();
-        assert!(wait_until(|| removals.pending_count(None) == 0));
+        assert!(wait_until(|| removals.pending_count(&Audience::Store) == 0));
         let now = removals.request(&RequestName::Generation(made.generation)).unwrap();
         assert_eq!(now.state, RequestState::Complete);
         removals.close().unwrap();
@@ -662,7 +662,7 @@ mod tests {
         assert!(storages.iter().all(|id| request.acked.contains(id)), "{request:?}");
         for removals in [&one, &two] {
             assert!(removals.store().storage().covers(&scope, made.generation));
-            assert!(wait_until(|| removals.pending_count(None) == 0));
+            assert!(wait_until(|| removals.pending_count(&Audience::Store) == 0));
         }
         // An absent store keeps the next request incomplete until it is back.
         two.close().unwrap();
@@ -674,7 +674,7 @@ mod tests {
         assert_ne!(one.request(&name).unwrap().state, RequestState::Complete);
         let two = open(&dir.path().join("two"), &coordinator);
         assert!(wait_until(|| one.request(&name).unwrap().state == RequestState::Complete));
-        assert!(wait_until(|| one.pending_count(None) == 0));
+        assert!(wait_until(|| one.pending_count(&Audience::Store) == 0));
         for removals in [one, two] {
             removals.close().unwrap();
         }

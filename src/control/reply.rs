@@ -22,7 +22,8 @@
 //! - `check`: `keys` is the number of keys. `faults` has a sentence for each mismatch in the daemon's
 //!   accounting, and is empty if there is none.
 //! - `query`: The reply has the members of the removal request. In addition, `deleted_records` counts the
-//!   stored files that this removal has deleted on this host so far.
+//!   stored files that this removal has deleted on this host so far. Only an administrator at the mount's root gets that
+//!   member for a global removal.
 //! - `retry`: The reply has the members of the removal request. If the command named no `generation`, the
 //!   reply has `retried` instead, which is the number of requests that were retried.
 //! - `requests`: `requests` lists the removal requests, with the oldest first.

@@ -61,6 +61,7 @@ use crate::key::Tenant;
 use crate::ledger::{FleetMemberStatus, Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
 use crate::long_step::{self, RecentlyAdvancedStep};
 use crate::os::kernel;
+use crate::scope::{Audience, HIDDEN_REMOVAL_ERROR};
 use crate::store::Store;
 use crate::store::mooncake::attach::AttachedStatus;
 use crate::store::status::{TenantCounts, TenantStatus};
@@ -76,16 +77,13 @@ pub struct MountFacts {
     pub tells_clients_apart: bool,
 }
 
-/// Builds the status object of the store, or only of `tenant` for that tenant's own control directory.
+/// Builds the status object, whose figures cover the tenants of `audience`.
 ///
 /// # Errors
 /// [`crate::error::Kind::UnknownTenant`] if the tenant no longer exists.
-pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> Result<Map<String, Value>> {
+pub fn status(removals: &Removals, facts: MountFacts, audience: &Audience) -> Result<Map<String, Value>> {
     let store = removals.store();
-    let of_store = match tenant {
-        Some(tenant) => store.reporter().status_of(tenant)?,
-        None => store.reporter().status(),
-    };
+    let of_store = store.reporter().status_for(audience)?;
     let counts = store.reporter().tenant_counts(&of_store);
     let disk = store.disk_check().disk_status();
     let steps = long_step::recently_advanced_steps();
@@ -98,7 +96,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
     // The lock must not be held while the rest is gathered.
     let serving = removals.serving.lock().clone();
     let status = Status {
-        served: Some(store.reporter().hit_ratio_report(&of_store, &counts, tenant.is_some())),
+        served: Some(store.reporter().hit_ratio_report(&of_store, &counts, !audience.is_store())),
         name: "fencefs".to_owned(),
         version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         debug_build: cfg!(debug_assertions),
@@ -124,7 +122,7 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
             .collect(),
         hits: Some(of_store.hits),
         misses: of_store.misses,
-        sizing: Some(store.hits().hit_ratio_estimates(tenant)),
+        sizing: Some(store.hits().hit_ratio_estimates(audience)),
         evict: Some(of_store.evict.to_owned()),
         evicted_keys: Some(of_store.evicted_keys),
         evictions: of_store.evictions.into_iter().map(|(reason, n)| (reason.to_owned(), n)).collect(),
@@ -134,11 +132,11 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         disk_error: disk.failure.map(|failure| failure.cause),
         disk_failures: disk.failures,
         missing_drive: store.disk().missing_drive().map(|drive| drive.path.clone()),
-        stand_in: stand_in_reason(store, tenant.is_none()),
+        stand_in: stand_in_reason(store, audience.is_store()),
         stand_in_cause: store.disk().stand_in_cause().map(|cause| cause.name().to_owned()),
         lost_values: disk.lost_values,
         quarantined: Some(of_store.quarantined),
-        options: Some(visible_options_in_force(removals, tenant.is_some())),
+        options: Some(visible_options_in_force(removals, audience.own_tenant().is_some())),
         kernel: kernel::release_name(),
         kernel_lacks: kernel::missing_fuse_features()
             .into_iter()
@@ -148,12 +146,12 @@ pub fn status(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -
         passthrough: Some(facts.passthrough),
         tells_clients_apart: Some(facts.tells_clients_apart),
         serving,
-        steps: long_step_progress_counts(steps.iter(), tenant.is_none()),
+        steps: long_step_progress_counts(steps.iter(), audience.is_store()),
         tenant_steps: Some(busy.map(own_steps).collect()),
         coordinator: Some(removals.coordinator()),
         // While the ledger does not answer, show the latest generation that this store has applied.
         generation: Some(removals.highest().map_or(of_store.generation, |generation| generation.0)),
-        pending_requests: Some(removals.pending_count(tenant) as u64),
+        pending_requests: Some(removals.pending_count(audience) as u64),
         fleet_health: removals.is_shared().then(|| fleet_health(removals)),
     };
     Ok(into_json_map(json!(status)))
@@ -255,6 +253,19 @@ fn fleet_health(removals: &Removals) -> FleetHealth {
     }
 }
 
+/// A request as `audience` may see it, or `None` if it concerns only another tenant.
+pub(crate) fn request_shown_to(mut request: Request, audience: &Audience) -> Option<Request> {
+    if !audience.covers(&request.scope) {
+        request.last_error = request.last_error.map(|_| HIDDEN_REMOVAL_ERROR.to_owned());
+    }
+    audience.may_see(&request.scope).then_some(request)
+}
+
+/// The kept requests, as `audience` may see them.
+pub(crate) fn requests_shown_to(removals: &Removals, audience: &Audience) -> Result<Vec<Request>> {
+    Ok(removals.requests()?.into_iter().filter_map(|request| request_shown_to(request, audience)).collect())
+}
+
 /// A removal request, as replies and listings show it.
 pub fn request(request: &Request) -> Map<String, Value> {
     into_json_map(json!({
@@ -339,10 +350,11 @@ fn add_hosts_to_awaited_storages(
 }
 
 /// The lines of `.fencefs/fleet`.
-pub(crate) fn fleet_file_lines(removals: &Removals) -> Result<Vec<Map<String, Value>>> {
+pub(crate) fn fleet_file_lines(removals: &Removals, audience: &Audience) -> Result<Vec<Map<String, Value>>> {
     let Some(fleet) = &removals.fleet else { return Ok(Vec::new()) };
     let mut lines = Vec::new();
-    for entry in fleet.list_stores_with_acks()? {
+    for mut entry in fleet.list_stores_with_acks()? {
+        entry.status.acked.tenants.retain(|tenant, _| audience.includes(tenant));
         let mut line = storage(&entry.status);
         line.extend(replaced_by_json_field(entry.replaced_by));
         lines.push(line);
@@ -376,14 +388,26 @@ pub fn pending(pending: &Pending) -> Map<String, Value> {
     into_json_map(json!({ "scope": scope.word(), "tenant": tenant, "generation": generation, "mode": mode }))
 }
 
-/// The metrics in the Prometheus text format. With `tenant`, the series of the other tenants are left out.
-pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) -> String {
-    let mut status = removals.store().reporter().status();
-    let counters = &removals.store().counters;
-    let (directories, directory_bytes) =
-        directory_count_and_bytes(&removals.store().reporter().tenant_counts(&status));
-    status.tenants.retain(|t| tenant.is_none_or(|own| t.name == own.as_str()));
-    let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
+/// Leaves the series of single tenants out of the metrics' text.
+pub(crate) fn without_tenant_metrics(text: &str) -> String {
+    text.split_inclusive('\n').filter(|line| !line.contains("fencefs_tenant_")).collect()
+}
+
+/// The metrics in the Prometheus text format, with a series for each tenant of `audience`, and the sums for `totals`.
+///
+/// # Errors
+/// [`crate::error::Kind::UnknownTenant`] if the audience's own tenant no longer exists.
+pub fn metrics(
+    removals: &Removals,
+    facts: MountFacts,
+    audience: &Audience,
+    totals: &Audience,
+) -> Result<String> {
+    let mut status = removals.store().reporter().status_for(totals)?;
+    let counts = removals.store().reporter().tenant_counts(&status);
+    let (directories, directory_bytes) = directory_count_and_bytes(&counts);
+    let puts = removals.store().reporter().hit_ratio_report(&status, &counts, !totals.is_store()).whole.puts;
+    status.tenants.retain(|it| audience.own_tenant().is_none_or(|own| it.name == own.as_str()));
     let mut m = Metrics::default();
     m.gauge("fencefs_quota_bytes", "Quota of the store.", status.quota_bytes);
     m.gauge("fencefs_used_bytes", "Allocated bytes of all records.", status.used_bytes);
@@ -392,8 +416,6 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
         "Allocated bytes of values being written or edited in place, not yet counted as used.",
         status.staged_bytes,
     );
-    let help = "Bytes promised to open files of tenants that never evict, not yet counted as used.";
-    m.gauge("fencefs_granted_bytes", help, removals.store().reporter().bytes_promised_to_open_files());
     let help = "Allocated bytes of deleted files that are still open.";
     m.gauge("fencefs_unlinked_bytes", help, facts.unlinked_bytes);
     m.gauge("fencefs_pinned_bytes", "Bytes of pinned values, which are never evicted.", status.pinned_bytes);
@@ -405,34 +427,22 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
         "Whether the kernel reads and writes values directly (passthrough).",
         facts.passthrough,
     );
-    m.counter("fencefs_hits_total", "Values opened for reading.", load(&counters.hits));
+    m.counter("fencefs_hits_total", "Values opened for reading.", status.hits);
     m.counter(
         "fencefs_misses_total",
         "Look-ups of missing keys, except those that belong to a create or a rename.",
-        load(&counters.misses),
+        status.misses,
     );
-    m.counter("fencefs_publications_total", "Values published.", load(&counters.publications));
-    m.counter("fencefs_renames_total", "Renames.", load(&counters.renames));
+    m.counter("fencefs_publications_total", "Values published.", puts);
     let mut evictions = m.counters("fencefs_evictions_total", "Keys evicted, by reason.");
-    for (reason, n) in counters.evictions_by_reason() {
+    for (&reason, &n) in &status.evictions {
         evictions.sample(&[("reason", reason)], n);
     }
     let help = "Evictions that an operation waited for.";
-    m.counter("fencefs_evictions_inline_total", help, load(&counters.evictions_inline));
-    m.counter("fencefs_abandoned_total", "Staged values that were discarded.", load(&counters.abandoned));
-    let help = "Allocated bytes of published values.";
-    m.counter("fencefs_published_bytes_total", help, load(&counters.published_bytes));
-    m.counter("fencefs_read_bytes_total", "Bytes read through the daemon.", load(&counters.read_bytes));
-    let help = "Bytes written through the daemon.";
-    m.counter("fencefs_written_bytes_total", help, load(&counters.written_bytes));
-    let help = "Allocated bytes of evicted values.";
-    m.counter("fencefs_evicted_bytes_total", help, load(&counters.evicted_bytes));
+    m.counter("fencefs_evictions_inline_total", help, status.evictions_inline);
     let help = "Keys chosen for eviction that could not be deleted.";
-    m.counter("fencefs_eviction_errors_total", help, load(&counters.eviction_errors));
-    m.counter("fencefs_quarantined_total", "Records that failed validation.", load(&counters.quarantined));
-    let help = "Records that removals deleted.";
-    m.counter("fencefs_removed_records_total", help, load(&counters.removed_records));
-    m.counter("fencefs_removal_failures_total", "Failed removal attempts.", load(&counters.removal_failures));
+    m.counter("fencefs_eviction_errors_total", help, status.eviction_errors);
+    m.counter("fencefs_quarantined_total", "Records that failed validation.", status.quarantined);
     if let Some(attached) = &status.attached {
         m.gauge("fencefs_attached_records", "Values served from the legacy directory.", attached.records);
         let help = "Allocated bytes of the files in the legacy directory.";
@@ -465,25 +475,42 @@ pub fn metrics(removals: &Removals, facts: MountFacts, tenant: Option<&Tenant>) 
                 .sample(&[("state", "absent")], census.absent as u64);
         }
     }
+    super::daemon_metrics::add_daemon_metrics(&mut m, removals.store());
+    super::tenant_metrics::add_tenant_metrics(&mut m, removals.store(), &status);
+    super::sizing_metrics::add_sizing_metrics(&mut m, removals.store(), audience);
+    if totals.is_store() {
+        add_metrics_of_whole_store(&mut m, removals);
+    }
+    Ok(m.finish())
+}
+
+/// Adds the metrics that are not counted by tenant, and so would tell of other tenants.
+fn add_metrics_of_whole_store(m: &mut Metrics, removals: &Removals) {
+    let counters = &removals.store().counters;
+    let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
+    m.counter("fencefs_abandoned_total", "Staged values that were discarded.", load(&counters.abandoned));
+    let help = "Allocated bytes of published values.";
+    m.counter("fencefs_published_bytes_total", help, load(&counters.published_bytes));
+    m.counter("fencefs_read_bytes_total", "Bytes read through the daemon.", load(&counters.read_bytes));
+    let help = "Bytes written through the daemon.";
+    m.counter("fencefs_written_bytes_total", help, load(&counters.written_bytes));
+    let help = "Allocated bytes of evicted values.";
+    m.counter("fencefs_evicted_bytes_total", help, load(&counters.evicted_bytes));
+    let help = "Records that removals deleted.";
+    m.counter("fencefs_removed_records_total", help, load(&counters.removed_records));
+    m.counter("fencefs_removal_failures_total", "Failed removal attempts.", load(&counters.removal_failures));
+    let help = "Bytes promised to open files of tenants that never evict, not yet counted as used.";
+    m.gauge("fencefs_granted_bytes", help, removals.store().reporter().bytes_promised_to_open_files());
+    m.counter("fencefs_renames_total", "Renames.", load(&counters.renames));
     if let Ok(counts) = removals.counts() {
         let mut family = m.gauges("fencefs_removal_requests", "Removal requests that are kept, by state.");
         for (state, n) in counts {
             family.sample(&[("state", state.as_str())], n);
         }
     }
-    super::daemon_metrics::add_daemon_metrics(&mut m, removals.store());
-    super::tenant_metrics::add_tenant_metrics(&mut m, removals.store(), &status);
-    super::sizing_metrics::add_sizing_metrics(&mut m, removals.store(), tenant);
-    if tenant.is_none() {
-        removals.request_times.add_to(&mut m);
-        let help = "Containers that still hold a dead mount of this store, and so have no cache until they are restarted.";
-        m.gauge(
-            "fencefs_dead_mount_holders",
-            help,
-            removals.dead_mounts.get().map_or(0, |dead| dead.holders()),
-        );
-    }
-    m.finish()
+    removals.request_times.add_to(m);
+    let help = "Containers that still hold a dead mount of this store, and so have no cache until they are restarted.";
+    m.gauge("fencefs_dead_mount_holders", help, removals.dead_mounts.get().map_or(0, |dead| dead.holders()));
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! The estimated hit ratios at other quotas, as metrics.
 
 use super::prometheus::Metrics;
-use crate::key::Tenant;
+use crate::scope::Audience;
 use crate::store::Store;
 use crate::store::sizing::HitRatioEstimatesByQuota;
 
-/// Adds the estimated hit ratios at other quotas to the metrics: for the store and all tenants, or `only` for one tenant.
-pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, only: Option<&Tenant>) {
-    let report = store.hits().hit_ratio_estimates(only);
+/// Adds the estimated hit ratios at other quotas to the metrics.
+pub(super) fn add_sizing_metrics(m: &mut Metrics, store: &Store, audience: &Audience) {
+    let report = store.hits().hit_ratio_estimates(audience);
     let help = "Whether there was enough traffic to estimate hit ratios at other quotas.";
     m.gauge("fencefs_sizing_ready", help, report.whole.hit_ratio.is_some());
     let help = "Estimated hits as a share of hits and puts, if all quotas were multiplied by the factor.";

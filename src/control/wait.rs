@@ -8,23 +8,28 @@ use serde_json::{Map, Value};
 use super::removals::Removals;
 use super::{leftovers, report};
 use crate::error::{Error, Kind, Result};
-use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, RequestState};
+use crate::scope::Audience;
 
 /// The bounds of the pause between two queries of the ledger. The pause grows with the time waited.
 const MIN_LEDGER_POLL_PAUSE: Duration = Duration::from_millis(2);
 const MAX_LEDGER_POLL_PAUSE: Duration = Duration::from_millis(500);
 
-/// The JSON members of the reply to `query`, and of the reply that ends a wait for a removal. `viewer` is the tenant whose
-/// own control file has asked.
+/// The JSON members of the reply to `query`, and of the reply that ends a wait for a removal.
 pub(super) fn removal_state_reply(
     removals: &Removals,
     request: &Request,
-    viewer: Option<&Tenant>,
+    audience: &Audience,
 ) -> Result<Map<String, Value>> {
     let mut reply = report::named(removals, std::slice::from_ref(request))?.remove(0);
-    reply.extend(removals.done_here(request));
-    reply.extend(leftovers::undeleted_files_reply_fields(removals, request, viewer)?);
+    let is_covered = audience.covers(&request.scope);
+    if is_covered {
+        reply.extend(removals.done_here(request));
+    }
+    let viewer = audience.own_tenant();
+    if is_covered || viewer.is_some() {
+        reply.extend(leftovers::undeleted_files_reply_fields(removals, request, viewer)?);
+    }
     Ok(reply)
 }
 
@@ -75,8 +80,8 @@ impl RemovalWait {
     /// Asks the ledger about the request. This is the only method that can block.
     pub(crate) fn query_ledger(&self, removals: &Removals) {
         let request = removals.request(&RequestName::Generation(self.accepted.generation));
-        let answer =
-            request.and_then(|request| Ok((removal_state_reply(removals, &request, None)?, request)));
+        let answer = request
+            .and_then(|request| Ok((removal_state_reply(removals, &request, &Audience::Store)?, request)));
         let due = Some(Instant::now() + self.pause_before_next_query());
         let mut latest = self.latest.lock();
         match answer {

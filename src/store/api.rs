@@ -1222,7 +1222,7 @@ impl Store {
     /// # Errors
     /// [`crate::error::Kind::UnknownTenant`].
     pub fn status_of(self: &Arc<Self>, tenant: &Tenant) -> Result<StoreStatus> {
-        self.reporter.status_of(tenant)
+        self.reporter.status_for(&crate::scope::Audience::Tenant(tenant.clone()))
     }
 
     /// A snapshot of the store's state.

@@ -315,9 +315,9 @@ class Tenant:
 
     def call_retain_batch(self, _: str) -> None:
         path = self.new_file()
-        with opened(self.top / ".fencefs/by-key", os.O_RDONLY) as by_key:
+        with opened(self.top / ".fencefs/control", os.O_WRONLY) as control:
             argument = struct.pack("IIII512x", 1, 1, 3000, 0) + f"open/{path.name}".encode()
-            ioctl(by_key, 10, argument.ljust(RETAIN_BYTES, b"\0"), 16)
+            ioctl(control, 10, argument.ljust(RETAIN_BYTES, b"\0"), 16)
         self.promises[f"{path.name} has lost its retention"] = lambda: os.getxattr(path, "user.fencefs.retain")
 
     def call_mkdir(self, _: str) -> None:

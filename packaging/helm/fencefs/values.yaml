@@ -142,7 +142,8 @@ etcd:
   secret: ""
 
 monitoring:
-  # Whether to create a PodMonitor, which needs the Prometheus Operator.
+  # Whether to create a PodMonitor, which needs the Prometheus Operator, and the Secret fencefs-metrics. Only a client
+  # that sends the Secret's `token` as its bearer token gets the volumes' metrics. Without a PodMonitor, make it yourself.
   podMonitor: false
   # Whether to create a PrometheusRule with the alerts, which needs the Prometheus Operator.
   alerts: false

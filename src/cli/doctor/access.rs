@@ -107,15 +107,6 @@ fn check_world_readable_tenants(
     })
 }
 
-/// The directory and name of each tenant that other users cannot enter. Errors are left to [`check_user_access`].
-pub(super) fn private_tenants<'a>(live: &'a LiveMount) -> Vec<(PathBuf, &'a str)> {
-    let tenants = live.tenants();
-    let found = probe_rights(tenants.iter().map(|(dir, _)| dir.clone()).collect(), &calling_user())
-        .unwrap_or_default();
-    let private = found.into_iter().zip(tenants).filter(|((_, rights), _)| rights.mode & libc::S_IXOTH == 0);
-    private.map(|(_, (dir, tenant))| (dir, tenant.name.as_str())).collect()
-}
-
 fn calling_user() -> User {
     User {
         uid: rustix::process::geteuid().as_raw(),

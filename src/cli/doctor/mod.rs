@@ -119,12 +119,7 @@ fn check_existing_mount(
         report.add("memory", [capacity::check_memory_for_full_store(&live, daemon)]);
         report.add("unit", daemon.into_iter().flat_map(|pid| daemon::check_unit_config_file(&live, pid)));
         report.add("unit", daemon.into_iter().flat_map(boot::check_start_order));
-        report.add(
-            "tenants",
-            daemon
-                .into_iter()
-                .flat_map(|pid| tenants::check_tenants_file(&live, pid, &access::private_tenants(&live))),
-        );
+        report.add("tenants", daemon.into_iter().flat_map(|pid| tenants::check_tenants_file(&live, pid)));
     }
     report.add("tenants", tenants::check_unapplied_limits(&live));
     report.add("access", access::check_user_access(&live, user));

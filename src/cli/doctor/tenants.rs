@@ -4,23 +4,17 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use super::live::LiveMount;
-use super::node::is_kubernetes_volume;
 use super::report::{Finding, ok, problem_finding, warning};
-use crate::cli::shared::holders::join_first_names_and_count_rest;
 use crate::cli::shared::table::count_with_noun;
 use crate::cli::shared::tenant_changes;
-use crate::config::{TenantDeclaration, TenantsFile};
+use crate::config::TenantsFile;
 use crate::store::tenants::declared::check_tenants_file_for_empty_store;
 
 /// The most tenants that get a warning because they differ from the tenants file.
 const MAX_TENANTS_NAMED: usize = 10;
 
 /// Checks the file of `--tenants` as it is now, and as the daemon sees it, which may run in a container.
-/// `private` has the directory and the name of each tenant that is closed to other users.
-pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(PathBuf, &str)]) -> Vec<Finding> {
-    if live.mount_option("--tenants").is_none() {
-        return Vec::from_iter(check_undeclared_private_modes(live, private, &[]));
-    }
+pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32) -> Vec<Finding> {
     // Another user's daemon must not choose the file that root reads.
     let name = live.mount_option("--tenants").filter(|_| crate::os::process::is_of_root(daemon));
     let Some((name, root)) = name.zip(root_dir_of_process(daemon)) else { return Vec::new() };
@@ -51,34 +45,7 @@ pub(super) fn check_tenants_file(live: &LiveMount, daemon: u32, private: &[(Path
     let differing =
         differing.take(MAX_TENANTS_NAMED).map(|change| warning(format!("{name} would {change}"), cure));
     let declares = ok(format!("{name} declares {}", count_with_noun(file.tenants.len() as u64, "tenant")));
-    [declares]
-        .into_iter()
-        .chain(differing)
-        .chain(check_undeclared_private_modes(live, private, &file.tenants))
-        .collect()
-}
-
-/// Warns of private tenants whose mode the tenants file omits. After a boot without the drive, only that file is known.
-fn check_undeclared_private_modes(
-    live: &LiveMount,
-    private: &[(PathBuf, &str)],
-    declarations: &[TenantDeclaration],
-) -> Option<Finding> {
-    let with_mode = declarations.iter().filter(|it| it.settings.mode.is_some());
-    let declared: HashSet<_> = with_mode.map(|it| it.tenant.as_str()).collect();
-    // Kubernetes volumes need no declaration, since the volume driver makes their tenants again.
-    let missing = private.iter().filter(|(dir, name)| !declared.contains(name) && !is_kubernetes_volume(dir));
-    let names: Vec<_> = missing.map(|(_, name)| (*name).to_owned()).collect();
-    let may_lack_drive = live.requires_drive() && live.mount_option("--serve-without-drive").is_some();
-    (may_lack_drive && !names.is_empty()).then(|| {
-        warning(
-            format!(
-                "a boot without the drive loses these private tenants, whose mode is undeclared: {}",
-                join_first_names_and_count_rest(names.into_iter())
-            ),
-            "declare the owner and the mode of each in the file of --tenants, and reload",
-        )
-    })
+    [declares].into_iter().chain(differing).collect()
 }
 
 /// The daemon's root directory, by a path from this process.

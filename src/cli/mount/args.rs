@@ -54,7 +54,7 @@ pub(in crate::cli) struct MountArgs {
     /// Create and set up the tenants (top-level directories) that FILE declares, at each mount and reload.
     /// FILE is TOML, with a table for each tenant and any of these settings: owner = "1000:1000", mode =
     /// "0700", quota = "2TiB", reserve = "100GiB", ttl = "24h", evict = "never", keep_directories = true. The
-    /// value "none" removes a limit. A new tenant without a mode gets 0755. Tenants and settings that FILE
+    /// value "none" removes a limit. A new tenant without a mode gets 0700. Tenants and settings that FILE
     /// does not mention stay as they are
     #[arg(long, value_name = "FILE")]
     pub(super) tenants: Option<PathBuf>,
@@ -261,9 +261,14 @@ pub(in crate::cli) struct MountArgs {
     #[arg(long, value_name = "FILE", help_heading = LOGGING_HEADING)]
     pub(super) log_file: Option<PathBuf>,
 
-    /// Serve Prometheus metrics at http://ADDRESS:PORT/metrics, without authentication
+    /// Serve Prometheus metrics at http://ADDRESS:PORT/metrics
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_address, help_heading = LOGGING_HEADING)]
     pub(super) metrics_listen: Option<SocketAddr>,
+
+    /// Serve the tenants' metrics only to a client whose bearer token is the text of FILE, which is read at
+    /// each request. Other clients get the store's totals [default: every client gets all metrics]
+    #[arg(long, value_name = "FILE", value_parser = |file: &str| std::path::absolute(file), help_heading = LOGGING_HEADING)]
+    pub(super) metrics_token_file: Option<PathBuf>,
 
     /// Fail if MOUNTPOINT is missing, instead of creating it
     #[arg(long, overrides_with = "make_mountpoint", help_heading = PRESET_HEADING)]

@@ -21,7 +21,7 @@ use super::{dead_mounts, drive_watch, logging, stand_in};
 use crate::channels::mailbox::ReloadMailbox;
 use crate::channels::{memory, signals};
 use crate::config::{Coordinator, StoreSettings};
-use crate::control::metrics_server::Listener;
+use crate::control::metrics_server::{Listener, MetricsRequest};
 use crate::control::report;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::{Mount, Stopper, Takeover};
@@ -30,6 +30,7 @@ use crate::os::lending::IdmapUserNamespace;
 use crate::os::mountinfo;
 use crate::os::namespace;
 use crate::os::privileges::{self, is_root};
+use crate::scope::Audience;
 use crate::store::{MountSizeSettings, Store};
 use crate::supervision::place::MountPaths;
 use crate::supervision::probation::Probation;
@@ -114,6 +115,15 @@ fn bind_metrics_listener(args: &MountArgs) -> Result<Option<Listener>> {
     args.metrics_listen.map(Listener::bind).transpose()
 }
 
+/// Whether `token` is the text of the file. A missing or empty file admits nobody.
+fn holds_token(file: &std::path::Path, token: Option<&str>) -> bool {
+    let Some((token, text)) = token.zip(std::fs::read_to_string(file).ok()) else { return false };
+    let secret = text.trim();
+    // The time of the comparison must not tell how much of a guess was right.
+    let differences = secret.bytes().zip(token.bytes()).fold(0, |all, (a, b)| all | a ^ b);
+    !secret.is_empty() && secret.len() == token.len() && differences == 0
+}
+
 impl Daemon<'_> {
     fn store(&self) -> &Arc<Store> {
         self.served.removals().store()
@@ -165,10 +175,17 @@ impl Daemon<'_> {
         let signals = caught.handle();
         let removals = Arc::clone(self.served.removals());
         let facts = mount.facts();
-        let text = move || report::metrics(&removals, facts(), None);
         let probation = self.probation.clone();
-        let scrapes =
-            metrics.map(|m| m.serve_with_readiness_gate(text, move || probation.is_over())).transpose();
+        let token_file = self.args.metrics_token_file.clone();
+        let page = move |asked: &MetricsRequest<'_>| {
+            if asked.after_probation && !probation.is_over() {
+                return None;
+            }
+            let text = report::metrics(&removals, facts(), &Audience::Store, &Audience::Store).ok()?;
+            let is_trusted = token_file.as_deref().is_none_or(|file| holds_token(file, asked.token));
+            Some(if is_trusted { text } else { report::without_tenant_metrics(&text) })
+        };
+        let scrapes = metrics.map(|listener| listener.serve(page)).transpose();
         let begun = scrapes.and_then(|scrapes| {
             Ok((scrapes, self.start_threads_and_report_live(&mount, &stopper, caught, limits)?))
         });

@@ -22,7 +22,8 @@ pub(super) fn clear(host: &Removals, name: &str, mode: Mode) {
     let scope = Scope::Tenant(Tenant::new(name.as_bytes()).unwrap());
     let id = uuid::Uuid::new_v4().to_string();
     host.submit(&scope, mode, Some(&id)).unwrap();
-    assert!(wait_until(|| host.pending_count(None) == 0 && host.ledger.unfinished().unwrap().is_empty()));
+    assert!(wait_until(|| host.pending_count(&crate::scope::Audience::Store) == 0
+        && host.ledger.unfinished().unwrap().is_empty()));
 }
 
 /// Submits enough removals that the ledger prunes its rows once. All but the last clear a tenant that is then deleted.

@@ -10,7 +10,7 @@ use crate::key::{Key, Tenant};
 use crate::os::access::{Credentials, SEARCH};
 use crate::store::NodeId;
 
-/// The caller of an ioctl about many keys, which is made on a tenant's `by-key` directory.
+/// The caller of an ioctl about many keys, which is made on a file in a tenant's `.fencefs`.
 pub(crate) struct BatchIoctlCaller {
     pub(crate) who: Caller,
     pub(crate) credentials: Arc<Credentials>,

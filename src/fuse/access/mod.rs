@@ -19,12 +19,10 @@ use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::inodes::virtual_ino::VirtualIno;
 use crate::fuse::node_view::NodeView;
 use crate::key::Tenant;
-use crate::os::mountinfo;
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
 use crate::store::namespace::NamespaceEditor;
 use crate::store::records::Records;
-use crate::store::root::store_root::StoreRoot;
 use crate::store::tree::KeyTree;
 
 /// Resolves the names in a request, and checks whether the caller may use them.
@@ -37,7 +35,6 @@ pub(super) struct AccessControl {
     tree: Arc<KeyTree>,
     records: Arc<Records>,
     disk: Arc<Disk>,
-    root: Arc<StoreRoot>,
 }
 
 impl AccessControl {
@@ -57,7 +54,6 @@ impl AccessControl {
             tree: Arc::clone(store.tree()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),
-            root: Arc::clone(store.root()),
         })
     }
 
@@ -78,20 +74,5 @@ impl AccessControl {
             _ => self.inodes.node(ino).ok()?,
         };
         self.records.tenant_epoch_of(node).ok().map(|tenant_epoch| tenant_epoch.number)
-    }
-
-    /// Whether the mount is read-only now. The kernel does not tell the daemon of a remount.
-    pub(super) fn is_read_only(&self) -> bool {
-        let mut mounts = mountinfo::read().unwrap_or_default();
-        mounts.retain(|mount| mount.is_mount_of_store(self.root.path.as_path()));
-        if mounts.is_empty() {
-            self.was_mounted_read_only()
-        } else {
-            mounts.iter().all(|mount| mount.is_read_only)
-        }
-    }
-
-    pub(super) fn was_mounted_read_only(&self) -> bool {
-        self.settings.kernel_options.iter().any(|option| option == "ro")
     }
 }

@@ -16,7 +16,7 @@ use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::os::access::{Credentials, Guard};
 use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
-use crate::store::{NodeId, Owner, Staged};
+use crate::store::{NodeId, Owner, ROOT, Staged};
 
 /// The attribute of a directory's record that keeps its default ACL.
 pub(crate) const STORED_DEFAULT_ACL_XATTR: &str = "user.fencefs.dacl";
@@ -91,6 +91,8 @@ impl AccessControl {
         let above = self.tree.attr(dir)?.ok_or_else(gone)?.attr;
         let inherited_bits = above.mode & libc::S_ISGID;
         let default = self.stored_acl(who, dir, STORED_DEFAULT_ACL_XATTR)?;
+        // Programs ask for modes such as 0777 and 0755 by habit, so a mode that admits everybody opens no new tenant.
+        let umask = if dir == ROOT && mode & 0o007 != 0 { umask | 0o077 } else { umask };
         let (access, mode) =
             default.as_ref().map_or((None, mode & !umask), |default| Acl::inherit(default, mode & 0o7777));
         let gid = if inherited_bits == 0 { who.gid } else { above.gid };

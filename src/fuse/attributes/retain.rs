@@ -1,7 +1,6 @@
-//! Pins keys for a limited time: one through the attribute `user.fencefs.retain`, or many through an ioctl on `by-key`.
+//! Pins keys for a limited time: one through the attribute `user.fencefs.retain`, or many through an ioctl on a tenant's control file.
 
 use super::AttributeEditor;
-use crate::control::permission::read_only_error;
 use crate::control::retain_ioctl::EvictionProtectionBatch;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::batch_caller::BatchIoctlCaller;
@@ -47,15 +46,11 @@ impl AttributeEditor {
     pub(crate) fn serve_timed_pin_ioctl(
         &self,
         who: Caller,
-        by_key: VirtualIno,
+        control: VirtualIno,
         argument: &[u8],
     ) -> Result<Vec<u8>> {
         let batch = EvictionProtectionBatch::parse(argument)?;
-        // Engines make this call too often to read /proc's mount table each time.
-        if self.access.was_mounted_read_only() && self.access.is_read_only() {
-            return Err(read_only_error());
-        }
-        let tenant = self.access.tenant_of_virtual_inode(by_key)?.ok_or_else(Error::no_key)?;
+        let tenant = self.access.tenant_of_virtual_inode(control)?.ok_or_else(Error::no_key)?;
         let caller = BatchIoctlCaller::new(who, tenant);
         let mut errno = 0;
         Ok(batch.encode_reply(batch.keys.iter().map(|key| {

@@ -343,6 +343,10 @@ impl AttributeEditor {
     ) -> Result<()> {
         if !self.is_root_or_tenant_dir(id) {
             self.disk.mark_store_as_having_acls();
+            if self.records.is_directory(id) && !acl.is_trivial() {
+                // An ACL can exclude anybody but the owner.
+                self.records.note_denied_bits(id, 0o077)?;
+            }
         }
         match name {
             ACL_DEFAULT => {

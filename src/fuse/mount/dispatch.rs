@@ -879,7 +879,7 @@ impl Filesystem for Dispatcher {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.virtual_files, PoolJobKind::Change, reply, move |files| {
-                    files.control_ioctl(who, v, cmd, &argument)
+                    files.control_ioctl(who, v, fh, cmd, &argument)
                 });
             }
             NodeOrVirtualInode::Virtual(v)
@@ -892,8 +892,11 @@ impl Filesystem for Dispatcher {
                 });
             }
             NodeOrVirtualInode::Virtual(v)
-                if v.is_by_key_directory() && cmd == retain_ioctl::TIMED_PIN_IOCTL_OPCODE =>
+                if v.is_control() && cmd == retain_ioctl::TIMED_PIN_IOCTL_OPCODE =>
             {
+                if !fs.virtual_files.is_open_for_writing(fh) {
+                    return reply.error(Errno::EBADF);
+                }
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool(&fs.attribute_editor, PoolJobKind::Change, reply, move |editor| {

@@ -33,6 +33,7 @@ use crate::os::mounts::{
     attach_or_replace_mount, connection_at, connection_number_of, create_detached_mount, detach_as_any_user,
 };
 use crate::os::{self, device, idmap, notify};
+use crate::store::tenants::lives::NEW_TENANT_MODE;
 use crate::store::{ROOT, Store};
 use crate::sync::{Condvar, Mutex};
 use fs::Fs;
@@ -216,7 +217,7 @@ impl Mount {
     /// Returns a function that reports the current facts about this mount, for the status.
     pub fn facts(&self) -> impl Fn() -> MountFacts + Send + Sync + 'static {
         let files = Arc::clone(&self.fs.virtual_files);
-        move || files.mount_facts(None)
+        move || files.mount_facts(&crate::scope::Audience::Store)
     }
 
     /// Mounts a store at `mountpoint`, or serves the connection of `takeover`. If `replaced` names the connection of a dead
@@ -247,7 +248,7 @@ impl Mount {
             Some(tenant) => store.tree().tenant_node(tenant).or_else(|_| {
                 let uid = rustix::process::geteuid().as_raw();
                 let gid = rustix::process::getegid().as_raw();
-                store.tenants().make_tenant(tenant.as_str().as_bytes(), 0o755, uid, gid)
+                store.tenants().make_tenant(tenant.as_str().as_bytes(), NEW_TENANT_MODE, uid, gid)
             })?,
             None => ROOT,
         };

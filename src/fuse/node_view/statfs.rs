@@ -6,7 +6,7 @@
 //! plus the data that can be evicted.
 //!
 //! `df` shows a tenant's own figures in two cases: on a mount of only that tenant (`mount --tenant`), and for
-//! a tenant that never evicts. For any other tenant's directory, `df` shows the figures of the whole store.
+//! a tenant that has a quota. For any other tenant's directory, `df` shows the figures of the whole store.
 
 use fuser::{INodeNo, ReplyStatfs};
 

@@ -54,7 +54,7 @@ impl VirtualFiles {
         finish: impl FnOnce(&Arc<Self>, Result<()>) + Send + 'static,
     ) {
         let lines_before = self.streams.advance_line_count(fh.0, &lines.text);
-        // The kernel has accepted the write, so the mount is not read-only.
+        // The kernel has accepted the write, so the file is open for writing.
         let restrictions = MountRestrictions { is_confined: lines.is_confined, is_read_only: false };
         let batch = ControlCommandBatch::new(lines.text, lines_before, restrictions);
         self.continue_command_batch(RunningCommandBatch {
@@ -67,7 +67,7 @@ impl VirtualFiles {
     }
 
     fn continue_command_batch(self: &Arc<Self>, mut running: RunningCommandBatch) {
-        let facts = |asker: &Requester| self.mount_facts(asker.tenant.as_ref());
+        let facts = |asker: &Requester| self.mount_facts(&asker.audience);
         match running.batch.run_until_failure_or_wait(
             &self.removals,
             facts,

@@ -34,6 +34,7 @@ use fuser::{Errno, ReplyData};
 use super::VirtualFiles;
 use super::feed_readers::FeedReader;
 use crate::control::feed::{UnreadEvents, eviction_line, removal_line};
+use crate::control::permission::Requester;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::permissions::permission_check_inputs;
 use crate::fuse::caller::Caller;
@@ -162,7 +163,8 @@ impl VirtualFiles {
 
     fn send_removal_event(&self, scope: &Scope, generation: Generation) {
         self.update_readers(|reader| {
-            if reader.tenant.as_ref().is_none_or(|own| scope.includes_tenant(own)) {
+            let asker = Requester::new(&self.tree, reader.who.clone(), reader.tenant.clone());
+            if asker.audience.may_see(scope) {
                 reader.backlog.push(removal_line(scope.tenant().or(reader.tenant.as_ref()), generation));
             }
         });

@@ -14,8 +14,11 @@
 //! sendfile(2), splice(2) and copy_file_range(2) fail with EINVAL on `control`, `status`, `metrics`,
 //! `requests`, `fleet` and `events`. The size that stat(2) reports may not be the length of their content.
 //!
-//! `--read-only` makes the commands that are written to the control file fail with EROFS. That includes
-//! `prefetch`, although it changes no data.
+//! On a read-only mount or volume, the control file cannot be opened for writing, so it takes no command. That
+//! includes `prefetch`, although it changes no data.
+//!
+//! The daemon keeps up to 64 MiB of unread text for each user of a `.fencefs`, and counts each open file as at least
+//! 16 KiB. Beyond that, this user's opens and commands fail with EBUSY until the user closes some files.
 
 mod commands;
 mod feed;
@@ -49,10 +52,10 @@ use crate::fuse::open_files::request::FileHandleOffset;
 use crate::fuse::open_files::table::OpenFileTable;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::gate::HandOverGate;
-use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText};
-use crate::key::Tenant;
+use crate::fuse::virtual_files::streams::{ControlFileUser, OpenVirtualFiles, PendingCommandText, Reader};
 use crate::os::{Attr, calling_thread, namespace, process};
 use crate::printable;
+use crate::scope::Audience;
 use crate::store::disk::Disk;
 use crate::store::records::Records;
 use crate::store::report::events::StoreEventChannels;
@@ -232,27 +235,37 @@ impl VirtualFiles {
     }
 
     fn open_stream(self: &Arc<Self>, who: Caller, v: VirtualIno, writes: bool) -> Result<FileHandle> {
-        let tenant = || self.access.tenant_of_virtual_inode(v);
+        let audience = || self.audience(who, v);
+        let reader = Reader { uid: who.uid, directory: v.scope };
+        self.streams.require_room(reader)?;
         let text = match v.what {
-            VirtualFile::Events => return self.open_feed(who, tenant()?).map(FileHandle),
+            VirtualFile::Events => {
+                return self.open_feed(who, self.access.tenant_of_virtual_inode(v)?).map(FileHandle);
+            }
             VirtualFile::Control => None,
-            VirtualFile::Status => Some(self.status_text(tenant()?.as_ref())?),
+            VirtualFile::Status => Some(self.status_text(&audience()?)?),
             VirtualFile::Metrics => {
-                Some(report::metrics(&self.removals, self.mount_facts(None), tenant()?.as_ref()).into())
+                let asker = self.control_requester(who, v)?;
+                // A mount of one tenant has no other file from which `fencefs bench` could learn the store's room.
+                let has_totals = asker.must_administer().is_ok() && !self.is_root_without_sys_admin(who, v);
+                let totals = if has_totals { &Audience::Store } else { &asker.audience };
+                Some(
+                    report::metrics(&self.removals, self.mount_facts(totals), &asker.audience, totals)?
+                        .into(),
+                )
             }
             VirtualFile::Requests => {
-                let tenant = tenant()?;
-                let mut requests = self.removals.requests()?;
-                requests
-                    .retain(|request| tenant.as_ref().is_none_or(|own| request.scope.includes_tenant(own)));
+                let requests = report::requests_shown_to(&self.removals, &audience()?)?;
                 Some(to_json_lines(report::requests_json_with_awaited_hosts(&self.removals, &requests)?))
             }
-            VirtualFile::Fleet => Some(to_json_lines(report::fleet_file_lines(&self.removals)?)),
+            VirtualFile::Fleet => {
+                Some(to_json_lines(report::fleet_file_lines(&self.removals, &audience()?)?))
+            }
             VirtualFile::Directory | VirtualFile::ByKey | VirtualFile::Socket => {
                 return Err(no_such_virtual_file_error());
             }
         };
-        let handle = self.streams.open(who.tid, v.user_visible_inode_number(), text);
+        let handle = self.streams.open(who.tid, reader, v.user_visible_inode_number(), text);
         if writes
             && v.is_control()
             && !self.streams.twins.lock().try_add_writer(
@@ -269,17 +282,32 @@ impl VirtualFiles {
         Ok(FileHandle(handle))
     }
 
-    /// The facts about this mount for the status. With a `tenant`, only that tenant's unlinked bytes are counted.
-    pub(super) fn mount_facts(&self, tenant: Option<&Tenant>) -> MountFacts {
+    /// The facts about this mount for the status. Only the unlinked bytes of the tenants of `audience` are counted.
+    pub(super) fn mount_facts(&self, audience: &Audience) -> MountFacts {
+        let unlinked =
+            |tenant| self.opens.bytes_of_open_unlinked_files(&self.survivors, &self.records, tenant);
         MountFacts {
             passthrough: self.opens.is_passthrough_enabled(),
-            unlinked_bytes: self.opens.bytes_of_open_unlinked_files(&self.survivors, &self.records, tenant),
+            unlinked_bytes: match audience {
+                Audience::Tenants(all) => all.iter().map(|tenant| unlinked(Some(tenant))).sum(),
+                _ => unlinked(audience.own_tenant()),
+            },
             tells_clients_apart: namespace::numbers_every_process(),
         }
     }
 
-    fn status_text(&self, tenant: Option<&Tenant>) -> Result<Vec<u8>> {
-        report::status(&self.removals, self.mount_facts(tenant), tenant).map(|status| to_json_lines([status]))
+    fn status_text(&self, audience: &Audience) -> Result<Vec<u8>> {
+        report::status(&self.removals, self.mount_facts(audience), audience)
+            .map(|status| to_json_lines([status]))
+    }
+
+    /// The tenants that the caller may learn about through a virtual file.
+    fn audience(&self, who: Caller, v: VirtualIno) -> Result<Audience> {
+        match self.access.tenant_of_virtual_inode(v)? {
+            // Spare a tenant's reader the look at its credentials.
+            Some(own) => Ok(Audience::Tenant(own)),
+            None => Ok(self.control_requester(who, v)?.audience),
+        }
     }
 
     pub(super) fn read_virtual(
@@ -303,8 +331,7 @@ impl VirtualFiles {
             Err(e) => reply.error(errno(&e)),
             Ok(()) => {
                 // A tenant's control file shows only that tenant's status, which is empty if the tenant is gone.
-                let status =
-                    || files.access.tenant_of_virtual_inode(v).and_then(|t| files.status_text(t.as_ref()));
+                let status = || files.audience(who, v).and_then(|audience| files.status_text(&audience));
                 let fresh = || status().unwrap_or_default();
                 files.streams.read_replies(
                     fh.0,
@@ -405,6 +432,9 @@ impl VirtualFiles {
         if !v.is_control() {
             return reply.error(fuser::Errno::EPERM);
         }
+        if let Err(e) = self.streams.require_room_for_more_text(fh.0) {
+            return reply.error(errno(&e));
+        }
         // A command may evict, so it must not run on the event loop.
         let data = data.to_vec();
         let files = Arc::clone(self);
@@ -437,21 +467,26 @@ impl VirtualFiles {
         &self,
         who: Caller,
         v: VirtualIno,
+        fh: FileHandle,
         command: u32,
         argument: &[u8],
     ) -> Result<Vec<u8>> {
         let who = who.with_host_ids_and_container();
         let restrictions = MountRestrictions {
             is_confined: self.is_root_without_sys_admin(who, v),
-            is_read_only: self.access.is_read_only(),
+            is_read_only: !self.is_open_for_writing(fh),
         };
         ioctl::execute(&self.removals, &self.control_requester(who, v)?, restrictions, command, argument)
     }
 
+    /// Whether a control file is open for writing, which the kernel refuses on a read-only mount or volume.
+    pub(super) fn is_open_for_writing(&self, fh: FileHandle) -> bool {
+        self.streams.twins.lock().is_writer(fh.0)
+    }
+
     /// The caller's credentials, and the tenant of the control file that it uses.
     fn control_requester(&self, who: Caller, v: VirtualIno) -> Result<Requester> {
-        let daemon_uid = rustix::process::geteuid().as_raw();
-        Ok(Requester { who: who.credentials(), daemon_uid, tenant: self.access.tenant_of_virtual_inode(v)? })
+        Ok(Requester::new(&self.tree, who.credentials(), self.access.tenant_of_virtual_inode(v)?))
     }
 
     /// The handles of the open files in `.fencefs`, each with the thread that opened it.

@@ -53,6 +53,7 @@ use super::twins::ControlFileWriterInodes;
 use crate::config::limits;
 use crate::control::batch::{MAX_UNREAD_REPLY_BYTES, UnreadReplies, removal_outcome_reply};
 use crate::control::command::{count_newlines, ends_in_unterminated_wait_command, whole_lines};
+use crate::error::{Error, Kind, Result};
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::ledger::{RequestName, RequestState};
@@ -69,6 +70,17 @@ pub(super) struct ControlFileUser {
     pub(super) file: u64,
 }
 
+/// A user of one `.fencefs`. Pods with one user ID have different directories, and so cannot use up each other's room.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Reader {
+    pub(super) uid: u32,
+    pub(super) directory: u32,
+}
+
+/// The unread text at which a reader gets no more.
+const MAX_BYTES_PER_READER: usize = 64 << 20;
+/// The least that an open file counts as, which also bounds their number.
+const MIN_BYTES_PER_OPEN_FILE: usize = 16 << 10;
 /// The latest command replies are kept for each user of each control file, for at most this many such pairs.
 const MAX_USERS_WITH_KEPT_REPLIES: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 /// How long a read waits before it fails with EINTR. FUSE interrupts are off, so only this lets a signal stop the reader.
@@ -88,6 +100,7 @@ pub(super) struct PendingCommandText {
 struct OpenVirtualFile {
     /// The thread that opened the file.
     opener: u32,
+    reader: Reader,
     /// The number of its virtual inode.
     file: u64,
     /// The unfinished line of each user, which has no newline yet.
@@ -105,7 +118,11 @@ struct OpenVirtualFile {
 impl OpenVirtualFile {
     fn take_unread_bytes(&mut self, size: u32) -> Vec<u8> {
         let text = &mut self.replies.text;
-        text.drain(..text.len().min(size as usize)).collect()
+        let taken = text.drain(..text.len().min(size as usize)).collect();
+        if text.is_empty() {
+            text.shrink_to_fit();
+        }
+        taken
     }
 }
 
@@ -177,15 +194,35 @@ impl OpenVirtualFiles {
         self.incarnation.tag_inode_or_handle_number(tables.next)
     }
 
+    /// Fails if the daemon keeps too much for this reader already.
+    pub(super) fn require_room(&self, reader: Reader) -> Result<()> {
+        let tables = self.tables.lock();
+        let own = tables.streams.values().filter(|stream| stream.reader == reader);
+        let kept: usize = own.map(|stream| stream.replies.text.capacity().max(MIN_BYTES_PER_OPEN_FILE)).sum();
+        if kept < MAX_BYTES_PER_READER {
+            return Ok(());
+        }
+        let why = format!("user {} has too many files of .fencefs open, and must close some", reader.uid);
+        log::warn!("{why}");
+        Err(Error::new(Kind::Busy, why))
+    }
+
+    /// Like [`OpenVirtualFiles::require_room`], for the reader who opened `handle`.
+    pub(super) fn require_room_for_more_text(&self, handle: u64) -> Result<()> {
+        let reader = self.tables.lock().streams.get(&handle).map(|stream| stream.reader);
+        reader.map_or(Ok(()), |reader| self.require_room(reader))
+    }
+
     /// Registers an open file with a fixed `text`, or a control file's stream if that is `None`. Returns its handle.
-    pub(super) fn open(&self, opener: u32, file: u64, text: Option<Vec<u8>>) -> u64 {
+    pub(super) fn open(&self, opener: u32, reader: Reader, file: u64, text: Option<Vec<u8>>) -> u64 {
         let handle = self.new_handle();
         let mut tables = self.tables.lock();
         let begun = text.is_some();
         let replies = UnreadReplies { text: text.unwrap_or_default(), removals: Vec::new() };
-        tables
-            .streams
-            .insert(handle, OpenVirtualFile { opener, file, replies, begun, ..OpenVirtualFile::default() });
+        tables.streams.insert(
+            handle,
+            OpenVirtualFile { opener, reader, file, replies, begun, ..OpenVirtualFile::default() },
+        );
         handle
     }
 
@@ -274,6 +311,9 @@ impl OpenVirtualFiles {
         reply: ReplyData,
     ) {
         let begun = self.tables.lock().streams.get(&handle).map(|s| s.begun);
+        if begun == Some(false) && self.require_room_for_more_text(handle).is_err() {
+            return reply.error(Errno::EBUSY);
+        }
         let fresh = if begun == Some(false) { Some(fresh()) } else { None };
         let seen = self.reads.change_notification_count();
         let mut tables = self.tables.lock();
@@ -439,8 +479,8 @@ mod tests {
     #[test]
     fn an_end_is_told_once_for_each_time_it_is_awaited() {
         let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
-        let one = streams.open(0, 1, None);
-        let other = streams.open(0, 1, None);
+        let one = streams.open(0, Reader::default(), 1, None);
+        let other = streams.open(0, Reader::default(), 1, None);
         streams.add_replies(one, asker(7, 1), waiting("a\n", &[1, 2, 1]));
         streams.add_replies(other, asker(8, 1), waiting("b\n", &[2]));
         assert!(streams.is_removal_awaited(Generation(1)));
@@ -478,7 +518,7 @@ mod tests {
     #[test]
     fn a_stream_is_readable_while_a_line_waits_and_writable_always() {
         let streams = OpenVirtualFiles::new(Incarnation::default(), &Timer::start().unwrap());
-        let handle = streams.open(0, 1, None);
+        let handle = streams.open(0, Reader::default(), 1, None);
         let both = PollEvents::POLLIN | PollEvents::POLLOUT;
         assert_eq!(streams.poll(handle, both, None), both, "the latest replies can be read");
         streams.add_replies(handle, asker(0, 1), waiting("", &[1]));

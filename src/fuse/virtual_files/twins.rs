@@ -72,6 +72,10 @@ impl ControlFileWriterInodes {
         true
     }
 
+    pub(super) fn is_writer(&self, handle: u64) -> bool {
+        self.writers.contains_key(&handle)
+    }
+
     pub(super) fn close(&mut self, handle: u64) {
         self.writers.remove(&handle);
     }

@@ -14,6 +14,7 @@ use crate::store::index::{DirAttr, NodeId};
 use crate::store::lifetimes::ttl::{own_ttl, write_per_key_ttl};
 use crate::store::quotas::pins::CountedPins;
 use crate::store::record_file::{RecordLookup, key_not_found_error};
+use crate::store::records::denied_bits::denied_by;
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
@@ -109,6 +110,7 @@ impl AttributeWriter {
         } else {
             if set.mode.or(set.uid).or(set.gid).is_some() {
                 self.mover.create_missing_subdirectory_records(id)?;
+                self.records.note_denied_bits(id, self.bits_denied_after(id, set)?)?;
             }
             self.change_record_and_update_usage(id, |file| set_directory_record_attr(file, set))?
         };
@@ -124,6 +126,14 @@ impl AttributeWriter {
         }
         dir.attr = attr;
         Ok(())
+    }
+
+    /// The permission bits that a directory will deny after a change of its mode or group.
+    fn bits_denied_after(&self, id: NodeId, set: &SetAttr) -> Result<u32> {
+        let index = self.index.lock();
+        let own = index.dir(id)?.attr;
+        let above = index.dir(index.parent_of(index.get(id)?))?.attr;
+        Ok(denied_by(set.mode.unwrap_or(own.mode), set.gid.unwrap_or(own.gid) == above.gid))
     }
 
     /// Opens the file that stores a linked node's mode, owner, times and extended attributes. `None` for the root

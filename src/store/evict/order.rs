@@ -221,6 +221,10 @@ impl Order {
         }
     }
 
+    pub(in crate::store) fn tenants_with_young_keys(&self) -> Vec<u32> {
+        self.young.tenants()
+    }
+
     /// The young (recently closed) keys of a scope, in the order of their eviction.
     pub fn young_of(&self, scope: SearchScope) -> impl Iterator<Item = Slot> + '_ {
         self.young.in_scope(scope)

@@ -3,7 +3,8 @@
 //!
 //! A key stops being young when it is renamed, or after [`limits::YOUNG`]. A temporary file is known to await a rename, so
 //! it stays young for [`limits::TEMP_FILE_EVICTION_GRACE`], and comes after all other young keys. A start recognises such a file by
-//! its name, and makes it young again. If more than half of all keys are young, those first in line stop being young early.
+//! its name, and makes it young again. If young keys make up more than half of their tenant, those first in
+//! line stop being young early.
 //!
 //! The policy orders young keys like any others. When a search for a victim meets one, the key is *parked*: taken out of
 //! the policy until it is used or stops being young, so that later searches need not step over it.
@@ -173,6 +174,11 @@ impl RecentlyClosedKeys {
 
     fn queue(&self, scope: SearchScope) -> Option<&BTreeMap<RecentlyClosedQueuePosition, Slot>> {
         scope.map_or(Some(&self.all), |tenant| self.by_tenant.get(&tenant))
+    }
+
+    /// The tenants that have recently closed keys.
+    pub(super) fn tenants(&self) -> Vec<u32> {
+        self.by_tenant.keys().copied().collect()
     }
 
     /// The recently closed keys of one tenant or of all: the temporary files last, and otherwise the oldest first.

@@ -38,6 +38,8 @@ struct NearlyFullLimits {
     full_quota: Option<u64>,
     lacks_inodes: bool,
     keys: u64,
+    /// The tenant's allowance of directories.
+    most_directories: u64,
 }
 
 impl NearlyFullLimits {
@@ -56,7 +58,12 @@ impl NearlyFullLimits {
             }
             (DirectoryStorageCost::Inode, _) | (_, None) => usize::MAX,
         };
-        allowed.min(limits::MAX_EMPTY_DIRECTORIES_KEPT)
+        let of_allowance = if cost == DirectoryStorageCost::Memory {
+            usize::MAX
+        } else {
+            self.most_directories as usize / 2
+        };
+        allowed.min(of_allowance).min(limits::MAX_EMPTY_DIRECTORIES_KEPT)
     }
 
     /// The number of empty directories to reclaim: those over the allowance, plus an eighth of the allowance, so that the
@@ -87,6 +94,7 @@ impl Evictor {
                 full_quota: self.smallest_nearly_full_limit_bytes(&index, tenant, least_disk_bytes),
                 lacks_inodes,
                 keys: tenant.usage.keys,
+                most_directories: self.allowed_directories(&index, tenant),
             };
             let of_cost =
                 |cost| (tenant.home.number, cost, pressure.empty_directories_to_reclaim(tally, cost));

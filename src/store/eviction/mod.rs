@@ -5,6 +5,7 @@
 //! It may call `KeyLifetimes`, `SpaceMeter`, `Quotas` and `Records`.
 
 pub(super) mod admission;
+mod allowance;
 mod directories;
 mod expiry;
 pub(super) mod relief;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::HitCounter;
 use crate::key::{Digest, RecordKind, Tenant};
+use crate::scope::Audience;
 use crate::store::index::NodeId;
 use crate::store::index::check::IndexLockGuard;
 use crate::store::report::sizing::HitRatioByQuotaReport;
@@ -77,18 +78,20 @@ impl HitCounter {
     }
 
     /// The hit ratios that other quotas would give: for the store and its tenants, or for the tenant `only` alone.
-    pub(crate) fn hit_ratio_estimates(&self, only: Option<&Tenant>) -> HitRatioByQuotaReport {
+    pub(crate) fn hit_ratio_estimates(&self, audience: &Audience) -> HitRatioByQuotaReport {
         let index = self.index.lock();
         let store_quota = self.quotas.quota_bytes();
         let estimator = self.sizing.0.lock();
         let mut report =
             HitRatioByQuotaReport { whole: estimator.estimates(None, store_quota), tenants: BTreeMap::new() };
-        for tenant in
-            index.tenants.iter().filter(|t| t.live && only.is_none_or(|only| t.home.tenant == *only))
-        {
+        if !audience.is_store() {
+            report.whole.hit_ratio = None;
+            report.whole.estimates.clear();
+        }
+        for tenant in index.tenants.iter().filter(|t| t.live && audience.includes(&t.home.tenant)) {
             let quota = tenant.quota_bytes.map_or(store_quota, |own| own.min(store_quota));
             let estimates = estimator.estimates(Some(tenant.home.number), quota);
-            if only.is_some() {
+            if audience.own_tenant().is_some() {
                 report.whole = estimates.clone();
             }
             if estimates.hit_ratio.is_some() {

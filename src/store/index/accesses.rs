@@ -124,9 +124,16 @@ impl Index {
     /// Makes the values that were protected after their close, and are now old enough, normal candidates for eviction. Call
     /// it before searching `tenant` for a victim; `None` means all tenants. Returns `false` if it must be called again.
     pub(super) fn end_due_post_close_protections(&mut self, tenant: Option<u32>) -> bool {
-        let keys = tenant
-            .and_then(|t| self.tenants.get(t as usize))
-            .map_or_else(|| self.charged().keys, |t| t.usage.keys - t.hidden.keys);
+        let Some(number) = tenant else {
+            let tenants = self.order.tenants_with_young_keys();
+            return tenants.into_iter().all(|number| self.end_due_post_close_protections(Some(number)));
+        };
+        // The protection comes out of the tenant's own share. Large files count as the keys whose bytes they take.
+        let young_bytes = self.order.young_of(tenant).next().map_or(0, |slot| self.at(slot).blocks * 512);
+        let keys = self.tenants.get(number as usize).map_or(0, |t| {
+            let of_that_size = t.charged_bytes().checked_div(young_bytes).unwrap_or(u64::MAX);
+            (t.usage.keys - t.hidden.keys).min(of_that_size.max(limits::FEWEST_WITH_YOUNG))
+        });
         let nodes = &self.nodes;
         self.order.end_post_close_protections(tenant, keys, limits::NODES_VISITED_PER_LOCK, |tenant, id| {
             is_linked_unpinned_key_of_tenant(nodes, tenant, id)

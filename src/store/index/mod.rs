@@ -545,7 +545,7 @@ impl Index {
         (tenant.usage.keys - tenant.hidden.keys).saturating_sub(self.nonempty_key_count(tenant))
     }
 
-    fn nonempty_key_count(&self, tenant: &TenantEntry) -> u64 {
+    pub(in crate::store) fn nonempty_key_count(&self, tenant: &TenantEntry) -> u64 {
         self.keys_with_bytes.get(&tenant.home.number).copied().unwrap_or(0)
     }
 

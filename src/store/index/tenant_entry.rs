@@ -31,6 +31,8 @@ pub struct TenantEntry {
     pub evict: TenantEviction,
     /// Bytes reserved for values that are being published, and that `usage` does not count yet.
     pub reserved_bytes: u64,
+    /// The permission bits that some directory of the tenant has denied to its group or to others.
+    pub(in crate::store) denied_bits: u32,
     /// False once the tenant has been removed by rmdir.
     pub live: bool,
 }

@@ -23,6 +23,9 @@ impl Lifecycle {
         if !has_room {
             self.evict_until_store_can_be_marked_open()?;
         }
+        if let Err(e) = self.records.note_bits_denied_by_loaded_directories() {
+            log::warn!("cannot note the modes of the directories: {e}");
+        }
         memory::release_free_pages();
         self.recovery.save_sync_time_and_report_losses()?;
         self.lifetimes.ttl_tracking_state().restart_deadline_scan();

@@ -4,6 +4,7 @@
 //! It calls no other component of the store. So it never evicts or reserves space, and may be called while a key's lock is held.
 
 mod attached;
+pub(super) mod denied_bits;
 mod directories;
 mod handles;
 pub(super) mod key_locks;

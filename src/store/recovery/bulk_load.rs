@@ -244,7 +244,11 @@ fn ensure_ancestor_directories(
         match (index.entry(at.slot(), part), parts.peek().is_none(), own) {
             (_, true, None) => {}
             (Some(id), _, _) => at = id,
-            (None, false, _) => at = add_directory_without_record(index, at, part)?,
+            (None, false, _) => {
+                at = add_directory_without_record(index, at, part)?;
+                // The directory may have lost a record that closed it.
+                index.dir_mut(at)?.attr.mode &= !index.tenants[tenant_epoch.number as usize].denied_bits;
+            }
             (None, true, Some(ScannedDirectory { row, attr })) => {
                 at = link_recovered_node(index, at, part, row, Some(Directory::new(*attr, true)))?;
             }

@@ -7,7 +7,7 @@ use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::os::Timespec;
-use crate::scope::Scope;
+use crate::scope::{Audience, HIDDEN_REMOVAL_ERROR, Scope};
 use crate::sync::Mutex;
 
 /// An error's subject, which decides which tenants see the error and what resolves it.
@@ -26,11 +26,11 @@ pub enum ErrorSubject {
 }
 
 impl ErrorSubject {
-    fn concerns(&self, tenant: &Tenant) -> bool {
+    fn concerns(&self, audience: &Audience) -> bool {
         match self {
             ErrorSubject::Store | ErrorSubject::Work(_) => true,
-            ErrorSubject::Keys(of) | ErrorSubject::Misfit(of) => of == tenant,
-            ErrorSubject::Removal(scope) => scope.includes_tenant(tenant),
+            ErrorSubject::Keys(of) | ErrorSubject::Misfit(of) => audience.includes(of),
+            ErrorSubject::Removal(scope) => audience.may_see(scope),
         }
     }
 }
@@ -61,13 +61,13 @@ pub(crate) struct BackgroundErrorLog(Mutex<LastErrors>);
 tables!(BackgroundErrorLog { 0 });
 
 impl BackgroundErrorLog {
-    /// The latest unresolved error of the store, or of one tenant, and its time in milliseconds since 1970.
-    pub(in crate::store) fn last(&self, tenant: Option<&Tenant>) -> Option<(String, u64)> {
+    /// The latest unresolved error that concerns `audience`, and its time in milliseconds since 1970.
+    pub(in crate::store) fn last(&self, audience: &Audience) -> Option<(String, u64)> {
         let errors = self.0.lock();
-        let visible =
-            errors.by_subject.iter().filter(|(about, _)| tenant.is_none_or(|tenant| about.concerns(tenant)));
-        let (_, last) = visible.max_by_key(|(_, error)| error.sequence)?;
-        Some((last.message.clone(), last.at_ms))
+        let visible = errors.by_subject.iter().filter(|(about, _)| about.concerns(audience));
+        let (about, last) = visible.max_by_key(|(_, error)| error.sequence)?;
+        let is_hidden = matches!(about, ErrorSubject::Removal(scope) if !audience.covers(scope));
+        Some((if is_hidden { HIDDEN_REMOVAL_ERROR } else { &last.message }.to_owned(), last.at_ms))
     }
 
     /// Records an error of the whole store, for the status.
@@ -136,8 +136,10 @@ mod tests {
     #[test]
     fn an_error_is_shown_until_it_is_resolved() {
         let errors = BackgroundErrorLog::default();
-        let last =
-            |errors: &BackgroundErrorLog, tenant| errors.last(tenant).map(|(message, at)| (message, at > 0));
+        let last = |errors: &BackgroundErrorLog, tenant: Option<&Tenant>| {
+            let audience = tenant.cloned().map_or(Audience::Store, Audience::Tenant);
+            errors.last(&audience).map(|(message, at)| (message, at > 0))
+        };
         let shown = |message: &str| Some((message.to_owned(), true));
         let [a, b] = ["a", "b"].map(|name| Tenant::new(name.as_bytes()).unwrap());
         errors.note_error_about(ErrorSubject::Store, "one".into());

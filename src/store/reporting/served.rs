@@ -46,7 +46,7 @@ impl HitAndPutCounts {
 
 impl StatusReporter {
     /// Builds the hit ratios, hits / (hits + puts), from a status and its tenants' `counts`. `is_of_tenant` says that the
-    /// status is one tenant's.
+    /// status covers only its tenants.
     pub(crate) fn hit_ratio_report(
         &self,
         status: &StoreStatus,

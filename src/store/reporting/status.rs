@@ -9,7 +9,8 @@ use super::StatusReporter;
 use crate::config::limits;
 use crate::error::Result;
 use crate::key::Tenant;
-use crate::store::counting::counters::Counters;
+use crate::scope::Audience;
+use crate::store::counting::counters::{Counters, Reason};
 use crate::store::counting::traffic::TenantTraffic;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::{TenantEntry, Usage};
@@ -141,21 +142,29 @@ fn removal_state_name_for_status<'a>(closed: impl Iterator<Item = &'a ScopeState
 }
 
 impl StatusReporter {
-    /// The status as one tenant sees it: with its own usage, counters and errors.
+    /// The status as `audience` sees it: with the usage, counters and errors of its tenants.
     ///
     /// # Errors
-    /// [`crate::error::Kind::UnknownTenant`].
-    pub(crate) fn status_of(&self, tenant: &Tenant) -> Result<StoreStatus> {
-        let tenant_epoch = self.records.tenant_epoch(tenant)?;
-        let mut status = self.status_with_counters(&tenant_epoch.counters);
-        status.tenants.retain(|t| t.name == tenant.as_str());
-        if ![STATE_DISK_FAILED, STATE_OPENING].contains(&status.state) {
-            status.state = status.tenants.first().map_or("ready", |t| t.state);
+    /// [`crate::error::Kind::UnknownTenant`] if its own tenant is gone.
+    pub(crate) fn status_for(&self, audience: &Audience) -> Result<StoreStatus> {
+        let homes = match audience {
+            Audience::Store => return Ok(self.status()),
+            Audience::Tenant(own) => vec![self.records.tenant_epoch(own)?],
+            Audience::Tenants(all) => {
+                all.iter().filter_map(|it| self.records.tenant_epoch(it).ok()).collect()
+            }
+        };
+        let counters: Vec<_> = homes.iter().map(|home| &*home.counters).collect();
+        let mut status = self.status_with_counters(&counters, audience);
+        status.used_bytes = status.tenants.iter().map(|t| t.bytes).sum();
+        status.keys = status.tenants.iter().map(|t| t.keys).sum();
+        status.staged_bytes =
+            homes.iter().map(|home| self.meter.uncounted_bytes_written_by_tenant(home.number)).sum();
+        let pinned = |number: u32| self.index.lock().tenants[number as usize].pinned_bytes;
+        status.pinned_bytes = homes.iter().map(|home| pinned(home.number)).sum();
+        if let Some(own) = audience.own_tenant() {
+            status.quota_bytes = self.quotas.usage(Some(own)).2;
         }
-        (status.used_bytes, status.keys, status.quota_bytes) = self.quotas.usage(Some(tenant));
-        status.staged_bytes = self.meter.uncounted_bytes_written_by_tenant(tenant_epoch.number);
-        status.pinned_bytes = self.index.lock().tenants[tenant_epoch.number as usize].pinned_bytes;
-        (status.last_error, status.last_error_ms) = self.errors.last(Some(tenant)).unzip();
         // Leave out the attached directory's figures, since they include other tenants' data.
         status.attached = None;
         Ok(status)
@@ -163,15 +172,15 @@ impl StatusReporter {
 
     /// A snapshot of the store's state.
     pub(crate) fn status(&self) -> StoreStatus {
-        self.status_with_counters(self.counters.get().counters())
+        self.status_with_counters(&[self.counters.get().counters()], &Audience::Store)
     }
 
-    /// The status of the whole store, with the `counters` of the store or of one tenant.
-    fn status_with_counters(&self, counters: &Counters) -> StoreStatus {
+    /// The status with the store's usage, the tenants and errors of `audience`, and the sums of `counters`.
+    fn status_with_counters(&self, counters: &[&Counters], audience: &Audience) -> StoreStatus {
         self.watch.sample_writes();
         self.hits.count_all_pending_misses();
         let attached = self.recovery.legacy_directory_status();
-        let (last_error, last_error_ms) = self.errors.last(None).unzip();
+        let (last_error, last_error_ms) = self.errors.last(audience).unzip();
         let scopes = self.removing.lock_closed_scopes();
         let index = self.index.lock();
         let line = |t: &TenantEntry| TenantStatus {
@@ -185,30 +194,38 @@ impl StatusReporter {
             ttl_seconds: t.ttl_seconds,
             evict: t.evict.as_str(),
         };
-        let mut tenants: Vec<_> = index.tenants.iter().filter(|t| t.live).map(line).collect();
+        let visible = || index.tenants.iter().filter(|t| t.live && audience.includes(&t.home.tenant));
+        let mut tenants: Vec<_> = visible().map(line).collect();
         tenants.sort_by(|a, b| a.name.cmp(&b.name));
         let has_no_disk = self.disk.is_disk_failed() || self.disk.missing_drive().is_some();
-        let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
+        let count = |of: &dyn Fn(&Counters) -> &AtomicU64| {
+            counters.iter().map(|it| of(it).load(Ordering::Relaxed)).sum()
+        };
+        let evictions =
+            Reason::WORDS.into_iter().enumerate().map(|(at, word)| (word, count(&|it| &it.evictions[at])));
         StoreStatus {
             storage_id: self.root.storage.identity().to_string(),
             state: match self.disk.path_of_store_being_opened() {
                 Some(_) => STATE_OPENING,
                 None if has_no_disk => STATE_DISK_FAILED,
-                None => removal_state_name_for_status(scopes.all()),
+                None if audience.is_store() => removal_state_name_for_status(scopes.all()),
+                None => removal_state_name_for_status(
+                    visible().flat_map(|t| scopes.states_covering_tenant(&t.home.tenant)),
+                ),
             },
             quota_bytes: self.quotas.quota_bytes(),
             used_bytes: index.usage.bytes,
             keys: index.usage.keys,
             evict: self.settings.policy.as_str(),
-            evicted_keys: counters.evicted_keys(),
-            evictions_inline: count(&counters.evictions_inline),
-            evictions: counters.evictions_by_reason().collect(),
-            eviction_errors: count(&counters.eviction_errors),
-            hits: count(&counters.hits),
-            misses: count(&counters.misses),
+            evicted_keys: counters.iter().map(|it| it.evicted_keys()).sum(),
+            evictions_inline: count(&|it| &it.evictions_inline),
+            evictions: evictions.collect(),
+            eviction_errors: count(&|it| &it.eviction_errors),
+            hits: count(&|it| &it.hits),
+            misses: count(&|it| &it.misses),
             staged_bytes: self.writes.staged_bytes(),
             pinned_bytes: index.pinned_bytes,
-            quarantined: count(&counters.quarantined),
+            quarantined: count(&|it| &it.quarantined),
             longest_key_bytes: self.disk.max_key_bytes(&Tenant::default_tenant()),
             generation: tenants.iter().map(|t| t.epoch).max().unwrap_or(0),
             last_error,
@@ -251,13 +268,13 @@ impl StatusReporter {
         self.errors.unapplied_limits_reason(&Tenant::new(line.name.as_bytes()).ok()?)
     }
 
-    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant never evicts or the mount shows
+    /// The figures for statfs(2) on a node. They describe the node's tenant if that tenant has a quota or the mount shows
     /// only one tenant (`is_view`), and the whole store otherwise.
     pub(crate) fn statfs_figures(&self, at: NodeId, is_view: bool) -> SpaceReport {
         let disk_bytes = self.disk.usable_space().map_or(u64::MAX, |space| space.available_bytes);
         let index = self.index.lock();
         let store_quota = self.quotas.quota_bytes();
-        let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.never_evicts());
+        let tenant = index.tenant_of(at).ok().filter(|tenant| is_view || tenant.quota_bytes.is_some());
         let quota_bytes = tenant.and_then(|t| t.quota_bytes).map_or(store_quota, |own| own.min(store_quota));
         let Usage { bytes, keys } = tenant.map_or(index.usage, |tenant| tenant.usage);
         let on_disk = disk_bytes.saturating_add(index.charged().bytes.saturating_sub(index.protected_bytes));

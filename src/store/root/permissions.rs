@@ -52,6 +52,18 @@ pub(super) fn restrict_group_and_other_access(store: &Dir, path: &Path) -> Resul
     data.map_or(Ok(()), |data| clear_mode_bits(&data, 0o077, &path.join(layout::DATA)))
 }
 
+/// Removes what a directory has inherited from above the store, and would pass on to the files of the mount: a default
+/// ACL, and the set-group-ID bit.
+pub(super) fn shed_inheritance(dir: &Dir) -> Result<()> {
+    const DEFAULT_ACL: &str = "system.posix_acl_default";
+    // The question fails on a filesystem without ACLs.
+    if os::xattr_get(dir, DEFAULT_ACL, 1 << 16).is_ok_and(|acl| acl.is_some()) {
+        os::xattr_remove(dir, DEFAULT_ACL)?;
+    }
+    let mode = dir.attr()?.mode & 0o7777;
+    if mode & libc::S_ISGID == 0 { Ok(()) } else { os::chmod(dir, mode & !libc::S_ISGID) }
+}
+
 /// Fails unless the daemon's user or root owns the file. Root could change the store anyway.
 fn require_owned_by_daemon_or_root(attr: &Attr, path: &Path) -> Result<()> {
     let own = rustix::process::geteuid().as_raw();

@@ -183,7 +183,12 @@ impl StoreRoot {
     /// Opens the directory `data`, and creates it if it is missing. That can happen if the store's first start was
     /// interrupted right after it created the ledger.
     pub(in crate::store) fn open_or_create_data_dir(&self) -> Result<Dir> {
-        self.dir.ensure_dir(layout::DATA, 0o700)
+        let data = self.dir.ensure_dir(layout::DATA, 0o700)?;
+        permissions::shed_inheritance(&data)?;
+        if let Some(staging) = data.open_dir_if_any(layout::STAGING)? {
+            permissions::shed_inheritance(&staging)?;
+        }
+        Ok(data)
     }
 
     /// Returns whether the filesystem has room for the extended attributes that a start writes. Above a quota, XFS and

@@ -64,7 +64,7 @@ impl Default for TenantSettings {
         TenantSettings {
             uid: rustix::process::geteuid().as_raw(),
             gid: rustix::process::getegid().as_raw(),
-            mode: 0o755,
+            mode: super::lives::NEW_TENANT_MODE,
             limits: TenantLimits::default(),
             keeps_directories: false,
         }

@@ -27,7 +27,11 @@ use crate::store::index::{Directory, NodeId, ROOT};
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
 use crate::store::root::store_root::ledger_older_than_data_error;
 
+use crate::store::records::denied_bits;
 pub use crate::store::records::lookup::unknown_tenant_error;
+
+/// The mode of a tenant for which nobody has chosen one.
+pub(crate) const NEW_TENANT_MODE: u32 = 0o700;
 
 impl TenantEditor {
     /// Loads the tenants on the disk into the index, and creates `default` if it is missing. Other entries are left alone.
@@ -43,7 +47,7 @@ impl TenantEditor {
         }
         let default = Tenant::default_tenant();
         if self.index.lock().child(ROOT, DEFAULT_TENANT.as_bytes()).is_none() {
-            self.disk.tenants_dir().ensure_dir(DEFAULT_TENANT, 0o755)?;
+            self.disk.tenants_dir().ensure_dir(DEFAULT_TENANT, NEW_TENANT_MODE)?;
             self.load_tenant_into_index(&default, false)?;
         }
         Ok(())
@@ -76,6 +80,7 @@ impl TenantEditor {
         if limits.ttl_seconds.is_some() {
             self.lifetimes.ttl_tracking_state().note_tenant_has_ttl();
         }
+        let denied_bits = denied_bits::read(&top)?;
         let mut index = self.index.lock();
         let number = index.next_tenant_number();
         // The fence, which admits changes only in the tenant's current epoch, starts at the epoch of the last removal that
@@ -108,6 +113,7 @@ impl TenantEditor {
             reserve_bytes: limits.reserve_bytes.unwrap_or(0),
             evict: limits.evict,
             reserved_bytes: 0,
+            denied_bits,
             live: true,
         });
         index.link(node, 0, Timespec::now())?;

@@ -564,3 +564,15 @@ fn a_victim_stays_if_it_was_pinned_or_opened_for_writing_since_it_was_chosen() {
     assert_eq!(victims.map(|id| bench.evictor().evict(id, Reason::Quota).unwrap()), [false, false, true]);
     assert_eq!(names(&bench), ["a", "b"]);
 }
+
+#[test]
+fn temporary_files_are_protected_only_within_their_own_tenant() {
+    let bench = of_size(1024);
+    let reader = bench.make_own_tenant(b"reader", 0o700).unwrap();
+    let small = |n: u32| put_in(&bench, reader, n.to_string().as_bytes(), &VALUE[..4096]).unwrap();
+    let hot: Vec<_> = (0..40).map(small).collect();
+    for n in 0..40 {
+        put(&bench, format!("{n}.tmp").as_bytes(), &VALUE).unwrap();
+        assert!(hot.iter().all(|id| read(&bench, *id).is_some()), "after {n} temporary files");
+    }
+}

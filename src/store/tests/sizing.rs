@@ -7,7 +7,8 @@ use crate::os::RenameHow;
 static VALUE: [u8; 64 << 10] = [7; 64 << 10];
 
 fn ratios(store: &Store) -> (Option<f64>, Vec<f64>) {
-    let report = store.hits().hit_ratio_estimates(Some(&Tenant::default_tenant())).whole;
+    let report =
+        store.hits().hit_ratio_estimates(&crate::scope::Audience::Tenant(Tenant::default_tenant())).whole;
     (report.hit_ratio, report.estimates.iter().map(|estimate| estimate.hit_ratio).collect())
 }
 

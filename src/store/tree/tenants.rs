@@ -1,13 +1,29 @@
 //! Finds a tenant's node, and the epoch and the limits that programs see.
 
+use std::collections::BTreeSet;
+
 use super::KeyTree;
 use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, Tenant};
+use crate::os::access::{Credentials, Guard, SEARCH};
 use crate::store::epoch::home::TenantEpoch;
+use crate::store::index::DirAttr;
 use crate::store::index::NodeId;
 use crate::store::records::tenant_limits::TenantLimits;
 
 impl KeyTree {
+    /// The tenants whose directories `who` may enter. These directories have no ACLs.
+    pub(crate) fn tenants_open_to(&self, who: &Credentials) -> BTreeSet<Tenant> {
+        let index = self.index.lock();
+        let is_open = |node| {
+            index.dir(node).is_ok_and(|dir| {
+                let DirAttr { mode, uid, gid, .. } = dir.attr;
+                who.may(SEARCH, Guard { mode: libc::S_IFDIR | mode, uid, gid, acl: None })
+            })
+        };
+        index.tenants.iter().filter(|t| t.live && is_open(t.node)).map(|t| t.home.tenant.clone()).collect()
+    }
+
     /// The epoch that programs see for a tenant. Unlike the epoch on the disk, it is never below the minimum that the
     /// ledger keeps for the names of deleted tenants.
     pub(crate) fn epoch_shown_to_programs(&self, tenant_epoch: &TenantEpoch) -> Epoch {

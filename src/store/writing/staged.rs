@@ -297,6 +297,11 @@ impl ValueWriter {
         self.stage_in_precreated_or_new_file(parent, name, kind, owner, || None)
     }
 
+    /// Makes room for a new directory in `parent`, or fails if its tenant may have no more.
+    pub(in crate::store) fn admit_directory(&self, parent: NodeId) -> Result<()> {
+        self.evicting.admit_directory(parent)
+    }
+
     /// Stages a value that has a temporary name, or none. It may use a file that was created in advance.
     pub(crate) fn stage_temporary(
         self: &Arc<Self>,
@@ -334,6 +339,11 @@ impl ValueWriter {
             self.records.refuse_long_key(&index, parent, name)?;
             (Arc::clone(&index.tenant_of(parent)?.home), index.child(parent, name))
         };
+        match kind {
+            RecordKind::Directory => self.admit_directory(parent)?,
+            _ if replaces.is_none() => self.evicting.admit_key(parent)?,
+            _ => {}
+        }
         // Keep removals waiting until the file is registered, so that a removal finds every staged file to discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         step!("stage.create");

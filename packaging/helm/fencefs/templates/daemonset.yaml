@@ -93,6 +93,8 @@ spec:
             - --allow-idmap
             # Version 0.5.0 keeps the first address, since it fails with the second on a kernel without IPv6.
             - --options=metrics-listen=0.0.0.0:9469,x-fencefs.metrics-listen=[::]:9469
+            # Other pods must not learn the volumes' names and figures.
+            - --options=x-fencefs.metrics-token-file=/etc/fencefs-metrics/token
             {{- with .Values.etcd.url }}
             - {{ print "--coordinator=" . | quote }}
             {{- end }}
@@ -140,6 +142,7 @@ spec:
           volumeMounts:
             - name: fuse
               mountPath: /dev/fuse
+            - {name: metrics, mountPath: /etc/fencefs-metrics, readOnly: true}
             # The parent of the mountpoint: a mount below it is to be seen outside.
             - name: fencefs
               mountPath: /srv/fencefs
@@ -158,6 +161,7 @@ spec:
           hostPath:
             path: /dev/fuse
             type: CharDevice
+        - {name: metrics, secret: {secretName: fencefs-metrics, optional: true, defaultMode: 256}}
         - name: fencefs
           hostPath:
             path: {{ include "fencefs.path" . | quote }}

@@ -2,6 +2,17 @@
 {{- $monitoring := .Values.monitoring }}
 {{- $labels := merge (include "fencefs.withoutNulls" $monitoring.labels | fromJson) (include "fencefs.labels" . | fromJson) }}
 {{- if $monitoring.podMonitor }}
+{{- $kept := lookup "v1" "Secret" .Release.Namespace "fencefs-metrics" }}
+---
+# The daemons give the volumes' metrics only to a client with this token.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: fencefs-metrics
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{ include "fencefs.labels" . }}
+data:
+  token: {{ dig "data" "token" (randAlphaNum 40 | b64enc) $kept | quote }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -17,6 +28,8 @@ spec:
   jobLabel: app
   podMetricsEndpoints:
     - port: metrics
+      authorization:
+        credentials: {name: fencefs-metrics, key: token}
       relabelings:
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}
 {{- end }}

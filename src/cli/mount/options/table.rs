@@ -81,7 +81,12 @@ const OPTIONS: &[(&str, OptionForwarding, OptionReloadRule, OptionVisibility)] =
         Everybody,
     ),
     ("tenant", Daemon, Fixed("--tenant", |old, new| old.tenant != new.tenant), Everybody),
-    ("tenants coordinator coordinator-file log-file metrics-listen", Daemon, Changes, Host),
+    (
+        "tenants coordinator coordinator-file log-file metrics-listen metrics-token-file",
+        Daemon,
+        Changes,
+        Host,
+    ),
     ("attach-legacy legacy-fsdir map-tenant", Daemon, Changes, Host),
     ("size max-keys high-watermark low-watermark min-free min-free-inodes", Daemon, Changes, Everybody),
     ("evict evict-queues evict-lifetime evict-ghosts order-interval", Daemon, Changes, Everybody),

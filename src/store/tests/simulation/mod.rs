@@ -15,6 +15,7 @@ mod actions;
 mod checks;
 mod disk;
 mod fairness;
+mod floods;
 mod full_disk;
 mod generator;
 mod isolation;

@@ -1,0 +1,122 @@
+//! Bounds a tenant's directories and empty keys, which may take no block and so escape every limit on bytes.
+//!
+//! # Directories and empty keys (docs/reference/capacity.md)
+//!
+//! A tenant with a quota may have one directory and one empty key for each 4 KiB of that quota. Neither number
+//! exceeds the tenant's share of `--max-keys`, or of half of the drive's inodes. That share is the tenant's
+//! quota divided by the store's.
+//!
+//! - Every tenant may have 2,048 of each, unless that is more than an eighth of the inodes, or for empty keys of
+//!   `--max-keys`.
+//! - Two directories for each value that takes space do not count, so that an engine's layout always fits.
+//! - At the limit, a new key evicts keys of its own tenant until an empty one has gone, and a new directory
+//!   replaces an unused empty one. If there is none, or the tenant never evicts, the call fails with EDQUOT.
+
+use super::Evictor;
+use crate::config::limits;
+use crate::error::{Error, Kind, Result};
+use crate::store::counting::counters::Reason;
+use crate::store::index::directory_tally::DirectoryStorageCost;
+use crate::store::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::index::tenant_entry::TenantEntry;
+use crate::store::index::victims::Search;
+use crate::store::index::{Index, NodeId};
+use crate::store::quotas::limit::CapacityLimit;
+use crate::store::threads::turn::TimeSlice;
+
+/// Twice the empty directories that a full tenant keeps, so that reclaiming begins before the allowance is used up.
+const MIN_ALLOWANCE: u64 = 2 * limits::MIN_EMPTY_DIRECTORIES_KEPT as u64;
+/// The depth of the directories that an engine makes for a single value.
+const DIRECTORIES_PER_VALUE: u64 = 2;
+
+impl Evictor {
+    /// A tenant's share of the entries that the store can have, or `least` if that is more.
+    fn allowance(&self, index: &Index, tenant: &TenantEntry, least: u64) -> u64 {
+        let size_of = |limit| self.quotas.eviction_goal_of(index, limit).size;
+        let inodes = size_of(CapacityLimit::Inodes);
+        let entries = size_of(CapacityLimit::MaxKeys).min(inodes / 2);
+        let share = tenant.quota_bytes.map_or(entries, |quota| {
+            let of_store = self.quotas.quota_bytes().max(quota).max(1);
+            let share = u128::from(entries) * u128::from(quota) / u128::from(of_store);
+            (share as u64).min(quota / GRANT_BLOCK_BYTES)
+        });
+        share.max(least.min(inodes / 8)).max(1)
+    }
+
+    pub(super) fn allowed_directories(&self, index: &Index, tenant: &TenantEntry) -> u64 {
+        self.allowance(index, tenant, MIN_ALLOWANCE)
+    }
+
+    /// Whether a tenant may get another directory. Empty ones that exist only in memory are bounded by reclaiming.
+    fn has_room_for_directory(&self, index: &Index, tenant: &TenantEntry) -> bool {
+        let Some(tally) = index.directories.get(&tenant.home.number) else { return true };
+        let in_memory = tally.empty_directory_count(DirectoryStorageCost::Memory) as u64;
+        let exempt = DIRECTORIES_PER_VALUE * (index.nonempty_key_count(tenant) + in_memory);
+        tally.count.saturating_sub(exempt) < self.allowed_directories(index, tenant)
+    }
+
+    /// Whether a tenant may get another key, which may be empty. Without a quota, only the store's limits apply.
+    fn has_room_for_empty_key(&self, index: &Index, tenant: &TenantEntry) -> bool {
+        let keys = tenant.usage.keys - tenant.hidden.keys;
+        let empty = keys.saturating_sub(index.nonempty_key_count(tenant));
+        let least = MIN_ALLOWANCE.min(self.settings.quota.max_keys.unwrap_or(u64::MAX) / 8);
+        tenant.quota_bytes.is_none() || empty < self.allowance(index, tenant, least)
+    }
+
+    /// Makes room for a new directory in `parent`, at the cost of its own tenant.
+    pub(in crate::store) fn admit_directory(&self, parent: NodeId) -> Result<()> {
+        let index = self.index.lock();
+        let tenant = index.tenant_of(parent)?;
+        if self.has_room_for_directory(&index, tenant) {
+            return Ok(());
+        }
+        let (number, never_evicts) = (tenant.home.number, tenant.never_evicts());
+        drop(index);
+        crate::at_once::require_blocking_allowed("reclaiming directories")?;
+        let reclaim = |cost| {
+            self.reclaim_empty_directories_of_tenant(
+                number,
+                cost,
+                limits::EVICTED_FOR_ROOM,
+                TimeSlice::endless(),
+            ) > 0
+        };
+        if !never_evicts
+            && [DirectoryStorageCost::Inode, DirectoryStorageCost::Block].into_iter().any(reclaim)
+        {
+            return Ok(());
+        }
+        Err(Error::new(Kind::TenantQuota, "the tenant has as many directories as its quota allows"))
+    }
+
+    /// Makes room for a new key in `parent`, at the cost of its own tenant. It evicts a bounded number of keys, and
+    /// leaves the rest to later calls.
+    pub(in crate::store) fn admit_key(&self, parent: NodeId) -> Result<()> {
+        let mut evicted = 0;
+        while evicted < limits::EVICTED_FOR_ROOM {
+            let mut index = self.index.lock();
+            let tenant = index.tenant_of(parent)?;
+            if self.has_room_for_empty_key(&index, tenant) {
+                break;
+            }
+            let number = tenant.home.number;
+            let found = index.victim_of(Some(number), None, &[]);
+            drop(index);
+            crate::at_once::require_blocking_allowed("an eviction")?;
+            match found {
+                Search::Found(victim) => {
+                    self.evict_and_update_counters(victim, Reason::TenantQuota, true)?;
+                    evicted += 1;
+                }
+                Search::Again => {}
+                Search::Nothing => {
+                    return Err(Error::new(
+                        Kind::TenantQuota,
+                        "the tenant has as many empty keys as its quota allows",
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
