@@ -165,3 +165,24 @@ fn put_varint_field_unless_zero(out: &mut Vec<u8>, field: u32, value: u64) {
         wire::put_tag_and_varint(out, field, wire::VARINT, value);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_that_claims_gigabytes_is_refused_unread() {
+        let head = b"\x12\x80\x80\x80\x80\x10";
+        let found = parse_bucket_index(
+            &|buf, at| {
+                buf.fill(0);
+                pread_from_slice(head, buf, at);
+                Ok(buf.len())
+            },
+            6 + (4 << 30),
+            100,
+        );
+        let found = split_io_error_from_malformed(found).unwrap();
+        assert_eq!(found.err(), Some(Malformed::KeyTooLong { bytes: 4 << 30 }));
+    }
+}

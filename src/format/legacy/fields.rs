@@ -183,8 +183,12 @@ impl<'a, const WINDOW: usize> FieldReader<'a, WINDOW> {
         self.window[..self.window_bytes].get(start..end)
     }
 
-    /// Reads a field's bytes into memory. It allocates `span.bytes`, so the caller should check that length first.
+    /// Reads a field's bytes into memory. Only a key could be long, so a longer field is refused as one.
     pub(super) fn read(&self, span: Span) -> Result<Vec<u8>, ParseFailure> {
+        const MAX_FIELD_BYTES: u64 = 64 << 10;
+        if span.bytes > MAX_FIELD_BYTES {
+            return Err(Malformed::KeyTooLong { bytes: span.bytes }.into());
+        }
         if let Some(known) = self.buffered_bytes_of(span) {
             return Ok(known.to_vec());
         }
