@@ -320,3 +320,13 @@ fn every_directory_of_the_data_is_made_again() {
         }
     });
 }
+
+/// systemd-tmpfiles(8) makes the same attempt, and skips the directory if it fails.
+#[test]
+fn a_cleaner_finds_an_open_store_locked() {
+    crate::harness::once(|m| {
+        m.shell("flock --nonblock $S true").failed();
+        m.umount();
+        m.shell("flock --nonblock $S true").ok();
+    });
+}

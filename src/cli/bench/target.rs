@@ -18,7 +18,7 @@ pub(super) struct MeasuredMount {
     pub(super) mountpoint: PathBuf,
     mount: MountEntry,
     pub(super) store: PathBuf,
-    /// The store's directory. Its lock keeps other benchmarks out.
+    /// The store's directory `data`. Its lock keeps other benchmarks out.
     pub(super) disk: Dir,
 }
 
@@ -37,7 +37,7 @@ impl MeasuredMount {
             );
             return Err(Error::new(Kind::AccessDenied, sentence));
         };
-        let disk = Dir::open_root(&mount.source)?;
+        let disk = Dir::open_root(&mount.source)?.open_dir(crate::format::layout::DATA)?;
         if !os::lock_exclusive(&disk)? {
             let sentence =
                 format!("another fencefs bench is running on {} (wait for its end)", mount.source.display());

@@ -104,6 +104,10 @@ impl StoreRoot {
         permissions::check_owner(&dir, &path)?;
         copied::refuse_store_copied_without_xattrs(&dir, &path)?;
         let lock = take_lock(&dir, &path)?;
+        // systemd-tmpfiles(8) skips a directory on which a process holds a lock.
+        if let Err(e) = rustix::fs::flock(&dir, rustix::fs::FlockOperation::NonBlockingLockShared) {
+            log::info!("cannot lock {} against cleaners of temporary files: {e}", path.display());
+        }
         if dir.stat(layout::SUPERBLOCK)?.is_none()
             && let Err(e) =
                 require_rename_noreplace_support(&dir, &path).and_then(|()| require_xattrs(&dir, &path))
