@@ -372,3 +372,14 @@ fn a_dead_mount_stays_until_the_next_one_answers() {
         }
     });
 }
+
+#[test]
+fn after_a_crash_a_directory_is_no_older_than_its_newest_entry() {
+    crate::harness::once(|m| {
+        m.shell("mkdir $M/value $M/directory $M/idle; touch -d '9 days ago' $M/*").ok();
+        m.remount();
+        m.shell("echo v > $M/value/k; mkdir $M/directory/d").ok();
+        m.crash();
+        assert_eq!(m.shell("cd $M; find . -mindepth 1 -type d -mtime +6").ok(), "./idle\n");
+    });
+}

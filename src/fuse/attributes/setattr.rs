@@ -16,7 +16,7 @@
 //! attributes.
 //!
 //! - A directory's timestamps also change when a key in the directory is overwritten. After a crash of the
-//!   daemon, they can go back to earlier values.
+//!   daemon, a directory is at least as new as its newest entry.
 //! - The daemon finishes a value just after close(2) has returned. That can move the value's `st_ctime` once
 //!   more, and for an empty overwrite also the times of its directory. It undoes no time that was set.
 //! - With passthrough, access times are updated according to the mount options of the store's filesystem.

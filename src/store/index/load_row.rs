@@ -36,6 +36,8 @@ pub(in crate::store) struct CompactScannedRecord {
     pub(in crate::store) warmth: u64,
     /// The offset of the key in `ScannedRecordBatch::keys`.
     pub(in crate::store) at: u32,
+    /// The record's ctime in seconds, rounded up.
+    pub(in crate::store) changed: u32,
     /// The slot of a value's directory, which `link_directories` finds. It means nothing if the key is not a valid path.
     pub(in crate::store) parent: Slot,
     pub(in crate::store) length: u16,

@@ -14,6 +14,7 @@ use super::order_file::{NO_SAVED_EVICTION_RANK, SavedEvictionRank};
 use crate::error::{Error, Kind, Result};
 use crate::key::{Key, RecordKind};
 use crate::long_step::{LongStep, LongStepKind};
+use crate::os::Timespec;
 use crate::os::{Attr, FileHandle, has_excess_blocks, memory};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::Slot;
@@ -95,6 +96,7 @@ impl ScannedRecordBatch {
                 seen.saved_rank.rank.into()
             },
             at: u32::try_from(self.keys.len()).map_err(too_much)?,
+            changed: u32::try_from(seen.attr.ctime.sec.saturating_add(1)).unwrap_or(0),
             parent: Slot::default(),
             length: u16::try_from(key.len()).map_err(too_much)?,
             heat: seen.saved_rank.heat,
@@ -181,6 +183,7 @@ fn add_missing_parent_dirs_to_index(
     step: &LongStep,
 ) -> Result<()> {
     let ScannedRecordBatch { tenant_epoch, keys, values, .. } = batch;
+    let now = Timespec::now();
     let mut last_path: &[u8] = &[];
     let mut last_parent = index.tenants[tenant_epoch.number as usize].node;
     for rows in values.chunks_mut(KEYS_PER_PROGRESS_REPORT) {
@@ -193,10 +196,26 @@ fn add_missing_parent_dirs_to_index(
                 (last_path, last_parent) = (path, parent);
             }
             row.parent = last_parent.slot();
+            raise_mtime(index, last_parent, Timespec { sec: row.changed.into(), nsec: 0 }.min(now))?;
         }
         step.advance(rows.len());
     }
     Ok(())
+}
+
+/// Makes a directory no older than an entry, since only a clean stop saves the times of directories. A directory without
+/// a record may have been made for that entry, so its parent follows.
+fn raise_mtime(index: &mut Index, mut at: NodeId, entry: Timespec) -> Result<()> {
+    loop {
+        let dir = index.dir_mut(at)?;
+        if dir.attr.mtime < entry {
+            dir.update_mtime_and_ctime(entry);
+        }
+        if dir.recorded {
+            return Ok(());
+        }
+        at = index.parent_of(index.get(at)?);
+    }
 }
 
 /// Links the values of the sorted `batches` in eviction order, next victim first. Values that the saved eviction order
@@ -250,6 +269,7 @@ fn ensure_ancestor_directories(
                 index.dir_mut(at)?.attr.mode &= !index.tenants[tenant_epoch.number as usize].denied_bits;
             }
             (None, true, Some(ScannedDirectory { row, attr })) => {
+                raise_mtime(index, at, attr.mtime)?;
                 at = link_recovered_node(index, at, part, row, Some(Directory::new(*attr, true)))?;
             }
         }
