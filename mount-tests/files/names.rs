@@ -229,3 +229,16 @@ assert read(k + '2') == b'v'";
         },
     );
 }
+
+#[test]
+fn mv_copies_no_tenant_and_no_pinned_key() {
+    crate::harness::once(|m| {
+        m.shell("mkdir $R/a $R/a/d; echo v | tee $R/a/plain $R/a/pinned $R/a/d/pinned").ok();
+        m.shell("setfattr -n user.fencefs.pin -v 1 $R/a/pinned $R/a/d/pinned").ok();
+        for names in ["$R/a $R/b", "$R/a $M", "$R/a/pinned $M", "$R/a/d $M"] {
+            m.shell(&format!("mv {names}")).failed_with("Operation not permitted");
+        }
+        let left = m.shell("mv $R/a/plain $M; cd $R; find a default -type f | sort").ok();
+        assert_eq!(left, "a/d/pinned\na/pinned\ndefault/plain\n");
+    });
+}

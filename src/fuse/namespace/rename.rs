@@ -78,14 +78,15 @@ impl DirectoryEditor {
     ) -> Result<Vec<Invalidation>> {
         let from = self.access.resolve_name_to_change(who, old)?;
         let to = self.access.resolve_name_to_change(who, new)?;
-        self.access.check_rename_through_by_key(&from, &to)?;
+        let without_copy = |e| self.namespace.forbid_copy_of_protected(from.at.dir, &from.at.name, e);
+        self.access.check_rename_through_by_key(&from, &to).map_err(without_copy)?;
         let how = match flags {
             RenameFlags::RENAME_NOREPLACE => RenameHow::NoReplace,
             RenameFlags::RENAME_EXCHANGE => RenameHow::Exchange,
             _ if flags.is_empty() => RenameHow::Replace,
             _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
-        self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how })?;
+        self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how }).map_err(without_copy)?;
         self.cache.uncount_negative_entry(to.at.dir, &to.at.name);
         // Invalidate a moved entry if it may be that of a replaced value, or is in `by-key`, where none may be cached.
         let is_stale = [&from, &to].iter().any(|named| {
