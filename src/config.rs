@@ -18,7 +18,7 @@ mod text;
 pub use coordinator::{Again, Coordinator, CoordinatorWords, EtcdSettings, EtcdTls, EtcdUser, Secret};
 pub use evict::{
     DEFAULT_ORDER_INTERVAL, EvictOptions, MAX_EVICT_PERCENT, MAX_ORDER_INTERVAL, MAX_QUEUES, PolicyName,
-    TenantEviction, parse_order_interval,
+    TenantEviction, Writes, parse_order_interval,
 };
 pub(crate) use tenants::{DeclaredSettings, TenantDeclaration, TenantsFile};
 pub(crate) use text::{BytesOrDiskPercent, describe_non_ascii_space, parse_disk_amount, parse_uid_or_gid};

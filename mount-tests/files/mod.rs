@@ -16,6 +16,7 @@ mod names;
 mod other_programs;
 mod overwrite;
 mod own_value;
+mod plain;
 mod pools;
 mod posix;
 mod publish;

@@ -77,6 +77,38 @@ impl FromStr for TenantEviction {
     }
 }
 
+/// How a tenant's files are written.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Writes {
+    /// Plain in a tenant that never evicts, and otherwise atomic.
+    #[default]
+    Auto,
+    /// A new value is hidden until it is whole.
+    Atomic,
+    /// As on ext4: a file is visible from its creation, and is changed in place.
+    Plain,
+}
+
+impl Writes {
+    /// The name that a person types, and that the status shows.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Auto => "auto",
+            Self::Atomic => "atomic",
+            Self::Plain => "plain",
+        }
+    }
+}
+
+impl FromStr for Writes {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let choices = [Self::Auto, Self::Atomic, Self::Plain].map(|kind| (kind.as_str(), kind));
+        parse_named_choice("kind of writing", text, &choices)
+    }
+}
+
 /// Parameters of the multi-queue policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EvictOptions {

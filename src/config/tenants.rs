@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-use super::evict::TenantEviction;
+use super::evict::{TenantEviction, Writes};
 use super::text::{
     character_name, format_size, named, parse_mode, parse_size, parse_ttl, parse_uid_or_gid, saved_text,
     typed,
@@ -49,6 +49,7 @@ pub(crate) struct DeclaredSettings {
     pub(crate) ttl_seconds: Option<Option<u64>>,
     pub(crate) evict: Option<TenantEviction>,
     pub(crate) keeps_directories: Option<bool>,
+    pub(crate) writes: Option<Writes>,
 }
 
 impl TenantsFile {
@@ -169,6 +170,7 @@ impl DeclaredSettings {
             "reserve" => self.reserve_bytes = Some(limit(parse_size)?.filter(|n| *n > 0)),
             "ttl" => self.ttl_seconds = Some(limit(parse_ttl)?.filter(|n| *n > 0)),
             "evict" => self.evict = Some(value.parse()?),
+            "writes" => self.writes = Some(value.parse()?),
             "keep_directories" => {
                 let found = named(value, &[("true", true), ("false", false)]);
                 let (_, keeps) = found.ok_or_else(|| invalid("keep_directories must be true or false"))?;
@@ -176,7 +178,7 @@ impl DeclaredSettings {
             }
             _ => {
                 return Err(invalid(format!(
-                    "unknown setting {key:?} (a tenant has owner, mode, quota, reserve, ttl, evict and keep_directories)"
+                    "unknown setting {key:?} (a tenant has owner, mode, quota, reserve, ttl, evict, writes and keep_directories)"
                 )));
             }
         }
@@ -197,7 +199,7 @@ mod tests {
     #[test]
     fn a_file_is_read_however_it_was_saved() {
         let text = "# ours\n[\"v3.1\"]\nowner = \"7:8\"\nmode = 750 # octal\nquota = '2 TiB'\nreserve = \"none\"\n\
-                    ttl = \"1h\"\nevict = \"never\"\nkeep_directories = true\n[a]";
+                    ttl = \"1h\"\nevict = \"never\"\nkeep_directories = true\nwrites = \"atomic\"\n[a]";
         let expected = DeclaredSettings {
             uid: Some(7),
             gid: Some(8),
@@ -207,6 +209,7 @@ mod tests {
             ttl_seconds: Some(Some(3600)),
             evict: Some(TenantEviction::Never),
             keeps_directories: Some(true),
+            writes: Some(Writes::Atomic),
         };
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
         let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();

@@ -56,6 +56,7 @@ use super::prometheus::Metrics;
 use super::removals::Removals;
 use super::status::{AttachedEntry, FleetHealth, ProgressByStep, Status, TenantEntry};
 use crate::channels::lock_file;
+use crate::config::Writes;
 use crate::error::Result;
 use crate::key::Tenant;
 use crate::ledger::{FleetMemberStatus, Pending, Request, RequestState, StorageStatus, Submitted, Trouble};
@@ -191,6 +192,7 @@ fn tenant_entry(store: &Store, tenant: &TenantStatus, counts: &TenantCounts) -> 
         reserve_bytes: tenant.reserve_bytes,
         ttl_seconds: tenant.ttl_seconds,
         evict: tenant.evict.to_owned(),
+        writes: if counts.is_plain { Writes::Plain } else { Writes::Atomic }.as_str().to_owned(),
         misfit: store.reporter().unapplied_limits_reason(tenant),
         hits: counts.hits,
         misses: counts.misses,

@@ -240,6 +240,8 @@ pub(crate) struct TenantEntry {
     pub(crate) ttl_seconds: Option<u64>,
     /// `auto` for an ordinary tenant, or `never` for a tenant that never evicts.
     pub(crate) evict: String,
+    /// `atomic` or `plain`: [how the tenant's files are written](../semantics.md#plain-tenants).
+    pub(crate) writes: String,
     /// If the limits that the tenants file declares for this tenant could not be applied, this member says
     /// why. Otherwise it is null.
     pub(crate) misfit: Option<String>,

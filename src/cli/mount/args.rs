@@ -53,7 +53,8 @@ pub(in crate::cli) struct MountArgs {
     pub(super) preset: Option<Preset>,
     /// Create and set up the tenants (top-level directories) that FILE declares, at each mount and reload.
     /// FILE is TOML, with a table for each tenant and any of these settings: owner = "1000:1000", mode =
-    /// "0700", quota = "2TiB", reserve = "100GiB", ttl = "24h", evict = "never", keep_directories = true. The
+    /// "0700", quota = "2TiB", reserve = "100GiB", ttl = "24h", evict = "never", writes = "plain",
+    /// keep_directories = true. The
     /// value "none" removes a limit. A new tenant without a mode gets 0700. Tenants and settings that FILE
     /// does not mention stay as they are
     #[arg(long, value_name = "FILE")]

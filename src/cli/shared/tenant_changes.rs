@@ -33,8 +33,8 @@ pub(in crate::cli) fn differences(old: Option<TenantSettings>, new: TenantSettin
 }
 
 /// A tenant's settings under their names in the file.
-fn named_settings(settings: TenantSettings) -> [(&'static str, String); 7] {
-    let TenantSettings { uid, gid, mode, limits, keeps_directories } = settings;
+fn named_settings(settings: TenantSettings) -> [(&'static str, String); 8] {
+    let TenantSettings { uid, gid, mode, limits, keeps_directories, writes } = settings;
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".to_owned());
     [
         ("owner", format!("{uid}:{gid}")),
@@ -43,6 +43,7 @@ fn named_settings(settings: TenantSettings) -> [(&'static str, String); 7] {
         ("reserve", or_none(limits.reserve_bytes.map(format_size_with_exact_bytes))),
         ("ttl", or_none(limits.ttl_seconds.map(|seconds| format!("{seconds}s")))),
         ("evict", limits.evict.as_str().to_owned()),
+        ("writes", writes.as_str().to_owned()),
         ("keep_directories", keeps_directories.to_string()),
     ]
 }

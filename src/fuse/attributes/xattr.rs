@@ -30,6 +30,7 @@ use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
 use super::AttributeEditor;
 use super::setattr::EMPTY_SETATTR;
+use crate::config::Writes;
 use crate::control::stand_in::XattrKind;
 use crate::error::{Error, Kind, Result};
 use crate::format::layout::GROUP_DIRECTORIES_XATTR;
@@ -45,6 +46,7 @@ use crate::os::acl::Acl;
 use crate::os::{self, XattrMode};
 use crate::store::attributes::change::CLIENT_PIN_XATTR;
 use crate::store::lifetimes::ttl;
+use crate::store::records::tenant_limits::WRITES_XATTR;
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 use crate::store::{NodeId, ROOT, SetAttr};
 
@@ -59,7 +61,9 @@ pub(in crate::fuse) fn classify_xattr_name(name: &OsStr) -> XattrKind {
         CLIENT_PIN_XATTR => XattrKind::Pin,
         RETAIN_XATTR => XattrKind::Retention,
         "user.fencefs.epoch" => XattrKind::Epoch,
-        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES_XATTR | GROUP_DIRECTORIES_XATTR => XattrKind::Setting,
+        ACL_ACCESS | ACL_DEFAULT | KEEP_DIRECTORIES_XATTR | GROUP_DIRECTORIES_XATTR | WRITES_XATTR => {
+            XattrKind::Setting
+        }
         _ => XattrKind::Other,
     }
 }
@@ -173,6 +177,9 @@ impl AttributeEditor {
             GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
                 return self.access.group_directories_xattr(id);
             }
+            WRITES_XATTR if self.records.is_tenant_dir(id) => {
+                if self.tree.is_plain(id) { Writes::Plain } else { Writes::Atomic }.as_str().to_owned()
+            }
             _ if self.is_root_or_tenant_dir(id) => return Err(no_such_attribute_error()),
             TTL_XATTR if !self.records.is_directory(id) => {
                 ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute_error)?.to_string()
@@ -236,6 +243,9 @@ impl AttributeEditor {
             }
             GROUP_DIRECTORIES_XATTR if self.records.is_tenant_dir(id) => {
                 self.access.set_group_directories_xattr(id, value)
+            }
+            WRITES_XATTR if self.records.is_tenant_dir(id) => {
+                self.attributes.set_writes(id, String::from_utf8_lossy(value).parse()?)
             }
             "user.fencefs.epoch" => self.set_epoch_required_at_close(id, subject, value),
             CLIENT_PIN_XATTR => {

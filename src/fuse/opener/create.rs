@@ -111,7 +111,9 @@ impl FileOpener {
                 .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
         }
 
+        let is_plain = self.tree.is_plain(at.dir);
         let is_temporary = self.publisher.defers_temp_files()
+            && !is_plain
             && written.is_empty()
             && !named.by_key
             && rules::looks_like_temporary_file(&at.name, op.flags);
@@ -129,6 +131,9 @@ impl FileOpener {
             return self.publish_empty_value_and_open(op, named, staged);
         }
         // 5. Open the new value for writing, on a new inode.
+        if is_plain {
+            return self.publish_and_open_for_writing(op, named, staged);
+        }
         self.open_newly_staged_key(op, named, staged, is_temporary)
     }
 
@@ -220,6 +225,27 @@ impl FileOpener {
             OpenRequest { flags: op.flags.without_truncation(), ..op },
             staged.node(),
         )
+    }
+
+    /// Creates a file of a plain tenant. Its writer edits it in place from the start, as after the sync of a new key.
+    fn publish_and_open_for_writing(
+        &self,
+        op: OpenRequest,
+        named: &ResolvedEntryName,
+        mut staged: Staged,
+    ) -> Result<OpenedFile> {
+        let end_edit = |staged: &Staged| {
+            if let Err(e) = self.writer.end_edit_of_published(staged) {
+                log::warn!("cannot update the record of a file whose creation has failed: {e}");
+            }
+        };
+        self.writer.publish(&mut staged, true).inspect_err(|_| end_edit(&staged))?;
+        self.cache.invalidate_listing(named.at.dir);
+        self.invalidate_path_if_by_key(named);
+        let writing =
+            self.begin_write(op, staged, named.at.clone(), WrittenInode::Created { by_key: named.by_key });
+        writing.apply_event(WriteEvent::Committed);
+        self.open_staged_on_new_inode(op, &writing).inspect_err(|_| end_edit(&writing.staged.lock()))
     }
 
     fn open_newly_staged_key(

@@ -198,6 +198,7 @@ impl FileOpener {
                 return Err(Error::stale_inode());
             }
             _ if !flags.writes() => return self.open_to_read(op, id),
+            _ if self.tree.is_plain(id) => return self.open_for_in_place_edit(op, id),
             _ => {}
         }
         if let Some(own) =
@@ -424,8 +425,8 @@ impl FileOpener {
         is_usable.then(|| Arc::clone(open.file.file_after_write_blocking()))
     }
 
-    /// Opens a value to edit it in place, even if it has lost its key since the caller found or opened it. An open with
-    /// O_TRUNC comes here only if it reopens a descriptor (`/dev/fd/N`).
+    /// Opens a value to edit it in place, even if it has lost its key since the caller found or opened it. In an atomic
+    /// tenant, an open with O_TRUNC comes here only for a log, or if it reopens a descriptor (`/dev/fd/N`).
     fn open_for_in_place_edit(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let reads = op.flags.is_read_write() && !op.flags.truncates();
@@ -446,7 +447,7 @@ impl FileOpener {
         let open = || {
             self.opens.open_inode_of(id).map_or(Ok(()), |open| open.require_same_record_file(&file))?;
             if op.flags.truncates() {
-                os::truncate(&*file, 0)?;
+                self.capacity.truncate_and_adjust_space_grant(id, &file, 0, || os::truncate(&*file, 0))?;
             }
             // A memory map can fill the file's holes unseen by the daemon, so reserve their space now.
             self.capacity.grant_space_up_to_offset(id, &file, 0)?;

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::sync::Arc;
 
 use super::AttributeWriter;
+use crate::config::Writes;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{self, Record};
 use crate::key::RecordKind;
@@ -16,6 +17,7 @@ use crate::store::quotas::pins::CountedPins;
 use crate::store::record_file::{RecordLookup, key_not_found_error};
 use crate::store::records::denied_bits::denied_by;
 use crate::store::records::lookup::LockedKey;
+use crate::store::records::tenant_limits::{WRITES_XATTR, writes_from_xattr};
 use crate::store::records::top_mode::{set_root_or_tenant_dir_mode, shown_attr_of_root_or_tenant_dir};
 use crate::store::removal::kept_directories::KEEP_DIRECTORIES_XATTR;
 
@@ -79,10 +81,16 @@ impl AttributeWriter {
     /// Durably sets or removes an attribute that [`AttributeWriter::read_tenant_dir_xattr`] reads.
     pub(crate) fn set_tenant_dir_xattr(&self, id: NodeId, name: &str, value: Option<&[u8]>) -> Result<()> {
         crate::at_once::require_blocking_allowed("a sync")?;
-        self.records.tenant_epoch_of(id)?.top.with(|top| {
+        let home = self.records.tenant_epoch_of(id)?;
+        home.top.with(|top| {
             match value {
                 Some(value) => os::xattr_set(top, name, value, XattrMode::Set)?,
                 None => drop(os::xattr_remove(top, name)?),
+            }
+            if name == WRITES_XATTR {
+                self.index
+                    .lock()
+                    .change_tenant(home.number, |tenant| tenant.writes = writes_from_xattr(value));
             }
             os::sync_file(top)
         })
@@ -100,6 +108,12 @@ impl AttributeWriter {
             return Err(Error::new(Kind::NotPermitted, why));
         }
         self.set_tenant_dir_xattr(tenant_dir, KEEP_DIRECTORIES_XATTR, keeps.then_some(b"1"))
+    }
+
+    /// Sets, durably, how a tenant's files are written from their next open on.
+    pub(crate) fn set_writes(&self, tenant_dir: NodeId, writes: Writes) -> Result<()> {
+        let value = (writes != Writes::Auto).then_some(writes.as_str().as_bytes());
+        self.set_tenant_dir_xattr(tenant_dir, WRITES_XATTR, value)
     }
 
     fn set_dir_attr(&self, id: NodeId, set: &SetAttr) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::config::TenantEviction;
+use crate::config::{TenantEviction, Writes};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::evict::node_id::NodeId;
 
@@ -29,6 +29,8 @@ pub struct TenantEntry {
     pub reserve_bytes: u64,
     /// Whether the tenant's keys may be evicted.
     pub evict: TenantEviction,
+    /// How the tenant's files are written.
+    pub writes: Writes,
     /// Bytes reserved for values that are being published, and that `usage` does not count yet.
     pub reserved_bytes: u64,
     /// The permission bits that some directory of the tenant has denied to its group or to others.
@@ -46,6 +48,11 @@ impl TenantEntry {
     /// How much of the store's quota the tenant can count on: its reserve, or its whole quota if it never evicts.
     pub(in crate::store) fn guaranteed_bytes(&self) -> u64 {
         if self.never_evicts() { self.quota_bytes.unwrap_or(0) } else { self.reserve_bytes }
+    }
+
+    /// Whether the tenant's files behave as on ext4, rather than as values that are whole or absent.
+    pub(in crate::store) fn is_plain(&self) -> bool {
+        self.writes == Writes::Plain || self.writes == Writes::Auto && self.never_evicts()
     }
 
     pub(in crate::store) fn never_evicts(&self) -> bool {

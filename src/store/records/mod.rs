@@ -19,7 +19,7 @@ pub(super) mod quarantine;
 mod relocation;
 mod retire;
 mod tenant_dirs;
-pub(super) mod tenant_limits;
+pub(crate) mod tenant_limits;
 pub(super) mod top_mode;
 
 use std::sync::Arc;

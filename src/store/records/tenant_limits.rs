@@ -1,8 +1,8 @@
-//! A tenant's quota, reserve, time to live and eviction mode, as attributes of its directory.
+//! A tenant's quota, reserve, time to live, eviction mode and kind of writing, as attributes of its directory.
 
 use std::str::FromStr;
 
-use crate::config::{DeclaredSettings, TenantEviction, format_size};
+use crate::config::{DeclaredSettings, TenantEviction, Writes, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::key::Tenant;
 use crate::os::{self, Dir, XattrMode};
@@ -13,6 +13,18 @@ const EVICTION_MODE_XATTR: &str = "user.fencefs.evict";
 const QUOTA_XATTR: &str = "user.fencefs.quota";
 const RESERVE_XATTR: &str = "user.fencefs.reserve";
 const TTL_XATTR: &str = "user.fencefs.ttl";
+/// The attribute of a tenant's directory that says how its files are written. The mount shows it under the same name.
+pub(crate) const WRITES_XATTR: &str = "user.fencefs.writes";
+
+/// The setting that a value of [`WRITES_XATTR`] stands for.
+pub(in crate::store) fn writes_from_xattr(value: Option<&[u8]>) -> Writes {
+    value.and_then(|value| str::from_utf8(value).ok()?.parse().ok()).unwrap_or_default()
+}
+
+pub(in crate::store) fn read_writes(top: &Dir) -> Result<Writes> {
+    Ok(writes_from_xattr(os::xattr_get(top, WRITES_XATTR, 8)?.as_deref()))
+}
+
 /// The limits of one tenant.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TenantLimits {

@@ -65,6 +65,7 @@ pub(crate) struct TenantCounts {
     /// Allocated bytes of the values evicted since the store was opened.
     pub(crate) evicted_bytes: u64,
     pub(crate) traffic: TenantTraffic,
+    pub(crate) is_plain: bool,
 }
 
 /// Size and use of the store or of one tenant.
@@ -239,7 +240,8 @@ impl StatusReporter {
     pub(crate) fn tenant_counts(&self, status: &StoreStatus) -> Vec<TenantCounts> {
         let index = self.index.lock();
         let counts = |line: &TenantStatus| {
-            let tenant_epoch = &index.tenant_of(index.child(ROOT, line.name.as_bytes())?).ok()?.home;
+            let tenant = index.tenant_of(index.child(ROOT, line.name.as_bytes())?).ok()?;
+            let tenant_epoch = &tenant.home;
             let tally = index.directories.get(&tenant_epoch.number);
             Some(TenantCounts {
                 was_cleared: tenant_epoch.fence.epoch().0 > 0,
@@ -252,6 +254,7 @@ impl StatusReporter {
                 retained_bytes: index.retentions.usage(Some(tenant_epoch.number)).bytes,
                 evicted_keys: tenant_epoch.counters.evicted_keys(),
                 evicted_bytes: tenant_epoch.counters.evicted_bytes.load(Ordering::Relaxed),
+                is_plain: tenant.is_plain(),
                 traffic: index.traffic.traffic_of_tenant(tenant_epoch.number),
             })
         };

@@ -14,11 +14,12 @@ use crate::os::{self, Dir, SetTime, XattrMode};
 use crate::store::attributes::change::SetAttr;
 use crate::store::disk::owner::Owner;
 use crate::store::index::{DirAttr, NodeId, ROOT};
+use crate::store::records::tenant_limits::WRITES_XATTR;
 use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
 use crate::store::removal::kept_directories::{ACL_XATTR_NAMES, KEEP_DIRECTORIES_XATTR, acls_in};
 use crate::store::tenants::tenant_limits::TenantLimits;
 
-const TENANT_XATTR_NAMES: [&str; 2] = [KEEP_DIRECTORIES_XATTR, layout::GROUP_DIRECTORIES_XATTR];
+const TENANT_XATTR_NAMES: [&str; 3] = [KEEP_DIRECTORIES_XATTR, layout::GROUP_DIRECTORIES_XATTR, WRITES_XATTR];
 
 type XattrMap = BTreeMap<String, Vec<u8>>;
 

@@ -31,7 +31,7 @@ use std::path::Path;
 use super::TenantEditor;
 use super::misfits::UnappliedTenantLimits;
 use super::tenant_limits::TenantLimits;
-use crate::config::{DeclaredSettings, TenantDeclaration, TenantEviction, TenantsFile, format_size};
+use crate::config::{DeclaredSettings, TenantDeclaration, TenantEviction, TenantsFile, Writes, format_size};
 use crate::error::{Error, Kind, Result};
 use crate::format::layout;
 use crate::key::Tenant;
@@ -39,6 +39,7 @@ use crate::long_step::{LongStep, LongStepKind};
 use crate::os::{Dir, SetTime};
 use crate::store::attributes::change::SetAttr;
 use crate::store::quotas::usage::require_reserves_within_quota;
+use crate::store::records::tenant_limits::read_writes;
 use crate::store::records::top_mode::shown_attr_of_root_or_tenant_dir;
 use crate::store::removal::kept_directories;
 use crate::store::report::errors::ErrorSubject;
@@ -56,6 +57,7 @@ pub(crate) struct TenantSettings {
     pub(crate) mode: u32,
     pub(crate) limits: TenantLimits,
     pub(crate) keeps_directories: bool,
+    pub(crate) writes: Writes,
 }
 
 impl Default for TenantSettings {
@@ -67,6 +69,7 @@ impl Default for TenantSettings {
             mode: super::lives::NEW_TENANT_MODE,
             limits: TenantLimits::default(),
             keeps_directories: false,
+            writes: Writes::Auto,
         }
     }
 }
@@ -86,6 +89,7 @@ impl TenantSettings {
             mode: attr.mode & 0o7777,
             limits: TenantLimits::read(top, tenant)?,
             keeps_directories: kept_directories::has_keep_directories_xattr(top)?,
+            writes: read_writes(top)?,
         })
     }
 
@@ -97,6 +101,7 @@ impl TenantSettings {
             gid: declared.gid.filter(|gid| *gid == self.gid),
             mode: declared.mode.filter(|mode| *mode == self.mode),
             keeps_directories: declared.keeps_directories,
+            writes: declared.writes,
             ..if has_limits { *declared } else { DeclaredSettings::default() }
         }
     }
@@ -109,6 +114,7 @@ impl TenantSettings {
             mode: declared.mode.unwrap_or(self.mode),
             limits: self.limits.overridden_by(declared),
             keeps_directories: declared.keeps_directories.unwrap_or(self.keeps_directories),
+            writes: declared.writes.unwrap_or(self.writes),
         }
     }
 }
@@ -252,6 +258,7 @@ impl TenantEditor {
         let wanted = TenantSettings { uid, gid, mode, ..TenantSettings::default() }.overridden_by(&declared);
         let node = self.make_tenant(name, wanted.mode, wanted.uid, wanted.gid)?;
         let set = self.attributes.set_removals_keep_directories(node, wanted.keeps_directories);
+        let set = set.and_then(|()| self.attributes.set_writes(node, wanted.writes));
         if let Err(e) = set.and_then(|()| self.set_limits_of_new_tenant(&tenant, wanted.limits)) {
             return self.remove_tenant(name).and(Err(e));
         }
@@ -368,6 +375,9 @@ impl TenantEditor {
         }
         if new.keeps_directories != old.keeps_directories {
             self.attributes.set_removals_keep_directories(node, new.keeps_directories)?;
+        }
+        if new.writes != old.writes {
+            self.attributes.set_writes(node, new.writes)?;
         }
         Ok(())
     }

@@ -29,6 +29,7 @@ use crate::store::root::store_root::ledger_older_than_data_error;
 
 use crate::store::records::denied_bits;
 pub use crate::store::records::lookup::unknown_tenant_error;
+use crate::store::records::tenant_limits::read_writes;
 
 /// The mode of a tenant for which nobody has chosen one.
 pub(crate) const NEW_TENANT_MODE: u32 = 0o700;
@@ -81,6 +82,7 @@ impl TenantEditor {
             self.lifetimes.ttl_tracking_state().note_tenant_has_ttl();
         }
         let denied_bits = denied_bits::read(&top)?;
+        let writes = read_writes(&top)?;
         let mut index = self.index.lock();
         let number = index.next_tenant_number();
         // The fence, which admits changes only in the tenant's current epoch, starts at the epoch of the last removal that
@@ -114,6 +116,7 @@ impl TenantEditor {
             evict: limits.evict,
             reserved_bytes: 0,
             denied_bits,
+            writes,
             live: true,
         });
         index.link(node, 0, Timespec::now())?;

@@ -12,6 +12,11 @@ use crate::store::index::NodeId;
 use crate::store::records::tenant_limits::TenantLimits;
 
 impl KeyTree {
+    /// Whether the files of a node's tenant behave as on ext4.
+    pub(crate) fn is_plain(&self, id: NodeId) -> bool {
+        self.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.is_plain())
+    }
+
     /// The tenants whose directories `who` may enter. These directories have no ACLs.
     pub(crate) fn tenants_open_to(&self, who: &Credentials) -> BTreeSet<Tenant> {
         let index = self.index.lock();
