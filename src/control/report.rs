@@ -392,7 +392,7 @@ pub fn pending(pending: &Pending) -> Map<String, Value> {
 
 /// Leaves the series of single tenants out of the metrics' text.
 pub(crate) fn without_tenant_metrics(text: &str) -> String {
-    text.split_inclusive('\n').filter(|line| !line.contains("fencefs_tenant_")).collect()
+    text.split_inclusive('\n').filter(|line| !line.contains("_tenant_")).collect()
 }
 
 /// The metrics in the Prometheus text format, with a series for each tenant of `audience`, and the sums for `totals`.

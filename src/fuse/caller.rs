@@ -203,15 +203,18 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let processes = CallerProcessCache::default();
         let who = Caller::new(0, 0, child.id());
-        assert_eq!(processes.closing_process_state(who).signal(), None);
+        assert_eq!(processes.closing_process_state(who).failure(), None);
         assert_eq!(processes.writers.lock().len(), 1);
         child.kill().unwrap();
         while process::has_memory(who.tid) == Some(true) {
             std::thread::yield_now();
         }
-        assert_eq!(processes.closing_process_state(who).signal(), Some(libc::SIGKILL));
+        assert_eq!(
+            processes.closing_process_state(who).failure(),
+            Some(process::Failure::Signal(libc::SIGKILL))
+        );
         child.wait().unwrap();
-        assert_eq!(processes.closing_process_state(who).signal(), None);
+        assert_eq!(processes.closing_process_state(who).failure(), None);
         assert!(processes.writers.lock().is_empty());
     }
 }

@@ -3,7 +3,7 @@
 //! INVARIANT: no read of a caller's /proc files may wait for that caller. A process closes files during execve(2), and
 //! until the exec ends, reading its `stat` or following its links (`exe`, `fd/N`) blocks, which would deadlock the daemon.
 //! So only a caller's `statm`, `status`, `comm` and the names in `task` are read. Its `stat` is read only once it has
-//! released its memory, since it then executes nothing more. The exceptions are [`was_given`] and `FileClosingThread::program`.
+//! released its memory, since it then executes nothing more. The exception is [`was_given`].
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -124,14 +124,12 @@ pub(super) fn open_pidfd(pid: u32) -> Option<OwnedFd> {
     rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok()
 }
 
-/// The program that a process runs when it closes a file on the mount.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct FileClosingProgram {
-    pub(crate) name: String,
-    /// The process has executed nothing since its fork.
-    pub(crate) is_fork: bool,
-    /// The process's standard output or error is the file that it closes. Always false for a fork.
-    pub(crate) has_file_as_output: bool,
+/// How a process has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Failure {
+    Signal(i32),
+    /// It has exited with a status other than 0.
+    Status,
 }
 
 /// A thread that is waiting in close(2) for the daemon's answer.
@@ -139,7 +137,6 @@ pub(crate) struct FileClosingThread {
     tid: u32,
     /// Whether the thread still has its address space, which an exiting thread gives up. `None` if that is unknown.
     has_memory: Option<bool>,
-    has_code: bool,
 }
 
 /// A thread's open `statm` in /proc. Reading it again costs a fraction of opening it.
@@ -158,12 +155,8 @@ impl OpenStatmFile {
     pub(crate) fn closing_thread_state(&self) -> Option<FileClosingThread> {
         let mut bytes = [0; STATM_BYTES];
         let length = self.file.read_at(&mut bytes, 0).ok()?;
-        let has_pages = |field| bytes[..length].split(|b| *b == b' ').nth(field).map(|pages| pages != b"0");
-        Some(FileClosingThread {
-            tid: self.tid,
-            has_memory: has_pages(0),
-            has_code: has_pages(3) == Some(true),
-        })
+        let pages = bytes[..length].split(|b| *b == b' ').next();
+        Some(FileClosingThread { tid: self.tid, has_memory: pages.map(|pages| pages != b"0") })
     }
 }
 
@@ -176,45 +169,36 @@ impl FileClosingThread {
 
     /// Describes a closing thread whose state cannot be read from /proc.
     pub(crate) fn not_visible_in_proc(tid: u32) -> FileClosingThread {
-        FileClosingThread { tid, has_memory: None, has_code: false }
+        FileClosingThread { tid, has_memory: None }
+    }
+
+    fn stat_if_exiting(&self) -> Option<Stat> {
+        let stat = (self.has_memory == Some(false)).then(|| Stat::of(self.tid))??;
+        (stat.field(9)? & PF_EXITING != 0).then_some(stat)
     }
 
     fn exit_kind(&self) -> ThreadExit {
-        let is_dying = self.has_memory == Some(false);
-        let Some(stat) = is_dying.then(|| Stat::of(self.tid)).flatten() else { return ThreadExit::Ordinary };
-        let flags = stat.field(9).unwrap_or(0);
-        let signal = (stat.field(52).unwrap_or(0) & 0x7f) as i32;
-        if flags & PF_EXITING == 0 || signal == 0 {
-            return ThreadExit::Ordinary;
+        match (self.failure(), self.stat_if_exiting()) {
+            (Some(Failure::Signal(signal)), Some(stat)) => {
+                ThreadExit::Killed { signal, program: stat.program().to_owned() }
+            }
+            _ => ThreadExit::Ordinary,
         }
-        ThreadExit::Killed { signal, program: stat.program().to_owned() }
     }
 
-    /// The signal that is ending the thread.
-    pub(crate) fn signal(&self) -> Option<i32> {
-        if let ThreadExit::Killed { signal, .. } = self.exit_kind() { Some(signal) } else { None }
+    /// How the thread's process has failed, if the thread is exiting.
+    pub(crate) fn failure(&self) -> Option<Failure> {
+        let code = self.stat_if_exiting()?.field(52)?;
+        match (code & 0x7f) as i32 {
+            0 => (code != 0).then_some(Failure::Status),
+            signal => Some(Failure::Signal(signal)),
+        }
     }
 
-    /// The program that this thread's `process` runs while it closes the file `file_name`.
-    ///
-    /// `None` in the middle of an exec, when reading its `stat` would block: the thread then has memory but no code. No
-    /// other thread can get that far in an exec while this one is alive.
-    pub(crate) fn program(&self, process: Process, file_name: &[u8]) -> Option<FileClosingProgram> {
-        let tid = self.tid;
-        let has_memory = self.has_memory?;
-        if has_memory && !self.has_code {
-            return None;
-        }
-        let stat = Stat::of(process.pid)?;
-        let is_fork = stat.field(9)? & PF_FORKNOEXEC != 0;
-        let is_file = |fd: u32| {
-            let path = std::fs::read_link(format!("/proc/{tid}/fd/{fd}")).unwrap_or_default();
-            let name = path.file_name().unwrap_or_default().as_encoded_bytes();
-            // The kernel drops a staged file's dentry when another process looks its name up, and then shows it as deleted.
-            name == file_name || name.strip_suffix(b" (deleted)") == Some(file_name)
-        };
-        let has_file_as_output = has_memory && !is_fork && (is_file(1) || is_file(2));
-        Some(FileClosingProgram { name: stat.program().to_owned(), is_fork, has_file_as_output })
+    /// Whether the thread is exiting, and its `process` has executed nothing since its fork.
+    pub(crate) fn is_exiting_fork(&self, process: Process) -> bool {
+        let flags = self.stat_if_exiting().and_then(|_| Stat::of(process.pid)?.field(9));
+        flags.is_some_and(|flags| flags & PF_FORKNOEXEC != 0)
     }
 }
 

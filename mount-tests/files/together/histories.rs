@@ -13,7 +13,7 @@ import _thread, errno, posix as os, sys
 FLAGS = {'put': os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 'append': os.O_WRONLY | os.O_CREAT | os.O_APPEND,
          'part': os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND,
          'exclusive': os.O_WRONLY | os.O_CREAT | os.O_EXCL, 'path': os.O_PATH, 'read': os.O_RDONLY}
-def serve(source, top, sockets, me, fd):
+def serve(top, sockets, me, fd):
     def call(name, key=None, flags=None):
         nonlocal me, fd
         if name == 'Open': fd = os.open(f'{top}/d/{key}', FLAGS[flags])
@@ -25,16 +25,12 @@ def serve(source, top, sockets, me, fd):
         elif name == 'Mark': os.setxattr(fd, f'user.{me}', b'1')
         elif name == 'CloseDuplicate': os.close(os.dup(fd))
         elif name == 'Close': closed, fd = fd, -1; os.close(closed)
-        elif name == 'RenameSelf': os.write(os.open('/proc/thread-self/comm', os.O_WRONLY), b'worker')
         elif name == 'Unlink': os.unlink(f'{top}/d/{key}')
         elif name == 'UnlinkByKey': os.setgid(1503); os.setuid(1503); os.unlink(f'{top}/.fencefs/by-key/d%2F{key}')
         elif name == 'Pid': return str(os.getpid())
         elif name == 'Fork':
-            if not os.fork(): serve(source, top, sockets, me + 1, fd)
-        elif name == 'Spawn': _thread.start_new_thread(serve, (source, top, sockets, me + 1, -1))
-        elif name == 'Exec':
-            os.dup2(fd, 1); os.set_inheritable(fd, True)
-            os.execv(sys.executable, [sys.executable, '-IS', '-c', f'{source}\nos.write({sockets[me]}, b"=")\nserve{source, top, sockets, me, fd}'])
+            if not os.fork(): serve(top, sockets, me + 1, fd)
+        elif name == 'Spawn': _thread.start_new_thread(serve, (top, sockets, me + 1, -1))
     while words := os.read(sockets[me], 99).decode().split():
         try: outcome = call(*words) or ''
         except OSError as e: outcome = errno.errorcode[e.errno]
@@ -58,7 +54,7 @@ def replay(before, steps, after):
         if value != '-': write(f'{M}/d/{key}', b'o' * 1000)
     ours, theirs = zip(*(socket.socketpair() for _ in range(3)))
     sockets, exits = [s.fileno() for s in theirs], {}
-    start = lambda me: subprocess.Popen([sys.executable, '-IS', '-c', f'{WORKER}\nserve{WORKER, M, sockets, me, -1}'], pass_fds=sockets)
+    start = lambda me: subprocess.Popen([sys.executable, '-IS', '-c', f'{WORKER}\nserve{M, sockets, me, -1}'], pass_fds=sockets)
     started = [start(me) for me in range(3) if f'{me} ' in steps.replace(', ', '') and not (me == 1 and re.search('Fork|Spawn', steps))]
     def ask(me, words):
         ours[me].send(' '.join(words).encode())

@@ -238,18 +238,15 @@ impl FileCloser {
     ) -> FlushFacts {
         let process = self.opens.processes.verified_process(who);
         let closer = self.opens.processes.closing_process_state(who);
-        let may_redirect = attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process));
-        if may_redirect {
+        if attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process)) {
             // An io_uring may still hold the file.
             writing.watch_opener_exit(process);
         }
-        let signal = closer.signal();
+        let failure = closer.failure();
+        let is_fork = failure.is_some() && closer.is_exiting_fork(process);
         let has_failed_call = writing.integrity.has_failed_or_was_refused_space();
-        let program =
-            (signal.is_some() || may_redirect).then(|| closer.program(process, &writing.target_name().name));
-        let program = program.flatten();
         let content = SizeAndMtimeSample::from(attr);
-        FlushFacts { process, opened_by, signal, program, content, has_failed_call }
+        FlushFacts { process, opened_by, failure, is_fork, content, has_failed_call }
     }
 
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.

@@ -406,7 +406,7 @@ impl Filesystem for Dispatcher {
             RequestKind::Rmdir,
             RequestTarget::Name(&ParentInodeAndName::new(parent, name))
         );
-        fs.remove_entry(req, ParentInodeAndName::new(parent, name), reply, DirectoryEditor::rmdir);
+        fs.remove_entry(req, ParentInodeAndName::new(parent, name), reply, |dirs, _, name| dirs.rmdir(name));
     }
 
     fn symlink(

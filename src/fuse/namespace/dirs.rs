@@ -9,13 +9,8 @@
 //! - `stat -f -c %l DIR` prints the length of the longest name that can be created in DIR.
 //! - A change of `.fencefs` or its entries fails with EPERM, except in `by-key`.
 //!
-//! rmdir fails with ENOTEMPTY if the directory has entries, or if a key is being created in it. But a key
-//! that is being created is normally hidden from listings, so programs such as `rm -rf` and
-//! `find -empty -delete` cannot unlink it first. Therefore, if the caller has listed the directory without
-//! seeing the new key, rmdir succeeds and discards that key. An rmdir without such a listing fails instead,
-//! so that it does not take a value away from its writer.
-
-use std::sync::Arc;
+//! rmdir fails with ENOTEMPTY if the directory has entries, or if a key is being created in it, even though
+//! listings do not show that key yet.
 
 use super::DirectoryEditor;
 use crate::error::{Error, Kind, Result};
@@ -26,6 +21,7 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::AttrWithTtl;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::StagedFileVisibility;
+use crate::fuse::writes::state::WriteEvent;
 use crate::fuse::writes::table::LockedNamesGuard;
 use crate::key::RecordKind;
 use crate::store::NodeId;
@@ -87,7 +83,7 @@ impl DirectoryEditor {
         guard
     }
 
-    /// Serves UNLINK, and discards the name's staged values. Gives ENOENT if the name has only ones the caller cannot see.
+    /// Serves UNLINK, and discards the name's staged values that the caller can know of. Gives ENOENT if it finds nothing.
     pub(crate) fn unlink(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
         let ResolvedEntryName { at, by_key } = self.access.resolve_name_to_change(who, name)?;
         let names = [&at];
@@ -111,27 +107,27 @@ impl DirectoryEditor {
         } else if is_unchecked {
             self.access.check_sticky_for_staged_files(who, at.dir, &written)?;
         }
-        written.iter().for_each(|writing| self.publisher.discard(writing));
+        for writing in &written {
+            let is_known = writing.is_for_new_key()
+                && writing.visibility(who) != StagedFileVisibility::Hidden
+                || writing.is_opener(who)
+                || writing.descends_from_opener(who);
+            if is_known {
+                self.publisher.discard(writing);
+            } else {
+                writing.apply_event(WriteEvent::KeyUnlinked);
+            }
+        }
         self.publisher.stop_tracking_temp_file(&at);
         self.cache.invalidate_listing(at.dir);
         Ok(())
     }
 
-    /// Serves RMDIR. Staged values are discarded if the caller listed the directory without seeing them, as in `rm -rf`.
-    pub(crate) fn rmdir(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
+    /// Serves RMDIR.
+    pub(crate) fn rmdir(&self, name: &ParentInodeAndName) -> Result<()> {
         let at = self.access.resolve_name_refusing_by_key(name)?;
         self.inodes.resolve_inherited_directory_name(at.dir, &at.name);
         let id = self.records.child(at.dir, &at.name);
-        let is_hidden = |writing: &Arc<PendingWrite>| {
-            let process = self.opens.processes.verified_process(who);
-            writing.state(|write| process.is_among(&write.hidden_from))
-        };
-        let is_empty = |dir: &NodeId| self.tree.list(*dir, 0, 1).is_ok_and(|listing| listing.is_empty());
-        let written =
-            id.filter(is_empty).map(|dir| self.writes.staged_under_name(dir, None)).unwrap_or_default();
-        if written.iter().all(is_hidden) {
-            written.iter().for_each(|writing| self.publisher.discard(writing));
-        }
         self.refuse_directory_with_staged_values(id)?;
         self.namespace.remove_dir(at.dir, &at.name)?;
         self.inodes.journal_deleted_nodes(id.as_slice());

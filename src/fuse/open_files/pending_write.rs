@@ -254,19 +254,12 @@ impl PendingWrite {
         openers.iter().filter_map(|opener| process::is_running(opener.pid)).max()
     }
 
-    /// Whether the file looks like a database's journal, and its openers are all exiting. Their file locks may be released
-    /// before their closes arrive, and the next process that takes the lock looks for the journal.
-    pub(crate) fn is_db_journal_with_exiting_openers(&self) -> bool {
-        self.state(|write| write.intent == FirstOpenIntent::Journal && write.is_staged())
-            && self.is_any_opener_running() == Some(false)
-    }
-
     /// Whether a last close that will publish or discard the value may be on its way.
     pub(crate) fn may_be_closing(&self) -> bool {
         self.state(|write| {
             write.is_closed_awaiting_rename()
                 || write.is_staged() && write.last_close != LastCloseProgress::NotInSight
-        }) || self.is_db_journal_with_exiting_openers()
+        })
     }
 
     /// Whether the last close is publishing or discarding the value right now.

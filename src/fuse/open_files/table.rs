@@ -62,6 +62,8 @@ pub(crate) struct OpenInodeUsage {
     readers: AtomicU32,
     /// Handles that edit in place.
     pub(crate) edits: AtomicU32,
+    /// A handle has been opened with O_APPEND since the inode was opened.
+    pub(crate) is_appended_to: AtomicBool,
     /// The value has been changed in place since the inode was opened.
     pub(crate) was_edited: AtomicBool,
     /// The inode's value was empty when it was opened, and is protected from eviction as a possible lock file.

@@ -233,6 +233,8 @@ impl FileOpener {
         });
         // Set before `cache_flags`, so that revoking the file's descriptors knows of this reader or sees its READs.
         handle.open.uses.cut.is_readable.fetch_or(op.flags.reads(), Ordering::SeqCst);
+        let appends = op.flags.writes() && op.flags.has(libc::O_APPEND) && !op.flags.truncates();
+        handle.open.uses.is_appended_to.fetch_or(appends, Ordering::Relaxed);
         // An O_TMPFILE file needs no FLUSH, since no close publishes it.
         let is_unnamed = !self.publisher.has_fsync_durability()
             && handle.writing.as_ref().is_some_and(|w| w.state(WriteState::is_unnamed));

@@ -198,7 +198,9 @@ impl FileOpener {
                 return Err(Error::stale_inode());
             }
             _ if !flags.writes() => return self.open_to_read(op, id),
-            _ if self.tree.is_plain(id) => return self.open_for_in_place_edit(op, id),
+            _ if self.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
+                return self.open_for_in_place_edit(op, id);
+            }
             _ => {}
         }
         if let Some(own) =
@@ -230,6 +232,13 @@ impl FileOpener {
             return self.open_truncating_existing_key(op, id, may_reopen);
         }
         if may_reopen { Err(Error::stale_inode()) } else { self.open_for_in_place_edit(op, id) }
+    }
+
+    /// Whether a program appends to this published file. Its lines would be lost if the key got another value.
+    fn is_log(&self, open: &OpenInode) -> bool {
+        open.uses.is_appended_to.load(Ordering::Relaxed)
+            && open.has_writers()
+            && self.tree.is_visible_or_staged_in_directory(open.node)
     }
 
     /// What the caller may be writing through a descriptor of this inode. A reopen (`/dev/fd/N`) must write that too.
@@ -336,6 +345,14 @@ impl FileOpener {
         let writing = open.writing.as_ref().ok_or_else(Error::retryable_after_lost_race)?;
         let relation = writing.callers_relation_to_openers(op.who);
         let is_empty = writing.is_empty();
+        if writing.evaluate_open_rule(rules::is_read_by_other_thread, op.who, op.flags) {
+            match op.who.arrival {
+                // The retry tells a path from a descriptor that is opened again.
+                RetryRouteToInode::First => return Err(Error::stale_inode()),
+                RetryRouteToInode::ByDescriptor => {}
+                _ => return not_found("the value is still being written"),
+            }
+        }
         match writing.state(|write| {
             rules::decide_open_of_staged_file(write, op.flags, relation, op.who.arrival, is_empty)
         }) {

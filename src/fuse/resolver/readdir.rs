@@ -25,7 +25,6 @@ use crate::fuse::caller::Caller;
 use crate::fuse::inodes::incarnation::earlier_daemon_error;
 use crate::fuse::reply::{AttrWithTtl, fuse_file_type_of, negative_entry_attr};
 use crate::fuse::writes::rules::StagedFileVisibility;
-use crate::fuse::writes::state::WriteEvent;
 use crate::fuse::{NodeOrVirtualInode, ZERO_TTL};
 use crate::store::index::FIRST_COOKIE;
 use crate::store::{ListEntry, NodeId};
@@ -213,9 +212,8 @@ impl NameResolver {
         }
         for writing in created {
             let name = writing.target_name().name;
-            if writing.visibility(who) == StagedFileVisibility::Hidden {
-                writing.apply_event(WriteEvent::HiddenFrom(self.opens.processes.verified_process(who)));
-            } else if self.records.child(id, &name).is_none()
+            if writing.visibility(who) != StagedFileVisibility::Hidden
+                && self.records.child(id, &name).is_none()
                 && let Ok(cookie) = self.tree.readdir_cookie_of(writing.node)
             {
                 // Several writers may be creating the same name, which is listed only once.

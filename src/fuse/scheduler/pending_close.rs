@@ -91,10 +91,6 @@ impl RequestScheduler {
     /// before this request, and an event loop has read it. So no RELEASE is pending once every loop has been seen idle.
     fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
         self.publisher.publish_deferred(closing);
-        closing
-            .iter()
-            .filter(|writing| writing.is_db_journal_with_exiting_openers())
-            .for_each(|w| self.publisher.publish_logging_errors(w));
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
         let deadline = Instant::now() + MAX_WAIT_FOR_LAST_CLOSE;

@@ -19,7 +19,7 @@ use super::state::{
 };
 use super::ticket::{EstaleRetryTicket, RetriedCallKind, RetryRouteToInode};
 use super::{EntryName, OpenFileFlags};
-use crate::os::process::{FileClosingProgram, Process};
+use crate::os::process::{Failure, Process};
 use crate::store::NodeId;
 
 const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
@@ -52,9 +52,6 @@ enum Syscall {
     Fork,
     /// Starts the next program as a thread of this process.
     Spawn,
-    /// Executes a program with the same name as the caller's, and with the open descriptor as its standard output.
-    Exec,
-    RenameSelf,
     Unlink(usize),
     /// Renames the temporary name to key 0.
     Rename,
@@ -121,11 +118,7 @@ const SCENARIOS: [Scenario; 19] = {
         on([false, false], [&[Open(0, EXCLUSIVE), Write, Close], &[UnlinkByKey(0)], GET], &[]),
         on(
             [false, false],
-            [
-                &[Fork, Open(1, PUT), CloseDuplicate, RenameSelf, Write],
-                &[Open(0, PUT), CloseDuplicate, Exec, Write],
-                &[],
-            ],
+            [&[Fork, Open(1, PUT), CloseDuplicate, Write], &[Open(0, PUT), CloseDuplicate, Write], &[]],
             &[Kill(0, SIGTERM), Kill(1, SIGTERM)],
         ),
         on([false, false], [&[Open(0, PUT), Close], WRITER, GET], KILLS),
@@ -154,8 +147,6 @@ enum Fault {
     TicketOutlivesCall,
     PublicationHandsOnAttributes,
     StickyBitOnlyForKeys,
-    RedirectionNeedsNewName,
-    NewNameProvesExec,
     EveryHolderWrites,
     OpenProvesLookup,
     CloseIgnoresRemoval,
@@ -181,6 +172,7 @@ struct Node {
     is_removed: bool,
     /// A process that wrote it was killed, and no writer has finished it since.
     is_torn: bool,
+    has_lost_opener: bool,
     /// An event has occurred after which fencefs's documented semantics allow it to discard this value.
     may_be_lost: bool,
     /// Another value with data was published since this value was opened.
@@ -222,8 +214,6 @@ struct Task {
     reserved: Option<usize>,
     is_unstarted: bool,
     is_fork: bool,
-    has_execed: bool,
-    is_renamed: bool,
     has_written: bool,
     is_dead: bool,
     /// The key whose name the task's unfinished link has locked.
@@ -714,32 +704,25 @@ impl Machine {
         }
         // Work out the documented result of this close independently of the state machine under test.
         let is_opener = self.write(node).is_opener(self.process(who));
-        let is_stopped = task.has_execed && signal == Some(SIGTERM);
         let is_finished = self.write(node).is_closed_awaiting_rename();
         let value = &mut self.0.nodes[node];
-        match signal.filter(|_| !is_stopped && !is_finished) {
+        match signal.filter(|_| !is_finished) {
             Some(_) => {
                 value.is_torn |= task.has_written || is_opener;
+                value.has_lost_opener |= is_opener;
                 value.may_be_lost |= is_opener || !value.data.is_empty();
             }
-            None => value.is_torn &= !(is_opener || task.has_written),
+            None => value.is_torn &= !(is_opener || task.has_written && !value.has_lost_opener),
         }
-        let program = FileClosingProgram {
-            name: if task.is_renamed { "worker" } else { "python" }.to_owned(),
-            is_fork: task.is_fork
-                && !task.has_execed
-                && !(is_opener && self.has(Fault::RedirectionNeedsNewName)),
-            has_file_as_output: task.has_execed || self.has(Fault::NewNameProvesExec),
-        };
-        let program = (!self.has(Fault::EveryHolderWrites) || is_opener).then_some(program);
+        let is_fork = task.is_fork && !self.has(Fault::EveryHolderWrites);
         let content = self.content(node);
         self.step(
             node,
             WriteEvent::Flushed(FlushFacts {
                 process: self.process(who),
                 opened_by: thread(file.opener),
-                signal,
-                program,
+                failure: signal.map(Failure::Signal),
+                is_fork,
                 content,
                 has_failed_call: false,
             }),
@@ -789,7 +772,15 @@ impl Machine {
         }
         self.require(!is_other_user, "the sticky bit holds");
         (self.0.keys[key], self.0.entries[key]) = (None, None);
-        self.staged_at(key).into_iter().for_each(|node| self.discard(node));
+        for node in self.staged_at(key) {
+            let is_seen = self.created_at(key).contains(&node) && self.sees(who, node);
+            if is_seen || self.write(node).is_opener(self.process(who)) {
+                self.discard(node);
+            } else {
+                self.0.nodes[node].may_be_lost |= self.is_empty(node);
+                self.step(node, WriteEvent::KeyUnlinked);
+            }
+        }
         Ok(String::new())
     }
 }
@@ -885,8 +876,6 @@ impl Machine {
                 self.0.tasks[who + 1] = Task { file: file.ok(), is_fork: true, ..Task::default() }
             }
             Syscall::Spawn => self.0.tasks[who + 1] = Task::default(),
-            Syscall::Exec => self.0.tasks[who].has_execed = true,
-            Syscall::RenameSelf => self.0.tasks[who].is_renamed = true,
         }
         Ok(String::new())
     }
@@ -1057,8 +1046,6 @@ fn planted_faults_are_found() {
         (Fault::TicketOutlivesCall, "no reader is cut off"),
         (Fault::PublicationHandsOnAttributes, "a writer keeps its attributes"),
         (Fault::StickyBitOnlyForKeys, "the sticky bit holds"),
-        (Fault::RedirectionNeedsNewName, "no finished value is lost"),
-        (Fault::NewNameProvesExec, "no half value is published"),
         (Fault::EveryHolderWrites, "no finished value is lost"),
         (Fault::OpenProvesLookup, "no stranger reads staged data"),
         (Fault::CloseIgnoresRemoval, "removed data never returns"),

@@ -4,7 +4,8 @@
 //!
 //! Before a new file is published, stat and readdir find it for these processes:
 //!
-//! - A process that has opened it, which can also read it.
+//! - A process that has opened it. Only the thread that did so can read it by its name, unless the file was
+//!   created with O_EXCL or O_RDWR.
 //! - A command that the writer or its child started with the file's name as an argument, if the file was
 //!   created with O_EXCL. `cat tmp123` and `--file=tmp123` count, but `-ftmp123` does not. The command can
 //!   read the file, and its readdir finds the file after a stat. Other children cannot read it, since they
@@ -43,7 +44,7 @@
 //! file, as on ext4:
 //!
 //! - The first writer is the owner of the file.
-//! - A rename or an unlink applies to all of the values.
+//! - A rename applies to all of the values.
 //! - While the file is empty, its writers share their locks, so `exec 9>lock` works.
 //!
 //! Opening a staged file needs the usual permissions, and fails with EACCES without them.
@@ -263,6 +264,13 @@ pub(crate) fn decide_open_of_staged_file(
         (false, false) if saw_name_only => StagedOpenVerdict::Miss,
         (false, _) => StagedOpenVerdict::Retry,
     }
+}
+
+/// Whether an open would let another thread of the writer read half a value by its name. A file that was made with
+/// O_EXCL or O_RDWR is no put, but a private file as from mkstemp(3), or a pool that the process opens again.
+pub(crate) fn is_read_by_other_thread(write: &WriteState, open: StagedFileOpenFacts) -> bool {
+    let is_put = write.intent == FirstOpenIntent::Plain && !write.is_unnamed() && !write.is_read_write;
+    is_put && !open.flags.writes() && write.is_opener(open.process) && open.thread != write.thread
 }
 
 /// Whether `process` may link an O_TMPFILE file by the batch ioctl. It must have made the file, with the same user and

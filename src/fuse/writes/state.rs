@@ -2,7 +2,7 @@
 //!
 //! The kernel closes the descriptors of a killed process like any others, so the requests do not show that
 //! the value is incomplete. But the closing thread still exists during its FLUSH, and its exit code in
-//! `/proc` names the signal. If the daemon finds a signal there, it does not publish the value.
+//! `/proc` names the signal or the status. If the daemon finds a failure there, it does not publish the value.
 //!
 //! # When a value is published (docs/reference/writing.md)
 //!
@@ -28,46 +28,30 @@
 //!   its publication, except as in the preceding item. The daemon only logs them.
 //! - Once a value is published, the only step of the close that can still fail is a final sync to the disk.
 //!
-//! # Killed writers (docs/reference/writing.md)
+//! # Failed writers (docs/reference/writing.md)
 //!
-//! The partial value of a [killed writer](../semantics.md#killed-writers) is published in these cases:
+//! The value of a [failed writer](../semantics.md#failed-writers) is still published in these cases:
 //!
 //! - Another process has opened the file without O_TRUNC, as with a shared log or a lock file.
-//! - A process that inherited the descriptor writes to the file after the kill, and then closes it. Without
-//!   passthrough the daemon sees every write, so it is enough that this process wrote before the kill.
-//! - The file was created in the way that databases create a journal: with O_RDWR|O_CREAT, and without
-//!   O_TRUNC, O_EXCL or O_DIRECT. Such a file is visible as soon as the killed process's locks are released,
-//!   whether or not it was synced. So the next process that takes the lock finds the journal.
-//! - The file is the target of a shell redirection, and the signal was SIGTERM, SIGINT or SIGHUP.
 //! - The writer ran [outside the daemon's PID namespace](#clients-outside-the-daemons-pid-namespace), where
 //!   its death looks like an ordinary close.
-//! - The killed process was a *bystander*, which only inherited the descriptor. For example, a writer forks a
-//!   helper, stops the helper with SIGTERM, and then closes the file itself.
 //!
-//! If the killed writer's file is new and still empty, another process may have locked it. So fencefs keeps
+//! The failure of a process that has only inherited the descriptor does not count in these cases:
+//!
+//! - The opener closes the file afterwards, or another process writes to it and closes it.
+//! - It exited with an error, and another holder of the descriptor closes it afterwards. The same holds after
+//!   SIGTERM, SIGINT or SIGHUP, unless the daemon has seen the process write, as it does without passthrough.
+//! - It is a fork that has not executed another program, and the file is still empty.
+//!
+//! If the failed writer's file is new and still empty, another process may have locked it. So fencefs keeps
 //! the file, unpublished, for as long as another process has it open. If another writer closes the file while
 //! it is still empty, the empty file is published.
-//!
-//! When the daemon knows of the kill, it publishes the partial value only on clear evidence of such a case.
-//! If the evidence is unclear, it discards the value.
-//!
-//! fencefs takes a file for the target of a shell redirection if the process that opened the file closed it
-//! while it was empty, and a program was executed afterwards.
-//!
-//! fencefs takes a killed process for a bystander in either of these cases:
-//!
-//! - The signal was SIGTERM, SIGINT or SIGHUP, and another process that holds the descriptor closes it
-//!   normally.
-//! - The killed process is a fork that has not executed another program, and the file is still empty.
-//!
-//! Without passthrough the daemon sees who writes, and a process that has written to the file is never a
-//! bystander.
 //!
 //! If only an io_uring holds the file, and the killed writer has already been reaped, the daemon needs Linux
 //! 6.15 to learn of the signal.
 
 use super::{EntryName, OpenFileFlags};
-use crate::os::process::{FileClosingProgram, Process};
+use crate::os::process::{Failure, Process};
 use crate::store::NodeId;
 
 /// The state of a written file, from the open that stages it to its last RELEASE.
@@ -101,8 +85,6 @@ pub(crate) struct WriteState {
     pub(crate) inheriting_writers: Vec<Process>,
     /// Processes that were started by a process that opened the file, with the file's name on their command line.
     pub(crate) readers: Vec<Process>,
-    /// Processes that listed the file's directory while the file was hidden from them.
-    pub(crate) hidden_from: Vec<Process>,
     /// The kernel may have dirty pages of the file, from a memory map.
     pub(crate) is_mapped: bool,
     pub(crate) truncation: TruncationTarget,
@@ -116,10 +98,10 @@ pub(crate) struct WriteState {
     /// The length at the last FLUSH.
     flushed_bytes: Option<u64>,
     sharing: SharingWithOtherProcess,
-    /// The opener that closed the file first, while it was empty. It may be a shell that sets up a redirection.
-    shell: Option<PossibleRedirectingShell>,
-    /// Set when a signal has ended a process that had the file open, until a normal close cancels that.
-    kill: Option<WriterKilledBySignal>,
+    /// Set when a process that had the file open has failed, until a normal close cancels that.
+    kill: Option<FailedHolder>,
+    /// Another process has unlinked the key. If the value stays empty, it does not bring the key back.
+    is_key_unlinked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -180,8 +162,6 @@ pub(crate) enum FirstOpenIntent {
     Plain,
     /// O_EXCL, which suggests a temporary file or a lock file. With O_TMPFILE, the file cannot be linked.
     Exclusive,
-    /// O_RDWR without O_TRUNC, O_EXCL or O_DIRECT, which suggests a database or its journal. LLM engines add O_DIRECT.
-    Journal,
 }
 
 /// How far the last close has come. The last RELEASE arrives after close(2) returns, so any FLUSH may have been the last.
@@ -204,17 +184,21 @@ enum SharingWithOtherProcess {
     Joined,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct PossibleRedirectingShell {
-    process: Process,
-    program: FileClosingProgram,
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct FailedHolder {
+    content: SizeAndMtimeSample,
+    role: FailedRole,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct WriterKilledBySignal {
-    content: SizeAndMtimeSample,
-    /// Only helper processes were killed: they neither opened the file nor were seen to write, and got TERM, INT or HUP.
-    is_of_helpers: bool,
+/// What a failed process was to the file. A later variant is harder to make up for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum FailedRole {
+    /// A command of a script that has exited with an error, or was stopped. Any normal close makes up for it.
+    Helper,
+    /// Another process that inherited the descriptor. The close of a process that has written makes up for it.
+    Heir,
+    /// Only another opener's close makes up for it.
+    Opener,
 }
 
 /// The file's size and mtime at one moment. They reveal passthrough writes, which the daemon does not see.
@@ -230,10 +214,9 @@ pub(crate) struct FlushFacts {
     pub(crate) process: Process,
     /// The thread that opened the handle, which need not be the thread that closes it.
     pub(crate) opened_by: u32,
-    /// The signal that is ending the process.
-    pub(crate) signal: Option<i32>,
-    /// The closing program. It is read only if there is a signal, or for the first close of an empty file.
-    pub(crate) program: Option<FileClosingProgram>,
+    pub(crate) failure: Option<Failure>,
+    /// The process has failed, and has executed nothing since its fork.
+    pub(crate) is_fork: bool,
     pub(crate) content: SizeAndMtimeSample,
     /// A write, sync or allocation has failed, which the close must report.
     pub(crate) has_failed_call: bool,
@@ -282,7 +265,8 @@ pub(crate) enum WriteEvent {
     Mapped,
     Wrote(Process),
     GivenTo(Process),
-    HiddenFrom(Process),
+    /// A process that is neither an opener nor started by one has unlinked the key.
+    KeyUnlinked,
     Synced,
     Renamed(EntryName),
     Flushed(FlushFacts),
@@ -330,11 +314,8 @@ impl WriteState {
         thread: u32,
         flags: OpenFileFlags,
     ) -> WriteState {
-        let intent = match flags.0 & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_EXCL | libc::O_DIRECT) {
-            libc::O_RDWR => FirstOpenIntent::Journal,
-            bits if bits & libc::O_EXCL != 0 => FirstOpenIntent::Exclusive,
-            _ => FirstOpenIntent::Plain,
-        };
+        let intent =
+            if flags.has(libc::O_EXCL) { FirstOpenIntent::Exclusive } else { FirstOpenIntent::Plain };
         WriteState {
             name,
             inode,
@@ -357,7 +338,6 @@ impl WriteState {
             openers: vec![opener],
             inheriting_writers: Vec::new(),
             readers: Vec::new(),
-            hidden_from: Vec::new(),
             is_mapped: false,
             truncation: inode.overwritten_node().map_or(TruncationTarget::OfNothing, TruncationTarget::Of),
             is_crowded: false,
@@ -366,8 +346,8 @@ impl WriteState {
             handles: 1,
             flushed_bytes: None,
             sharing: SharingWithOtherProcess::Alone,
-            shell: None,
             kill: None,
+            is_key_unlinked: false,
         }
     }
 
@@ -473,9 +453,7 @@ impl WriteState {
             WriteEvent::UnlinkAttempted => self.is_unlink_attempted = true,
             WriteEvent::Scanned => self.is_scanned = true,
             WriteEvent::GivenTo(process) => add_once(&mut self.readers, process),
-            WriteEvent::HiddenFrom(process) if process != Process::UNKNOWN => {
-                add_once(&mut self.hidden_from, process)
-            }
+            WriteEvent::KeyUnlinked => self.is_key_unlinked = true,
             WriteEvent::Synced => self.is_synced = true,
             WriteEvent::Renamed(name) => self.name = name,
             WriteEvent::Deferred if !self.may_await_rename() => return WriteAction::Refuse,
@@ -492,7 +470,6 @@ impl WriteState {
             WriteEvent::Closed => self.last_close = LastCloseProgress::Done,
             WriteEvent::Claimed
             | WriteEvent::Wrote(_)
-            | WriteEvent::HiddenFrom(_)
             | WriteEvent::Flushed(_)
             | WriteEvent::StillOpen { .. }
             | WriteEvent::Dropped => {}
@@ -527,14 +504,19 @@ impl WriteState {
         let has_written = flush.process.is_among(&self.inheriting_writers);
         let is_empty = flush.content.size_bytes == 0;
         self.flushed_bytes = Some(flush.content.size_bytes);
-        match flush.signal.filter(|_| !self.is_closer_a_terminated_shell_command(&flush)) {
-            Some(_) if is_opener && self.intent == FirstOpenIntent::Journal => return WriteAction::Publish,
+        match flush.failure {
             // A forked worker that merely held a copy of the descriptor.
-            Some(_) if !is_opener && is_empty && flush.program.as_ref().is_some_and(|p| p.is_fork) => {}
-            Some(signal) => {
-                let is_helper = !is_opener && !has_written && is_termination_signal(signal);
-                let is_of_helpers = is_helper && self.kill.is_none_or(|kill| kill.is_of_helpers);
-                self.kill = Some(WriterKilledBySignal { content: flush.content, is_of_helpers });
+            Some(_) if !is_opener && is_empty && flush.is_fork => {}
+            Some(failure) => {
+                let role = match failure {
+                    _ if is_opener => FailedRole::Opener,
+                    Failure::Signal(signal) if has_written || !is_termination_signal(signal) => {
+                        FailedRole::Heir
+                    }
+                    Failure::Signal(_) | Failure::Status => FailedRole::Helper,
+                };
+                let role = self.kill.map_or(role, |earlier| earlier.role.max(role));
+                self.kill = Some(FailedHolder { content: flush.content, role });
             }
             None if is_opener => {
                 self.kill = None;
@@ -546,14 +528,13 @@ impl WriteState {
                 if self.sharing == SharingWithOtherProcess::AsLockFile {
                     self.sharing = SharingWithOtherProcess::Touched;
                 }
-                if self.flushes == 0 {
-                    self.shell = flush
-                        .program
-                        .map(|program| PossibleRedirectingShell { process: flush.process, program });
-                }
             }
             None => {
-                self.kill.take_if(|kill| has_written || kill.is_of_helpers || kill.content != flush.content);
+                self.kill.take_if(|kill| match kill.role {
+                    FailedRole::Helper => true,
+                    FailedRole::Heir => has_written || kill.content != flush.content,
+                    FailedRole::Opener => false,
+                });
             }
         }
         self.flushes = self.flushes.wrapping_add(1);
@@ -563,18 +544,6 @@ impl WriteState {
         WriteAction::Nothing
     }
 
-    /// Whether the closing process is a command with its output redirected to the file, and got a termination signal.
-    fn is_closer_a_terminated_shell_command(&self, flush: &FlushFacts) -> bool {
-        let (Some(shell), Some(command)) = (&self.shell, &flush.program) else { return false };
-        let is_another_program = command.name != shell.program.name;
-        let has_execed = match flush.process.is_same_process_as(shell.process) {
-            // A new program name alone does not prove an exec, since a program can rename itself.
-            true => shell.program.is_fork || shell.program.has_file_as_output && is_another_program,
-            false => is_another_program,
-        };
-        flush.signal.is_some_and(is_termination_signal) && !command.is_fork && has_execed
-    }
-
     fn release(&mut self, release: ReleaseFacts) -> WriteAction {
         let ReleaseFacts { opened_by, content, is_opener_killed, is_inode_in_use } = release;
         self.unclosed_threads.retain(|thread| *thread != opened_by);
@@ -582,7 +551,7 @@ impl WriteState {
         // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it. So its opener died in open(2).
         let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
         if self.flushed_bytes != Some(content.size_bytes) && is_opener_killed.unwrap_or(is_unopened) {
-            self.kill = Some(WriterKilledBySignal { content, is_of_helpers: false });
+            self.kill = Some(FailedHolder { content, role: FailedRole::Opener });
         }
         self.handles = self.handles.saturating_sub(1);
         if self.is_open() {
@@ -590,6 +559,7 @@ impl WriteState {
         }
         self.last_close = LastCloseProgress::Running;
         match self.phase {
+            WritePhase::Staged if self.is_key_unlinked && is_empty => WriteAction::Discard,
             WritePhase::Staged if self.kill.is_none() || self.is_published_despite_kill(content) => {
                 WriteAction::Publish
             }
@@ -609,10 +579,9 @@ impl WriteState {
         }
     }
 
-    /// Whether the value is published although a writer was killed. See "Killed writers" in docs/semantics.md.
+    /// Whether the value is published although a writer has failed. See "Failed writers" in docs/semantics.md.
     fn is_published_despite_kill(&self, content: SizeAndMtimeSample) -> bool {
         match self.sharing {
-            _ if self.intent == FirstOpenIntent::Journal => true,
             SharingWithOtherProcess::Alone | SharingWithOtherProcess::AsLockFile => false,
             SharingWithOtherProcess::Touched => content.size_bytes == 0,
             SharingWithOtherProcess::Joined => true,
@@ -640,22 +609,14 @@ pub(super) mod tests {
         WriteState::new(EntryName::new(NodeId(1), *b"k"), inode, OPENER, OPENER.pid, OpenFileFlags(flags))
     }
 
-    /// A program by its name. `+` marks a fork that has executed nothing, `>` one whose standard output is the file.
-    fn program(text: &str) -> Option<FileClosingProgram> {
-        let name = text.trim_end_matches(['+', '>']).to_owned();
-        Some(FileClosingProgram { name, is_fork: text.contains('+'), has_file_as_output: text.contains('>') })
-    }
-
-    fn flush(process: Process, name: &str, size_bytes: u64, signal: Option<i32>) -> WriteEvent {
-        let content = SizeAndMtimeSample { size_bytes, mtime_nanos: 0 };
-        let opened_by = OPENER.pid;
-        let program = program(name);
+    /// A FLUSH by a program. `+` in its name marks a fork that has executed nothing.
+    fn flush(process: Process, name: &str, size_bytes: u64, failure: Option<Failure>) -> WriteEvent {
         WriteEvent::Flushed(FlushFacts {
             process,
-            opened_by,
-            signal,
-            program,
-            content,
+            opened_by: OPENER.pid,
+            failure,
+            is_fork: name.contains('+'),
+            content: SizeAndMtimeSample { size_bytes, mtime_nanos: 0 },
             has_failed_call: false,
         })
     }
@@ -665,7 +626,7 @@ pub(super) mod tests {
     }
 
     fn kill(process: Process, name: &str, size_bytes: u64, signal: i32) -> WriteEvent {
-        flush(process, name, size_bytes, Some(signal))
+        flush(process, name, size_bytes, Some(Failure::Signal(signal)))
     }
 
     fn released(content: SizeAndMtimeSample, is_opener_killed: Option<bool>) -> WriteEvent {
@@ -746,7 +707,7 @@ pub(super) mod tests {
                 Publish,
             ),
             ("direct put", O_RDWR | libc::O_DIRECT, vec![killed(4)], Discard),
-            ("journal", O_RDWR, vec![killed(4)], Publish),
+            ("read and written", O_RDWR, vec![killed(4)], Discard),
             ("shared log", O_WRONLY, vec![joined(O_WRONLY | O_APPEND), killed(4)], Publish),
             ("touched by another", O_WRONLY, vec![WriteEvent::Touched, killed(0)], Publish),
             ("touched, then written", O_WRONLY, vec![WriteEvent::Touched, killed(4)], Discard),
@@ -759,12 +720,12 @@ pub(super) mod tests {
             ),
             ("lock file with data", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), killed(4)], Discard),
             ("idle inheritor", O_WRONLY, vec![killed(4), close(OTHER, "b", 4)], Discard),
-            ("inheritor writes on", O_WRONLY, vec![killed(4), close(OTHER, "b", 8)], Publish),
+            ("inheritor writes on", O_WRONLY, vec![killed(4), close(OTHER, "b", 8)], Discard),
             (
                 "inheritor wrote before",
                 O_WRONLY,
                 vec![WriteEvent::Wrote(OTHER), killed(4), close(OTHER, "b", 4)],
-                Publish,
+                Discard,
             ),
             (
                 "helper stopped after the opener was killed",
@@ -814,20 +775,20 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_redirection_needs_an_exec() {
-        for (shell, process, command, signal, action) in [
-            ("bash+>", OPENER, "tail", SIGTERM, Publish),
-            ("bash+>", OPENER, "bash", SIGTERM, Publish),
-            ("sh>", OPENER, "tail", SIGTERM, Publish),
-            ("sh>", OTHER, "tail", SIGTERM, Publish),
-            ("bash+>", OPENER, "tail", SIGKILL, Discard),
-            ("python+", OPENER, "worker+", SIGTERM, Discard),
-            ("python", OPENER, "worker", SIGTERM, Discard),
-            ("python", OTHER, "worker+", SIGTERM, Discard),
-        ] {
-            let events = vec![close(OPENER, shell, 0), kill(process, command, 4, signal)];
-            assert_eq!(outcome(O_WRONLY | O_TRUNC, events), action, "{shell}, then {command}");
+    fn a_redirected_command_fails_by_any_signal_or_status_but_its_script_may_go_on() {
+        for failure in [Failure::Signal(SIGTERM), Failure::Signal(SIGKILL), Failure::Status] {
+            let fails = |process| vec![close(OPENER, "sh", 0), flush(process, "a", 4, Some(failure))];
+            assert_eq!(outcome(O_WRONLY | O_TRUNC, fails(OPENER)), Discard, "{failure:?}");
+            assert_eq!(outcome(O_WRONLY | O_TRUNC, fails(OTHER)), Discard, "{failure:?}");
+            let script = [fails(OTHER), vec![close(OPENER, "sh", 4)]].concat();
+            assert_eq!(outcome(O_WRONLY | O_TRUNC, script), Publish, "{failure:?}");
         }
+        let inner_script = vec![
+            WriteEvent::Wrote(OTHER),
+            flush(OTHER, "a", 4, Some(Failure::Status)),
+            close(THIRD, "sh", 4),
+        ];
+        assert_eq!(outcome(O_WRONLY | O_TRUNC, inner_script), Publish);
     }
 
     #[test]
