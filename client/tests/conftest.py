@@ -11,6 +11,13 @@ FURTHER_NEEDS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def remembered(tmp_path, monkeypatch):
+    """The directory for the digests of weights, in place of that in the user's home."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "user-cache"))
+    return tmp_path / "user-cache/fencefs/weights"
+
+
 @pytest.fixture
 def mounts(request, tmp_path):
     """Starts mounts with the README's options and then the given ones. `disk` is a directory for the store."""

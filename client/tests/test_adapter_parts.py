@@ -22,12 +22,12 @@ def test_a_description_is_the_same_in_every_process():
 
 def test_a_namespace_is_readable_and_logged(caplog):
     with caplog.at_level(logging.INFO):
-        name, description = _namespace.choose("vllm", "../org/Model 8B\n", {"layout": "NHD"}, "run-7", None, "old")
+        name, description = _namespace.choose("vllm", "../org/Model 8B\n", {"layout": "NHD"}, "run-7", None)
     assert name == f"vllm_org_Model_8B_{_namespace.digest(description)}"
     assert caplog.messages == [f'fencefs namespace {name}: {{"engine": "vllm", "layout": "NHD", "tag": "run-7"}}']
-    assert [_namespace.choose("vllm", "m", {}, None, given, "old").name for given in ("0.2.0", "mine")] == ["old", "mine"]
+    assert _namespace.choose("vllm", "m", {}, None, "mine").name == "mine"
     with pytest.raises(ValueError, match="either tag or namespace"):
-        _namespace.choose("vllm", "m", {}, "tag", "mine", "old")
+        _namespace.choose("vllm", "m", {}, "tag", "mine")
 
 
 @pytest.mark.parametrize(("version", "message"), [

@@ -24,8 +24,6 @@ from fencefs._sglang_names import Hosts, Names, Shard
 from mounts import SIZE, collect, etcd, names, wait_for
 from weights import moment, write_model
 
-DIGESTS_0_3_0 = {"vllm": ("29604207e4c0277c", "37ee0d3467df3653", "3aba1980259fd38b"),
-                 "sglang": ("634a1ffb9d394a53", "f11b1c9adc703110", "231a8b822e38e001")}
 Event = dataclasses.make_dataclass("Event", ["keys", "medium", "removed", "locality", "removal_expected", "req_context"])
 
 
@@ -328,10 +326,10 @@ def test_a_request_that_sglangs_backend_does_not_see_ends_the_name_of_discarded_
         assert engine.put("a") == bool(batches)
 
 
-def test_vllms_scheduler_samples_no_lora_and_a_new_mode_keeps_its_blocks(mounts, tmp_path, monkeypatch):
+def test_vllms_scheduler_hashes_no_lora_and_a_new_mode_keeps_its_blocks(mounts, tmp_path, monkeypatch):
     lora, threads = write_model(tmp_path / "lora", 2), set()
     with contextlib.closing(VllmCore(mounts(), write_model(tmp_path / "model", 1))) as engine:
-        monkeypatch.setattr(_weights, "_sample", lambda path, sample=_weights._sample: threads.add(threading.get_ident()) or sample(path))
+        monkeypatch.setattr(_weights, "_digest", lambda path, digest=_weights._digest: threads.add(threading.get_ident()) or digest(path))
         engine.after_load = lambda: set_group_and_mode(lora)
         engine.add_lora(Record(lora_name="a", lora_path=str(lora)))
         assert engine.put("a", lora) and not engine.put("a", lora) and engine.put("b", lora)
@@ -506,22 +504,16 @@ def test_a_decode_server_of_sglang_shares_values_only_with_peers_of_the_same_wei
         is_new("decode", peers_have_same_weights="false")
 
 
-def test_an_unknown_option_changes_the_name_unless_that_of_0_4_0_is_asked_for(start, tmp_path, caplog):
+def test_an_unknown_option_changes_the_name(start, tmp_path):
     model = write_model(tmp_path / "model", 1)
     names = [start(model, config={"new_option": value}).namespace() for value in (None, 1, 2)]
     assert len(set(names)) == 3 and names[0] == start(model).namespace()
-    engine = start(model, config={"new_option": 1}, namespace="0.4.0")
-    assert engine.namespace() == names[0] and 'names of "0.4.0" lack new_option' in caplog.text and engine.put("a")
-    engine.update(write_model(tmp_path / "new", 2))
-    assert engine.put("a")
 
 
-def test_the_values_of_0_4_0_are_found(start, tmp_path, monkeypatch):
-    """The digests are those that version 0.4.0 gave these stand-ins."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("fencefs._releases.installed", lambda _: None)
-    write_model(tmp_path / "local", 1)
-    assert start("local").namespace() in ("vllm_local_22d249cfa36ec5d7", "sglang_m_dca76c646f874ef9")
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
+def test_the_names_of_old_versions_are_refused(start, tmp_path, version):
+    with pytest.raises(ValueError, match=f"the names of version {version} are gone"):
+        start(write_model(tmp_path / "model", 1), namespace=version)
 
 
 def test_an_engine_that_cannot_open_its_new_namespace_keeps_out_of_the_old_one(start, tmp_path, monkeypatch):
@@ -537,26 +529,67 @@ def test_an_engine_that_cannot_open_its_new_namespace_keeps_out_of_the_old_one(s
     assert engine.put("a")
 
 
-def test_a_slash_or_a_load_format_keeps_the_name_and_dummy_weights_do_not(start, tmp_path, caplog):
+def test_a_slash_or_a_load_format_keeps_the_name(start, tmp_path, caplog):
     model = write_model(tmp_path / "model", 1)
     assert start(model).put("a") and not start(f"{model}/").put("a") and not start(model, load_format="fastsafetensors").put("a")
     assert "cannot tell" not in caplog.text
-    assert start(model, load_format="dummy").put("a") and "cannot tell when the weights change: the load format dummy" in caplog.text
 
 
-def test_the_values_of_0_3_0_are_found(start, tmp_path, monkeypatch):
-    """By themselves for a hub's commit. The digests are those that version 0.3.0 gave these stand-ins."""
+def with_draft(path, **members):
+    """The options of both engines for a draft model."""
+    return {"speculative_config": Record(model=str(path), **members), "speculative_draft_model_path": str(path)}
+
+
+@pytest.mark.parametrize("tag", [None, "a"])
+@pytest.mark.parametrize(("model", "options", "cause"), [
+    ("s3://bucket/model", {}, "neither a path"), ("model", {"load_format": "dummy"}, "the load format dummy"),
+    ("model", {"config": with_draft("s3://bucket/draft")}, "of the draft model, s3://bucket/draft is neither"),
+])
+def test_weights_that_cannot_be_told_are_shared_only_under_a_tag(start, tmp_path, monkeypatch, caplog, model, options, cause, tag):
     monkeypatch.chdir(tmp_path)
+    write_model(tmp_path / "model", 1)
+    engines = [start(model, tag=tag, **options) for _ in range(2)]
+    assert [engine.put("a") for engine in engines] == [True, tag is None] and not engines[0].put("a")
+    assert cause in caplog.text and ('give the adapter a "tag"' in caplog.text) == (tag is None)
+    if tag is None:
+        # The new files may lack some tensors, and the draft model stays.
+        for engine in engines:
+            engine.update(write_model(tmp_path / "new", 2))
+        assert [engine.put("a") for engine in engines] == [True, True]
+
+
+@pytest.mark.parametrize("config", [{"hicache_storage_backend": None}, {"weight_cache_mode": "client"}])
+def test_sglang_shares_weights_that_it_has_not_seen_arrive_only_under_a_tag(mounts, tmp_path, config):
+    mount, model = mounts(), write_model(tmp_path / "model", 1)
+
+    def is_new(tag):
+        with contextlib.closing(SglangScheduler(mount, model, config=config, tag=tag)) as engine:
+            return engine.put("a")
+
+    assert [is_new(None), is_new(None), is_new("a"), is_new("a")] == [True, True, True, False]
+
+
+def test_a_draft_models_commit_is_in_the_name(start, tmp_path, monkeypatch):
+    model = write_model(tmp_path / "model", 1)
+    for commit, is_new in [("1", True), ("1", False), ("2", True)]:
+        hub = Record(try_to_load_from_cache=mock.Mock(return_value=f"snapshots/{commit}/config.json"))
+        monkeypatch.setitem(sys.modules, "huggingface_hub", hub)
+        assert start(model, config=with_draft("org/draft")).put("a") == is_new
+
+
+def test_vllm_shares_values_with_a_draft_that_has_no_weights(mounts, tmp_path):
+    mount, model = mounts(), write_model(tmp_path / "model", 1)
+    config = with_draft("ngram", draft_model_config=Record(model=str(model), revision=None))
+    for is_new in (True, False):
+        with contextlib.closing(VllmCore(mount, model, config=config)) as engine:
+            assert engine.put("a") == is_new
+
+
+def test_a_hubs_model_keeps_the_name_of_0_8_0(start, monkeypatch):
+    """The digests are those that version 0.8.0 gave these stand-ins."""
     monkeypatch.setattr("fencefs._releases.installed", lambda _: None)
     monkeypatch.setitem(sys.modules, "huggingface_hub", Record(try_to_load_from_cache=lambda *_, **__: "snapshots/1234/config.json"))
-    write_model(tmp_path / "local", 1)
-    default = start("org/model").namespace()
-    hub, streamed, local = DIGESTS_0_3_0[default.partition("_")[0]]
-    assert default.endswith(hub) and start("org/model", load_format="runai_streamer").namespace() == default
-    (start.mount.tenant / default.replace(hub, streamed)).mkdir()
-    assert start("org/model", load_format="runai_streamer").namespace().endswith(streamed)
-    assert start("local", namespace="0.3.0", tag="a").namespace().endswith(local)
-    assert not start("local", tag="a").namespace().endswith(local)
+    assert start("org/model").namespace() in ("vllm_org_model_29604207e4c0277c", "sglang_m_634a1ffb9d394a53")
 
 
 def test_a_lora_that_was_trained_again_is_a_miss(mounts, tmp_path):
@@ -588,13 +621,14 @@ def test_vllm_keeps_a_lora_off_the_disk_whose_files_change_around_its_load(mount
     engine.close()
 
 
-def test_a_lora_without_safetensors_gives_a_warning(mounts, tmp_path, caplog):
-    mount, model, lora = mounts(), write_model(tmp_path / "model", 1), write_model(tmp_path / "lora", 2)
-    for count in (0, 2):
-        vllm, sglang = VllmCore(mount, model), SglangScheduler(mount, model, lora=lora)
-        assert vllm.put("a", lora) and caplog.text.count(f"of the LoRA adapter a, {lora} has no safetensors files") == count
+@pytest.mark.parametrize("tag", [None, "a"])
+def test_a_lora_that_cannot_be_told_is_shared_only_under_a_tag(mounts, tmp_path, caplog, tag):
+    mount, model, lora = mounts(), write_model(tmp_path / "model", 1), "s3://bucket/lora"
+    for is_first in (True, False):
+        vllm, sglang = VllmCore(mount, model, tag=tag), SglangScheduler(mount, model, lora=lora, tag=tag)
+        assert [vllm.put("a", lora), sglang.put("a")] == [is_first and tag is not None, is_first or tag is None]
         vllm.close(), sglang.close()
-        next(lora.glob("model.*")).rename(lora / "model.bin")
+    assert caplog.text.count(f"{lora} is neither a path") == 4
 
 
 @pytest.mark.parametrize("option", ["lora", "scales"])

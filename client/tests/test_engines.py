@@ -44,7 +44,7 @@ def open_driver(engine, mount, **options):
         driver = tiers.sglang(setup, "dynamic", **SGLANG, path=path, **options)
         driver.cache, driver.close = driver.backend.cache, driver.backend.close
     else:
-        driver = tiers.lmcache(setup, **LMCACHE, adapter_params={"path": path, **options})
+        driver = tiers.lmcache(setup, **LMCACHE, adapter_params={"path": path, "tag": "default", **options})
         driver.cache, driver.close = driver.adapter._connector.caches[0], driver.adapter.close
     return driver
 
@@ -60,17 +60,9 @@ def files(mount):
 
 
 @pytest.mark.parametrize("engine", ["vllm", "sglang", "lmcache"])
-def test_a_tag_keeps_values_apart_and_those_of_0_2_0_can_be_kept(mounts, engine):
+def test_a_tag_keeps_values_apart(mounts, engine):
     mount = mounts()
-    # Where version 0.2.0 stored the first key.
-    old = mount.tenant / {
-        "vllm": f"org_model_ca9acbcf29c8_r0/{KEYS[0].hex()}00000000",
-        "sglang": f"sglang_f5c686f7acff0dae/{KEYS[0].hex()}",
-        "lmcache": f"lmcache/org%2Fmodel@00000000@0@{KEYS[0].hex()}",
-    }[engine]
-    old.parent.mkdir()
-    old.write_bytes(VALUES[0])
-    for options, hits in [({}, 0), ({"tag": "a"}, 0), ({"tag": "b"}, 0), ({"tag": "a"}, 4), ({"namespace": "0.2.0"}, 1)]:
+    for options, hits in [({}, 0), ({"tag": "a"}, 0), ({"tag": "b"}, 0), ({"tag": "a"}, 4)]:
         driver = open_driver(engine, mount, **options)
         assert driver.load_prefix(KEYS) == VALUES[:hits] and driver.store(KEYS, VALUES)
         driver.close()

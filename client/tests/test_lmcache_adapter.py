@@ -4,7 +4,6 @@ test_engines.py has LMCache's own classes.
 """
 
 import importlib
-import os
 import select
 import sys
 import threading
@@ -125,7 +124,7 @@ def adapter_class(monkeypatch):
 def adapters(adapter_class, mounts):
     """Opens adapters, and closes them before the mounts end."""
     opened = []
-    yield lambda path, **options: opened.append(adapter_class()({"path": path, **options})) or opened[-1]
+    yield lambda path, **options: opened.append(adapter_class()({"path": path, "tag": "a", **options})) or opened[-1]
     for adapter in opened:
         adapter.close()
 
@@ -163,7 +162,7 @@ def test_data_types_are_kept_apart_and_a_new_server_deletes_them_all(mounts, ada
     restarted, loaded = adapters(mount.tenant), chunks([bytes(4)] * 4)
     assert restarted.submit_load_task(KEYS, loaded) == [True] * 4 and [each.byte_array for each in loaded] == [b"bflo"] * 4
     restarted.delete(KEYS)
-    assert os.listdir(mount.tenant / "lmcache") == []
+    assert list(mount.tenant.glob("*/[!.]*")) == []
 
 
 def test_a_deletion_reaches_the_layouts_on_a_drive_that_came_late(mounts, adapters):
@@ -174,7 +173,7 @@ def test_a_deletion_reaches_the_layouts_on_a_drive_that_came_late(mounts, adapte
     adapter.delete(KEYS[:1])
     late.start()
     adapter.delete(KEYS[:1])
-    assert os.listdir(late.tenant / "lmcache") == []
+    assert list(late.tenant.glob("*/[!.]*")) == []
 
 
 def test_the_calls_of_lmcaches_benchmark_find_and_load_what_they_put(mounts, adapters):

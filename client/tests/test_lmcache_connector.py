@@ -1,8 +1,8 @@
 """The connectors under both plug-ins, which import nothing of LMCache."""
 
-import os
 import select
 
+import pytest
 from fencefs._lmcache_layouts import LayoutConnector
 from fencefs.lmcache import FencefsConnector
 from mounts import PATIENCE
@@ -15,12 +15,16 @@ def finish(connector, batch):
     return done[0][1], done[0][3]
 
 
+def stored(tenant):
+    return [path.name for path in tenant.glob("*/[!.]*")]
+
+
 def test_salts_go_to_their_tenants_within_one_batch(mounts):
     mount = mounts()
     connector = FencefsConnector(str(mount.tenant), {"salt a": str(mount.root / "a")})
     keys = ["org/model@0@0@01@salt a", "org/model@0@0@01", "org/model@0@0@01@other"]
     assert finish(connector, connector.submit_batch_set(keys, [b"one", b"two", b"six"])) == (True, [True] * 3)
-    assert os.listdir(mount.root / "a" / "lmcache") == ["org%2Fmodel@0@0@01@salt a"]
+    assert stored(mount.root / "a") == ["org%2Fmodel@0@0@01@salt a"]
     assert not select.select([connector.event_fd()], [], [], 0)[0]
     buffers = [bytearray(3) for _ in keys]
     assert finish(connector, connector.submit_batch_get(keys, buffers)) == (True, [True] * 3) and buffers == [b"one", b"two", b"six"]
@@ -37,13 +41,13 @@ def test_a_deletion_removes_the_value_and_fails_only_if_it_cannot(mounts):
     connector, keys = FencefsConnector(str(mount.tenant)), ["m@0@0@01", "m@0@0@02"]
     assert finish(connector, connector.submit_batch_set(keys, [b"one", b"two"]))[0]
     assert finish(connector, connector.submit_batch_delete([keys[0], "m@0@0@absent"])) == (True, [True, True])
-    assert os.listdir(mount.tenant / "lmcache") == [keys[1]]
+    assert stored(mount.tenant) == [keys[1]]
     mount.kill()
     assert finish(connector, connector.submit_batch_delete(keys[1:])) == (False, [False])
     connector.close()
 
 
-def test_tags_are_kept_apart_and_the_old_namespace_can_be_given(mounts):
+def test_values_are_shared_only_under_one_tag(mounts, caplog):
     def found(**options):
         connector = FencefsConnector(str(mount.tenant), **options)
         before = finish(connector, connector.submit_batch_exists(["m@0@0@01"]))[1]
@@ -52,12 +56,15 @@ def test_tags_are_kept_apart_and_the_old_namespace_can_be_given(mounts):
         return before[0]
 
     mount = mounts()
-    assert [found(), found(tag="a/b"), found(tag="a_b"), found(tag="a/b"), found(namespace="0.2.0")] == [False, False, False, True, True]
+    assert [found(tag="a/b"), found(tag="a_b"), found(tag="a/b")] == [False, False, True] and "shares no values" not in caplog.text
+    assert not any([found(), found(), found(namespace=None), found(namespace=None)]) and caplog.text.count("shares no values") == 4
+    with pytest.raises(ValueError, match=r"the names of version 0\.4\.0 are gone"):
+        found(namespace="0.4.0")
 
 
 def test_layouts_are_kept_apart_and_a_new_server_deletes_them_all(mounts):
     mount, key = mounts(), "org/m@0@0@01@salt.x"
-    connector = LayoutConnector(mount.tenant)
+    connector = LayoutConnector(mount.tenant, tag="a")
     layouts = [([[2, 4]], ["bfloat16"]), ([[2, 4]], ["float16"]), ([[4, 2]], ["float16"])]
     for number, layout in enumerate(layouts):
         connector.set_layout(key, *layout)
@@ -66,9 +73,9 @@ def test_layouts_are_kept_apart_and_a_new_server_deletes_them_all(mounts):
     connector.set_layout(key, *layouts[0])
     assert finish(connector, connector.submit_batch_get([key], [buffer := bytearray(b"x")]))[1] == [True] and buffer == b"\0"
     connector.close()
-    connector = LayoutConnector(mount.tenant)
+    connector = LayoutConnector(mount.tenant, tag="a")
     connector.find_layouts()
-    assert finish(connector, connector.submit_batch_delete([key]))[0] and os.listdir(mount.tenant / "lmcache") == []
+    assert finish(connector, connector.submit_batch_delete([key]))[0] and stored(mount.tenant) == []
     connector.close()
 
 
@@ -84,13 +91,3 @@ def test_keys_that_are_found_and_not_loaded_are_touched_chunk_by_chunk(mounts):
     assert finish(connector, connector.submit_batch_set(["m@0@0@3"], [b"x"]))[0]
     assert touched == [["m@0@0@0", "m@0@1@0", "m@0@0@1", "m@0@1@1"]]
     connector.close()
-
-
-def test_the_names_of_0_3_0_are_todays_and_the_log_says_that_they_know_no_weights(mounts, caplog):
-    mount, names = mounts(), []
-    for options in ({}, {"namespace": "0.3.0"}, {"tag": "a"}, {"tag": "a", "namespace": "0.3.0"}):
-        connector = LayoutConnector(mount.tenant, **options)
-        connector.set_layout("model@0@0@01", [(2, 3)], ["float16"])
-        names.append((connector.caches[0].namespace, connector.name_of("model@0@0@01")))
-        connector.close()
-    assert names[0] == names[1] != names[2] == names[3] and caplog.text.count("cannot tell when the weights change") == 4

@@ -1,33 +1,48 @@
 """What tells one model's weights from another's."""
 
+import json
 import random
 import shutil
-import struct
 import subprocess
 import sys
 import time
 
 import pytest
+from fencefs import _digests
 from fencefs._weights import changed_since, doubt, identify
-from weights import moment, write_model, write_tensors
+from weights import moment, write_model
 
 
-def test_a_change_of_any_one_tensor_shows(tmp_path):
-    """Attention is a sliver of this model, as of a mixture of experts."""
-    experts = {f"layers.0.experts.{number}.weight": bytes(4096) for number in range(1100)}
-    tensors = experts | {f"layers.{layer}.v_proj.weight": bytes(600) for layer in range(3)} | {"scale": b"\0", "empty": b""}
+@pytest.mark.parametrize("name", ["model.safetensors", "model.bin", "model.gguf"])
+def test_a_change_of_any_one_bit_shows(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(_digests, "_PIECE_BYTES", 300_000)
+    content = random.Random(1).randbytes(1_000_000)
+    places = [0, 12_345, 262_144, 299_999, 300_000, 654_321, 999_999]
+    changed = [content[:place] + bytes([content[place] ^ 1]) + content[place + 1 :] for place in places]
+    swapped = content[300_000:600_000] + content[:300_000] + content[600_000:]
     seen = set()
-    for name in [None, *list(experts)[::100], *list(tensors)[-5:-1]]:
-        write_tensors(tmp_path / "model.safetensors", tensors | ({name: b"\1" * len(tensors[name])} if name else {}))
+    for each in (content, *changed, swapped, content + b"\0"):
+        (tmp_path / name).write_bytes(each)
         seen.add(identify(str(tmp_path), None))
-    assert len(seen) == 16
+    assert len(seen) == len(places) + 3 and doubt(str(tmp_path), None) is None
 
 
-def test_a_change_of_one_matrix_in_a_fused_tensor_shows(tmp_path):
+def test_weights_in_a_subdirectory_count_if_the_index_names_them(tmp_path):
+    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"weight": "parts/model.safetensors"}}))
     seen = set()
-    for value in (b"\0", b"\1"):
-        write_tensors(tmp_path / "model.safetensors", {"qkv_proj.weight": bytes(900_000) + value * 100_000})
+    for part, checkpoint in [(1, 1), (2, 1), (2, 2)]:
+        write_model(tmp_path / "parts", part)
+        write_model(tmp_path / "checkpoint", checkpoint)
         seen.add(identify(str(tmp_path), None))
+    assert len(seen) == 2 and doubt(str(tmp_path), None) is None
+
+
+def test_the_first_part_of_a_gguf_file_stands_for_all(tmp_path):
+    first, seen = tmp_path / "model-00001-of-00002.gguf", set()
+    first.write_bytes(b"first")
+    for content in (b"1", b"2"):
+        (tmp_path / "model-00002-of-00002.gguf").write_bytes(content)
+        seen.add(identify(str(first), None))
     assert len(seen) == 2
 
 
@@ -92,20 +107,8 @@ def test_the_start_of_a_process_is_known():
     assert before - 1e6 < start < running + 11e6
 
 
-@pytest.mark.parametrize("header", [b"", b"[]", b'{"a": 1}', b'{"a": {"data_offsets": [0, 1e99]}}', b'{"a": {"data_offsets": [9, 2]}}'])
-@pytest.mark.parametrize("name", ["model.safetensors", "model.bin"])
-def test_a_file_without_a_valid_header_is_sampled_evenly(tmp_path, name, header):
-    content, seen = bytearray(struct.pack("<Q", len(header)) + header + random.Random(1).randbytes(1 << 20)), set()
-    for _ in range(2):
-        (tmp_path / name).write_bytes(content)
-        seen.add(identify(str(tmp_path), None))
-        content[700_000:704_000] = bytes(4000)
-    assert len(seen) == 2
-
-
 def test_weights_that_cannot_be_identified_have_a_cause(tmp_path):
-    (tmp_path / "model.bin").write_bytes(b"weights")
-    assert "has no safetensors files" in doubt(str(tmp_path), None)
+    (tmp_path / "config.json").write_text("{}")
+    assert "has no files of weights" in doubt(str(tmp_path), None)
     assert "neither a path" in doubt("s3://bucket/model", None)
-    assert "load format pt" in doubt(str(write_model(tmp_path / "both", 1)), None, "pt")
     assert "load format tensorizer" in doubt(str(write_model(tmp_path / "model", 1)), None, "tensorizer")

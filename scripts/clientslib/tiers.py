@@ -69,7 +69,7 @@ TIERS: dict[str, Callable[[Setup], Tier]] = {
     "sglang-fencefs": lambda setup: sglang(setup, "dynamic", backend_name="fencefs", module_path="fencefs.sglang",
                                            class_name="FencefsStorage", interface_v1=1, path=setup.directory),
     "lmcache-fencefs": lambda setup: lmcache(setup, type="native_plugin", module_path="fencefs.lmcache", class_name="FencefsConnector",
-                                             adapter_params={"path": setup.directory}),
+                                             adapter_params={"path": setup.directory, "tag": setup.model}),
 }
 
 

@@ -80,20 +80,17 @@ WITH_LORA = Start({"loras": (LORA,)})
 WITH_IMAGES, FEWER_PIXELS = Start({"model": VISION_MODEL}), {"model": VISION_MODEL, "max_pixels": images.FEWER_PIXELS}
 HOOK = {"words": ("--forward-hooks", '[{"target_modules": ["model.embed_tokens"], "hook_factory": "engineslib.extensions:negation"}]')}
 EXTENSION = {"words": ("--worker-extension-cls", "engineslib.extensions.WorkerExtension")}
-AS_0_4_0 = {"adapter": {"namespace": "0.4.0"}}
 PEERS = {"peers": "peers"}
 CHANGES = {
     "None": Change(),
     "Other ports, limits of batches and logging": Change(Start({"has_other_limits": True})),
     "Another `max_pixels` for images": Change(Start(FEWER_PIXELS), WITH_IMAGES),
-    'Another `max_pixels`, with `"namespace": "0.4.0"`': Change(Start(FEWER_PIXELS | AS_0_4_0), WITH_IMAGES, columns=("vLLM",)),
     "A hook of `--forward-hooks`": Change(Start(HOOK), columns=("SGLang",)),
-    'Such a hook, with `"namespace": "0.4.0"`': Change(Start(HOOK | AS_0_4_0), columns=("SGLang",)),
     "A trailing slash on the model's path": Change(Start({"model": f"{MODEL}/"})),
     "Another `--load-format`": Change(Start({"load_format": "safetensors"})),
     "Another model, at another path": Change(Start({"model": OTHER_MODEL})),
     "One tensor of the model, at the same path": Change(edit=_negate("model.layers.0.self_attn.v_proj.weight", slice(None))),
-    "A part of a tensor that the adapter does not sample": Change(edit=_negate("model.embed_tokens.weight", slice(0, None, 8))),
+    "Some rows of a tensor, at the same path": Change(edit=_negate("model.embed_tokens.weight", slice(0, None, 8))),
     "An override of the model's configuration": Change(Start({"overrides": {"rms_norm_eps": 1.0}})),
     "An update in place": Change(Start(update=_update_as_in_manual)),
     "An update by `update_config` and then `reload_weights`": Change(Start(update=_update_by_config), columns=("vLLM", "LMCache")),

@@ -10,6 +10,8 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 MOUNTPOINT = "/mnt/cache"
+# The value of the shell variable REVISION in the commands.
+REVISION = "first"
 
 
 def commands(page: str, heading: str | None = None) -> list[str]:
@@ -85,7 +87,7 @@ class Command:
 
     @classmethod
     def parse(cls, text: str) -> "Command":
-        words = [word for word in shlex.split(text, comments=True) if word != "..."]
+        words = [word.replace("${REVISION:?}", REVISION) for word in shlex.split(text, comments=True) if word != "..."]
         variables = {}
         while match := re.fullmatch(r"([A-Z_]+)=(.*)", words[0]):
             variables[match[1]] = match[2]

@@ -1,5 +1,6 @@
 //! `fencefs._native`: the Rust cache for the Python package, which documents the calls. No call waits with the GIL held.
 
+mod digest;
 mod job;
 mod value;
 mod wait;
@@ -219,6 +220,8 @@ impl Drop for Cache {
 #[pymodule]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
+    module.add_function(wrap_pyfunction!(digest::hash_range, module)?)?;
+    module.add_function(wrap_pyfunction!(digest::is_in_memory, module)?)?;
     module.add_class::<Job>()?;
     module.add_class::<Mailbox>()?;
     module.add_class::<Cache>()

@@ -4,6 +4,7 @@ import dataclasses
 import itertools
 import select
 import threading
+import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -13,7 +14,6 @@ from fencefs._uses import Uses
 
 # LMCache's key is model@rank@group@hash, and then @salt if there is one. No field has an "@".
 _SALT_FIELD = 4
-_NAMESPACE = "lmcache"
 
 Operation: TypeAlias = Literal["put", "get", "contains", "delete"]
 
@@ -37,17 +37,12 @@ class Connector:
     """
 
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, tag: str | None = None, **options: Any) -> None:
-        if options.get("namespace") in (_namespace.PREVIOUS, _namespace.WITHOUT_OPTIONS):
-            # LMCache's names have not changed since then.
-            del options["namespace"]
-        if tag is not None or options.get("namespace") is not None:
-            name, description = _namespace.choose("lmcache", tag, {}, tag, options.get("namespace"), _NAMESPACE)
-            options |= {"namespace": name, "description": description}
-        elif "namespace" not in options:
-            options["namespace"] = _NAMESPACE
-            _namespace.log("lmcache", f"fencefs namespace {_NAMESPACE}: all models without a tag; a key names its model, rank and group")
-        _namespace.warn_of_unknown("lmcache", "LMCache's keys have only the model's name, and no LoRA adapter, so each adapter also "
-                                              "needs a cache_salt of its own")
+        given = options.get("namespace")
+        is_private = tag is None and given is None
+        name, description = _namespace.choose("lmcache", tag, {"launch": uuid.uuid4().hex if is_private else None}, tag, given)
+        options |= {"namespace": name, "description": description}
+        cause = "LMCache's keys have only the model's name, and no LoRA adapter, so each adapter also needs a cache_salt of its own"
+        (_namespace.warn_of_missing_tag if is_private else _namespace.warn_of_unknown)("lmcache", cause)
         self._default = Cache(path, **options)
         self._by_salt = {salt: Cache(directories, **options) for salt, directories in (tenants or {}).items()}
         self.caches = [self._default, *self._by_salt.values()]

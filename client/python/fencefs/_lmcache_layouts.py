@@ -23,7 +23,7 @@ class LayoutConnector(Connector):
 
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, **options: Any) -> None:
         super().__init__(path, tenants, **options)
-        self._has_plain_names = options.get("namespace", _namespace.PREVIOUS) not in (_namespace.PREVIOUS, _namespace.WITHOUT_OPTIONS)
+        self._has_plain_names = options.get("namespace") is not None
         lists = [[given] if isinstance(given, str | os.PathLike) else given for given in (path, *(tenants or {}).values())]
         self._unlisted = [each for paths in lists for each in paths]
         self._current: dict[str, str] = {}

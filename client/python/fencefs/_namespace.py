@@ -4,21 +4,14 @@ import dataclasses
 import hashlib
 import json
 import logging
-import os
 import re
-import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from fencefs._cache import Directories, logger
+from fencefs._cache import logger
 
-LEGACY, PREVIOUS, WITHOUT_OPTIONS = "0.2.0", "0.3.0", "0.4.0"
-"""As the option `namespace`: the names that these versions of the adapters used."""
-
-DERIVED = (None, PREVIOUS, WITHOUT_OPTIONS)
-"""The values of the option `namespace` with which the name follows from the engine."""
-
-_LOOKUP_SECONDS = 10.0
+# As the option `namespace`, these once asked for the names of those versions. As plain names they would mix all models.
+_WITHDRAWN = ("0.2.0", "0.3.0", "0.4.0")
 
 
 class Namespace(NamedTuple):
@@ -33,16 +26,17 @@ class Facts(NamedTuple):
     members: Mapping[str, Any]
 
 
-def choose(engine: str, model: str | None, facts: Mapping[str, Any], tag: object, given: str | None, legacy: str) -> Namespace:
+def choose(engine: str, model: str | None, facts: Mapping[str, Any], tag: object, given: str | None) -> Namespace:
     """The namespace for `facts` and the options `tag` and `namespace` (`given`). Logs what it stands for."""
     if tag is not None and not isinstance(tag, str):
         raise TypeError(f"tag must be a str, not {type(tag).__name__}")
-    if given not in DERIVED:
+    if given in _WITHDRAWN:
+        raise ValueError(f'the names of version {given} are gone, since they could give the blocks of other weights: remove "namespace"')
+    if given is not None:
         if tag is not None:
             raise ValueError("give either tag or namespace: a tag is part of the name that namespace replaces")
-        name = legacy if given == LEGACY else given
-        log(engine, f"fencefs namespace {name}: set by the option namespace, so other models and layouts are not kept out of it")
-        return Namespace(name, None)
+        log(engine, f"fencefs namespace {given}: set by the option namespace, so other models and layouts are not kept out of it")
+        return Namespace(given, None)
     namespace = _derive(engine, model, facts, tag)
     log(engine, f"fencefs namespace {namespace.name}: {namespace.description}")
     return namespace
@@ -57,44 +51,20 @@ def _derive(engine: str, model: str | None, facts: Mapping[str, Any], tag: objec
 class Naming:
     """The namespaces of one engine: at its start, and after updates of its weights. `options` are the adapter's."""
 
-    def __init__(self, engine: str, options: Mapping[str, Any], legacy: str, facts: Facts, previous: Callable[[], Facts],
-                 was_right: bool, sampled: Iterable[object] = (), engine_options: Mapping[str, Any] | None = None) -> None:
-        """`previous` gives the facts as version 0.3.0 saw them. If they were right, values that are stored under them stay in use.
+    def __init__(self, engine: str, options: Mapping[str, Any], facts: Facts, models: Iterable[object] = (),
+                 doubts: Iterable[str | None] = (), engine_options: Mapping[str, Any] | None = None) -> None:
+        """`models` are the paths whose files the facts stand for, and `doubts` say why the facts may not tell the weights.
 
-        `sampled` are the models, and the like, whose files the facts stand for. `engine_options` are those that the engine has
-        set and the facts lack.
+        `engine_options` are those that the engine has set and the facts lack.
         """
-        self.sampled = list(sampled)
-        self._engine, self._tag, self._given, self._legacy = engine, options.get("tag"), options.get("namespace"), legacy
-        self.is_derived = self._given in DERIVED
-        self._facts = facts
-        if self._given == PREVIOUS:
-            self._facts = previous()
-            warn_of_unknown(engine, f'the names of "{PREVIOUS}" can miss a fine-tune, and know no LoRA adapter')
-        elif self._given is None and engine_options:
-            self._facts = Facts(facts.model, {**facts.members, "options": engine_options})
-        elif self.is_derived and was_right:
-            old = previous()
-            name = _derive(engine, *old, self._tag).name or ""
-            if name != _derive(engine, *facts, self._tag).name and _is_on_a_drive(options.get("path", ()), name):
-                self._facts = old
-        if self._given in (PREVIOUS, WITHOUT_OPTIONS) and engine_options:
-            warn(engine, f'the fencefs names of "{self._given}" lack {", ".join(engine_options)}. Give the adapter a new tag whenever one '
-                 "of these options changes")
+        self.engine, self.models, self.doubts = engine, list(models), [cause for cause in doubts if cause]
+        self._tag, self._given = options.get("tag"), options.get("namespace")
+        self.is_derived, self.has_tag = self._given is None, self._tag is not None
+        self._facts = Facts(facts.model, {**facts.members, "options": engine_options or None})
 
     def after(self, updates: str | None) -> Namespace:
         facts = {**self._facts.members, "updates": updates}
-        return choose(self._engine, self._facts.model, facts, self._tag, self._given, self._legacy)
-
-
-def _is_on_a_drive(path: Directories, name: str) -> bool:
-    found: list[bool] = []
-    directories = [os.path.join(each, name) for each in ([path] if isinstance(path, str | os.PathLike) else path)]
-    # On a thread, since a daemon may not answer.
-    lookup = threading.Thread(target=lambda: found.append(any(map(os.path.isdir, directories))), name="fencefs-names", daemon=True)
-    lookup.start()
-    lookup.join(_LOOKUP_SECONDS)
-    return any(found)
+        return choose(self.engine, self._facts.model, facts, self._tag, self._given)
 
 
 def warn_of_unknown(engine: str, cause: str) -> None:
@@ -105,6 +75,11 @@ def warn_of_unknown(engine: str, cause: str) -> None:
 def warn_of_private(engine: str, cause: str) -> None:
     _logger(engine).warning("fencefs cannot tell which weights the engine has: %s. So its derived namespace is one that no other "
                             "engine or later start shares", cause)
+
+
+def warn_of_missing_tag(engine: str, cause: str) -> None:
+    _logger(engine).warning('fencefs cannot tell which weights the engine has: %s. So it shares no values with other engines or later '
+                            'starts. To share them, give the adapter a "tag" that you change whenever the weights change', cause)
 
 
 def warn(engine: str, message: str) -> None:

@@ -1,6 +1,5 @@
 """What decides the bytes of SGLang's pages, and which rank has which."""
 
-import hashlib
 import os
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Self
@@ -73,35 +72,31 @@ def _set_options(server: object, kv_pool: object) -> dict[str, Any]:
     return _options.those_set(server, SECTIONS, ignored)
 
 
-def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None, options: Mapping[str, Any], legacy: str,
-            engine_options: Mapping[str, Any]) -> Naming:
+def _naming(given: dict[str, Any], loras: Mapping[str, str], weights: str | None, options: Mapping[str, Any],
+            engine_options: Mapping[str, Any], draft_load_format: object) -> Naming:
     server, name = _weights.plain_options(given["server"]), given["model_name"]
     model, revision = given["server"].get("model_path"), server.get("revision")
-    if cause := _weights.doubt(model, revision, given["server"].get("load_format")):
-        _namespace.warn_of_unknown("sglang", cause)
+    doubts = [_weights.doubt(model, revision, given["server"].get("load_format"))]
     if model and name and name.startswith(model):
         # By default the served name begins with the path.
         name = server["model_path"] + name.removeprefix(model)
     if str(server.get("speculative_algorithm")).upper() == "NGRAM":
         # It has no draft model, and leaves the pages as they are.
         server = {option: value for option, value in server.items() if option not in _DRAFT}
-    draft = server.get("speculative_draft_model_path")
-    draft_weights = _weights.identify(draft, None) if draft != server.get("model_path") and os.path.exists(draft or "") else None
+    draft, draft_revision = server.get("speculative_draft_model_path"), server.get("speculative_draft_model_revision")
+    draft_weights, draft_doubt = _weights.of_draft(draft, draft_revision, draft_load_format, model, revision)
     # A key has only a hash of its adapter's name and path, so all adapters must be in the namespace.
     lora_weights = {lora: _weights.identify(path, None, "adapter_config.json") for lora, path in loras.items()}
     for lora, path in loras.items():
         if cause := _weights.doubt(path, None, config="adapter_config.json"):
-            _namespace.warn_of_unknown("sglang", f"of the LoRA adapter {lora}, {cause}")
+            doubts.append(f"of the LoRA adapter {lora}, {cause}")
     scales = server.get("quantization_param_path")
     kv_scales = _weights.identify(scales, None) if os.path.exists(scales or "") else None
     plain = given | {"model_name": name, "server": server, "weights": weights or _weights.identify(model, revision),
                      "draft_weights": draft_weights, "kv_scales": kv_scales,
                      # Too long for a log line with many adapters.
                      "loras": _namespace.digest(_namespace.describe(lora_weights)) if loras else None}
-    return Naming("sglang", options, legacy, Facts(name, plain),
-                  lambda: Facts(given["model_name"], given | {"weights": _weights.identify_as_0_3_0(model, revision)}),
-                  was_right=not (loras or draft_weights or kv_scales) and _weights.was_known_to_0_3_0(model),
-                  sampled=(model, draft, scales, *loras.values()), engine_options=engine_options)
+    return Naming("sglang", options, Facts(name, plain), (model, draft, scales, *loras.values()), [*doubts, draft_doubt], engine_options)
 
 
 class Names:
@@ -111,9 +106,8 @@ class Names:
                  weights: str | None = None) -> None:
         """`loras` has the path of each LoRA adapter of the start. `weights` identifies the model's, if that is known already."""
         self._config, self._is_replica = config, shard.is_replica
-        self._given = config.extra_config.get("namespace")
-        if self._given not in (*_namespace.DERIVED, _namespace.LEGACY) and shard.total * config.pp_size * config.dcp_size > 1:
-            raise ValueError(f'these ranks have different pages, and cannot share a namespace: use a tag, or "{_namespace.LEGACY}"')
+        if config.extra_config.get("namespace") is not None and shard.total * config.pp_size * config.dcp_size > 1:
+            raise ValueError('these ranks have different pages, and cannot share a namespace: remove "namespace", or use a tag')
         ranks = {
             "tp": None if shard.is_replicated else (config.tp_rank, config.tp_size),
             "pp_and_cp": (config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size),
@@ -122,11 +116,10 @@ class Names:
         # The copying calls order a page's bytes differently.
         calls = {"interface_v1": bool(config.extra_config.get("interface_v1")),
                  "extra_backend_tag": config.extra_config.get("extra_backend_tag")}
-        layout = [str(getattr(kv_pool, name, None)) for name in ("layout", "page_size", "dtype")]
-        legacy = hashlib.sha256(repr((config.model_name, *ranks.values(), layout, *calls.values())).encode()).hexdigest()[:16]
         given = {"version": _releases.installed("sglang"), "model_name": config.model_name, "ranks": ranks, "shards": shard.total,
                  "pool": settings(kv_pool, _POOL), "server": settings(server_args, SERVER_OPTIONS), **calls}
-        self.naming = _naming(given, loras or {}, weights, config.extra_config, f"sglang_{legacy}", _set_options(server_args, kv_pool))
+        self.naming = _naming(given, loras or {}, weights, config.extra_config, _set_options(server_args, kv_pool),
+                              getattr(server_args, "speculative_draft_load_format", None))
         self._suffixes: dict[str, str] = {"kv": ""}
         # Those of the pools that this rank puts.
         self._own_suffixes: dict[str, str] = {} if shard.is_replica else dict(self._suffixes)

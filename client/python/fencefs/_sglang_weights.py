@@ -39,12 +39,12 @@ def _watch_updater(server: Any) -> tuple[str | None, Updates]:
         updates.keep_private(f"updates in place are not seen, since {error}")
         return None, updates
     if _WATCHED not in vars(updater):
-        if server.hicache_storage_backend != "dynamic":
-            _namespace.warn_of_unknown("sglang", "the backend was attached after the start, and has not seen earlier updates")
-        if getattr(server, "weight_cache_mode", None) == "client":
-            _namespace.warn_of_unknown("sglang", "--weight-cache-mode client takes them from another process")
         weights = _weights.identify(server.model_path, server.revision)
         updates = Updates("sglang", _launch(server), server.model_path, weights)
+        if server.hicache_storage_backend != "dynamic":
+            updates.doubts.append("the backend was attached after the start, and has not seen earlier updates")
+        if getattr(server, "weight_cache_mode", None) == "client":
+            updates.doubts.append("--weight-cache-mode client takes them from another process")
         _Calls(server, updates).wrap(updater)
         setattr(updater, _WATCHED, (weights, updates))
     watched: tuple[str | None, Updates] = getattr(updater, _WATCHED)

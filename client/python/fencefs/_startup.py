@@ -87,7 +87,8 @@ def _note_launch(*arguments: Any, **keywords: Any) -> None:
 def _note_sglang_models(server: Any) -> None:
     # SGLang does not pin the commit of a hub's model, as vLLM does.
     note_before_load(server.model_path, server.revision)
-    _note_if_local(getattr(server, "speculative_draft_model_path", None))
+    if (draft := getattr(server, "speculative_draft_model_path", None)) != server.model_path:
+        note_before_load(draft, getattr(server, "speculative_draft_model_revision", None))
     _note_if_local(getattr(server, "quantization_param_path", None))
     if getattr(server, "lora_paths", None):
         with contextlib.suppress(ImportError, ValueError):

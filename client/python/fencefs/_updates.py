@@ -1,6 +1,6 @@
 """Follows the updates of an engine's weights in place, so that each set of weights has a namespace of its own.
 
-- Safetensors files that are loaded while the engine's memory has no old blocks give a namespace that all engines share which had the
+- Files that are loaded while the engine's memory has no old blocks give a namespace that all engines share which had the
   same start and loaded the same files in the same order. An engine that starts with those files has another.
 - A reload of the same files keeps the namespace, and so does SGLang's rollback of a failed update to unchanged files.
 - A return to the first files, with no other blocks in memory, returns to the first namespace.
@@ -59,6 +59,8 @@ class Updates:
     def __init__(self, engine: str, launch: str, model: object, weights: str | None) -> None:
         self.mark: str | None = None
         """Joins the namespace's description. Equal in engines that have loaded the same files in the same order."""
+        self.doubts: list[str] = []
+        """Why the weights of the start may not be those of the model's files."""
         self._engine, self._launch, self._count = engine, launch, 0
         self._first = self._last = (_weights.plain_path(model), weights)
         # The model that the engine is loading.
@@ -67,7 +69,7 @@ class Updates:
         self._discarded: tuple[tuple[object, str | None], str | None] | None = None
 
     def check_start(self, paths: Iterable[object]) -> None:
-        """Call it once the files of the start are sampled. The engine has loaded them earlier, and they may have changed since."""
+        """Call it once the files of the start are hashed. The engine has loaded them earlier, and they may have changed since."""
         try:
             start = _process_start_ns()
             changes = (_change_during_start(path, start) for path in paths if isinstance(path, str))
@@ -144,7 +146,14 @@ class Follower:
         self._naming, self._open_cache = naming, open_cache
         self._updates = updates if naming.is_derived else None
         if self._updates is not None:
-            self._updates.check_start(naming.sampled)
+            self._updates.check_start(naming.models)
+        for cause in (*naming.doubts, *(updates.doubts if updates else ())):
+            # Without `updates` there is no engine, and so there are no weights.
+            if naming.has_tag or self._updates is None:
+                _namespace.warn_of_unknown(naming.engine, cause)
+            else:
+                _namespace.warn_of_missing_tag(naming.engine, cause)
+                self._updates.keep_private()
         self._mark = None if self._updates is None else self._updates.mark
         # The current cache, and the one before it, which other threads may still be using.
         self._caches = [open_cache(naming.after(self._mark))]

@@ -14,17 +14,18 @@ _CONFIG = "adapter_config.json"
 _MAX_ADAPTERS = 16_384
 
 
-class _Sample(NamedTuple):
+class _Known(NamedTuple):
     times: list[_weights.FileTimes]
     suffix: Future[str | None]
 
 
 class Loras:
-    """Samples the files on a thread of its own, since an adapter of 80 layers would stop the scheduler for 0.2 s."""
+    """Hashes the files on a thread of its own, since that would stop the scheduler."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_tag: bool = False) -> None:
+        self._has_tag = has_tag
         # The least recently used adapter comes first.
-        self._samples: collections.OrderedDict[tuple[str, str], _Sample] = collections.OrderedDict()
+        self._known: collections.OrderedDict[tuple[str, str], _Known] = collections.OrderedDict()
         self._thread = ThreadPoolExecutor(1, "fencefs-lora")
 
     def suffix(self, request: Any) -> Future[str | None]:
@@ -32,19 +33,19 @@ class Loras:
         name = request.lora_name
         path = os.path.expanduser(request.lora_path)
         times = _weights.file_times(path)
-        known = self._samples.get((name, path))
+        known = self._known.get((name, path))
         if known is None or known.times != times:
-            known = self._samples[name, path] = _Sample(times, self._thread.submit(_sample, name, path, times, known))
-        self._samples.move_to_end((name, path))
-        if len(self._samples) > _MAX_ADAPTERS:
-            self._samples.popitem(last=False)
+            known = self._known[name, path] = _Known(times, self._thread.submit(_suffix, name, path, times, known, self._has_tag))
+        self._known.move_to_end((name, path))
+        if len(self._known) > _MAX_ADAPTERS:
+            self._known.popitem(last=False)
         return known.suffix
 
     def close(self) -> None:
         self._thread.shutdown(wait=False)
 
 
-def _sample(name: str, path: str, times: list[_weights.FileTimes], earlier: _Sample | None) -> str | None:
+def _suffix(name: str, path: str, times: list[_weights.FileTimes], earlier: _Known | None, has_tag: bool) -> str | None:
     if earlier is not None and earlier.suffix.result() is None:
         return None
     weights = None
@@ -58,6 +59,10 @@ def _sample(name: str, path: str, times: list[_weights.FileTimes], earlier: _Sam
         # A worker reads the files again whenever it has dropped the adapter, and vLLM keeps the old blocks under the same keys.
         logger.warning("the files of the LoRA adapter %s at %s have changed, so its requests do not use the disk tier until vLLM "
                        "restarts: load new weights from a new path", name, path)
+        return None
+    if cause and not has_tag:
+        _namespace.warn("vllm", f"fencefs cannot tell the weights of the LoRA adapter {name}: {cause}. So its requests do not use the disk "
+                        'tier, unless the tier has a "tag" that you change whenever those weights change')
         return None
     if earlier is None and weights:
         _namespace.log("vllm", f"fencefs keys that end in {suffix}: the LoRA adapter {name} at {path}, {weights}")

@@ -1,6 +1,5 @@
 """What decides the bytes of vLLM's chunks."""
 
-import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -24,7 +23,6 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
 
     `whole` is the VllmConfig, if it was found, and `weights` identifies those of its model.
     """
-    legacy = f"{os.path.basename(mapper.base_path)}_r{mapper.rank}"
     given = mapper.get_run_config() | {
         "version": _releases.installed("vllm"),
         "rank": mapper.rank,
@@ -35,8 +33,7 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
     # Too long for a log line: it names every layer.
     given["kv_cache_groups"] = _namespace.digest(_namespace.describe({"groups": given["kv_cache_groups"]}))
     if whole is None:
-        facts = Facts(config.model.name, given)
-        return Naming("vllm", options, legacy, facts, lambda: facts, was_right=False)
+        return Naming("vllm", options, Facts(config.model.name, given))
     model, draft = whole.model_config, whole.speculative_config
     given |= {
         "model": settings(model, OPTIONS["ModelConfig"]) | settings(whole.load_config, OPTIONS["LoadConfig"]),
@@ -44,10 +41,13 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
         "attention": settings(whole.attention_config, OPTIONS["AttentionConfig"]),
         "draft": draft and settings(draft, OPTIONS["SpeculativeConfig"]),
     }
-    if cause := _weights.doubt(model.model, model.revision, given["model"].get("load_format")):
-        _namespace.warn_of_unknown("vllm", cause)
-    draft_model = (given["draft"] or {}).get("model")
-    draft_weights = _weights.identify(draft_model, None) if draft_model != model.model and os.path.exists(draft_model or "") else None
+    doubt = _weights.doubt(model.model, model.revision, given["model"].get("load_format"))
+    # For a method without a model, such as "ngram", vLLM makes the draft's configuration that of the model.
+    draft_config = getattr(draft, "draft_model_config", None) or draft
+    draft_model = getattr(draft_config, "model", None)
+    draft_format = getattr(getattr(draft, "draft_load_config", None), "load_format", None)
+    draft_weights, draft_doubt = _weights.of_draft(draft_model, getattr(draft_config, "revision", None), draft_format, model.model,
+                                                   model.revision)
     plain = given | {
         "weights": weights,
         "draft_weights": draft_weights,
@@ -55,10 +55,8 @@ def naming(mapper: Any, config: Any, whole: Any, weights: str | None, chunk_byte
         "model": _weights.plain_options(given["model"]),
         "draft": draft and _weights.plain_options(given["draft"]),
     }
-    return Naming("vllm", options, legacy, Facts(_weights.plain_path(config.model.name), plain),
-                  lambda: Facts(config.model.name, given | {"weights": _weights.identify_as_0_3_0(model.model, model.revision)}),
-                  was_right=draft_weights is None and _weights.was_known_to_0_3_0(model.model), sampled=(model.model, draft_model),
-                  engine_options=_options.those_set(whole, SECTIONS, _without_effect(whole)) | _read_by_model(model))
+    return Naming("vllm", options, Facts(_weights.plain_path(config.model.name), plain), (model.model, draft_model), (doubt, draft_doubt),
+                  _options.those_set(whole, SECTIONS, _without_effect(whole)) | _read_by_model(model))
 
 
 def _without_effect(whole: Any) -> list[str]:

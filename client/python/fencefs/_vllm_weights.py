@@ -56,7 +56,7 @@ class EngineWeights:
         self._has_lora_suffixes = has_lora_suffixes
         self._has_tag = has_tag
         self._warned_calls: set[str] = set()
-        self._loras = Loras()
+        self._loras = Loras(has_tag)
         # By the id of each request with a LoRA adapter: vLLM's LoRARequest, and the suffix.
         self._suffixes: dict[str, tuple[Any, Future[str | None]]] = {}
         self._running: set[str] = set()
@@ -93,8 +93,8 @@ class EngineWeights:
         """False if the request's blocks may come from the weights of another engine."""
         return self._peers is None or self._peers.is_own(request_id)
 
-    def is_sampling(self, request_id: str) -> bool:
-        """Whether `suffix` would wait for the samples of the request's LoRA adapter."""
+    def is_hashing(self, request_id: str) -> bool:
+        """Whether `suffix` would wait for the digest of the request's LoRA adapter."""
         return request_id in self._suffixes and not self._suffixes[request_id][1].done()
 
     def suffix(self, request_id: str) -> str | None:

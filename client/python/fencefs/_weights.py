@@ -1,40 +1,29 @@
-"""Tells weights apart: by their commit on the hub, or by samples of their files.
+"""Tells weights apart: by their commit on the hub, or by all bytes of their files.
 
-The samples of a safetensors file are its header and at least 512 bytes from the middle of every tensor. For 139,000 tensors, as Kimi K2
-has, that takes 1.0 to 1.5 s, or 2 to 3 s with a cold page cache (sparse files, an idle virtual machine with an AMD EPYC processor).
-
-Reading all weights would take too long. The identity also covers the whole of the model's configuration,
-of its settings for quantisation and preprocessors, of its `.py` files, and of the KV scales that SGLang's
-`--quantization-param-path` names. A change of any other file is not noticed.
+The identity also covers the model's configuration, its settings for quantisation and preprocessors, its `.py` files, and the KV
+scales that SGLang's `--quantization-param-path` names. A change of any other file is not noticed.
 """
 
-import collections
 import contextlib
+import glob
 import hashlib
+import json
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-_CONFIGS_0_3_0 = ("config.json", "hf_quant_config.json", "params.json")
-_CONFIGS = (*_CONFIGS_0_3_0, "adapter_config.json", "model.safetensors.index.json", "quantize_config.json", "quant_config.json",
+from fencefs import _digests
+
+_CONFIGS = ("config.json", "hf_quant_config.json", "params.json", "adapter_config.json", "quantize_config.json", "quant_config.json",
             "quantization_config.json", "preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json")
+_INDEX = ".index.json"
 _SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
-_TEXTS = (".json", ".py")
-_PIECE_BYTES = 512
-# Tensors whose names differ only in numbers are of one kind. A rare kind gets many pieces, since it may be several matrices in one.
-_PIECES_PER_KIND, _MOST_PIECES_PER_TENSOR = 1024, 128
-_PIECES_WITHOUT_HEADER = 1024
-# The limit of the safetensors format.
-_MOST_HEADER_BYTES = 100_000_000
-# A tensor's name, start and end in the header. The JSON parser takes several times as long, which counts with 140,000 tensors.
-_TENSOR = re.compile(rb'"([^"]*+)"\s*+:\s*+\{(?:[^"{}]*+"(?!data_offsets)[^"]*+")*+[^"{}]*+'
-                     rb'"data_offsets"\s*+:\s*+\[\s*+(\d{1,19})\s*+,\s*+(\d{1,19})\s*+\]')
 _FORMATS_OF_FILES = ("auto", "hf", "safetensors", "layered", "fastsafetensors", "instanttensor", "runai_streamer",
                      "runai_streamer_sharded", "sharded_state", "presharded")
-# These read other files than a model's safetensors files, which may hold other weights.
-_FORMATS_OF_PICKLES = ("pt", "npcache")
+# These read the model's files too, but may choose other ones among them, or convert them.
+_FORMATS_OF_OTHER_FILES = ("pt", "gguf", "mistral", "bitsandbytes")
 # These copy the weights from another process that has loaded the model.
 _FORMATS_OF_PEERS = ("remote_instance", "modelexpress", "model_share", "ipc_cache")
 
@@ -56,34 +45,28 @@ def identify(model: object, revision: str | None, config: str = "config.json") -
     """What tells apart the weights that a name or path has had. `config` is a file that the engine has fetched, if from the hub."""
     if not isinstance(model, str):
         return None
-    return f"sampled {_sample(Path(model))}" if os.path.exists(model) else _commit(model, revision, config)
-
-
-def identify_as_0_3_0(model: object, revision: str | None) -> str | None:
-    if isinstance(model, str) and os.path.exists(model):
-        return f"sampled {_sample_as_0_3_0(Path(model))}"
-    return identify(model, revision)
-
-
-def was_known_to_0_3_0(model: object) -> bool:
-    """Whether version 0.3.0 knew as much of these weights: they are a hub's commit, or this host has no files of them."""
-    if not isinstance(model, str) or not os.path.exists(model):
-        return True
-    return _is_snapshot(model) or not any(path.suffix in _SUFFIXES for path in _files(Path(model)))
+    return f"files {_digest(Path(model))}" if os.path.exists(model) else _commit(model, revision, config)
 
 
 def doubt(model: object, revision: str | None, load_format: object = None, config: str = "config.json") -> str | None:
     """Why `identify` may not tell these weights from others, or None if it does."""
-    if load_format in _FORMATS_OF_PICKLES:
-        if isinstance(model, str) and os.path.exists(model) and not _is_snapshot(model):
-            return f"the load format {load_format} reads files that have no safetensors header"
-    elif load_format not in (None, *_FORMATS_OF_FILES):
+    if load_format not in (None, *_FORMATS_OF_FILES, *_FORMATS_OF_OTHER_FILES):
         return f"the load format {load_format} does not read them from the model's files"
     if not isinstance(model, str) or not os.path.exists(model):
         return None if identify(model, revision, config) else f"{model} is neither a path on this host nor in the hub's cache"
-    if not _is_snapshot(model) and not any(path.suffix == ".safetensors" for path in _files(Path(model))):
-        return f"{model} has no safetensors files"
+    if not _is_snapshot(model) and not any(path.suffix in _SUFFIXES for path in _identifying_files(Path(model))):
+        return f"{model} has no files of weights"
     return None
+
+
+def of_draft(draft: str | None, draft_revision: str | None, load_format: object, model: object,
+             revision: str | None) -> tuple[str | None, str | None]:
+    """The identity of a draft model whose files are not those of `model`, and the doubt about its weights."""
+    if not draft:
+        return None, None
+    is_model = plain_path(draft) == plain_path(model) and (os.path.exists(draft) or draft_revision in (None, revision or "main"))
+    cause = doubt(draft, revision if is_model else draft_revision, load_format)
+    return None if is_model else identify(draft, draft_revision), cause and f"of the draft model, {cause}"
 
 
 class FileTimes(NamedTuple):
@@ -186,81 +169,31 @@ def _commit(model: str, revision: str | None, config: str) -> str | None:
     return None
 
 
-def _files(model: Path) -> list[Path]:
-    return sorted(path for path in model.iterdir() if path.is_file()) if model.is_dir() else [model]
-
-
 def _identifying_files(model: Path) -> list[Path]:
-    """The weights, the configuration and the model's own code. A path that names one file stands for that file."""
-    return [path for path in _files(model) if path.suffix in (*_SUFFIXES, ".py") or path.name in _CONFIGS or path == model]
+    """The weights, the configuration and the model's own code. A path that names one file stands for all parts of that file."""
+    if not model.is_dir():
+        split = re.fullmatch(r"(.*-)\d+(-of-\d+\.gguf)", model.name)
+        return sorted({model, *(model.parent.glob(f"{glob.escape(split[1])}*{split[2]}") if split else ())})
+    files = {path for path in model.iterdir() if path.suffix in (*_SUFFIXES, ".py") or path.name in _CONFIGS or path.name.endswith(_INDEX)}
+    files |= {model / name for index in files if index.name.endswith(_INDEX) for name in _indexed_names(index)}
+    return sorted(path for path in files if path.is_file())
 
 
-def _sample(model: Path) -> str:
-    """Hashes pieces of every tensor, and the other files whole. Times are left out, since copies must agree."""
-    hashed, files = hashlib.sha256(), _identifying_files(model)
-    for path in (path for path in files if path.suffix in _TEXTS):
-        # The engine does not use a file that is closed to it.
-        with contextlib.suppress(PermissionError):
-            hashed.update(path.read_bytes())
-    tensors: dict[Path, list[tuple[bytes, int, int]]] = {}
-    for path in (path for path in files if path.suffix not in _TEXTS):
-        size = path.stat().st_size
-        hashed.update(f"{size} ".encode())
+def _indexed_names(index: Path) -> set[str]:
+    """The files that an index of tensors names, if some are in other directories."""
+    # The engine cannot use an index that is unreadable or malformed either.
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        # Parsing takes long for a model with 140,000 tensors.
+        if b"/" in (text := index.read_bytes()):
+            return {name for name in json.loads(text)["weight_map"].values() if isinstance(name, str)}
+    return set()
+
+
+def _digest(model: Path) -> str:
+    """Times are left out, since copies must agree."""
+    digests = {}
+    for path in _identifying_files(model):
         # A trainer's files beside the weights may be closed to the engine, which then does not load them either.
         with contextlib.suppress(PermissionError):
-            header, tensors[path] = _read_header(path, size)
-            hashed.update(header)
-    kinds = collections.Counter(kind for each in tensors.values() for kind, _, _ in each)
-    counts = {kind: max(1, min(_PIECES_PER_KIND // count, _MOST_PIECES_PER_TENSOR)) for kind, count in kinds.items()}
-    for path, each in tensors.items():
-        pieces = [piece for kind, start, end in each for piece in _spread(start, end, counts[kind])]
-        hashed.update(_read(path, pieces or _spread(0, path.stat().st_size, _PIECES_WITHOUT_HEADER)))
-    return hashed.hexdigest()[:16]
-
-
-def _read_header(path: Path, size: int) -> tuple[bytes, list[tuple[bytes, int, int]]]:
-    """The header of a safetensors file, and the kind, start and end of each tensor. Nothing for any other file."""
-    with path.open("rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        if path.suffix != ".safetensors" or length > min(size - 8, _MOST_HEADER_BYTES):
-            return b"", []
-        header = file.read(length)
-    data = 8 + length
-    tensors = [(name.translate(None, b"0123456789"), data + int(start), data + int(end)) for name, start, end in _TENSOR.findall(header)]
-    return (header, tensors) if all(0 <= start <= end <= size for _, start, end in tensors) else (b"", [])
-
-
-def _spread(start: int, end: int, count: int) -> list[tuple[int, int]]:
-    """The offset and length of a piece in the middle of each of `count` equal parts."""
-    length = end - start
-    if length <= count * _PIECE_BYTES:
-        return [(start, length)] if length else []
-    return [(start + length * (2 * part + 1) // (2 * count) - _PIECE_BYTES // 2, _PIECE_BYTES) for part in range(count)]
-
-
-def _read(path: Path, pieces: list[tuple[int, int]]) -> bytes:
-    with path.open("rb", buffering=0) as file:
-        descriptor = file.fileno()
-        # The kernel then fetches all pieces at once, and not one after another.
-        with contextlib.suppress(OSError):
-            for offset, length in pieces:
-                os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_WILLNEED)
-        return b"".join([os.pread(descriptor, length, offset) for offset, length in pieces])
-
-
-def _sample_as_0_3_0(model: Path) -> str:
-    """64 evenly spaced pieces of 4 KiB. They often miss the attention of a mixture of experts."""
-    hashed, files = hashlib.sha256(), _files(model)
-    sizes = {path: path.stat().st_size for path in files if path.suffix in _SUFFIXES}
-    for path in files:
-        if path.name in _CONFIGS_0_3_0:
-            hashed.update(path.read_bytes())
-    step = max(4096, sum(sizes.values()) // 64)
-    offset = 0
-    for path, size in sizes.items():
-        hashed.update(f"{size} ".encode())
-        with contextlib.suppress(PermissionError), path.open("rb", buffering=0) as file:
-            for start in range(offset, size, step):
-                hashed.update(os.pread(file.fileno(), 4096, start))
-        offset = (offset - size) % step
-    return hashed.hexdigest()[:16]
+            digests[os.path.relpath(path, model)] = _digests.of_file(path)
+    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()[:32]

@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fencefs import _namespace, _releases
+from fencefs import _releases
 from fencefs._cache import Directories, logger
 from fencefs._lmcache_connector import Batch, Connector, Operation
 
@@ -35,10 +35,10 @@ class FencefsConnector(Connector):
     def __init__(self, path: Directories, tenants: Mapping[str, Directories] | None = None, tag: str | None = None, **options: Any) -> None:
         super().__init__(path, tenants, tag, **options)
         _releases.warn_if_untested("lmcache")
-        if tag is None and options.get("namespace", _namespace.PREVIOUS) in (_namespace.PREVIOUS, _namespace.WITHOUT_OPTIONS):
+        if options.get("namespace") is None:
             logger.warning(
                 "LMCache does not tell a native plug-in the data type, so a model that is restarted in another one would load the old "
-                "values: give a tag, or use the class FencefsAdapter"
+                "values: give each data type its own tag, or use the class FencefsAdapter"
             )
         # A set that keeps its order.
         self._found: dict[str, None] = {}

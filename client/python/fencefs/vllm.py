@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from fencefs import _gain, _namespace, _releases, _vllm_names
+from fencefs import _gain, _releases, _vllm_names
 from fencefs._cache import Cache, Directories, logger
 from fencefs._job import Completion, Job
 from fencefs._namespace import Namespace
@@ -116,11 +116,10 @@ class FencefsTier(SecondaryTierManager):
             logger.warning("the tier's enable_kv_events has no effect, because vLLM's KV cache events are off")
             enable_kv_events = False
         mapper = FileMapper.from_offloading_spec("", offloading_spec, offloading_spec.blocks_per_chunk, parallel_agnostic=True)
-        is_named_as_today = namespace in (None, _namespace.WITHOUT_OPTIONS)
-        self._weights = weights = EngineWeights(offloading_spec, is_named_as_today, has_tag=tag is not None or not is_named_as_today,
+        self._weights = weights = EngineWeights(offloading_spec, namespace is None, has_tag=tag is not None or namespace is not None,
                                                 trusts_peers=trusts_peers(peers_have_same_weights))
         naming = _vllm_names.naming(mapper, offloading_spec.config, weights.config, weights.identity, self.block_size_bytes,
-                                    {"path": path, "tag": tag, "namespace": namespace})
+                                    {"tag": tag, "namespace": namespace})
         self._path, self._cache_options = path, {"events": enable_kv_events, "timeout": timeout, **options}
         self._can_write = not mode or self.access_mode.can_write
         # The running requests whose prefix has been reported.
@@ -141,7 +140,7 @@ class FencefsTier(SecondaryTierManager):
         self._lookups = _Lookups(lambda names: self.cache.contains(names), tier_type)
 
     def lookup(self, key: bytes, req_context: ReqContext) -> LookupResult:
-        if self._weights.is_sampling(req_context.req_id):
+        if self._weights.is_hashing(req_context.req_id):
             return LookupResult.RETRY
         if (suffix := self._suffix(req_context)) is None:
             return LookupResult.MISS
@@ -247,8 +246,8 @@ class FencefsTier(SecondaryTierManager):
         return self._weights.suffix(request.req_id) if self._follower.catch_up() else None
 
     def _known_suffix(self, request: ReqContext) -> str | None:
-        """Like `_suffix`, but None instead of a wait for the samples of a LoRA adapter."""
-        return None if self._weights.is_sampling(request.req_id) else self._suffix(request)
+        """Like `_suffix`, but None instead of a wait for the digest of a LoRA adapter."""
+        return None if self._weights.is_hashing(request.req_id) else self._suffix(request)
 
     def _submit(self, job: TransferJob, is_load: bool) -> None:
         keys = list(job.keys)
