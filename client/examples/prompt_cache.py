@@ -71,7 +71,7 @@ def serve(args: argparse.Namespace) -> dict[str, Any]:
             for block in range(hits, len(keys)):
                 span = slice(block * BLOCK_TOKENS, (block + 1) * BLOCK_TOKENS)
                 pool[block, index] = torch.stack([layer.keys[:, :, span], layer.values[:, :, span]])
-        stored = sum(cache.put(keys[hits:], blocks[hits:]))
+        stored = sum(cache.add(keys[hits:], blocks[hits:]))
     return {"loaded": hits, "stored": stored, "seconds": seconds, "tokens": output, "text": tokenizer.decode(output)}
 
 

@@ -113,7 +113,7 @@ impl<B: Buffer> Cache<B> {
 
     /// Runs a job and waits for it. Only a wrong argument is an error.
     pub fn execute(&self, keys: &[impl AsRef<str>], operation: Operation<B>) -> Result<Report<B>> {
-        if matches!(operation, Operation::Put(_)) {
+        if matches!(operation, Operation::Put(_) | Operation::Add(_)) {
             // Learn the current epoch first, so that no clocks must be compared to tell whether a removal preceded the put.
             self.check_drives();
             self.wait_for_status();
@@ -138,7 +138,7 @@ impl<B: Buffer> Cache<B> {
         operation: Operation<B>,
         deliver: impl FnOnce(Report<B>) + Send + 'static,
     ) -> Result<u64> {
-        if matches!(operation, Operation::Put(_)) {
+        if matches!(operation, Operation::Put(_) | Operation::Add(_)) {
             self.check_drives();
         }
         self.start_job(keys, operation, deliver)
@@ -214,7 +214,7 @@ impl<B: Buffer> Cache<B> {
         deliver: impl FnOnce(Report<B>) + Send + 'static,
     ) -> Result<u64> {
         let (kind, buffers) = operation.into_kind_and_buffers();
-        if matches!(kind, JobKind::Put | JobKind::Get) && buffers.len() != keys.len() {
+        if (kind.writes() || kind == JobKind::Get) && buffers.len() != keys.len() {
             return Err(invalid_input_error(format!(
                 "there are {} keys but {} buffers",
                 keys.len(),

@@ -2,8 +2,8 @@
 //!
 //! A call first asks a key's preferred drive, or the one that last had it, and all others before it reports a miss or
 //! writes. The daemon sees a prompt's keys in order only if they are on their preferred drive, or were looked up just
-//! before. A put that fails goes to the next drive, so a key can have two values. A prompt is usable only up to its first
-//! block on a failed drive.
+//! before. A put that fails goes to the next drive, so a key can have two values, until a put that replaces them reaches
+//! both drives. A prompt is usable only up to its first block on a failed drive.
 //!
 //! - A stalled drive fails its keys at once, except those whose transfer has begun, until the hung call
 //!   returns. A read or write may exceed the timeout while others of its kind keep finishing.

@@ -35,7 +35,7 @@ pub struct Report<B> {
     pub completion: Completion<B>,
     /// For each key, whether its result is false because of a failure rather than a miss.
     pub failed: Vec<bool>,
-    /// The bytes that were read or written. A put of a key that was there writes none.
+    /// The bytes that were read or written. An add of a key that was there writes none.
     pub bytes: u64,
 }
 
@@ -77,6 +77,8 @@ struct KeyState<B> {
     buffer: Option<B>,
     /// Whether a thread has taken the buffer for a system call.
     is_lent: bool,
+    /// Whether this round asks a drive to store the key that was found to have no value of it.
+    is_new_to_drive: bool,
     error: Option<Arc<Error>>,
 }
 
@@ -91,8 +93,13 @@ impl<B> Job<B> {
     ) -> Arc<Job<B>> {
         let answers = vec![DriveAnswer::Unasked; drives.sites().len()];
         let mut buffers = buffers.into_iter();
-        let key =
-            |_| KeyState { answers: answers.clone(), buffer: buffers.next(), is_lent: false, error: None };
+        let key = |_| KeyState {
+            answers: answers.clone(),
+            buffer: buffers.next(),
+            is_lent: false,
+            is_new_to_drive: false,
+            error: None,
+        };
         let state = JobState {
             keys: entries.iter().map(key).collect(),
             rounds: 0,
@@ -114,9 +121,10 @@ impl<B> Job<B> {
         let sites = self.drives.sites();
         let mut batches = vec![Vec::new(); sites.len()];
         let mut state = self.state.lock();
-        let round = self.kind.plan_round(state.rounds, sites.len());
+        let round =
+            self.kind.plan_round(state.rounds, sites.len(), state.keys.iter().map(|key| &key.answers[..]));
         for (index, (entry, key)) in self.entries.iter().zip(&mut state.keys).enumerate() {
-            if self.kind.is_key_outcome_final(&key.answers) {
+            if self.kind.is_key_outcome_final(&key.answers, round.step) {
                 self.update_drive_hint(entry, key);
                 continue;
             }
@@ -125,10 +133,11 @@ impl<B> Job<B> {
                 candidates.collect()
             } else {
                 // A put ignores the hint, because a new value belongs on its preferred drive.
-                let hint = self.drives.hints().get(&entry.name).filter(|_| self.kind != JobKind::Put);
+                let hint = self.drives.hints().get(&entry.name).filter(|_| !self.kind.writes());
                 choose_drive(&entry.name, &sites, &key.answers, hint, candidates).into_iter().collect()
             };
             for drive in asked {
+                key.is_new_to_drive = self.kind == JobKind::Put && key.answers[drive] == DriveAnswer::Absent;
                 key.answers[drive] = DriveAnswer::Pending;
                 batches[drive].push(JobKeyOnDrive { job: Arc::clone(self), index, drive });
             }
@@ -187,7 +196,10 @@ impl<B> Job<B> {
         let mut count = 0;
         for key in &mut state.keys[indices] {
             if key.answers[drive] == DriveAnswer::Pending && !key.is_lent {
-                key.answers[drive] = answer;
+                key.answers[drive] = match answer {
+                    DriveAnswer::Failed if key.is_new_to_drive => DriveAnswer::FailedWithoutValue,
+                    _ => answer,
+                };
                 key.error = error.clone().or(key.error.take());
                 count += 1;
             }

@@ -47,7 +47,7 @@ pub(crate) fn check_for_usable_value<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -
     let is_usable = match key.kind() {
         // The load itself will find out whether the value is usable.
         JobKind::Get => true,
-        JobKind::Put => {
+        JobKind::Put | JobKind::Add => {
             file.length == key.buffer_layout().length as u64 && flaw != Some(DamageKind::Unreadable)
         }
         _ => flaw.is_none(),
@@ -57,7 +57,7 @@ pub(crate) fn check_for_usable_value<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -
 
 pub(crate) fn find<B: Send + 'static>(drive: &Arc<Drive>, keys: Vec<JobKeyOnDrive<B>>) {
     // A put needs each value's length, which the lookup ioctl does not return.
-    if keys[0].kind() == JobKind::Put
+    if keys[0].kind().writes()
         || drive.directory.is_outside_fencefs()
         || drive.directory.is_served_by_stand_in()
     {

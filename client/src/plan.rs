@@ -7,6 +7,8 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum JobKind {
     Put,
+    /// A put that keeps a usable value.
+    Add,
     Get,
     Contains,
     BackgroundContains,
@@ -36,12 +38,14 @@ pub(crate) enum DriveAnswer {
     Present,
     /// The key's file has another length or is unreadable.
     Damaged,
-    /// The key was touched, retained, released or deleted, or a put found that it has a value already.
+    /// The key was touched, retained, released or deleted, or an add found that it has a value already.
     Done,
     /// The value was read or written.
     Transferred,
     /// The drive has failed for this key, and is not asked about it again.
     Failed,
+    /// The drive has failed to store a key of which it has no older value.
+    FailedWithoutValue,
     /// A removal refused the put, so no other drive may take it.
     Fenced,
 }
@@ -54,12 +58,36 @@ pub(crate) struct DriveQueryRoundPlan {
     pub(crate) candidates: &'static [DriveAnswer],
 }
 
+/// The answers after which a drive may be asked to store a key.
+const MAY_STORE: &[DriveAnswer] =
+    &[DriveAnswer::Unasked, DriveAnswer::Absent, DriveAnswer::Present, DriveAnswer::Damaged];
+/// The answers of a drive that still has the value which a put replaces.
+const HAS_OLD_VALUE: &[DriveAnswer] = &[DriveAnswer::Present, DriveAnswer::Damaged];
+
+fn has_any(answers: &[DriveAnswer], wanted: &[DriveAnswer]) -> bool {
+    answers.iter().any(|answer| wanted.contains(answer))
+}
+
 impl JobKind {
-    pub(crate) fn plan_round(self, number: usize, drives: usize) -> DriveQueryRoundPlan {
-        use DriveAnswer::{Absent, Damaged, Present, Unasked};
+    pub(crate) fn writes(self) -> bool {
+        matches!(self, JobKind::Put | JobKind::Add)
+    }
+
+    /// `keys` has each key's answers so far.
+    pub(crate) fn plan_round<'a>(
+        self,
+        number: usize,
+        drives: usize,
+        mut keys: impl Iterator<Item = &'a [DriveAnswer]>,
+    ) -> DriveQueryRoundPlan {
+        use DriveAnswer::{Present, Unasked};
+        let is_unwritten =
+            |answers| !self.is_key_outcome_final(answers, RoundOperation::Put) && has_any(answers, MAY_STORE);
         let (step, asks_all, candidates): (_, _, &[_]) = match (self, number) {
-            (JobKind::Put, 0) if drives > 1 => (RoundOperation::Find, true, &[Unasked]),
-            (JobKind::Put, _) => (RoundOperation::Put, false, &[Unasked, Absent, Present, Damaged]),
+            (JobKind::Put | JobKind::Add, 0) if drives > 1 => (RoundOperation::Find, true, &[Unasked]),
+            // A get could find a copy on another drive first.
+            (JobKind::Put, _) if !keys.any(is_unwritten) => (RoundOperation::Delete, true, HAS_OLD_VALUE),
+            (JobKind::Put | JobKind::Add, _) => (RoundOperation::Put, false, MAY_STORE),
             (JobKind::Get, 0) => (RoundOperation::Load, false, &[Unasked]),
             (JobKind::Get, 1) => (RoundOperation::Find, true, &[Unasked]),
             (JobKind::Get, _) => (RoundOperation::Load, false, &[Present]),
@@ -82,13 +110,25 @@ impl JobKind {
             JobKind::Delete | JobKind::Retain(0) => {
                 answers.contains(&DriveAnswer::Done) && !answers.contains(&DriveAnswer::Failed)
             }
-            JobKind::Put | JobKind::Get | JobKind::Touch | JobKind::Retain(_) => {
+            // So does a put, since the older value would come back with that drive.
+            JobKind::Put => {
+                answers.contains(&DriveAnswer::Transferred) && !answers.contains(&DriveAnswer::Failed)
+            }
+            JobKind::Add | JobKind::Get | JobKind::Touch | JobKind::Retain(_) => {
                 answers.contains(&DriveAnswer::Done) || answers.contains(&DriveAnswer::Transferred)
             }
         }
     }
 
-    pub(crate) fn is_key_outcome_final(self, answers: &[DriveAnswer]) -> bool {
-        self.has_succeeded(answers) || answers.contains(&DriveAnswer::Fenced)
+    /// Whether a round of `step` has nothing left to do for the key.
+    pub(crate) fn is_key_outcome_final(self, answers: &[DriveAnswer], step: RoundOperation) -> bool {
+        let is_done = match self {
+            JobKind::Put => {
+                answers.contains(&DriveAnswer::Transferred)
+                    && !(step == RoundOperation::Delete && has_any(answers, HAS_OLD_VALUE))
+            }
+            _ => self.has_succeeded(answers),
+        };
+        is_done || answers.contains(&DriveAnswer::Fenced)
     }
 }

@@ -17,7 +17,7 @@ use crate::error::failed_action_error;
 use crate::health::SyscallKind;
 use crate::job::{JobKeyOnDrive, abandoned_key_error};
 use crate::lookup::{check_for_usable_value, stat_key_file};
-use crate::plan::DriveAnswer;
+use crate::plan::{DriveAnswer, JobKind};
 use crate::pool::spawn;
 use crate::staging::{DESCRIPTION_FILE_NAME, TemporaryFile, is_pinned, write_namespace_description};
 use crate::touch::{TouchEffectOnTtl, count_use};
@@ -193,6 +193,9 @@ impl<B: Buffer> PutWriter<B> {
         let key = put.key.clone();
         let epoch = put.epoch;
         let may_be_unnamed = epoch.is_some() && self.support != TmpfileSupport::Never;
+        // A link cannot replace the value of a writer that has overtaken the first attempt.
+        let may_be_unnamed =
+            may_be_unnamed && (key.kind() == JobKind::Add || put.attempt == PutAttempt::First);
         let (sender, written) = channel();
         match (self.support != TmpfileSupport::Seen)
             .then(|| create_file_unless_present(&drive, &key, may_be_unnamed))
@@ -308,7 +311,7 @@ impl<B: Buffer> PutWriter<B> {
                     Ok(DriveAnswer::Transferred)
                 }
                 // Another writer has put the key first.
-                Err(Errno::EXIST) => Ok(DriveAnswer::Done),
+                Err(Errno::EXIST) if put.key.kind() == JobKind::Add => Ok(DriveAnswer::Done),
                 Err(e) => Err(e.into()),
             };
             self.finish_or_queue_retry(put, false, result);
@@ -327,7 +330,7 @@ impl<B: Buffer> PutWriter<B> {
         if replaces && !self.drive.directory.is_outside_fencefs() {
             temporary.copy_lifetime_xattrs_from(&target, keeps_pin)?;
         }
-        if !temporary.publish(&target, replaces)? {
+        if !temporary.publish(&target, replaces || key.kind() == JobKind::Put)? {
             return Ok(DriveAnswer::Done);
         }
         if replaces && !keeps_pin {
@@ -336,7 +339,7 @@ impl<B: Buffer> PutWriter<B> {
             });
         }
         // Report the replaced value as damaged, unless a get has already done so.
-        if replaces && !self.drive.damage.has(key.name()) {
+        if replaces && key.kind() == JobKind::Add && !self.drive.damage.has(key.name()) {
             self.drive.report_damage(key.name(), || {
                 format!("had another length, and was replaced by a value of {length} bytes")
             });
@@ -394,7 +397,7 @@ impl<B: Buffer> PutWriter<B> {
     }
 }
 
-/// Creates the file of a put, unless its key has a usable value.
+/// Creates the file of a put, unless it is an add whose key has a usable value.
 fn create_file_unless_present<B>(
     drive: &Drive,
     key: &JobKeyOnDrive<B>,
@@ -404,8 +407,8 @@ fn create_file_unless_present<B>(
         return Err(abandoned_key_error());
     }
     let replaces = match check_for_usable_value(drive, key)? {
-        DriveAnswer::Present => return Ok(StagedPutFile::Nothing),
-        answer => answer == DriveAnswer::Damaged,
+        DriveAnswer::Present if key.kind() == JobKind::Add => return Ok(StagedPutFile::Nothing),
+        answer => answer != DriveAnswer::Absent,
     };
     let wants_direct = drive.should_use_direct_io(key.buffer_layout());
     drive.health.run_with_hang_detection(SyscallKind::Metadata, || {
@@ -451,8 +454,12 @@ fn may_be_caused_by_removal(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::StaleNetworkFileHandle | ErrorKind::ResourceBusy | ErrorKind::NotFound)
 }
 
-/// Whether a second attempt may succeed: other staged values took the room, or a file or directory vanished meanwhile.
+/// Whether a second attempt may succeed: other staged values took the room, a file or directory vanished meanwhile, or
+/// another writer has put the key first.
 fn may_succeed_on_retry(error: &Error) -> bool {
     may_be_caused_by_removal(error)
-        || matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+        || matches!(
+            error.kind(),
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::AlreadyExists
+        )
 }

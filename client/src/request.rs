@@ -18,12 +18,16 @@ pub enum Request<B> {
     Contains,
 }
 
-/// What to do with a batch of keys. `Put` and `Get` take one buffer for each key. Later versions may add variants.
+/// What to do with a batch of keys. `Put`, `Add` and `Get` take one buffer for each key. Later versions may add variants.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Operation<B> {
-    /// Puts values. A key that has a usable value of the same length keeps it, and its result is true.
+    /// Stores values, and replaces those that the keys have. A result is true if the key now has the given bytes, and no
+    /// drive can have others.
     Put(Vec<B>),
+    /// `Put` for keys that always stand for the same bytes, such as hashes. A key that has a usable value of the same length
+    /// keeps it, and its result is true.
+    Add(Vec<B>),
     /// Fills the buffers. A value of another length is a miss.
     Get(Vec<B>),
     /// Tells which keys have a value, without counting as a use.
@@ -56,6 +60,7 @@ impl<B> Operation<B> {
     pub(crate) fn into_kind_and_buffers(self) -> (JobKind, Vec<B>) {
         match self {
             Operation::Put(buffers) => (JobKind::Put, buffers),
+            Operation::Add(buffers) => (JobKind::Add, buffers),
             Operation::Get(buffers) => (JobKind::Get, buffers),
             Operation::Contains => (JobKind::Contains, Vec::new()),
             Operation::BackgroundContains => (JobKind::BackgroundContains, Vec::new()),

@@ -45,6 +45,7 @@ impl CallCounters {
 
     pub(crate) fn end<B>(&self, kind: JobKind, report: &Report<B>) {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
+        let kind = if kind.writes() { JobKind::Put } else { kind };
         let Some(index) = JOB_KIND_NAMES.iter().position(|(counted, _)| *counted == kind) else { return };
         let count = |flags: &[bool]| flags.iter().filter(|&&flag| flag).count();
         let totals = &mut self.totals.lock()[index];

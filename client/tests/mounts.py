@@ -58,6 +58,10 @@ def put(cache, keys, size=SIZE):
     return cache.put(keys, [aligned(value(key, size)) for key in keys])
 
 
+def add(cache, keys, size=SIZE):
+    return cache.add(keys, [aligned(value(key, size)) for key in keys])
+
+
 def load(cache, keys, size=SIZE):
     """Which keys were hits. A hit must have the right bytes."""
     buffers = [mmap.mmap(-1, size) for _ in keys]

@@ -17,7 +17,7 @@ import weakref
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, aligned, load, names, put, python, states, value, wait_for
+from mounts import PATIENCE, SIZE, add, aligned, load, names, put, python, states, value, wait_for
 
 
 def test_values_come_back_in_another_cache(mount):
@@ -30,10 +30,10 @@ def test_values_come_back_in_another_cache(mount):
     assert (mount.tenant / "k-0").read_bytes() == value("k-0")
 
 
-def test_a_key_that_is_there_keeps_its_value(mount):
+def test_an_add_keeps_the_value_that_is_there(mount):
     with fencefs.Cache(mount.tenant) as cache:
-        assert cache.put(["k", "k"], [b"first", b"other"]) == [True, True]
-        assert cache.put(["k"], [b"third"]) == [True]
+        assert cache.add(["k", "k"], [b"first", b"other"]) == [True, True]
+        assert cache.add(["k"], [b"third"]) == [True]
     assert os.listdir(mount.tenant) == ["k"]
     assert (mount.tenant / "k").read_bytes() == b"first"
     wait_for(lambda: mount.status()["staged_bytes"] == 0)
@@ -209,7 +209,7 @@ def test_a_miss_can_be_told_from_a_failure(mounts, end):
 def test_stats_count_calls_and_follow_an_idle_drive(mounts):
     mount = mounts("--size", "64MiB")
     with fencefs.Cache(mount.tenant) as cache:
-        assert put(cache, ["k"]).bytes == put(cache, ["k", "l"]).bytes == SIZE
+        assert add(cache, ["k"]).bytes == add(cache, ["k", "l"]).bytes == SIZE
         assert cache.get(["k", "none"], [bytearray(SIZE + 1)[1:], bytearray(1)]).bytes == SIZE
         stats = cache.stats()
         assert stats["put"].pop("seconds") > 0

@@ -6,7 +6,7 @@ import struct
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, load, loop_disk, names, put, run, states, value, wait_for
+from mounts import PATIENCE, SIZE, add, load, loop_disk, names, put, run, states, value, wait_for
 
 # The drive of each key k-0, k-1, ... in a list of three, as version 0.2.0 chose it.
 PLACES_OF_0_2_0 = "212211211100011111201201122102221012211211022220110012011110"
@@ -21,7 +21,7 @@ def test_all_that_version_0_2_0_stored_is_found(mounts):
         (directory / key).write_bytes(value(key))
     with fencefs.Cache([drive.tenant for drive in drives], namespace="model/one") as cache:
         assert all(cache.contains(keys) + load(cache, keys) + cache.touch(keys))
-        stored = put(cache, keys)
+        stored = add(cache, keys)
         assert all(stored) and stored.bytes == 0
         assert all(cache.delete(keys))
     assert [drive.status()["keys"] for drive in drives] == [0, 0, 0]
@@ -74,25 +74,25 @@ def test_a_drive_whose_disk_fails_gets_no_more_puts(mounts, tmp_path):
     with loop_disk(tmp_path / "image", tmp_path / "disk") as disk:
         drives = [mounts("--size", "32MiB", disk=disk), mounts("--size", "32MiB")]
         with fencefs.Cache([drive.tenant for drive in drives], timeout=PATIENCE) as cache:
-            assert all(put(cache, old))
+            assert all(add(cache, old))
             descriptor = os.open(disk, os.O_RDONLY)
             fcntl.ioctl(descriptor, FS_IOC_SHUTDOWN, WITHOUT_FLUSH)
             os.close(descriptor)
-            assert all(put(cache, new) + load(cache, new))
+            assert all(add(cache, new) + load(cache, new))
             assert not all(load(cache, old)) and states(cache)[0] != "ready"
-            assert all(put(cache, old) + load(cache, old)) and cache.stats()["healthy"]
+            assert all(add(cache, old) + load(cache, old)) and cache.stats()["healthy"]
 
 
 def test_the_other_drives_take_the_puts_of_a_dead_one(mounts):
     drives, keys = [mounts() for _ in range(3)], names("k", 150)
     with fencefs.Cache([drive.tenant for drive in drives]) as cache:
-        assert all(put(cache, keys))
+        assert all(add(cache, keys))
         shares = [os.listdir(drive.tenant) for drive in drives]
         assert sum(map(len, shares)) == 150 and min(map(len, shares)) > 18
         drives[0].kill()
         alive = [key not in shares[0] for key in keys]
         assert cache.contains(keys) == load(cache, keys) == alive
-        assert all(put(cache, keys) + load(cache, keys))
+        assert all(add(cache, keys) + load(cache, keys))
         assert all(set(os.listdir(drives[n].tenant)) > set(shares[n]) for n in (1, 2))
         with pytest.raises(OSError, match=str(drives[0].tenant)):
             cache.clear()
@@ -105,13 +105,13 @@ def test_the_other_drives_take_the_puts_of_a_dead_one(mounts):
 def test_a_drive_that_does_not_answer_is_given_up_and_taken_back(mounts):
     drives, keys = [mounts() for _ in range(2)], names("k", 40)
     with fencefs.Cache([drive.tenant for drive in drives], timeout=3) as cache:
-        wait_for(lambda: all(put(cache, keys)))
+        wait_for(lambda: all(add(cache, keys)))
         stuck = os.listdir(drives[0].tenant)
         buffers = [bytearray(SIZE) for _ in stuck]
         with drives[0].suspended():
             assert not any(cache.get(stuck, buffers))
             assert load(cache, keys) == cache.contains(keys) == [key not in stuck for key in keys]
-            assert all(put(cache, names("new", 40)) + load(cache, names("new", 40)))
+            assert all(add(cache, names("new", 40)) + load(cache, names("new", 40)))
         wait_for(lambda: all(load(cache, keys)))
         assert buffers == [bytes(SIZE)] * len(stuck), "a buffer was filled after its call had returned"
         with drives[0].suspended(), pytest.raises(TimeoutError):
@@ -122,15 +122,15 @@ def test_a_drive_that_does_not_answer_at_the_start_costs_only_its_own_keys(mount
     drives, keys = [mounts() for _ in range(2)], names("k", 40)
     paths = [drive.tenant for drive in drives]
     with fencefs.Cache(paths, timeout=PATIENCE) as cache:
-        assert all(put(cache, keys))
+        assert all(add(cache, keys))
     alive = [(paths[1] / key).exists() for key in keys]
     with drives[0].suspended():
         cache = fencefs.Cache(paths, timeout=1, events=True)
         cache.submit_get(keys, [bytearray(SIZE) for _ in keys])
-        wait_for(lambda: put(cache, names("new", 40)) and cache.completions())
-        wait_for(lambda: load(cache, keys) == alive and all(put(cache, names("new", 40))))
+        wait_for(lambda: add(cache, names("new", 40)) and cache.completions())
+        wait_for(lambda: load(cache, keys) == alive and all(add(cache, names("new", 40))))
     with cache:
-        wait_for(lambda: all(load(cache, keys) + put(cache, names("new", 40))))
+        wait_for(lambda: all(load(cache, keys) + add(cache, names("new", 40))))
         wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))
 
 
@@ -138,22 +138,22 @@ def test_a_cache_starts_without_a_drive_and_takes_it_when_it_comes(mounts, caplo
     drives, old, new = [mounts(), mounts()], names("old", 40), names("new", 40)
     paths = [drive.tenant for drive in drives]
     with fencefs.Cache(paths) as cache:
-        assert all(put(cache, old))
+        assert all(add(cache, old))
     alive = [(paths[1] / key).exists() for key in old]
     drives[0].run("umount", drives[0].root)
     with fencefs.Cache(paths, timeout=4, events=True) as cache:
         assert states(cache) == ["unreachable", "ready"] and f'"{paths[0]}" is unreachable' in caplog.text and "is mounted" in caplog.text
-        assert load(cache, old) == alive and all(put(cache, new))
+        assert load(cache, old) == alive and all(add(cache, new))
         assert [drive["mounted"] for drive in cache.stats()["drives"]] == [False, True]
         # The directory that the mount will cover is not the drive.
         drives[0].unseal()
         paths[0].mkdir()
-        assert all(put(cache, names("meanwhile", 40))) and os.listdir(paths[0]) == []
+        assert all(add(cache, names("meanwhile", 40))) and os.listdir(paths[0]) == []
         paths[0].rmdir()
         drives[0].start()
         wait_for(lambda: states(cache) == ["ready", "ready"])
         assert all(drive["mounted"] for drive in cache.stats()["drives"])
-        assert all(load(cache, old + new) + put(cache, names("later", 40))) and list(paths[0].glob("later-*"))
+        assert all(load(cache, old + new) + add(cache, names("later", 40))) and list(paths[0].glob("later-*"))
         wait_for(lambda: drives[0].remove_all() or any(event.kind == "removed" for event in cache.events()))
 
 

@@ -9,7 +9,7 @@ import signal
 
 import fencefs
 import pytest
-from mounts import PATIENCE, load, names, put, states, suspend, wait_for
+from mounts import PATIENCE, add, load, names, states, suspend, wait_for
 
 STEPS = 120
 LENGTH = 8192
@@ -52,7 +52,7 @@ class Model:
     def put(self):
         keys = self.some_keys()
         missing = [key for key in keys if not self.is_intact(key)]
-        results = self.call(lambda cache: put(cache, keys, LENGTH), [True] * len(keys))
+        results = self.call(lambda cache: add(cache, keys, LENGTH), [True] * len(keys))
         if self.is_hung():
             wait_for(lambda: not any(name.startswith(".") for drive in self.live() for name in os.listdir(drive.tenant)))
         written = []

@@ -7,7 +7,7 @@ import os
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, aligned, collect, load, loop_disk, names, put, python, run, states, value, wait_for
+from mounts import PATIENCE, SIZE, add, aligned, collect, load, loop_disk, names, put, python, run, states, value, wait_for
 
 MEMFD_SECRET = 447
 
@@ -16,12 +16,12 @@ MEMFD_SECRET = 447
 def test_a_value_of_another_length_is_missing_until_a_put_replaces_it(mount, caplog, length):
     keys = names("k", 3)
     with fencefs.Cache(mount.tenant, events=True) as cache:
-        assert all(put(cache, keys))
+        assert all(add(cache, keys))
         os.truncate(mount.tenant / "k-1", length)
         loaded = load(cache, keys)
         assert loaded == cache.contains(keys) == cache.touch(keys) == [True, False, True] and not any(loaded.failed)
         assert f'k-1" has {length} bytes' in caplog.text and cache.events() == [("evicted", "k-1", "damaged")]
-        assert put(cache, keys).bytes == SIZE and all(cache.contains(keys) + load(cache, keys))
+        assert add(cache, keys).bytes == SIZE and all(cache.contains(keys) + load(cache, keys))
         assert cache.stats()["drives"][0]["damaged"] == 1
 
 
@@ -78,8 +78,8 @@ with fencefs.Cache("/default") as cache:
 
 def test_a_repair_by_another_cache_is_noticed(mount, caplog):
     with fencefs.Cache(mount.tenant) as reader, fencefs.Cache(mount.tenant) as writer:
-        assert put(writer, ["k"], 10) == [True] and load(reader, ["k"]) == [False]
-        assert put(writer, ["k"]) == reader.contains(["k"]) == load(reader, ["k"]) == [True]
+        assert add(writer, ["k"], 10) == [True] and load(reader, ["k"]) == [False]
+        assert add(writer, ["k"]) == reader.contains(["k"]) == load(reader, ["k"]) == [True]
     assert "was replaced" in caplog.text
 
 

@@ -2,7 +2,7 @@
 
 import fencefs
 import pytest
-from mounts import PATIENCE, PRESET, load, loop_disk, names, put, run, states, wait_for
+from mounts import PATIENCE, PRESET, add, load, loop_disk, names, put, run, states, wait_for
 
 
 @pytest.mark.parametrize("first_call", ["delete", "put", "contains"])
@@ -12,7 +12,7 @@ def test_a_reload_from_a_stand_in_ends_the_failure_that_the_stand_in_began(mount
         device = run("findmnt", "-no", "SOURCE", drive).strip()
         good, bad = mounts(), mounts(disk=drive)
         with fencefs.Cache([good.tenant, bad.tenant]) as cache:
-            assert all(put(cache, old))
+            assert all(add(cache, old))
             bad.run("umount", bad.root)
             run("umount", "--lazy", drive)
             try:
@@ -22,7 +22,7 @@ def test_a_reload_from_a_stand_in_ends_the_failure_that_the_stand_in_began(mount
                 if first_call == "contains":
                     wait_for(lambda: all(cache.contains(new).failed))
                 # A stand-in would take values as small as these.
-                assert all(put(cache, new, 4096))
+                assert all(add(cache, new, 4096))
                 assert states(cache) == ["ready", "unreachable"]
                 assert "stand-in" in cache.stats()["drives"][1]["last_error"]
                 fencefs.Cache([tmp_path / "missing", bad.tenant]).close()

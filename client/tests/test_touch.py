@@ -5,7 +5,7 @@ import time
 
 import fencefs
 import pytest
-from mounts import PATIENCE, SIZE, load, names, put, python
+from mounts import PATIENCE, SIZE, add, load, names, put, python
 
 
 def counts(mount):
@@ -26,24 +26,24 @@ def test_a_touch_is_neither_a_hit_nor_a_miss(mounts, namespace):
         assert [counts(drive) for drive in drives] == before
 
 
-def test_a_touch_postpones_an_expiry_and_a_put_does_not(mount):
+def test_a_touch_postpones_an_expiry_and_an_add_does_not(mount):
     keys, old = ["touched", "put again"], int(time.time()) - 3000
     mount.run("quota", mount.root, "--tenant", "default", "--ttl", "1h")
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(put(cache, keys))
+        assert all(add(cache, keys))
         for key in keys:
             os.utime(mount.tenant / key, (old, old))
-        assert cache.touch(keys[:1]) == put(cache, keys[1:]) == [True]
+        assert cache.touch(keys[:1]) == add(cache, keys[1:]) == [True]
         for key in keys:
             os.setxattr(mount.tenant / key, "user.fencefs.ttl", b"2000")
         assert cache.touch(keys) == [True, False]
 
 
 @pytest.mark.parametrize(("mode", "is_postponed"), [(0o644, False), (0o666, True)])
-def test_another_users_touch_and_put_are_uses_and_no_hits(mounts, mode, is_postponed):
+def test_another_users_touch_and_add_are_uses_and_no_hits(mounts, mode, is_postponed):
     mount, keys = mounts("--evict", "lru", "--size", 100 * (SIZE * 5 // 2)), ["touched", "put again", "unused-0", "unused-1"]
     with fencefs.Cache(mount.tenant) as cache:
-        assert all(put(cache, keys))
+        assert all(add(cache, keys))
     old = int(time.time()) - 60
     for key in keys:
         os.setxattr(mount.tenant / key, "user.fencefs.ttl", b"3600")
@@ -54,7 +54,7 @@ def test_another_users_touch_and_put_are_uses_and_no_hits(mounts, mode, is_postp
 os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)
 with fencefs.Cache("/default") as cache:
-    assert cache.touch(["touched", "absent"]) == [True, False] and put(cache, ["put again"]) == [True]
+    assert cache.touch(["touched", "absent"]) == [True, False] and add(cache, ["put again"]) == [True]
 """
     with python(code, mount.root) as process:
         assert process.wait(PATIENCE) == 0

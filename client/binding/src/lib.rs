@@ -76,6 +76,7 @@ fn operation(name: &str, buffers: &Bound<'_, PyAny>) -> PyResult<Operation<Value
     };
     match name {
         "put" => values(false).map(Operation::Put),
+        "add" => values(false).map(Operation::Add),
         "get" => values(true).map(Operation::Get),
         "contains" => Ok(Operation::Contains),
         "background_contains" => Ok(Operation::BackgroundContains),

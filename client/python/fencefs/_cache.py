@@ -118,16 +118,25 @@ class Cache:
         _log(self._native.warnings())
 
     def put(self, keys: Keys, buffers: Iterable[Value]) -> Results:
-        """Puts values, given in the order of their prompt.
+        """Stores values, given in the order of their prompt. True means that the key now has these bytes.
 
-        A key that is there keeps its value and gives True. A value that has another length or was found unreadable is
-        replaced, and the key keeps its pin, its retention and its own time to live. Only a pin that would exceed the tenant's limit
-        is dropped, with a warning.
+        A key that is there gets the new value, and keeps its pin, its retention and its own time to live. Only a pin that would
+        exceed the tenant's limit is dropped, with a warning. A key that is given twice gets one of its values.
 
-        Such a replacement writes a named temporary file, as does any put in a plain directory or without O_TMPFILE. If the process
+        After False, the key may have either value. While one of several drives is down, the others store the values, but all
+        results are False, since an older value may come back with that drive.
+
+        A replacement writes a named temporary file, as does any put in a plain directory or without O_TMPFILE. If the process
         exits meanwhile, a key that begins with `.tmp` stays until it is evicted.
         """
         return self._run("put", keys, buffers)
+
+    def add(self, keys: Keys, buffers: Iterable[Value]) -> Results:
+        """A `put` for keys that always stand for the same bytes, such as hashes. A key that is there keeps its value and gives True.
+
+        Only a value that has another length or was found unreadable is replaced. One drive that takes a value is enough for True.
+        """
+        return self._run("add", keys, buffers)
 
     def get(self, keys: Keys, buffers: Iterable[Value]) -> Results:
         """Fills the buffers. A value of another length is a miss. The buffer of a failed read may be partly overwritten.
@@ -183,6 +192,10 @@ class Cache:
         """Starts a `put`. The buffers must not change until its completion."""
         return self._submit("put", keys, buffers)
 
+    def submit_add(self, keys: Keys, buffers: Iterable[Value]) -> Job:
+        """Starts an `add`. The buffers must not change until its completion."""
+        return self._submit("add", keys, buffers)
+
     def submit_get(self, keys: Keys, buffers: Iterable[Value]) -> Job:
         """Starts a `get`."""
         return self._submit("get", keys, buffers)
@@ -234,7 +247,7 @@ class Cache:
         It also starts a check of the drives, whose result the next call shows. All counts begin when the cache is opened.
 
         put, get, contains, touch, delete: the `jobs`, `keys`, `bytes` and `seconds` of finished jobs, and the keys by their result as
-            `hits`, `misses` and `errors`. Background lookups are not counted.
+            `hits`, `misses` and `errors`. An `add` counts as a put, and background lookups are not counted.
         jobs_in_flight: the number of jobs that have not ended.
         healthy: whether at least one drive is `ready`.
         drives: a dict for each drive, with these members:

@@ -15,7 +15,7 @@ from fencefs._uses import Uses
 # LMCache's key is model@rank@group@hash, and then @salt if there is one. No field has an "@".
 _SALT_FIELD = 4
 
-Operation: TypeAlias = Literal["put", "get", "contains", "delete"]
+Operation: TypeAlias = Literal["add", "get", "contains", "delete"]
 
 
 @dataclasses.dataclass
@@ -86,7 +86,7 @@ class Connector:
         return self._epoll.fileno()
 
     def submit_batch_set(self, keys: Sequence[str], views: Sequence[Value]) -> int:
-        return self._submit("put", keys, views)
+        return self._submit("add", keys, views)
 
     def submit_batch_get(self, keys: Sequence[str], views: Sequence[Value]) -> int:
         return self._submit("get", keys, views)

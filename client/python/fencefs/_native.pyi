@@ -3,7 +3,7 @@ from typing import Literal, TypeAlias
 
 VERSION: str
 
-Operation: TypeAlias = Literal["put", "get", "contains", "background_contains", "delete", "touch", "retain", "release"]
+Operation: TypeAlias = Literal["put", "add", "get", "contains", "background_contains", "delete", "touch", "retain", "release"]
 Outcome: TypeAlias = tuple[int, list[bool], list[bool], int, str | None, float]
 
 def hash_range(path: str, offset: int, length: int) -> bytes: ...

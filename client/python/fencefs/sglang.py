@@ -359,7 +359,7 @@ class FencefsStorage(HiCacheStorage):
         if not self._is_usable():
             return [False] * len(names)
         start = time.monotonic()
-        moved = (self.cache.get if is_load else self.cache.put)(names, values)
+        moved = (self.cache.get if is_load else self.cache.add)(names, values)
         if not is_load:
             self._retentions.stored(self.cache, itertools.compress(names, moved))
         # A page that was there already moves no bytes, and does not count.

@@ -264,7 +264,7 @@ class FencefsTier(SecondaryTierManager):
         if is_lookup:
             io = self.cache.submit_contains(names)
         else:
-            io = (self.cache.submit_get if is_load else self.cache.submit_put)(names, self._buffers(chunks))
+            io = (self.cache.submit_get if is_load else self.cache.submit_add)(names, self._buffers(chunks))
         self._transfers[io] = _Transfer(job, io, keys, names, chunks, is_load, is_lookup)
         if self._events is not None:
             self._events.begin(job)
@@ -286,7 +286,7 @@ class FencefsTier(SecondaryTierManager):
         keys = [lookup.keys[place] for place in missing]
         names = [lookup.names[place] for place in missing]
         chunks = [lookup.chunks[place] for place in missing]
-        io = self.cache.submit_put(names, self._buffers(chunks))
+        io = self.cache.submit_add(names, self._buffers(chunks))
         self._transfers[io] = _Transfer(lookup.job, io, keys, names, chunks, is_load=False)
 
     def _announce(self, job: TransferJob, names: list[str]) -> None:
