@@ -101,7 +101,8 @@ def run(args: argparse.Namespace, scratch: str) -> bool:
         return Plan(engine, checks, demo_model, binary, scratch, os.path.abspath(args.logs))
 
     if args.demo:
-        return run_isolated(environment, plan("vllm", {}, install.real_model(environment)), {})
+        variables = environment.client(args.client, os.path.join(scratch, "client"))
+        return run_isolated(environment, plan("vllm", {}, install.real_model(environment)), variables)
     install.check_tools()
     if any(check in ("indexer", "routing") for checks in args.chosen.values() for check in checks):
         environment.need(install.DYNAMO, "--no-deps")

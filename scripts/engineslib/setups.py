@@ -31,7 +31,7 @@ class Setup:
 
     @property
     def is_adapter(self) -> bool:
-        return self.page == ADAPTERS_PAGE
+        return self.page != CLIENTS_PAGE
 
 
 NATIVE_PLUGIN = {"class_name": {"type": "native_plugin", "module_path": "fencefs.lmcache", "class_name": "FencefsConnector"}}
@@ -41,11 +41,11 @@ SETUPS = {
     "vllm-fencefs": Setup(Vllm, ADAPTERS_PAGE, "FencefsTier", (*ADAPTER_CHECKS, "indexer", "routing", "chat"),
                           json=manual.router_settings(ADAPTERS_PAGE, Vllm.COLUMN)),
     "vllm-example": Setup(Vllm, CLIENTS_PAGE, "ExampleConnector", ("restart",)),
-    "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS),
+    "lmcache-fs-native": Setup(Lmcache, CLIENTS_PAGE, "fs_native", BACKEND_CHECKS, "-v 1 /mnt/cache/lmcache"),
     "lmcache-fencefs": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ADAPTER_CHECKS),
     "lmcache-fencefs-native": Setup(Lmcache, ADAPTERS_PAGE, "FencefsAdapter", ("restart",), json=NATIVE_PLUGIN),
     "sglang-fast-file": Setup(Sglang, CLIENTS_PAGE, "backend fast_file", (*BACKEND_CHECKS, "boot"), "setfattr"),
-    "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS),
+    "sglang-file": Setup(Sglang, CLIENTS_PAGE, "backend file", BACKEND_CHECKS, "setfattr"),
     "sglang-nixl": Setup(Sglang, CLIENTS_PAGE, "backend nixl", BACKEND_CHECKS, "setfattr"),
     "sglang-fencefs": Setup(Sglang, ADAPTERS_PAGE, "FencefsStorage", (*ADAPTER_CHECKS, "indexer", "chat"),
                             json=manual.router_settings(ADAPTERS_PAGE, Sglang.COLUMN)),
