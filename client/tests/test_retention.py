@@ -113,6 +113,7 @@ def test_a_release_needs_write_permission_and_ends_no_endless_pin(mounts):
         for seconds in (0, -1, float("nan"), float("inf")):
             with pytest.raises(ValueError, match="seconds must be"):
                 cache.retain(["retained"], seconds)
+    mount.tenant.chmod(0o1777)
     code = """
 os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)
@@ -267,6 +268,7 @@ def test_a_touch_of_a_retained_key_still_needs_permission(mounts):
         assert all(cache.retain(keys, 3600))
 
     def check_as_user(condition):
+        mount.tenant.chmod(0o1777)
         code = f"""
 os.chroot(sys.argv[1])
 os.setgid(1234), os.setuid(1234)

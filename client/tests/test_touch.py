@@ -49,6 +49,7 @@ def test_another_users_touch_and_add_are_uses_and_no_hits(mounts, mode, is_postp
         os.setxattr(mount.tenant / key, "user.fencefs.ttl", b"3600")
         os.utime(mount.tenant / key, (old, old))
         os.chmod(mount.tenant / key, mode)
+    mount.tenant.chmod(0o1777)
     before = counts(mount)
     code = """
 os.chroot(sys.argv[1])
