@@ -157,9 +157,63 @@ fn a_writer_that_exits_without_closing_publishes() {
         m.python("import os; os.write(os.open(os.environ['M'] + '/k', os.O_CREAT | os.O_WRONLY), b'value'); os._exit(0)")
             .ok();
         m.shell("[ $(cat $M/k) = value ]").ok();
-        let (code, said) = m.python("import os; os.write(os.open(os.environ['M'] + '/k', os.O_TRUNC | os.O_WRONLY), b'next'); os._exit(3)").failed();
-        assert_eq!(code, 3, "{said}");
-        m.shell("[ $(cat $M/k) = next ]").ok();
+    });
+}
+
+#[test]
+fn a_producer_that_fails_leaves_the_old_value() {
+    if !can_see_kills() {
+        return;
+    }
+    each(|m| {
+        let mut driver = m.peer();
+        for end in ["os._exit(3)", "1 / 0", "os.kill(os.getpid(), 2)", "os.kill(os.getpid(), 15)"] {
+            let producer = format!("import os, signal; signal.signal(2, signal.SIG_DFL); os.write(1, b'half'); {end}");
+            for script in ["python3 -c \"$0\" > $1; true", "exec python3 -c \"$0\" > $1"] {
+                driver.run("write(M + '/k', b'old')");
+                for key in ["k", "new"] {
+                    driver.run(&format!(
+                        "subprocess.run(['bash', '-c', {script:?}, {producer:?}, M + '/{key}'], stderr=subprocess.DEVNULL)"
+                    ));
+                }
+                assert_eq!(driver.text("read(M + '/k')"), "old", "{script}, {end}");
+                assert_eq!(driver.error("read(M + '/new')"), "ENOENT", "{script}, {end}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_script_keeps_its_value_although_a_command_in_it_fails() {
+    each(|m| {
+        for shell in ["bash", "dash"] {
+            let script = "{ echo a; /bin/false; sleep 600 & kill $!; wait; (exit 3); /bin/echo b; } > $M/k";
+            m.shell(&format!("echo old > $M/k; {shell} -c '{script}'")).ok();
+            assert_eq!(m.peer().text("read(M + '/k')"), "a\nb\n", "{shell}");
+        }
+    });
+}
+
+#[test]
+fn another_thread_of_the_writer_reads_no_half_value() {
+    each(|m| {
+        let mut a = m.peer();
+        a.run("from concurrent.futures import ThreadPoolExecutor; other = ThreadPoolExecutor(1)");
+        a.run("fd = os.open(M + '/k', os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'half')");
+        assert_eq!(a.error("other.submit(read, M + '/k').result()"), "ENOENT");
+        a.run("os.write(fd, b'+rest'); os.close(fd)");
+        assert_eq!(a.text("other.submit(read, M + '/k').result()"), "half+rest");
+    });
+}
+
+#[test]
+fn an_emptied_log_keeps_its_later_lines() {
+    each(|m| {
+        let mut logger = m.peer();
+        logger.run("write(M + '/log', b'x' * 9000); fd = os.open(M + '/log', os.O_WRONLY | os.O_APPEND)");
+        m.shell(": > $M/log").ok();
+        logger.run("os.write(fd, b'later'); os.close(fd)");
+        assert_eq!(m.peer().text("read(M + '/log')"), "later");
     });
 }
 
@@ -219,16 +273,27 @@ fn unlinked_while_unpublished() {
 }
 
 #[test]
-fn replacement_unlinked_while_unpublished() {
+fn a_cleaner_destroys_no_value_that_it_cannot_see() {
     each(|m| {
         let (mut a, mut b) = (m.peer(), m.peer());
+        a.run("write(M + '/k', b'old'); os.mkdir(M + '/d')");
+        a.run("fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'new')");
+        a.run("below = os.open(M + '/d/k', os.O_WRONLY | os.O_CREAT); os.write(below, b'below')");
+        m.shell("rm -rf $M/k $M/d").failed_with("Directory not empty");
+        assert_eq!(b.error("read(M + '/k')"), "ENOENT");
+        a.run("os.close(fd); os.close(below)");
+        assert_eq!(b.text("read(M + '/k') + read(M + '/d/k')"), "newbelow");
+    });
+}
+
+#[test]
+fn a_writer_that_unlinks_its_key_gives_up_the_new_value() {
+    each(|m| {
+        let mut a = m.peer();
         a.run("write(M + '/k', b'old')");
         a.run("fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC); os.write(fd, b'new')");
-        b.run("os.unlink(M + '/k')");
-        assert_eq!(b.error("read(M + '/k')"), "ENOENT");
-        a.run("os.close(fd)");
-        // As on any filesystem: what was unlinked is gone, a later close of it brings nothing back.
-        assert_eq!(b.error("read(M + '/k')"), "ENOENT");
+        a.run("os.unlink(M + '/k'); os.close(fd)");
+        assert_eq!(m.peer().error("read(M + '/k')"), "ENOENT");
     });
 }
 

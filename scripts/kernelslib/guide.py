@@ -16,7 +16,7 @@ from .programs import NEXT_PACKAGE, PACKAGE, STANDIN
 
 # The page's sections up to the first hit.
 SET_UP, HIT = ("Install", "Format the drive", "Mount", "Start vLLM"), "See it hit"
-MOST_COMMANDS = 10
+MOST_COMMANDS = 11
 # What the page expects of a host. The guest has no network, so its containers share the loopback, and the image borrows /usr.
 # needrestart restarts services without asking, as on Ubuntu 24.04.
 HOST = f"""
@@ -28,7 +28,7 @@ systemctl start podman-restart.service
 echo 'APT::Get::Assume-Yes "true"; Dpkg::Use-Pty "false";' >/etc/apt/apt.conf.d/unattended
 echo '$nrconf{{restart}} = "a"; $nrconf{{kernelhints}} = 0; $nrconf{{ucodehints}} = 0;' >/etc/needrestart/conf.d/automatic.conf
 tar -C / -cf /run/image.tar lib lib64
-podman import -q -c 'ENV PYTHONPATH={STANDIN.parents[1]}' -c 'ENTRYPOINT ["/usr/bin/python3", "-m", "kernelslib.standin"]' /run/image.tar"""
+podman import -q -c 'WORKDIR {STANDIN.parents[1]}' -c 'ENTRYPOINT ["/usr/bin/python3", "-m", "kernelslib.standin"]' /run/image.tar"""
 EARLY_START = "podman-restart.service may start before the mount"
 ENGINE = "pgrep --full '^/usr/bin/python3 -m kernelslib.standin'"
 

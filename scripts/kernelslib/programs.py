@@ -60,4 +60,6 @@ def package_files(package: Path | None, program: Path | None, scratch: Path) -> 
     control.write_text(re.sub(r"(?m)^Version: .*", r"\g<0>+next", control.read_text()))
     output("dpkg-deb", "-Znone", "--build", scratch / "next")
     scripts = {path: Path(__file__).with_name(path.name) for path in (WRITER, STANDIN)}
-    return scripts | {PACKAGE: package, NEXT_PACKAGE: scratch / "next.deb"}
+    # The stand-in only reads the adapter's source, so the wheel needs no compiled module.
+    wheel = Path(shutil.make_archive(str(scratch / "wheel"), "zip", REPOSITORY / "client/python"))
+    return scripts | {PACKAGE: package, NEXT_PACKAGE: scratch / "next.deb", PACKAGE.with_name("fencefs-first.whl"): wheel}

@@ -12,6 +12,7 @@ import signal
 import socketserver
 import sys
 import zlib
+from pathlib import Path
 
 from . import writer
 
@@ -58,8 +59,11 @@ def main() -> None:
     parser.add_argument("--enable-prompt-tokens-details", action="store_true", required=True)
     parser.add_argument("--kv-transfer-config", type=json.loads, required=True)
     (tier,) = parser.parse_args().kv_transfer_config["kv_connector_extra_config"]["secondary_tiers"]
+    adapter = Path(os.environ["PYTHONPATH"], *tier["module_path"].split(".")).with_suffix(".py")
+    if f"class {tier['type']}(" not in adapter.read_text():
+        sys.exit(f"{adapter} has no {tier['type']}")
     # vLLM does not start unless it can make its directory, and write its settings there.
-    directory = os.path.join(tier["root_dir"], "model")
+    directory = os.path.join(tier["path"], "model")
     os.makedirs(directory, exist_ok=True)
     os.chdir(directory)
     with open("config.json", "w", encoding="ascii") as settings:
