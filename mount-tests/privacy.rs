@@ -106,6 +106,7 @@ def ask(top, line):
 REMOVAL = struct.pack('IIII256sQQ', 1, 1, 0, 0, b'acme', 2, 0)
 KEYS = struct.pack('IIII', 1, 1, 0, 0)
 def arguments(size_of_errors, size): return (KEYS + bytes(size_of_errors) + b'retained').ljust(size, b'\0')
+on_control = {}
 def ioctls(top, header):
     told = []
     for number, name in re.findall(r'_IOW?R\(0xFC, (\d+), (?:struct )?(\w+)\)', header):
@@ -113,6 +114,7 @@ def ioctls(top, header):
         request = (2 if name == 'uint64_t' else 3) << 30 | len(argument) << 16 | 0xFC00 | int(number)
         for fd in opened(top, os.O_RDONLY) + opened(top, os.O_RDWR):
             told.append(attempt(lambda: fcntl.ioctl(fd, request, bytearray(argument))))
+            if os.readlink(f'/proc/self/fd/{fd}').endswith('/control'): on_control[int(number)] = told[-1]
             os.close(fd)
     assert len(told) > 30
     return told";
@@ -201,11 +203,15 @@ fn the_owner_changes_nothing_through_a_read_only_volume() {
         m.shell("chmod 755 $W; mkdir $W/volume; mount --bind -o ro $R/acme $W/volume").ok();
         let mut owner = prober(m, OWNER);
         let refusal = owner.outcome("ask(W + '/volume', 'remove-all')");
-        let told = owner.outcome("results = ioctls(W + '/volume', HEADER)");
+        let told = owner.outcome("ioctls(W + '/volume', HEADER)");
         let status = owner.outcome("everything(W + '/volume')");
         m.shell("umount -l $W/volume").ok();
         assert_eq!([refusal, told, status], ["EROFS", "ok", "ok"]);
-        assert_eq!(owner.int("results.count('EBADF')"), 2, "the removal and the retention");
+        assert_eq!(
+            owner.text("on_control[1] + on_control[10]"),
+            "EBADFEBADF",
+            "the removal and the retention"
+        );
         assert_acme_is_untouched(m);
         // The same calls work where the owner may write.
         owner.run("ioctls(R + '/acme', HEADER)");

@@ -73,6 +73,7 @@ fn the_names_of_refused_files_leave_the_kernel() {
 fn the_names_of_failed_puts_leave_the_kernel() {
     assert_names_count_as_misses(|m| {
         assert_eq!(m.control("quota tenant=default bytes=64KiB evict=never").0, Ok(()));
+        m.shell("setfattr -n user.fencefs.writes -v atomic $M").ok();
         for n in 0..11_000 {
             let mut file = fs::File::create(m.key(n.to_string())).unwrap();
             let written = file.write_all(&[1; 68 << 10]);

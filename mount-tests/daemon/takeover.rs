@@ -246,16 +246,13 @@ fn a_mount_that_lost_every_process_is_cleared_away() {
     }
 }
 
-/// A parent and a child share what the parent opened. What the child had written before the parent was killed is its own to finish, also
-/// while the daemon is about to hand the mount on.
+/// A child does not finish the value of a parent that was killed, also while the daemon is about to hand the mount on.
 #[test]
-fn what_a_child_has_written_outlasts_its_parent() {
-    if !can_hand_over() {
+fn a_child_does_not_finish_the_value_of_its_killed_parent() {
+    if !can_hand_over() || !crate::machine::can_see_kills() {
         return;
     }
     supervised(|m| {
-        // Who writes past the daemon is not known to it.
-        let is_known = m.status()["passthrough"] == false;
         for (round, is_handed_on) in [false, true].into_iter().enumerate() {
             let mut a = m.peer();
             a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_WRONLY | os.O_TRUNC); os.write(fd, b'parent')");
@@ -276,9 +273,7 @@ read(wrote)",
             a.kill();
             let mut b = m.peer();
             b.run(&format!("write(W + '/go{round}', b'x'); read(W + '/done{round}')"));
-            let left = b.run("read(M + '/k') if os.path.exists(M + '/k') else None");
-            assert_eq!(left.as_str(), is_known.then_some("parent child"), "handed on: {is_handed_on}");
-            b.run("os.path.exists(M + '/k') and os.unlink(M + '/k')");
+            assert_eq!(b.error("read(M + '/k')"), "ENOENT", "handed on: {is_handed_on}");
             assert!(!is_handed_on || wait_until(PATIENCE, || !is_alive(daemon)));
         }
     });

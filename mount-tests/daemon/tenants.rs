@@ -46,7 +46,7 @@ fn a_blank_store_gets_its_tenants_and_a_reload_changes_only_what_is_declared() {
     }
     let mut m = declaring(&format!("{TEAM}[gone]\n[default]\nowner = 7\nttl = \"1h\""));
     m.mount();
-    let others = "7:0 755 tenant default: no quota, keys live 3600 s\n0:0 755 tenant gone: no quota\n";
+    let others = "7:0 700 tenant default: no quota, keys live 3600 s\n0:0 700 tenant gone: no quota\n";
     assert_eq!(tenants(&m), format!("1000:1001 750 tenant a: quota 80 MiB, 60 MiB reserved\n{others}"));
     let mut engine = m.peer();
     engine.run("os.chdir(M + '/../a'); write('k', b'kept'); os.stat('.')");
@@ -61,7 +61,7 @@ fn a_blank_store_gets_its_tenants_and_a_reload_changes_only_what_is_declared() {
     engine.run("assert os.stat('.').st_uid == 5 and read('k') == b'kept'; os.chdir('/')");
     assert_eq!(
         tenants(&m),
-        format!("5:1001 750 tenant a: quota 80 MiB\n0:0 755 tenant b: quota 70 MiB, never evicts\n{others}")
+        format!("5:1001 750 tenant a: quota 80 MiB\n0:0 700 tenant b: quota 70 MiB, never evicts\n{others}")
     );
     assert!(!m.shell("cat $M/.fencefs/status").ok().contains(&file));
 }
@@ -150,8 +150,8 @@ fn a_tenant_that_outgrew_its_declared_limits_keeps_its_own_and_stops_nobody() {
     declare(&m, text);
     let logged = m.try_mount();
     m.find_again();
-    let served = "0:0 700 tenant a: quota 40 MiB, never evicts, keys live 3600 s\n0:0 755 tenant b: no quota\n\
-                  0:0 755 tenant c: quota 80 MiB\n0:0 755 tenant default: no quota\n";
+    let served = "0:0 700 tenant a: quota 40 MiB, never evicts, keys live 3600 s\n0:0 700 tenant b: no quota\n\
+                  0:0 700 tenant c: quota 80 MiB\n0:0 700 tenant default: no quota\n";
     assert_eq!(tenants(&m), served);
     let misfit = "tenant a keeps its stored limits, since line 3 of the tenants file does not fit";
     let status = |m: &Mount, dir: &str| m.shell(&format!("cat $R/{dir}/.fencefs/status")).ok();
@@ -262,12 +262,12 @@ fn a_declared_tenant_that_is_made_again_has_its_declared_settings() {
         return;
     }
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "[a]\nmode = \"0700\"\nquota = \"1MiB\"\nttl = \"1h\"\nkeep_directories = true\n")
+    std::fs::write(&file, "[a]\nmode = \"0750\"\nquota = \"1MiB\"\nttl = \"1h\"\nkeep_directories = true\n")
         .unwrap();
     let m = Builder::new().arg("--tenants").arg(file.path()).mount();
     m.shell(
         "umask 022; rm -rf $R/a; mkdir $R/a $R/b
-         [ $(stat -c %a $R/a) = 700 ]; [ $(stat -c %a $R/b) = 755 ]
+         [ $(stat -c %a $R/a) = 750 ]; [ $(stat -c %a $R/b) = 700 ]
          [ $(getfattr --only-values -n user.fencefs.keep_directories $R/a) = 1 ]",
     )
     .ok();

@@ -80,7 +80,7 @@ fn a_hoard_counts_after_a_reload_that_follows_its_removal_at_once() {
 fn a_borrower_needs_the_permissions_of_an_open() {
     let Some(m) = lending(Builder::new()) else { return };
     let mut a = client(&m);
-    a.run("os.chmod(os.path.dirname(R), 0o755); os.mkdir(M + '/closed', 0o744)");
+    a.run("os.chmod(os.path.dirname(R), 0o755); os.chmod(M, 0o755); os.mkdir(M + '/closed', 0o744)");
     a.run("for name in ['open', 'private', 'denied', 'closed/k']: write(f'{M}/{name}', b'v')");
     a.run("os.chmod(M + '/private', 0o600); os.chown(M + '/private', 1234, 1234)");
     a.run("os.chmod(M + '/denied', 0o604); os.chown(M + '/denied', 0, 1234)");
@@ -283,7 +283,7 @@ fn a_holder_gets_no_new_power(mkfs: &str) {
     }
     let m = Builder::new().longer_by(Duration::from_secs(90)).prepare();
     std::fs::write(m.scratch.join("holder.py"), [CALLS, HOLDER].concat()).unwrap();
-    let script = "chmod 755 $W/..; python3 $W/holder.py $W/mnt $W/disk \"$F mount $S $W/mnt --preset engines --reload\"
+    let script = "chmod 755 $W/.. $D; python3 $W/holder.py $W/mnt $W/disk \"$F mount $S $W/mnt --preset engines --reload\"
                   $F status --check $W/mnt";
     on_filesystem(&m, "320M", mkfs, "--preset engines", script);
 }

@@ -23,28 +23,17 @@ fn a_new_file_is_listed_for_its_maker() {
     });
 }
 
-/// `rm -rf` and what cleans up like it have looked at the directory; what only removes an empty one has not.
+/// A cleaner cannot see a key that is being created, so it must not take the directory away from its writer.
 #[test]
-fn a_directory_is_removed_with_what_others_create_in_it() {
+fn a_directory_stays_while_others_create_in_it() {
     each(|m| {
         let (mut a, mut b) = (m.peer(), m.peer());
-        let create = "f = open(M + '/d/log', 'w'); f.write('x'); f.flush()";
-        a.run(&format!("os.mkdir(M + '/d'); {create}"));
-        assert_eq!(b.error("os.rmdir(M + '/d')"), "ENOTEMPTY");
-        m.shell("rm -rf $M/d; [ ! -e $M/d ]").ok();
-        a.run("f.write('y'); f.close(); assert os.listdir(M) == []");
-        a.run(&format!("os.mkdir(M + '/d'); write(M + '/d/k', b'v'); {create}"));
-        b.run("shutil.rmtree(M + '/d'); assert os.listdir(M) == []");
-        a.run("f.close(); assert os.listdir(M) == []");
-        // What was begun after the look is another's.
-        a.run("os.mkdir(M + '/d')");
-        b.run("os.listdir(M + '/d')");
-        a.run(create);
-        assert_eq!(b.error("os.rmdir(M + '/d')"), "ENOTEMPTY");
+        a.run("os.mkdir(M + '/d'); write(M + '/d/k', b'v'); f = open(M + '/d/log', 'w'); f.write('x'); f.flush()");
+        assert_eq!(b.error("shutil.rmtree(M + '/d')"), "ENOTEMPTY");
         a.run("f.close()");
-        assert_eq!(b.text("read(M + '/d/log')"), "x");
+        assert_eq!(b.text("' '.join(os.listdir(M + '/d'))"), "log");
         // Its maker has seen it.
-        a.run("g = open(M + '/d/own', 'w'); os.unlink(M + '/d/log'); os.listdir(M + '/d')");
+        a.run("g = open(M + '/d/own', 'w'); os.unlink(M + '/d/log')");
         assert_eq!(a.error("os.rmdir(M + '/d')"), "ENOTEMPTY");
         a.run(
             "with tempfile.TemporaryDirectory(dir=M) as d: h = open(d + '/h', 'w'); h.write('x'); h.flush()",

@@ -53,8 +53,7 @@ fn such_a_value_is_given_up_like_any_other() {
         let (mut a, mut b) = (m.peer(), m.peer());
         a.run(MAPS);
         a.run("write(M + '/k', b'old'); fd, x = maps(M + '/k', b'n')");
-        b.run("os.unlink(M + '/k')");
-        a.run("x.close(); os.close(fd)");
+        a.run("os.unlink(M + '/k'); x.close(); os.close(fd)");
         assert_eq!(b.error("os.stat(M + '/k')"), "ENOENT");
         // Two at once: each writes a value of its own, and the last close wins.
         a.run("write(M + '/k', b'old'); fd, x = maps(M + '/k', b'1')");

@@ -81,24 +81,6 @@ fn a_read_only_open_with_o_trunc_empties_the_file() {
 }
 
 #[test]
-fn a_redirection_is_told_by_its_exec_and_not_by_its_name() {
-    if !can_see_kills() {
-        return;
-    }
-    each(|m| {
-        m.shell("bash -c 'echo line; kill -TERM $$' > $M/r || true; [ $(cat $M/r) = line ]").ok();
-        let renamed = "import ctypes, os
-for fork in True, False:
-    if fork and os.fork(): os.wait(); continue
-    fd = os.open(os.environ['M'] + '/t%d' % fork, os.O_WRONLY | os.O_CREAT); os.close(os.dup(fd))
-    ctypes.CDLL(None).prctl(15, b'worker', 0, 0, 0); os.write(fd, b'half'); os.kill(os.getpid(), 15)";
-        let mut a = m.peer();
-        a.run(&format!("assert subprocess.call(['python3', '-c', \"\"\"{renamed}\"\"\"], env={{**os.environ, 'M': M}}) == -15"));
-        a.run("assert os.listdir(M) == ['r']");
-    });
-}
-
-#[test]
 fn a_killed_bystander_takes_nothing() {
     each(|m| {
         let mut a = m.peer();

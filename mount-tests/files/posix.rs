@@ -152,6 +152,7 @@ BOTH = {'chgrp': lambda p: os.chown(p, -1, 1601), 'same group': lambda p: os.cho
         'same owner': lambda p: os.chown(p, 1502, -1), 'chmod': lambda p: os.chmod(p, 0o6770), 'fchown': descriptor}
 FILES = BOTH | {'truncate': lambda p: os.truncate(p, 1), 'append': append, 'replace': replace, 'write': write_at}
 os.umask(0)
+os.chmod(os.environ['M'], 0o755)
 places = [os.path.join(os.environ[at], 'ids') for at in 'MW']
 for place in places:
     os.mkdir(place, 0o777)

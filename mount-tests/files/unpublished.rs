@@ -168,7 +168,8 @@ fn a_producer_that_fails_leaves_the_old_value() {
     each(|m| {
         let mut driver = m.peer();
         for end in ["os._exit(3)", "1 / 0", "os.kill(os.getpid(), 2)", "os.kill(os.getpid(), 15)"] {
-            let producer = format!("import os, signal; signal.signal(2, signal.SIG_DFL); os.write(1, b'half'); {end}");
+            let producer =
+                format!("import os, signal; signal.signal(2, signal.SIG_DFL); os.write(1, b'half'); {end}");
             for script in ["python3 -c \"$0\" > $1; true", "exec python3 -c \"$0\" > $1"] {
                 driver.run("write(M + '/k', b'old')");
                 for key in ["k", "new"] {

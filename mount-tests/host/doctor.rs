@@ -50,7 +50,7 @@ fn the_readmes_recipe_serves_only_the_engines_user_and_gets_no_warning() {
 #[test]
 fn doctor_and_bench_say_exactly_when_a_cached_path_costs_a_user_a_request() {
     doctor(
-        r#"start --size 8MiB; echo v > $M/k
+        r#"start --size 8MiB; chmod 755 $M; echo v > $M/k
            asked() { sed -n 's/.*_count{.*"getxattr".*} //p' $R/.fencefs/metrics | grep . || echo 0; }
            agree() {
                before=$(asked); setpriv --reuid 3000 --regid 3000 --clear-groups stat $(yes $M/k | head -n 100) > /dev/null
@@ -112,7 +112,8 @@ fn a_cure_can_be_pasted_if_the_path_has_a_space() {
 #[test]
 fn a_tenant_that_others_can_read_is_found() {
     doctor(
-        r#"printf '[team]\nowner = "2000:0"\n' > declared; start --tenants declared; warns access "read .* in $R/team .mode 0755.$"
+        r#"printf '[team]\nowner = "2000:0"\n' > declared; start --tenants declared; healthy; [ $(grep -c 'can read' said) = 0 ]
+           chmod 755 $R/team $M; warns access "read .* in $R/team .mode 0755.$"
            chmod 750 $R/team; healthy; [ $(grep -c 'can read' said) = 0 ]
            echo v > $M/k; warns access "read .* in $M "; $F umount $R
            start --no-allow-other; healthy; [ $(grep -c 'can read' said) = 0 ]"#,

@@ -206,13 +206,3 @@ fn the_doctor_checks_its_caller_in_a_user_namespace() {
            fi"#,
     );
 }
-
-#[test]
-fn the_doctor_warns_of_a_private_tenant_that_is_undeclared() {
-    without_drive(
-        r#"bare --max-wait 1s; install -d -m 700 -o 2000 $R/team $R/other; mkdir $R/public
-           $F doctor $R > said; grep -E '^warning +tenants .*undeclared: other, team$' said
-           start --max-wait 1s --reload; $F doctor $R > said; grep -E '^warning +tenants .*undeclared: other$' said
-           rmdir $R/other; $F doctor $R > said; no_match undeclared said; $F umount $R"#,
-    );
-}

@@ -81,7 +81,7 @@ fn only_who_may_list_a_key_hears_of_it() {
     let m = Builder::new().arg("--allow-other").mount();
     m.shell(&format!(
         "cd $R; mkdir -p a/open a/unlisted/sub a/closed/sub a/acl b; echo v | tee a/{{open,unlisted,unlisted/sub,closed/sub,acl}}/k b/k
-         chown -R {OWNER} a; chmod 711 a/unlisted; chmod 744 a/closed; chmod 700 b"
+         chown -R {OWNER} a; chmod 755 a default; chmod 711 a/unlisted; chmod 744 a/closed; chmod 700 b"
     ))
     .ok();
     // Mode 755, and an entry that gives OTHER nothing.

@@ -435,7 +435,7 @@ const IOCTL: &str = r#"
 import fcntl, struct
 def call(path, number, version=1, scope=1, flags=0, tenant=b'', generation=0, reserved=0):
     argument = struct.pack('=IIII256sQQ', version, scope, flags, 0, tenant, generation, reserved)
-    fd = os.open(path, os.O_RDONLY)
+    fd = os.open(path, os.O_RDWR if number == 1 and path.endswith('control') else os.O_RDONLY)
     try: answer = fcntl.ioctl(fd, 0xc120fc00 | number, argument)
     finally: os.close(fd)
     return struct.unpack('=IIII256sQQ', answer)

@@ -12,13 +12,14 @@ def fill(fd, n):
     while n: n -= os.write(fd, b'x' * min(n, MIB))
 ";
 
-/// Tenant `t` has 8 MiB of a store of 16 MiB.
+/// Tenant `t` is atomic, and has 8 MiB of a store of 16 MiB.
 fn with_tenant(body: impl Fn(&mut Mount, &mut Peer)) {
     each_with(
         |builder| builder.size("16MiB"),
         |m| {
             let said = m.shell(&format!("mkdir $R/t; {BINARY} quota $R --tenant t --evict never 8MiB")).ok();
             assert!(said.contains("never evicts"), "{said}");
+            m.shell("setfattr -n user.fencefs.writes -v atomic $R/t").ok();
             let mut peer = m.peer();
             peer.run(PRELUDE);
             body(m, &mut peer);

@@ -217,7 +217,7 @@ mod tests {
             let file = read(saved).unwrap();
             let found: Vec<_> =
                 file.tenants.iter().map(|d| (d.tenant.as_str(), d.line, &d.settings)).collect();
-            assert_eq!(found, [("v3.1", 2, &expected), ("a", 10, &DeclaredSettings::default())]);
+            assert_eq!(found, [("v3.1", 2, &expected), ("a", 11, &DeclaredSettings::default())]);
         }
     }
 

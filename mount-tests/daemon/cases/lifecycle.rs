@@ -230,7 +230,7 @@ fn u101_who_may_see_the_mount() {
         |b| b.arg("--allow-other"),
         |m| {
             let_others_in(m);
-            shell(m, "echo x > $M/pub; chmod 600 $M/pub").ok();
+            shell(m, "chmod 755 $M; echo x > $M/pub; chmod 600 $M/pub").ok();
             assert!(as_nobody(m, "cat $M/pub").failed().1.contains("Permission denied"));
             shell(m, "chmod 644 $M/pub").ok();
             assert_eq!(as_nobody(m, "cat $M/pub").ok(), "x\n");

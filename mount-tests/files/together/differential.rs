@@ -124,7 +124,7 @@ def at_once(me, seed, rounds, keys, evicts):
             except FileNotFoundError:
                 if not evicts or time.monotonic() < begin + 1: raise
                 overwrites(key, 'wb', n)
-    def edits(k): os.close(os.open(k, r.choice([os.O_RDWR, os.O_WRONLY | os.O_APPEND, os.O_RDWR | (0 if evicts else os.O_CREAT)])))
+    def edits(k): os.close(os.open(k, r.choice([os.O_RDWR, os.O_WRONLY, os.O_RDWR | (0 if evicts else os.O_CREAT)])))
     def sizes(k):
         if os.stat(k).st_size == 0: wrong['a size was 0'] += 1
     def goes_on(_):

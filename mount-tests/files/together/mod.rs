@@ -130,10 +130,9 @@ with ThreadPoolExecutor(3) as threads:
     });
 }
 
-/// A parent and a child share what the parent opened: who lives on and writes keeps all of it, who only had it open does not
-/// make half a value whole.
+/// A parent and a child share what the parent opened: the child does not make half a value whole, even if it writes on.
 #[test]
-fn a_value_is_its_writers_child_s_once_that_writes_on() {
+fn a_killed_parent_s_value_is_not_its_child_s() {
     if !can_see_kills() {
         return;
     }
@@ -153,8 +152,7 @@ fn a_value_is_its_writers_child_s_once_that_writes_on() {
             let mut b = m.peer();
             assert_eq!(b.error("read(M + '/k')"), "ENOENT");
             b.run("write(W + '/go', b'x'); read(W + '/done')");
-            let left = b.run("read(M + '/k') if os.path.exists(M + '/k') else None");
-            assert_eq!(left.as_str(), writes.then_some("parent child"));
+            assert_eq!(b.error("read(M + '/k')"), "ENOENT");
             b.run("[os.unlink(p) for p in (W + '/go', W + '/done', M + '/k') if os.path.exists(p)]");
         }
     });
@@ -184,6 +182,7 @@ fn a_lock_file_stays_one_file_when_its_maker_is_killed() {
 #[test]
 fn a_database_keeps_what_was_committed_when_its_writer_is_killed() {
     each(|m| {
+        m.shell("setfattr -n user.fencefs.writes -v plain $M").ok();
         for journal in ["delete", "wal"] {
             let mut a = m.peer();
             a.run(&format!(
@@ -204,6 +203,7 @@ for n in range(20): c.execute('insert into t values(?)', (n,))"
 #[test]
 fn a_killed_writer_s_journal_is_there_when_its_lock_is_free() {
     each(|m| {
+        m.shell("setfattr -n user.fencefs.writes -v plain $M").ok();
         let mut b = m.peer();
         for round in 0..10 {
             let mut a = m.peer();

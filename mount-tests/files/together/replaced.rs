@@ -429,6 +429,7 @@ fn a_key_keeps_what_is_set_on_it_during_an_overwrite() {
 #[test]
 fn who_may_open_a_key_is_what_its_overwriter_sets() {
     each(|m| {
+        m.shell("chmod 755 $M").ok();
         let (mut a, mut b) = (m.peer(), m.peer());
         b.run("becomes(1503)");
         a.run(

@@ -128,10 +128,13 @@ impl Index {
             let tenants = self.order.tenants_with_young_keys();
             return tenants.into_iter().all(|number| self.end_due_post_close_protections(Some(number)));
         };
-        // The protection comes out of the tenant's own share. Large files count as the keys whose bytes they take.
+        // The protection comes out of the tenant's own share. Beside other tenants' values, large files count as the keys
+        // whose bytes they take.
         let young_bytes = self.order.young_of(tenant).next().map_or(0, |slot| self.at(slot).blocks * 512);
+        let all_bytes = self.charged().bytes;
         let keys = self.tenants.get(number as usize).map_or(0, |t| {
-            let of_that_size = t.charged_bytes().checked_div(young_bytes).unwrap_or(u64::MAX);
+            let shared_bytes = Some(t.charged_bytes()).filter(|own| *own < all_bytes);
+            let of_that_size = shared_bytes.and_then(|own| own.checked_div(young_bytes)).unwrap_or(u64::MAX);
             (t.usage.keys - t.hidden.keys).min(of_that_size.max(limits::FEWEST_WITH_YOUNG))
         });
         let nodes = &self.nodes;

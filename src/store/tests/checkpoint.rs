@@ -47,12 +47,21 @@ fn state(store: &Store) -> (Vec<(String, Key)>, Vec<String>, u64, u64) {
         .filter_map(|s| {
             let node = index.at(s);
             let dir = index.at(s).dir.as_ref()?;
-            let mode = (dir.attr.mode, dir.attr.uid, dir.attr.mtime, dir.recorded, dir.subdirs);
+            let mode = (dir.attr.mode, dir.attr.uid, dir.recorded, dir.subdirs);
             Some(format!("{:?} {mode:?} {}", node.name.escape_ascii().to_string(), node.blocks))
         })
         .collect();
     dirs.sort();
     (order, dirs, index.usage.bytes, index.pinned_bytes)
+}
+
+/// The directories' times, which only a checkpoint restores exactly.
+fn times(store: &Store) -> Vec<Timespec> {
+    let index = store.index().lock();
+    let named = index.linked_slots().filter(|s| !index.is_dir_for_non_path_keys(*s));
+    let mut times: Vec<_> = named.filter_map(|s| Some(index.at(s).dir.as_ref()?.attr.mtime)).collect();
+    times.sort();
+    times
 }
 
 fn scanned(store: &Store) -> u64 {
@@ -92,10 +101,12 @@ fn a_clean_stop_is_believed_once() {
     let mut bench = rich();
     let tree_before = tree(&bench);
     let before = state(&bench);
+    let times_before = times(&bench);
     // `before` was captured after `tree_before`, because reading the tree changes the eviction order.
     for round in 0..3 {
         bench.close_and_reopen();
         assert_eq!(state(&bench), before, "round {round}");
+        assert_eq!(times(&bench), times_before, "round {round}");
         assert_eq!(scanned(&bench), 0);
         assert!(!checkpoint(&bench).exists() && mark(&bench).is_none());
         bench.sound();
@@ -419,9 +430,9 @@ fn nothing_changes_behind_a_checkpoint() {
     refused(put(&bench, b"new", b"new").unwrap_err());
     refused(bench.unlink(default_dir(&bench), b"one").unwrap_err());
     refused(bench.make_dir(default_dir(&bench), b"new", owner()).unwrap_err());
-    bench.evict_to_percent(0);
     drop(staged);
     let before = state(&bench);
+    bench.evict_to_percent(0);
     bench.reopen();
     assert_eq!((scanned(&bench), state(&bench)), (0, before));
     bench.sound();

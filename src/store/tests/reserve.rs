@@ -184,7 +184,7 @@ fn a_reserve_does_not_let_empty_keys_evict_other_tenants() {
     for n in 0..60 {
         put(&bench, format!("k{n}").as_bytes(), b"x").unwrap();
     }
-    assert_eq!((names(&bench).len(), names_of(&bench, t).len()), (60, 40));
+    assert_eq!((names(&bench).len(), names_of(&bench, t).len()), (60, 12), "12 is its allowance");
     assert!(bench.child(t, b"value").is_some(), "its reserve protects the value");
     bench.sound();
 }

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
+use super::limits::Binding;
 use super::model::{PERIOD_SECONDS, TTL_SECONDS};
 use super::steps::{Data, Op, Path};
 use super::world::{World, Writer};
@@ -235,6 +236,10 @@ impl World<'_> {
                 store.evictor().scan_deadlines_and_delete_expired(TimeSlice::endless());
                 store.mover().advance_all_directory_renames(limits::FOLLOWERS_AT_ONCE, TimeSlice::endless());
                 store.evictor().reclaim_excess_empty_directories(TimeSlice::endless());
+                if self.binding == Binding::Inodes {
+                    // The inodes of the reclaimed directories would raise the limit under test.
+                    self.adjust_room();
+                }
                 store.evictor().evict_to_watermarks();
                 store.survivors().poll_open_files();
                 Ok(())

@@ -50,7 +50,9 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
             let kept: Vec<_> = (0..20).flat_map(|n| [put(reserved, n), put(plain, n)]).collect();
             for n in 0..1600 {
                 if let Err(e) = flood(&store, flooder, n.to_string().as_bytes()) {
-                    assert!(matches!(e.kind(), Kind::TenantQuota | Kind::NoSpace), "{what}, {evict:?}: {e}");
+                    // Only a mount protects a new directory from being reclaimed.
+                    let is_refusal = matches!(e.kind(), Kind::TenantQuota | Kind::NoSpace | Kind::NotFound);
+                    assert!(is_refusal, "{what}, {evict:?}: {e}");
                 }
                 store.evictor().evict_to_watermarks();
             }
