@@ -34,9 +34,7 @@ def test_a_touch_postpones_an_expiry_and_an_add_does_not(mount):
         for key in keys:
             os.utime(mount.tenant / key, (old, old))
         assert cache.touch(keys[:1]) == add(cache, keys[1:]) == [True]
-        for key in keys:
-            os.setxattr(mount.tenant / key, "user.fencefs.ttl", b"2000")
-        assert cache.touch(keys) == [True, False]
+        assert [(mount.tenant / key).stat().st_mtime > old for key in keys] == [True, False]
 
 
 @pytest.mark.parametrize(("mode", "is_postponed"), [(0o644, False), (0o666, True)])

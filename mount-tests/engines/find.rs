@@ -27,7 +27,7 @@ fn keys_are_found_without_a_hit_or_a_miss() {
     each(|m| {
         let mut a = finder(m);
         a.run("os.mkdir(M + '/d'); write(M + '/d/k', b'v'); write(M + '/old', b'v')");
-        a.run("os.setxattr(M + '/old', 'user.fencefs.ttl', b'60'); os.utime(M + '/old', (0, 0))");
+        a.run("os.setxattr(M + '/old', 'user.fencefs.ttl', b'1')\nwhile os.path.exists(M + '/old'): time.sleep(0.05)");
         let counts = || ["hits", "misses"].map(|name| m.status_number(name));
         let before = counts();
         a.run("keys = [b'd/k', b'd/none', b'none/k', b'd', b'old', b'k' * 4000]");

@@ -30,7 +30,7 @@ fn a_batch_finds_what_paths_find_and_counts_as_they_do() {
     let Some(m) = lending(Builder::new()) else { return };
     let mut a = client(&m);
     a.run("write(M + '/k', b'value'); os.mkdir(M + '/d'); os.symlink('k', M + '/link'); write(M + '/old', b'v')");
-    a.run("os.setxattr(M + '/old', 'user.fencefs.ttl', b'60'); os.utime(M + '/old', (0, 0))");
+    a.run("os.setxattr(M + '/old', 'user.fencefs.ttl', b'1')\nwhile os.path.exists(M + '/old'): time.sleep(0.05)");
     a.run("staged = os.open(M + '/staged', os.O_CREAT | os.O_WRONLY); channel = Channel(M); channel.read(['k'])");
     let counts = || ["hits", "misses"].map(|name| m.status_number(name));
     let [hits, misses] = counts();

@@ -188,16 +188,16 @@ except OSError as e: assert e.errno == 61, e
 #[test]
 fn what_is_touched_lives_on_and_what_is_aged_does_not() {
     each(|m| {
-        fs::write(m.key("k"), b"v").unwrap();
-        set(&m.key("k"), "600").unwrap();
-        m.shell("touch -d '9 minutes ago' $M/k; touch $M/k; cat $M/k > $W/out").ok();
-        m.shell("touch -d '9 minutes ago' $M/k; echo more >> $M/k").ok();
+        m.shell("echo v > $M/k; touch -d '9 minutes ago' $M/k; echo more >> $M/k").ok();
         assert!(changed(&m.key("k")).elapsed().unwrap_or_default() < Duration::from_secs(100));
+        m.shell("touch -d '1 hour' $M/k; echo v > $M/untouched").ok();
+        assert_eq!(m.control("quota tenant=default ttl=1s").0, Ok(()));
+        assert!(wait_until(SHORT_LIFE + SOON, || expired(m) == 1), "{}", m.status());
         setxattr(m.key("k"), "user.fencefs.pin", b"1", XattrFlags::empty()).unwrap();
         m.shell("touch -d '1 hour ago' $M/k; cat $M/k > $W/out").ok();
-        assert_eq!(expired(m), 0);
+        assert_eq!(expired(m), 1);
         setxattr(m.key("k"), "user.fencefs.pin", b"0", XattrFlags::empty()).unwrap();
-        assert!(wait_until(SOON, || expired(m) == 1 && !m.key("k").exists()), "{}", m.status());
+        assert!(wait_until(SOON, || expired(m) == 2 && !m.key("k").exists()), "{}", m.status());
     });
 }
 
@@ -230,10 +230,12 @@ fn a_key_that_cannot_be_deleted_is_gone_all_the_same() {
 fn a_restart_forgets_no_time() {
     each(|m| {
         for clean in [true, false] {
+            assert_eq!(m.control("quota tenant=default ttl=none").0, Ok(()));
             m.shell("for k in old own young; do echo v > $M/$k; done; mkdir -p $R/t; echo v > $R/t/own").ok();
-            set(&m.key("own"), "60").unwrap();
-            set(&m.mnt.join("t/own"), "60").unwrap();
-            assert_eq!(m.control("quota tenant=default ttl=1h").0, Ok(()));
+            m.shell("touch -d '1 hour' $M/*").ok();
+            set(&m.key("own"), "1").unwrap();
+            set(&m.mnt.join("t/own"), "600").unwrap();
+            assert_eq!(m.control("quota tenant=default ttl=1s").0, Ok(()));
             let records = [m.record_of("old"), m.record_of("own")];
             if clean {
                 m.umount();
@@ -244,12 +246,13 @@ fn a_restart_forgets_no_time() {
             for record in records {
                 File::options().write(true).open(record).unwrap().set_modified(past).unwrap();
             }
+            std::thread::sleep(Duration::from_secs(1));
             m.mount();
             assert!(!m.key("old").exists() && !m.key("own").exists(), "clean {clean}");
             assert_eq!(names(&m.keys()), ["young"], "clean {clean}");
-            assert_eq!(get(&m.mnt.join("t/own")).unwrap(), "60");
+            assert_eq!(get(&m.mnt.join("t/own")).unwrap(), "600");
             assert!(wait_until(SOON, || expired(m) == 2 && m.status_number("keys") == 2), "{}", m.status());
-            assert_eq!(m.control("quota tenant=default").1["ttl_seconds"], 3600);
+            assert_eq!(m.control("quota tenant=default").1["ttl_seconds"], 1);
         }
     });
 }
@@ -287,22 +290,14 @@ fn a_time_and_a_pin_that_are_set_during_the_publication() {
     });
 }
 
-/// A time in the past is as good as that much waiting: it is set, and the key is over.
 #[test]
-fn a_time_that_ends_a_key_is_set_without_an_error() {
+fn a_file_with_an_old_mtime_lives_from_when_it_was_stored() {
     each(|m| {
-        m.shell(
-            "for i in $(seq 10); do
-               for how in -d '-c -d'; do
-                 echo x > $M/k; setfattr -n user.fencefs.ttl -v 3600 $M/k; touch $how 2020-01-01 $M/k
-                 for n in $(seq 200); do [ -e $M/k ] || break; sleep 0.05; done; [ ! -e $M/k ]
-               done
-             done",
-        )
-        .ok();
-        // By its path, where `touch -c` would hide ENOENT.
-        m.peer().run(
-            "k = M + '/l'; write(k, b'x'); os.setxattr(k, 'user.fencefs.ttl', b'3600'); os.utime(k, (7, 7))",
-        );
+        assert_eq!(m.control("quota tenant=default ttl=1h").0, Ok(()));
+        m.shell("seq 9000 > $W/k; touch -d '30 days ago' $W/k; cp -a $W/k $M/copied; mv $W/k $M/moved").ok();
+        m.shell("echo v > $M/touched; touch -d 2020-01-01 $M/touched; cat $M/* > $W/out").ok();
+        m.crash();
+        assert_eq!(names(&m.keys()), ["copied", "moved", "touched"]);
+        assert!(changed(&m.key("moved")).elapsed().unwrap() > Duration::from_hours(24));
     });
 }

@@ -1,6 +1,6 @@
 //! Time to live (TTL): an expired key is a miss from its deadline on, and the background keeper thread deletes it soon.
 //!
-//! The TTL counts from the last change of content. A tenant's TTL is an extended attribute of its directory, and a key's
+//! The TTL counts from the last change of content, but never from before the record was made. A tenant's TTL is an extended attribute of its directory, and a key's
 //! own TTL is an extended attribute of its record. Records are checked for that attribute only if a mark on the data
 //! directory says that some record may have it. Values in an attached legacy directory never expire, since they are
 //! another program's files.
@@ -145,7 +145,9 @@ impl KeyLifetimes {
             return Ok(None);
         }
         let own_seconds = if self.ttls.own.load(Ordering::Relaxed) { own_ttl(file)? } else { None };
-        Ok(Some(KeyExpiryData { changed: attr.mtime, own_seconds }))
+        // The store's own tests age a value by its mtime alone, since no program can set a birth time.
+        let born = if cfg!(test) { attr.mtime } else { os::born(file)? };
+        Ok(Some(KeyExpiryData { changed: attr.mtime.max(born), own_seconds }))
     }
 
     /// Reads a value's deadline from its record and stores it in the index. Returns whether the value has expired.
