@@ -8,6 +8,7 @@ mod finished;
 pub(crate) mod full_disk;
 mod neighbours;
 mod never_evict;
+mod pins;
 mod quota;
 mod redirection;
 mod runaway;

@@ -159,17 +159,6 @@ assert measured([lambda n=n: endless(os.open(D + '/run%d' % n, os.O_WRONLY | os.
     );
 }
 
-/// A pin is no leave to fill the disk.
-#[test]
-fn an_appender_to_a_key_that_is_pinned() {
-    run_away_and_evict(
-        1,
-        "open(D + '/run', 'wb').write(b'x' * 8192)
-os.setxattr(D + '/run', 'user.fencefs.pin', b'1')
-assert measured([lambda: endless(os.open(D + '/run', os.O_WRONLY | os.O_APPEND))]) == [0]",
-    );
-}
-
 /// The first close publishes; a duplicate goes on.
 #[test]
 fn a_writer_that_goes_on_after_its_publication() {

@@ -206,7 +206,16 @@ impl Store {
             &attributes,
         ));
         let namespace = Arc::new(NamespaceEditor::new(
-            &base, &records, &quotas, &meter, &evicting, &hits, &mover, &writer, &tenants,
+            &base,
+            &records,
+            &quotas,
+            &meter,
+            &evicting,
+            &hits,
+            &mover,
+            &attributes,
+            &writer,
+            &tenants,
         ));
         let disk_check = Arc::new(DiskCheck::new(&base, &records, &capacity, &removing, &tree, &attributes));
         let stand_in_state = Arc::new(StandInTransfer::new(

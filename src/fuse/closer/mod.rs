@@ -114,7 +114,7 @@ impl FileCloser {
             handle.edits.inspect(|id| {
                 self.publisher.note_temp_file_edited_in_place(*id, UnfinishedPutState::after_successful_close)
             });
-            if handle.edits.is_some() && self.publisher.has_fsync_durability() {
+            if handle.edits.is_some_and(|id| self.syncs_at_close(id)) {
                 let attributes = Arc::clone(&self.attributes);
                 return self.workers.run(move || {
                     reply.answer(attributes.sync_value(
@@ -222,7 +222,7 @@ impl FileCloser {
         }
         writing.integrity.require_no_data_lost()?;
         // Writes since the publication changed the value in place. The close must make them durable too.
-        if self.publisher.has_fsync_durability() {
+        if self.syncs_at_close(writing.node) {
             self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)?;
         }
         // If an fsync published the value, it may not have waited for the kernel to forget the old entry.
@@ -249,6 +249,11 @@ impl FileCloser {
         FlushFacts { process, opened_by, failure, is_fork, content, has_failed_call }
     }
 
+    /// Whether a close must make the file's content survive a power loss.
+    fn syncs_at_close(&self, id: NodeId) -> bool {
+        self.publisher.has_fsync_durability() || self.records.keeps_closed_values(id)
+    }
+
     /// Whether a close may take long, so that it must run on the pool. `attr` is that of the handle's file, if known.
     fn may_close_slowly(&self, handle: &Handle, attr: Option<Attr>) -> bool {
         let attr = || {
@@ -262,7 +267,7 @@ impl FileCloser {
                 || self.quotas.must_evict_for(attr().allocated_bytes())
                 || self.horizon.predicts_sync_before_publishing(writing.begun)
         };
-        self.publisher.has_fsync_durability()
+        self.syncs_at_close(handle.open.node)
             || self.reader.keeps_checksums() && is_read_back(attr().size_bytes)
             || handle.writing.as_ref().is_some_and(|writing| writing.is_staged() && publishes_slowly(writing))
     }

@@ -12,7 +12,7 @@
 //!   the old value is tiny or still being written, if the daemon cannot see the writer's process, or through
 //!   `/proc/self/fd`. Other descriptors of such an inode, and those of a discarded value, can be affected too.
 //! - With passthrough, for a writer with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
-//!   The same holds after an open with O_DIRECT under `--direct-io lenient`.
+//!   The same holds for an edit of a pinned key, and after an open with O_DIRECT under `--direct-io lenient`.
 //! - Without passthrough or with checksums, from Linux 6.6 on: for a writer with O_RDWR, O_APPEND or O_TMPFILE, an
 //!   edit in place, and a reader of a file that is empty, unlinked or being written. With `--uncached-writes`, this holds
 //!   for every writer.
@@ -292,6 +292,8 @@ impl FileOpener {
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.
             || self.capacity.must_reserve_before_growth(open.node)
+            // The same holds for a write that would cost a value its pin.
+            || self.records.is_pinned(open.node)
     }
 
     /// Whether a descriptor must bypass the page cache. The kernel unlocks a changed page before the daemon has the change, and a

@@ -185,7 +185,7 @@ impl AttributeWriter {
         Ok(done)
     }
 
-    /// Durably pins a value with no deadline, or ends both its pin and any temporary protection from eviction.
+    /// Pins and syncs a value, with no deadline, or ends both its pin and any temporary protection from eviction.
     pub(crate) fn set_pinned(&self, id: NodeId, pinned: bool) -> Result<()> {
         let tenant_epoch = self.records.tenant_epoch_of(id)?;
         self.change_value_record_under_lock(
@@ -200,6 +200,9 @@ impl AttributeWriter {
                     let bytes = os::stat(file)?.allocated_bytes();
                     self.quotas.check_pin_limit(&tenant_epoch, file, bytes, counted)?;
                 }
+                if pinned {
+                    record.synced = self.write_out_value(id, file)?;
+                }
                 if !pinned {
                     self.lifetimes.end_retention(id, file)?;
                 }
@@ -211,7 +214,11 @@ impl AttributeWriter {
                         index.set_pinned(id, pinned)?;
                     }
                 }
-                self.lifetimes.update_deadline_after_change(id, file)
+                self.lifetimes.update_deadline_after_change(id, file)?;
+                if pinned {
+                    self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::sync_file(file))?;
+                }
+                Ok(())
             },
         )
     }

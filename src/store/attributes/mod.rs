@@ -5,6 +5,7 @@
 
 pub mod change;
 mod extended;
+mod protection;
 mod sync;
 
 use std::sync::Arc;

@@ -3,6 +3,7 @@
 use std::fs::File;
 
 use super::AttributeWriter;
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Kind, Result};
 use crate::format::record::Record;
 use crate::os;
@@ -10,6 +11,17 @@ use crate::store::NodeId;
 use crate::store::disk::horizon::is_marked_synced;
 
 impl AttributeWriter {
+    /// Writes a published value's data to the disk, so that a start after a power loss can trust it. Returns whether its
+    /// record must be flagged as synced for that.
+    pub(super) fn write_out_value(&self, id: NodeId, file: &File) -> Result<bool> {
+        require_blocking_allowed("a sync")?;
+        self.horizon.sync_record_or_mark_damaged(id.0, file, |file| os::write_out(file))?;
+        if !self.root.notes_syncs && !self.horizon.was_created_before_last_sync(file) {
+            self.horizon.sync_filesystem_and_save_time()?;
+        }
+        Ok(self.root.notes_syncs)
+    }
+
     /// fsync of a published value, or fdatasync with `data_only`. The value then survives a power loss, and
     /// the next start trusts it.
     pub(crate) fn sync_value(&self, id: NodeId, file: &File, data_only: bool) -> Result<()> {

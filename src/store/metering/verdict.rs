@@ -5,8 +5,8 @@
 //! When a program extends an existing value in place, the added bytes count as a write in progress. They
 //! become used space when the file is closed, or when it has not grown for a second.
 //!
-//! - If the value grows larger than the store's quota, fencefs evicts that key at once, even if it is pinned.
-//!   The writer's fsync and close then fail with ENOSPC.
+//! - If the value grows larger than the store's quota, fencefs evicts that key at once. The writer's fsync
+//!   and close then fail with ENOSPC. A key that was pinned when it was opened stays, and the write fails.
 //! - The same happens if the disk is full and the value has grown by 16 MiB.
 //! - If an unpinned value grows larger than its tenant's quota, fencefs evicts that key at its last close,
 //!   with the error EDQUOT.
@@ -100,12 +100,10 @@ pub(in crate::store) fn decide_whether_file_may_grow(
             Discard(GrowthRefusalCause::TenantQuota)
         }
         (GrowthCheckOccasion::Allocation(_), Some(cause)) => Refuse(cause),
-        (_, Some(cause)) => Discard(cause),
-        (GrowthCheckOccasion::Write | GrowthCheckOccasion::Allocation(_), None)
-            if file.is_above_pin_limit =>
-        {
+        (GrowthCheckOccasion::Write | GrowthCheckOccasion::Allocation(_), _) if file.is_above_pin_limit => {
             Refuse(GrowthRefusalCause::PinLimit)
         }
+        (_, Some(cause)) => Discard(cause),
         (GrowthCheckOccasion::Write | GrowthCheckOccasion::Close, None) => Proceed,
         (GrowthCheckOccasion::Allocation(holdings), None) => holdings
             .first_shortage_refusing_tenant(file.tenant)

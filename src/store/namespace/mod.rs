@@ -1,6 +1,6 @@
 //! `NamespaceEditor` makes, renames and deletes directories and the names of keys. It owns no state.
 //!
-//! It may call `TenantEditor`, `ValueWriter`, `RecordMover`, and the lower-level components among its fields.
+//! It may call `TenantEditor`, `ValueWriter`, `AttributeWriter`, `RecordMover`, and the lower-level components among its fields.
 
 mod directories;
 pub mod names;
@@ -9,6 +9,7 @@ pub(super) mod rename;
 
 use std::sync::Arc;
 
+use crate::store::attributes::AttributeWriter;
 use crate::store::base::SharedStoreParts;
 use crate::store::counting::shared::SharedCounters;
 use crate::store::disk::Disk;
@@ -29,6 +30,7 @@ use crate::store::writing::ValueWriter;
 pub(crate) struct NamespaceEditor {
     tenants: Arc<TenantEditor>,
     writer: Arc<ValueWriter>,
+    attributes: Arc<AttributeWriter>,
     mover: Arc<RecordMover>,
     hits: Arc<HitCounter>,
     evicting: Arc<Evictor>,
@@ -53,12 +55,14 @@ impl NamespaceEditor {
         evicting: &Arc<Evictor>,
         hits: &Arc<HitCounter>,
         mover: &Arc<RecordMover>,
+        attributes: &Arc<AttributeWriter>,
         writer: &Arc<ValueWriter>,
         tenants: &Arc<TenantEditor>,
     ) -> Self {
         NamespaceEditor {
             tenants: Arc::clone(tenants),
             writer: Arc::clone(writer),
+            attributes: Arc::clone(attributes),
             mover: Arc::clone(mover),
             hits: Arc::clone(hits),
             evicting: Arc::clone(evicting),

@@ -3,8 +3,8 @@
 //! # Pins and retentions (docs/reference/capacity.md)
 //!
 //! Growing a pinned key fails with EDQUOT if that would exceed the [limit on pins](../capacity.md#pins). But
-//! the daemon cannot refuse a write that uses passthrough. If such a write grows a pinned key beyond the
-//! limit, the key loses its pin, and close(2) returns EDQUOT.
+//! the daemon cannot refuse the passthrough writes of a descriptor that was opened before the pin. If they grow
+//! the key beyond the limit, it loses its pin, and close(2) returns EDQUOT.
 //!
 //! These rules apply to [retentions](../capacity.md#retentions):
 //!

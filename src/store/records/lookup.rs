@@ -8,6 +8,7 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Key, MAX_KEY_BYTES, RecordKind, Tenant};
 use crate::os;
 use crate::scope::Scope;
+use crate::store::disk::horizon::is_marked_synced;
 use crate::store::disk::record_file::RecordPath;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::{Index, NOWHERE, NodeId, ROOT};
@@ -99,6 +100,17 @@ impl Records {
             return self.tenant_epoch(tenant).into_iter().collect();
         }
         self.index.lock().tenants.iter().filter(|t| t.live).map(|t| Arc::clone(&t.home)).collect()
+    }
+
+    /// Returns whether the record at `place` was synced by itself, so that a power loss must leave its key a value.
+    pub(in crate::store) fn is_synced(&self, home: &TenantEpoch, place: &RecordPath) -> Result<bool> {
+        let file = home.dir.open_file(place.current_location_during_rename(home).path(), false)?;
+        file.map_or(Ok(false), |file| is_marked_synced(&file))
+    }
+
+    /// Returns whether a node's tenant is atomic and never evicts, so that a close must make its value durable.
+    pub(crate) fn keeps_closed_values(&self, id: NodeId) -> bool {
+        self.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.never_evicts() && !tenant.is_plain())
     }
 
     /// Returns whether a linked node is pinned against eviction with no deadline.

@@ -48,6 +48,8 @@ pub struct Staged {
     pub(super) progress: PublishProgress,
     /// Whether the value will be published pinned, as set with `user.fencefs.pin`.
     pub pinned: bool,
+    /// The pin came from the value that a publication was about to replace.
+    pub(super) has_inherited_pin: bool,
     writer: Arc<ValueWriter>,
     /// `Some(bits)` if the value overwrites an existing file: it keeps that file's owner and mode, except for the
     /// set-id `bits` that writing has cleared. `None` if it is a new file, which replaces whatever has the key.
@@ -198,7 +200,7 @@ impl Staged {
         self.inheritance = AttributeInheritance::Always;
     }
 
-    /// Notes that `client` renames the value. It then replaces any value at the new name, and inherits nothing from it.
+    /// Notes that `client` renames the value. It then replaces any value at the new name, and inherits only its protection.
     pub(crate) fn mark_as_renamed_by(&mut self, client: Option<Opener>) {
         (self.overwrites, self.opener, self.named_by) = (None, client.or(self.opener), NamingSyscall::Rename);
     }
@@ -395,6 +397,7 @@ impl ValueWriter {
             pinned: false,
             overwrites: None,
             inheritance: AttributeInheritance::Never,
+            has_inherited_pin: false,
             written_out: false,
             has_freed_room: false,
             opener: None,

@@ -17,6 +17,7 @@ use super::world::{LOW_WATERMARK_PERCENT, STORE_QUOTA_BYTES, WRITERS, World};
 use crate::config::{Checksum, TenantEviction};
 use crate::error::{Kind, Result};
 use crate::key::RecordKind;
+use crate::os::RenameHow;
 use crate::store::counters::Reason;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::legacy::OpenValue;
@@ -365,6 +366,25 @@ impl World<'_> {
         {
             expected.retained = 0;
         }
+        // A value inherits a retention only within that limit too.
+        let replaced = match outcome.op {
+            Op::Rename { from, to, how: RenameHow::Replace } => Some((to.clone(), before.value(from))),
+            Op::Put { .. } | Op::Close { .. } | Op::Name { .. } => {
+                let is_new = |path: &&Path| {
+                    before.value(path).map(|it| &it.bytes) != after.value(path).map(|it| &it.bytes)
+                };
+                after.tree.keys().find(is_new).map(|path| (path.clone(), None))
+            }
+            _ => None,
+        };
+        if let Some((path, source)) = replaced
+            && let (Some(old), Some(now)) = (before.value(&path), seen.value(&path))
+            && let Some(Entry::Value(expected)) = after.tree.get_mut(&path)
+            && (now.bytes.len() > old.bytes.len() || old.bytes.contains(&0) || outcome.is_tight)
+            && now.retained == source.map_or(0, |source| source.retained)
+        {
+            expected.retained = now.retained;
+        }
         match outcome.op {
             _ if outcome.result.is_ok() => vec![after],
             // A removal hides its keys as soon as it is accepted, even if a later step fails.
@@ -376,13 +396,20 @@ impl World<'_> {
             }
             // An edit can fail at its close, for an exceeded quota, after its write has already taken effect.
             Op::Edit { .. } => vec![before, after],
-            // A rename by a copy leaves both keys if it cannot delete the old one.
-            Op::Rename { from, .. }
+            // A failed rename may have protected its source already. One by a copy leaves both keys if it cannot delete the old one.
+            Op::Rename { from, to, .. }
                 if outcome.is_faulted && before.tree.get(from).is_some_and(|entry| *entry != Entry::Dir) =>
             {
-                let mut both = after.clone();
-                both.tree.entry(from.clone()).or_insert_with(|| before.tree[from].clone());
-                vec![before, after, both]
+                let mut protected = before.clone();
+                if let Some(Entry::Value(value)) = protected.tree.get_mut(from) {
+                    value.inherit(before.value(to));
+                }
+                let both = [&before, &protected].map(|state| {
+                    let mut both = after.clone();
+                    both.tree.entry(from.clone()).or_insert_with(|| state.tree[from].clone());
+                    both
+                });
+                [before, after, protected].into_iter().chain(both).collect()
             }
             _ if outcome.is_faulted => vec![before, after],
             _ => vec![before],

@@ -32,6 +32,13 @@ impl Value {
     pub(super) fn is_protected(&self) -> bool {
         self.pinned || self.retained > 0
     }
+
+    /// Takes over the protection of the value that this one replaces.
+    pub(super) fn inherit(&mut self, old: Option<&Value>) {
+        let Some(old) = old else { return };
+        self.pinned |= old.pinned;
+        self.retained = if self.pinned { 0 } else { self.retained.max(old.retained) };
+    }
 }
 
 impl fmt::Debug for Value {
@@ -104,7 +111,8 @@ impl Model {
     pub(super) fn apply(&mut self, op: &Op) -> Option<Answer> {
         let done = match op {
             Op::Put { path, data, pinned } => {
-                let value = Value { bytes: data.bytes().into(), pinned: *pinned, ..Value::default() };
+                let mut value = Value { bytes: data.bytes().into(), pinned: *pinned, ..Value::default() };
+                value.inherit(self.value(path));
                 self.create(path, Entry::Value(value))?
             }
             Op::MakeDir(path) => self.create(path, Entry::Dir)?,
@@ -232,6 +240,8 @@ impl Model {
         let mut moved = self.take(from, to);
         if how == RenameHow::Exchange {
             moved.extend(self.take(to, from));
+        } else if let Some(Entry::Value(value)) = moved.get_mut(to) {
+            value.inherit(self.value(to));
         }
         self.tree.extend(moved);
         Some(answer)

@@ -1,0 +1,74 @@
+//! A value that is renamed over another takes over its pin and its retention, and survives a power loss if that one did.
+
+use std::fs::File;
+
+use super::AttributeWriter;
+use crate::error::Result;
+use crate::key::RecordKind;
+use crate::store::epoch::home::TenantEpoch;
+use crate::store::index::NodeId;
+use crate::store::index::tenant_entry::Usage;
+use crate::store::quotas::pins::CountedPins;
+use crate::store::record_file::{RecordLookup, key_not_found_error};
+use crate::store::records::moves::KeyChange;
+
+impl AttributeWriter {
+    /// Runs before the rename, with both keys locked, so that no crash leaves the target's key unprotected.
+    pub(in crate::store) fn inherit_protection(
+        &self,
+        home: &TenantEpoch,
+        change: KeyChange<'_>,
+    ) -> Result<()> {
+        let KeyChange { id, old, new, target } = change;
+        let Some(target) = target.filter(|_| old.kind == RecordKind::File) else { return Ok(()) };
+        let is_pinned = self.records.is_pinned(target);
+        let must_last = is_pinned || self.records.is_synced(home, new)?;
+        if !must_last && self.index.lock().pinned_until(target).is_none() {
+            return Ok(());
+        }
+        let RecordLookup::Record(file, attr, mut record) = self.records.open_record(home, old, false)? else {
+            return Err(key_not_found_error(&old.key));
+        };
+        let more_bytes = attr.allocated_bytes().saturating_sub(self.index.lock().counted_bytes(target));
+        if is_pinned && !record.pinned {
+            self.quotas.check_pin_limit(home, &file, more_bytes, CountedPins::Pins)?;
+        }
+        let mut inherit = || {
+            if must_last {
+                record.synced = self.write_out_value(id, &file)?;
+                record.pinned |= is_pinned;
+                self.disk.update_record_xattr(&file, &record)?;
+            }
+            if record.pinned {
+                self.index.lock().set_pinned(id, true)?;
+            } else {
+                self.inherit_retention(home, [id, target], &file, more_bytes)?;
+            }
+            self.meter.recount(id, &file)?;
+            self.lifetimes.update_deadline_after_change(id, &file)
+        };
+        inherit().inspect_err(|_| self.index.lock().remeasure_later_after_error(id))
+    }
+
+    /// As in a put, a retention that would exceed the tenant's limit is left out.
+    fn inherit_retention(
+        &self,
+        home: &TenantEpoch,
+        [id, target]: [NodeId; 2],
+        file: &File,
+        more_bytes: u64,
+    ) -> Result<()> {
+        let mut index = self.index.lock();
+        let own = index.pinned_until(id);
+        let until = index.pinned_until(target);
+        let more = Usage { bytes: if own.is_some() { 0 } else { more_bytes }, keys: 0 };
+        if until <= own
+            || self.lifetimes.require_within_timed_pin_limit(&mut index, home.number, more).is_err()
+        {
+            return Ok(());
+        }
+        drop(index);
+        self.lifetimes.write_retention_end(file, until)?;
+        self.index.lock().set_pinned_until(id, until)
+    }
+}
