@@ -292,13 +292,21 @@ fn a_checkpoint_from_before_a_removal_is_not_believed() {
 }
 
 #[test]
-fn a_removal_that_came_after_the_stop_needs_a_scan_and_the_next_start_none() {
+fn a_removal_that_came_after_the_stop_costs_no_scan() {
     let mut bench = rich();
+    let retained = put(&bench, b"retained", b"v").unwrap();
+    bench.attributes().set_retention(retained, 3600).unwrap();
+    let others: BTreeMap<_, _> = tree(&bench).into_iter().filter(|((of, _), _)| of != "a").collect();
+    let usage = bench.index().lock().usage;
     bench.close().unwrap();
     bench.drop_store();
     let pending = [of_tenant("a", 4)];
     let store = open_pending(&bench.root(), &bench.settings, &pending).unwrap();
-    assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 5));
+    assert_eq!((of(&store, "a").len(), scanned(&store)), (0, 0));
+    assert_eq!((tree(&store), store.check()), (others, vec![]));
+    assert_eq!(store.index().lock().usage, usage);
+    let retained = store.child(default_dir(&store), b"retained").unwrap();
+    assert!(store.lifetimes().retention_seconds_left(retained).is_some());
     assert_eq!(status_of(&store, "a").1, "removing");
     let before = state(&store);
     store.close().unwrap();
