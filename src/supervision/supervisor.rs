@@ -606,8 +606,9 @@ impl Supervisor<'_> {
     fn attach_and_report_mount_live(&mut self) -> Result<()> {
         let is_again = self.attach_mount()?;
         let has_store = self.stand_in.is_none();
-        self.store_claim =
-            has_store.then(|| claim::advertise_store_in_use(self.connection.number())).transpose()?;
+        self.store_claim = has_store
+            .then(|| claim::advertise_store_in_use(self.connection.number(), &self.setup.place.store))
+            .transpose()?;
         // A daemon up to version 0.7 does not say why it serves a stand-in store.
         let cause =
             self.daemon.as_ref().and_then(|daemon| daemon.stand_in_cause).unwrap_or(StandInCause::Drive);

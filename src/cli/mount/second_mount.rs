@@ -14,8 +14,10 @@ const OTHER_MOUNT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Fails if another mount's supervisor uses the store, even while that mount is between two daemons.
 pub(super) fn refuse_if_supervisor_claims_store(place: &MountPaths) -> Result<()> {
+    // The claims come first, since this mount's own supervisor may attach it meanwhile.
+    let claims: Vec<_> = claim::claiming_supervisors(&place.store).collect();
     let own = mountinfo::fencefs_at(&place.mountpoint)?.map(|mount| mount.device);
-    match claim::claiming_supervisors(&place.store).find(|(_, mount)| Some(mount.device) != own) {
+    match claims.into_iter().find(|(_, mount)| Some(mount.device) != own) {
         Some((supervisor, mount)) => Err(second_mount_error(place, Some(supervisor), &mount)),
         None => Ok(()),
     }
