@@ -152,7 +152,9 @@ def test_the_values_of_0_5_0_get_todays_defaults(tmp_path):
     old |= {name: {field: today[name][field] for field in words.split()} for name, words in fields.items()}
     copy = shutil.copytree(CHART, tmp_path / "copy", symlinks=True)
     (copy / "values.yaml").write_text(yaml.safe_dump(old))
-    assert render(MONITORING, copy) == render(MONITORING)
+    renderings = [render(MONITORING, copy), render(MONITORING)]
+    tokens = [rendering["Secret", "fencefs-metrics"].pop("data") for rendering in renderings]
+    assert renderings[0] == renderings[1] and tokens[0] != tokens[1]
 
 
 def test_the_defaults_of_0_6_0_give_way_unless_they_are_chosen():

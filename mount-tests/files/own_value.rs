@@ -1,7 +1,6 @@
 //! A writer keeps its own value and attributes, and takes nothing from other processes.
 
 use crate::harness::each;
-use crate::machine::can_see_kills;
 
 #[test]
 fn a_failed_fstat_does_not_make_the_next_overwrite_cut_readers() {

@@ -20,6 +20,7 @@ use crate::fuse::scheduler::RequestScheduler;
 use crate::fuse::scheduler::schedule::{Scheduled, SchedulingPlan};
 use crate::fuse::writes::state::{FlushFacts, SizeAndMtimeSample, WriteAction, WriteEvent, WriteState};
 use crate::os::{self, Attr};
+use crate::store::NodeId;
 use crate::store::attributes::AttributeWriter;
 use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
