@@ -159,6 +159,24 @@ fn a_put_that_began_as_an_unnamed_file_is_followed_from_its_link() {
 }
 
 #[test]
+fn a_put_is_refused_however_its_first_part_came_and_its_next_part_comes() {
+    each(|m| {
+        write_layer(m, "left", 0);
+        m.remount();
+        write_layer(m, "left", 0);
+        write_layer(m, "claimed", 0);
+        let unfinished = open(m, "open");
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
+        drop(unfinished);
+        write_layer(m, "left", 1);
+        File::create_new(m.key("claimed.tmp")).unwrap().write_all(b"second writer").unwrap();
+        // This part leaves no hole.
+        open(m, "open").write_all_at(b"part", 4).unwrap();
+        assert_eq!(["left", "claimed", "open"].map(|key| rename(m, key)), [Err(ErrorKind::NotFound); 3]);
+    });
+}
+
+#[test]
 fn a_writer_that_unlinks_its_temporary_file_has_lost_nothing() {
     each(|m| {
         write_layer(m, "key", 0);

@@ -54,14 +54,16 @@ fn a_power_loss_spares_what_is_kept() {
     let script = r#"cd $W/mnt; mkdir atomic plain; seq 9000 > $W/value
         for tenant in atomic plain; do $F quota $W/mnt --tenant $tenant --evict never 8MiB; done
         setfattr -n user.fencefs.writes -v atomic atomic
+        : > default/parts.tmp; sync default
         for key in default/{synced,overwritten}; do dd if=$W/value of=$key conv=fsync status=none; done
         for key in default/{pinned,synced.tmp,overwritten} atomic/closed; do cat $W/value > $key; done
         $F pin default/pinned; mv default/synced{.tmp,}; : > plain/made; cat $W/value >> atomic/closed
+        cat $W/value >> default/parts.tmp; mv default/parts{.tmp,}
         cd /; python3 -c "import fcntl, os; fcntl.ioctl(os.open('$W/disk', 0), 0x8004587D, bytes([1, 0, 0, 0]))"
         $F umount $W/mnt || umount -l $W/mnt || true
         timeout 60 sh -c "until umount $W/disk; do sleep 0.1; done"
         mount -o loop $W/img $W/disk; $F mount $S $W/mnt
-        for key in pinned synced overwritten; do cmp $W/value $D/$key; done
+        for key in pinned synced overwritten parts; do cmp $W/value $D/$key; done
         cat $W/value $W/value | cmp - $W/mnt/atomic/closed; [ -e $W/mnt/plain/made ]"#;
     modes_of("64MiB", |m, mount| on_disk(m, "256M", "", mount, script));
 }

@@ -20,7 +20,7 @@ pub(in crate::fuse) enum TempFileDataLoss {
     None,
     /// A call has failed. The file has a hole, unless its writer has written that part again.
     Possible,
-    /// The daemon discarded the temporary file after a close had succeeded, so its data is certainly lost.
+    /// The daemon has dropped an earlier file of this name.
     Certain,
 }
 
@@ -44,13 +44,12 @@ impl UnfinishedPutState {
         before: Option<UnfinishedPutState>,
         flags: i32,
     ) -> UnfinishedPutState {
-        let starts_anew = flags & (libc::O_TRUNC | libc::O_EXCL) != 0;
-        let loss = match before.filter(|_| !starts_anew) {
-            None => TempFileDataLoss::None,
-            // With O_APPEND the lost data leaves no hole in the file, so the loss could not be detected later.
-            Some(put) if put.was_closed || flags & libc::O_APPEND != 0 => TempFileDataLoss::Certain,
-            Some(put) => put.loss.max(TempFileDataLoss::Possible),
-        };
+        // O_TRUNC would have emptied the dropped file anyway. O_EXCL would have failed on it, if it was ever closed.
+        let lacks_part = before.is_some_and(|put| {
+            let was_relied_on = put.was_closed || put.loss == TempFileDataLoss::Certain;
+            flags & libc::O_TRUNC == 0 && (flags & libc::O_EXCL == 0 || was_relied_on)
+        });
+        let loss = if lacks_part { TempFileDataLoss::Certain } else { TempFileDataLoss::None };
         UnfinishedPutState { loss, was_closed: false, writers: 1 }
     }
 

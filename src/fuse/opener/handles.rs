@@ -29,7 +29,6 @@ use crate::error::{Error, Result};
 use crate::format::legacy::Span;
 use crate::fuse::ZERO_TTL;
 use crate::fuse::caller::Caller;
-use crate::fuse::inodes::unfinished::UnfinishedPutState;
 use crate::fuse::open_files::opened::OpenedFile;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::progress::SequentialReadDetector;
@@ -198,7 +197,7 @@ impl FileOpener {
         }
         open.uses.edits.fetch_add(edits.into(), Ordering::Relaxed);
         if edits {
-            self.publisher.note_temp_file_edited_in_place(open.node, UnfinishedPutState::after_reopen);
+            self.publisher.note_temp_file_reopened(open.node);
         }
         if edits || attr.nlink == 0 {
             // The kernel's cached attributes may miss writes through a map, or have the length of the key's newer value.

@@ -3,12 +3,9 @@
 //! # A put in several opens (docs/reference/writing.md)
 //!
 //! A removal, a crash, a stand-in, an eviction or an expiry can take a file with `.tmp` in its name before its
-//! rename. An open with O_CREAT then makes an empty file. Unless that open has O_TRUNC or O_EXCL, fencefs takes
-//! it for the next part of the same put:
-//!
-//! - If the lost file had been written and closed, or the open has O_APPEND, the rename of the new file fails.
-//! - Otherwise the writer may have started over after an error. The rename fails only if the new file
-//!   has a hole.
+//! rename. An open with O_CREAT then makes an empty file. Unless that open has O_TRUNC, fencefs takes it for the
+//! next part of the same put, and the rename of the new file fails. With O_EXCL, that holds only if the lost file
+//! had been closed.
 //!
 //! A file with a hole is also refused if a later open of it has ended with a failed close, or with its daemon.
 //!
@@ -74,7 +71,16 @@ impl ValuePublisher {
         }
     }
 
-    /// Applies `change` to the tracked state of a published temporary file, at an open or close that edits it in place.
+    /// Notes an open that edits a published temporary file, which an earlier mount may have left.
+    pub(crate) fn note_temp_file_reopened(&self, id: NodeId) {
+        if let Ok((dir, name)) = self.tree.parent_and_name(id) {
+            let reopen =
+                |put: Option<_>| Some(put.unwrap_or(UnfinishedPutState::WHOLE_AND_CLOSED).after_reopen());
+            self.update_unfinished_put(&EntryName::new(dir, name), reopen);
+        }
+    }
+
+    /// Applies `change` to the tracked state of a published temporary file, at the close of an edit in place.
     pub(crate) fn note_temp_file_edited_in_place(
         &self,
         id: NodeId,

@@ -57,6 +57,14 @@ impl Records {
             }
             _ => return Err(key_not_found_error(&old.key)),
         };
+        // A start after a power loss trusts an old file, but its later edits may not be on the disk yet.
+        let may_lack_edits =
+            !in_dir_rename && old.kind == RecordKind::File && !self.disk.syncs_every_change();
+        if may_lack_edits && (record.synced || self.horizon.predicts_sync_before_publishing(os::born(&file)?))
+        {
+            crate::at_once::require_blocking_allowed("a sync")?;
+            self.horizon.sync_record_or_mark_damaged(id.0, &file, |file| os::write_out(file))?;
+        }
         let from = self
             .disk
             .open_shard_dir(tenant_epoch, old.digest)?
