@@ -10,6 +10,9 @@ use crate::os::Timespec;
 use crate::scope::{Audience, HIDDEN_REMOVAL_ERROR, Scope};
 use crate::sync::Mutex;
 
+/// Stands for an error of the whole store, whose text can name any tenant or key.
+const HIDDEN_STORE_ERROR: &str = "the store has had an error; an administrator can read it in the status";
+
 /// An error's subject, which decides which tenants see the error and what resolves it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorSubject {
@@ -66,8 +69,12 @@ impl BackgroundErrorLog {
         let errors = self.0.lock();
         let visible = errors.by_subject.iter().filter(|(about, _)| about.concerns(audience));
         let (about, last) = visible.max_by_key(|(_, error)| error.sequence)?;
-        let is_hidden = matches!(about, ErrorSubject::Removal(scope) if !audience.covers(scope));
-        Some((if is_hidden { HIDDEN_REMOVAL_ERROR } else { &last.message }.to_owned(), last.at_ms))
+        let message = match about {
+            ErrorSubject::Removal(scope) if !audience.covers(scope) => HIDDEN_REMOVAL_ERROR,
+            ErrorSubject::Store | ErrorSubject::Work(_) if !audience.is_store() => HIDDEN_STORE_ERROR,
+            _ => &last.message,
+        };
+        Some((message.to_owned(), last.at_ms))
     }
 
     /// Records an error of the whole store, for the status.
@@ -148,6 +155,6 @@ mod tests {
         assert_eq!(last(&errors, None), shown("three"));
         assert_eq!((last(&errors, Some(&a)), last(&errors, Some(&b))), (shown("two"), shown("three")));
         errors.clear_errors_of_scope(&Scope::Tenant(b.clone()));
-        assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown("one")));
+        assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown(HIDDEN_STORE_ERROR)));
     }
 }
