@@ -68,7 +68,9 @@ impl AttributeWriter {
             return Ok(());
         }
         drop(index);
-        self.lifetimes.write_retention_end(file, until)?;
-        self.index.lock().set_pinned_until(id, until)
+        if self.lifetimes.try_inherit_retention(file, until)? {
+            self.index.lock().set_pinned_until(id, until)?;
+        }
+        Ok(())
     }
 }

@@ -105,6 +105,18 @@ impl KeyLifetimes {
         }
     }
 
+    /// Gives a file the retention of the value that it replaces. Returns false if there is no room for the attribute.
+    pub(in crate::store) fn try_inherit_retention(
+        &self,
+        file: &File,
+        until: Option<RetentionEndUnixSeconds>,
+    ) -> Result<bool> {
+        match self.write_retention_end(file, until) {
+            Err(e) if e.is_full_disk() || e.kind() == Kind::AttributesFull => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
     /// Fails, and counts the refusal, if pinning `more` until a deadline would exceed the limits of tenant `number`.
     pub(in crate::store) fn require_within_timed_pin_limit(
         &self,

@@ -380,7 +380,10 @@ impl World<'_> {
         if let Some((path, source)) = replaced
             && let (Some(old), Some(now)) = (before.value(&path), seen.value(&path))
             && let Some(Entry::Value(expected)) = after.tree.get_mut(&path)
-            && (now.bytes.len() > old.bytes.len() || old.bytes.contains(&0) || outcome.is_tight)
+            && (now.bytes.len() > old.bytes.len()
+                || old.bytes.contains(&0)
+                || outcome.is_tight
+                || self.is_full)
             && now.retained == source.map_or(0, |source| source.retained)
         {
             expected.retained = now.retained;
@@ -448,8 +451,9 @@ impl World<'_> {
                 // Match the directory by its last name only, since the step may have renamed a directory above it.
                 let is_it = |dir: &Path| dir.tenant == path.tenant && dir.name() == path.name();
                 let is_implied = outcome.restarts && self.unrecorded_dirs.iter().any(is_it);
-                let is_reclaimed =
-                    outcome.is_tight && limits.evict == TenantEviction::Auto && !path.key.is_empty();
+                // With so few inodes, a tenant's allowance of directories is tiny.
+                let is_short = outcome.is_tight || self.binding == Binding::Inodes;
+                let is_reclaimed = is_short && limits.evict == TenantEviction::Auto && !path.key.is_empty();
                 require!(
                     is_implied || is_reclaimed || path.key.is_empty() && is_in_doubt(path.tenant),
                     "a directory is lost: {path:?}"
