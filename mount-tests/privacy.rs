@@ -261,3 +261,12 @@ fn only_a_client_with_the_token_gets_the_metrics_of_tenants() {
     std::fs::write(file, "secret\n").unwrap();
     assert_eq!(headers.map(has_tenants), [false, false, false, true]);
 }
+
+#[test]
+fn df_shows_a_tenant_only_to_those_who_may_enter_it() {
+    once(|m| {
+        two_owners(m);
+        let bytes = |uid| user(m, uid).int("os.statvfs(R + '/mine').f_blocks * 4096") as u64;
+        assert_eq!([bytes(OTHER), bytes(OWNER)], [8 << 20, m.status_number("quota_bytes")]);
+    });
+}

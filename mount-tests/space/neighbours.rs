@@ -234,3 +234,21 @@ finally: os.kill(other, signal.SIGKILL); os.waitpid(other, 0)",
         holder.run("assert read(R + '/neighbour/k') == b'v' * (1 << 20)");
     });
 }
+
+#[test]
+fn open_files_without_a_name_leave_the_neighbours_their_inodes() {
+    let script = r#"mkdir $W/mnt/flooder; $F quota $W/mnt --tenant flooder 1MiB; for n in $(seq 20); do seq 900 > $D/$n; done
+        python3 - $W/mnt <<'END'
+import errno, os, sys
+try:
+    for n in range(900):
+        os.open(f'{sys.argv[1]}/flooder/k', os.O_CREAT | os.O_WRONLY); os.unlink(f'{sys.argv[1]}/flooder/k')
+    sys.exit('no open was refused')
+except OSError as e: assert e.errno == errno.EDQUOT, e
+with open(f'{sys.argv[1]}/default/new', 'w') as new: new.write('v')
+END
+        [ $(ls $D | wc -l) = 21 ]"#;
+    super::full_disk::modes_of("64MiB", |m, mount| {
+        super::full_disk::on_disk(m, "256M", "-N 800", mount, script)
+    });
+}

@@ -44,6 +44,10 @@ fn an_append_that_is_too_large_fails_and_leaves_a_pinned_key() {
             )
             .ok();
             assert!(m.status_number("used_bytes") <= 8 << 20);
+            m.shell("mkdir $R/t; echo kept > $R/t/k; setfattr -n user.fencefs.pin -v 1 $R/t/k; rm $M/k").ok();
+            m.control("quota tenant=t bytes=1M").0.unwrap();
+            m.shell("head -c 2M /dev/zero >> $R/t/k").failed_with("quota exceeded");
+            m.shell("[ $(head -c 4 $R/t/k) = kept ]; [ $(stat -c %s $R/t/k) -le 1048576 ]").ok();
         },
     );
 }

@@ -16,7 +16,7 @@ use crate::config::{BytesOrDiskPercent, TenantEviction};
 use crate::error::{Error, Kind, Result, invalid};
 use crate::key::Tenant;
 use crate::ledger::{Request, RequestName, Submitted};
-use crate::scope::{Generation, Mode, Scope};
+use crate::scope::{Audience, Generation, Mode, Scope};
 use crate::store::{EventsFileEntry, ROOT, Store};
 
 /// Carries out a command, and returns the members of its JSON reply.
@@ -235,13 +235,16 @@ pub(super) fn find_request_if_visible(
     asker: &Requester,
     name: &RequestName,
 ) -> Result<Option<Request>> {
-    let request = removals.request(name)?;
-    Ok(report::request_shown_to(request, &asker.audience))
+    match removals.request(name) {
+        // A missing request must look like another tenant's.
+        Err(e) if e.kind() == Kind::NotFound && matches!(asker.audience, Audience::Tenants(_)) => Ok(None),
+        request => Ok(report::request_shown_to(request?, &asker.audience)),
+    }
 }
 
 fn require_visible_request(removals: &Removals, asker: &Requester, name: &RequestName) -> Result<Request> {
     find_request_if_visible(removals, asker, name)?
-        .ok_or_else(|| Error::new(Kind::NotFound, "this tenant has no such request"))
+        .ok_or_else(|| Error::new(Kind::NotFound, "there is no such request that you may see"))
 }
 
 /// Returns the error for a refused removal. If its id is taken, the error describes the other request only to a caller who

@@ -250,11 +250,15 @@ fn explain_file_error(mountpoint: &Path, error: io::Error) -> Error {
         }
         Some(libc::EACCES) => {
             let sentence = format!(
-                "cannot reach the daemon at {at} (run this as the user who mounted it; without \
-                 --allow-other even root has no access)"
+                "cannot reach the daemon at {at} (a tenant accepts commands from those who may write to it, and \
+                 fencefs status shows it to its readers; without --allow-other only the user who mounted it has access)"
             );
             Error::os(sentence, error)
         }
+        Some(libc::EBUSY) => Error::os(
+            format!("this user has too many files of {at}/.fencefs open (close some of them)"),
+            error,
+        ),
         Some(libc::EHOSTUNREACH) => {
             let sentence = format!(
                 "the coordinator does not answer the daemon at {at} (`last error` of fencefs status {word} says more)"

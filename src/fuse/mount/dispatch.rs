@@ -757,7 +757,7 @@ impl Filesystem for Dispatcher {
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.begin_timed_request("statfs", FuseOperation::Other, ino);
         screen!(fs, req, reply, RequestKind::Statfs, RequestTarget::Inode(ino));
-        fs.view.statfs(ino, reply);
+        fs.view.statfs(fs.caller_outside_retry(req), ino, reply);
     }
 
     fn setxattr(

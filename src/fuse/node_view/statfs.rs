@@ -6,21 +6,34 @@
 //! plus the data that can be evicted.
 //!
 //! `df` shows a tenant's own figures in two cases: on a mount of only that tenant (`mount --tenant`), and for
-//! a tenant that has a quota. For any other tenant's directory, `df` shows the figures of the whole store.
+//! a tenant that has a quota. For any other tenant, and to a user who may not enter it, `df` shows
+//! the figures of the whole store.
 
 use fuser::{INodeNo, ReplyStatfs};
 
 use super::NodeView;
+use crate::fuse::caller::Caller;
+use crate::os::idmap::UNKNOWN_ID;
 use crate::os::kernel::longest_fuse_name;
 use crate::store::status::SpaceReport;
+use crate::store::{NodeId, ROOT};
 
 impl NodeView {
+    /// Whether `node` is the directory of a tenant that the caller may not enter. statfs(2) needs no permission on it.
+    fn is_closed_to(&self, who: Caller, node: NodeId) -> bool {
+        let known =
+            self.records.is_tenant_dir(node).then(|| who.credentials()).filter(|it| it.uid != UNKNOWN_ID);
+        known.is_some_and(|who| !self.tree.is_tenant_open_to(node, &who))
+    }
+
     /// Serves STATFS with the quota's figures. The disk limits only the available space. The name limit is that of `ino`.
-    pub(crate) fn statfs(&self, ino: INodeNo, reply: ReplyStatfs) {
+    pub(crate) fn statfs(&self, who: Caller, ino: INodeNo, reply: ReplyStatfs) {
         const STATFS_BLOCK_BYTES: u64 = 4096;
         let node = self.inodes.node(ino).unwrap_or(self.inodes.mount_root_node());
-        let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } =
-            self.reporter.statfs_figures(node, self.settings.tenant.is_some());
+        let SpaceReport { quota_bytes, used_bytes, available_bytes, keys } = self.reporter.statfs_figures(
+            if self.is_closed_to(who, node) { ROOT } else { node },
+            self.settings.tenant.is_some(),
+        );
         let blocks = quota_bytes / STATFS_BLOCK_BYTES;
         let free = blocks.saturating_sub(used_bytes.div_ceil(STATFS_BLOCK_BYTES));
         let most_keys = self.store_settings.quota.max_keys.unwrap_or_else(|| (keys + free).max(1));

@@ -1,4 +1,4 @@
-//! Bounds a tenant's directories and empty keys, which may take no block and so escape every limit on bytes.
+//! Bounds a tenant's directories, keys and open files, which take inodes and so escape the limits on bytes.
 //!
 //! # Directories and empty keys (docs/reference/capacity.md)
 //!
@@ -11,6 +11,9 @@
 //! - Two directories for each value that takes space do not count, so that an engine's layout always fits.
 //! - At the limit, a new key evicts keys of its own tenant until an empty one has gone, and a new directory
 //!   replaces an unused empty one. If there is none, or the tenant never evicts, the call fails with EDQUOT.
+//! - A tenant with a quota can create no file while it has as many files open as it may have directories.
+//! - Once the store's keys reach `--low-watermark` of `--max-keys` or of the inodes, a tenant that has more than
+//!   its share of them makes room for a new key in the same way.
 
 use super::Evictor;
 use crate::config::limits;
@@ -21,7 +24,7 @@ use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::index::tenant_entry::TenantEntry;
 use crate::store::index::victims::Search;
 use crate::store::index::{Index, NodeId};
-use crate::store::quotas::limit::CapacityLimit;
+use crate::store::quotas::limit::{CapacityLimit, percent};
 use crate::store::threads::turn::TimeSlice;
 
 /// Twice the empty directories that a full tenant keeps, so that reclaiming begins before the allowance is used up.
@@ -30,16 +33,46 @@ const MIN_ALLOWANCE: u64 = 2 * limits::MIN_EMPTY_DIRECTORIES_KEPT as u64;
 const DIRECTORIES_PER_VALUE: u64 = 2;
 
 impl Evictor {
+    /// The part of `entries` that corresponds to a tenant's quota.
+    fn share_of(&self, entries: u64, quota_bytes: u64) -> u64 {
+        let of_store = self.quotas.quota_bytes().max(quota_bytes).max(1);
+        (u128::from(entries) * u128::from(quota_bytes) / u128::from(of_store)) as u64
+    }
+
+    /// Whether the store is running out of keys, and this tenant has more than its share of them beside other tenants.
+    fn crowds_others_out(&self, index: &Index, tenant: &TenantEntry) -> bool {
+        let Some(quota_bytes) = tenant.quota_bytes else { return false };
+        let size_of = |limit| self.quotas.eviction_goal_of(index, limit).size;
+        let most = size_of(CapacityLimit::MaxKeys).min(size_of(CapacityLimit::Inodes));
+        let own = tenant.usage.keys - tenant.hidden.keys;
+        let all = index.charged().keys;
+        let is_short = all >= percent(most, self.settings.quota.low_percent);
+        is_short && own < all && own > self.share_of(most, quota_bytes)
+    }
+
+    /// Refuses another file in `parent` if its tenant has too many open. A staged or deleted one takes an inode too.
+    pub(in crate::store) fn admit_open_file(&self, parent: NodeId) -> Result<()> {
+        let index = self.index.lock();
+        let tenant = index.tenant_of(parent)?;
+        if tenant.quota_bytes.is_some()
+            && index.open_node_count(tenant.home.number) >= self.allowance(&index, tenant, MIN_ALLOWANCE)
+        {
+            return Err(Error::new(
+                Kind::TenantQuota,
+                "the tenant has as many open files as its quota allows",
+            ));
+        }
+        Ok(())
+    }
+
     /// A tenant's share of the entries that the store can have, or `least` if that is more.
     fn allowance(&self, index: &Index, tenant: &TenantEntry, least: u64) -> u64 {
         let size_of = |limit| self.quotas.eviction_goal_of(index, limit).size;
         let inodes = size_of(CapacityLimit::Inodes);
         let entries = size_of(CapacityLimit::MaxKeys).min(inodes / 2);
-        let share = tenant.quota_bytes.map_or(entries, |quota| {
-            let of_store = self.quotas.quota_bytes().max(quota).max(1);
-            let share = u128::from(entries) * u128::from(quota) / u128::from(of_store);
-            (share as u64).min(quota / GRANT_BLOCK_BYTES)
-        });
+        let share = tenant
+            .quota_bytes
+            .map_or(entries, |quota| self.share_of(entries, quota).min(quota / GRANT_BLOCK_BYTES));
         share.max(least.min(inodes / 8)).max(1)
     }
 
@@ -92,11 +125,12 @@ impl Evictor {
     /// Makes room for a new key in `parent`, at the cost of its own tenant. It evicts a bounded number of keys, and
     /// leaves the rest to later calls.
     pub(in crate::store) fn admit_key(&self, parent: NodeId) -> Result<()> {
+        self.admit_open_file(parent)?;
         let mut evicted = 0;
         while evicted < limits::EVICTED_FOR_ROOM {
             let mut index = self.index.lock();
             let tenant = index.tenant_of(parent)?;
-            if self.has_room_for_empty_key(&index, tenant) {
+            if self.has_room_for_empty_key(&index, tenant) && !self.crowds_others_out(&index, tenant) {
                 break;
             }
             let number = tenant.home.number;
@@ -112,7 +146,7 @@ impl Evictor {
                 Search::Nothing => {
                     return Err(Error::new(
                         Kind::TenantQuota,
-                        "the tenant has as many empty keys as its quota allows",
+                        "the tenant has as many keys as its quota allows",
                     ));
                 }
             }

@@ -26,9 +26,11 @@ pub(in crate::store) struct OpenFileBytesByTenant {
     pub(in crate::store) unlinked: BytesByTenant,
     /// The bytes of files that are being written, as last sampled by the thread that watches their growth.
     pub(in crate::store) written: BytesByTenant,
+    /// How many nodes are open, since even an empty one takes an inode. A tenant without any has no entry.
+    nodes: HashMap<u32, u64>,
 }
 
-tables!(OpenFileBytesByTenant { unlinked, written });
+tables!(OpenFileBytesByTenant { unlinked, written, nodes });
 
 impl OpenFileBytesByTenant {
     pub(in crate::store) fn total_bytes_of_tenant(&self, tenant: u32) -> u64 {
@@ -73,13 +75,24 @@ impl Index {
     /// Counts a node's file as open once more, until [`Index::count_close`].
     pub(in crate::store) fn count_open(&mut self, id: NodeId) {
         let tenant = self.get(id).map_or(u32::MAX, |node| node.tenant);
-        self.open.entry(id).or_insert(OpenNodeAccounting { files: 0, tenant, unlinked_bytes: 0 }).files += 1;
+        let opened =
+            self.open.entry(id).or_insert(OpenNodeAccounting { files: 0, tenant, unlinked_bytes: 0 });
+        opened.files += 1;
+        if opened.files == 1 {
+            *self.open_bytes.nodes.entry(tenant).or_default() += 1;
+        }
+    }
+
+    pub(in crate::store) fn open_node_count(&self, tenant: u32) -> u64 {
+        self.open_bytes.nodes.get(&tenant).copied().unwrap_or(0)
     }
 
     pub(in crate::store) fn count_close(&mut self, id: NodeId) {
         let Some(opened) = self.open.get_mut(&id) else { return };
         opened.files -= 1;
         if opened.files == 0 {
+            let left = self.open_bytes.nodes.remove(&opened.tenant).unwrap_or(1) - 1;
+            self.open_bytes.nodes.extend((left > 0).then_some((opened.tenant, left)));
             self.set_unlinked_bytes(id, 0);
             self.open.remove(&id);
         } else if opened.files == 1 && self.loans.kept_open.contains_key(&id) {

@@ -2,7 +2,8 @@
 //!
 //! # Pins and retentions (docs/reference/capacity.md)
 //!
-//! Growing a pinned key fails with EDQUOT if that would exceed the [limit on pins](../capacity.md#pins). But
+//! Growing a pinned key fails with EDQUOT if the pins would exceed the tenant's quota or the
+//! [limit on pins](../capacity.md#pins). But
 //! the daemon cannot refuse the passthrough writes of a descriptor that was opened before the pin. If they grow
 //! the key beyond the limit, it loses its pin, and close(2) returns EDQUOT.
 //!
@@ -176,7 +177,19 @@ impl Quotas {
             let Some(node) = index.linked(id).ok().filter(|_| index.is_pinned_for_ever(id)) else {
                 return Ok(());
             };
-            (Arc::clone(&index.tenants[node.tenant as usize].home), node.blocks * 512)
+            let tenant = &index.tenants[node.tenant as usize];
+            let more_bytes = bytes.saturating_sub(node.blocks * 512);
+            let pinned = CountedPins::Pins.bytes(&index, Some(node.tenant)).saturating_add(more_bytes);
+            if more_bytes > 0
+                && !tenant.never_evicts()
+                && tenant.quota_bytes.is_some_and(|quota| pinned > quota)
+            {
+                return Err(Error::new(
+                    Kind::TenantQuota,
+                    "the tenant's pinned values would exceed its quota",
+                ));
+            }
+            (Arc::clone(&tenant.home), node.blocks * 512)
         };
         self.check_pin_limit_for_owner(
             &tenant_epoch,

@@ -7,9 +7,16 @@ use crate::error::{Error, Kind, Result};
 use crate::key::{Epoch, Tenant};
 use crate::os::access::{Credentials, Guard, SEARCH};
 use crate::store::epoch::home::TenantEpoch;
-use crate::store::index::DirAttr;
-use crate::store::index::NodeId;
+use crate::store::index::{DirAttr, Index, NodeId};
 use crate::store::records::tenant_limits::TenantLimits;
+
+/// A tenant's directory has no ACL, so its mode decides.
+fn may_enter(index: &Index, tenant_dir: NodeId, who: &Credentials) -> bool {
+    index.dir(tenant_dir).is_ok_and(|dir| {
+        let DirAttr { mode, uid, gid, .. } = dir.attr;
+        who.may(SEARCH, Guard { mode: libc::S_IFDIR | mode, uid, gid, acl: None })
+    })
+}
 
 impl KeyTree {
     /// Whether the files of a node's tenant behave as on ext4.
@@ -17,16 +24,20 @@ impl KeyTree {
         self.index.lock().tenant_of(id).is_ok_and(|tenant| tenant.is_plain())
     }
 
-    /// The tenants whose directories `who` may enter. These directories have no ACLs.
+    /// Whether `who` may enter a tenant's directory.
+    pub(crate) fn is_tenant_open_to(&self, dir: NodeId, who: &Credentials) -> bool {
+        may_enter(&self.index.lock(), dir, who)
+    }
+
+    /// The tenants whose directories `who` may enter.
     pub(crate) fn tenants_open_to(&self, who: &Credentials) -> BTreeSet<Tenant> {
         let index = self.index.lock();
-        let is_open = |node| {
-            index.dir(node).is_ok_and(|dir| {
-                let DirAttr { mode, uid, gid, .. } = dir.attr;
-                who.may(SEARCH, Guard { mode: libc::S_IFDIR | mode, uid, gid, acl: None })
-            })
-        };
-        index.tenants.iter().filter(|t| t.live && is_open(t.node)).map(|t| t.home.tenant.clone()).collect()
+        index
+            .tenants
+            .iter()
+            .filter(|t| t.live && may_enter(&index, t.node, who))
+            .map(|t| t.home.tenant.clone())
+            .collect()
     }
 
     /// The epoch that programs see for a tenant. Unlike the epoch on the disk, it is never below the minimum that the

@@ -344,7 +344,7 @@ impl ValueWriter {
         match kind {
             RecordKind::Directory => self.admit_directory(parent)?,
             _ if replaces.is_none() => self.evicting.admit_key(parent)?,
-            _ => {}
+            _ => self.evicting.admit_open_file(parent)?,
         }
         // Keep removals waiting until the file is registered, so that a removal finds every staged file to discard.
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;

@@ -14,10 +14,11 @@ fn directory(store: &std::sync::Arc<Store>, parent: NodeId, name: &[u8]) -> Resu
     store.make_dir(parent, name, Owner { mode: 0o755, ..owner() })
 }
 
-const FLOODS: [(&str, Flood); 6] = [
+const FLOODS: [(&str, Flood); 7] = [
     ("directories", directory),
     ("nested directories", |store, top, name| (0..8).try_fold(top, |at, _| directory(store, at, name))),
     ("empty keys", |store, top, name| put_in(store, top, name, b"")),
+    ("tiny keys", |store, top, name| put_in(store, top, name, b"v")),
     ("symbolic links", |store, top, name| store.make_symlink(top, name, b"target", owner())),
     ("an engine's puts", |store, top, name| put_in(store, directory(store, top, name)?, name, &VALUE)),
     ("temporary files", |store, top, name| put_in(store, top, &[name, b".tmp"].concat(), &VALUE)),
@@ -31,7 +32,12 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
         return;
     }
     for (what, flood) in FLOODS {
-        for evict in [TenantEviction::Auto, TenantEviction::Never] {
+        // The larger quota has room for more keys than the store.
+        for (evict, quota_bytes) in [
+            (TenantEviction::Auto, 512 << 10),
+            (TenantEviction::Never, 512 << 10),
+            (TenantEviction::Auto, 4 << 20),
+        ] {
             disk.wipe();
             let quota =
                 Quota { size_bytes: Some(16 << 20), max_keys: Some(400), high_percent: 95, low_percent: 90 };
@@ -41,7 +47,7 @@ fn a_flood_of_any_kind_costs_the_neighbours_nothing() {
                 .map(|name| store.make_own_tenant(name, 0o700).unwrap());
             store
                 .change_tenant_limits(&tenant("flooder"), |limits| {
-                    limits.quota_bytes = Some(512 << 10);
+                    limits.quota_bytes = Some(quota_bytes);
                     limits.evict = evict;
                 })
                 .unwrap();
