@@ -267,6 +267,6 @@ fn df_shows_a_tenant_only_to_those_who_may_enter_it() {
     once(|m| {
         two_owners(m);
         let bytes = |uid| user(m, uid).int("os.statvfs(R + '/mine').f_blocks * 4096") as u64;
-        assert_eq!([bytes(OTHER), bytes(OWNER)], [8 << 20, m.status_number("quota_bytes")]);
+        assert_eq!([bytes(OTHER), bytes(OWNER)], [8 << 20, m.status_number("quota_bytes") / 4096 * 4096]);
     });
 }

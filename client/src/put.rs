@@ -19,7 +19,7 @@ use crate::job::{JobKeyOnDrive, abandoned_key_error};
 use crate::lookup::{check_for_usable_value, stat_key_file};
 use crate::plan::{DriveAnswer, JobKind};
 use crate::pool::spawn;
-use crate::staging::{DESCRIPTION_FILE_NAME, TemporaryFile, is_pinned, write_namespace_description};
+use crate::staging::{DESCRIPTION_FILE_NAME, TemporaryFile, write_namespace_description};
 use crate::touch::{TouchEffectOnTtl, count_use};
 use crate::unnamed::{self, UnnamedFile};
 
@@ -44,8 +44,6 @@ struct Put<B> {
 enum PutAttempt {
     First,
     Second,
-    /// A third attempt, which drops the replaced value's pin. The second got EDQUOT, maybe from the tenant's limit on pins.
-    WithoutPin,
 }
 
 /// The file to which a put writes its value before it is published.
@@ -320,7 +318,6 @@ impl<B: Buffer> PutWriter<B> {
 
     fn publish(&self, put: &Put<B>, temporary: TemporaryFile, replaces: bool) -> Result<DriveAnswer> {
         let key = &put.key;
-        let keeps_pin = put.attempt != PutAttempt::WithoutPin;
         if key.is_answered() {
             return Err(abandoned_key_error());
         }
@@ -328,15 +325,10 @@ impl<B: Buffer> PutWriter<B> {
         let length = key.buffer_layout().length;
         let target = self.drive.directory.key_path(key.name());
         if replaces && !self.drive.directory.is_outside_fencefs() {
-            temporary.copy_lifetime_xattrs_from(&target, keeps_pin)?;
+            temporary.copy_lifetime_xattrs_from(&target)?;
         }
         if !temporary.publish(&target, replaces || key.kind() == JobKind::Put)? {
             return Ok(DriveAnswer::Done);
-        }
-        if replaces && !keeps_pin {
-            self.drive.warnings.warn("pin", || {
-                format!("{target:?} was replaced and is no longer pinned, because the new value exceeds the tenant's limit for pins")
-            });
         }
         // Report the replaced value as damaged, unless a get has already done so.
         if replaces && key.kind() == JobKind::Add && !self.drive.damage.has(key.name()) {
@@ -370,15 +362,7 @@ impl<B: Buffer> PutWriter<B> {
             PutAttempt::First => (was_direct && self.drive.disable_direct_if_at_fault(error)
                 || may_succeed_on_retry(error))
             .then_some(PutAttempt::Second),
-            PutAttempt::Second if error.kind() == ErrorKind::QuotaExceeded => {
-                let target = self.drive.directory.key_path(put.key.name());
-                let has_pin = self
-                    .drive
-                    .health
-                    .run_with_hang_detection(SyscallKind::Metadata, || Ok(is_pinned(&target)));
-                has_pin.ok()?.then_some(PutAttempt::WithoutPin)
-            }
-            PutAttempt::Second | PutAttempt::WithoutPin => None,
+            PutAttempt::Second => None,
         }
     }
 

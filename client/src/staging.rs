@@ -16,7 +16,6 @@ use crate::directory::DriveDirectory;
 
 /// The file that describes what a cache's directory holds. No key has this name, because it starts with a dot.
 pub(crate) const DESCRIPTION_FILE_NAME: &str = ".description.json";
-const PIN_XATTR: &str = "user.fencefs.pin";
 const RETAIN_XATTR: &str = "user.fencefs.retain";
 const TTL_XATTR: &str = "user.fencefs.ttl";
 
@@ -56,9 +55,9 @@ impl TemporaryFile {
         Ok(&self.file)
     }
 
-    /// Copies the TTL and retention of the value at `target`, and its pin if `keeps_pin`. A rename over it would drop them.
-    pub(crate) fn copy_lifetime_xattrs_from(&self, target: &Path, keeps_pin: bool) -> Result<()> {
-        for name in keeps_pin.then_some(PIN_XATTR).into_iter().chain([TTL_XATTR, RETAIN_XATTR]) {
+    /// Copies the TTL and retention of the value at `target`. The rename passes its pin on.
+    pub(crate) fn copy_lifetime_xattrs_from(&self, target: &Path) -> Result<()> {
+        for name in [TTL_XATTR, RETAIN_XATTR] {
             if let Some(value) = read_nonzero_xattr(target, name) {
                 rustix::fs::fsetxattr(&self.file, name, &value, XattrFlags::empty())?;
             }
@@ -85,10 +84,6 @@ impl Drop for TemporaryFile {
             let _ = fs::remove_file(path);
         }
     }
-}
-
-pub(crate) fn is_pinned(path: &Path) -> bool {
-    read_nonzero_xattr(path, PIN_XATTR).is_some()
 }
 
 /// An attribute of the value at `path`. `None` if it is 0 or not set, or the value is gone or unreadable.

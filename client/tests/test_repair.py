@@ -56,7 +56,7 @@ with fencefs.Cache("/default") as cache:
 
 
 @pytest.mark.parametrize("passthrough", ["auto", "off"])
-def test_a_replacement_beyond_the_limit_on_pins_loses_only_its_pin(mounts, passthrough):
+def test_a_replacement_beyond_the_limit_on_pins_fails(mounts, passthrough):
     mount, size = mounts("--size", "16MiB", "--passthrough", passthrough), 9 << 20
     (mount.root / "other").mkdir()
     os.chown(mount.tenant, 1234, 1234)
@@ -69,11 +69,11 @@ with fencefs.Cache("/default") as cache:
     assert put(cache, ["k"], 10) == [True]
     os.setxattr("/default/k", "user.fencefs.pin", b"1")
     os.setxattr("/default/k", "user.fencefs.ttl", b"3600")
-    assert put(cache, ["k"], {size}) == load(cache, ["k"], {size}) == [True]
+    assert put(cache, ["k"], {size}) == [False] and load(cache, ["k"], 10) == [True]
 """
     with python(code, mount.root) as process:
-        assert "is no longer pinned" in process.communicate(timeout=PATIENCE)[0] and process.returncode == 0
-    assert [os.getxattr(mount.tenant / "k", f"user.fencefs.{name}") for name in ("pin", "ttl")] == [b"0", b"3600"]
+        assert "quota exceeded" in process.communicate(timeout=PATIENCE)[0] and process.returncode == 0
+    assert [os.getxattr(mount.tenant / "k", f"user.fencefs.{name}") for name in ("pin", "ttl")] == [b"1", b"3600"]
 
 
 def test_a_repair_by_another_cache_is_noticed(mount, caplog):

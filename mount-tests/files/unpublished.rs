@@ -174,7 +174,7 @@ fn a_producer_that_fails_leaves_the_old_value() {
                 driver.run("write(M + '/k', b'old')");
                 for key in ["k", "new"] {
                     driver.run(&format!(
-                        "subprocess.run(['bash', '-c', {script:?}, {producer:?}, M + '/{key}'], stderr=subprocess.DEVNULL)"
+                        "subprocess.call(['bash', '-c', {script:?}, {producer:?}, M + '/{key}'], stderr=subprocess.DEVNULL)"
                     ));
                 }
                 assert_eq!(driver.text("read(M + '/k')"), "old", "{script}, {end}");

@@ -4,21 +4,62 @@ use std::fs::File;
 
 use super::AttributeWriter;
 use crate::error::Result;
+use crate::format::record::Record;
 use crate::key::RecordKind;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
+use crate::store::index::retentions::RetentionEndUnixSeconds;
 use crate::store::index::tenant_entry::Usage;
 use crate::store::quotas::pins::CountedPins;
 use crate::store::record_file::{RecordLookup, key_not_found_error};
 use crate::store::records::moves::KeyChange;
 
 impl AttributeWriter {
-    /// Runs before the rename, with both keys locked, so that no crash leaves the target's key unprotected.
-    pub(in crate::store) fn inherit_protection(
+    /// Runs `rename` on a value that has its target's protection already, so that no crash leaves that key unprotected.
+    /// If it fails, the value gets its own protection back. The caller has locked both keys.
+    pub(in crate::store) fn with_protection_of_target<T>(
         &self,
         home: &TenantEpoch,
         change: KeyChange<'_>,
+        rename: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
+        let protection = || {
+            let index = self.index.lock();
+            (index.is_pinned_for_ever(change.id), index.pinned_until(change.id))
+        };
+        let own = protection();
+        let renamed = self.inherit_protection(home, change).and_then(|()| rename());
+        if renamed.is_err()
+            && protection() != own
+            && let Err(e) = self.reset_protection(home, change, own.1)
+        {
+            log::warn!("a file stays protected from eviction although its rename has failed: {e}");
+        }
+        renamed
+    }
+
+    /// Unpins the source of a failed rename, and gives it the retention `until`.
+    fn reset_protection(
+        &self,
+        home: &TenantEpoch,
+        change: KeyChange<'_>,
+        until: Option<RetentionEndUnixSeconds>,
     ) -> Result<()> {
+        let KeyChange { id, old, .. } = change;
+        let RecordLookup::Record(file, _, record) = self.records.open_record(home, old, false)? else {
+            return Ok(());
+        };
+        self.disk.update_record_xattr(&file, &Record { pinned: false, ..record })?;
+        let mut index = self.index.lock();
+        index.set_pinned(id, false)?;
+        index.set_pinned_until(id, until)?;
+        drop(index);
+        self.lifetimes.write_retention_end(&file, until)?;
+        self.meter.recount(id, &file)?;
+        self.lifetimes.update_deadline_after_change(id, &file)
+    }
+
+    fn inherit_protection(&self, home: &TenantEpoch, change: KeyChange<'_>) -> Result<()> {
         let KeyChange { id, old, new, target } = change;
         let Some(target) = target.filter(|_| old.kind == RecordKind::File) else { return Ok(()) };
         let is_pinned = self.records.is_pinned(target);

@@ -13,7 +13,7 @@
 //!   replaces an unused empty one. If there is none, or the tenant never evicts, the call fails with EDQUOT.
 //! - A tenant with a quota can create no file while it has as many files open as it may have directories.
 //! - Once the store's keys reach `--low-watermark` of `--max-keys` or of the inodes, a tenant that has more than
-//!   its share of them makes room for a new key in the same way.
+//!   its share of them gives up a key of its own for each new one.
 
 use super::Evictor;
 use crate::config::limits;
@@ -130,7 +130,9 @@ impl Evictor {
         while evicted < limits::EVICTED_FOR_ROOM {
             let mut index = self.index.lock();
             let tenant = index.tenant_of(parent)?;
-            if self.has_room_for_empty_key(&index, tenant) && !self.crowds_others_out(&index, tenant) {
+            if self.has_room_for_empty_key(&index, tenant)
+                && (evicted > 0 || !self.crowds_others_out(&index, tenant))
+            {
                 break;
             }
             let number = tenant.home.number;
@@ -143,6 +145,7 @@ impl Evictor {
                     evicted += 1;
                 }
                 Search::Again => {}
+                Search::Nothing if evicted > 0 => break,
                 Search::Nothing => {
                     return Err(Error::new(
                         Kind::TenantQuota,

@@ -35,7 +35,7 @@ fn sorted(store: &Store) -> Vec<String> {
     names
 }
 
-/// Stores values of every kind, and fails a sync. `old`, `renamed` and `synced` are known to be on the disk.
+/// Stores values of every kind, and fails a sync. `old`, `pinned`, `renamed` and `synced` are known to be on the disk.
 fn fail_sync(bench: &Bench) {
     let dir = default_dir(bench);
     let [_, _, edited] = [&b"old"[..], b"moved", b"edited"].map(|name| put(bench, name, b"value").unwrap());
@@ -53,10 +53,9 @@ fn fail_sync(bench: &Bench) {
 }
 
 fn assert_only_synced_values_are_left(bench: &Bench) {
-    assert_eq!(sorted(bench), ["old", "renamed", "synced"]);
-    assert_eq!(bench.disk_check().disk_status().lost_values, 3);
-    assert_eq!(names_in(&bench.root().join("data/.quarantine")).len(), 1, "the pinned value");
-    assert!(bench.status().last_error.unwrap().contains("failed to write: 3 recently written"));
+    assert_eq!(sorted(bench), ["old", "pinned", "renamed", "synced"]);
+    assert_eq!(bench.disk_check().disk_status().lost_values, 2);
+    assert!(bench.status().last_error.unwrap().contains("failed to write: 2 recently written"));
     assert_eq!((bench.status().state, get(bench, b"old").unwrap()), ("ready", b"value".into()));
 }
 
@@ -77,7 +76,7 @@ fn a_failed_disk_serves_nothing_and_drops_unsynced_values_when_it_works_again() 
     assert_eq!(bench.disk_check().disk_status().failures, 1);
     put(bench, b"later", b"value").unwrap();
     bench.reopen();
-    assert_eq!(sorted(bench), ["later", "old", "renamed", "synced"]);
+    assert_eq!(sorted(bench), ["later", "old", "pinned", "renamed", "synced"]);
 }
 
 #[test]
@@ -120,7 +119,7 @@ fn a_value_that_could_not_be_deleted_yet_is_a_miss_and_new_values_are_served() {
     assert_eq!((get(bench, b"new"), get(bench, b"later")), (None, Some(b"value".into())));
     bench.sync_names().unwrap_err();
     bench.disk_check().check_disk(false);
-    assert_eq!(sorted(bench), ["later", "old", "renamed", "synced"]);
+    assert_eq!(sorted(bench), ["later", "old", "pinned", "renamed", "synced"]);
     bench.sync_names().unwrap();
 }
 
