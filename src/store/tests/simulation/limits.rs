@@ -121,6 +121,10 @@ impl World<'_> {
                 outcome.result.is_err() && outcome.tenant.is_some_and(|name| self.hoards(name)),
                 "too many deleted files",
             ),
+            (
+                outcome.result.is_err() && outcome.tenant.is_some_and(|name| self.has_too_many_open(name)),
+                "too many open files",
+            ),
             (!has_victim, "a tenant without a key to evict"),
         ];
         match outcome.op {
@@ -155,6 +159,14 @@ impl World<'_> {
         let own: u64 = deleted.iter().filter(|file| file.tenant == name).map(|file| file.bytes).sum();
         all > self.binding.quota_bytes()
             || self.model.limits_of(name).quota_bytes.is_some_and(|quota| own > quota)
+    }
+
+    /// Whether a tenant with a quota has an eighth of the few inodes open, which is the least that it is allowed.
+    fn has_too_many_open(&self, name: &str) -> bool {
+        let held = self.held_files().into_iter().filter(|file| file.tenant == name).count() as u64;
+        self.binding == Binding::Inodes
+            && self.model.limits_of(name).quota_bytes.is_some()
+            && held >= MOST_KEYS / 8
     }
 
     pub(super) fn in_buckets_is_empty(&self) -> bool {
@@ -292,7 +304,8 @@ impl World<'_> {
     }
 
     /// Checks that eviction is fair when the number of keys is the limit. While one tenant has more than its share of
-    /// empty keys, a tenant without a quota loses no key. While none has, a quota changes nothing.
+    /// empty keys, a tenant without a quota loses no key. While none has, a quota changes nothing for a tenant within
+    /// its share of all keys.
     fn check_shares(&self, outcome: &Outcome<'_>, seen: &Model) -> Verdict {
         if !self.binding.counts_keys() || outcome.evictions.for_room == 0 {
             return Ok(());
@@ -307,8 +320,14 @@ impl World<'_> {
             let takes_no_block = |path: &&Path| !self.takes_a_block(path);
             (model.tree.keys().filter(is_empty).filter(takes_no_block).count() as u64).saturating_sub(share)
         };
+        let has_more_keys_than_share = |name: &str| {
+            let share =
+                seen.limits_of(name).quota_bytes.map(|quota| MOST_KEYS * quota / self.binding.quota_bytes());
+            share.is_some_and(|share| self.accounts[name].keys > share)
+        };
         if let Op::Put { path, data, .. } = outcome.op
             && !outcome.next_victim.is_empty()
+            && !has_more_keys_than_share(path.tenant)
             && !self.model.tree.contains_key(path)
             && outcome.evictions.for_room == 1
             && self.accounts.iter().all(|(name, account)| {
