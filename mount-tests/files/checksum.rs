@@ -179,6 +179,18 @@ fn a_wrong_byte_is_never_served_after_a_crash() {
     });
 }
 
+#[test]
+fn a_byte_that_changes_on_the_drive_is_never_served() {
+    each_with(summed, |m| {
+        let mut p = m.peer();
+        p.run("write(M + '/k', bytes(2 << 20)); read(M + '/k')");
+        has_its_sum(m, "k");
+        flip(&m.record_of("k"), 1_234_567);
+        assert_eq!(p.error("read(M + '/k')"), "ENOENT");
+        assert_eq!(m.status_number("quarantined"), 1);
+    });
+}
+
 /// Killed while it writes and edits: whatever is served afterwards is whole.
 #[test]
 fn a_crash_in_the_middle_leaves_nothing_wrong() {

@@ -272,7 +272,7 @@ pub(crate) struct TenantEntry {
     pub(crate) refused_retentions: u64,
     /// How often the daemon has refused to lend to the client library since it started, by reason: `private` for a
     /// value that others may not read, `client` for a program with a dangerous capability or in a PID namespace that
-    /// the daemon cannot see, `legacy` for an attached value, and `unverified` for a checksum after a crash.
+    /// the daemon cannot see, `legacy` for an attached value, and `unverified` for a checksum that an open must verify.
     /// The library makes many gets by path after one refusal.
     pub(crate) refused_loans: FdPassingRefusalCounts,
 }

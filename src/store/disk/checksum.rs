@@ -7,8 +7,8 @@
 //! Data that the daemon writes sequentially is hashed as it is written (`StreamingChecksum`). Publication uses that
 //! hash if it is valid, and otherwise reads the staged file back. While a published value is still open for
 //! writing, its record is flagged as being edited and has no checksum. The last close computes the checksum without
-//! the key's lock, and then checks that no edit began meanwhile. After an unclean stop each checksum is verified
-//! before the value's first use, off the event loop.
+//! the key's lock, and then checks that no edit began meanwhile. Each checksum is verified at every open of its value,
+//! off the event loop.
 //!
 //! With checksums on, writers do not get passthrough. A program can map a passthrough file, close it and keep
 //! writing, and nothing tells the daemon when the program unmaps the file. The checksum could then be wrong.

@@ -49,7 +49,7 @@ impl ValueEditor {
         opener: Option<Opener>,
     ) -> Result<Option<(Arc<File>, Attr)>> {
         self.disk.health().require_working()?;
-        self.reader.verify_checksum_before_first_use(id)?;
+        self.reader.verify_checksum_before_use(id)?;
         self.mover.copy_mooncake_value_into_store(id)?;
         let Ok((tenant_epoch, _)) = self.records.tenant_epoch_and_record_path(id) else { return Ok(None) };
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;

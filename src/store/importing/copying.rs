@@ -420,7 +420,7 @@ impl ImportJob<'_> {
     /// Opens a value of the store without counting that as a use for eviction. Returns `None` if its record is missing
     /// or invalid.
     fn open_existing(&self, id: NodeId) -> Result<Option<ExistingStoreValue>> {
-        self.importer.reader.verify_checksum_before_first_use(id)?;
+        self.importer.reader.verify_checksum_before_use(id)?;
         let Some(locked) = self.importer.records.lock_key(id)? else { return Ok(None) };
         let place = &locked.place;
         let opened = self.importer.records.open_record_or_drop_key(&locked)?;

@@ -1,7 +1,7 @@
 //! A get: from a node of the index to its open, validated record.
 //!
-//! [`ValueReader::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the checksum once
-//! after an unclean stop, lock the key, open the record, check it for a write error and for its time to live, and count the
+//! [`ValueReader::open_value`] has the steps: refuse a key that a removal or a failed disk hides, verify the
+//! checksum, lock the key, open the record, check it for a write error and for its time to live, and count the
 //! use. A record that is missing or invalid is a miss, and leaves the index.
 
 use super::ValueReader;
@@ -43,7 +43,7 @@ impl ValueReader {
         if self.tree.is_hidden_by_removal(id) || self.disk.health().is_failed() {
             return Ok(None);
         }
-        self.verify_checksum_before_first_use(id)?;
+        self.verify_checksum_before_use(id)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records.open_value_of_locked_key(&locked)? else { return Ok(None) };
         if !self.records.is_in_legacy_directory(id)
@@ -104,7 +104,7 @@ impl ValueReader {
     /// Returns whether the next open of a value must first read all of it: to verify its checksum or, for a writer, to copy
     /// it from the attached Mooncake directory into the store.
     pub(crate) fn must_read_whole_value_before_open(&self, id: NodeId, writes: bool) -> bool {
-        self.needs_verification_before_use(id) || (writes && self.records.is_in_legacy_directory(id))
+        self.verifies_at_open(id) || (writes && self.records.is_in_legacy_directory(id))
     }
 
     /// The target of a symbolic link.

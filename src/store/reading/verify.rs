@@ -1,4 +1,4 @@
-//! Computes a value's checksum, and verifies a value that a crash may have damaged before it is served.
+//! Computes a value's checksum, and verifies it before the value is served.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -30,6 +30,11 @@ impl ValueReader {
             && self.index.lock().get(id).is_ok_and(|n| n.content.unverified)
     }
 
+    /// Returns whether an open must verify the value. Without `--checksum on`, only the first open after a crash does.
+    pub(super) fn verifies_at_open(&self, id: NodeId) -> bool {
+        self.keeps_checksums() || self.needs_verification_before_use(id)
+    }
+
     /// Computes a value's checksum without the key's lock. `None` if the value gets no checksum or cannot be read.
     pub(in crate::store) fn checksum_without_key_lock(
         &self,
@@ -59,11 +64,11 @@ impl ValueReader {
         sum.edits == self.writes.edit_count_of(id) && sum.size_bytes == size_bytes
     }
 
-    /// Verifies a record's checksum before the record's first use after an unclean stop. A record that fails is
+    /// Verifies a record's checksum before an open, if [`Self::verifies_at_open`] says so. A record that fails is
     /// quarantined, and reading its key is then a miss.
-    pub(in crate::store) fn verify_checksum_before_first_use(&self, id: NodeId) -> Result<()> {
+    pub(in crate::store) fn verify_checksum_before_use(&self, id: NodeId) -> Result<()> {
         for attempt in 0..=MAX_UNLOCKED_VERIFY_ATTEMPTS {
-            if !self.needs_verification_before_use(id) {
+            if !self.verifies_at_open(id) {
                 return Ok(());
             }
             let edits = self.writes.edit_count_of(id);
