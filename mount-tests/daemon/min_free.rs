@@ -80,7 +80,7 @@ fn small_values_leave_the_inodes_of_min_free_inodes() {
         let script = r#"free() { echo $(( $(stat -f -c '%d * 100 / %c' $W/disk) )); }
                fill() { for i in $(seq 200); do echo value > $1/k$i || return 1; done; }
                fill $D; at_rest $W/mnt; [ $(free) -ge 49 ]; [ $(cat $D/k200) = value ]
-               mkdir $W/mnt/kept; $F quota $W/mnt --tenant kept --evict never 16M
+               rm $D/*; mkdir $W/mnt/kept; $F quota $W/mnt --tenant kept --evict never 16M
                refused 'No space left' fill $W/mnt/kept; [ $(free) -ge 49 ]; [ $(used keys) -ge 50 ]
                $F status $D | grep -e '--min-free-inodes keeps'"#;
         on_disk(m, "64M", "-N 512", &format!("{mount} --min-free-inodes 50%"), script);

@@ -250,8 +250,8 @@ fn explain_file_error(mountpoint: &Path, error: io::Error) -> Error {
         }
         Some(libc::EACCES) => {
             let sentence = format!(
-                "cannot reach the daemon at {at} (a tenant accepts commands from those who may write to it, and \
-                 fencefs status shows it to its readers; without --allow-other only the user who mounted it has access)"
+                "cannot reach the daemon at {at} (run this as the user who mounted it, since without \
+                 --allow-other even root has no access; a tenant takes commands only from those who may write to it)"
             );
             Error::os(sentence, error)
         }

@@ -84,7 +84,8 @@ impl Evictor {
         match self.records.delete_legacy_copy_and_record(locked) {
             Ok(AppliedDiskChange { outcome: Ok(modified) }) => Ok(modified),
             Ok(AppliedDiskChange { outcome: Err(e) }) => {
-                self.errors.note_error(format!("an evicted key may reappear after a power loss: {e}"));
+                self.errors
+                    .note_private_error(format!("an evicted key may reappear after a power loss: {e}"));
                 Ok(None)
             }
             Err(e) => {

@@ -31,7 +31,8 @@ impl Lifecycle {
         self.lifetimes.ttl_tracking_state().restart_deadline_scan();
         // If this fails, only the usage count is wrong, so note the error and let the start continue.
         if let Err(e) = self.removing.count_usage_of_undeleted_records(undeleted) {
-            self.errors.note_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
+            self.errors
+                .note_private_error(format!("cannot count the bytes that removals have yet to delete: {e}"));
         }
         self.run_state.note_ready();
         self.disk_check.start_disk_check()?;

@@ -140,7 +140,7 @@ impl Records {
                 "cannot yet delete the older legacy copy of {key} of tenant {}: {e}",
                 tenant_epoch.tenant
             );
-            self.errors.note_error(format!("cannot yet delete an older legacy copy: {e}"));
+            self.errors.note_private_error(format!("cannot yet delete an older legacy copy: {e}"));
         }
     }
 
@@ -213,7 +213,7 @@ impl Drop for LegacyBucketEvictionBatch<'_> {
         {
             let sentence = format!("cannot yet delete evicted values from their legacy buckets: {e}");
             log::warn!("{sentence}");
-            errors.note_error(sentence);
+            errors.note_private_error(sentence);
         }
     }
 }

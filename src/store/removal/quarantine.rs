@@ -99,7 +99,7 @@ impl Removing {
     fn report_kept_file_of_unknown_owner(&self, path: &str, tenant: &Tenant) {
         let left = format!("{path} is left in place: it is not proven to be a record of tenant {tenant}");
         log::warn!("{left}");
-        self.errors.note_error(left);
+        self.errors.note_private_error(left);
     }
 
     /// Moves a foreign file that is in a removal's way to the quarantine, and reports it.

@@ -10,7 +10,7 @@ use crate::os::Timespec;
 use crate::scope::{Audience, HIDDEN_REMOVAL_ERROR, Scope};
 use crate::sync::Mutex;
 
-/// Stands for an error of the whole store, whose text can name any tenant or key.
+/// Stands for an error of the whole store whose text can name any tenant or key.
 const HIDDEN_STORE_ERROR: &str = "the store has had an error; an administrator can read it in the status";
 
 /// An error's subject, which decides which tenants see the error and what resolves it.
@@ -18,6 +18,8 @@ const HIDDEN_STORE_ERROR: &str = "the store has had an error; an administrator c
 pub enum ErrorSubject {
     /// The whole store. The error stays until a later one replaces it.
     Store,
+    /// Like `Store`, but the text may name any tenant or key.
+    Files,
     /// One tenant's keys. Other tenants do not see the error.
     Keys(Tenant),
     /// A removal. The error is resolved when its scope reopens.
@@ -31,7 +33,7 @@ pub enum ErrorSubject {
 impl ErrorSubject {
     fn concerns(&self, audience: &Audience) -> bool {
         match self {
-            ErrorSubject::Store | ErrorSubject::Work(_) => true,
+            ErrorSubject::Store | ErrorSubject::Files | ErrorSubject::Work(_) => true,
             ErrorSubject::Keys(of) | ErrorSubject::Misfit(of) => audience.includes(of),
             ErrorSubject::Removal(scope) => audience.may_see(scope),
         }
@@ -71,13 +73,18 @@ impl BackgroundErrorLog {
         let (about, last) = visible.max_by_key(|(_, error)| error.sequence)?;
         let message = match about {
             ErrorSubject::Removal(scope) if !audience.covers(scope) => HIDDEN_REMOVAL_ERROR,
-            ErrorSubject::Store | ErrorSubject::Work(_) if !audience.is_store() => HIDDEN_STORE_ERROR,
+            ErrorSubject::Files | ErrorSubject::Work(_) if !audience.is_store() => HIDDEN_STORE_ERROR,
             _ => &last.message,
         };
         Some((message.to_owned(), last.at_ms))
     }
 
-    /// Records an error of the whole store, for the status.
+    /// Records an error of the whole store whose text may name a tenant or a key, so that only administrators read it.
+    pub(crate) fn note_private_error(&self, message: String) {
+        self.note_error_about(ErrorSubject::Files, message);
+    }
+
+    /// Records an error of the whole store, which every user can read in the status.
     pub(crate) fn note_error(&self, message: String) {
         self.note_error_about(ErrorSubject::Store, message);
     }
@@ -130,7 +137,9 @@ impl BackgroundErrorLog {
         let is_resolved = |about: &ErrorSubject| match about {
             ErrorSubject::Removal(scope) => done.includes(scope),
             ErrorSubject::Keys(tenant) => done.includes_tenant(tenant),
-            ErrorSubject::Store | ErrorSubject::Work(_) | ErrorSubject::Misfit(_) => false,
+            ErrorSubject::Store | ErrorSubject::Files | ErrorSubject::Work(_) | ErrorSubject::Misfit(_) => {
+                false
+            }
         };
         self.0.lock().by_subject.retain(|about, _| !is_resolved(about));
     }
@@ -155,6 +164,11 @@ mod tests {
         assert_eq!(last(&errors, None), shown("three"));
         assert_eq!((last(&errors, Some(&a)), last(&errors, Some(&b))), (shown("two"), shown("three")));
         errors.clear_errors_of_scope(&Scope::Tenant(b.clone()));
-        assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown(HIDDEN_STORE_ERROR)));
+        assert_eq!((last(&errors, None), last(&errors, Some(&b))), (shown("two"), shown("one")));
+        errors.note_private_error("four".into());
+        assert_eq!(
+            (last(&errors, None), last(&errors, Some(&b))),
+            (shown("four"), shown(HIDDEN_STORE_ERROR))
+        );
     }
 }

@@ -126,7 +126,7 @@ impl PendingTenantsFile {
             Err(e) if self.applies != Some(true) => {
                 let message = format!("the tenants stay as they were: {e}");
                 log::error!("{message}");
-                store.errors().note_error(message);
+                store.errors().note_private_error(message);
                 Ok(())
             }
             applied => applied,
