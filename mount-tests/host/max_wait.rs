@@ -204,7 +204,7 @@ fn a_temporary_file_that_missed_a_part_in_the_stand_in_is_not_renamed() {
            layer before 0; sync $M; crash
            fails 1 'No space' layer before 1; fails 1 'No space' layer within 0; fails 1 'No space' layer again 0; release
            layer before 2; layer within 1; layer again 0
-           for key in before within; do fails 1 'No such file' mv $M/$key.tmp $M/$key; done
-           mv $M/again.tmp $M/again; [ $(ls $M) = again ]; $F umount $R"#,
+           for key in before within again; do fails 1 'No such file' mv $M/$key.tmp $M/$key; done
+           layer again 0; mv $M/again.tmp $M/again; [ $(ls $M) = again ]; $F umount $R"#,
     );
 }

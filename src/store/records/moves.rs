@@ -6,7 +6,7 @@ use super::Records;
 use super::place::RenameSourceFile;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::{MAX_XATTR_BYTES, Record};
-use crate::key::RecordKind;
+use crate::key::{RecordKind, is_temporary_name};
 use crate::os::{self, Attr};
 use crate::store::disk::record_file::{RecordLookup, RecordPath, key_not_found_error};
 use crate::store::disk::user_attributes::copy_attributes;
@@ -57,10 +57,13 @@ impl Records {
             }
             _ => return Err(key_not_found_error(&old.key)),
         };
-        // A start after a power loss trusts an old file, but its later edits may not be on the disk yet.
-        let may_lack_edits =
-            !in_dir_rename && old.kind == RecordKind::File && !self.disk.syncs_every_change();
-        if may_lack_edits && (record.synced || self.horizon.predicts_sync_before_publishing(os::born(&file)?))
+        // A start after a power loss trusts an old temporary file, but its later parts may not be on the disk yet.
+        let name = old.key.as_bytes().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        let may_lack_parts = !in_dir_rename
+            && old.kind == RecordKind::File
+            && is_temporary_name(name)
+            && !self.disk.syncs_every_change();
+        if may_lack_parts && (record.synced || self.horizon.predicts_sync_before_publishing(os::born(&file)?))
         {
             crate::at_once::require_blocking_allowed("a sync")?;
             self.horizon.sync_record_or_mark_damaged(id.0, &file, |file| os::write_out(file))?;
