@@ -95,6 +95,8 @@ class Mount:
     def __enter__(self):
         os.makedirs(self.mnt)
         self.mount()
+        # The suites act as several users.
+        os.chmod(self.keys, 0o755)
         return self
 
     def __exit__(self, *_):
