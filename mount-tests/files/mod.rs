@@ -6,6 +6,7 @@ mod cases;
 mod checksum;
 mod early_names;
 mod inplace;
+mod last_close;
 #[cfg(feature = "failpoints")]
 mod late_listings;
 mod layered;

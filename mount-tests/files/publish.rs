@@ -84,7 +84,10 @@ fn the_time_of_a_change_stays_as_it_was_seen_once_the_last_close_has_ended() {
     };
     for how in ["w", "r+"] {
         let settling = Barrier::at(&m, "edit.settle");
-        m.python(&format!("import os; open(os.environ['M'] + '/k', '{how}').write('value')")).ok();
+        m.python(&format!(
+            "import os; f = open(os.environ['M'] + '/k', '{how}'); os.fsync(f); f.write('value')"
+        ))
+        .ok();
         let held = settling.hold_first();
         let seen = changed(m.key("k"));
         // The clock of file times advances in steps.

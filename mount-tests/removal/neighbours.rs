@@ -19,6 +19,11 @@ fn clear_b(m: &mut Mount) {
         peer.run("import ctypes; assert ctypes.CDLL(None).unshare(0x20000) == 0");
         peer.run("def sh(line): subprocess.run(line, shell=True, check=True)");
         peer.run("sh('mount --make-rprivate /')");
+        // A private copy of another test's mount would keep that test's daemon from ending.
+        peer.run(
+            "for path in [line.split()[4] for line in read('/proc/self/mountinfo').splitlines() if b' - fuse.fencefs ' in line]:
+    if path != R.encode(): ctypes.CDLL(None).umount2(path, 2)",
+        );
     }
     a.run("sh(f'mount -t tmpfs inner {R}/a/models'); write(R + '/a/models/w', b'weights')");
     a.run("key = os.open(R + '/a/key', os.O_RDONLY); os.chdir(R + '/a/dir')");

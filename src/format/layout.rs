@@ -37,6 +37,10 @@ pub const LEDGER: &str = "ledger.redb";
 pub const DATA: &str = "data";
 /// Below [`DATA`]: values being written.
 pub const STAGING: &str = ".staging";
+/// Ends the name of a staged file that its writer has closed. A start after a crash publishes it.
+pub const CLOSED_SUFFIX: &str = ".closed";
+/// Ends the name of a closed staged file that another descriptor still holds. A start after a crash deletes the old value.
+pub const HELD_SUFFIX: &str = ".held";
 /// Below [`DATA`]: the old epoch directories that a removal has yet to delete.
 pub const TRASH: &str = ".trash";
 /// Below [`DATA`]: records that failed validation.

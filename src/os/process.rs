@@ -280,6 +280,11 @@ pub fn has_memory(tid: u32) -> Option<bool> {
     FileClosingThread::read_from_proc(tid).has_memory
 }
 
+/// Whether a thread runs or waits for a processor.
+pub(crate) fn is_runnable(tid: u32) -> bool {
+    ThreadStatus::of(tid).text("State").is_some_and(|state| state.starts_with('R'))
+}
+
 /// Whether any thread of a process still has its memory, even if the first has exited. `None` if the process is unknown.
 pub(crate) fn is_running(pid: u32) -> Option<bool> {
     let runs = |thread: std::fs::DirEntry| has_memory(thread.file_name().to_str()?.parse().ok()?);

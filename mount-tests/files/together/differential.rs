@@ -281,6 +281,8 @@ pub(crate) struct Stage<'a> {
     root: Peer,
     /// What a killed process was writing is given up a moment after its end.
     has_killed: bool,
+    /// The tenant is plain, so no answer may differ.
+    is_plain: bool,
 }
 
 /// What a program came to.
@@ -305,7 +307,8 @@ impl<'a> Stage<'a> {
         mount.shell("chmod 755 $M $R $W $W/..").ok();
         let mut root = start(mount, USERS[ROOT]);
         root.run(FRESH);
-        Stage { mount, peers: USERS.map(|user| start(mount, user)).into(), root, has_killed: false }
+        let is_plain = mount.shell("getfattr --only-values -n user.fencefs.writes $M").ok() == "plain";
+        Stage { mount, peers: USERS.map(|user| start(mount, user)).into(), root, has_killed: false, is_plain }
     }
 
     /// Kills a process while it has a file open, and starts another in its place.
@@ -383,6 +386,7 @@ impl<'a> Stage<'a> {
                 }
             }
             match step.does {
+                _ if self.is_plain => {}
                 Does::Begin(_) | Does::Open(_) if !plain.is_array() => writes[step.who] = None,
                 // Who opens a new file as the one that is there shares it.
                 Does::Open(name) if old[name] == "ENOENT" => writes[step.who] = Some(name),
@@ -466,6 +470,15 @@ fn planted_faults_are_found() {
 /// What a program is told on a mount is what ext4 tells, but for what is promised otherwise.
 #[test]
 fn programs_are_told_what_a_plain_directory_tells() {
+    compare_programs("atomic");
+}
+
+#[test]
+fn programs_in_a_plain_tenant_are_told_it_without_exception() {
+    compare_programs("plain");
+}
+
+fn compare_programs(writes: &str) {
     if !can_see_kills() {
         return;
     }
@@ -473,6 +486,7 @@ fn programs_are_told_what_a_plain_directory_tells() {
     let seed = number_from("FENCEFS_TEST_SEED", 1);
     eprintln!("FENCEFS_TEST_SEED={seed}");
     each(|mount| {
+        mount.shell(&format!("setfattr -n user.fencefs.writes -v {writes} $M")).ok();
         let mut random = Random(seed);
         let mut stage = Stage::new(mount);
         let mut faults = BTreeMap::new();

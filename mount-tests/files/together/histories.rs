@@ -11,7 +11,6 @@ const WORKER: &str = r#"
 # Hundreds of these start, so they import only what is built into the interpreter.
 import _thread, errno, posix as os, sys
 FLAGS = {'put': os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 'append': os.O_WRONLY | os.O_CREAT | os.O_APPEND,
-         'part': os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND,
          'exclusive': os.O_WRONLY | os.O_CREAT | os.O_EXCL, 'path': os.O_PATH, 'read': os.O_RDONLY}
 def serve(top, sockets, me, fd):
     def call(name, key=None, flags=None):

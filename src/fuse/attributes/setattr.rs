@@ -116,7 +116,7 @@ impl AttributeEditor {
         let after = if set.mtime == SetTime::Keep {
             Vec::new()
         } else {
-            self.scheduler.closing_writes_at_name(id, None)
+            self.scheduler.closing_writes_at_name(who, id, None)
         };
         self.scheduler.schedule_on_node(
             self,

@@ -49,6 +49,14 @@ pub(super) struct FileCloser {
     horizon: Arc<LastSyncTracker>,
 }
 
+/// What the work of a FLUSH leaves to its answer.
+#[derive(Default)]
+struct FlushOutcome {
+    /// The entry that the kernel must forget first.
+    stale: StaleEntry,
+    is_prepared: bool,
+}
+
 impl Scheduled for FileCloser {
     fn scheduler(&self) -> &RequestScheduler {
         &self.scheduler
@@ -129,12 +137,12 @@ impl FileCloser {
         };
         let value = Arc::clone(&writing);
         let attr = writing.attr();
-        let after = self.scheduler.other_closing_writes_of_key(&writing);
+        let after = self.scheduler.other_closing_writes_of_key(who, &writing);
         let frees_room = writing.integrity.has_failed() && !self.disk.has_ample_free_space();
         let is_slow = frees_room || self.may_close_slowly(&handle, Some(attr));
         let run = move |closer: &Arc<Self>, _: &_| {
             let refusal = closer.error_for_close_of_inherited_fd(who, &writing, &attr);
-            let flushed = closer.serve_flush_of_written_file(who, handle.opened_by, &writing, &attr);
+            let flushed = closer.serve_flush_of_written_file(who, &writing, &attr);
             if frees_room {
                 writing.staged.lock().truncate_if_failed_for_space();
             }
@@ -142,17 +150,21 @@ impl FileCloser {
         };
         let answer = move |closer: &Arc<Self>,
                            reply: ReplyEmpty,
-                           done: Result<(StaleEntry, Option<Error>)>| match done {
+                           done: Result<(FlushOutcome, Option<Error>)>| match done {
             Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
-            Ok((stale, _)) => {
+            Ok((FlushOutcome { stale, is_prepared }, _)) => {
                 closer.publisher.note_temp_file_closed(&value, attr.size_bytes);
                 let later = Arc::clone(closer);
+                let tenant_epoch = Arc::clone(&value.tenant_epoch);
+                let succeed = move || {
+                    if is_prepared {
+                        value.note_close_answered(who.tid);
+                    }
+                    drop(value);
+                    reply.ok();
+                };
                 let answer = move || {
-                    later.cache.reply_after_invalidations(
-                        &value.tenant_epoch,
-                        Vec::new(),
-                        Box::new(move || reply.ok()),
-                    )
+                    later.cache.reply_after_invalidations(&tenant_epoch, Vec::new(), Box::new(succeed))
                 };
                 closer.cache.run_after_entry_invalidated(stale, answer);
             }
@@ -202,24 +214,17 @@ impl FileCloser {
     fn serve_flush_of_written_file(
         self: &Arc<Self>,
         who: Caller,
-        opened_by: u32,
         writing: &Arc<PendingWrite>,
         attr: &Attr,
-    ) -> Result<StaleEntry> {
+    ) -> Result<FlushOutcome> {
         if writing.state(WriteState::is_staged_under_name)
-            && writing
-                .apply_event(WriteEvent::Flushed(self.gather_flush_facts(who, opened_by, writing, attr)))
-                == WriteAction::Publish
+            && writing.apply_event(WriteEvent::Flushed(self.gather_flush_facts(who, writing, attr)))
+                == WriteAction::Prepare
         {
-            writing.staged.lock().closed_bytes = Some(attr.size_bytes);
-            return if self.publisher.try_defer_until_rename(writing, attr)? {
-                Ok(None)
-            } else {
-                self.publisher.publish(writing, true)
-            };
+            return Ok(FlushOutcome { stale: self.publisher.prepare(writing, attr)?, is_prepared: true });
         }
         if writing.is_staged() {
-            return Ok(None);
+            return Ok(FlushOutcome::default());
         }
         writing.integrity.require_no_data_lost()?;
         // Writes since the publication changed the value in place. The close must make them durable too.
@@ -227,16 +232,12 @@ impl FileCloser {
             self.attributes.sync_value(writing.node, writing.file.file_after_write_blocking(), false)?;
         }
         // If an fsync published the value, it may not have waited for the kernel to forget the old entry.
-        Ok(Some(writing.target_name()).filter(|at| self.cache.is_entry_invalidation_queued(at.dir, &at.name)))
+        let stale = Some(writing.target_name())
+            .filter(|at| self.cache.is_entry_invalidation_queued(at.dir, &at.name));
+        Ok(FlushOutcome { stale, is_prepared: false })
     }
 
-    fn gather_flush_facts(
-        &self,
-        who: Caller,
-        opened_by: u32,
-        writing: &PendingWrite,
-        attr: &Attr,
-    ) -> FlushFacts {
+    fn gather_flush_facts(&self, who: Caller, writing: &PendingWrite, attr: &Attr) -> FlushFacts {
         let process = self.opens.processes.verified_process(who);
         let closer = self.opens.processes.closing_process_state(who);
         if attr.size_bytes == 0 && writing.state(|w| w.flushes == 0 && w.is_opener(process)) {
@@ -247,7 +248,7 @@ impl FileCloser {
         let is_fork = failure.is_some() && closer.is_exiting_fork(process);
         let has_failed_call = writing.integrity.has_failed_or_was_refused_space();
         let content = SizeAndMtimeSample::from(attr);
-        FlushFacts { process, opened_by, failure, is_fork, content, has_failed_call }
+        FlushFacts { process, failure, is_fork, content, has_failed_call }
     }
 
     /// Whether a close must make the file's content survive a power loss.
@@ -265,7 +266,7 @@ impl FileCloser {
             |bytes| bytes > limits::SUMMED_INLINE_BYTES && checksum.is_none_or(|c| c.sum(bytes).is_none());
         let publishes_slowly = |writing: &PendingWrite| {
             writing.state(|write| write.is_synced)
-                || self.quotas.must_evict_for(attr().allocated_bytes())
+                || writing.closed_at().is_none() && self.quotas.must_evict_for(attr().allocated_bytes())
                 || self.horizon.predicts_sync_before_publishing(writing.begun)
         };
         self.syncs_at_close(handle.open.node)
@@ -293,13 +294,20 @@ impl FileCloser {
         let is_undecided = |write: &WriteState| write.is_staged() && !write.is_closed_awaiting_rename();
         let undecided = handle.writing.as_ref().filter(|writing| writing.state(is_undecided));
         let attr = undecided.map(|writing| writing.attr());
-        let release = |writing: &Arc<PendingWrite>| {
-            writing.release(handle.opened_by, attr.as_ref(), handle.open.has_other_opens())
-        };
+        let release =
+            |writing: &Arc<PendingWrite>| writing.release(attr.as_ref(), handle.open.has_other_opens());
         let action = handle.writing.as_ref().map_or(WriteAction::Nothing, release);
         if let Some(writing) = handle.writing.clone().filter(|_| action == WriteAction::Keep) {
             self.publisher.keep_handle_until_publication(&writing, handle);
             return done(None);
+        }
+        if let Some(writing) = handle.writing.clone().filter(|_| action == WriteAction::PublishOpen) {
+            let publisher = Arc::clone(&self.publisher);
+            return self.workers.run_job_of_kind(PoolJobKind::Change, move || {
+                publisher.publish_logging_errors(&writing);
+                publisher.end_inode_open(&handle.open);
+                done(None)
+            });
         }
         if action == WriteAction::Nothing && handle.edits.is_none() {
             self.publisher.end_inode_open(&handle.open);

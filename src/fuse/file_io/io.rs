@@ -13,8 +13,7 @@
 //! The kernel does not pass every call on to the file behind a passthrough descriptor:
 //!
 //! - O_DIRECT and O_APPEND stay as they were at the open, even if the program changes them with
-//!   `fcntl(F_SETFL)`. For example, `dd oflag=direct` switches O_DIRECT off to write an unaligned last block.
-//!   With `--direct-io native` that switch has no effect, so the last write fails.
+//!   `fcntl(F_SETFL)`.
 //! - `posix_fadvise` does not reach the value's file in the store, so POSIX_FADV_DONTNEED drops nothing from
 //!   the page cache.
 //!
@@ -198,7 +197,19 @@ impl FileIo {
             (Some(id), _) => self.capacity.grant_and_check_edit_growth(id, file, at.saturating_add(bytes)),
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
-                let room = self.capacity.check_space_for_staged_write(writing.node, file, at, bytes);
+                self.publisher.refuse_write_of_a_part(writing, at)?;
+                let room = self
+                    .capacity
+                    .check_space_for_staged_write(writing.node, file, at, bytes)
+                    .and_then(|()| {
+                        self.writer.require_room_for_overwrite(
+                            &writing.tenant_epoch,
+                            writing.node,
+                            file,
+                            at,
+                            bytes,
+                        )
+                    });
                 room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),

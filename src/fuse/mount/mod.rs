@@ -457,6 +457,7 @@ impl Mount {
         }
         drop(over);
         fs.cache.disconnect();
+        fs.publisher.settle_closed_values();
         fs.publisher.publish_all_deferred();
         fs.workers.removal_wait_queue().close_and_drop_jobs();
         fs.virtual_files.end_waiters_at_unmount();

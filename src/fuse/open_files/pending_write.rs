@@ -25,6 +25,16 @@ use crate::sync::Mutex;
 
 /// The longest expected time from a file's last FLUSH to its RELEASE. The closing process may wait that long for a CPU.
 const FLUSH_TO_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
+/// The same for a thread that is still seen to wait for a CPU.
+const RUNNABLE_CLOSER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An opener's close that has prepared the publication and was answered with success.
+#[derive(Clone, Copy)]
+struct AnsweredClose {
+    at: Instant,
+    /// The closing thread, until another request of it shows that its close(2) has returned.
+    thread: Option<u32>,
+}
 
 pub(crate) type PendingWriteTable = WriteTable<PendingWrite>;
 
@@ -45,9 +55,10 @@ pub(crate) struct PendingWrite {
     pub(crate) begun: Timespec,
     pub(crate) checksum: Option<Arc<StreamingChecksum>>,
     flushed_at: Mutex<Instant>,
+    answered: Mutex<Option<AnsweredClose>>,
     /// Whether this write has stopped counting as a writer of its temporary file (`publisher/lost_parts.rs`).
     has_left_put: AtomicBool,
-    /// Watches for the opener's exit if it may be writing only through an io_uring, where no FLUSH reports its death.
+    /// Watches for the opener's exit if it may be writing through an io_uring or a map, where no FLUSH reports its death.
     opener_exit: OnceLock<Option<ExitWatch>>,
 }
 
@@ -86,6 +97,7 @@ impl PendingWriteTable {
             checksum: staged.passing().cloned(),
             staged: Mutex::new(staged),
             flushed_at: Mutex::new(Instant::now()),
+            answered: Mutex::new(None),
             has_left_put: AtomicBool::new(false),
             opener_exit: OnceLock::new(),
         });
@@ -274,33 +286,59 @@ impl PendingWrite {
         }
     }
 
+    /// Notes that the close of `thread`, which has prepared the publication, is about to succeed.
+    pub(crate) fn note_close_answered(&self, thread: u32) {
+        *self.answered.lock() = Some(AnsweredClose { at: Instant::now(), thread: Some(thread) });
+        self.apply_event(WriteEvent::CloseAnswered);
+    }
+
+    /// When an opener's close last succeeded.
+    pub(crate) fn closed_at(&self) -> Option<Instant> {
+        self.answered.lock().map(|close| close.at)
+    }
+
+    /// When a value got its last content, for the order of a key's values. It is meant for the last RELEASE.
+    pub(crate) fn finished_at(&self) -> Instant {
+        let closed_at = self.closed_at().filter(|_| self.state(WriteState::is_closed_by_opener));
+        closed_at.unwrap_or_else(|| *self.flushed_at.lock())
+    }
+
+    /// Notes a request of `thread`. If that thread has closed the file, its close(2) has returned.
+    pub(crate) fn note_request_of(&self, thread: u32) {
+        if let Some(close) = self.answered.lock().as_mut() {
+            close.thread.take_if(|closer| *closer == thread);
+        }
+    }
+
+    /// Whether the opener's close(2) may not have returned yet, so that the kernel can still send the RELEASE for it.
+    pub(crate) fn may_be_inside_close(&self) -> bool {
+        let Some(AnsweredClose { at, thread: Some(thread) }) = *self.answered.lock() else { return false };
+        self.state(WriteState::expects_release)
+            && (at.elapsed() < FLUSH_TO_RELEASE_TIMEOUT
+                || at.elapsed() < RUNNABLE_CLOSER_TIMEOUT && process::is_runnable(thread))
+    }
+
     pub(crate) fn watch_opener_exit(&self, opener: Process) {
         self.opener_exit.get_or_init(|| ExitWatch::of(opener));
     }
 
     /// Reports a handle's RELEASE to the write's state. `attr` has the file's attributes if the value is still staged.
-    pub(crate) fn release(&self, opened_by: u32, attr: Option<&Attr>, is_inode_in_use: bool) -> WriteAction {
+    pub(crate) fn release(&self, attr: Option<&Attr>, is_inode_in_use: bool) -> WriteAction {
         let was_killed = |exit: &Option<ExitWatch>| exit.as_ref().is_some_and(ExitWatch::was_killed);
         let is_opener_killed = attr.and(self.opener_exit.get()).map(was_killed);
         let content = attr.map(SizeAndMtimeSample::from).unwrap_or_default();
-        self.apply_event(WriteEvent::Released(ReleaseFacts {
-            opened_by,
-            content,
-            is_opener_killed,
-            is_inode_in_use,
-        }))
+        self.apply_event(WriteEvent::Released(ReleaseFacts { content, is_opener_killed, is_inode_in_use }))
     }
 
     /// Releases a handle whose open was never answered to the kernel.
-    pub(crate) fn undo_open(&self, opened_by: u32) -> WriteAction {
+    pub(crate) fn undo_open(&self) -> WriteAction {
         self.apply_event(WriteEvent::Released(ReleaseFacts {
-            opened_by,
             is_opener_killed: Some(false),
             ..ReleaseFacts::default()
         }))
     }
 
-    /// Evaluates `rule` for the caller's open. The file's length is read only if the result depends on it.
+    /// Evaluates `rule` for the caller's open.
     pub(crate) fn evaluate_open_rule(
         &self,
         rule: StagedOpenPredicate,
@@ -308,28 +346,11 @@ impl PendingWrite {
         flags: OpenFileFlags,
     ) -> bool {
         let process = self.processes.verified_process(who);
-        let opens =
-            [false, true].map(|is_empty| StagedFileOpenFacts { flags, process, thread: who.tid, is_empty });
-        let [with_data, when_empty] = self.state(|write| opens.map(|open| rule(write, open)));
-        if with_data != when_empty && self.is_empty() { when_empty } else { with_data }
-    }
-
-    /// If this is an O_TRUNC open by another thread that may share the staged value, adds a handle and returns `true`.
-    /// Nothing is truncated: the value was empty, and other threads' later writes count as made after this open.
-    pub(crate) fn try_share_with_truncating_open(&self, who: Caller, flags: OpenFileFlags) -> bool {
-        self.evaluate_open_rule(rules::truncating_thread_joins_write, who, flags)
-            && self.apply_event(WriteEvent::SharedWith(who.tid)) != WriteAction::Refuse
+        self.state(|write| rule(write, StagedFileOpenFacts { flags, process, thread: who.tid }))
     }
 
     /// Adds a handle for one more open of this value. If the last close has begun, this fails and the open starts over.
     pub(crate) fn add_joining_handle(&self, who: Caller, flags: OpenFileFlags) -> Result<()> {
-        if self.try_share_with_truncating_open(who, flags) {
-            return Ok(());
-        }
-        if self.evaluate_open_rule(rules::truncating_thread_starts_new_value, who, flags) {
-            // The value was empty when the caller chose to join it, but has data now.
-            return Err(Error::retryable_after_lost_race());
-        }
         if flags.truncates() {
             // A publication holds this lock, and its readers must not see the value emptied.
             let staged = self.staged.lock();

@@ -19,7 +19,7 @@ use crate::fuse::open_files::pending_write::{PendingWrite, PendingWriteTable};
 use crate::fuse::open_files::table::OpenInode;
 use crate::fuse::scheduler::schedule::reply_with_result;
 use crate::fuse::writes::rules::{self, StagedOpenVerdict};
-use crate::fuse::writes::state::{WriteEvent, WrittenInode};
+use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::key::RecordKind;
 use crate::os::kernel::FuseKernelFeature;
@@ -268,7 +268,7 @@ impl FileOpener {
                 ttl_if_kernel_can_invalidate(FuseKernelFeature::Invalidation)
             };
         }
-        self.writes.index_by_name(writing.node);
+        self.list_under_name(op.who, &writing);
         self.publisher.note_temp_file_created(at, op.flags);
         Ok(opened)
     }
@@ -290,19 +290,20 @@ impl FileOpener {
     }
 }
 
-/// Decides how a CREATE treats each unpublished write of the new key. Skips writes that the calling thread may not join.
+/// Decides how a CREATE treats each unpublished write that stands for the key: it is new, or has outdated the old value.
 fn create_verdict_per_write(
     op: OpenRequest,
     written: &[Arc<PendingWrite>],
 ) -> Vec<(NodeId, StagedOpenVerdict)> {
-    let OpenRequest { who, flags, .. } = op;
-    let created = written.iter().filter(|w| {
-        w.is_for_new_key() && !w.evaluate_open_rule(rules::truncating_thread_starts_new_value, who, flags)
-    });
-    created
-        .map(|w| {
-            (w.node, rules::decide_concurrent_create(flags, w.callers_relation_to_openers(who), w.is_empty()))
-        })
+    let verdict = |writing: &Arc<PendingWrite>| {
+        let who = writing.callers_relation_to_openers(op.who);
+        let is_empty = writing.is_empty();
+        (writing.node, writing.state(|write| rules::decide_concurrent_create(write, op.flags, who, is_empty)))
+    };
+    written
+        .iter()
+        .filter(|w| w.is_for_new_key() || w.state(WriteState::hides_old_value))
+        .map(verdict)
         .collect()
 }
 

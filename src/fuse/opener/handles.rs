@@ -8,9 +8,8 @@
 //!
 //! A call without O_DIRECT needs memory that can be pinned if it bypasses both passthrough and the page cache:
 //!
-//! - On any mount, if the descriptor overwrites a value through the old value's inode. That can happen with O_TRUNC if
-//!   the old value is tiny or still being written, if the daemon cannot see the writer's process, or through
-//!   `/proc/self/fd`. Other descriptors of such an inode, and those of a discarded value, can be affected too.
+//! - For an overwrite with O_TRUNC. Without passthrough, that holds only if the old value is tiny or still being
+//!   written, or the daemon cannot see the writer's process. Descriptors of a discarded value can be affected too.
 //! - With passthrough, for a writer with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
 //!   The same holds for an edit of a pinned key, and after an open with O_DIRECT under `--direct-io lenient`.
 //! - Without passthrough or with checksums, from Linux 6.6 on: for a writer with O_RDWR, O_APPEND or O_TMPFILE, an
@@ -39,6 +38,7 @@ use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::backings::RegisteredBackingFile;
 use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
 use crate::fuse::writes::{EntryName, OpenFileFlags};
+use crate::key::is_temporary_name;
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::{NodeId, Staged};
 
@@ -155,6 +155,17 @@ impl FileOpener {
             writing.watch_opener_exit(opener);
         }
         writing
+    }
+
+    /// Lets a write be found by its name, and tells it and the caller's other writes of that name of each other.
+    pub(super) fn list_under_name(&self, who: Caller, writing: &PendingWrite) {
+        let at = writing.target_name();
+        let is_rival = |other: &Arc<PendingWrite>| other.is_opener(who) && other.closed_at().is_none();
+        for other in self.writes.staged_under_name(at.dir, &*at.name).into_iter().filter(is_rival) {
+            other.apply_event(WriteEvent::Rivalled(writing.node));
+            writing.apply_event(WriteEvent::Rivalled(other.node));
+        }
+        self.writes.index_by_name(writing.node);
     }
 
     /// Opens a staged value on a new inode, and counts a lookup of that inode. With checksums, it gets no passthrough.
@@ -284,7 +295,16 @@ impl FileOpener {
     fn must_route_writes_through_daemon(&self, open: &OpenInode, flags: OpenFileFlags) -> bool {
         // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
         let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
-        open.staged_write().is_some_and(|writing| any_length || !writing.integrity.allows_passthrough())
+        let must_see_failure = |write: &WriteState| {
+            // dd(1) does switch it off, and closes the file after the failure. Only a rename publishes a temporary file.
+            let is_like_dd =
+                flags.has(libc::O_DIRECT) && flags.truncates() && !is_temporary_name(&write.name.name);
+            // A shell ignores the result of close(2), so an overwrite that cannot be stored must fail at its write.
+            write.inode.overwritten_node().is_some() || is_like_dd
+        };
+        open.staged_write().is_some_and(|writing| {
+            any_length || !writing.integrity.allows_passthrough() || writing.state(must_see_failure)
+        })
             // A published value that is opened with O_RDWR keeps passthrough, since programs such as NIXL only read it.
             || any_length && !flags.reads()
             // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.

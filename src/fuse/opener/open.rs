@@ -85,7 +85,7 @@ impl FileOpener {
         let work = if changes { PoolJobKind::Change } else { PoolJobKind::Lookup };
         self.scheduler.schedule(
             self,
-            SchedulingPlan { on, work, waits: true, after: self.scheduler.writes_to_await(id) },
+            SchedulingPlan { on, work, waits: true, after: self.scheduler.writes_to_await(who, id) },
             OpenReply::Open(reply),
             move |opener, reply| opener.open_node_found_by_lookup(OpenRequest { who, flags, reply }, id),
             move |opener, reply, done| match (opener.end_or_request_estale_retry(who, id, done), reply) {
@@ -197,6 +197,12 @@ impl FileOpener {
             _ if self.lifetimes.has_expired(id) && self.retries.valid_value_kept_open(who, id).is_none() => {
                 return Err(Error::stale_inode());
             }
+            _ if flags.reads() && !flags.truncates() && self.is_outdated_for(op, id) => {
+                return match who.arrival {
+                    RetryRouteToInode::First => Err(Error::stale_inode()),
+                    _ => not_found("a newer value is closed, but not published yet"),
+                };
+            }
             _ if !flags.writes() => return self.open_to_read(op, id),
             _ if self.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
                 return self.open_for_in_place_edit(op, id);
@@ -214,12 +220,6 @@ impl FileOpener {
                 (WrittenInode::Shared { .. }, _) if who.arrival == RetryRouteToInode::First => {
                     return self.join_overwrite_on_new_inode(op, own);
                 }
-                (WrittenInode::Own { .. }, _)
-                    if who.arrival == RetryRouteToInode::First
-                        && own.evaluate_open_rule(rules::truncating_thread_joins_write, who, flags) =>
-                {
-                    return self.share_overwrite_before_estale_retry(op, own);
-                }
                 // Ask for a retry, whose lookup leads to the overwrite's own inode.
                 (WrittenInode::Own { .. }, _) if who.arrival == RetryRouteToInode::First => {
                     return Err(Error::stale_inode());
@@ -232,6 +232,16 @@ impl FileOpener {
             return self.open_truncating_existing_key(op, id, may_reopen);
         }
         if may_reopen { Err(Error::stale_inode()) } else { self.open_for_in_place_edit(op, id) }
+    }
+
+    /// Whether an open must miss the value `id`, since a newer one is closed. A CREATE cannot miss, and may want a lock.
+    fn is_outdated_for(&self, op: OpenRequest, id: NodeId) -> bool {
+        let hides = |writing: &Arc<PendingWrite>| {
+            writing.state(WriteState::hides_old_value) && !(op.flags.writes() && writing.is_opener(op.who))
+        };
+        !op.is_create()
+            && op.who.arrival != RetryRouteToInode::ByDescriptor
+            && self.view.writes_under_name_of(id).iter().any(hides)
     }
 
     /// Whether a program appends to this published file. Its lines would be lost if the key got another value.
@@ -294,31 +304,10 @@ impl FileOpener {
         writing: &Arc<PendingWrite>,
     ) -> Result<OpenedFile> {
         self.join_overwrite(op, writing)?;
-        self.open_staged_on_new_inode(op, writing).inspect_err(|_| _ = writing.undo_open(op.who.tid))
-    }
-
-    /// Joins another thread's overwrite, which has a new inode, before the kernel retries this open after ESTALE. By the
-    /// time of the retry that value may have data or be published, and the kernel allows no second retry.
-    fn share_overwrite_before_estale_retry(
-        &self,
-        op: OpenRequest,
-        writing: &Arc<PendingWrite>,
-    ) -> Result<OpenedFile> {
-        self.lookups.with_raised_count(writing.node, || {
-            let open = self.publisher.count_inode_open(writing.node, None)?;
-            let attr = self.view.attr_of_open_inode(&open)?.attr;
-            writing
-                .try_share_with_truncating_open(op.who, op.flags)
-                .then_some(())
-                .ok_or_else(Error::retryable_after_lost_race)?;
-            Ok(self.add_handle(op, open, HandleAccess::Write(Arc::clone(writing)), attr))
-        })
+        self.open_staged_on_new_inode(op, writing).inspect_err(|_| _ = writing.undo_open())
     }
 
     fn join_overwrite(&self, op: OpenRequest, writing: &PendingWrite) -> Result<()> {
-        if writing.try_share_with_truncating_open(op.who, op.flags) {
-            return Ok(());
-        }
         if op.who.arrival != RetryRouteToInode::ByDescriptor
             && !writing.evaluate_open_rule(rules::open_joins_staged_overwrite, op.who, op.flags)
         {
@@ -356,16 +345,10 @@ impl FileOpener {
         match writing.state(|write| {
             rules::decide_open_of_staged_file(write, op.flags, relation, op.who.arrival, is_empty)
         }) {
-            StagedOpenVerdict::Join
-                if !writing.evaluate_open_rule(
-                    rules::truncating_thread_starts_new_value,
-                    op.who,
-                    op.flags,
-                ) =>
-            {
+            StagedOpenVerdict::Join => {
                 self.add_handle_to_staged_inode(op, open).map(OpenedFile::mark_overwrite_known_to_kernel)
             }
-            StagedOpenVerdict::Join | StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
+            StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
                 self.stage_on_other_writers_inode(op, open)
             }
             StagedOpenVerdict::Retry => Err(Error::stale_inode()),

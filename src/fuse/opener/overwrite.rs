@@ -156,9 +156,6 @@ impl FileOpener {
             (None, Some(kept_open)) => OpenValue::from_file(id, &kept_open.file)?,
             (None, None) => self.open_value_that_replaced(op, id)?,
         };
-        if old.node != id && self.has_shareable_overwrite(op, &old) {
-            return Err(Error::stale_inode());
-        }
         let is_read = self.opens.open_inode_of(old.node).is_some_and(|open| open.has_readers());
         let mapped = self
             .view
@@ -198,19 +195,6 @@ impl FileOpener {
                 .wait_for_readers_to_close(op, id)
                 .and_then(|()| self.begin_overwrite_on_old_inode(op, id, &old)),
         }
-    }
-
-    /// Whether another thread has an overwrite of `old` that this open would share if it were attempted again.
-    fn has_shareable_overwrite(&self, op: OpenRequest, old: &OpenValue) -> bool {
-        let shares = |other: &Arc<PendingWrite>| {
-            !other.is_for_new_key()
-                && !other.integrity.has_failed()
-                && other.evaluate_open_rule(rules::truncating_thread_joins_write, op.who, op.flags)
-        };
-        op.who.arrival == RetryRouteToInode::First
-            && !op.is_create()
-            && self.view.writes_under_name_of(old.node).iter().any(shares)
-            && !self.tree.is_unpublished_value(old.node)
     }
 
     /// Waits for the readers of an inode that a writer must share; EBUSY if one remains. New readers bypass the page cache.
@@ -380,10 +364,10 @@ impl FileOpener {
         // The store moves a staged value at any rename of its name, even if that name belongs to another file by then.
         let was_moved = self.view.current_or_last_name(writing.node).as_ref() != Some(&at);
         // If a rename has left the old and the new value under different names, publishing would replace another file.
-        if self.current_name_of(old)? != at || was_moved || self.has_shareable_overwrite(op, old) {
+        if self.current_name_of(old)? != at || was_moved {
             return Err(Error::retryable_after_lost_race());
         }
-        self.writes.index_by_name(writing.node);
+        self.list_under_name(op.who, writing);
         drop(name);
         // The kernel has checked only the old value's permissions. Also check any file renamed onto its name meanwhile.
         let mut checked = vec![Some(old.node), self.tree.value_that_overwrote(old.node)];

@@ -60,8 +60,8 @@ tables!(DeferredPublicationList { entries });
 struct TempFileAwaitingRename {
     writing: Arc<PendingWrite>,
     closed_at: Instant,
-    /// The value's last handle, if its RELEASE was answered already. Its cleanup follows the publication.
-    released: Option<Arc<Handle>>,
+    /// The value's last handle. Its cleanup follows the publication.
+    released: Arc<Handle>,
 }
 
 impl DeferredPublications {
@@ -73,9 +73,9 @@ impl DeferredPublications {
 }
 
 impl ValuePublisher {
-    /// Defers the publication that a FLUSH has decided on, if the rename can do it on the event loop. Returns whether it
+    /// Defers the publication of a closed file, if the rename can do it on the event loop. Returns whether it
     /// did. The value's space is reserved now, so that the close reports a lack of space.
-    pub(crate) fn try_defer_until_rename(
+    pub(super) fn try_defer_until_rename(
         self: &Arc<Self>,
         writing: &Arc<PendingWrite>,
         attr: &Attr,
@@ -91,17 +91,6 @@ impl ValuePublisher {
             return Ok(false);
         }
         stall!("close.deferred");
-        let mut list = self.deferred.list.lock();
-        let entry = TempFileAwaitingRename {
-            writing: Arc::clone(writing),
-            closed_at: Instant::now(),
-            released: None,
-        };
-        list.entries.insert(writing.node, entry);
-        if !std::mem::replace(&mut list.has_timer, true) {
-            let publisher = Arc::downgrade(self);
-            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue_temp_files());
-        }
         Ok(true)
     }
 
@@ -136,12 +125,19 @@ impl ValuePublisher {
         writing: &Arc<PendingWrite>,
         handle: Arc<Handle>,
     ) {
-        let new = || TempFileAwaitingRename {
+        self.closed.forget(writing.node);
+        let entry = TempFileAwaitingRename {
             writing: Arc::clone(writing),
             closed_at: Instant::now(),
-            released: None,
+            released: handle,
         };
-        self.deferred.list.lock().entries.entry(writing.node).or_insert_with(new).released = Some(handle);
+        let mut list = self.deferred.list.lock();
+        list.entries.insert(writing.node, entry);
+        if !std::mem::replace(&mut list.has_timer, true) {
+            let publisher = Arc::downgrade(self);
+            self.workers.timer().repeat(move || publisher.upgrade()?.publish_overdue_temp_files());
+        }
+        drop(list);
         // The value may have been published since the RELEASE arrived.
         self.finish_postponed_release(writing);
     }
@@ -165,7 +161,7 @@ impl ValuePublisher {
     /// Publishes those `writes` that await their rename, under their temporary names. Must not run on the event loop.
     pub(crate) fn publish_deferred(self: &Arc<Self>, writes: &[Arc<PendingWrite>]) {
         for writing in writes {
-            if writing.state(WriteState::is_closed_awaiting_rename) {
+            if writing.state(|write| write.is_closed_awaiting_rename() && !write.is_open()) {
                 self.publish_logging_errors(writing);
             }
             self.finish_postponed_release(writing);
@@ -180,7 +176,7 @@ impl ValuePublisher {
     /// Does the postponed work of a temporary file's RELEASE, once the file is published or discarded.
     pub(crate) fn finish_postponed_release(self: &Arc<Self>, writing: &PendingWrite) {
         let entry = (!writing.is_staged()).then(|| self.deferred.list.lock().entries.remove(&writing.node));
-        let Some(handle) = entry.flatten().and_then(|entry| entry.released) else { return };
+        let Some(handle) = entry.flatten().map(|entry| entry.released) else { return };
         let publisher = Arc::clone(self);
         let finish = move || {
             publisher.cache.run_after_entry_invalidated(
@@ -208,6 +204,7 @@ impl ValuePublisher {
 
     /// Serves FSYNCDIR: publishes the closed temporary files and syncs the store's filesystem. Not for the event loop.
     pub(crate) fn sync_directories(self: &Arc<Self>) -> Result<()> {
+        self.prepare_deferred_but_open()?;
         self.publish_all_deferred();
         self.horizon.sync_filesystem_and_save_time()
     }

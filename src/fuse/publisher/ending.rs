@@ -70,6 +70,7 @@ impl ValuePublisher {
             let at = writing.target_name();
             self.cache.count_negative_entry(at.dir, &at.name);
         }
+        self.closed.forget(writing.node);
         self.note_temp_file_last_close(writing);
         open.inspect(|open| self.end_inode_open(open));
         writing.apply_event(WriteEvent::Closed);

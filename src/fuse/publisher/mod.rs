@@ -1,11 +1,13 @@
-//! `ValuePublisher` publishes or discards written files, and ends the opens of an inode. It owns the list of closed
-//! temporary files that wait for their rename. It calls no other component of `fuse/`.
+//! `ValuePublisher` publishes or discards written files, and ends the opens of an inode. It owns the lists of closed
+//! files that wait for their last RELEASE or their rename. It calls no other component of `fuse/`.
 
+mod closed;
 mod deferred;
 mod ending;
 pub(super) mod guards;
 mod lost_parts;
 mod publish;
+mod rivals;
 
 use std::sync::Arc;
 
@@ -14,6 +16,7 @@ use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::open_files::pending_write::PendingWriteTable;
 use crate::fuse::open_files::table::OpenFileTable;
+use crate::fuse::publisher::closed::ClosedValues;
 use crate::fuse::publisher::deferred::DeferredPublications;
 use crate::fuse::takeover::gate::HandOverGate;
 use crate::store::attributes::AttributeWriter;
@@ -30,6 +33,7 @@ use crate::workers::Workers;
 
 /// Publishes or discards each written file.
 pub(super) struct ValuePublisher {
+    closed: ClosedValues,
     deferred: DeferredPublications,
     gate: Arc<HandOverGate>,
     writes: Arc<PendingWriteTable>,
@@ -50,7 +54,7 @@ pub(super) struct ValuePublisher {
     store_settings: Arc<StoreSettings>,
 }
 
-tables!(ValuePublisher { deferred, writes } except { gate, opens, workers, cache, inodes, namespace, writer, editor, attributes, reader, tree, records, disk, horizon, store_settings });
+tables!(ValuePublisher { closed, deferred, writes } except { gate, opens, workers, cache, inodes, namespace, writer, editor, attributes, reader, tree, records, disk, horizon, store_settings });
 
 impl ValuePublisher {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
@@ -64,6 +68,7 @@ impl ValuePublisher {
         gate: &Arc<HandOverGate>,
     ) -> Arc<Self> {
         Arc::new(ValuePublisher {
+            closed: ClosedValues::default(),
             deferred: DeferredPublications::default(),
             gate: Arc::clone(gate),
             writes: Arc::clone(writes),

@@ -1,8 +1,10 @@
-//! Publishes or discards a staged value: at a rename, at the sync of a new key, or at the close that `writes::state` picks.
+//! Publishes or discards a staged value: at a rename, at the sync of a new key, or at its last close.
 
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use super::ValuePublisher;
+use crate::at_once::require_blocking_allowed;
 use crate::config::Durability;
 use crate::error::{Error, Kind, Result};
 use crate::fuse::kernel_cache::StaleEntry;
@@ -20,14 +22,18 @@ impl ValuePublisher {
     /// Publishes a value. Any error but [`Kind::Busy`] and [`Kind::WouldWait`] discards it. The last close passes `false`
     /// for `still_open`, which also ends the writing of a value that is published already.
     pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<StaleEntry> {
-        if writing.state(WriteState::may_have_lost_mapped_writes) {
-            let e = Error::new(Kind::Locked, "the file was mapped while another process overwrote it too");
-            return Err(e).inspect_err(|e| self.discard_with_error(writing, e));
-        }
-        if writing.state(|write| write.is_synced && write.is_staged()) {
-            writing.wait_for_acknowledged_writes();
-            let written_out = writing.staged.lock().write_out();
-            written_out.inspect_err(|e| self.discard_with_error(writing, e))?;
+        let finished = if still_open { Instant::now() } else { writing.finished_at() };
+        let is_acknowledged = !still_open && writing.state(WriteState::is_closed_by_opener);
+        let fail = |e: Error| {
+            if is_acknowledged && writing.is_staged() {
+                require_blocking_allowed("deleting an outdated value")?;
+                self.drop_outdated_value(writing);
+            }
+            self.discard_with_error(writing, &e);
+            Err(e)
+        };
+        if let Err(e) = self.check_and_write_out(writing) {
+            return fail(e);
         }
         let mut staged = self.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
         writing.wait_for_acknowledged_writes();
@@ -59,8 +65,9 @@ impl ValuePublisher {
                 self.discard(writing);
                 return Ok(None);
             }
-            Err(e) => return Err(e).inspect_err(|e| self.discard_with_error(writing, e)),
+            Err(e) => return fail(e),
         };
+        self.overtake_earlier_closes(&at, finished);
         self.cache.invalidate_listing(at.dir);
         if self.tree.may_any_key_expire() && writing.state(|write| write.is_temporary) {
             // The kernel has cached the temporary file's attributes without regard to the value's time to live.
@@ -78,6 +85,21 @@ impl ValuePublisher {
             return Err(e);
         }
         Ok(stale)
+    }
+
+    /// Fails for a value that may lack data, and writes one out that its writer has synced.
+    pub(super) fn check_and_write_out(&self, writing: &PendingWrite) -> Result<()> {
+        if writing.state(WriteState::may_have_lost_mapped_writes) {
+            return Err(Error::new(
+                Kind::Locked,
+                "the file was mapped while another process overwrote it too",
+            ));
+        }
+        if writing.state(|write| write.is_synced && write.is_staged()) {
+            writing.wait_for_acknowledged_writes();
+            writing.staged.lock().write_out()?;
+        }
+        Ok(())
     }
 
     /// Publishes a value outside any request of its writer, so an error is only logged.
@@ -109,6 +131,9 @@ impl ValuePublisher {
 
     /// Discards a value, unless it is published.
     pub(crate) fn discard(&self, writing: &PendingWrite) {
+        if writing.state(WriteState::hides_old_value) {
+            self.cache.invalidate_listing(writing.target_name().dir);
+        }
         let mut staged = writing.staged.lock();
         self.counters.get().abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);
         staged.discard();

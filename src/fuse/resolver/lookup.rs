@@ -16,6 +16,7 @@ use crate::fuse::open_files::retried_lookups::ValueKeptOpenForRetry;
 use crate::fuse::reply::{Answer, AttrWithTtl, negative_entry_attr};
 use crate::fuse::scheduler::schedule::{SchedulingPlan, reply_with_result};
 use crate::fuse::writes::rules::StagedFileVisibility;
+use crate::fuse::writes::state::WriteState;
 use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::fuse::{CACHE_TTL, NodeOrVirtualInode, ZERO_TTL};
@@ -73,7 +74,7 @@ impl NameResolver {
         unseen.retain(|writing| who.tid != 0 && writing.visibility(who) == StagedFileVisibility::Hidden);
         let look = move |resolver: &Arc<Self>| {
             let plan = SchedulingPlan {
-                after: resolver.scheduler.closing_writes_at_name(at.dir, Some(&at.name)),
+                after: resolver.scheduler.closing_writes_at_name(who, at.dir, Some(&at.name)),
                 ..SchedulingPlan::READ
             };
             let run = move |resolver: &Arc<Self>, _: &_| {
@@ -104,17 +105,24 @@ impl NameResolver {
     /// The entry that this caller sees under a name. If there is one, its node's lookup count is raised.
     pub(super) fn resolve(&self, who: Caller, dir: NodeId, name: &[u8]) -> Result<AttrWithTtl> {
         self.inodes.resolve_inherited_directory_name(dir, name);
-        let creating = self.writes.writes_creating_new_key(dir, name);
-        let visible =
-            creating.iter().rfind(|writing| writing.visibility(who) != StagedFileVisibility::Hidden);
+        let written = self.writes.staged_under_name(dir, name);
+        let has_own_inode = |write: &WriteState| write.hides_old_value() && !write.uses_old_values_inode();
+        let visible = written.iter().rfind(|writing| {
+            (writing.is_for_new_key() || writing.state(has_own_inode))
+                && writing.visibility(who) != StagedFileVisibility::Hidden
+        });
         match visible.map(|writing| self.view.count_lookup_and_get_staged_attr(writing)) {
             Some(Err(e)) if !e.is_of_disk() && e.kind() != Kind::WouldWait => {}
             Some(found) => return found,
             None => {}
         }
-        // While a file is being created under the name, its close may change the entry, so the kernel must not cache it.
-        let ttl = if creating.is_empty() && !self.is_stand_in { CACHE_TTL } else { ZERO_TTL };
-        let mut child = self.records.child(dir, name);
+        // While a file is being written under the name, its close may change the entry, so the kernel must not cache it.
+        let ttl = if written.is_empty() && !self.is_stand_in { CACHE_TTL } else { ZERO_TTL };
+        // A writer that shares the old inode must still find it, for example to rename its file.
+        let is_outdated = written
+            .iter()
+            .any(|writing| writing.state(WriteState::hides_old_value) && !writing.is_opener(who));
+        let mut child = self.records.child(dir, name).filter(|_| !is_outdated);
         while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
             match self.view.count_lookup_and_get_attr(who, id) {
                 // Only the `by-key` directory lists this key. An unlink would not invalidate this path, so forbid caching.
@@ -272,9 +280,11 @@ impl NameResolver {
             }
         };
         let after = match fh {
-            _ if self.view.is_listed_during_create(id) => self.scheduler.closing_writes_at_name(id, None),
-            Some(_) => self.scheduler.closing_writes_of_key(id),
-            None => self.scheduler.writes_to_await(id),
+            _ if self.view.is_listed_during_create(id) => {
+                self.scheduler.closing_writes_at_name(who, id, None)
+            }
+            Some(_) => self.scheduler.closing_writes_of_key(who, id),
+            None => self.scheduler.writes_to_await(who, id),
         };
         self.scheduler.schedule(
             self,

@@ -46,7 +46,7 @@ impl NameResolver {
         let dir = self.inodes.node(ino).ok();
         self.scheduler.run_after_last_closes(
             self,
-            dir.map(|dir| self.scheduler.closing_writes_at_name(dir, None)).unwrap_or_default(),
+            dir.map(|dir| self.scheduler.closing_writes_at_name(who, dir, None)).unwrap_or_default(),
             move |resolver| {
                 // Slow listings leave the event loop. READDIRPLUS may wait for the disk. A listing's start, or an
                 // unpublished file, may wait for an invalidation. And any number of expired keys or overlong `by-key` names

@@ -241,7 +241,7 @@ impl RequestScheduler {
             if plan.on != RunOn::Pool && self.records.child(dir, name).is_some_and(is_slow) {
                 plan.on = RunOn::Pool;
             }
-            plan.after.extend(self.closing_writes_of_name_or_children(dir, name));
+            plan.after.extend(self.closing_writes_of_name_or_children(locked.who, dir, name));
         }
         plan
     }

@@ -1,7 +1,7 @@
 //! Waiting for a last close that may be on its way.
 //!
-//! The kernel sends the last RELEASE after close(2) has returned. A value that no FLUSH has published (one that is empty,
-//! or that a child of its opener wrote) is published then, and a request that names the key in between waits for that.
+//! The kernel sends the last RELEASE after close(2) has returned. A value is published then, and a request that names
+//! the key in between waits for that.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +10,7 @@ use fuser::FileHandle;
 
 use super::RequestScheduler;
 use super::schedule::Scheduled;
+use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::store::NodeId;
 use crate::workers::pool::PoolJobKind;
@@ -17,49 +18,65 @@ use crate::workers::proc_task;
 
 /// The first wait for a last close, before the event loops are checked. Each further wait is twice as long.
 const INITIAL_WAIT_FOR_LAST_CLOSE: Duration = Duration::from_millis(1);
-/// The longest total wait for a last close.
+const LONGEST_SINGLE_WAIT: Duration = Duration::from_millis(16);
+/// The longest total wait for a last close that may not come.
 const MAX_WAIT_FOR_LAST_CLOSE: Duration = Duration::from_secs(1);
+/// The longest total wait for a value whose writer was told that its close has succeeded.
+const MAX_WAIT_FOR_CLOSED_VALUE: Duration = Duration::from_secs(5);
+
+/// The `writes` whose last close may be on its way when a request of `who` arrives.
+fn keep_closing(who: Caller, mut writes: Vec<Arc<PendingWrite>>) -> Vec<Arc<PendingWrite>> {
+    writes.retain(|writing| writing.may_be_closing());
+    writes.iter().for_each(|writing| writing.note_request_of(who.tid));
+    writes
+}
 
 impl RequestScheduler {
     /// The writes that a request about a node must await: those being closed, and its own if a WRITE is still in flight.
-    pub(crate) fn writes_to_await(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
+    pub(crate) fn writes_to_await(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let own = self.opens.open_inode_of(id).and_then(|open| open.writing.clone());
-        let mut closing = self.closing_writes_of_key(id);
+        let mut closing = self.closing_writes_of_key(who, id);
         closing.extend(own.filter(|writing| writing.file.has_write_in_flight()));
         closing
     }
 
     /// The writes for a node's key whose last close may be on its way.
-    pub(crate) fn closing_writes_of_key(&self, id: NodeId) -> Vec<Arc<PendingWrite>> {
-        self.view.writes_under_name_of(id).into_iter().filter(|writing| writing.may_be_closing()).collect()
+    pub(crate) fn closing_writes_of_key(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        keep_closing(who, self.view.writes_under_name_of(id))
     }
 
     /// The writes under a name, or in all of `dir`, whose last close may be on its way.
-    pub(crate) fn closing_writes_at_name(&self, dir: NodeId, name: Option<&[u8]>) -> Vec<Arc<PendingWrite>> {
-        self.writes
-            .staged_under_name(dir, name)
-            .into_iter()
-            .filter(|writing| writing.may_be_closing())
-            .collect()
+    pub(crate) fn closing_writes_at_name(
+        &self,
+        who: Caller,
+        dir: NodeId,
+        name: Option<&[u8]>,
+    ) -> Vec<Arc<PendingWrite>> {
+        keep_closing(who, self.writes.staged_under_name(dir, name))
     }
 
     /// The other writes to `writing`'s key that may be closing. They must end first, since the value closed last wins.
-    pub(crate) fn other_closing_writes_of_key(&self, writing: &PendingWrite) -> Vec<Arc<PendingWrite>> {
+    pub(crate) fn other_closing_writes_of_key(
+        &self,
+        who: Caller,
+        writing: &PendingWrite,
+    ) -> Vec<Arc<PendingWrite>> {
         let at = writing.is_staged().then(|| writing.target_name());
-        let closing = at.into_iter().flat_map(|at| self.closing_writes_at_name(at.dir, Some(&at.name)));
+        let closing = at.into_iter().flat_map(|at| self.closing_writes_at_name(who, at.dir, Some(&at.name)));
         closing.filter(|other| other.node != writing.node).collect()
     }
 
     /// The writes that may be closing under a name, or in the directory of that name. They would block an unlink or rmdir.
     pub(super) fn closing_writes_of_name_or_children(
         &self,
+        who: Caller,
         dir: NodeId,
         name: &[u8],
     ) -> Vec<Arc<PendingWrite>> {
         let below = self.writes.has_staged().then(|| self.records.child(dir, name)).flatten();
         [
-            self.closing_writes_at_name(dir, Some(name)),
-            below.map(|id| self.closing_writes_at_name(id, None)).unwrap_or_default(),
+            self.closing_writes_at_name(who, dir, Some(name)),
+            below.map(|id| self.closing_writes_at_name(who, id, None)).unwrap_or_default(),
         ]
         .concat()
     }
@@ -90,26 +107,36 @@ impl RequestScheduler {
     /// Waits for the last closes of these writes. If the caller has seen close(2) return, the kernel sent the RELEASE
     /// before this request, and an event loop has read it. So no RELEASE is pending once every loop has been seen idle.
     fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
-        self.publisher.publish_deferred(closing);
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
-        let deadline = Instant::now() + MAX_WAIT_FOR_LAST_CLOSE;
+        let closed: Vec<_> = closing.iter().filter(|writing| writing.closed_at().is_some()).collect();
+        let longest = if closed.is_empty() { MAX_WAIT_FOR_LAST_CLOSE } else { MAX_WAIT_FOR_CLOSED_VALUE };
+        let deadline = Instant::now() + longest;
         let mut busy = None;
         let mut wait = INITIAL_WAIT_FOR_LAST_CLOSE;
-        while !self.writes.wait_until_unstaged(&nodes, wait) && Instant::now() < deadline {
-            wait *= 2;
+        while Instant::now() < deadline {
+            self.publisher.publish_deferred(closing);
+            if self.writes.wait_until_unstaged(&nodes, wait) {
+                return;
+            }
+            wait = LONGEST_SINGLE_WAIT.min(wait * 2);
+            if closed.iter().any(|writing| writing.may_be_inside_close()) {
+                continue;
+            }
             let busy = busy.get_or_insert_with(proc_task::event_loops);
             busy.retain(|event_loop| {
                 !self.workers.event_loop_standby().is_loop_asleep_as_surplus(event_loop)
                     && event_loop.may_have_request()
             });
             if busy.is_empty() && !closing.iter().any(|writing| writing.is_closing()) {
-                return closing
+                closing
                     .iter()
                     .zip(flushes)
                     .for_each(|(writing, seen)| writing.mark_still_open_if_no_release(seen));
+                break;
             }
         }
+        closed.iter().for_each(|writing| self.publisher.note_held(writing));
     }
 
     /// The pending write of a handle, if a WRITE that was answered early has not reached its file yet.

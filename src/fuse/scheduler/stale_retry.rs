@@ -37,7 +37,7 @@ impl RequestScheduler {
                 }
             })
         };
-        plan.after.extend(self.writes_to_await(id));
+        plan.after.extend(self.writes_to_await(who, id));
         self.schedule(component, plan, reply, run, move |component, reply, done| {
             let scheduler = component.scheduler();
             finish(

@@ -179,7 +179,7 @@ impl EstaleRetryTracker {
             return;
         };
         self.lookups.lower_count_and_clean_up(handle.open.node, 1);
-        let action = handle.writing.as_ref().map_or(WriteAction::Nothing, |w| w.undo_open(handle.opened_by));
+        let action = handle.writing.as_ref().map_or(WriteAction::Nothing, |w| w.undo_open());
         match action {
             WriteAction::Nothing => self.publisher.end_inode_open(&handle.open),
             // The other writers have closed the value, so undoing this open publishes it. That may block.

@@ -24,8 +24,6 @@ use crate::store::NodeId;
 
 const PUT: i32 = O_WRONLY | O_CREAT | O_TRUNC;
 const APPEND: i32 = O_WRONLY | O_CREAT | O_APPEND;
-/// The open flags of a writer that adds its part to a file that several threads write.
-const PART: i32 = PUT | O_APPEND;
 const EXCLUSIVE: i32 = O_WRONLY | O_CREAT | O_EXCL;
 /// The length of one write. It is too long for a pid file, so an overwrite gets a new inode with and without passthrough.
 const WRITE_BYTES: u64 = 1000;
@@ -90,7 +88,7 @@ impl Scenario {
     }
 }
 
-const SCENARIOS: [Scenario; 19] = {
+const SCENARIOS: [Scenario; 21] = {
     use Move::{Evict, Kill, Remove};
     use Syscall::*;
     const fn on(keys: [bool; 2], programs: [&'static [Syscall]; 3], events: &'static [Move]) -> Scenario {
@@ -101,8 +99,8 @@ const SCENARIOS: [Scenario; 19] = {
     const APPENDER: &[Syscall] = &[Open(0, APPEND), Write, Close];
     const FORKS: [&[Syscall]; 3] =
         [&[Open(0, PUT), CloseDuplicate, Fork, Write, Close], &[Write, Close], GET];
-    const THREADS: [&[Syscall]; 3] =
-        [&[Spawn, Open(0, PART), Write, Close], &[Open(0, PART), Write, Close], GET];
+    const THREADS: [&[Syscall]; 3] = [&[Spawn, Open(0, PUT), Write, Close], WRITER, GET];
+    const DUPLICATES: &[Syscall] = &[Open(0, PUT), Write, CloseDuplicate, Write, Close];
     const RENAMER: &[Syscall] = &[Open(TEMPORARY, PUT), Write, Close, Rename];
     const PEEK: &[Syscall] = &[Open(TEMPORARY, O_RDONLY), Read, Close];
     const KILLS: &[Move] = &[Kill(0, SIGKILL), Kill(1, SIGKILL)];
@@ -125,6 +123,8 @@ const SCENARIOS: [Scenario; 19] = {
         on([true, false], [&[Open(0, PUT), Close], WRITER, GET], &[]),
         on([false, false], THREADS, &[]),
         on([true, false], THREADS, &[]),
+        on([true, false], [DUPLICATES, WRITER, GET], &[Kill(0, SIGKILL)]),
+        on([true, false], [&[Open(0, PUT), Write, Fork, Close], &[Close], GET], KILLS),
         on([true, false], [RENAMER, PEEK, GET], &[Evict, Remove, Kill(0, SIGKILL)]),
         on([false, false], [RENAMER, RENAMER, GET], &[Kill(1, SIGKILL)]),
         on(
@@ -152,9 +152,9 @@ enum Fault {
     CloseIgnoresRemoval,
     EveryOpenerTouches,
     EmptyCloseAlwaysWins,
-    ThreadsNeverShare,
-    ThreadsAlwaysShare,
-    FirstThreadPublishes,
+    ThreadsShare,
+    AnyClosePublishes,
+    OldValueStaysVisible,
     DeferredStaysHidden,
     LastCloseLinks,
 }
@@ -179,6 +179,10 @@ struct Node {
     is_overtaken: bool,
     /// Another writer has closed an empty value of its own on this node's inode.
     is_touched: bool,
+    /// The opener has closed the value with data, and no value has been published under its name since.
+    is_closed: bool,
+    /// The opener has closed the value, and nothing was written since.
+    is_finished: bool,
     /// The value is from O_TMPFILE, and no link is under way.
     is_unnamed: bool,
 }
@@ -267,27 +271,6 @@ impl Machine {
         Process { pid: thread(if is_spawned { 0 } else { who }), identity: None }
     }
 
-    /// The files that the other threads of a process have open.
-    fn siblings_files(&self, who: usize) -> Vec<File> {
-        let siblings = (0..3).filter(|other| *other != who && self.process(*other) == self.process(who));
-        siblings.filter_map(|other| self.0.tasks[other].file).collect()
-    }
-
-    /// Evaluates `rule` for the open of the unpublished `node` by the thread `who`.
-    fn apply_rule(
-        &self,
-        rule: rules::StagedOpenPredicate,
-        who: usize,
-        node: usize,
-        flags: OpenFileFlags,
-    ) -> bool {
-        let is_empty = (self.is_empty(node) || self.has(Fault::ThreadsAlwaysShare))
-            && !self.has(Fault::ThreadsNeverShare);
-        let open =
-            rules::StagedFileOpenFacts { flags, process: self.process(who), thread: thread(who), is_empty };
-        rule(self.write(node), open)
-    }
-
     fn write(&self, node: usize) -> &WriteState {
         self.0.nodes[node].write.as_ref().expect("a written node")
     }
@@ -342,14 +325,40 @@ impl Machine {
 
     fn step(&mut self, node: usize, event: WriteEvent) {
         match self.0.nodes[node].write.as_mut().map(|write| write.apply_event(event)) {
-            Some(WriteAction::Publish) if self.defer(node) => {}
-            Some(WriteAction::Publish) => self.publish(node),
+            Some(WriteAction::Prepare) => self.prepare(node),
+            Some(WriteAction::Publish | WriteAction::PublishOpen) => self.publish(node),
             Some(WriteAction::Discard) => {
                 self.require(self.0.nodes[node].may_be_lost, "no finished value is lost");
                 self.step(node, WriteEvent::Dropped);
             }
             _ => {}
         }
+    }
+
+    fn prepare(&mut self, node: usize) {
+        if self.has(Fault::AnyClosePublishes) {
+            return self.publish(node);
+        }
+        let key = self.0.nodes[node].key;
+        if !self.defer(node) {
+            self.0.entries[key] = None;
+        }
+        self.0.nodes[node].is_closed = true;
+        self.0.nodes[node].is_finished = true;
+        self.step(node, WriteEvent::CloseAnswered);
+    }
+
+    /// Notes that no RELEASE is on its way for a key's closed values, as a request does after it has waited for one.
+    fn note_held(&mut self, key: usize) {
+        for node in self.staged_at(key) {
+            if self.write(node).expects_release() && !self.has(Fault::OldValueStaysVisible) {
+                self.step(node, WriteEvent::Held);
+            }
+        }
+    }
+
+    fn is_outdated(&self, key: usize) -> bool {
+        self.staged_at(key).into_iter().any(|node| self.write(node).hides_old_value())
     }
 
     fn is_alone_under_name(&self, node: usize) -> bool {
@@ -365,12 +374,14 @@ impl Machine {
 
     fn deferred(&self) -> Option<usize> {
         (0..self.0.nodes.len()).find(|node| {
-            self.0.nodes[*node].write.as_ref().is_some_and(WriteState::is_closed_awaiting_rename)
+            let write = self.0.nodes[*node].write.as_ref();
+            write.is_some_and(|write| write.is_closed_awaiting_rename() && !write.is_open())
         })
     }
 
     /// Publishes a key's deferred value, as every request that names the key does first.
     fn publish_deferred(&mut self, key: usize) {
+        self.note_held(key);
         let is_there =
             |machine: &Machine| machine.deferred().filter(|node| machine.0.nodes[*node].key == key);
         if let Some(node) = is_there(self).filter(|_| !self.has(Fault::DeferredStaysHidden)) {
@@ -383,7 +394,8 @@ impl Machine {
         let found = self.0.entries[TEMPORARY].or_else(|| self.lookup(who, TEMPORARY)).ok_or("ENOENT")?;
         let is_own =
             |node: &usize| self.write(*node).is_opener(self.process(who)) && self.is_alone_under_name(*node);
-        let own = self.deferred().filter(is_own);
+        let is_closed = |node: &usize| self.write(*node).is_closed_awaiting_rename();
+        let own = self.staged_at(TEMPORARY).into_iter().filter(is_closed).find(is_own);
         if own.is_none() {
             self.publish_deferred(TEMPORARY);
         }
@@ -434,14 +446,24 @@ impl Machine {
         self.staged_at(key).into_iter().for_each(|other| self.0.nodes[other].is_overtaken |= !is_empty);
         let inherited = self.0.keys[key].map_or(marks, |old| self.0.nodes[old].marks);
         self.0.nodes[node].marks = inherited & !own_marks | marks & own_marks;
-        let is_written = |who: usize| self.siblings_files(who).iter().any(|file| file.value == node);
-        self.require(!(0..3).any(is_written), "a value waits for its last thread");
+        let is_open = self
+            .0
+            .tasks
+            .iter()
+            .any(|task| task.file.is_some_and(|file| file.value == node && file.flags.writes()));
+        self.require(!is_open || self.write(node).origin.is_some(), "a value waits for its last close");
         self.require(!is_removed, "removed data never returns");
         let is_shared = self.write(node).openers.len() > 1 || is_touched && is_empty;
         self.require(!is_torn || is_shared, "no half value is published");
         self.require(own_marks & !self.0.nodes[node].marks == 0, "a writer keeps its attributes");
         self.0.keys[key] = Some(node);
         self.step(node, WriteEvent::Committed);
+        for other in self.staged_at(key) {
+            if std::mem::take(&mut self.0.nodes[other].is_closed) {
+                self.0.nodes[other].may_be_lost = true;
+                self.step(other, WriteEvent::Overtaken);
+            }
+        }
         if self.has(Fault::PublicationHandsOnAttributes) {
             self.staged_at(key)
                 .into_iter()
@@ -498,23 +520,19 @@ impl Machine {
         }
         let reserved = self.0.tasks[who].reserved;
         let creating = self.created_at(key);
-        let found =
-            reserved.or(creating.iter().copied().rfind(|node| self.sees(who, *node))).or(self.0.keys[key]);
+        let published = self.0.keys[key].filter(|_| !self.is_outdated(key));
+        let found = reserved.or(creating.iter().copied().rfind(|node| self.sees(who, *node))).or(published);
         self.0.tasks[who]
             .ticket
             .iter_mut()
             .for_each(|ticket| ticket.record_final_lookup_result(name(key), found.map(id)));
-        self.0.entries[key] = found.filter(|_| reserved.is_none() && creating.is_empty());
+        self.0.entries[key] = found.filter(|_| reserved.is_none() && self.staged_at(key).is_empty());
         found
     }
 
     fn join(&mut self, who: usize, node: usize, flags: OpenFileFlags) -> usize {
-        if self.apply_rule(rules::truncating_thread_joins_write, who, node, flags)
-            && !self.has(Fault::FirstThreadPublishes)
-        {
-            self.require(self.is_empty(node), "a put gets no other thread's data");
-            self.step(node, WriteEvent::SharedWith(thread(who)));
-        } else if flags.writes() {
+        self.require(!flags.truncates(), "two puts never mix");
+        if flags.writes() {
             self.step(node, WriteEvent::Joined(self.process(who), flags));
         }
         self.require(
@@ -541,10 +559,13 @@ impl Machine {
             return Err("EEXIST");
         }
         let verdict = |node: &usize| {
-            rules::decide_concurrent_create(flags, self.relation(who, *node), self.is_empty(*node))
+            let relation = self.relation(who, *node);
+            if relation == RelationToWriter::Opener && self.has(Fault::ThreadsShare) {
+                return StagedOpenVerdict::Join;
+            }
+            rules::decide_concurrent_create(self.write(*node), flags, relation, self.is_empty(*node))
         };
-        let mut created = self.created_at(key);
-        created.retain(|node| !self.apply_rule(rules::truncating_thread_starts_new_value, who, *node, flags));
+        let created = self.created_at(key);
         let with = |wanted| created.iter().copied().find(|node| verdict(node) == wanted);
         match (with(StagedOpenVerdict::Join), self.0.keys[key], with(StagedOpenVerdict::StageOnInode)) {
             (Some(node), ..) => file(node, self.join(who, node, flags)),
@@ -603,12 +624,8 @@ impl Machine {
                 arrival,
                 self.is_empty(inode),
             ) {
-                StagedOpenVerdict::Join
-                    if !self.apply_rule(rules::truncating_thread_starts_new_value, who, inode, flags) =>
-                {
-                    file(inode, self.join(who, inode, flags))
-                }
-                StagedOpenVerdict::Join | StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
+                StagedOpenVerdict::Join => file(inode, self.join(who, inode, flags)),
+                StagedOpenVerdict::StageOnInode | StagedOpenVerdict::StageApart => {
                     file(inode, self.stage_on_inode(who, inode, flags))
                 }
                 StagedOpenVerdict::Retry if arrival == RetryRouteToInode::AfterMiss && !flags.writes() => {
@@ -621,6 +638,14 @@ impl Machine {
         let is_whole =
             self.0.nodes[inode].write.as_ref().is_none_or(|write| write.phase == WritePhase::Published);
         let is_kept = self.0.keys[key] == Some(inode) || arrival == RetryRouteToInode::Found;
+        if !flags.writes() && self.0.keys[key] == Some(inode) {
+            if self.is_outdated(key) {
+                let is_first = arrival == RetryRouteToInode::First;
+                return if is_first { self.request_retry(who, call, inode) } else { Err("ENOENT") };
+            }
+            let has_newer = self.staged_at(key).into_iter().any(|node| self.0.nodes[node].is_closed);
+            self.require(!has_newer, "no old value outlives a close");
+        }
         if !flags.truncates() {
             let is_shared = !flags.writes() && self.files().any(|file| file.inode == inode);
             return match () {
@@ -637,24 +662,6 @@ impl Machine {
         let Some(old) = is_kept.then_some(inode).or(self.0.keys[key]) else {
             return self.request_retry(who, call, inode);
         };
-        let is_joined = |node: &usize| {
-            self.write(*node).inode.overwritten_node().is_some()
-                && self.apply_rule(rules::open_joins_staged_overwrite, who, *node, flags)
-        };
-        match self.staged_at(key).into_iter().find(is_joined).map(|own| (own, self.write(own).inode)) {
-            Some((own, WrittenInode::Shared { old })) if old == id(inode) => {
-                return file(inode, self.join(who, own, flags));
-            }
-            Some((own, _)) if via == OverwriteRequestKind::Create => {
-                return file(own, self.join(who, own, flags));
-            }
-            Some((own, _)) if arrival == RetryRouteToInode::First => {
-                let retry = self.request_retry(who, call, inode);
-                self.0.tasks[who].reserved = Some(self.join(who, own, flags));
-                return retry;
-            }
-            _ => {}
-        }
         let is_read = self.files().any(|file| file.inode == inode && file.flags == OpenFileFlags(O_RDONLY));
         let old_bytes = self.content(old).size_bytes;
         let is_replaced = old != inode;
@@ -704,9 +711,8 @@ impl Machine {
         }
         // Work out the documented result of this close independently of the state machine under test.
         let is_opener = self.write(node).is_opener(self.process(who));
-        let is_finished = self.write(node).is_closed_awaiting_rename();
         let value = &mut self.0.nodes[node];
-        match signal.filter(|_| !is_finished) {
+        match signal.filter(|_| is_opener || !value.is_finished) {
             Some(_) => {
                 value.is_torn |= task.has_written || is_opener;
                 value.has_lost_opener |= is_opener;
@@ -720,7 +726,6 @@ impl Machine {
             node,
             WriteEvent::Flushed(FlushFacts {
                 process: self.process(who),
-                opened_by: thread(file.opener),
                 failure: signal.map(Failure::Signal),
                 is_fork,
                 content,
@@ -824,12 +829,6 @@ impl Machine {
         }
         let is_explained = self.0.nodes.iter().any(|node| node.is_removed);
         self.require(opened != Err("ESTALE") || is_explained, "only a removal fails an open with ESTALE");
-        let is_split = |own: File, other: &File| {
-            own.value != other.value && self.is_empty(other.value) && self.is_staged(other.value)
-        };
-        let is_split =
-            opened.is_ok_and(|own| self.siblings_files(who).iter().any(|other| is_split(own, other)));
-        self.require(!is_split, "threads share an empty value");
         self.0.tasks[who].file = opened.ok();
         Some(opened.map(|_| String::new()))
     }
@@ -858,6 +857,7 @@ impl Machine {
             Syscall::Write => {
                 let node = file?.value;
                 self.0.nodes[node].data.push_str(&who.to_string());
+                self.0.nodes[node].is_finished = false;
                 self.0.tasks[who].has_written = true;
                 if SCENARIOS[self.0.scenario].passthrough == Some(false) {
                     self.step(node, WriteEvent::Wrote(self.process(who)));
@@ -949,14 +949,10 @@ impl Machine {
                 (self.0.keys, self.0.entries) = ([None; 2], [None; 2]);
             }
             Move::Release => {
-                let File { inode, value, opener, .. } = self.0.releases.remove(0);
+                let File { inode, value, .. } = self.0.releases.remove(0);
                 let is_inode_in_use = self.files().any(|file| file.inode == inode);
-                let release = ReleaseFacts {
-                    opened_by: thread(opener),
-                    content: self.content(value),
-                    is_opener_killed: None,
-                    is_inode_in_use,
-                };
+                let release =
+                    ReleaseFacts { content: self.content(value), is_opener_killed: None, is_inode_in_use };
                 if self.has(Fault::LastCloseLinks) && self.write(value).is_unnamed() {
                     self.publish(value);
                 }
@@ -1051,9 +1047,9 @@ fn planted_faults_are_found() {
         (Fault::CloseIgnoresRemoval, "removed data never returns"),
         (Fault::EveryOpenerTouches, "no half value is published"),
         (Fault::EmptyCloseAlwaysWins, "an empty close erases no later value"),
-        (Fault::ThreadsNeverShare, "threads share an empty value"),
-        (Fault::ThreadsAlwaysShare, "a put gets no other thread's data"),
-        (Fault::FirstThreadPublishes, "a value waits for its last thread"),
+        (Fault::ThreadsShare, "two puts never mix"),
+        (Fault::AnyClosePublishes, "a value waits for its last close"),
+        (Fault::OldValueStaysVisible, "no old value outlives a close"),
         (Fault::DeferredStaysHidden, "a closed value is found"),
         (Fault::LastCloseLinks, "only a link publishes an unnamed file"),
     ] {
@@ -1131,14 +1127,8 @@ fn the_replayed_histories_are_those_of_the_model() {
         WritePath(None).init_states().into_iter().filter(|world| !SCENARIOS[world.scenario].defers());
     replayed.for_each(|world| histories.explore(world, Vec::new()));
     // Flags by name, since their numbers depend on the processor.
-    let names = [
-        (PUT, "put"),
-        (PART, "part"),
-        (APPEND, "append"),
-        (EXCLUSIVE, "exclusive"),
-        (O_PATH, "path"),
-        (O_RDONLY, "read"),
-    ];
+    let names =
+        [(PUT, "put"), (APPEND, "append"), (EXCLUSIVE, "exclusive"), (O_PATH, "path"), (O_RDONLY, "read")];
     let lines = names.iter().fold(histories.lines, |text, (flags, name)| {
         text.replace(&format!(", {flags})"), &format!(", {name})"))
     });

@@ -5,7 +5,7 @@
 //! Before a new file is published, stat and readdir find it for these processes:
 //!
 //! - A process that has opened it. Only the thread that did so can read it by its name, unless the file was
-//!   created with O_EXCL or O_RDWR.
+//!   created with O_EXCL or is a [pool](#pool-files).
 //! - A command that the writer or its child started with the file's name as an argument, if the file was
 //!   created with O_EXCL. `cat tmp123` and `--file=tmp123` count, but `-ftmp123` does not. The command can
 //!   read the file, and its readdir finds the file after a stat. Other children cannot read it, since they
@@ -17,37 +17,14 @@
 //!
 //! # Several writers of one key (docs/reference/writing.md)
 //!
-//! A second open of a key that is being written behaves as follows:
-//!
-//! - With O_CREAT|O_EXCL, the open fails with EEXIST in any process, unless the staged file is a
-//!   [pool](#pool-files).
-//! - If the process that staged the value opens the key for writing, it shares the staged value, except as in
-//!   the next item.
-//! - Once the value has data, another thread of that process that opens the key with O_TRUNC gets a separate
-//!   value. For a new key, that holds only if both opens use O_WRONLY and neither uses O_EXCL.
-//! - If another process uses O_CREAT without O_TRUNC, it shares the staged value of a new key. During an
-//!   overwrite, it gets the old value, which the first writer's close then replaces.
-//! - While the staged value is empty, any process that uses O_CREAT|O_TRUNC|O_RDWR shares it, because fencefs
-//!   takes the file for a lock file.
-//! - In all other cases, another process that uses O_CREAT|O_TRUNC gets a separate value.
-//! - Without O_CREAT, another process gets the old value, or ENOENT if the key is new. But if the staged file
-//!   is empty and was created with O_EXCL, an open for writing behaves as if it had O_CREAT.
-//!
-//! If several processes share a staged value, the first process that closes the file while it is not empty
-//! publishes the value, with the data written up to then.
+//! An open without O_TRUNC shares a value that its own process is writing. In another process it does so only for
+//! a new key, and only with O_CREAT.
 //!
 //! If a writer opens a key with O_TRUNC and closes it without writing, the empty value replaces only the
-//! value that the key had at the open. If another writer has published a value in the meantime, that newer
-//! value stays, as on ext4.
+//! value that the key had at the open, as on ext4.
 //!
-//! Separate staged values of one key differ only in their content. In all other respects they act as one
-//! file, as on ext4:
-//!
-//! - The first writer is the owner of the file.
-//! - A rename applies to all of the values.
-//! - While the file is empty, its writers share their locks, so `exec 9>lock` works.
-//!
-//! Opening a staged file needs the usual permissions, and fails with EACCES without them.
+//! Separate staged values of one key differ only in their content. The first writer is their owner, and a rename
+//! applies to all of them.
 //!
 //! # Pool files (docs/reference/writing.md)
 //!
@@ -176,13 +153,19 @@ pub(crate) enum StagedOpenVerdict {
     Miss,
 }
 
-/// Decides how to serve a CREATE without O_EXCL of a key that is being created. The module's comment explains the cases.
+/// Whether a file is written to become a key's value. One made with O_EXCL, as by mkstemp(3), is its maker's to open again.
+fn is_put(write: &WriteState) -> bool {
+    write.intent == FirstOpenIntent::Plain && !write.is_unnamed()
+}
+
+/// Decides how to serve a CREATE without O_EXCL of a key that is being created. Each O_TRUNC writes a value of its own.
 pub(crate) fn decide_concurrent_create(
+    write: &WriteState,
     flags: OpenFileFlags,
     who: RelationToWriter,
     is_empty: bool,
 ) -> StagedOpenVerdict {
-    if !flags.truncates() || who == RelationToWriter::Opener || flags.is_read_write() && is_empty {
+    if !flags.truncates() || who == RelationToWriter::Opener && !is_put(write) {
         StagedOpenVerdict::Join
     } else if flags.writes() && is_empty {
         StagedOpenVerdict::StageOnInode
@@ -197,38 +180,10 @@ pub(crate) struct StagedFileOpenFacts {
     pub(crate) flags: OpenFileFlags,
     pub(crate) process: Process,
     pub(crate) thread: u32,
-    pub(crate) is_empty: bool,
 }
 
 /// A yes-or-no rule about an open of a file that is being written.
 pub(crate) type StagedOpenPredicate = fn(&WriteState, StagedFileOpenFacts) -> bool;
-
-/// Whether a process that has the file open opens it again with O_TRUNC, while another of its threads may be writing it.
-fn is_truncating_open_by_other_thread(
-    write: &WriteState,
-    StagedFileOpenFacts { flags, process, thread, .. }: StagedFileOpenFacts,
-) -> bool {
-    let is_alone = thread == write.thread && !write.is_shared_by_threads;
-    flags.writes() && flags.truncates() && write.is_opener(process) && !is_alone
-}
-
-/// Whether another thread's O_TRUNC open shares the value being written. It does while the value is empty, so that threads
-/// can write one file in parts. A later open starts a separate value, so that no written data is truncated.
-pub(crate) fn truncating_thread_joins_write(write: &WriteState, open: StagedFileOpenFacts) -> bool {
-    is_truncating_open_by_other_thread(write, open) && open.is_empty && write.can_another_thread_join()
-}
-
-/// Whether another thread's O_TRUNC of a new key begins a separate value. It does not if the file is open for reading too,
-/// or a shell has duplicated and closed its descriptor, since such a file is opened again on purpose.
-pub(crate) fn truncating_thread_starts_new_value(write: &WriteState, open: StagedFileOpenFacts) -> bool {
-    let is_moved = write.flushes > 0 && !write.is_shared_by_threads;
-    let is_put = write.intent == FirstOpenIntent::Plain
-        && !write.is_unnamed()
-        && !write.is_read_write
-        && !is_moved
-        && !open.flags.reads();
-    is_put && is_truncating_open_by_other_thread(write, open) && !truncating_thread_joins_write(write, open)
-}
 
 /// Decides an OPEN of a staged file's inode. The OPEN does not prove that the caller may see the file, since CREATE fills a
 /// negative entry while other path walks pass it. A retry after ESTALE tells such a walk from a reopened descriptor.
@@ -243,7 +198,7 @@ pub(crate) fn decide_open_of_staged_file(
         // Only a descriptor leads to an O_TMPFILE file.
         return StagedOpenVerdict::Join;
     }
-    let as_create = match decide_concurrent_create(flags, who, is_empty) {
+    let as_create = match decide_concurrent_create(write, flags, who, is_empty) {
         StagedOpenVerdict::Join => StagedOpenVerdict::Join,
         // An OPEN cannot answer with another inode.
         _ => StagedOpenVerdict::StageOnInode,
@@ -251,7 +206,8 @@ pub(crate) fn decide_open_of_staged_file(
     if who == RelationToWriter::Unknown {
         return if flags.writes() || is_empty { as_create } else { StagedOpenVerdict::Miss };
     }
-    if visibility(write, who, is_empty) == StagedFileVisibility::Readable
+    let is_another_put = flags.writes() && flags.truncates() && is_put(write);
+    if visibility(write, who, is_empty) == StagedFileVisibility::Readable && !is_another_put
         || arrival == RetryRouteToInode::ByDescriptor
     {
         return StagedOpenVerdict::Join;
@@ -266,11 +222,10 @@ pub(crate) fn decide_open_of_staged_file(
     }
 }
 
-/// Whether an open would let another thread of the writer read half a value by its name. A file that was made with
-/// O_EXCL or O_RDWR is no put, but a private file as from mkstemp(3), or a pool that the process opens again.
+/// Whether an open would let another thread of the writer read half a value by its name. A pool is no value.
 pub(crate) fn is_read_by_other_thread(write: &WriteState, open: StagedFileOpenFacts) -> bool {
-    let is_put = write.intent == FirstOpenIntent::Plain && !write.is_unnamed() && !write.is_read_write;
-    is_put && !open.flags.writes() && write.is_opener(open.process) && open.thread != write.thread
+    let is_value = is_put(write) && !is_presized_read_write_file(write);
+    is_value && !open.flags.writes() && write.is_opener(open.process) && open.thread != write.thread
 }
 
 /// Whether `process` may link an O_TMPFILE file by the batch ioctl. It must have made the file, with the same user and
@@ -300,13 +255,11 @@ pub(crate) fn stale_inode_open_gets_current_value(arrival: RetryRouteToInode) ->
 
 /// Whether another open of a key gets the overwrite that the caller's process has staged.
 pub(crate) fn open_joins_staged_overwrite(write: &WriteState, open: StagedFileOpenFacts) -> bool {
-    if is_truncating_open_by_other_thread(write, open) {
-        return truncating_thread_joins_write(write, open);
-    }
     write.phase == WritePhase::Staged
         && write.is_open()
         && write.is_opener(open.process)
         && open.flags.writes()
+        && !open.flags.truncates()
 }
 
 /// Whether reopening a descriptor of the old inode gives this overwrite. An unlinked overwrite of an empty file does not
@@ -469,13 +422,14 @@ mod tests {
     #[test]
     fn several_writers_of_one_key() {
         for (flags, who, when_empty, with_data) in [
-            (O_WRONLY | O_TRUNC, Opener, StagedOpenVerdict::Join, StagedOpenVerdict::Join),
+            (O_WRONLY | O_TRUNC, Opener, StagedOpenVerdict::StageOnInode, StagedOpenVerdict::StageApart),
             (O_WRONLY | O_APPEND, Stranger, StagedOpenVerdict::Join, StagedOpenVerdict::Join),
-            (O_RDWR | O_TRUNC, Stranger, StagedOpenVerdict::Join, StagedOpenVerdict::StageApart),
+            (O_RDWR | O_TRUNC, Stranger, StagedOpenVerdict::StageOnInode, StagedOpenVerdict::StageApart),
             (O_WRONLY | O_TRUNC, Stranger, StagedOpenVerdict::StageOnInode, StagedOpenVerdict::StageApart),
         ] {
-            let got =
-                [true, false].map(|is_empty| decide_concurrent_create(OpenFileFlags(flags), who, is_empty));
+            let got = [true, false].map(|is_empty| {
+                decide_concurrent_create(&created(O_WRONLY), OpenFileFlags(flags), who, is_empty)
+            });
             assert_eq!(got, [when_empty, with_data], "{flags:o}, {who:?}");
         }
     }
@@ -505,24 +459,16 @@ mod tests {
     }
 
     #[test]
-    fn another_threads_put_begins_its_own_value_once_there_is_data() {
-        for (first, second, thread, is_separate) in [
-            (O_WRONLY | O_TRUNC, O_WRONLY | O_TRUNC, 7, true),
-            (O_WRONLY | O_TRUNC, O_WRONLY | O_TRUNC, 1, false),
-            (O_WRONLY | O_TRUNC, O_WRONLY | O_APPEND, 7, false),
-            (O_WRONLY | O_TRUNC, O_RDWR | O_TRUNC, 7, false),
-            (O_RDWR | O_TRUNC, O_WRONLY | O_TRUNC, 7, false),
-            (O_WRONLY | O_EXCL, O_WRONLY | O_TRUNC, 7, false),
+    fn a_writer_truncates_its_own_file_only_through_a_descriptor_or_if_it_is_exclusive() {
+        for (first, arrival, verdict) in [
+            (O_WRONLY, RetryRouteToInode::First, StagedOpenVerdict::Retry),
+            (O_RDWR, RetryRouteToInode::Found, StagedOpenVerdict::StageOnInode),
+            (O_WRONLY, RetryRouteToInode::ByDescriptor, StagedOpenVerdict::Join),
+            (O_RDWR | O_EXCL, RetryRouteToInode::First, StagedOpenVerdict::Join),
         ] {
-            let open = |is_empty| StagedFileOpenFacts {
-                flags: OpenFileFlags(second),
-                process: OPENER,
-                thread,
-                is_empty,
-            };
-            let got = [true, false]
-                .map(|is_empty| truncating_thread_starts_new_value(&created(first), open(is_empty)));
-            assert_eq!(got, [false, is_separate], "{first:o}, {second:o}, {thread}");
+            let second = OpenFileFlags(O_WRONLY | O_TRUNC);
+            let got = decide_open_of_staged_file(&created(first), second, Opener, arrival, true);
+            assert_eq!(got, verdict, "{first:o}, {arrival:?}");
         }
     }
 
@@ -562,17 +508,14 @@ mod tests {
 
     #[test]
     fn an_overwriter_joins_its_own_value() {
-        for (flags, process, thread, when_empty, with_data) in [
-            (O_WRONLY | O_TRUNC, OPENER, 1, true, true),
-            (O_RDWR, OPENER, 7, true, true),
-            (O_WRONLY | O_TRUNC, OPENER, 7, true, false),
-            (O_RDONLY, OPENER, 1, false, false),
-            (O_WRONLY, OTHER, 2, false, false),
+        for (flags, process, thread, joins) in [
+            (O_WRONLY | O_TRUNC, OPENER, 1, false),
+            (O_RDWR, OPENER, 7, true),
+            (O_RDONLY, OPENER, 1, false),
+            (O_WRONLY, OTHER, 2, false),
         ] {
-            let open =
-                |is_empty| StagedFileOpenFacts { flags: OpenFileFlags(flags), process, thread, is_empty };
-            let joins = |is_empty| open_joins_staged_overwrite(&created(O_WRONLY), open(is_empty));
-            assert_eq!([true, false].map(joins), [when_empty, with_data], "{flags:o}");
+            let open = StagedFileOpenFacts { flags: OpenFileFlags(flags), process, thread };
+            assert_eq!(open_joins_staged_overwrite(&created(O_WRONLY), open), joins, "{flags:o}");
         }
     }
 

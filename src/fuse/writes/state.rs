@@ -4,51 +4,24 @@
 //! the value is incomplete. But the closing thread still exists during its FLUSH, and its exit code in
 //! `/proc` names the signal or the status. If the daemon finds a failure there, it does not publish the value.
 //!
-//! # When a value is published (docs/reference/writing.md)
+//! A FLUSH does not say whether another descriptor remains. So the opener's FLUSH only prepares the publication, and
+//! reports its errors, and the last RELEASE publishes.
 //!
-//! These rules refine the [events that publish a staged value](../semantics.md#when-a-value-is-published):
+//! # The close (docs/reference/writing.md)
 //!
-//! - The close of an empty file does not publish it while another descriptor is open, because a shell closes
-//!   its own copy of a redirection before the command writes.
-//! - A rename does not publish an empty overwrite of an empty key, so that the file keeps its locks.
-//! - If several threads share the value, it is published when the last of those threads closes it.
-//! - fsync, fdatasync and a write with O_SYNC all count as a sync.
-//!
-//! An execve(2) counts as closing the descriptors that have the flag close-on-exec. An open with
-//! O_CREAT|O_RDONLY publishes an empty value immediately.
-//!
-//! # Errors at the close (docs/reference/writing.md)
-//!
-//! - A refused fallocate or ftruncate does not discard the staged value, unless the program then closes the
-//!   file while it is still empty.
-//! - A process that only inherited the descriptor also gets ENOSPC or EDQUOT from its close, if the value
-//!   cannot fit. So `cat big > key` fails under dash too, except with busybox's cat, which ignores the result
-//!   of its close. That close does not discard the value, which the opener can still shorten.
-//! - If a value is published only because its last descriptor was closed, no program receives the errors of
-//!   its publication, except as in the preceding item. The daemon only logs them.
-//! - Once a value is published, the only step of the close that can still fail is a final sync to the disk.
+//! - An execve(2) closes the descriptors that have the flag close-on-exec. A memory map counts as a descriptor.
+//! - A write with O_SYNC counts as a sync.
+//! - A refused fallocate or ftruncate discards the value only if the program then closes the file while it is empty.
+//! - A process that only inherited the descriptor also gets ENOSPC or EDQUOT from its close, if the value cannot fit.
 //!
 //! # Failed writers (docs/reference/writing.md)
 //!
-//! The value of a [failed writer](../semantics.md#failed-writers) is still published in these cases:
+//! The [failure](../semantics.md#failed-writers) of a process that has only inherited the descriptor does not count
+//! if the opener closes the file afterwards, or has closed it with the same content. Nor does it count if the process
+//! exited with an error or was stopped as a helper, and another holder of the descriptor closes it afterwards.
 //!
-//! - Another process has opened the file without O_TRUNC, as with a shared log or a lock file.
-//! - The writer ran [outside the daemon's PID namespace](#clients-outside-the-daemons-pid-namespace), where
-//!   its death looks like an ordinary close.
-//!
-//! The failure of a process that has only inherited the descriptor does not count in these cases:
-//!
-//! - The opener closes the file afterwards, or another process writes to it and closes it.
-//! - It exited with an error, and another holder of the descriptor closes it afterwards. The same holds after
-//!   SIGTERM, SIGINT or SIGHUP, unless the daemon has seen the process write, as it does without passthrough.
-//! - It is a fork that has not executed another program, and the file is still empty.
-//!
-//! If the failed writer's file is new and still empty, another process may have locked it. So fencefs keeps
-//! the file, unpublished, for as long as another process has it open. If another writer closes the file while
-//! it is still empty, the empty file is published.
-//!
-//! If only an io_uring holds the file, and the killed writer has already been reaped, the daemon needs Linux
-//! 6.15 to learn of the signal.
+//! If only an io_uring or a memory map holds the file, and the killed writer has already been reaped, the daemon
+//! needs Linux 6.15 to learn of the signal.
 
 use super::{EntryName, OpenFileFlags};
 use crate::os::process::{Failure, Process};
@@ -90,13 +63,17 @@ pub(crate) struct WriteState {
     pub(crate) truncation: TruncationTarget,
     /// Another value was staged on the same inode during this write.
     is_crowded: bool,
-    /// Threads that have opened the file with O_TRUNC and not closed it yet.
-    unclosed_threads: Vec<u32>,
-    /// Another thread's O_TRUNC has joined the write, so the publication waits for all of `unclosed_threads`.
-    pub(crate) is_shared_by_threads: bool,
+    /// The other values of this key that the opener has had open at the same time. They may be parts of one file.
+    pub(crate) rivals: Vec<NodeId>,
     handles: u32,
-    /// The length at the last FLUSH.
-    flushed_bytes: Option<u64>,
+    /// The content at the last FLUSH.
+    flushed: Option<SizeAndMtimeSample>,
+    /// The content that an opener's close has called whole. The last RELEASE keeps it only if it is still the content.
+    closed: Option<SizeAndMtimeSample>,
+    /// No RELEASE has followed an opener's close, so a duplicate or a fork holds the file.
+    is_held: bool,
+    /// A value that was closed later has been published since the opener's close.
+    is_overtaken: bool,
     sharing: SharingWithOtherProcess,
     /// Set when a process that had the file open has failed, until a normal close cancels that.
     kill: Option<FailedHolder>,
@@ -113,7 +90,7 @@ pub(crate) enum WritePhase {
     /// A link(2) is publishing the O_TMPFILE file, and counts as one of its handles meanwhile.
     Linking,
     Staged,
-    /// A temporary file that a close would have published. It stays staged for its rename.
+    /// A closed temporary file, which stays staged for its rename.
     Deferred,
     Published,
     Discarded,
@@ -176,8 +153,6 @@ pub(crate) enum LastCloseProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum SharingWithOtherProcess {
     Alone,
-    /// Another process opened the file with O_TRUNC, possibly to lock it.
-    AsLockFile,
     /// Another process that opened the file with O_TRUNC has closed it while it was empty, as `: > key` does.
     Touched,
     /// Another process opened the file without O_TRUNC.
@@ -212,8 +187,6 @@ pub(crate) struct SizeAndMtimeSample {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct FlushFacts {
     pub(crate) process: Process,
-    /// The thread that opened the handle, which need not be the thread that closes it.
-    pub(crate) opened_by: u32,
     pub(crate) failure: Option<Failure>,
     /// The process has failed, and has executed nothing since its fork.
     pub(crate) is_fork: bool,
@@ -225,10 +198,8 @@ pub(crate) struct FlushFacts {
 /// What the state machine needs to know about a RELEASE.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ReleaseFacts {
-    /// The thread that opened the handle.
-    pub(crate) opened_by: u32,
     pub(crate) content: SizeAndMtimeSample,
-    /// Whether a signal has ended the opener; `None` unless it was watched because an io_uring may hold the file.
+    /// Whether a signal has ended the opener; `None` unless it was watched since no descriptor may hold the file.
     pub(crate) is_opener_killed: Option<bool>,
     /// Another handle is open on the same inode, and may hold a file lock on it.
     pub(crate) is_inode_in_use: bool,
@@ -248,8 +219,8 @@ pub(crate) enum WriteEvent {
     Temporary,
     /// A process has opened the file for writing, and shares its staged value.
     Joined(Process, OpenFileFlags),
-    /// Another thread of an opener, with this id, has opened the still empty file with O_TRUNC and shares its value.
-    SharedWith(u32),
+    /// The opener writes this other value of the key at the same time.
+    Rivalled(NodeId),
     /// Another writer has closed its own empty value on this file's inode. That value is dropped in favour of this one.
     Touched,
     Truncated(TruncationTarget),
@@ -270,8 +241,14 @@ pub(crate) enum WriteEvent {
     Synced,
     Renamed(EntryName),
     Flushed(FlushFacts),
-    /// The publication that a FLUSH has asked for waits for the file's rename.
+    /// The closed file is temporary, and its publication waits for its rename.
     Deferred,
+    /// The FLUSH that prepared the publication is being answered with success.
+    CloseAnswered,
+    /// No RELEASE has followed that answer in time.
+    Held,
+    /// A value that was closed later has been published under the same name.
+    Overtaken,
     /// No RELEASE followed the first `flushes` FLUSH requests.
     StillOpen {
         flushes: u32,
@@ -291,13 +268,20 @@ pub(crate) enum WriteAction {
     Nothing,
     /// Fail the open or the link, because a concurrent close or link of the same file came first.
     Refuse,
+    /// Do every step of the publication that can fail, so that the close reports it.
+    Prepare,
     Publish,
+    /// Publish the value although another handle still writes it.
+    PublishOpen,
     Discard,
     /// Keep the handle until the deferred value is published or discarded.
     Keep,
     /// Only clean up after the value's last handle, since the value is already published or discarded.
     Finish,
 }
+
+/// The most rivals that a write remembers. It may stay open while its process puts the key any number of times.
+const MAX_RIVALS: usize = 64;
 
 fn add_once(processes: &mut Vec<Process>, process: Process) {
     if !process.is_among(processes) {
@@ -341,10 +325,12 @@ impl WriteState {
             is_mapped: false,
             truncation: inode.overwritten_node().map_or(TruncationTarget::OfNothing, TruncationTarget::Of),
             is_crowded: false,
-            unclosed_threads: flags.truncates().then_some(thread).into_iter().collect(),
-            is_shared_by_threads: false,
+            rivals: Vec::new(),
             handles: 1,
-            flushed_bytes: None,
+            flushed: None,
+            closed: None,
+            is_held: false,
+            is_overtaken: false,
             sharing: SharingWithOtherProcess::Alone,
             kill: None,
             is_key_unlinked: false,
@@ -404,9 +390,24 @@ impl WriteState {
         process != Process::UNKNOWN && process.is_among(&self.openers)
     }
 
-    /// Whether another thread can still join the write. It cannot once a close has seen data, which it may be publishing.
-    pub(crate) fn can_another_thread_join(&self) -> bool {
-        self.is_staged() && self.is_open() && self.flushed_bytes.is_none_or(|bytes| bytes == 0)
+    /// Whether an opener has closed the file with data. After the last RELEASE: whether that is still its content.
+    pub(crate) fn is_closed_by_opener(&self) -> bool {
+        self.closed.is_some()
+    }
+
+    /// Whether the value is closed but still staged, and the key's current value must be a miss meanwhile.
+    pub(crate) fn hides_old_value(&self) -> bool {
+        self.is_held && !self.is_overtaken && self.is_staged()
+    }
+
+    /// Whether the RELEASE that publishes the closed value is expected at any moment.
+    pub(crate) fn expects_release(&self) -> bool {
+        self.is_closed_by_opener() && !self.is_held && self.is_staged() && self.is_open()
+    }
+
+    /// Whether a last RELEASE would publish the closed value with this content, and nothing shows that it is held.
+    pub(crate) fn is_published_by_release(&self, content: SizeAndMtimeSample) -> bool {
+        self.closed == Some(content) && self.kill.is_none() && !self.is_held && self.is_staged()
     }
 
     pub(crate) fn apply_event(&mut self, event: WriteEvent) -> WriteAction {
@@ -423,20 +424,12 @@ impl WriteState {
                 self.handles += 1;
                 if !process.is_among(&self.openers) {
                     self.openers.push(process);
-                    let sharing = if flags.truncates() {
-                        SharingWithOtherProcess::AsLockFile
-                    } else {
-                        SharingWithOtherProcess::Joined
-                    };
-                    self.sharing = self.sharing.max(sharing);
+                    if !flags.truncates() {
+                        self.sharing = SharingWithOtherProcess::Joined;
+                    }
                 }
             }
-            WriteEvent::SharedWith(_) if !self.can_another_thread_join() => return WriteAction::Refuse,
-            WriteEvent::SharedWith(thread) => {
-                self.handles += 1;
-                self.unclosed_threads.push(thread);
-                self.is_shared_by_threads = true;
-            }
+            WriteEvent::Rivalled(node) if self.rivals.len() < MAX_RIVALS => self.rivals.push(node),
             WriteEvent::Touched if self.is_staged_without_writer() => {
                 self.last_close = LastCloseProgress::Running;
                 return WriteAction::Publish;
@@ -458,8 +451,14 @@ impl WriteState {
             WriteEvent::Renamed(name) => self.name = name,
             WriteEvent::Deferred if !self.may_await_rename() => return WriteAction::Refuse,
             WriteEvent::Deferred => self.phase = WritePhase::Deferred,
-            // The first close would have published the value but for the expected rename, so any later FLUSH publishes it.
-            WriteEvent::Flushed(_) if self.is_closed_awaiting_rename() => return WriteAction::Publish,
+            WriteEvent::CloseAnswered if self.is_staged() && self.is_open() => {
+                self.last_close = LastCloseProgress::Possible;
+            }
+            WriteEvent::Held => {
+                self.is_held = true;
+                self.end_deferral_if_open();
+            }
+            WriteEvent::Overtaken => self.is_overtaken = true,
             WriteEvent::Flushed(flush) if self.is_staged() => return self.flush(flush),
             WriteEvent::StillOpen { flushes } if flushes == self.flushes && self.is_open() => {
                 self.last_close = LastCloseProgress::NotInSight;
@@ -469,6 +468,8 @@ impl WriteState {
             WriteEvent::Dropped if self.is_staged() => self.phase = WritePhase::Discarded,
             WriteEvent::Closed => self.last_close = LastCloseProgress::Done,
             WriteEvent::Claimed
+            | WriteEvent::Rivalled(_)
+            | WriteEvent::CloseAnswered
             | WriteEvent::Wrote(_)
             | WriteEvent::Flushed(_)
             | WriteEvent::StillOpen { .. }
@@ -498,15 +499,24 @@ impl WriteState {
         WriteAction::Nothing
     }
 
-    /// Decides whether a FLUSH publishes the value. See "When a value is published" in docs/semantics.md.
+    /// Ends the wait for a rename, because the close that began it was not the last.
+    fn end_deferral_if_open(&mut self) {
+        if self.is_closed_awaiting_rename() && self.is_open() {
+            self.phase = WritePhase::Staged;
+        }
+    }
+
+    /// Notes how the closing process has ended, and decides whether its FLUSH prepares the publication.
     fn flush(&mut self, flush: FlushFacts) -> WriteAction {
         let is_opener = self.is_opener(flush.process);
         let has_written = flush.process.is_among(&self.inheriting_writers);
         let is_empty = flush.content.size_bytes == 0;
-        self.flushed_bytes = Some(flush.content.size_bytes);
+        self.end_deferral_if_open();
+        self.flushed = Some(flush.content);
+        self.flushes = self.flushes.wrapping_add(1);
         match flush.failure {
-            // A forked worker that merely held a copy of the descriptor.
-            Some(_) if !is_opener && is_empty && flush.is_fork => {}
+            // A worker that merely held a copy of the descriptor.
+            Some(_) if !is_opener && (is_empty && flush.is_fork || self.closed == Some(flush.content)) => {}
             Some(failure) => {
                 let role = match failure {
                     _ if is_opener => FailedRole::Opener,
@@ -520,13 +530,10 @@ impl WriteState {
             }
             None if is_opener => {
                 self.kill = None;
-                self.unclosed_threads.retain(|thread| *thread != flush.opened_by);
-                let awaits_thread = self.is_shared_by_threads && !self.unclosed_threads.is_empty();
-                if !is_empty && !awaits_thread || flush.has_failed_call {
-                    return WriteAction::Publish;
-                }
-                if self.sharing == SharingWithOtherProcess::AsLockFile {
-                    self.sharing = SharingWithOtherProcess::Touched;
+                self.is_overtaken = false;
+                if !is_empty || flush.has_failed_call {
+                    self.closed = Some(flush.content);
+                    return WriteAction::Prepare;
                 }
             }
             None => {
@@ -537,7 +544,6 @@ impl WriteState {
                 });
             }
         }
-        self.flushes = self.flushes.wrapping_add(1);
         if self.is_open() {
             self.last_close = LastCloseProgress::Possible;
         }
@@ -545,24 +551,29 @@ impl WriteState {
     }
 
     fn release(&mut self, release: ReleaseFacts) -> WriteAction {
-        let ReleaseFacts { opened_by, content, is_opener_killed, is_inode_in_use } = release;
-        self.unclosed_threads.retain(|thread| *thread != opened_by);
+        let ReleaseFacts { content, is_opener_killed, is_inode_in_use } = release;
         let is_empty = content.size_bytes == 0;
         // An empty file without a FLUSH never had a descriptor, unless an io_uring holds it. So its opener died in open(2).
         let is_unopened = is_empty && self.flushes == 0 && self.thread != 0;
-        if self.flushed_bytes != Some(content.size_bytes) && is_opener_killed.unwrap_or(is_unopened) {
+        if self.flushed != Some(content) && is_opener_killed.unwrap_or(is_unopened) {
             self.kill = Some(FailedHolder { content, role: FailedRole::Opener });
         }
         self.handles = self.handles.saturating_sub(1);
         if self.is_open() {
-            return WriteAction::Nothing;
+            // A program may keep the descriptor of mkstemp(3), and write the file through its name.
+            let is_written = self.intent == FirstOpenIntent::Exclusive
+                && self.phase == WritePhase::Staged
+                && self.closed == Some(content)
+                && self.kill.is_none();
+            return if is_written { WriteAction::PublishOpen } else { WriteAction::Nothing };
         }
         self.last_close = LastCloseProgress::Running;
+        let is_whole = self.kill.is_none() || self.is_published_despite_kill(content);
+        self.closed.take_if(|closed| self.phase == WritePhase::Staged && *closed != content);
         match self.phase {
             WritePhase::Staged if self.is_key_unlinked && is_empty => WriteAction::Discard,
-            WritePhase::Staged if self.kill.is_none() || self.is_published_despite_kill(content) => {
-                WriteAction::Publish
-            }
+            WritePhase::Staged if self.is_overtaken && self.closed.is_some() => WriteAction::Discard,
+            WritePhase::Staged if is_whole => WriteAction::Publish,
             WritePhase::Staged if is_empty && is_inode_in_use && self.inode.overwritten_node().is_none() => {
                 self.last_close = LastCloseProgress::NotInSight;
                 WriteAction::Nothing
@@ -582,9 +593,9 @@ impl WriteState {
     /// Whether the value is published although a writer has failed. See "Failed writers" in docs/semantics.md.
     fn is_published_despite_kill(&self, content: SizeAndMtimeSample) -> bool {
         match self.sharing {
-            SharingWithOtherProcess::Alone | SharingWithOtherProcess::AsLockFile => false,
+            SharingWithOtherProcess::Alone => false,
             SharingWithOtherProcess::Touched => content.size_bytes == 0,
-            SharingWithOtherProcess::Joined => true,
+            SharingWithOtherProcess::Joined => self.closed.is_some() || content.size_bytes == 0,
         }
     }
 }
@@ -597,7 +608,7 @@ fn is_termination_signal(signal: i32) -> bool {
 pub(super) mod tests {
     use libc::{O_APPEND, O_EXCL, O_RDWR, O_TRUNC, O_WRONLY, SIGKILL, SIGTERM};
 
-    use super::WriteAction::{Discard, Finish, Publish, Refuse};
+    use super::WriteAction::{Discard, Finish, Nothing, Prepare, Publish, PublishOpen, Refuse};
     use super::*;
 
     pub(in crate::fuse::writes) const OPENER: Process = Process { pid: 1, identity: Some(1) };
@@ -613,7 +624,6 @@ pub(super) mod tests {
     fn flush(process: Process, name: &str, size_bytes: u64, failure: Option<Failure>) -> WriteEvent {
         WriteEvent::Flushed(FlushFacts {
             process,
-            opened_by: OPENER.pid,
             failure,
             is_fork: name.contains('+'),
             content: SizeAndMtimeSample { size_bytes, mtime_nanos: 0 },
@@ -651,10 +661,10 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_an_openers_close_of_data_publishes_at_once() {
+    fn only_an_openers_close_of_data_prepares_the_publication() {
         let reused_pid = Process { identity: Some(9), ..OPENER };
         for (event, action) in [
-            (close(OPENER, "a", 4), Publish),
+            (close(OPENER, "a", 4), Prepare),
             (close(OPENER, "a", 0), WriteAction::Nothing),
             (close(OTHER, "a", 4), WriteAction::Nothing),
             (close(reused_pid, "a", 4), WriteAction::Nothing),
@@ -666,28 +676,32 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_value_that_threads_share_waits_for_the_last_of_them() {
-        let closes = |opened_by, size_bytes| match close(OPENER, "a", size_bytes) {
-            WriteEvent::Flushed(flush) => WriteEvent::Flushed(FlushFacts { opened_by, ..flush }),
-            other => other,
-        };
-        let undone = WriteEvent::Released(ReleaseFacts {
-            opened_by: 7,
-            is_opener_killed: Some(false),
-            ..ReleaseFacts::default()
-        });
-        for (case, flags, events) in [
-            ("first, then second", O_WRONLY | O_TRUNC, vec![closes(1, 4), closes(7, 8)]),
-            ("second, then first", O_WRONLY | O_TRUNC, vec![closes(7, 4), closes(1, 4)]),
-            ("a duplicate", O_WRONLY | O_TRUNC, vec![closes(1, 4), closes(1, 4), closes(7, 4)]),
-            ("an open that was undone", O_WRONLY | O_TRUNC, vec![undone, closes(1, 4)]),
-            ("a temporary file that its creator keeps open", O_RDWR | O_EXCL, vec![closes(7, 4)]),
+    fn a_close_that_was_not_the_last_decides_nothing() {
+        let closed = || close(OPENER, "a", 4);
+        for (case, events, action) in [
+            ("the opener is killed", vec![closed(), kill(OPENER, "a", 4, SIGKILL)], Discard),
+            ("an idle fork is killed", vec![closed(), kill(OTHER, "a+", 4, SIGKILL)], Publish),
+            ("a fork writes and is killed", vec![closed(), kill(OTHER, "a+", 8, SIGKILL)], Discard),
+            ("a later put", vec![closed(), WriteEvent::Overtaken, close(OTHER, "a", 4)], Discard),
+            (
+                "a fork writes after that",
+                vec![closed(), WriteEvent::Overtaken, close(OTHER, "a", 8)],
+                Publish,
+            ),
+            ("the opener closes after that", vec![closed(), WriteEvent::Overtaken, closed()], Publish),
         ] {
+            assert_eq!(outcome(O_WRONLY, events), action, "{case}");
+        }
+    }
+
+    #[test]
+    fn only_an_exclusive_file_is_published_when_one_of_its_opens_ends() {
+        for (flags, action) in [(O_RDWR | O_EXCL, PublishOpen), (O_RDWR, Nothing)] {
             let mut write = created(flags);
-            write.apply_event(WriteEvent::SharedWith(7));
-            let actions: Vec<_> = events.into_iter().map(|event| write.apply_event(event)).collect();
-            assert_eq!(actions.iter().position(|a| *a == Publish), Some(actions.len() - 1), "{case}");
-            assert_eq!(write.apply_event(WriteEvent::SharedWith(8)), Refuse, "{case}");
+            write.apply_event(WriteEvent::Joined(OPENER, OpenFileFlags(O_WRONLY)));
+            write.apply_event(close(OPENER, "a", 4));
+            let content = SizeAndMtimeSample { size_bytes: 4, mtime_nanos: 0 };
+            assert_eq!(write.apply_event(released(content, None)), action, "{flags:o}");
         }
     }
 
@@ -708,10 +722,16 @@ pub(super) mod tests {
             ),
             ("direct put", O_RDWR | libc::O_DIRECT, vec![killed(4)], Discard),
             ("read and written", O_RDWR, vec![killed(4)], Discard),
-            ("shared log", O_WRONLY, vec![joined(O_WRONLY | O_APPEND), killed(4)], Publish),
+            ("shared log", O_WRONLY, vec![joined(O_APPEND), close(OTHER, "b", 2), killed(4)], Publish),
+            (
+                "both appenders",
+                O_WRONLY,
+                vec![joined(O_APPEND), kill(OTHER, "b", 2, SIGKILL), killed(4)],
+                Discard,
+            ),
             ("touched by another", O_WRONLY, vec![WriteEvent::Touched, killed(0)], Publish),
             ("touched, then written", O_WRONLY, vec![WriteEvent::Touched, killed(4)], Discard),
-            ("lock file", O_WRONLY, vec![joined(O_RDWR | O_TRUNC), close(OTHER, "b", 0), killed(0)], Publish),
+            ("lock file", O_WRONLY, vec![joined(O_RDWR), close(OTHER, "b", 0), killed(0)], Publish),
             (
                 "two puts",
                 O_WRONLY,
@@ -752,7 +772,7 @@ pub(super) mod tests {
             write.apply_event(WriteEvent::Joined(OTHER, OpenFileFlags(O_WRONLY | O_APPEND))),
             WriteAction::Nothing
         );
-        assert_eq!(write.apply_event(close(OTHER, "b", 4)), Publish);
+        assert_eq!(write.apply_event(close(OTHER, "b", 4)), Prepare);
     }
 
     #[test]

@@ -170,6 +170,14 @@ impl OpenWriteTable {
         }
     }
 
+    /// Lists a staged value under the new name of its file.
+    pub(in crate::store) fn rename_staged(&self, from: &str, to: &str) {
+        let staged = &mut self.written.lock().staged;
+        if let Some(entry) = staged.remove(from) {
+            staged.insert(to.to_owned(), entry);
+        }
+    }
+
     /// Removes a staged value from the table, once it is published or can no longer be written.
     pub(in crate::store) fn forget_staged(&self, name: &str) {
         self.written.lock().staged.remove(name);

@@ -2,6 +2,7 @@
 //!
 //! It may call `WriteWatch`, `InheritedOpenFileTracker`, `ValueEditor`, and the lower-level components among its fields.
 
+mod closed;
 mod growth;
 mod inherit;
 pub mod publish;

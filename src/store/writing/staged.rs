@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::ValueWriter;
 use super::inherit::AttributeInheritance;
 use crate::error::{Error, Kind, Result};
+use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
 use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum};
@@ -68,6 +69,8 @@ pub struct Staged {
     pub(super) edits: u64,
     /// The space that is reserved for the value while its publication is deferred.
     pub(super) room: Option<StagedValueReservation>,
+    /// The metadata that is in the file's attribute already.
+    pub(super) record: Option<Record>,
     /// The value's length at its latest close. It may have changed since.
     pub(crate) closed_bytes: Option<u64>,
     /// The publication is deferred: no call waits for it, and the create has already updated the directory's times.
@@ -406,6 +409,7 @@ impl ValueWriter {
             passing: self.reader.new_checksum().filter(|_| kind == RecordKind::File),
             edits: self.writes.edit_count_of(node),
             room: None,
+            record: None,
             closed_bytes: None,
             is_publication_deferred: false,
             named_by: NamingSyscall::Create,

@@ -1,0 +1,170 @@
+//! A value between its opener's close and its last RELEASE. That usually takes microseconds. If a duplicate or a fork keeps
+//! the file open, the value is *held*: it may be whole or not, so its key is a miss until the last close.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hashbrown::HashMap;
+
+use super::ValuePublisher;
+use crate::error::{Kind, Result};
+use crate::fuse::kernel_cache::StaleEntry;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::EntryName;
+use crate::fuse::writes::state::{SizeAndMtimeSample, WriteEvent, WriteState, WrittenInode};
+use crate::os::Attr;
+use crate::store::NodeId;
+use crate::sync::Mutex;
+use crate::workers::pool::PoolJobKind;
+
+/// How often the timer looks for closed values that are held.
+const HELD_VALUE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The closed values whose RELEASE is expected.
+#[derive(Default)]
+pub(super) struct ClosedValues(Mutex<ClosedValueList>);
+
+tables!(ClosedValues { 0 });
+
+#[derive(Default)]
+struct ClosedValueList {
+    entries: HashMap<NodeId, Arc<PendingWrite>>,
+    has_timer: bool,
+}
+
+tables!(ClosedValueList { entries });
+
+impl ClosedValues {
+    pub(super) fn forget(&self, node: NodeId) {
+        let _dropped_unlocked = self.0.lock().entries.remove(&node);
+    }
+
+    fn all(&self) -> Vec<Arc<PendingWrite>> {
+        self.0.lock().entries.values().cloned().collect()
+    }
+}
+
+impl ValuePublisher {
+    /// Prepares the publication of a value that its opener closes. Returns the entry that the kernel must forget before the
+    /// close succeeds, so that the next use of the name asks the daemon.
+    pub(crate) fn prepare(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<StaleEntry> {
+        self.refuse_close_of_a_part(writing, attr)?;
+        writing.staged.lock().closed_bytes = Some(attr.size_bytes);
+        let is_deferred = self.try_defer_until_rename(writing, attr)?;
+        let stale = if is_deferred { None } else { self.prepare_in_store(writing)? };
+        let mut list = self.closed.0.lock();
+        list.entries.insert(writing.node, Arc::clone(writing));
+        if !std::mem::replace(&mut list.has_timer, true) {
+            let publisher = Arc::downgrade(self);
+            self.workers.timer().repeat(move || publisher.upgrade()?.look_for_held_values());
+        }
+        Ok(stale)
+    }
+
+    fn prepare_in_store(&self, writing: &PendingWrite) -> Result<StaleEntry> {
+        self.check_and_write_out(writing)?;
+        let mut staged = self.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
+        writing.wait_for_acknowledged_writes();
+        if !staged.is_staged() {
+            return Ok(None);
+        }
+        match self.writer.prepare_publication(&mut staged, writing.state(|write| write.is_synced)) {
+            // The overwritten key was unlinked and its directory removed. The last close drops the value.
+            Err(e) if e.kind() == Kind::NotFound && !writing.is_for_new_key() => staged.admitted()?,
+            prepared => prepared?,
+        }
+        drop(staged);
+        let at = writing.target_name();
+        self.cache.invalidate_listing(at.dir);
+        let is_created_by_path =
+            writing.state(|write| write.inode == WrittenInode::Created { by_key: false });
+        let may_be_cached = !is_created_by_path || self.records.child(at.dir, &at.name).is_some();
+        Ok(may_be_cached.then_some(at))
+    }
+
+    /// The timer's task. Returns the next pause, or `None` if no value waits for its RELEASE.
+    fn look_for_held_values(self: Arc<Self>) -> Option<Duration> {
+        let is_overdue = |writing: &Arc<PendingWrite>| {
+            writing.closed_at().is_some_and(|at| at.elapsed() > HELD_VALUE_POLL_INTERVAL)
+                && writing.state(WriteState::is_open)
+                && !writing.may_be_inside_close()
+        };
+        for writing in self.closed.all().into_iter().filter(is_overdue) {
+            self.closed.forget(writing.node);
+            let publisher = Arc::clone(&self);
+            self.workers.run_job_of_kind(PoolJobKind::Free, move || publisher.note_held(&writing));
+        }
+        let mut list = self.closed.0.lock();
+        list.has_timer = !list.entries.is_empty();
+        list.has_timer.then_some(HELD_VALUE_POLL_INTERVAL)
+    }
+
+    /// Notes that a closed value was not published in time, so that its key is a miss until it is. Not for the event loop.
+    pub(crate) fn note_held(&self, writing: &PendingWrite) {
+        writing.apply_event(WriteEvent::Held);
+        let Some(opener) = writing.state(|write| write.openers.first().copied().filter(|_| write.is_open()))
+        else {
+            return;
+        };
+        // A memory map may be all that holds the file.
+        writing.watch_opener_exit(opener);
+        if let Some(mut staged) = writing.staged.try_lock()
+            && let Err(e) = self.writer.note_closed_value_held(&mut staged)
+        {
+            log::debug!("cannot mark a closed value as held: {e}");
+        }
+    }
+
+    /// Tells a name's values that were closed before `finished` that they must not replace the one just published.
+    pub(super) fn overtake_earlier_closes(&self, at: &EntryName, finished: Instant) {
+        for other in self.writes.staged_under_name(at.dir, &*at.name) {
+            if other.closed_at().is_some_and(|closed| closed < finished) {
+                other.apply_event(WriteEvent::Overtaken);
+            }
+        }
+    }
+
+    /// Deletes the old value of a key whose new value is lost although its close has succeeded.
+    pub(super) fn drop_outdated_value(&self, writing: &PendingWrite) {
+        let at = writing.target_name();
+        if let Some(old) = self.records.child(at.dir, &at.name).filter(|old| *old != writing.node) {
+            self.drop_value_unless_kept(&at, old);
+        }
+    }
+
+    /// Makes the value `id` a miss, unless it is pinned or its tenant never evicts.
+    pub(super) fn drop_value_unless_kept(&self, at: &EntryName, id: NodeId) {
+        if self.records.is_pinned(id) || self.records.keeps_closed_values(id) {
+            return;
+        }
+        if let Err(e) = self.namespace.unlink(at.dir, &at.name) {
+            log::info!("cannot delete an outdated value: {e}");
+        }
+        self.cache.invalidate_listing(at.dir);
+        self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
+    }
+
+    /// Lets the closed temporary files whose RELEASE has not come yet outlive a crash. Not for the event loop.
+    pub(super) fn prepare_deferred_but_open(&self) -> Result<()> {
+        let mut deferred = self.closed.all();
+        deferred.retain(|writing| writing.state(WriteState::is_closed_awaiting_rename));
+        deferred.iter().try_for_each(|writing| self.prepare_in_store(writing).map(drop))
+    }
+
+    /// At the end of the mount, publishes the closed values whose RELEASE will not be served. A held value is lost.
+    pub(crate) fn settle_closed_values(&self) {
+        for writing in self.closed.all() {
+            let content = SizeAndMtimeSample::from(&writing.attr());
+            if writing.state(|write| write.is_published_by_release(content))
+                && let Err(e) = self.publish(&writing, false)
+            {
+                log::warn!("a value was not published at the end of the mount: {e}");
+            }
+            self.closed.forget(writing.node);
+        }
+        let open = self.opens.handles().into_values().filter_map(|handle| handle.writing.clone());
+        for held in open.filter(|writing| writing.state(WriteState::hides_old_value)) {
+            self.drop_outdated_value(&held);
+        }
+    }
+}
