@@ -91,7 +91,7 @@ fn a_loop_that_hangs_holds_up_no_get() {
         |b| with_loops(b).unsupervised().env("FAILPOINTS", &format!("close.last={}*pause", LOOPS - 1)),
         |m| {
             ask_alone(m);
-            fs::write(m.key("key"), "value").unwrap();
+            m.peer().run("f = open(M + '/key', 'wb', 0); f.write(b'value'); os.fsync(f); f.close()");
             (0..2 * LOOPS).for_each(|_| assert_eq!(fs::read(m.key("key")).unwrap(), b"value"));
             assert!(wait_until(PATIENCE, || loops(m) == LOOPS), "a loop had to be added");
             m.kill();

@@ -233,7 +233,7 @@ fn a_reader_beside_the_writers_map_keeps_its_value_when_it_is_overwritten() {
     each_with(summed, |m| {
         let (mut a, mut reader, mut writer) = (m.peer(), m.peer(), m.peer());
         a.run("fd = os.open(M + '/k', os.O_CREAT | os.O_RDWR); os.write(fd, b'o' * 100000)");
-        a.run("x = mmap.mmap(fd, 100000, prot=mmap.PROT_READ); os.close(fd)");
+        a.run("x = mmap.mmap(fd, 100000, prot=mmap.PROT_READ); os.fsync(fd); os.close(fd)");
         reader.run("fd = os.open(M + '/k', os.O_RDONLY)");
         writer.begin("for n in range(500): write(M + '/k', b'n' * 1000)");
         reader.run("whole = [os.pread(fd, 100000, 0) == b'o' * 100000 for n in range(2000)]");

@@ -132,6 +132,19 @@ fn two_puts_of_one_key_never_mix() {
 }
 
 #[test]
+fn a_put_through_a_map_never_reaches_another_writers_value() {
+    each(|m| {
+        let (mut a, mut b) = (m.peer(), m.peer());
+        a.run("f = open(M + '/k', 'wb', 0)");
+        b.run("f = open(M + '/k', 'w+b', 0)");
+        a.run("f.write(b'a' * 9000)");
+        b.outcome("f.truncate(9000); mmap.mmap(f.fileno(), 9000)[:100] = b'b' * 100");
+        a.outcome("f.close()");
+        assert_eq!(a.run("os.path.exists(M + '/k') and b'b' in read(M + '/k')"), false);
+    });
+}
+
+#[test]
 fn a_file_that_is_written_in_parts_through_several_truncating_opens_fails() {
     each(|m| {
         let mut a = m.peer();

@@ -94,6 +94,19 @@ fn a_lock_file_of_shells_is_one_file() {
     });
 }
 
+#[test]
+fn a_job_that_has_written_its_pid_keeps_the_lock() {
+    each(|m| {
+        m.shell(
+            r#"guard='exec 9> $M/job.pid; flock -n 9 || exit 7; echo $$ >&9'; export guard
+               for run in first second; do
+                   bash -c "$guard"'; for try in 1 2; do bash -c "$guard" 9>&-; [ $? = 7 ] || exit 1; done'
+               done"#,
+        )
+        .ok();
+    });
+}
+
 /// Who opens a new key to write it while another does so has a value of his own, whole.
 #[test]
 fn two_who_make_a_key_at_once_write_two_values() {

@@ -44,7 +44,7 @@ fn the_sticky_bit_guards_a_staged_file_in_by_key() {
 }
 
 #[test]
-fn an_overwriter_sees_its_own_length_after_the_publication() {
+fn an_overwriter_sees_its_own_length_after_the_close_of_a_duplicate() {
     each(|m| {
         m.peer().run(
             "for old in 0, 20, 513:
@@ -61,7 +61,7 @@ fn an_overwriter_sees_its_own_length_after_the_publication() {
 fn an_overwrite_is_written_in_parts_through_several_opens() {
     each(|m| {
         m.peer().run(
-            "for old, flags in __import__('itertools').product((0, 20, 3000), (0, os.O_TRUNC, os.O_CREAT)):
+            "for old, flags in __import__('itertools').product((0, 20, 3000), (0, os.O_CREAT)):
     write(M + '/k', b'o' * old); first = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC)
     parts = [os.open(M + '/k', os.O_WRONLY | flags) for _ in range(3)]
     for n, fd in enumerate(parts): os.pwrite(fd, b'%d' % n, n)

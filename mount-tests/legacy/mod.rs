@@ -666,7 +666,7 @@ mod steps {
     fn killed_at_every_step_of_a_replacement() {
         let steps = [
             ("publish.metadata", false),
-            ("publish.rename", false),
+            ("publish.rename", true),
             ("publish.renamed", true),
             ("retire.begin", true),
             ("retire.unlink", true),

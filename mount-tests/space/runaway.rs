@@ -159,7 +159,7 @@ assert measured([lambda n=n: endless(os.open(D + '/run%d' % n, os.O_WRONLY | os.
     );
 }
 
-/// The first close publishes; a duplicate goes on.
+/// The sync publishes, and the writer goes on.
 #[test]
 fn a_writer_that_goes_on_after_its_publication() {
     run_away_and_evict(
@@ -167,7 +167,7 @@ fn a_writer_that_goes_on_after_its_publication() {
         "def on():
     fd = os.open(D + '/run', os.O_WRONLY | os.O_CREAT)
     os.write(fd, b'x' * 8192)
-    os.close(os.dup(fd))
+    os.fsync(fd)
     assert os.stat(D + '/run').st_size == 8192
     endless(fd)
 assert measured([on]) == [0]",

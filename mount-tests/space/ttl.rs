@@ -263,7 +263,7 @@ fn a_restart_forgets_no_time() {
 #[test]
 fn a_time_and_a_pin_that_are_set_during_the_publication() {
     let settings = |b: Builder| {
-        // The close waits in the pool, after the value is in place.
+        // The sync waits in the pool, after the value is in place.
         b.arg("--durability").arg("fsync").barriers()
     };
     each_with(settings, |m| {
@@ -273,13 +273,13 @@ fn a_time_and_a_pin_that_are_set_during_the_publication() {
                 "fd = os.open(M + '/{name}', os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'value')"
             ));
             let renamed = Barrier::at(m, "publish.renamed");
-            writer.run("close = threading.Thread(target=os.close, args=[os.dup(fd)]); close.start()");
+            writer.run("sync = threading.Thread(target=os.fsync, args=[fd]); sync.start()");
             let held = renamed.hold_first();
             writer.begin(&format!("os.setxattr(fd, '{attribute}', b'1')"));
             wait_until_stuck(m, &writer);
             drop(held);
             assert!(writer.finish().get("ok").is_some());
-            writer.run("close.join(); os.close(fd)");
+            writer.run("sync.join(); os.close(fd)");
         };
         set_while_closing("mortal", TTL);
         assert!(wait_until(Duration::from_secs(10), || expired(m) == 1), "{}", m.status());

@@ -24,10 +24,13 @@ fn overwriter(m: &Mount) -> Peer {
     peer
 }
 
-/// Publishes a writer's value from its thread `close`, as far as `step`. `fd` stays open.
-fn publish_until(m: &Mount, writer: &mut Peer, step: &'static str) -> Held {
+/// Publishes a writer's value and leaves `fd` open.
+const RENAME_AND_BACK: &str = "(os.rename(M + '/k', M + '/j'), os.rename(M + '/j', M + '/k'))";
+
+/// Runs a writer's `call` on its thread `close`, as far as `step`.
+fn run_until(m: &Mount, writer: &mut Peer, call: &str, step: &'static str) -> Held {
     let barrier = Barrier::at(m, step);
-    writer.run("close = threading.Thread(target=os.close, args=[os.dup(fd)]); close.start()");
+    writer.run(&format!("close = threading.Thread(target=lambda: {call}); close.start()"));
     barrier.hold_first()
 }
 
@@ -45,7 +48,7 @@ fn run_beside(m: &Mount, held: Held, peer: &mut Peer, step: &str) {
 fn a_writers_mode_reaches_a_value_that_is_about_to_inherit_the_old_one() {
     with_key(|m| {
         let (mut a, mut b) = (overwriter(m), overwriter(m));
-        let held = publish_until(m, &mut b, "publish.inherit");
+        let held = run_until(m, &mut b, "os.close(fd)", "publish.inherit");
         run_beside(m, held, &mut a, "os.fchmod(fd, 0o600)");
         b.run("close.join()");
         assert_eq!(m.peer().int(MODE), 0o600);
@@ -58,7 +61,7 @@ fn a_writers_mode_reaches_a_value_that_is_about_to_inherit_the_old_one() {
 fn a_writers_mode_outlasts_the_publication_of_its_own_value() {
     with_key(|m| {
         let mut writer = overwriter(m);
-        let publication = publish_until(m, &mut writer, "publish.inherit");
+        let publication = run_until(m, &mut writer, RENAME_AND_BACK, "publish.inherit");
         let (sharing, published) = (Barrier::at(m, "setattr.share"), Barrier::at(m, "close.published"));
         writer.begin("os.fchmod(fd, 0o600); close.join()");
         let change = sharing.hold_first();
@@ -74,10 +77,9 @@ fn a_writers_mode_outlasts_the_publication_of_its_own_value() {
 fn a_value_that_is_overwritten_before_its_close_ends_passes_changes_on() {
     with_key(|m| {
         let (mut a, mut b) = (overwriter(m), overwriter(m));
-        let held = publish_until(m, &mut a, "close.published");
-        b.run("os.close(fd)");
-        run_beside(m, held, &mut a, "os.setxattr(fd, 'user.note', b'kept')");
-        a.run("close.join()");
+        a.run(RENAME_AND_BACK);
+        b.run("os.close(fd); read(M + '/k')");
+        a.run("os.setxattr(fd, 'user.note', b'kept')");
         assert_eq!(m.peer().text("os.getxattr(M + '/k', 'user.note')"), "kept");
     });
 }
@@ -88,7 +90,7 @@ fn a_path_shows_the_mode_of_a_new_value_whose_close_has_not_ended() {
     with_key(|m| {
         let mut writer = overwriter(m);
         assert_eq!(m.peer().int(MODE), 0o644, "the kernel now caches the old inode");
-        let held = publish_until(m, &mut writer, "invalidate.entry");
+        let held = run_until(m, &mut writer, "os.close(os.dup(fd))", "invalidate.entry");
         let step = format!(
             "begin = time.monotonic()
 os.fchmod(fd, 0o600)
@@ -107,7 +109,7 @@ fn a_writers_attribute_outlasts_a_close_beside_it() {
         for name in ["user.note", "user.fencefs.ttl"] {
             let mut writer = overwriter(m);
             overwriter(m).run("os.close(fd)");
-            let publication = publish_until(m, &mut writer, "publish.inherit");
+            let publication = run_until(m, &mut writer, RENAME_AND_BACK, "publish.inherit");
             let sharing = Barrier::at(m, "xattr.share");
             let published = Barrier::at(m, "close.published");
             writer.begin(&format!("os.setxattr(fd, '{name}', b'900'); close.join(); os.close(fd)"));

@@ -39,13 +39,14 @@ fn two_maps_through_one_inode_publish_nothing() {
 }
 
 #[test]
-fn a_map_that_outlives_its_close_undoes_no_write() {
+fn a_map_that_outlives_its_close_holds_the_value() {
     each(|m| {
         let (mut a, mut b) = (m.peer(), m.peer());
         a.run("write(M + '/k', b''); os.stat(M + '/k')");
         a.run(&format!("byte = b'a'; {OPEN}; {FILL}; x.flush(); os.close(fd); x[:1] = b'M'"));
-        b.run("fd = os.open(M + '/k', os.O_RDWR); os.pwrite(fd, b'W', 2); os.close(fd)");
+        assert_eq!(b.error("os.open(M + '/k', os.O_RDWR)"), "ENOENT");
         a.run("x.close()");
+        b.run("fd = os.open(M + '/k', os.O_RDWR); os.pwrite(fd, b'W', 2); os.close(fd)");
         assert_eq!(b.text("read(M + '/k')[:4]"), "MaWa");
     });
 }

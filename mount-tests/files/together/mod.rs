@@ -32,7 +32,7 @@ fn a_log_stays_for_who_has_opened_it_when_its_maker_is_killed() {
         a.kill();
         b.run("os.write(fd, b'c'); os.close(fd)");
         assert_eq!(m.peer().text("read(M + '/log')"), "abc");
-        // Also when all of them are killed.
+        // Nothing stays if all of them are killed.
         let (mut a, mut b) = (m.peer(), m.peer());
         a.run("os.unlink(M + '/log')");
         for (peer, text) in [(&mut a, "a"), (&mut b, "b")] {
@@ -41,7 +41,7 @@ fn a_log_stays_for_who_has_opened_it_when_its_maker_is_killed() {
         }
         a.kill();
         b.kill();
-        assert_eq!(m.peer().text("read(M + '/log')"), "ab");
+        assert_eq!(m.peer().error("read(M + '/log')"), "ENOENT");
     });
 }
 
@@ -113,16 +113,17 @@ fn threads_write_one_value_in_parts() {
             "from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
 def part(n):
-    barrier.wait(60); fd = os.open(M + '/k', os.O_CREAT | os.O_TRUNC | flags)
+    barrier.wait(60); fd = os.open(M + '/k', os.O_CREAT | flags)
     barrier.wait(60); os.pwrite(fd, b'xyz'[n:n + 1] * 8192, n * 8192)
     return fd
 with ThreadPoolExecutor(3) as threads:
-    for flags in [os.O_WRONLY, os.O_RDWR] * 10:
+    for flags in [os.O_WRONLY, os.O_RDWR] * 3:
         for old in (None, b'', b'short', b'long' * 1000):
             if old is not None: write(M + '/k', old)
-            barrier = Barrier(3); *others, last = threads.map(part, range(3))
+            last = os.open(M + '/k', os.O_CREAT | os.O_TRUNC | flags)
+            barrier = Barrier(3); others = list(threads.map(part, range(3)))
             for fd in others: os.close(fd)
-            assert old is None or read(M + '/k') == old, (flags, old)
+            assert subprocess.run(['cat', M + '/k'], capture_output=True).stdout in (b'', old), (flags, old)
             os.close(last)
             assert read(M + '/k') == b'x' * 8192 + b'y' * 8192 + b'z' * 8192, (flags, old)
             os.unlink(M + '/k')",

@@ -18,7 +18,7 @@
 //! - A directory's timestamps also change when a key in the directory is overwritten. After a crash of the
 //!   daemon, a directory is at least as new as its newest entry.
 //! - The daemon finishes a value just after close(2) has returned. That can move the value's `st_ctime` once
-//!   more, and for an empty overwrite also the times of its directory. It undoes no time that was set.
+//!   more, and for an overwrite also the times of its directory. It undoes no time that was set.
 //! - With passthrough, access times are updated according to the mount options of the store's filesystem.
 //! - The times of directories are kept in memory, and saved at a clean stop, except those of the mount's root.
 
@@ -171,6 +171,7 @@ impl AttributeEditor {
         };
         if let Some(handle) = fh.and_then(|fh| self.opens.handle(fh.0)) {
             handle.check_not_cancelled_by_removal()?;
+            handle.refuse_growth_for_map(size)?;
             let file = handle.file_to_change()?;
             let in_place = || {
                 self.capacity.truncate_and_adjust_space_grant(id, file, size, || os::truncate(&**file, size))

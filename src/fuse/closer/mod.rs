@@ -156,12 +156,9 @@ impl FileCloser {
                 closer.publisher.note_temp_file_closed(&value, attr.size_bytes);
                 let later = Arc::clone(closer);
                 let tenant_epoch = Arc::clone(&value.tenant_epoch);
-                let succeed = move || {
-                    if is_prepared {
-                        value.note_close_answered(who.tid);
-                    }
-                    drop(value);
-                    reply.ok();
+                let succeed = move || match is_prepared {
+                    true => value.answer_close(who.tid, || reply.ok()),
+                    false => reply.ok(),
                 };
                 let answer = move || {
                     later.cache.reply_after_invalidations(&tenant_epoch, Vec::new(), Box::new(succeed))
@@ -314,6 +311,11 @@ impl FileCloser {
             return done(None);
         }
         let is_slow = self.may_close_slowly(&handle, attr);
+        // A prepared value has its room, which other closes may be waiting to evict. So it must not queue behind them.
+        let is_prepared =
+            handle.writing.as_ref().is_some_and(|writing| writing.state(WriteState::is_prepared));
+        let needs_room = action == WriteAction::Publish && !is_prepared;
+        let work = if needs_room { PoolJobKind::Change } else { PoolJobKind::Free };
         if let Some(writing) = handle
             .writing
             .clone()
@@ -321,14 +323,13 @@ impl FileCloser {
         {
             let value = Arc::clone(&writing);
             let run = move |closer: &Arc<Self>, _: &_| closer.publisher.publish(&value, false);
-            let plan = SchedulingPlan { waits: false, ..SchedulingPlan::for_change(is_slow) };
+            let plan = SchedulingPlan { waits: false, work, ..SchedulingPlan::for_change(is_slow) };
             return self.scheduler.schedule(self, plan, handle, run, move |closer, handle, published| {
                 done(closer.publisher.clean_up_after_last_close(&writing, Some(&handle.open), published))
             });
         }
         // From here on the RELEASE cannot be retried, so it moves to a worker thread if it might block.
         let is_slow = is_slow || action == WriteAction::Publish || !self.disk.has_ample_free_space();
-        let work = if action == WriteAction::Publish { PoolJobKind::Change } else { PoolJobKind::Free };
         let closer = Arc::clone(self);
         let finish = move || {
             closer

@@ -197,19 +197,12 @@ impl FileIo {
             (Some(id), _) => self.capacity.grant_and_check_edit_growth(id, file, at.saturating_add(bytes)),
             (None, Some(writing)) => {
                 writing.integrity.require_no_data_lost()?;
+                handle.refuse_growth_for_map(at)?;
                 self.publisher.refuse_write_of_a_part(writing, at)?;
-                let room = self
-                    .capacity
-                    .check_space_for_staged_write(writing.node, file, at, bytes)
-                    .and_then(|()| {
-                        self.writer.require_room_for_overwrite(
-                            &writing.tenant_epoch,
-                            writing.node,
-                            file,
-                            at,
-                            bytes,
-                        )
-                    });
+                let mut room = self.capacity.check_space_for_staged_write(writing.node, file, at, bytes);
+                if room.is_ok() && !writing.is_for_new_key() && writing.is_staged() {
+                    room = self.writer.require_room_for_overwrite(writing.node, file, at, bytes);
+                }
                 room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),
@@ -233,6 +226,7 @@ impl FileIo {
     /// Serves FALLOCATE. Space beyond the quota is refused at once. It may wait for another FALLOCATE or for evictions.
     pub(crate) fn fallocate(&self, fh: FileHandle, range: Allocation) -> Result<()> {
         let handle = self.usable_handle(fh)?;
+        handle.refuse_growth_for_map(range.offset.saturating_add(range.length))?;
         let file = handle.file_to_change()?;
         handle.writing.iter().for_each(|writing| writing.invalidate_checksum());
         let id = handle.written_node();

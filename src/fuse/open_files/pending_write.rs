@@ -26,12 +26,14 @@ use crate::sync::Mutex;
 /// The longest expected time from a file's last FLUSH to its RELEASE. The closing process may wait that long for a CPU.
 const FLUSH_TO_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The same for a thread that is still seen to wait for a CPU.
-const RUNNABLE_CLOSER_TIMEOUT: Duration = Duration::from_secs(1);
+const RUNNABLE_CLOSER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An opener's close that has prepared the publication and was answered with success.
 #[derive(Clone, Copy)]
 struct AnsweredClose {
     at: Instant,
+    /// When the answer was sent. The daemon's thread may lose its processor before that.
+    sent_at: Option<Instant>,
     /// The closing thread, until another request of it shows that its close(2) has returned.
     thread: Option<u32>,
 }
@@ -196,8 +198,12 @@ impl PendingWrite {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
+        self.is_no_longer_than(0)
+    }
+
+    pub(crate) fn is_no_longer_than(&self, bytes: u64) -> bool {
         !self.file.has_write_in_flight()
-            && os::stat(&**self.file.file_without_waiting()).is_ok_and(|a| a.size_bytes == 0)
+            && os::stat(&**self.file.file_without_waiting()).is_ok_and(|a| a.size_bytes <= bytes)
     }
 
     pub(crate) fn is_opener(&self, who: Caller) -> bool {
@@ -286,10 +292,15 @@ impl PendingWrite {
         }
     }
 
-    /// Notes that the close of `thread`, which has prepared the publication, is about to succeed.
-    pub(crate) fn note_close_answered(&self, thread: u32) {
-        *self.answered.lock() = Some(AnsweredClose { at: Instant::now(), thread: Some(thread) });
+    /// Runs `succeed`, which answers the close of `thread` that has prepared the publication.
+    pub(crate) fn answer_close(&self, thread: u32, succeed: impl FnOnce()) {
+        *self.answered.lock() =
+            Some(AnsweredClose { at: Instant::now(), sent_at: None, thread: Some(thread) });
         self.apply_event(WriteEvent::CloseAnswered);
+        succeed();
+        if let Some(close) = self.answered.lock().as_mut() {
+            close.sent_at = Some(Instant::now());
+        }
     }
 
     /// When an opener's close last succeeded.
@@ -312,10 +323,13 @@ impl PendingWrite {
 
     /// Whether the opener's close(2) may not have returned yet, so that the kernel can still send the RELEASE for it.
     pub(crate) fn may_be_inside_close(&self) -> bool {
-        let Some(AnsweredClose { at, thread: Some(thread) }) = *self.answered.lock() else { return false };
+        let Some(AnsweredClose { sent_at, thread: Some(thread), .. }) = *self.answered.lock() else {
+            return false;
+        };
+        let waited = sent_at.map_or(Duration::ZERO, |at| at.elapsed());
         self.state(WriteState::expects_release)
-            && (at.elapsed() < FLUSH_TO_RELEASE_TIMEOUT
-                || at.elapsed() < RUNNABLE_CLOSER_TIMEOUT && process::is_runnable(thread))
+            && (waited < FLUSH_TO_RELEASE_TIMEOUT
+                || waited < RUNNABLE_CLOSER_TIMEOUT && process::is_runnable(thread))
     }
 
     pub(crate) fn watch_opener_exit(&self, opener: Process) {

@@ -158,6 +158,19 @@ impl Handle {
         self.written_node() != self.open.node
     }
 
+    /// Refuses to grow the handle's value to `size_bytes` without data, as a program does before it maps the file, if that
+    /// map would show another value. With passthrough, a map of a shared inode is one of the inode's own file.
+    pub(crate) fn refuse_growth_for_map(&self, size_bytes: u64) -> Result<()> {
+        let maps_other = self.is_overwriting_through_old_inode() && self.open.backing.is_some();
+        let grows = |writing: &&Arc<PendingWrite>| {
+            maps_other && writing.state(|write| write.is_read_write) && size_bytes > writing.attr().size_bytes
+        };
+        let Some(writing) = self.writing.as_ref().filter(grows) else { return Ok(()) };
+        let e = Error::new(Kind::Locked, "the file cannot be mapped, since another program has the key open");
+        writing.integrity.mark_failed_with_cause(&e);
+        Err(e)
+    }
+
     pub(crate) fn only_reads(&self) -> bool {
         self.writing.is_none() && self.edits.is_none()
     }

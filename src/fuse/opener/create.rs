@@ -101,11 +101,15 @@ impl FileOpener {
             return self.lookups.with_raised_count(open.node, || self.add_handle_to_staged_inode(op, &open));
         }
         // 2. Open the published value. This follows the join, since a staged value may have been published just now.
-        if let Some(id) = self.records.child(at.dir, &at.name) {
+        let made = self.open_inode_to_reuse_for_new_value(&verdicts);
+        let held = made.as_ref().and_then(|made| made.writing.as_ref());
+        if let Some(id) = self.records.child(at.dir, &at.name)
+            && !held.is_some_and(|held| held.state(WriteState::hides_old_value))
+        {
             return self.open_published(op, id);
         }
-        // 3. If another writer has an empty file (perhaps a lock file) at this name, stage a new value on its inode.
-        if let Some(made) = self.open_inode_to_reuse_for_new_value(&verdicts) {
+        // 3. If another writer has a short file (perhaps a lock file) at this name, stage a new value on its inode.
+        if let Some(made) = made {
             return self
                 .lookups
                 .with_raised_count(made.node, || self.stage_on_other_writers_inode(op, &made));
@@ -297,8 +301,8 @@ fn create_verdict_per_write(
 ) -> Vec<(NodeId, StagedOpenVerdict)> {
     let verdict = |writing: &Arc<PendingWrite>| {
         let who = writing.callers_relation_to_openers(op.who);
-        let is_empty = writing.is_empty();
-        (writing.node, writing.state(|write| rules::decide_concurrent_create(write, op.flags, who, is_empty)))
+        let is_short = writing.is_no_longer_than(rules::MAX_PID_FILE_BYTES);
+        (writing.node, writing.state(|write| rules::decide_concurrent_create(write, op.flags, who, is_short)))
     };
     written
         .iter()

@@ -8,8 +8,9 @@
 //!
 //! A call without O_DIRECT needs memory that can be pinned if it bypasses both passthrough and the page cache:
 //!
-//! - For an overwrite with O_TRUNC. Without passthrough, that holds only if the old value is tiny or still being
-//!   written, or the daemon cannot see the writer's process. Descriptors of a discarded value can be affected too.
+//! - On any mount, if the descriptor overwrites a value through the old value's inode. That can happen with O_TRUNC if
+//!   the old value is tiny or still being written, if the daemon cannot see the writer's process, or through
+//!   `/proc/self/fd`. Other descriptors of such an inode, and those of a discarded value, can be affected too.
 //! - With passthrough, for a writer with O_SYNC or O_DSYNC, in a tenant that never evicts, or on a nearly full disk.
 //!   The same holds for an edit of a pinned key, and after an open with O_DIRECT under `--direct-io lenient`.
 //! - Without passthrough or with checksums, from Linux 6.6 on: for a writer with O_RDWR, O_APPEND or O_TMPFILE, an
@@ -168,7 +169,7 @@ impl FileOpener {
         self.writes.index_by_name(writing.node);
     }
 
-    /// Opens a staged value on a new inode, and counts a lookup of that inode. With checksums, it gets no passthrough.
+    /// Opens a staged value on a new inode, and counts a lookup of that inode.
     pub(super) fn open_staged_on_new_inode(
         &self,
         op: OpenRequest,
@@ -178,8 +179,9 @@ impl FileOpener {
         let file = writing.file.file_after_write_blocking();
         let attr =
             self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(WriteState::is_unnamed));
-        let backing =
-            if self.reader.keeps_checksums() { None } else { self.register_passthrough_backing(op, file) };
+        // A shell ignores the result of close(2), so an overwrite that cannot be stored must fail at its write.
+        let must_see_writes = self.reader.keeps_checksums() || !writing.is_for_new_key() && !op.flags.reads();
+        let backing = if must_see_writes { None } else { self.register_passthrough_backing(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.tenant_epoch), writing.file.clone());
         let inode = Arc::new(OpenInode { backing, writing: Some(Arc::clone(writing)), ..inode });
@@ -295,15 +297,12 @@ impl FileOpener {
     fn must_route_writes_through_daemon(&self, open: &OpenInode, flags: OpenFileFlags) -> bool {
         // With passthrough, O_DIRECT has the alignment rules of the store's filesystem and cannot be switched off.
         let any_length = flags.has(libc::O_DIRECT) && !self.has_native_direct_io.load(Ordering::Relaxed);
-        let must_see_failure = |write: &WriteState| {
-            // dd(1) does switch it off, and closes the file after the failure. Only a rename publishes a temporary file.
-            let is_like_dd =
-                flags.has(libc::O_DIRECT) && flags.truncates() && !is_temporary_name(&write.name.name);
-            // A shell ignores the result of close(2), so an overwrite that cannot be stored must fail at its write.
-            write.inode.overwritten_node().is_some() || is_like_dd
+        // dd(1) does switch it off, and closes the file after the failure. Only a rename publishes a temporary file.
+        let is_like_dd = |write: &WriteState| {
+            flags.has(libc::O_DIRECT) && flags.truncates() && !is_temporary_name(&write.name.name)
         };
         open.staged_write().is_some_and(|writing| {
-            any_length || !writing.integrity.allows_passthrough() || writing.state(must_see_failure)
+            any_length || !writing.integrity.allows_passthrough() || writing.state(is_like_dd)
         })
             // A published value that is opened with O_RDWR keeps passthrough, since programs such as NIXL only read it.
             || any_length && !flags.reads()

@@ -33,7 +33,7 @@
 //! *other value*, which is the key's current value or that of another writer:
 //!
 //! - Empty key: The key's current value is empty.
-//! - New key: Another process has created the key, and has not written to it yet.
+//! - New key: Another process has created the key, and has written at most 512 bytes.
 //! - Short value: The key's current value has at most 512 bytes, nobody is reading it, the writer opens it
 //!   with O_WRONLY, and the mount uses passthrough.
 //!
@@ -46,8 +46,8 @@
 //!
 //! With an empty key, these things can happen:
 //!
-//! - With passthrough, the writer gets SIGBUS from its memory map if another descriptor had the key open
-//!   first.
+//! - With passthrough, the writer cannot map the file if another descriptor had the key open first. Its
+//!   ftruncate or fallocate fails with EBUSY, also with a new key.
 //! - If the writer maps the file and a second process overwrites the key too, the writer's close fails with
 //!   EBUSY.
 //! - Data that the writer stores to its map after the close appears only at msync or munmap.
@@ -342,8 +342,13 @@ impl FileOpener {
         inode: WrittenInode,
     ) -> Result<Arc<PendingWrite>> {
         let at = self.current_name_of(old)?;
+        // A writer's own new file hides from it a value that another process has published meanwhile.
+        let unseen =
+            self.records.child(at.dir, &at.name).filter(|_| self.tree.is_unpublished_value(old.node));
         let writing = self.begin_write(op, self.stage_replacement(op.who, old, &at)?, at, inode);
-        if old.attr.size_bytes == 0 {
+        if let Some(unseen) = unseen {
+            writing.apply_event(WriteEvent::Truncated(TruncationTarget::Of(unseen)));
+        } else if old.attr.size_bytes == 0 {
             writing.apply_event(WriteEvent::Truncated(TruncationTarget::OfNothing));
         }
         Ok(writing)

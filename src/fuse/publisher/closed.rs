@@ -75,6 +75,7 @@ impl ValuePublisher {
         }
         drop(staged);
         let at = writing.target_name();
+        self.tree.update_dir_times_for_create(at.dir);
         self.cache.invalidate_listing(at.dir);
         let is_created_by_path =
             writing.state(|write| write.inode == WrittenInode::Created { by_key: false });

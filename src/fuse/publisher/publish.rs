@@ -23,7 +23,8 @@ impl ValuePublisher {
     /// for `still_open`, which also ends the writing of a value that is published already.
     pub(crate) fn publish(&self, writing: &PendingWrite, still_open: bool) -> Result<StaleEntry> {
         let finished = if still_open { Instant::now() } else { writing.finished_at() };
-        let is_acknowledged = !still_open && writing.state(WriteState::is_closed_by_opener);
+        let is_acknowledged =
+            !still_open && writing.closed_at().is_some() && writing.state(WriteState::is_closed_by_opener);
         let fail = |e: Error| {
             if is_acknowledged && writing.is_staged() {
                 require_blocking_allowed("deleting an outdated value")?;
@@ -132,7 +133,9 @@ impl ValuePublisher {
     /// Discards a value, unless it is published.
     pub(crate) fn discard(&self, writing: &PendingWrite) {
         if writing.state(WriteState::hides_old_value) {
-            self.cache.invalidate_listing(writing.target_name().dir);
+            let dir = writing.target_name().dir;
+            self.tree.update_dir_times_for_create(dir);
+            self.cache.invalidate_listing(dir);
         }
         let mut staged = writing.staged.lock();
         self.counters.get().abandoned.fetch_add(staged.is_staged().into(), Ordering::Relaxed);

@@ -12,6 +12,7 @@ use super::RequestScheduler;
 use super::schedule::Scheduled;
 use crate::fuse::caller::Caller;
 use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::writes::state::WriteState;
 use crate::store::NodeId;
 use crate::workers::pool::PoolJobKind;
 use crate::workers::proc_task;
@@ -110,7 +111,8 @@ impl RequestScheduler {
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
         let closed: Vec<_> = closing.iter().filter(|writing| writing.closed_at().is_some()).collect();
-        let longest = if closed.is_empty() { MAX_WAIT_FOR_LAST_CLOSE } else { MAX_WAIT_FOR_CLOSED_VALUE };
+        let is_expected = closed.iter().any(|writing| writing.state(WriteState::is_prepared));
+        let longest = if is_expected { MAX_WAIT_FOR_CLOSED_VALUE } else { MAX_WAIT_FOR_LAST_CLOSE };
         let deadline = Instant::now() + longest;
         let mut busy = None;
         let mut wait = INITIAL_WAIT_FOR_LAST_CLOSE;

@@ -163,11 +163,11 @@ pub(crate) fn decide_concurrent_create(
     write: &WriteState,
     flags: OpenFileFlags,
     who: RelationToWriter,
-    is_empty: bool,
+    may_be_pid_file: bool,
 ) -> StagedOpenVerdict {
     if !flags.truncates() || who == RelationToWriter::Opener && !is_put(write) {
         StagedOpenVerdict::Join
-    } else if flags.writes() && is_empty {
+    } else if flags.writes() && may_be_pid_file {
         StagedOpenVerdict::StageOnInode
     } else {
         StagedOpenVerdict::StageApart

@@ -400,14 +400,19 @@ impl WriteState {
         self.is_held && !self.is_overtaken && self.is_staged()
     }
 
+    /// Whether an opener's close has prepared the publication, and the value still has the room that it reserved.
+    pub(crate) fn is_prepared(&self) -> bool {
+        self.is_closed_by_opener() && !self.is_held && self.is_staged()
+    }
+
     /// Whether the RELEASE that publishes the closed value is expected at any moment.
     pub(crate) fn expects_release(&self) -> bool {
-        self.is_closed_by_opener() && !self.is_held && self.is_staged() && self.is_open()
+        self.is_prepared() && self.is_open()
     }
 
     /// Whether a last RELEASE would publish the closed value with this content, and nothing shows that it is held.
     pub(crate) fn is_published_by_release(&self, content: SizeAndMtimeSample) -> bool {
-        self.closed == Some(content) && self.kill.is_none() && !self.is_held && self.is_staged()
+        self.is_prepared() && self.closed == Some(content) && self.kill.is_none()
     }
 
     pub(crate) fn apply_event(&mut self, event: WriteEvent) -> WriteAction {

@@ -78,6 +78,25 @@ impl SpaceAllocator {
         }
     }
 
+    /// Fails if no eviction could make room for a value of `bytes` within the quotas. It neither evicts nor blocks.
+    pub(in crate::store) fn require_put_could_fit(&self, put: PutNeedingSpace, bytes: u64) -> Result<()> {
+        let adds = Usage { bytes, keys: 0 };
+        let index = self.index.lock();
+        let states = [CapacityLimit::TenantQuota(put.tenant), CapacityLimit::Quota].map(|limit| {
+            let level = self.quotas.eviction_goal_of(&index, limit);
+            let level = level.with_target_leaving_free(&index, bytes, bytes.saturating_mul(2));
+            self.limit_state_for_put(&index, level, put, adds, PutQueuePosition::LAST)
+        });
+        let has_reserve = index.tenants[put.tenant as usize].reserve_bytes > 0;
+        drop(index);
+        match next_limit_and_remedy(&states, bytes, has_reserve) {
+            Some((state, remedy)) if self.is_put_sure_to_fail(state, remedy, put, adds) => {
+                Err(self.value_does_not_fit_error(state.level))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Gathers the facts about one limit for the put at `place`.
     fn limit_state_for_put(
         &self,

@@ -1,15 +1,16 @@
 //! A staged value between its writer's close and its publication.
 
 use std::fs::File;
+use std::sync::Arc;
 
 use super::ValueWriter;
 use super::staged::Staged;
 use crate::error::Result;
 use crate::format::layout::{CLOSED_SUFFIX, HELD_SUFFIX};
-use crate::os::{self, Attr, RenameHow};
-use crate::store::epoch::home::TenantEpoch;
+use crate::os::{self, RenameHow};
 use crate::store::index::NodeId;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
+use crate::store::metering::tally::PutNeedingSpace;
 
 impl ValueWriter {
     /// Gives a staged file's name the suffix that tells the next start what to do with it. The caller holds a lease.
@@ -33,31 +34,35 @@ impl ValueWriter {
         if !staged.is_staged() || !staged.name.ends_with(CLOSED_SUFFIX) {
             return Ok(());
         }
-        let tenant_epoch = std::sync::Arc::clone(&staged.tenant_epoch);
+        let tenant_epoch = Arc::clone(&staged.tenant_epoch);
         let _lease = tenant_epoch.fence.enter(tenant_epoch.epoch)?;
         self.mark_staged_file(staged, HELD_SUFFIX)
     }
 
-    /// Refuses a write of `bytes` at `offset` to a staged value, if it could then not replace its key's current value.
+    /// Refuses a write of `bytes` at `offset` to a staged overwrite, if the quotas would then refuse its publication.
     pub(crate) fn require_room_for_overwrite(
         &self,
-        tenant_epoch: &TenantEpoch,
         id: NodeId,
         file: &File,
         offset: u64,
         bytes: u64,
     ) -> Result<()> {
-        let Some(old) = self.index.lock().value_replaced_by_staged(id) else { return Ok(()) };
         let attr = os::stat(file)?;
         let size_bytes = offset.saturating_add(bytes).max(attr.size_bytes);
         let needed = attr.allocated_bytes().saturating_add(bytes).min(size_bytes);
-        if needed <= attr.allocated_bytes() {
+        let index = self.index.lock();
+        if needed <= attr.allocated_bytes() || index.has_space_grant_of_at_least(id, size_bytes) {
             return Ok(());
         }
+        // A value that was unlinked just now will not be published.
+        let Ok(node) = index.get(id) else { return Ok(()) };
+        let put = PutNeedingSpace { tenant: node.tenant, replaces: index.value_replaced_by_staged(id) };
+        drop(index);
         // The record's attribute may take a block.
         let needed = needed.next_multiple_of(GRANT_BLOCK_BYTES) + GRANT_BLOCK_BYTES;
-        self.quotas.check_pin_limit_for_growth(old, attr.uid, needed)?;
-        let grown = Attr { size_bytes, blocks: needed / 512, ..attr };
-        self.error_if_value_cannot_fit(tenant_epoch, id, &grown, Some(old)).map_or(Ok(()), Err)
+        if let Some(old) = put.replaces {
+            self.quotas.check_pin_limit_for_growth(old, attr.uid, needed)?;
+        }
+        self.capacity.require_put_could_fit(put, needed)
     }
 }
