@@ -20,7 +20,7 @@ fn fails(how: &str, sentence: &str) {
                (echo new > $D/new) 2> $W/said && exit 1; grep -q '{sentence}' $W/said
                used last_error | grep "the disk of the store $S: {sentence}"
                for i in $(seq 300); do [ $(used state) = disk_failed ] && [ ! -e $D/k ] && break; sleep 0.1; done
-               refused 'No such file' cat $D/k; [ "$(ls $D | xargs)" = 'd k' ]
+               refused '{sentence}' cat $D/k; refused '{sentence}' rm -f $D/k; [ "$(ls $D | xargs)" = 'd k' ]
                status=0; $F status $W/mnt > $W/said || status=$?; [ $status = 4 ]; grep '^disk  *failed' $W/said
                if used options | grep -q supervise; then for how in --reload --take-over; do
                    $F mount $how $S $W/mnt {mount} 2> $W/said && exit 1; grep 'has failed (repair it first)' $W/said
@@ -73,9 +73,9 @@ fn a_passing_write_error_gives_misses_and_the_disk_is_used_again() {
                if [ $round = sync ]; then refused 'error syncing' sync $D; else refused 'error syncing' sync -f $W/disk; fi
                rm $W/thin/filler
                if [ $round = crash ]; then kill -9 $(cat $S/lock); $F umount $W/mnt || true; start; fi
-               refused 'No such file' eval 'cat $D/k > /dev/null'
+               cat $D/k > /dev/null && exit 1
                for i in $(seq 300); do sync $D && break; sleep 0.1; done; sync $D
-               cmp $W/value $D/kept; cp $W/value $D/k; cmp $W/value $D/k; $F status --check $W/mnt; $F status $W/mnt
+               refused 'No such file' cat $D/k; cmp $W/value $D/kept; cp $W/value $D/k; cmp $W/value $D/k; $F status --check $W/mnt; $F status $W/mnt
            done
            [ $(grep -c 'disk has failed, so' $W/log) -ge 2 ]; [ $(wc -l < $W/log) -lt 20 ]"#
     );

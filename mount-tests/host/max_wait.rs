@@ -42,17 +42,16 @@ pub(super) fn with_slow_store(script: &str) {
 #[test]
 fn a_container_starts_during_the_first_scan_and_goes_on_afterwards() {
     with_slow_store(
-        r#"start; becomes ready; install -d -m 700 -o 2000 $R/team $R/team/model; put $R/team/model/old
+        r#"start; becomes ready; install -d -m 700 -o 2000 $R/team $R/team/model; put $R/team/model/old; put $R/team/model/asked
            as 2000 sh -c "echo old > $R/team/model/config"; $F umount $R
            printf '[new]\nowner = "3000"\n' > tenants
            hold; start --tenants $W/tenants; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]; [ $(stat -c %u $R/new) = 3000 ]
            container $R/team; engine=$!; V=/proc/$!/root/$W/volume
-           [ ! -e $V/model/old ]; [ $(stat -c %a $V/model) = 700 ]; as 2000 sh -ec "mkdir $R/team/other; echo new > $R/team/model/config"
+           [ ! -e $V/model/asked ]; [ $(stat -c %a $V/model) = 700 ]; as 2000 sh -ec "mkdir $R/team/other; echo new > $R/team/model/config"
            fails 1 'No space' put $V/model/block.tmp; timeout 60 rm -f $V/model/block.tmp
-           fails 1 'No space' put $V/model/old
            $F status $R/team | grep '^state *opening'; $F status $R | grep 'being opened'; grep -x 'fencefs_store_opening 1' $R/.fencefs/metrics
            $F doctor $R > said || true; grep 'a stand-in serves' said
-           release; [ $(cat $V/model/config) = new ]; [ $(stat -c %s $V/model/old) = 1048576 ]; put $V/other/block
+           release; [ $(cat $V/model/config) = new ]; [ $(stat -c %s $V/model/old) = 1048576 ]; [ ! -e $V/model/asked ]; put $V/other/block
            [ "$(stat -c '%u %a' $V/model)" = '2000 700' ]; $F status $R --check
            stop $engine; $F umount $R; $F fsck $S"#,
     );
@@ -63,15 +62,44 @@ fn calls_that_a_miss_would_answer_wrongly_wait_and_hold_up_nobody() {
     with_slow_store(
         r#"start; becomes ready; mkdir -p $M/a/b $M/empty $R/listed $R/cleared $R/pool; $F quota $R --tenant pool 9MiB --evict never
            for key in $M/flat $M/a/b/deep $M/a/.fencefs $M/spared $R/{listed,cleared,pool}/key; do echo old > $key; done
-           crash
-           waits rm -f $M/flat; waits unlink $M/a/b/deep; mkdir -p $M/a; waits unlink $M/a/.fencefs; waits rmdir $M/empty; waits chmod 750 $R/cleared
+           $F pin $M/spared; crash
+           rm -f $M/flat $M/a/b/deep $M/a/.fencefs; mkdir -p $M/a; waits rmdir $M/empty; waits chmod 750 $R/cleared
            waits sh -c "exec ls $R/listed > names"; waits sh -c "exec cat $R/pool/key > value"
            waits sh -c "echo remove-all tenant=cleared > $R/.fencefs/control"
-           timeout 60 sh -ec "[ ! -e $M/spared ]; echo new > $M/config; echo new > $R/listed/key"
+           fails 1 'No such device' timeout 60 cat $M/spared; timeout 60 sh -ec "echo new > $M/config; echo new > $R/listed/key"
            waits unlink $M/spared; stop $!; unset 'waiting[-1]'
            release; have_waited
            [ "$(echo $(ls $M $M/a/b | grep -v :))" = 'a config spared' ]; [ ! -e $R/cleared/key ]
            [ $(cat names) = key ]; [ $(cat value) = old ]; [ $(stat -c %a $R/cleared) = 750 ]; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_small_file_is_found_during_the_scan_unless_the_store_would_not_serve_it() {
+    with_slow_store(
+        r#"start --checksum on; becomes ready; mkdir $R/brief; $F quota $R --tenant brief --ttl 1h
+           for key in $M/stamp $M/gone $R/brief/key; do echo old > $key; done; echo sound > $M/damaged
+           chmod 640 $M/stamp; ln -s stamp $M/link
+           echo new | dd of=$(grep -rlx sound $S/data/t) conv=notrunc; crash
+           [ "$(cat $M/link) $(stat -c %a $M/stamp)" = 'old 640' ]; rm -f $M/gone
+           for key in $M/damaged $M/gone $R/brief/key; do [ ! -e $key ]; done
+           release; [ "$(echo $(ls $M $R/brief | grep -v :) $(cat $M/stamp))" = 'link stamp old' ]; $F umount $R"#,
+    );
+}
+
+/// vLLM's directories have no records, so the stand-in misses the first one on a key's path.
+#[test]
+fn a_miss_in_a_directory_without_a_record_costs_only_the_key_that_was_asked_for() {
+    with_slow_store(
+        r#"start --size 16MiB; becomes ready; mkdir $M/model; python3 - $M/model <<'PY'
+import os, sys
+for number in range(100):
+    os.makedirs(f'{sys.argv[1]}/{number}/sub')
+    for name in 'asked', 'unasked': open(f'{sys.argv[1]}/{number}/sub/{name}', 'w').write('v')
+PY
+           $F umount $R; hold; start; [ ! -e $M/model/97 ]; [ ! -e $M/model/98/sub/asked ]; rm -rf $M/model/99
+           release; [ "$(cd $M/model; echo 9[789]/*/*)" = '97/sub/asked 97/sub/unasked 98/sub/unasked' ]
+           [ ! -e $M/model/99 ]; $F umount $R"#,
     );
 }
 
@@ -99,7 +127,7 @@ os.unlink(sys.argv[1])
 with contextlib.suppress(OSError):
     os.close(fd)
 PY
-           grep -q default/key.tmp $S/superseded; no_match 'blocking work' $W/log
+           no_match 'blocking work' $W/log
            release; [ ! -e $M/key.tmp ]; $F umount $R"#,
     );
 }
@@ -108,7 +136,7 @@ PY
 fn nobody_writes_through_the_stand_in_where_the_store_forbids_it() {
     with_slow_store(
         r#"$F mount $S $R; chmod 1777 $M; install -d -m 700 -o 2000 $M/private; install -d -m 770 -g 50 $M/shared
-           as 2000 sh -c "echo old | tee $M/owned > $M/private/key"; echo old > $M/shared/key; $F umount $R; hold; start
+           as 2000 sh -c "echo old | tee $M/owned > $M/private/key"; echo old > $M/shared/key; chmod 666 $M/shared/key; $F umount $R; hold; start
            member() { setpriv --reuid 3000 --regid 3000 --groups 50 sh -c "$1"; }
            fails 1 'Permission denied' member "mkdir -p $M/private/made"; fails 1 'Permission denied' member "touch $M/private/key"
            member "cd $M; mkdir -p shared/made; echo new | tee shared/key shared/made/key > own"
@@ -124,7 +152,7 @@ fn the_stand_in_serves_while_the_old_daemon_closes_the_store() {
         r#"start; becomes ready; mkdir $M/model; put $M/model/key; container $M/model; engine=$!; V=/proc/$!/root/$W/volume
            for how in --reload --take-over; do
                hold checkpoint.begin; start $how & upgrade=$!
-               becomes opening; [ ! -e $V/key ]; echo $how > $V/config
+               becomes opening; echo $how > $V/config
                interim=$(pgrep -f -- "$S $R .*--interim"); kill -9 $interim; tail -s 0.02 --pid $interim -f /dev/null
                becomes opening; [ $(cat $V/config) = $how ]
                release; wait $upgrade; [ -e $V/key ]; [ $(cat $V/config) = $how ]
@@ -167,11 +195,11 @@ names = os.scandir('$M'); next(names); print(flush=True); open('go').read(); ass
 }
 
 #[test]
-fn an_unlink_waits_whose_lookup_the_last_daemon_has_answered() {
+fn an_unlink_holds_whose_lookup_the_last_daemon_has_answered() {
     with_slow_store(
         r#"start; becomes ready; echo old > $M/key; start --reload; stat $M/key $M/key; daemon=$(cat $S/lock); kill -STOP $daemon
            timeout 60 sh -c "while grep -h ^State /proc/$daemon/task/*/status | grep -qv stopped; do sleep 0.02; done"
-           unlink $M/key & unlinker=$!
+           rm -f $M/key & unlinker=$!
            timeout 60 sh -c "until grep -qE 'request_wait|fuse_' /proc/$unlinker/wchan; do sleep 0.02; done"
            crash; release; wait $unlinker; [ ! -e $M/key ]; $F umount $R"#,
     );

@@ -25,7 +25,7 @@ fn without_drive(script: &str) {
 fn a_container_starts_without_the_drive_and_goes_on_when_it_is_back() {
     without_drive(
         r#"start; echo old > $R/team/key; $F umount $R; umount disk
-           start --min-free 10M; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]; [ ! -e $R/team/key ]
+           start --min-free 10M; [ "$(stat -c '%u %a' $R/team)" = '2000 700' ]
            install -d -m 2750 -g 3000 $R/volume $R/volume/model
            container $R/volume/model; V=/proc/$!/root/$W/volume
            echo settings > $V/config; fails 1 'No space' put block; [ ! -e $V/block ]
@@ -41,6 +41,51 @@ fn a_container_starts_without_the_drive_and_goes_on_when_it_is_back() {
            put block; [ -e $R/volume/model/block ]; [ $(cat $R/team/key) = old ]; [ "$(stat -c '%g %a' $V)" = '3000 2750' ]
            $F quota $R --tenant volume | grep never; $F status $R --json | grep '"missing_drive": *null'
            stop $!; $F umount $R; $F fsck $S"#,
+    );
+}
+
+#[test]
+fn what_was_reported_absent_without_the_drive_stays_gone_when_it_returns() {
+    without_drive(
+        r#"bare; mkdir -p $M/{deleted,moved,listed/known,pins} $R/flooded/model; cd $M
+           for key in missed unlinked replaced unasked {deleted,moved,listed,listed/known,pins,../flooded/model}/key; do echo old > $key; done
+           cd $W; $F pin $M/pins/key; sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive
+           [ ! -e $M/missed ]; rm -f $M/unlinked; echo new > $M/replaced; rm -r $M/deleted; mv $M/moved $M/aside
+           [ $(ls $M/listed) = known ]
+           for call in 'cat pins/key' 'rm -f pins/key' 'rmdir pins'; do fails 1 'No such device' env -C $M $call; done
+           python3 -c "import os
+for number in range(2200): os.path.exists(f'$R/flooded/{number:01000}')"
+           killed=$(daemon); kill -9 $killed; tail -s 0.02 --pid $killed -f /dev/null
+           mount -o loop img disk; is_back
+           [ "$(cd $R; echo $(find default flooded -mindepth 1 -printf '%P\n' | sort))" = \
+             'aside listed listed/known listed/known/key model pins pins/key unasked' ]
+           $F status $R --check; $F umount $R"#,
+    );
+}
+
+#[test]
+fn a_drive_that_returns_after_a_spare_one_has_only_what_it_must_keep() {
+    without_drive(
+        r#"swap_to() { sync $M; mount -o remount,abort disk; bare --reload; is_away ''; free_drive; mount -o loop $1 disk; is_back; }
+           truncate -s 128M spare; mkfs.ext4 -q spare; bare; mkdir $R/{cleared,kept}
+           for key in $M/{evictable,pinned} $R/{cleared,kept}/key; do echo old > $key; done; $F pin $M/pinned $R/cleared/key
+           $F quota $R --tenant kept 1MiB --evict never
+           swap_to spare; $F remove-all $R --tenant cleared; $F remove-all $R --tenant cleared
+           swap_to img; [ "$(echo $(find $R -type f -printf '%P\n' | sort))" = 'default/pinned kept/key' ]
+           echo new > $R/cleared/key; [ $(getfattr --absolute-names --only-values -n user.fencefs.epoch $R/cleared/key) = 2 ]; $F umount $R"#,
+    );
+}
+
+/// The two stores have never met, so their removals have unrelated numbers.
+#[test]
+fn a_drive_from_another_mount_gets_the_removals_of_this_mount_and_no_earlier_one() {
+    without_drive(
+        r#"clear() { for _ in $(seq $2); do $F remove-all $R --tenant $1; done; }
+           bare; mkdir $R/{cleared,spared}; clear default 3; echo old | tee $R/{cleared,spared}/key; $F pin $R/{cleared,spared}/key
+           $F umount $R; free_drive; mv img first; touch img; new_drive 128M
+           bare; mkdir $R/{cleared,spared}; clear cleared 1; clear spared 1; $F umount $R
+           bare; clear cleared 1; mount -o remount,abort disk; bare --reload; is_away ''; free_drive
+           mount -o loop first disk; is_back; [ ! -e $R/cleared/key ]; [ $(cat $R/spared/key) = old ]; $F umount $R"#,
     );
 }
 
@@ -97,8 +142,8 @@ fn a_drive_that_hangs_is_given_up_until_it_answers_again() {
     without_drive(
         r#"FAILPOINTS=drive.hangs_soon=return bare; mkdir $R/team; container $R/team; engine=$!; V=/proc/$!/root/$W/volume; put block
            trap 'fsfreeze -u disk || true; kill $(jobs -p) || true' EXIT
-           fsfreeze -f disk; is_away hangs; echo settings > $V/config; [ ! -e $V/block ]
-           fsfreeze -u disk; is_back; timeout 60 sh -c "until [ -e $V/block ]; do sleep 0.1; done"; stop $engine; $F umount $R"#,
+           fsfreeze -f disk; is_away hangs; echo settings > $V/config
+           fsfreeze -u disk; is_back; [ -e $V/block ]; stop $engine; $F umount $R"#,
     );
 }
 

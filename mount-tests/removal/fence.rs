@@ -187,8 +187,10 @@ fn old_handles_are_stale_and_publish_nothing() {
         fs::write(m.key("edited"), b"old").unwrap();
         fs::write(m.key("replaced"), b"old").unwrap();
         let mut peer = m.peer();
-        peer.run("created = os.open(M + '/created', os.O_CREAT | os.O_RDWR, 0o600); os.write(created, b'x')");
-        peer.run("edited = os.open(M + '/edited', os.O_RDWR); os.write(edited, b'n')");
+        peer.run(
+            "created = os.open(M + '/created', os.O_CREAT | os.O_WRONLY, 0o600); os.write(created, b'x')",
+        );
+        peer.run("edited = os.open(M + '/edited', os.O_WRONLY); os.write(edited, b'n')");
         peer.run("replaced = os.open(M + '/replaced', os.O_WRONLY | os.O_TRUNC); os.write(replaced, b'x')");
         peer.run("empty = os.open(M + '/empty', os.O_CREAT | os.O_WRONLY, 0o600)");
         remove_default(m);

@@ -59,7 +59,7 @@ fn attributes_are_not_changed_through_old_handles() {
         a.run("os.setxattr(R + '/a/k1', 'user.y', b'1')");
         a.run("new = os.open(R + '/a/new', os.O_CREAT | os.O_WRONLY); os.write(new, b'n')");
         a.run("over = os.open(R + '/a/k3', os.O_WRONLY | os.O_TRUNC); os.write(over, b'n')");
-        a.run("edit = os.open(R + '/a/k1', os.O_RDWR); read_only = os.open(R + '/a/k2', os.O_RDONLY)");
+        a.run("edit = os.open(R + '/a/k1', os.O_WRONLY); read_only = os.open(R + '/a/k2', os.O_RDONLY)");
         remove(m, "tenant=a");
         for fd in ["new", "over", "edit"] {
             for call in [
@@ -94,9 +94,9 @@ fn renames_truncations_and_edits_with_old_handles_are_stale() {
         let mut a = m.peer();
         a.run("tmp = os.open(R + '/a/.tmp', os.O_CREAT | os.O_WRONLY); os.write(tmp, b't' * 5000)");
         a.run("write(R + '/a/.whole', b'whole')");
-        a.run("edit = os.open(R + '/a/k1', os.O_RDWR); os.pwrite(edit, b'before', 0)");
+        a.run("edit = os.open(R + '/a/k1', os.O_WRONLY); os.pwrite(edit, b'before', 0)");
         a.run("app = os.open(R + '/a/k2', os.O_WRONLY | os.O_APPEND)");
-        a.run("cut = os.open(R + '/a/k3', os.O_RDWR)");
+        a.run("cut = os.open(R + '/a/k3', os.O_WRONLY)");
         a.run("fd = os.open(R + '/a/k12', os.O_RDWR); x = mmap.mmap(fd, 0); x[0:4] = b'mmap'");
         remove(m, "tenant=a");
         for step in ["os.rename(R + '/a/.tmp', R + '/a/k')", "os.rename(R + '/a/.whole', R + '/a/k')"] {
@@ -115,7 +115,6 @@ fn renames_truncations_and_edits_with_old_handles_are_stale() {
                 assert_eq!(a.error(&format!("os.close({fd})")), "ESTALE", "{step}");
             }
         }
-        a.outcome("x[0:4] = b'late'; x.flush()");
         a.outcome("x.close()");
         // Who holds one of these open holds its bytes.
         for fd in ["fd", "cut", "edit", "app"] {
@@ -131,6 +130,49 @@ fn renames_truncations_and_edits_with_old_handles_are_stale() {
         assert_counters_equal_the_disk(m);
     });
 }
+
+#[test]
+fn a_pool_gives_no_removed_byte() {
+    each(|m| {
+        two_tenants(m);
+        let mut a = m.peer();
+        a.run(POOLS);
+        a.run("pools = [pool('a/new', os.O_CREAT | os.O_EXCL), pool('a/k1', 0), pool('a/k3', os.O_TRUNC)]");
+        a.run("mapped = mmap.mmap(pools[1], 0); assert mapped[:5] == b'block'; other = pool('b/new', os.O_CREAT)");
+        remove(m, "tenant=a");
+        for number in 0..3 {
+            assert_eq!(a.error(&format!("os.pread(pools[{number}], 5, 0)")), "EIO", "pool {number}");
+        }
+        // The kernel reports a page that would raise SIGBUS as EFAULT.
+        assert_eq!(a.error("os.write(os.pipe()[1], memoryview(mapped)[:5])"), "EFAULT");
+        assert_eq!(a.text("os.pread(other, 5, 0)"), "block");
+    });
+}
+
+#[test]
+fn a_pool_from_before_a_crash_gives_no_removed_byte() {
+    if !crate::machine::can_hand_over() {
+        return;
+    }
+    crate::host::on_a_host(&format!(
+        r#"$F mount $S $R --supervise; R=$R S=$S python3 <<'PY'
+import os
+R = os.environ['R']
+{POOLS}
+fd = pool('default/pool', os.O_CREAT | os.O_EXCL)
+os.kill(int(open(os.environ['S'] + '/lock').read()), 9)
+assert os.system('for try in 1 2; do echo remove-all tenant=default wait=60s > $R/.fencefs/control && exit; done') == 0
+try: found = os.pread(fd, 5, 0)
+except OSError: found = None
+assert found is None, found
+PY
+           $F umount $R"#
+    ));
+}
+
+const POOLS: &str = "def pool(name, flags):
+    fd = os.open(f'{R}/{name}', os.O_RDWR | flags); os.ftruncate(fd, 1 << 16); os.pwrite(fd, b'block', 0)
+    return fd";
 
 /// Conditional puts. INTERFACE: `user.fencefs.epoch` set on a handle open for writing.
 #[test]

@@ -197,7 +197,8 @@ class Node:
 
     def is_whole(self) -> bool:
         status = self.status()
-        return status.get("state") == "ready" and status["keys"] >= self.keys
+        # The sampled keys may have missed in a stand-in.
+        return status.get("state") == "ready" and status["keys"] >= self.keys - len(self.sample)
 
     def processor_seconds(self) -> float:
         """Includes the daemons that have ended."""

@@ -46,6 +46,9 @@ def clients_of(node: Node) -> list[Callable[[], None]]:
 
     def get() -> None:
         number = next(stored)
+        # The store drops a key that its stand-in has missed, and an engine stores that key again.
+        if not node.path(number).exists():
+            node.put(number)
         if node.path(number).read_bytes() != value(number):
             sys.exit(f"bench: {node.path(number)} has wrong bytes")
 

@@ -132,6 +132,7 @@ def without_drive(guest: Guest) -> str:
     for number in drives:
         guest.insert(number)
     node.bring_drive_back(guest)
+    expect("what a prompt finds that has missed without the drive", cached_share(guest.run(ask)), 0)
     expect_hit(guest)
     other = [cached_share(guest.run(ask.replace("seq -s ' ' 500", "seq -s ' ' 2 500"))) for _ in range(2)]
     expect(f"a new prompt misses and then hits ({other})", other[0] == 0 and other[1] > 0.9, True)

@@ -137,6 +137,8 @@ def pull(guest: Guest) -> str:
         seconds = uptime(guest) - began
         expect("the exit status of `fencefs status`", guest.attempt(f"fencefs status {MOUNT}")[0], 4)
         expect("fencefs_disk_up", disk_up(guest), ["0"])
+        # Gets fail until the stand-in serves.
+        wait_until(guest, f"grep -q '\"missing_drive\": *\"' {MOUNT}/.fencefs/status", 30)
         expect_all(guest, "get", VALUES, "ENOENT")
         # systemd notices that the array's label is gone, and must not take the mount from the engines for that.
         guest.run(f"udevadm settle; sleep 2; systemctl is-active {UNIT}")

@@ -32,7 +32,7 @@ STAND_IN = failures(ENOSPC=PUT_CALLS, ENOENT=PUT_CALLS, ESTALE=PUT_CALLS)
 # docs/removals.md, "During a removal", and docs/reference/removals.md, "Descriptors from before a removal".
 REMOVAL = failures(ESTALE="write, close, rename", ENOENT="mkdir, create, rename", EBUSY="mkdir, create, close, rename, unlink")
 # docs/operators.md and docs/reference/operations.md, "Disk failures". The supervisor then kills the daemon.
-LOST_DRIVE = failures(EIO=f"{PUT_CALLS}, unlink, read", EROFS=f"{PUT_CALLS}, unlink") | DEATH
+LOST_DRIVE = failures(EIO=f"{PUT_CALLS}, stat, unlink, open, read", EROFS=f"{PUT_CALLS}, stat, unlink, open") | DEATH
 
 
 @dataclasses.dataclass

@@ -16,6 +16,8 @@ use crate::os::other_process;
 const DIR_PATH_IN_TMPFS: &str = "/fencefs-stand-in";
 /// Where a tenants file's text is saved. It lies outside the stand-in store's directory, where it would be a foreign file.
 const SAVED_TENANTS_FILE: &str = "../tenants";
+/// Where the names are listed that the stand-in has reported as absent.
+const ABSENT_NAMES_DIR: &str = "../absent";
 /// The options of the tmpfs. It takes memory only for what it holds.
 const TMPFS_LIMIT_OPTIONS: [(&str, &str); 2] = [("size", "64m"), ("nr_inodes", "131072")];
 const FLAGS: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
@@ -63,6 +65,10 @@ impl StandInDir {
     /// The text that [`StandInDir::save_tenants_file`] has saved last, if any.
     pub(crate) fn saved_tenants_file(&self) -> Option<String> {
         std::fs::read_to_string(self.path().join(SAVED_TENANTS_FILE)).ok()
+    }
+
+    pub(crate) fn absent_names_path(&self) -> PathBuf {
+        self.path().join(ABSENT_NAMES_DIR)
     }
 
     /// A path by which this process reaches the directory, for as long as `self` lives.

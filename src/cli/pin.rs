@@ -94,7 +94,9 @@ pub(super) fn run(files: &[PathBuf], pinned: bool, seconds: Option<u64>) -> Resu
 
 /// Prints the pinned files at or below each path.
 pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
-    let mut relay = MountCallHelperProcess::start(HelperProcessTask::ListPins, paths)?;
+    // A stand-in has no pins, and a listing there would cost the stored values.
+    let paths: Vec<&PathBuf> = paths.iter().filter(|path| !warn_if_path_in_stand_in_store(path)).collect();
+    let mut relay = MountCallHelperProcess::start(HelperProcessTask::ListPins, paths.iter().copied())?;
     for path in paths {
         let what = format!("cannot list the pins in {}", path.display());
         loop {
@@ -104,7 +106,7 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
                     print(files.map(|file| format!("{}\n", printable::line(file))).collect::<String>())?;
                     continue;
                 }
-                Ok(Value::Bool(true)) => break warn_if_path_in_stand_in_store(path),
+                Ok(Value::Bool(true)) => break,
                 Ok(_) => (Kind::Unsupported, "it is not on a fencefs mount"),
                 // Every key has the pin attribute; only the files in .fencefs lack it.
                 Err(e) if e.raw_os_error() == Some(libc::ENODATA) => (
@@ -119,13 +121,12 @@ pub(super) fn list(paths: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Warns if a path lies in a mount that serves a stand-in store, where all stored keys are missing.
-fn warn_if_path_in_stand_in_store(path: &Path) {
+/// Warns if a path lies in a mount that serves a stand-in store, where all stored keys are missing. Returns whether it does.
+fn warn_if_path_in_stand_in_store(path: &Path) -> bool {
     let mounts = mountinfo::read().unwrap_or_default();
     let mount = std::path::absolute(path).ok().and_then(|path| mountinfo::containing(&mounts, &path));
-    if let Some(mount) = mount.filter(|mount| mount.is_fencefs()) {
-        control_client::query_and_warn_if_stand_in_store(&mount.mountpoint);
-    }
+    let mount = mount.filter(|mount| mount.is_fencefs());
+    mount.is_some_and(|mount| control_client::query_and_warn_if_stand_in_store(&mount.mountpoint))
 }
 
 fn explain_pin_failure(file: &Path, pinned: bool, said: io::Result<bool>) -> Result<()> {

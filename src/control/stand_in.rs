@@ -12,21 +12,29 @@
 //! In a fleet, a stand-in asks for removals as often as a daemon does, but no removal waits for it. A removal takes
 //! its values and leaves its directories, since an engine may have made them after the request.
 //!
+//! The daemon reads from `/proc` which path a call has missed. If it cannot, as for a 32-bit program or one outside its
+//! PID namespace, the store drops all values below the first name that was missed. A directory that was
+//! [made on demand](../capacity.md#directories) can return after a miss of its own name, with the keys that nobody asked
+//! for. The ioctls that look keys up fail with ENODEV.
+//!
 //! These limits apply while the store is being opened:
 //!
 //! - A tenant can write 4,096 keys, and further puts fail with ENOSPC.
-//! - The creation of a Kubernetes volume waits, and so do the misses of programs outside the daemon's PID namespace.
-//! - The unlinks of 32-bit programs are not recognised, and fail with ENOENT.
+//! - The creation of a Kubernetes volume waits.
+//! - A get finds up to 1,024 stored files of each tenant, of at most 16 KiB. It finds none that has a time to live, and
+//!   none in a fleet.
 //! - After a crash, the first call in a tenant waits while the kernel drops the names that it has cached there.
 //!   With a million used directories, that takes several seconds.
 //! - A waiting change of a directory, or a listing that does not use opendir(3), holds up the other calls in that
-//!   directory. Before Linux 6.9, so does a waiting unlink or write.
+//!   directory. Before Linux 6.9, so does a waiting write.
 //!
 //! These limits apply without the drive:
 //!
 //! - The stand-in knows the 1,024 directories nearest to the top of each tenant, and 4,096 in all. After a crash,
 //!   it can lack the last minute's changes to them. Another directory that a program still uses gets the owner and
 //!   mode of its parent. A returning drive keeps its own settings for each directory that the stand-in did not know.
+//! - The stand-in knows 4,096 pins of each tenant, and no retentions. Other pinned or retained keys miss, and return with
+//!   the drive. So do such keys, and the files of a tenant that never evicts, that were changed on a spare drive.
 //! - If the stand-in has admitted a user to a directory that the store closes to that user, all working directories,
 //!   descriptors and volumes below that directory fail with ESTALE once the store serves.
 //! - In a tenant that never evicts, mkdir fails too, so a volume needs a directory that the stand-in knows.
@@ -62,6 +70,8 @@ pub(crate) enum RequestKind<'a> {
     /// The ioctl that links unnamed files.
     LinkBatch,
     Lookup,
+    /// An ioctl that looks many keys up.
+    LookupBatch,
     Lseek,
     Mkdir,
     Mknod,
@@ -102,7 +112,7 @@ pub(crate) enum RequestTargetKind {
     UnevictableDirectory,
     /// Any name or file, other than a directory, in a tenant that never evicts.
     Unevictable,
-    /// A name under which the real store has something that its temporary stand-in must not replace.
+    /// A name under which the real store has something that its temporary stand-in must neither replace nor deny.
     Protected,
     /// A name that the temporary stand-in store lacks, and that the real store may have.
     Unseen,
@@ -156,9 +166,14 @@ fn treatments_if_store_opening_or_missing(
     match (asked, subject) {
         // A cache may answer any get with a miss, except in a tenant that never evicts.
         (Lookup | Getattr | Access | Readlink | Getxattr | Open, Unevictable) => (Wait, Fail),
+        // The store would not drop this key, so it must not seem absent. An engine's get must not wait for it either.
+        (Lookup, Protected) => (Fail, Fail),
+        (Unlink | Rmdir | Readdir, Protected) => (Wait, Fail),
         (Open, ControlFile) => (Wait, Serve),
         (Open, LedgerFile) => (Wait, Fail),
         (Lookup | Getattr | Access | Readlink | Getxattr | Open, _) => (Serve, Serve),
+        // The client library then looks each key up by its path.
+        (LookupBatch, _) => (Fail, Fail),
         (Readdir, Unevictable | UnevictableDirectory) => (Wait, Fail),
         (Readdir, _) => (Wait, Serve),
         (Statfs, Unevictable | UnevictableDirectory) => (Wait, Serve),
@@ -171,7 +186,6 @@ fn treatments_if_store_opening_or_missing(
         (Rename, Directory) | (Rmdir, _) => (Wait, Serve),
         (Create | Mknod | Symlink | Link | Mkdir | Rename, _) => (Serve, Serve),
         (Unlink, Unevictable) => (Wait, Fail),
-        (Unlink, Unseen) => (Wait, Serve),
         (Unlink, _) => (Serve, Serve),
         (Tmpfile | Fsyncdir | Ioctl, Unevictable | UnevictableDirectory) => (Wait, Fail),
         (Tmpfile | Fsyncdir | Ioctl, _) => (Serve, Serve),

@@ -1,6 +1,7 @@
 //! What /proc says of a thread that waits for the mount: its privileges, its signals and its system call.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use super::thread_status::ThreadStatus;
@@ -54,29 +55,83 @@ pub(crate) fn is_in_read_syscall(tid: u32) -> bool {
 /// The purpose of the system call for which a thread resolves a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PathWalkPurpose {
+    /// stat(2), access(2), or an open that creates nothing.
+    Get,
+    MakeDirectory,
     Unlink,
     RemoveDirectory,
     /// opendir(3) or fts(3). Their flags tell them from other opens of a directory, such as those of `mkdir -p`.
     List,
+    /// Another call, or one that the daemon cannot see.
     Other,
 }
 
-/// The purpose of a thread's system call; `None` if that cannot be known. It can wait, like [`system_call`].
-pub(crate) fn path_walk_purpose(tid: u32) -> Option<PathWalkPurpose> {
+/// The system call for which a thread resolves a path.
+pub(crate) struct PathWalk {
+    pub(crate) purpose: PathWalkPurpose,
+    tid: u32,
+    /// The address of the path in the thread's memory.
+    path_at: Option<u64>,
+}
+
+/// It can wait, like [`system_call`].
+pub(crate) fn path_walk(tid: u32) -> PathWalk {
+    use PathWalkPurpose::*;
     const OPENDIR: i32 = libc::O_DIRECTORY | libc::O_NONBLOCK | libc::O_CLOEXEC;
-    let (call, arguments) = system_call(tid)?;
+    let (call, arguments) = system_call(tid).unwrap_or((-1, Vec::new()));
     let has_flags = |at: usize, flags: i32| arguments.get(at).is_some_and(|it| *it as i32 & flags == flags);
-    Some(match call {
-        libc::SYS_unlinkat if has_flags(2, libc::AT_REMOVEDIR) => PathWalkPurpose::RemoveDirectory,
-        libc::SYS_unlinkat => PathWalkPurpose::Unlink,
-        libc::SYS_openat if has_flags(2, OPENDIR) => PathWalkPurpose::List,
+    let (purpose, argument) = match call {
+        libc::SYS_unlinkat if has_flags(2, libc::AT_REMOVEDIR) => (RemoveDirectory, Some(1)),
+        libc::SYS_unlinkat => (Unlink, Some(1)),
+        libc::SYS_openat if has_flags(2, OPENDIR) => (List, Some(1)),
+        libc::SYS_openat if has_flags(2, libc::O_CREAT) => (Other, Some(1)),
+        libc::SYS_openat | libc::SYS_openat2 | libc::SYS_newfstatat | libc::SYS_statx => (Get, Some(1)),
+        libc::SYS_faccessat | libc::SYS_faccessat2 | libc::SYS_readlinkat => (Get, Some(1)),
+        libc::SYS_utimensat => (Get, Some(1)),
+        libc::SYS_getxattr | libc::SYS_lgetxattr => (Get, Some(0)),
+        libc::SYS_mkdirat => (MakeDirectory, Some(1)),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_unlink => PathWalkPurpose::Unlink,
+        libc::SYS_open if has_flags(1, libc::O_CREAT) => (Other, Some(0)),
         #[cfg(target_arch = "x86_64")]
-        libc::SYS_rmdir => PathWalkPurpose::RemoveDirectory,
-        libc::SYS_io_uring_enter => return None,
-        _ => PathWalkPurpose::Other,
-    })
+        libc::SYS_open | libc::SYS_stat | libc::SYS_lstat | libc::SYS_access | libc::SYS_readlink => {
+            (Get, Some(0))
+        }
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_mkdir => (MakeDirectory, Some(0)),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_unlink => (Unlink, Some(0)),
+        #[cfg(target_arch = "x86_64")]
+        libc::SYS_rmdir => (RemoveDirectory, Some(0)),
+        _ => (Other, None),
+    };
+    PathWalk { purpose, tid, path_at: argument.and_then(|at: usize| arguments.get(at).copied()) }
+}
+
+impl PathWalk {
+    /// What follows each component `name` in the walked path, with a leading slash. `None` if that cannot be known.
+    pub(crate) fn paths_after(&self, name: &[u8]) -> Option<Vec<Vec<u8>>> {
+        let memory = fs::File::open(format!("/proc/{}/mem", self.tid)).ok()?;
+        let mut bytes = [0; libc::PATH_MAX as usize];
+        let count = memory.read_at(&mut bytes, self.path_at?).ok()?;
+        let path = std::ffi::CStr::from_bytes_until_nul(&bytes[..count]).ok()?;
+        paths_after(path.to_bytes(), name)
+    }
+}
+
+fn paths_after(path: &[u8], name: &[u8]) -> Option<Vec<Vec<u8>>> {
+    const MOST_REPEATS: usize = 8;
+    let names: Vec<&[u8]> =
+        path.split(|byte| *byte == b'/').filter(|it| !matches!(*it, b"" | b".")).collect();
+    let mut paths = Vec::new();
+    for at in (0..names.len()).filter(|at| names[*at] == name) {
+        let rest = &names[at + 1..];
+        if rest.contains(&&b".."[..]) || paths.len() == MOST_REPEATS {
+            return None;
+        }
+        paths.push(rest.iter().flat_map(|name| [&b"/"[..], name]).flatten().copied().collect());
+    }
+    // A symbolic link has led the walk to a name that its path lacks.
+    (!paths.is_empty()).then_some(paths)
 }
 
 /// Whether a thread is in unlink(2); `None` if that cannot be known. It can wait, like [`system_call`].
@@ -103,4 +158,15 @@ fn system_call(tid: u32) -> Option<(libc::c_long, Vec<u64>)> {
         }
     }
     None
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_rest_of_a_path_is_known_unless_it_goes_up_or_lacks_the_name() {
+        let after = |path: &str| super::paths_after(path.as_bytes(), b"a");
+        assert_eq!(after("/m//a/./b/key"), Some(vec![b"/b/key".to_vec()]));
+        assert_eq!(after("a/ab/a/"), Some(vec![b"/ab/a".to_vec(), Vec::new()]));
+        assert_eq!([after("a/../key"), after("link/key")], [None, None]);
+    }
 }

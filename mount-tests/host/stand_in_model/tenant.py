@@ -1,8 +1,8 @@
 """The calls that one tenant's users make, and the model of what they may see.
 
 The model knows a full cache: it may evict any value that is not pinned, and refuse any call. A call that has failed may
-still have taken effect, since it can span a change of daemon. Lookups miss during a scan, and a returning drive brings
-its files back.
+still have taken effect, since it can span a change of daemon. What a call has reported as absent, deleted or replaced
+stays gone, and a key that nobody has asked for stays.
 """
 
 import contextlib
@@ -20,7 +20,8 @@ from node import Node
 OWNER, STRANGER = 2000, 3000
 USERS = [0, OWNER, STRANGER]
 PRIVATE = "own/model/key"
-STORED = [PRIVATE, "open/key", "open/pinned", "open/retained"]
+STORED = [PRIVATE, "open/key", "open/large", "open/pinned", "open/retained"]
+LARGE = b"stored" * 4000
 KEYS = [*STORED, "open/new"]
 LINK_BYTES, RETAIN_BYTES = 7960, 15888
 NOBODY = "00000000-0000-0000-0000-000000000000"
@@ -80,6 +81,7 @@ class Tenant:
         # The stand-in cannot know this tenant's stored settings, or a removal has taken its directories.
         self.is_unknown = False
         self.lacks_drive = False
+        self.has_unasked = True
         self.epoch = 0
         self.user = 0
         self.calls: list[str] = []
@@ -91,8 +93,10 @@ class Tenant:
     def fill(self) -> None:
         self.make_directories()
         for key in STORED:
-            (self.top / key).write_bytes(b"stored")
-            self.keys[key] = Key({b"stored"}, self.never_evicts or key in STORED[2:])
+            content = LARGE if key == "open/large" else b"stored"
+            (self.top / key).write_bytes(content)
+            self.keys[key] = Key({content}, self.never_evicts or key in STORED[3:])
+        (self.top / "open/unasked").write_bytes(LARGE)
         os.setxattr(self.top / "open/pinned", "user.fencefs.pin", b"1")
         os.setxattr(self.top / "open/retained", "user.fencefs.retain", b"3000")
         os.chown(self.top / "own", OWNER, OWNER)
@@ -113,6 +117,16 @@ class Tenant:
         self.keys = {key: Key() for key in KEYS}
         self.epoch = epoch
         self.is_unknown = True
+        self.has_unasked = False
+
+    def note_gone(self, name: str) -> None:
+        """A call has reported that the key's stored value is absent or replaced."""
+        if not self.lacks_drive or name not in self.on_drive:
+            return
+        # Without its drive, the stand-in knows no retention, and after a boot no pin either.
+        self.require("a pinned key is denied", self.is_unknown or name != "open/pinned")
+        if not self.on_drive[name].is_kept:
+            del self.on_drive[name]
 
     def note_lost_drive(self) -> None:
         self.lacks_drive = True
@@ -122,9 +136,10 @@ class Tenant:
 
     def note_drive(self, is_blank: bool) -> None:
         self.lacks_drive = False
+        self.has_unasked &= not is_blank
         for name, key in self.keys.items():
-            if is_blank and b"stored" in key.contents:
-                self.keys[name] = Key(key.contents - {b"stored"})
+            if is_blank and key.contents & {b"stored", LARGE}:
+                self.keys[name] = Key(key.contents - {b"stored", LARGE})
             elif not is_blank and name in self.on_drive and not key.is_kept:
                 stored = self.on_drive[name]
                 self.keys[name] = stored if stored.is_kept else Key(stored.contents | key.contents)
@@ -143,11 +158,10 @@ class Tenant:
 
     def check(self) -> None:
         """Compares the store with the model."""
-        for name, key in self.keys.items():
-            try:
+        for name in KEYS:
+            with contextlib.suppress(FileNotFoundError):
                 self.call_get(name)
-            except FileNotFoundError:
-                self.require(f"{name} is lost", not key.is_kept)
+        self.require("a key that nobody has asked for is lost", (self.top / "open/unasked").exists() or not self.has_unasked)
         for promise, holds in self.promises.items():
             try:
                 self.require(promise, holds())
@@ -169,6 +183,7 @@ class Tenant:
         key.is_kept &= bool(contents) and self.never_evicts
         yield self.top / name
         self.keys[name] = Key(contents, bool(contents) and self.never_evicts)
+        self.note_gone(name)
         self.require("a stranger changes a private value", self.is_unknown or (self.user, name) != (STRANGER, PRIVATE))
 
     @contextlib.contextmanager
@@ -203,7 +218,9 @@ class Tenant:
         try:
             content = (self.top / name).read_bytes()
         except FileNotFoundError:
-            self.require(f"{name} is missing in a tenant that never evicts", not (self.never_evicts and self.keys[name].is_kept))
+            self.require(f"{name} is missing although it is kept", not self.keys[name].is_kept)
+            self.keys[name] = Key()
+            self.note_gone(name)
             raise
         self.require(f"{name} has the wrong content {content[:20]!r}", content in self.keys[name].contents)
 
@@ -222,6 +239,11 @@ class Tenant:
     def call_list(self, _: str) -> None:
         listed = {f"open/{name}" for name in os.listdir(self.top / "open")}
         self.require("a listing lacks a key", all(name in listed for name in KEYS[1:] if self.keys[name].is_kept))
+        for name in set(KEYS[1:]) - listed:
+            self.note_gone(name)
+        if "open/unasked" not in listed:
+            self.has_unasked = False
+            self.promises["a key that a listing has lacked is back"] = lambda: not (self.top / "open/unasked").exists()
 
     def call_put(self, name: str) -> None:
         with self.changing(name, {self.new_content()}) as path, opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as file:

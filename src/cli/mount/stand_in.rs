@@ -13,6 +13,7 @@ use crate::config::{BytesOrDiskPercent, Coordinator, Durability, EtcdSettings, Q
 use crate::control::removals::Removals;
 use crate::error::Result;
 use crate::ledger::{EtcdLedger, Ledger};
+use crate::store::stand_in::absent::AbsentNames;
 use crate::store::{MissingDrive, MountSizeSettings, StandInCause, Store, StoreDirectoryOutline, StoreRoot};
 use crate::sync::spawn;
 
@@ -47,7 +48,7 @@ impl StandIn {
         drive: &Path,
         cause: StandInCause,
         why: &str,
-        outline: &StoreDirectoryOutline,
+        outline: &Arc<StoreDirectoryOutline>,
         keep_awake: bool,
     ) -> Result<StandIn> {
         log::error!(
@@ -62,6 +63,7 @@ impl StandIn {
             why.to_owned(),
             !outline.is_empty(),
         ));
+        store.stand_in_transfer().learn_pins(outline);
         if let Err(e) = store.stand_in_transfer().create_dirs_from_outline_once(outline, is_new) {
             log::error!("the stand-in lacks some of the store's tenants or directories: {e}");
         }
@@ -73,17 +75,27 @@ impl StandIn {
         path: &Path,
         known: &StoreDirectoryOutline,
         has_attached: bool,
+        is_in_fleet: bool,
         keep_awake: bool,
     ) -> Result<(StandIn, StoreDirectoryOutline)> {
         let (stand_in, is_new) = StandIn::open_earlier_or_new(keep_awake)?;
         let store = stand_in.removals.store();
         let ledger = StoreRoot::read_applied_and_accepted_removals(path)?;
-        store.stand_in_transfer().become_stand_in_for_opening_store(path, &ledger, has_attached)?;
-        let outline = match known.updated_from_tenants_on_disk(path)? {
+        let updated = known.updated_from_tenants_on_disk(path)?;
+        // A fleet's host learns only from its coordinator which values were removed while it was away.
+        let has_current_values = updated.is_some() && !is_in_fleet;
+        store.stand_in_transfer().become_stand_in_for_opening_store(
+            path,
+            &ledger,
+            has_attached,
+            has_current_values,
+        )?;
+        let outline = match updated {
             // Create only the tenants. The stand-in store reads each directory from the real store at its first use.
             Some(mut outline) => {
                 outline.note_removals(ledger.removed.generations_by_scope());
                 outline.merge_minimum_epochs(&ledger.baseline);
+                outline.track_removals_since(known);
                 store.stand_in_transfer().create_tenants_from_outline(&outline, is_new)?;
                 outline
             }
@@ -158,6 +170,7 @@ impl StandIn {
             std::thread::sleep(Duration::from_millis(10));
         }
         let root = StoreRoot::lock_stand_in_store(dir.path())?;
+        let absent = AbsentNames::read(dir.absent_names_path())?;
         let removals = Removals::open_without_store_background_thread(
             root,
             &settings,
@@ -165,9 +178,19 @@ impl StandIn {
             &mut |_, _| {},
             |_, _| Ok(()),
         )?;
+        removals.store().stand_in_transfer().continue_absent_names(absent);
         let open_store = Arc::new(Mutex::new(Arc::downgrade(removals.store())));
         Ok(StandIn { removals, open_store, _dir: dir })
     }
+}
+
+/// Evicts from the store what programs were told is absent while it did not serve. `last` is the last store's outline.
+pub(super) fn drop_absent_values(store: &Store, last: &StoreDirectoryOutline) -> Result<()> {
+    let names = match stand_in_dir_of_supervisor() {
+        Some(dir) => AbsentNames::read(dir.absent_names_path())?,
+        None => AbsentNames::default(),
+    };
+    store.stand_in_transfer().drop_absent_values(&names, last)
 }
 
 /// Copies to the real store what programs have made in the stand-in store `dir` since that was built from `outline`.

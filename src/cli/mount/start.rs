@@ -137,7 +137,8 @@ impl<'a> DaemonStartup<'a> {
         coordinator: &Coordinator,
     ) -> Result<ServedStore> {
         if self.args.interim.is_some() {
-            return self.open_temporary_stand_in_store(settings.keep_awake);
+            let is_in_fleet = matches!(coordinator, Coordinator::Etcd(_));
+            return self.open_temporary_stand_in_store(is_in_fleet, settings.keep_awake);
         }
         let (obstacle, cause, error, pause) = match self.args.drive_fault() {
             Some(fault) => {
@@ -173,13 +174,18 @@ impl<'a> DaemonStartup<'a> {
         Ok(ServedStore::WithoutDrive(stand_in, drive, pause))
     }
 
-    fn open_temporary_stand_in_store(&mut self, keep_awake: bool) -> Result<ServedStore> {
+    fn open_temporary_stand_in_store(&mut self, is_in_fleet: bool, keep_awake: bool) -> Result<ServedStore> {
         let known = Some(self.previous_store_outline()).filter(|outline| !outline.is_empty());
         let known =
             known.unwrap_or_else(|| Arc::new(StoreDirectoryOutline::read_saved_in_store(&self.place.store)));
         let has_attached = !self.args.attach_legacy.is_empty();
-        let (stand_in, outline) =
-            StandIn::open_while_store_opens(&self.place.store, &known, has_attached, keep_awake)?;
+        let (stand_in, outline) = StandIn::open_while_store_opens(
+            &self.place.store,
+            &known,
+            has_attached,
+            is_in_fleet,
+            keep_awake,
+        )?;
         if let Some(file) = &self.outline {
             file.write(outline);
         }
@@ -218,8 +224,7 @@ impl<'a> DaemonStartup<'a> {
             if !self.continues_mount {
                 second_mount::refuse_if_supervisor_claims_store(&self.place)?;
             }
-            let last = self.previous_store_outline();
-            root.inherit_epochs_of_replaced_store(&last.known_removals(), last.baseline())?;
+            root.inherit_epochs_of_replaced_store(&self.previous_store_outline())?;
             Removals::open_without_store_background_thread(
                 root,
                 settings,
@@ -239,8 +244,13 @@ impl<'a> DaemonStartup<'a> {
 
     /// Takes the FUSE connection, and carries over to the store what programs have made or used in a stand-in store.
     fn take_over_from_stand_in_store(&mut self, store: &Arc<Store>) -> Result<()> {
+        if self.awaits_connection {
+            // The stand-in still serves, so clients later wait only for the names that it adds meanwhile.
+            stand_in::drop_absent_values(store, &self.previous_store_outline())?;
+        }
         self.wait_for_fuse_connection()?;
         let outline = self.previous_store_outline();
+        stand_in::drop_absent_values(store, &outline)?;
         if outline.is_of_another_store(store.root()) {
             self.recreate_missing_dirs_on_use();
         }

@@ -194,6 +194,7 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
             &path,
             &StoreRoot::read_applied_and_accepted_removals(&path).unwrap(),
             false,
+            false,
         )
         .unwrap();
     stand_in
@@ -204,7 +205,8 @@ fn the_change_back_carries_the_files_of_a_tenant_that_began_at_the_baseline() {
         )
         .unwrap();
     let top = stand_in.child(ROOT, NAME.as_bytes()).unwrap();
-    stand_in.stand_in_transfer().note_unlink_of_real_store_name(top, b"key").unwrap();
+    let key = stand_in.stand_in_transfer().key_below(top, b"key").unwrap();
+    stand_in.stand_in_transfer().supersede_stored_value(top, &key).unwrap();
     put(stand_in, top);
     host.store
         .stand_in_transfer()

@@ -1,5 +1,5 @@
-//! `DescriptorRevoker` stops the descriptors of a value that was discarded for its growth, if one of them can read it. It
-//! owns the aliases (see below), and the path of the daemon's own mount. It may call the components `NodeView` and
+//! `DescriptorRevoker` stops the descriptors of a value that was discarded for its growth, if one of them can read it, and
+//! those of a removed file that is open for writing (`removed.rs`). It owns the aliases (see below), and the path of the daemon's own mount. It may call the components `NodeView` and
 //! `LookupCounter`.
 //!
 //! With passthrough the kernel reads and writes without asking the daemon. Both ways to stop that need a system call on the
@@ -10,6 +10,8 @@
 //!   value's errno. Reads go on. This stops no write through a map, and ends with the daemon.
 //! - **Revoke.** A look-up that gives the inode another generation makes the kernel mark it as bad for good: every read
 //!   and write fails with EIO. Only then is the file truncated. This also works on an inode of an earlier daemon.
+
+mod removed;
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -24,6 +26,7 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UT
 use crate::channels::threads::{HELD_THREADS, WRITER_CUT_OFF_THREAD};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::InodeNumberMap;
+use crate::fuse::kernel_cache::KernelCache;
 use crate::fuse::lookup_counts::LookupCounter;
 use crate::fuse::node_view::NodeView;
 use crate::fuse::open_files::table::OpenFileTable;
@@ -33,6 +36,7 @@ use crate::os;
 use crate::os::device::Number;
 use crate::store::NodeId;
 use crate::store::open_writes::StagedState;
+use crate::store::removal::Removing;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::survivors::descriptors::{Descriptors, FuseConnectionAndInode, OpenFile};
 use crate::store::tree::KeyTree;
@@ -96,6 +100,10 @@ pub(super) fn register_revoker_with_store(
     });
     revoker.aliases.mount.get_or_init(|| Arc::clone(&mount));
     revoker.survivors.set_mount_descriptors(mount.clone());
+    let of_removals = Arc::clone(&mount);
+    revoker
+        .removing
+        .set_revoke_writers_callback(Arc::new(move |tenants| of_removals.revoke_writers(tenants)));
     revoker.watch.set_disable_descriptors_callback(Arc::new(move |id, state, is_room_needed| {
         let means = if is_room_needed {
             DescriptorDisablingMethod::Revoke
@@ -171,9 +179,11 @@ pub(super) struct DescriptorRevoker {
     watch: Arc<WriteWatch>,
     survivors: Arc<InheritedOpenFileTracker>,
     tree: Arc<KeyTree>,
+    cache: Arc<KernelCache>,
+    removing: Arc<Removing>,
 }
 
-tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, watch, survivors, tree });
+tables!(DescriptorRevoker { aliases } except { view, lookups, opens, inodes, watch, survivors, tree, cache, removing });
 
 impl DescriptorRevoker {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
@@ -183,6 +193,7 @@ impl DescriptorRevoker {
         opens: &Arc<OpenFileTable>,
         lookups: &Arc<LookupCounter>,
         view: &Arc<NodeView>,
+        cache: &Arc<KernelCache>,
     ) -> Arc<Self> {
         Arc::new(DescriptorRevoker {
             aliases: InodeAliasTable::default(),
@@ -193,6 +204,8 @@ impl DescriptorRevoker {
             watch: Arc::clone(store.write_watch()),
             survivors: Arc::clone(store.survivors()),
             tree: Arc::clone(store.tree()),
+            cache: Arc::clone(cache),
+            removing: Arc::clone(store.removal_component()),
         })
     }
 

@@ -17,7 +17,10 @@
 //!
 //! Descriptors that were opened before a removal behave as follows, both during the removal and after it:
 //!
-//! - mmap and fstat keep working, as read does.
+//! - For a file that is open only for reading, mmap and fstat keep working, as read does.
+//! - A file that is open for both reading and writing is *revoked* before the removal is complete. All calls on its
+//!   descriptors then fail with EIO. This misses a file from before a crash if the daemon
+//!   [cannot revoke it](operations.md#files-that-stay-open), or if the removal was pending at the daemon's start.
 //! - A writer's ftruncate and fallocate fail with ESTALE and discard its new value, as close and fsync do.
 //! - write fails with ESTALE. With passthrough it succeeds, but the data goes to a file that has been
 //!   unlinked.

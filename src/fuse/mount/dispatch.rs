@@ -388,13 +388,7 @@ impl Filesystem for Dispatcher {
             RequestKind::Unlink,
             RequestTarget::Name(&ParentInodeAndName::new(parent, name))
         );
-        let stand_in = fs.stand_in.clone();
-        fs.remove_entry(req, ParentInodeAndName::new(parent, name), reply, move |editor, who, name| {
-            if let Some(screen) = &stand_in {
-                screen.drop_old_value_of_refused_put(who, name)?;
-            }
-            editor.unlink(who, name)
-        });
+        fs.remove_entry(req, ParentInodeAndName::new(parent, name), reply, DirectoryEditor::unlink);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -572,9 +566,6 @@ impl Filesystem for Dispatcher {
         let how =
             if flags & libc::O_EXCL == 0 { NameCreationKind::Created } else { NameCreationKind::Exclusive };
         fs.exempt_new_name_from_miss_count(locked.who, &name, how);
-        if let Some(screen) = &fs.stand_in {
-            screen.note_created(locked.who, &name);
-        }
         fs.store.namespace().mark_thread_as_value_creator(locked.who.tid);
         let opener = Arc::clone(&fs.opener);
         let create = move |reply| {
@@ -871,6 +862,7 @@ impl Filesystem for Dispatcher {
         let asked = match cmd {
             link_ioctl::LINK => RequestKind::LinkBatch,
             retain_ioctl::TIMED_PIN_IOCTL_OPCODE => RequestKind::RetainBatch,
+            LOOK_UP | find_ioctl::FIND_KEYS_IOCTL => RequestKind::LookupBatch,
             _ => RequestKind::Ioctl,
         };
         screen!(fs, req, reply, asked, RequestTarget::Inode(ino));

@@ -122,7 +122,7 @@ impl Fs {
         let virtual_files = VirtualFiles::new(
             &store, &removals, &settings, &inodes, &cache, &workers, &opens, &gate, &view, &access,
         );
-        let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view);
+        let revoker = DescriptorRevoker::new(&store, &inodes, &opens, &lookups, &view, &cache);
         let lender = RecordLender::new(
             &store,
             &settings,

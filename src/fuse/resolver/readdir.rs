@@ -148,7 +148,7 @@ impl NameResolver {
                 ReaddirReply::Plain(_) => {
                     return reply.add_entry_or_report_full(cookie, &shown, &bare, ZERO_TTL);
                 }
-                // While the disk has failed, lookups miss. The kernel may cache the listing for longer, so keep the entry.
+                // While the disk has failed, lookups fail. The kernel may cache the listing for longer, so keep the entry.
                 ReaddirReply::Plus(_) if self.disk.is_disk_failed() => {
                     self.attr_for_unreadable_entry(node, bare)
                 }

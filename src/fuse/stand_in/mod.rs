@@ -1,34 +1,31 @@
 //! `StandInRequestFilter` applies the rules in `control/stand_in.rs` to requests, while a *stand-in* replaces the real store.
-//! It owns the names of recent creates, and the threads that it has sent into a retry.
+//! It owns the threads that it has sent into a retry.
 //! It may call the component `AccessControl`.
 //!
 //! The kernel may cache nothing of a stand-in, so each path walk reaches the daemon. A call that must wait does so in
 //! the first request of its walk. It holds no directory's lock there, behind which gets would queue.
 
+mod absence;
 mod subject;
 mod walk;
 
 use std::collections::HashSet;
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use fuser::Errno;
-use lru::LruCache;
 use parking_lot::Mutex;
 
 use crate::config::MountSettings;
 use crate::control::stand_in::{RequestKind, RequestTargetKind, StandInTreatment, look_up_treatment};
-use crate::error::Result;
 use crate::fuse::access::AccessControl;
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::KernelCache;
+use crate::fuse::reply::errno;
 use crate::fuse::takeover::held::RequestsHeldForNextDaemon;
-use crate::fuse::writes::EntryName;
 use crate::fuse::writes::ticket::RetriedCallKind;
 use crate::os::kernel::{self, FuseKernelFeature};
-use crate::store::NodeId;
 use crate::store::disk::Disk;
 use crate::store::records::Records;
 use crate::store::stand_in::StandInTransfer;
@@ -37,23 +34,14 @@ use crate::workers::Workers;
 
 pub(super) use subject::RequestTarget;
 
-/// How many created names are remembered. A program unlinks its temporary file right after the write has failed.
-const MAX_REMEMBERED_CREATES: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
-
-type CreatedFileDirAndName = (NodeId, Box<[u8]>);
-
 enum StandInRequestVerdict {
     Serve,
-    /// The request unlinks a file whose write was refused. It is served once the key's old value has been dropped.
-    ServeSuperseded,
     Hold,
     Fail(Errno),
 }
 
 /// Holds or refuses the requests that a stand-in, the fallback for the real store, cannot answer. Other mounts have none.
 pub(super) struct StandInRequestFilter {
-    /// The names of recently created files, including those whose write has failed.
-    created: Mutex<LruCache<CreatedFileDirAndName, ()>>,
     /// The IDs of the client threads that got ESTALE. The first request of each thread's retry is held back.
     retrying: Mutex<HashSet<u32>>,
     access: Arc<AccessControl>,
@@ -69,7 +57,7 @@ pub(super) struct StandInRequestFilter {
 }
 
 tables!(StandInRequestFilter {
-    created, retrying
+    retrying
 } except {
     access, held, workers, cache, inodes, settings, stand_in_state, tree, records, disk
 });
@@ -86,7 +74,6 @@ impl StandInRequestFilter {
         access: &Arc<AccessControl>,
     ) -> Arc<Self> {
         Arc::new(StandInRequestFilter {
-            created: Mutex::new(LruCache::new(MAX_REMEMBERED_CREATES)),
             retrying: Mutex::default(),
             access: Arc::clone(access),
             held: Arc::clone(held),
@@ -113,13 +100,6 @@ impl StandInRequestFilter {
         self.apply_verdict(self.verdict_for_request(who, asked, about), who, reply, fail)
     }
 
-    /// Remembers a CREATE's name, so that a program which cleans up after a refused put need not wait in its unlink.
-    pub(super) fn note_created(&self, who: Caller, name: &ParentInodeAndName) {
-        if let Ok(entry) = self.access.resolve_name_to_change(who, name) {
-            self.created.lock().put((entry.at.dir, entry.at.name), ());
-        }
-    }
-
     fn apply_verdict<R: Send + 'static>(
         &self,
         verdict: StandInRequestVerdict,
@@ -128,7 +108,7 @@ impl StandInRequestFilter {
         fail: fn(R, Errno),
     ) -> Option<R> {
         match verdict {
-            StandInRequestVerdict::Serve | StandInRequestVerdict::ServeSuperseded => return Some(reply),
+            StandInRequestVerdict::Serve => return Some(reply),
             StandInRequestVerdict::Hold => self.held.hold(who.tid, move |errno| fail(reply, errno)),
             StandInRequestVerdict::Fail(errno) => fail(reply, errno),
         }
@@ -142,39 +122,35 @@ impl StandInRequestFilter {
         about: RequestTarget<'_>,
     ) -> StandInRequestVerdict {
         let subject = self.classify_request_target(who, about);
+        let claim = self.claim_of_request(asked, about, subject);
+        self.verdict(who, asked, about, subject, claim.as_ref())
+    }
+
+    /// Looks up the rule for a request. If the request is served, its `claim` is noted first.
+    fn verdict(
+        &self,
+        who: Caller,
+        asked: RequestKind<'_>,
+        about: RequestTarget<'_>,
+        subject: RequestTargetKind,
+        claim: Option<&absence::Claim>,
+    ) -> StandInRequestVerdict {
+        let is_contradicted = claim.is_some_and(|claim| self.store_contradicts(claim));
+        let subject = if is_contradicted { RequestTargetKind::Protected } else { subject };
         match (look_up_treatment(&self.disk, asked, subject), subject, about) {
-            (StandInTreatment::Serve | StandInTreatment::Warn, ..) => StandInRequestVerdict::Serve,
-            (StandInTreatment::Refuse, ..) => StandInRequestVerdict::Fail(Errno::ENOSPC),
-            (StandInTreatment::Fail, ..) => StandInRequestVerdict::Fail(Errno::ENODEV),
-            (StandInTreatment::Wait, RequestTargetKind::Unseen, RequestTarget::Name(name))
-                if matches!(asked, RequestKind::Unlink) =>
-            {
-                match self.entry_of_refused_put(who, name) {
-                    Some(_) => StandInRequestVerdict::ServeSuperseded,
-                    None => self.answer_estale_to_release_dir_lock(who, name),
+            (StandInTreatment::Serve | StandInTreatment::Warn, ..) => {
+                match claim.map(|claim| self.note(claim)) {
+                    Some(Err(e)) => StandInRequestVerdict::Fail(errno(&e)),
+                    Some(Ok(())) | None => StandInRequestVerdict::Serve,
                 }
             }
+            (StandInTreatment::Refuse, ..) => StandInRequestVerdict::Fail(Errno::ENOSPC),
+            (StandInTreatment::Fail, ..) => StandInRequestVerdict::Fail(Errno::ENODEV),
             (StandInTreatment::Wait, RequestTargetKind::Protected, RequestTarget::NewName(name, _)) => {
                 self.answer_estale_to_release_dir_lock(who, name)
             }
             (StandInTreatment::Wait, ..) => StandInRequestVerdict::Hold,
         }
-    }
-
-    /// The entry of this name, if its put was refused: the stand-in store saw a CREATE for it, but has no such file.
-    fn entry_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Option<EntryName> {
-        let at = self.access.resolve_name_to_change(who, name).ok()?.at;
-        let was_created = self.created.lock().contains(&(at.dir, at.name.clone()));
-        (was_created
-            && self.classify_request_target(who, RequestTarget::Name(name)) == RequestTargetKind::Unseen)
-            .then_some(at)
-    }
-
-    /// If a put was refused under this name, has the real store drop the key's older value. This syncs a file, so it must
-    /// not run on an event loop.
-    pub(super) fn drop_old_value_of_refused_put(&self, who: Caller, name: &ParentInodeAndName) -> Result<()> {
-        self.entry_of_refused_put(who, name)
-            .map_or(Ok(()), |at| self.stand_in_state.note_unlink_of_real_store_name(at.dir, &at.name))
     }
 
     /// Answers ESTALE, so that the kernel unlocks the directory and walks the path again. The call then waits in that walk.

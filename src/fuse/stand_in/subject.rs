@@ -65,12 +65,15 @@ impl StandInRequestFilter {
 
     /// Whether the real store may have an entry of this name that the caller must not replace. While that store is being
     /// opened, this reads the drive, also on the event loop. Another loop takes over if the read is slow.
-    fn may_be_protected_in_real_store(
+    pub(super) fn may_be_protected_in_real_store(
         &self,
         who: Caller,
         name: &ParentInodeAndName,
         kind: RecordKind,
     ) -> bool {
+        if self.disk.path_of_store_being_opened().is_none() {
+            return false;
+        }
         let Ok(entry) = self.access.resolve_name_to_change(who, name) else { return false };
         self.stand_in_state
             .real_store_may_forbid_replacing(entry.at.dir, &entry.at.name, kind, || who.credentials())
@@ -92,7 +95,7 @@ impl StandInRequestFilter {
         self.tree.tenant_limits(tenant).is_ok_and(|limits| limits.evict == TenantEviction::Never)
     }
 
-    fn tenant_at(&self, ino: INodeNo) -> Option<Tenant> {
+    pub(super) fn tenant_at(&self, ino: INodeNo) -> Option<Tenant> {
         let ino = self.inodes.inherited().parent_of_missing_open_file(ino.0).map_or(ino, INodeNo);
         match self.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(ROOT) => None,

@@ -1,18 +1,21 @@
 //! Screens the requests of a path walk, LOOKUP and GETATTR, while a stand-in store serves in place of the real one.
 //!
-//! The kernel sends no UNLINK for a name that its LOOKUP has missed. So while the real store is being opened, the daemon
-//! reads from /proc what the caller walks the path for, and judges that request instead.
+//! A LOOKUP names one component, and the kernel sends no UNLINK for a name that it has missed. So the daemon reads from
+//! /proc which path the caller walks, and what for.
 
 use std::sync::Arc;
 
 use fuser::{Errno, INodeNo};
 
+use super::absence::Claim;
 use super::{RequestTarget, StandInRequestFilter, StandInRequestVerdict};
 use crate::control::stand_in::{RequestKind, RequestTargetKind};
 use crate::fuse::access::entry::ParentInodeAndName;
 use crate::fuse::caller::Caller;
 use crate::fuse::reply::errno;
-use crate::os::calling_thread::{self, PathWalkPurpose};
+use crate::key::RecordKind;
+use crate::os::calling_thread::{self, PathWalk, PathWalkPurpose};
+use crate::store::stand_in::absent::Absence;
 use crate::store::{NodeId, UserAndGroups};
 
 impl StandInRequestFilter {
@@ -73,27 +76,80 @@ impl StandInRequestFilter {
         asked: RequestKind<'_>,
         about: RequestTarget<'_>,
     ) -> StandInRequestVerdict {
-        if self.disk.path_of_store_being_opened().is_none() {
-            return self.verdict_for_request(who, asked, about);
-        }
+        let is_opening = self.disk.path_of_store_being_opened().is_some();
         if self.retrying.lock().remove(&who.tid) {
             return StandInRequestVerdict::Hold;
         }
-        let asked = match calling_thread::path_walk_purpose(who.tid) {
-            Some(PathWalkPurpose::List) => RequestKind::Readdir,
-            Some(PathWalkPurpose::RemoveDirectory) => RequestKind::Rmdir,
-            Some(PathWalkPurpose::Unlink) => RequestKind::Unlink,
-            // The caller's system call is unknown and may be an unlink, so it must wait.
-            None if self.classify_request_target(who, about) == RequestTargetKind::Unseen => {
-                return StandInRequestVerdict::Hold;
-            }
-            Some(PathWalkPurpose::Other) | None => asked,
+        let subject = self.classify_request_target(who, about);
+        if !is_opening && subject != RequestTargetKind::Unseen {
+            return self.verdict(who, asked, about, subject, None);
+        }
+        let walk = calling_thread::path_walk(who.tid);
+        let asked = match walk.purpose {
+            PathWalkPurpose::List if is_opening => RequestKind::Readdir,
+            PathWalkPurpose::RemoveDirectory if is_opening => RequestKind::Rmdir,
+            _ => asked,
         };
-        match (self.verdict_for_request(who, asked, about), about) {
-            (StandInRequestVerdict::ServeSuperseded, RequestTarget::Name(name)) => self
-                .drop_old_value_of_refused_put(who, name)
-                .map_or_else(|e| StandInRequestVerdict::Fail(errno(&e)), |()| StandInRequestVerdict::Serve),
-            (verdict, _) => verdict,
+        match (about, asked, subject) {
+            (RequestTarget::Name(name), RequestKind::Lookup, RequestTargetKind::Unseen) => {
+                self.verdict_for_miss(who, name, &walk)
+            }
+            _ => self.verdict(who, asked, about, subject, None),
+        }
+    }
+
+    /// Judges the LOOKUP of a name that the stand-in lacks.
+    fn verdict_for_miss(
+        &self,
+        who: Caller,
+        name: &ParentInodeAndName,
+        walk: &PathWalk,
+    ) -> StandInRequestVerdict {
+        let about = RequestTarget::Name(name);
+        // Only a call that changes the key may wait for the store.
+        let asked =
+            if walk.purpose == PathWalkPurpose::Get { RequestKind::Lookup } else { RequestKind::Unlink };
+        if self.may_be_protected_in_real_store(who, name, RecordKind::File) {
+            return self.verdict(who, asked, about, RequestTargetKind::Protected, None);
+        }
+        if walk.purpose != PathWalkPurpose::Unlink && self.copy_small_file(name) {
+            return StandInRequestVerdict::Serve;
+        }
+        let claim = self.claim_of_miss(name, walk);
+        let verdict = self.verdict(who, asked, about, RequestTargetKind::Unseen, claim.as_ref());
+        match (&verdict, claim) {
+            (StandInRequestVerdict::Serve, Some(claim)) if walk.purpose == PathWalkPurpose::Unlink => {
+                match self.make_durable(&claim) {
+                    Ok(()) => verdict,
+                    Err(e) => StandInRequestVerdict::Fail(errno(&e)),
+                }
+            }
+            _ => verdict,
+        }
+    }
+
+    /// Returns whether the stand-in has the name now.
+    fn copy_small_file(&self, name: &ParentInodeAndName) -> bool {
+        let Ok(dir) = self.inodes.node(name.parent) else { return false };
+        if let Err(e) = self.stand_in_state.copy_small_file_from_real_store(dir, &name.name) {
+            log::debug!("cannot give the stand-in a small file of the store: {e}");
+        }
+        self.records.child(dir, &name.name).is_some()
+    }
+
+    /// What a miss tells the caller. If its path is unknown, that may be about anything below the name.
+    fn claim_of_miss(&self, name: &ParentInodeAndName, walk: &PathWalk) -> Option<Claim> {
+        let absence = match walk.purpose {
+            // The directory will exist, and its maker has asked for no key in it.
+            PathWalkPurpose::MakeDirectory => return None,
+            PathWalkPurpose::Get | PathWalkPurpose::Other => Absence::Missed,
+            PathWalkPurpose::Unlink | PathWalkPurpose::RemoveDirectory | PathWalkPurpose::List => {
+                Absence::Deleted
+            }
+        };
+        match walk.paths_after(&name.name) {
+            Some(paths) => self.claim_below(name, &paths, absence),
+            None => self.claim_below(name, &[Vec::new()], Absence::Deleted),
         }
     }
 }

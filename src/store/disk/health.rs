@@ -1,7 +1,7 @@
 //! Whether the disk works, and which writes it may have lost.
 //!
-//! The disk counts as failed from a failed probe or sync of the filesystem until a later check passes. Meanwhile values are
-//! misses and puts are refused. A write error of a single file only loses that value and triggers a check, because any
+//! The disk counts as failed from a failed probe or sync of the filesystem until a later check passes. Meanwhile gets and
+//! puts fail. A write error of a single file only loses that value and triggers a check, because any
 //! program can cause such an error on a sound disk, by writing its file with O_DIRECT and through a memory map at once.
 //!
 //! Linux reports a writeback error once and marks the pages clean, so a later sync succeeds although data is missing.
@@ -196,9 +196,7 @@ impl DiskHealth {
             is_new
         });
         if is_new {
-            log::error!(
-                "the store's disk has failed, so values are misses and puts fail until it works again: {cause}"
-            );
+            log::error!("the store's disk has failed, so gets and puts fail until it works again: {cause}");
             self.signal.wake();
         }
     }

@@ -88,6 +88,17 @@ fn parse_last_sync_xattr(text: &[u8]) -> Option<(Timespec, &str)> {
     Some((Timespec { sec: sec.parse().ok()?, nsec: nsec.parse().ok()? }, cache_id))
 }
 
+/// Whether no power loss or write error can have torn a record of a store that another process is still recovering.
+pub(in crate::store) fn is_whole_before_recovery(data: &Dir, file: &File) -> Result<bool> {
+    let text = os::xattr_get(data, LAST_SYNC_TIME_XATTR, 256)?;
+    let Some((synced, cache_id)) = text.as_deref().and_then(parse_last_sync_xattr) else { return Ok(false) };
+    // The recovery deletes torn records before it renews the attribute, so ask for the record's name only now.
+    let attr = os::stat(file)?;
+    let is_on_disk = os::born(file)?.max(attr.mtime) < synced || is_marked_synced(file)?;
+    let is_in_cache = cache_id == page_cache_lifetime_id(data)?;
+    Ok(attr.named && (is_on_disk || is_in_cache) && os::take_write_error(file).is_none())
+}
+
 impl LastSyncTracker {
     /// Reads the stored time of the last sync, and detects whether the page cache was lost since. `unclean` means that the
     /// last daemon did not stop cleanly.

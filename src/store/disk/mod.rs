@@ -255,7 +255,7 @@ impl Disk {
         record::longest_key(self.record_bytes, tenant).min(MAX_KEY_BYTES)
     }
 
-    /// Returns whether the disk counts as failed: values are misses, and puts are refused.
+    /// Returns whether the disk counts as failed: gets and puts fail.
     pub(crate) fn is_disk_failed(&self) -> bool {
         self.health().is_failed()
     }

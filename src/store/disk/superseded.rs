@@ -30,7 +30,9 @@ pub(in crate::store) struct StoreBeingOpened {
     pub(in crate::store) layout: Option<(Shards, Applied)>,
     /// The store also serves a Mooncake directory, whose values have no records.
     pub(in crate::store) has_attached: bool,
-    /// Held while the stand-in store creates its own copy of one of the real store's directories.
+    /// The store has missed no removal, and no other store has served in its place.
+    pub(in crate::store) has_current_values: bool,
+    /// Held while the stand-in store creates its own copy of one of the real store's directories or files.
     pub(in crate::store) learning: Mutex<()>,
     listed: Mutex<KeysByTenant>,
 }
@@ -47,11 +49,22 @@ impl StoreBeingOpened {
             &std::fs::read(path.join(layout::SUPERSEDED_KEYS_FILE)).unwrap_or_default(),
         )
         .into();
-        StoreBeingOpened { path: path.to_owned(), layout, has_attached, learning: Mutex::default(), listed }
+        StoreBeingOpened {
+            path: path.to_owned(),
+            layout,
+            has_attached,
+            has_current_values: false,
+            learning: Mutex::default(),
+            listed,
+        }
     }
 
     pub(in crate::store) fn is_listed_as_superseded(&self, tenant: &Tenant, key: &Key) -> bool {
         self.listed.lock().get(tenant).is_some_and(|keys| keys.contains(key))
+    }
+
+    pub(in crate::store) fn superseded_count(&self, tenant: &Tenant) -> usize {
+        self.listed.lock().get(tenant).map_or(0, HashSet::len)
     }
 
     /// Durably appends a key to the file `superseded`. Fails if the tenant already has [`MAX_SUPERSEDED_KEYS_PER_TENANT`]

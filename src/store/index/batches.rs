@@ -60,6 +60,11 @@ impl CheckedIndexLock {
         })
     }
 
+    /// All entries of the directory `dir`.
+    pub(in crate::store) fn entries(&self, dir: NodeId) -> impl Iterator<Item = NodeId> {
+        self.entries_where(dir, |_| true)
+    }
+
     /// The subdirectories of `dir`. A subdirectory that is created during the call may be missing from the result.
     pub(in crate::store) fn subdirectories(&self, dir: NodeId) -> Vec<NodeId> {
         let count = self.lock().dir(dir).map_or(0, |dir| dir.subdirs as usize);

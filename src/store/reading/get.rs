@@ -40,9 +40,10 @@ impl ValueReader {
         &self,
         id: NodeId,
     ) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
-        if self.tree.is_hidden_by_removal(id) || self.disk.health().is_failed() {
+        if self.tree.is_hidden_by_removal(id) {
             return Ok(None);
         }
+        self.disk.health().require_working()?;
         self.verify_checksum_before_use(id)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records.open_value_of_locked_key(&locked)? else { return Ok(None) };

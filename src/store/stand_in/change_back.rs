@@ -18,14 +18,16 @@ impl StandInTransfer {
         stand_in: Option<&StandInTransfer>,
         last: &StoreDirectoryOutline,
     ) -> Result<()> {
+        let is_unused = *self.was_unused.get_or_init(|| self.has_no_keys_or_extra_tenants());
         let is_replacement = last.is_of_another_store(&self.root);
-        let is_blank = is_replacement && self.has_no_keys_or_extra_tenants();
+        let is_blank = is_replacement && is_unused;
         let list =
             read_root_file(&self.root.dir, layout::SUPERSEDED_KEYS_FILE, "the list of superseded keys")?;
         let written = superseded::parse_superseded_keys(list.as_deref().unwrap_or_default());
         self.evict_keys_changed_in_stand_in(&written)?;
         match stand_in {
             Some(stand_in) => {
+                self.drop_absent(&stand_in.absent.lock(), last, Some(stand_in))?;
                 let alike = copy_directories_from_stand_in(stand_in, self, is_blank);
                 self.copy_files_from_stand_in(stand_in, &written, &alike);
             }
@@ -38,7 +40,7 @@ impl StandInTransfer {
         Ok(())
     }
 
-    fn has_no_keys_or_extra_tenants(&self) -> bool {
+    pub(super) fn has_no_keys_or_extra_tenants(&self) -> bool {
         let index = self.index.lock();
         index.usage.keys == 0 && index.tenants.len() == 1
     }

@@ -1,9 +1,11 @@
 //! Keeps a tenant's epoch from falling when the temporary stand-in store or a new drive takes the store's place.
+//! A drive that returns after another one has served carries out the removals that it has missed.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use super::StandInTransfer;
+use super::outline::StoreDirectoryOutline;
 use crate::error::Result;
 use crate::format::layout;
 use crate::ledger::{self, Applied, Baseline, Ledger, LedgerSummary, LocalLedger};
@@ -51,20 +53,39 @@ impl StandInTransfer {
 }
 
 impl StoreRoot {
-    /// Lets a store that has never been opened begin with the epochs of the store that it replaces.
-    pub(crate) fn inherit_epochs_of_replaced_store(
-        &self,
-        removed: &Applied,
-        baseline: &Baseline,
-    ) -> Result<()> {
+    /// Gives this store the epochs of the `last` one, if it replaces that. A store with values gets the removals too.
+    pub(crate) fn inherit_epochs_of_replaced_store(&self, last: &StoreDirectoryOutline) -> Result<()> {
+        let removed = &last.known_removals();
+        let baseline = last.baseline();
         let latest = removed.generations_by_scope().pop().map(|(_, generation)| generation);
         let highest = latest.unwrap_or_default().max(baseline.generation);
-        if highest == Generation(0) || self.open_or_create_data_dir()?.stat(layout::TENANTS)?.is_some() {
+        if highest == Generation(0) {
             return Ok(());
+        }
+        if self.open_or_create_data_dir()?.stat(layout::TENANTS)?.is_some() {
+            // A fleet's ledger tells a returning store what it has missed.
+            let is_in_fleet = self.storage.coordinator()?.is_some();
+            if is_in_fleet || !last.is_of_another_store(self) {
+                return Ok(());
+            }
+            return self.request_missed_removals(last);
         }
         LocalLedger::new(Arc::clone(self.ledger())).raise(highest)?;
         self.storage.write_applied_markers(removed)?;
         self.storage.raise_epoch_baseline(baseline)
+    }
+
+    /// Enters into this store's ledger the removals that the mount has had since this store last served.
+    fn request_missed_removals(&self, last: &StoreDirectoryOutline) -> Result<()> {
+        let ledger = LocalLedger::new(Arc::clone(self.ledger()));
+        for (scope, generation) in last.removals_missed_by(self)? {
+            log::warn!("this store has missed the removal {generation} of {scope}, and carries it out now");
+            // The request gets the next generation, which is then no lower than the one that programs have seen.
+            ledger.raise(Generation(generation.0 - 1))?;
+            ledger.submit(&scope, Mode::Physical, None)?;
+        }
+        ledger.raise(last.baseline().generation)?;
+        self.storage.raise_epoch_baseline(last.baseline())
     }
 
     /// Reads which removals the store at this path has applied or accepted. Works while another process opens the store.

@@ -7,8 +7,8 @@ use super::StandInTransfer;
 use super::directories::StandInDirToRealDirMap;
 use crate::error::{Error, Kind, Result};
 use crate::format::record;
-use crate::key::{Key, Tenant};
-use crate::os::{self, SetTime, XattrMode};
+use crate::key::{Epoch, Key, RecordKind, Tenant};
+use crate::os::{self, Attr, SetTime, XattrMode};
 use crate::store::disk::owner::Owner;
 use crate::store::disk::superseded::{KeysByTenant, StoreBeingOpened};
 use crate::store::disk::user_attributes::STAGED_OPEN_FOR_READING_XATTR;
@@ -17,7 +17,7 @@ use crate::store::lifetimes::ttl::own_ttl;
 use crate::store::metering::verdict::MAX_STAND_IN_STORE_FILE_BYTES;
 
 /// The most files copied from the stand-in store to the real one. Each tenant that has written gets an equal share.
-const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
+pub(super) const MAX_FILES_COPIED_FROM_STAND_IN: usize = 1024;
 
 impl StandInTransfer {
     /// Evicts the values that this stand-in store took while the drive was missing. The real store never checked them.
@@ -98,20 +98,29 @@ impl StandInTransfer {
             return Err(file_too_large_error());
         }
         let kind = stand_in.index.lock().get(id)?.kind;
-        let mut staged = self.writer.stage(
-            dir,
-            &name,
-            kind,
-            Owner { mode: attr.mode & 0o7777, uid: attr.uid, gid: attr.gid },
-        )?;
-        staged.expect_epoch(stand_in.tree.epoch_shown_to_programs(&*stand_in.records.tenant_epoch_of(id)?));
-        let mut file = &**staged.file();
-        file.write_all(&os::read_all(&value.file)?).map_err(|e| Error::os("cannot copy it", e))?;
+        let epoch = stand_in.tree.epoch_shown_to_programs(&*stand_in.records.tenant_epoch_of(id)?);
         if stand_in.disk.has_acls() {
             self.disk.mark_store_as_having_acls();
         }
-        copy_small_attributes(&value.file, file)?;
-        if let Some(seconds) = own_ttl(&value.file)? {
+        self.put_copy((dir, &name), &value.file, &attr, kind, epoch)
+    }
+
+    /// Publishes a copy of another store's small file, with its attributes, if the tenant still has this `epoch`.
+    pub(super) fn put_copy(
+        &self,
+        (dir, name): (NodeId, &[u8]),
+        source: &File,
+        attr: &Attr,
+        kind: RecordKind,
+        epoch: Epoch,
+    ) -> Result<()> {
+        let owner = Owner { mode: attr.mode & 0o7777, uid: attr.uid, gid: attr.gid };
+        let mut staged = self.writer.stage(dir, name, kind, owner)?;
+        staged.expect_epoch(epoch);
+        let mut file = &**staged.file();
+        file.write_all(&os::read_all(source)?).map_err(|e| Error::os("cannot copy it", e))?;
+        copy_small_attributes(source, file)?;
+        if let Some(seconds) = own_ttl(source)? {
             self.lifetimes.set_ttl_of_staged_or_unlinked(file, Some(seconds))?;
         }
         os::set_times(file, SetTime::At(attr.atime), SetTime::At(attr.mtime))?;

@@ -3,21 +3,27 @@
 //! Inference engines do not start unless they can make directories and write small settings files. A stand-in keeps those
 //! in memory, and refuses anything as large as a value (`metering/verdict.rs`). See also `control/stand_in.rs`.
 //!
-//! `StandInTransfer` owns no state. It may call `DiskCheck`, `NamespaceEditor`, `TenantEditor`, and the lower components
-//! among its fields. It also reads the other store through that store's `StandInTransfer`.
+//! `StandInTransfer` owns the names that a stand-in has reported as absent. It may call `DiskCheck`, `NamespaceEditor`,
+//! `TenantEditor`, and the lower components among its fields. It also reads the other store through that store's `StandInTransfer`.
 
+pub(crate) mod absent;
 pub(in crate::store) mod access;
 mod change_back;
 pub(super) mod directories;
 pub(super) mod directory_settings;
+mod drop_absent;
 mod epochs;
 mod files;
+mod misses;
 mod origin;
 pub(super) mod outline;
+mod small_files;
 mod stored;
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use crate::error::Result;
 use crate::ledger::LedgerSummary;
@@ -42,6 +48,10 @@ use crate::store::writing::ValueWriter;
 
 /// Carries directories, files and epochs between the real store and the stand-in store that serves while it cannot.
 pub(crate) struct StandInTransfer {
+    absent: Mutex<absent::AbsentNames>,
+    outline_with_pins: OnceLock<Arc<outline::StoreDirectoryOutline>>,
+    /// Whether this store had neither keys nor tenants of its own, before it dropped any.
+    was_unused: OnceLock<bool>,
     disk_check: Arc<DiskCheck>,
     namespace: Arc<NamespaceEditor>,
     tenants: Arc<TenantEditor>,
@@ -76,6 +86,9 @@ impl StandInTransfer {
         disk_check: &Arc<DiskCheck>,
     ) -> Self {
         StandInTransfer {
+            absent: Mutex::default(),
+            outline_with_pins: OnceLock::new(),
+            was_unused: OnceLock::new(),
             disk_check: Arc::clone(disk_check),
             namespace: Arc::clone(namespace),
             tenants: Arc::clone(tenants),
@@ -95,15 +108,17 @@ impl StandInTransfer {
     }
 
     /// Makes this the stand-in store for the one at `path`, which another process is opening. That store has applied or
-    /// accepted the removals in its `ledger`.
+    /// accepted the removals in its `ledger`. `has_current_values` says that it will serve the values that it has.
     pub(crate) fn become_stand_in_for_opening_store(
         &self,
         path: &Path,
         ledger: &LedgerSummary,
         has_attached: bool,
+        has_current_values: bool,
     ) -> Result<()> {
         let layout = StoreRoot::read_shard_layout(path)?.map(|shards| (shards, ledger.removed.clone()));
-        let opening = StoreBeingOpened::new(path, layout, has_attached);
+        let mut opening = StoreBeingOpened::new(path, layout, has_attached);
+        opening.has_current_values = has_current_values;
         self.evict_files_from_drive_outage(&opening)?;
         self.disk.health().opening.get_or_init(|| opening);
         self.apply_unseen_removals(&ledger.removed, &ledger.baseline, Generation(0))

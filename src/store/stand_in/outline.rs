@@ -2,7 +2,7 @@
 //!
 //! A stand-in store, or a store on a new drive, begins with the last store's outline, so that programs find their paths.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use super::directory_settings::{DirectorySettings, TenantPart};
 use crate::config::limits;
 use crate::error::{Kind, Result};
 use crate::format::layout;
-use crate::key::Tenant;
+use crate::key::{Key, Tenant};
 use crate::ledger::{Applied, Baseline};
 use crate::os::{Dir, EntryType};
 use crate::percent::{decode, encode};
@@ -24,6 +24,12 @@ use crate::store::tenants::tenant_limits::TenantLimits;
 
 /// The most directories below the tenants that are recreated in a stand-in store. Clients wait while they are made.
 const MAX_DIRECTORIES_IN_STORE_SUMMARY: usize = 4096;
+
+/// The most pinned keys of one tenant that an outline names.
+const MAX_PINS_PER_TENANT: usize = 4096;
+
+/// No tenant can have this name.
+const DELETED_TENANTS: &str = "*";
 
 /// An outline of a store's tenants and upper directories. Releases exchange it as JSON, so do not rename the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -38,6 +44,13 @@ pub(crate) struct StoreDirectoryOutline {
     baseline: Baseline,
     /// The quota set at run time, with the `--size` that it overrides. It lasts only as long as the mount.
     mount_quota: String,
+    /// The pinned keys, each as its tenant, a slash and its encoding. They are not saved in the store.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pins: BTreeSet<String>,
+    /// For each name in `removals` that was cleared while this mount lived, the IDs of the stores that have had that
+    /// removal. [`DELETED_TENANTS`] stands for those that the baseline has replaced. It is not saved in the store.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    cleared_stores: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl StoreDirectoryOutline {
@@ -52,6 +65,22 @@ impl StoreDirectoryOutline {
     /// The directories with their paths, parents first.
     pub(in crate::store) fn directories(&self) -> impl Iterator<Item = (&String, &DirectorySettings)> {
         self.directories.iter()
+    }
+
+    /// Whether the outline has the directory `name` in a tenant's directory `parent`.
+    pub(super) fn has_directory(&self, tenant: &Tenant, parent: &Key, name: &[u8]) -> bool {
+        let above = parent.path().into_iter().flatten();
+        let names = [tenant.as_str().as_bytes()].into_iter().chain(above).chain([name]);
+        let path: String = names.flat_map(|name| ["/".to_owned(), encode(name)]).collect();
+        self.directories.contains_key(&path)
+    }
+
+    pub(super) fn has_pin_at_or_below(&self, tenant: &Tenant, key: &Key) -> bool {
+        let name = pin_name(tenant, key);
+        let slash = if key.as_bytes().is_empty() { String::new() } else { encode(b"/") };
+        let below = format!("{name}{slash}");
+        let next = self.pins.range(below.clone()..).next();
+        self.pins.contains(&name) || next.is_some_and(|pin| pin.starts_with(&below))
     }
 
     /// The removals that the store had applied or accepted.
@@ -90,6 +119,48 @@ impl StoreDirectoryOutline {
             let latest = self.removals.entry(name).or_default();
             *latest = generation.0.max(*latest);
         }
+    }
+
+    /// Notes which removals are new since the `last` outline. A store that replaces another has requested those that it
+    /// had missed.
+    pub(crate) fn track_removals_since(&mut self, last: &StoreDirectoryOutline) {
+        let own = &self.storage_id;
+        let mut cleared = last.cleared_stores.clone();
+        cleared.retain(|name, _| name == DELETED_TENANTS || self.removals.contains_key(name));
+        for stores in cleared.values_mut() {
+            stores.insert(own.clone());
+        }
+        if *own == last.storage_id {
+            for (name, generation) in &self.removals {
+                if last.removals.get(name) < Some(generation) {
+                    cleared.insert(name.clone(), BTreeSet::from([own.clone()]));
+                }
+            }
+            if self.baseline.generation > last.baseline.generation {
+                cleared.insert(DELETED_TENANTS.to_owned(), BTreeSet::from([own.clone()]));
+            }
+        }
+        self.cleared_stores = cleared;
+    }
+
+    /// The removals of this mount that a store has missed, oldest first.
+    pub(super) fn removals_missed_by(&self, root: &StoreRoot) -> Result<Vec<(Scope, Generation)>> {
+        let id = root.storage_id().to_string();
+        let has_missed =
+            |name: &str| self.cleared_stores.get(name).is_some_and(|stores| !stores.contains(&id));
+        let mut missed = self.known_removals().generations_by_scope();
+        missed.retain(|(scope, _)| has_missed(scope.tenant().map_or("", Tenant::as_str)));
+        if has_missed(DELETED_TENANTS) {
+            let own = root.storage().epoch_baseline();
+            for tenant in root.tenants_on_disk()? {
+                let generation = self.baseline.lowest_epoch_of(&tenant);
+                if generation > own.lowest_epoch_of(&tenant) {
+                    missed.push((Scope::Tenant(tenant), generation));
+                }
+            }
+        }
+        missed.sort_by_key(|(_, generation)| *generation);
+        Ok(missed)
     }
 
     /// Whether this outline of directories was made by a store other than `root`, as after a drive's replacement.
@@ -151,8 +222,14 @@ impl StoreDirectoryOutline {
             removals: self.removals.clone(),
             baseline: self.baseline.clone(),
             mount_quota: self.mount_quota.clone(),
+            pins: self.pins.clone(),
+            cleared_stores: self.cleared_stores.clone(),
         }))
     }
+}
+
+fn pin_name(tenant: &Tenant, key: &Key) -> String {
+    format!("{tenant}/{}", encode(key.as_bytes()))
 }
 
 impl StandInTransfer {
@@ -165,6 +242,7 @@ impl StandInTransfer {
     ) -> StoreDirectoryOutline {
         let mut outline = StoreDirectoryOutline {
             storage_id: self.root.storage_id().to_string(),
+            pins: self.pinned_keys(),
             ..StoreDirectoryOutline::default()
         };
         outline.note_removals(
@@ -174,6 +252,7 @@ impl StandInTransfer {
         outline.note_removals(self.root.storage().removals_before_joining().generations_by_scope());
         // Read the minimum epochs last. They rise before a removal is dropped from the ledger, so no removal is missed.
         outline.merge_minimum_epochs(&self.root.storage().epoch_baseline());
+        outline.track_removals_since(last);
         outline.mount_quota =
             self.quotas.runtime_quota_xattr_text().unwrap_or_else(|| last.mount_quota.clone());
         let mut room = MAX_DIRECTORIES_IN_STORE_SUMMARY;
@@ -199,6 +278,23 @@ impl StandInTransfer {
             outline.directories.insert(path, directory);
         }
         outline
+    }
+
+    fn pinned_keys(&self) -> BTreeSet<String> {
+        let mut pins = BTreeSet::new();
+        if self.index.lock().pinned_bytes == 0 {
+            return pins;
+        }
+        let mut counts: HashMap<Tenant, usize> = HashMap::new();
+        for id in self.index.nodes_where(|node| node.pinned).filter(|id| self.records.is_pinned(*id)) {
+            let Ok((home, place)) = self.records.tenant_epoch_and_record_path(id) else { continue };
+            let count = counts.entry(home.tenant.clone()).or_default();
+            if *count < MAX_PINS_PER_TENANT {
+                *count += 1;
+                pins.insert(pin_name(&home.tenant, &place.key));
+            }
+        }
+        pins
     }
 
     /// Saves the outline of the store's directories in the store. `None` deletes it, for a daemon that will not update it.
@@ -236,6 +332,8 @@ impl StandInTransfer {
             Some(epoch < self.root.storage().epoch_of(&Tenant::new(&decode(name.as_bytes())?).ok()?).0)
         };
         let mut kept = outline.clone();
+        kept.pins.clear();
+        kept.cleared_stores.clear();
         kept.directories.retain(|path, _| is_removed(path) != Some(true));
         kept
     }

@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::layout::{self, Shards};
 use crate::format::record::Record;
 use crate::format::renamed_directory;
-use crate::key::{Digest, RecordKind, is_temporary_name};
+use crate::key::{Digest, Key, RecordKind};
 use crate::os::access::{Credentials, Guard};
 use crate::os::{self, Dir};
 use crate::store::disk::record_attribute::read_record_attribute;
@@ -23,7 +23,14 @@ impl StandInTransfer {
     pub(crate) fn make_directory_if_in_real_store(&self, parent: NodeId, name: &[u8]) -> Result<()> {
         let is_missing = || self.records.child(parent, name).is_none();
         let Some(opening) = self.disk.health().opening.get().filter(|_| is_missing()) else { return Ok(()) };
-        let Some(record) = self.open_real_store_record(parent, name, RecordKind::Directory)? else {
+        if parent == ROOT {
+            return Ok(());
+        }
+        let key = self.key_below(parent, name)?;
+        if self.was_told_absent(&self.records.tenant_epoch_of(parent)?.tenant, &key, RecordKind::Directory) {
+            return Ok(());
+        }
+        let Some(record) = self.open_real_store_record(parent, &key, RecordKind::Directory)? else {
             return Ok(());
         };
         let directory = DirectorySettings::of_record(&record)?;
@@ -59,20 +66,17 @@ impl StandInTransfer {
         who: impl FnOnce() -> Credentials,
     ) -> bool {
         let judge = || -> Result<bool> {
+            let key = self.key_below(dir, name)?;
             if self.has_pending_rename_in_real_store(dir)?
-                || self.open_real_store_record(dir, name, RecordKind::Directory)?.is_some()
+                || self.open_real_store_record(dir, &key, RecordKind::Directory)?.is_some()
             {
                 return Ok(true);
             }
-            let Some(file) = self.open_real_store_record(dir, name, RecordKind::File)? else {
+            let Some(file) = self.open_real_store_record(dir, &key, RecordKind::File)? else {
                 return Ok(false);
             };
-            let record = read_record_attribute(&file)?.and_then(|packed| Record::decode(&packed).ok());
             // When the real store takes over, it evicts a value only for another value, and never a protected one.
-            if kind == RecordKind::Directory
-                || record.is_some_and(|record| record.pinned)
-                || unexpired_retention_end(&file)?.is_some()
-            {
+            if kind == RecordKind::Directory || is_pinned_or_retained(&file)? {
                 return Ok(true);
             }
             let dir = self.tree.access_controlling_directory(dir);
@@ -84,16 +88,25 @@ impl StandInTransfer {
         judge().unwrap_or_else(|e| e.is_of_disk())
     }
 
-    /// Notes the unlink of a name that this stand-in store lacks, so that the real store deletes its value, if it has one.
-    pub(crate) fn note_unlink_of_real_store_name(&self, dir: NodeId, name: &[u8]) -> Result<()> {
+    /// Whether the real store has a pinned or retained value of this key. `dir` is any node of the tenant.
+    pub(super) fn is_protected_in_real_store(&self, dir: NodeId, key: &Key) -> Result<bool> {
+        match self.open_real_store_record(dir, key, RecordKind::File)? {
+            Some(file) => is_pinned_or_retained(&file),
+            None => Ok(false),
+        }
+    }
+
+    /// Makes the unlink of a stored value durable, so that it holds even if the mount ends before the store is open.
+    pub(crate) fn supersede_stored_value(&self, dir: NodeId, key: &Key) -> Result<()> {
         let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
-        // Skip the temporary names of refused puts: they would fill the list of superseded keys, and Mooncake has none.
-        let may_be_attached = opening.has_attached && !is_temporary_name(name);
-        if !may_be_attached && self.open_real_store_record(dir, name, RecordKind::File)?.is_none() {
+        if self.open_real_store_record(dir, key, RecordKind::File)?.is_none() {
             return Ok(());
         }
-        let key = self.index.lock().key_of_entry(dir, name)?;
-        opening.list_key_as_superseded(&self.records.tenant_epoch_of(dir)?.tenant, &key)
+        match opening.list_key_as_superseded(&self.records.tenant_epoch_of(dir)?.tenant, key) {
+            // The list of absent names still holds for as long as the mount lives.
+            Err(e) if e.kind() == Kind::NoSpace => Ok(()),
+            listed => listed,
+        }
     }
 
     /// Whether a directory and its ancestors have the real store's permissions. Those made during a drive outage may not.
@@ -105,7 +118,7 @@ impl StandInTransfer {
                     .open_real_store_tenant_dir(dir)?
                     .map(|top| DirectorySettings::read_root_or_tenant_permissions(&top)),
                 _ => self
-                    .open_real_store_record(parent, &name, RecordKind::Directory)?
+                    .open_real_store_record(parent, &self.key_below(parent, &name)?, RecordKind::Directory)?
                     .map(|it| DirectorySettings::of_record(&it)),
             };
             let own = self.read_directory_settings(dir, None, true)?;
@@ -123,9 +136,14 @@ impl StandInTransfer {
         Ok(os::xattr_list(&epoch)?.iter().any(|name| name == renamed_directory::XATTR))
     }
 
-    fn open_real_store_record(&self, dir: NodeId, name: &[u8], kind: RecordKind) -> Result<Option<File>> {
+    /// Opens the real store's record of a key. `dir` is any node of the tenant.
+    pub(super) fn open_real_store_record(
+        &self,
+        dir: NodeId,
+        key: &Key,
+        kind: RecordKind,
+    ) -> Result<Option<File>> {
         let Some((epoch, shards)) = self.open_real_store_epoch_dir(dir)? else { return Ok(None) };
-        let key = self.index.lock().key_of_entry(dir, name)?;
         let digest = Digest::of(&self.records.tenant_epoch_of(dir)?.tenant, key.as_bytes(), kind);
         epoch.open_file(format!("{}/{digest}", shards.path(digest)), false)
     }
@@ -149,4 +167,9 @@ impl StandInTransfer {
             opened => opened.map(Some),
         }
     }
+}
+
+fn is_pinned_or_retained(file: &File) -> Result<bool> {
+    let record = read_record_attribute(file)?.and_then(|packed| Record::decode(&packed).ok());
+    Ok(record.is_some_and(|record| record.pinned) || unexpired_retention_end(file)?.is_some())
 }

@@ -92,6 +92,21 @@ impl InheritedOpenFileTracker {
         wanted.map(|(id, survivor)| (id, Arc::clone(&survivor.file))).collect()
     }
 
+    /// The files of these tenants that are open for reading and writing, each with the inodes that are known to hold it.
+    pub(crate) fn readable_written_files(
+        &self,
+        tenants: &[Tenant],
+    ) -> Vec<(Arc<File>, Vec<FuseConnectionAndInode>)> {
+        let mut files = Vec::new();
+        for (id, survivor) in self.all() {
+            let is_of = self.index.lock().tenant_of(id).is_ok_and(|it| tenants.contains(&it.home.tenant));
+            if is_of && survivor.is_written && !self.is_unreadable(id) && !survivor.holders.has_unknown {
+                files.push((Arc::clone(&survivor.file), survivor.holders.known.iter().copied().collect()));
+            }
+        }
+        files
+    }
+
     /// Starts tracking the record of the linked node `id`, which programs opened read-only under an earlier daemon.
     pub(super) fn adopt_read_only_record(
         &self,

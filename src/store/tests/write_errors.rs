@@ -59,12 +59,20 @@ fn assert_only_synced_values_are_left(bench: &Bench) {
     assert_eq!((bench.status().state, get(bench, b"old").unwrap()), ("ready", b"value".into()));
 }
 
+/// A miss would be untrue, since the value can be back later.
+fn assert_gets_fail(bench: &Bench, name: &[u8]) {
+    let id = bench.find_key(&Tenant::default_tenant(), &key(name)).unwrap().unwrap();
+    assert_eq!(bench.status().state, "disk_failed");
+    assert_eq!(bench.attr(id).unwrap_err().errno(), libc::EIO);
+    assert_eq!(bench.open_value(id, None).err().map(|e| e.errno()), Some(libc::EIO));
+}
+
 #[test]
 fn a_failed_disk_serves_nothing_and_drops_unsynced_values_when_it_works_again() {
     let bench = &mut Quiet::new(StoreSettings::default());
     let bench = &mut bench.0;
     fail_sync(bench);
-    assert_eq!((bench.status().state, get(bench, b"old")), ("disk_failed", None));
+    assert_gets_fail(bench, b"old");
     assert_eq!(put(bench, b"refused", b"value").unwrap_err().errno(), libc::EIO);
     bench.sync_names().expect_err("a second sync must not vouch for the values");
     for call in ["fdatasync", "syncfs"] {
@@ -147,7 +155,7 @@ fn a_failed_probe_loses_no_value() {
     let bench = &bench.0;
     put(bench, b"k", b"value").unwrap();
     failing("create", || bench.disk_check().check_disk(false));
-    assert_eq!((bench.status().state, get(bench, b"k")), ("disk_failed", None));
+    assert_gets_fail(bench, b"k");
     bench.disk_check().check_disk(false);
     assert_eq!((bench.status().state, get(bench, b"k")), ("ready", Some(b"value".into())));
 }

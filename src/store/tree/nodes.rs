@@ -70,10 +70,12 @@ impl KeyTree {
                     let attr = attr_of_dir(&dir.attr, node.blocks);
                     return Ok(Some(NodeAttr { kind: RecordKind::Directory, attr, links }));
                 }
-                _ if !is_linked || self.disk.health().is_failed() => return Ok(None),
+                _ if !is_linked => return Ok(None),
                 _ => {}
             }
         }
+        // A miss would be untrue, since the value is back once the disk works.
+        self.disk.health().require_working()?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let LockedKey { tenant_epoch, place, .. } = &locked;
         let (file, attr) =

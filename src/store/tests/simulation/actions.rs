@@ -15,6 +15,7 @@ use crate::os::{self, SetTime, Timespec};
 use crate::scope::{Generation, Scope};
 use crate::store::disk::superseded::StoreBeingOpened;
 use crate::store::lifetimes::retention::TEST_CLOCK_ADVANCE_SECONDS;
+use crate::store::stand_in::absent::{Absence, AbsentNames};
 use crate::store::tests::{owner, tenant};
 use crate::store::threads::turn::TimeSlice;
 use crate::store::{NodeId, SetAttr, Staged, Store};
@@ -74,6 +75,9 @@ impl World<'_> {
                 store.rename((parent(from)?, from.name()), (parent(to)?, to.name()), *how).map(drop)
             }
             Op::Unlink(path) => store.unlink(parent(path)?, path.name()),
+            Op::Supersede(path) if self.model.value(path).is_some_and(|it| it.bytes.len() % 2 == 0) => {
+                miss_in_stand_in(&store, path)
+            }
             Op::Supersede(path) => {
                 let identity = store.identity(node(&store, path)?)?;
                 let listed = StoreBeingOpened::new(store.path(), None, false)
@@ -356,4 +360,22 @@ pub(super) fn epoch_attributes(store: &Store, name: &str) -> Vec<String> {
     let listed =
         store.home(&tenant(name)).and_then(|tenant_epoch| tenant_epoch.dir.with(|dir| os::xattr_list(dir)));
     listed.unwrap_or_default().into_iter().filter(|name| name.starts_with("user.")).collect()
+}
+
+/// A stand-in has reported a value as absent, and the store serves again. A protected value stays until its unlink.
+fn miss_in_stand_in(store: &std::sync::Arc<crate::store::Store>, path: &Path) -> Result<()> {
+    let id = node(store, path)?;
+    let identity = store.identity(id)?;
+    let is_unevictable = store.stand_in_transfer().is_unevictable(id);
+    let dir = tempfile::tempdir().unwrap();
+    let mut names = AbsentNames::read(dir.path().into()).unwrap();
+    names.note(&identity.tenant, &identity.key, Absence::Missed).unwrap();
+    let dropped = store.stand_in_transfer().drop_absent_values(&names, &Default::default());
+    if is_unevictable {
+        assert!(node(store, path).is_ok(), "a miss in the stand-in has cost a value that cannot be evicted");
+        let (parent, name) = store.tree().parent_and_name(id)?;
+        return store.unlink(parent, &name);
+    }
+    // The value is gone even if the sync has failed afterwards.
+    if node(store, path).is_err() { Ok(()) } else { dropped }
 }

@@ -1,0 +1,73 @@
+//! While the store is being opened, its stand-in copies a small file at the first lookup, and so tells the truth about it.
+//!
+//! Programs keep their settings and stamps in such files. A script that missed the stamp of the old weights would write
+//! the new one beside their values. The copy counts as a put, so the store later takes it in place of its own.
+
+use std::fs::File;
+
+use super::StandInTransfer;
+use super::files::MAX_FILES_COPIED_FROM_STAND_IN;
+use crate::error::Result;
+use crate::format::layout;
+use crate::key::{Digest, Key, RecordKind, is_temporary_name};
+use crate::os::{self, Dir};
+use crate::store::disk::checksum::read_sum;
+use crate::store::disk::horizon::is_whole_before_recovery;
+use crate::store::disk::record_file::{RecordValidationResult, validate_record_file};
+use crate::store::disk::superseded::StoreBeingOpened;
+use crate::store::index::NodeId;
+use crate::store::lifetimes::ttl::own_ttl;
+use crate::store::metering::verdict::MAX_STAND_IN_STORE_FILE_BYTES;
+use crate::store::removal::kept_directories::acls_in;
+
+impl StandInTransfer {
+    /// Copies the real store's value of this name, if it is small and the store would serve it. The caller has checked
+    /// that the value is not protected.
+    pub(crate) fn copy_small_file_from_real_store(&self, dir: NodeId, name: &[u8]) -> Result<()> {
+        let Some(opening) = self.disk.health().opening.get() else { return Ok(()) };
+        if !opening.has_current_values || is_temporary_name(name) {
+            return Ok(());
+        }
+        let tenant_epoch = self.records.tenant_epoch_of(dir)?;
+        let tenant = &tenant_epoch.tenant;
+        let key = self.key_below(dir, name)?;
+        let Some(file) = self.open_real_store_record(dir, &key, RecordKind::File)? else { return Ok(()) };
+        let attr = os::stat(&file)?;
+        // A copy would begin its time to live anew.
+        let expires = self.tree.tenant_limits(tenant)?.ttl_seconds.is_some() || own_ttl(&file)?.is_some();
+        if attr.size_bytes > MAX_STAND_IN_STORE_FILE_BYTES || expires {
+            return Ok(());
+        }
+        let _alone = opening.learning.lock();
+        let is_outdated = opening.is_listed_as_superseded(tenant, &key)
+            || self.was_told_absent(tenant, &key, RecordKind::File);
+        if is_outdated || opening.superseded_count(tenant) >= MAX_FILES_COPIED_FROM_STAND_IN {
+            return Ok(());
+        }
+        let Some(kind) = self.kind_of_sound_record(opening, dir, &key, &file)? else { return Ok(()) };
+        if !acls_in(&file)?.is_empty() {
+            self.disk.mark_store_as_having_acls();
+        }
+        let epoch = self.tree.epoch_shown_to_programs(&tenant_epoch);
+        self.put_copy((dir, name), &file, &attr, kind, epoch)
+    }
+
+    /// The kind of a record, if it passes the checks that the store's scan will make.
+    fn kind_of_sound_record(
+        &self,
+        opening: &StoreBeingOpened,
+        dir: NodeId,
+        key: &Key,
+        file: &File,
+    ) -> Result<Option<RecordKind>> {
+        let home = self.records.tenant_epoch_of(dir)?;
+        let digest = Digest::of(&home.tenant, key.as_bytes(), RecordKind::File);
+        let judged = validate_record_file(file, os::stat(file)?, &home.tenant, home.epoch, digest)?;
+        let RecordValidationResult::Valid { record, key: found } = judged else { return Ok(None) };
+        let sum = read_sum(file)?.0;
+        let is_intact =
+            found == *key && !record.editing && record.checksum.is_none_or(|stored| stored == sum);
+        let data = Dir::open_root(&opening.path.join(layout::DATA))?;
+        Ok((is_intact && is_whole_before_recovery(&data, file)?).then_some(record.kind))
+    }
+}
