@@ -150,21 +150,21 @@ fn a_pool_gives_no_removed_byte() {
 }
 
 #[test]
-fn a_pool_from_before_a_crash_gives_no_removed_byte() {
+fn a_removal_revokes_a_pool_from_before_a_crash() {
     if !crate::machine::can_hand_over() {
         return;
     }
     crate::host::on_a_host(&format!(
         r#"$F mount $S $R --supervise; R=$R S=$S python3 <<'PY'
-import os
+import errno, json, os
 R = os.environ['R']
 {POOLS}
 fd = pool('default/pool', os.O_CREAT | os.O_EXCL)
 os.kill(int(open(os.environ['S'] + '/lock').read()), 9)
 assert os.system('for try in 1 2; do echo remove-all tenant=default wait=60s > $R/.fencefs/control && exit; done') == 0
 try: found = os.pread(fd, 5, 0)
-except OSError: found = None
-assert found is None, found
+except OSError as e: found = e.errno
+assert found == (errno.EIO if json.load(open(R + '/.fencefs/status'))['passthrough'] else errno.ESTALE), found
 PY
            $F umount $R"#
     ));
