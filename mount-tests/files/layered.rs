@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::fs::{CWD, RenameFlags, XattrFlags, renameat_with, setxattr};
 use rustix::process::{Signal, kill_process};
 
 use crate::harness::{Builder, Mount, can_mount, each, each_with, wait_for_end, wait_until};
@@ -118,7 +118,7 @@ fn a_put_whose_first_part_was_lost_in_a_crash_is_not_published() {
 }
 
 #[test]
-fn a_crash_refuses_only_the_sparse_file_whose_writer_it_interrupted() {
+fn a_crash_refuses_only_the_files_whose_writers_it_interrupted() {
     if can_hand_over() {
         each_with(
             |b| b.arg("--supervise"),
@@ -136,6 +136,8 @@ fn a_crash_refuses_only_the_sparse_file_whose_writer_it_interrupted() {
                 drop(unwritten);
                 let keys = ["sparse", "interrupted", "new"];
                 keys.iter().for_each(|key| write_layer(m, key, 3));
+                // The file has no hole that would show the loss.
+                write_layer(m, "interrupted", 2);
                 let refused = Err(ErrorKind::NotFound);
                 assert_eq!(keys.map(|key| rename(m, key)), [Ok(()), refused, refused]);
             },
@@ -174,6 +176,67 @@ fn a_put_is_refused_however_its_first_part_came_and_its_next_part_comes() {
         open(m, "open").write_all_at(b"part", 4).unwrap();
         assert_eq!(["left", "claimed", "open"].map(|key| rename(m, key)), [Err(ErrorKind::NotFound); 3]);
     });
+}
+
+#[test]
+fn a_put_that_goes_on_with_a_file_of_an_earlier_mount_is_refused() {
+    each(|m| {
+        let keys = ["resumed", "pinned", "restarted", "untouched"];
+        keys.iter().for_each(|key| write_layer(m, key, 0));
+        m.wait_for_rest();
+        setxattr(m.key("pinned.tmp"), "user.fencefs.pin", b"1", XattrFlags::empty()).unwrap();
+        m.remount();
+        fs::write(m.key("restarted.tmp"), [1; PART_BYTES]).unwrap();
+        keys[..3].iter().for_each(|key| write_layer(m, key, 1));
+        let refused = Err(ErrorKind::NotFound);
+        assert_eq!(keys.map(|key| rename(m, key)), [refused, refused, Ok(()), Ok(())]);
+        assert_eq!(["resumed.tmp", "pinned.tmp"].map(|key| m.key(key).exists()), [false, true]);
+    });
+}
+
+#[test]
+fn a_plain_tenant_renames_a_file_of_an_earlier_mount() {
+    each(|m| {
+        setxattr(m.key(""), "user.fencefs.writes", b"plain", XattrFlags::empty()).unwrap();
+        append(m, "key");
+        m.remount();
+        append(m, "key");
+        assert_eq!(rename(m, "key"), Ok(()));
+    });
+}
+
+#[test]
+fn a_claim_with_o_excl_hides_no_loss() {
+    each(|m| {
+        let unfinished = open(m, "key");
+        m.control("remove-all tenant=default wait=60s").0.unwrap();
+        drop(unfinished);
+        File::create_new(m.key("key.tmp")).unwrap().write_all(b"second writer").unwrap();
+        assert_eq!(rename(m, "key"), Err(ErrorKind::NotFound));
+    });
+}
+
+/// The deep directory makes a thousand files fill the list.
+#[test]
+fn a_tenant_that_overflows_the_list_costs_only_its_own_renames() {
+    let Some(m) = can_mount().then(|| Builder::new().arg("--supervise").mount()) else { return };
+    write_layer(&m, "lost", 0);
+    m.control("remove-all tenant=default wait=60s").0.unwrap();
+    let deep = format!("../busy/{}", "d/".repeat(1000));
+    fs::create_dir_all(m.key(&deep)).unwrap();
+    write_layer(&m, "../busy/forgotten", 0);
+    let mut peer = m.peer();
+    peer.run(&format!("os.chdir(M + '/{deep}')"));
+    peer.run("for n in range(1100): write(f'{n}.tmp', b'x')");
+    drop(peer);
+    m.control("remove-all tenant=busy wait=60s").0.unwrap();
+    if can_hand_over() {
+        kill_daemon(&m);
+    }
+    let keys = ["lost", "new", "../busy/forgotten"];
+    keys.iter().for_each(|key| write_layer(&m, key, 1));
+    let refused = Err(ErrorKind::NotFound);
+    assert_eq!(keys.map(|key| rename(&m, key)), [refused, Ok(()), refused]);
 }
 
 #[test]

@@ -120,9 +120,6 @@ impl FileCloser {
             return reply.error(errno(&e));
         }
         let Some(writing) = handle.writing.clone() else {
-            handle.edits.inspect(|id| {
-                self.publisher.note_temp_file_edited_in_place(*id, UnfinishedPutState::after_successful_close)
-            });
             if handle.edits.is_some_and(|id| self.syncs_at_close(id)) {
                 let attributes = Arc::clone(&self.attributes);
                 return self.workers.run(move || {
@@ -153,7 +150,7 @@ impl FileCloser {
                            done: Result<(FlushOutcome, Option<Error>)>| match done {
             Ok((_, Some(refusal))) if value.is_staged() => reply.error(errno(&refusal)),
             Ok((FlushOutcome { stale, is_prepared }, _)) => {
-                closer.publisher.note_temp_file_closed(&value, attr.size_bytes);
+                closer.publisher.note_temp_file_closed(&value);
                 let later = Arc::clone(closer);
                 let tenant_epoch = Arc::clone(&value.tenant_epoch);
                 let succeed = move || match is_prepared {

@@ -28,6 +28,16 @@ impl HashedKeyPath {
         digests.collect::<Option<_>>().map(HashedKeyPath)
     }
 
+    /// The digest of the tenant's name.
+    pub(super) fn tenant(&self) -> u64 {
+        self.0.first().copied().unwrap_or_default()
+    }
+
+    /// The path of the tenant's directory.
+    pub(super) fn tenant_path(&self) -> Self {
+        HashedKeyPath([self.tenant()].into())
+    }
+
     pub(super) fn depth(&self) -> usize {
         self.0.len()
     }

@@ -4,6 +4,7 @@
 //! directories that are being renamed, and moves their puts to those paths.
 
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use parking_lot::MutexGuard;
 
@@ -13,7 +14,7 @@ use crate::fuse::inodes::journal::InodeNumberJournal;
 use crate::fuse::inodes::lines::InodeJournalLine;
 use crate::fuse::inodes::put_name::HashedKeyPath;
 use crate::fuse::inodes::unfinished::{
-    OldAndNewDirectoryPath, PutPathAndNewState, TempFileDataLoss, UnfinishedPutState, UnfinishedPuts,
+    OldAndNewDirectoryPath, PutPathAndNewState, UnfinishedPutState, UnfinishedPuts,
 };
 use crate::fuse::writes::EntryName;
 use crate::store::NodeId;
@@ -71,6 +72,19 @@ impl LockedUnfinishedPuts<'_> {
 
     fn hashed_path_of_entry(&mut self, at: &EntryName) -> Option<HashedKeyPath> {
         Some(self.path_of(at.dir)?.join(&at.name))
+    }
+
+    fn state_of(&mut self, name: &HashedKeyPath) -> Option<UnfinishedPutState> {
+        if let Some(change) = self.puts.list.plan_end_of_overflow(name, Instant::now()) {
+            self.apply(vec![change]);
+        }
+        self.puts.list.get(name)
+    }
+
+    fn make_room(&mut self) {
+        while let Some(changes) = self.puts.list.plan_to_forget_one(Instant::now()) {
+            self.apply(changes);
+        }
     }
 
     fn apply(&mut self, changes: Vec<PutPathAndNewState>) {
@@ -132,12 +146,12 @@ impl InodeNumberMap {
     }
 
     /// Whether the temporary file with this name may have lost some of its data.
-    pub(in crate::fuse) fn data_loss_of_temp_file(&self, at: &EntryName) -> TempFileDataLoss {
+    pub(in crate::fuse) fn may_temp_file_lack_part(&self, at: &EntryName) -> bool {
         if !self.puts.lock().list.has_any_lost_data() {
-            return TempFileDataLoss::None;
+            return false;
         }
-        let put = self.lock_puts_and_hash_path(at).and_then(|(locked, name)| locked.puts.list.get(&name));
-        put.unwrap_or_default().loss
+        let put = self.lock_puts_and_hash_path(at).and_then(|(mut locked, name)| locked.state_of(&name));
+        put.is_some_and(|put| put.may_lack_part)
     }
 
     /// Changes the state of a put. Call this before its writer gets the reply.
@@ -147,12 +161,13 @@ impl InodeNumberMap {
         change: impl FnOnce(Option<UnfinishedPutState>) -> Option<UnfinishedPutState>,
     ) {
         let Some((mut locked, name)) = self.lock_puts_and_hash_path(at) else { return };
-        let before = locked.puts.list.get(&name);
+        let before = locked.state_of(&name);
         let after = change(before);
         if after == before {
             return;
         }
         locked.apply(vec![(name, after)]);
+        locked.make_room();
         self.unlock_puts_and_compact_journal(locked);
     }
 
@@ -172,6 +187,7 @@ impl InodeNumberMap {
         if let Some(begun) = begun {
             let mut locked = self.lock_unfinished_puts();
             locked.end_directory_rename(id, begun);
+            locked.make_room();
             self.ended_moves.fetch_add(1, Ordering::Release);
             self.unlock_puts_and_compact_journal(locked);
         }

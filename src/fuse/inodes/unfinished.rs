@@ -3,33 +3,25 @@
 //! If a program creates a temporary file that is on this list, fencefs must have dropped the old file. So removals,
 //! evictions and crashes need not update the list. It has only name digests, and the journal passes it to the next daemon.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::time::{Duration, Instant};
 
 use super::put_name::HashedKeyPath;
 
-/// Beyond this many unfinished puts, the oldest is forgotten. A deleted file stays listed until its name is used again.
+/// The most unfinished puts that are listed. A deleted file stays listed until its name is used again.
 const MAX_TRACKED_PUTS: usize = 65_536;
-/// The most path components of all listed names together. Only very deep directories reach this bound.
-const MAX_TOTAL_PATH_COMPONENTS: usize = 16 * MAX_TRACKED_PUTS;
-
-/// Whether a temporary file has lost some of the data that was written to it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::fuse) enum TempFileDataLoss {
-    #[default]
-    None,
-    /// A call has failed. The file has a hole, unless its writer has written that part again.
-    Possible,
-    /// The daemon has dropped an earlier file of this name.
-    Certain,
-}
+/// A row weighs as much as its path has components, but at least this much.
+const MIN_ROW_WEIGHT: usize = 16;
+const MAX_TOTAL_WEIGHT: usize = MIN_ROW_WEIGHT * MAX_TRACKED_PUTS;
+/// In a crowded list, a put that has not changed for this long counts as abandoned.
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 
 /// The state of a put whose temporary file is not renamed or unlinked yet.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::fuse) struct UnfinishedPutState {
-    pub(in crate::fuse) loss: TempFileDataLoss,
-    /// A close has succeeded after a write, so the writer relies on the file's content.
-    was_closed: bool,
+    /// The daemon cannot vouch for everything that was written to the file.
+    pub(in crate::fuse) may_lack_part: bool,
     /// The opens for writing that have not had their last close.
     writers: u32,
 }
@@ -37,20 +29,17 @@ pub(in crate::fuse) struct UnfinishedPutState {
 impl UnfinishedPutState {
     /// The state of a put whose temporary file has lost no data and has been closed by all its writers.
     pub(in crate::fuse) const WHOLE_AND_CLOSED: UnfinishedPutState =
-        UnfinishedPutState { loss: TempFileDataLoss::None, was_closed: true, writers: 0 };
+        UnfinishedPutState { may_lack_part: false, writers: 0 };
+    /// The state of a put of which the list has no record.
+    pub(in crate::fuse) const UNKNOWN: UnfinishedPutState =
+        UnfinishedPutState { may_lack_part: true, writers: 0 };
 
-    /// The state after a create with the open(2) `flags`.
+    /// The state after a create. If the name is listed, its file was dropped, unless the writer discards it anyway.
     pub(in crate::fuse) fn after_create(
         before: Option<UnfinishedPutState>,
-        flags: i32,
+        truncates: bool,
     ) -> UnfinishedPutState {
-        // O_TRUNC would have emptied the dropped file anyway. O_EXCL would have failed on it, if it was ever closed.
-        let lacks_part = before.is_some_and(|put| {
-            let was_relied_on = put.was_closed || put.loss == TempFileDataLoss::Certain;
-            flags & libc::O_TRUNC == 0 && (flags & libc::O_EXCL == 0 || was_relied_on)
-        });
-        let loss = if lacks_part { TempFileDataLoss::Certain } else { TempFileDataLoss::None };
-        UnfinishedPutState { loss, was_closed: false, writers: 1 }
+        UnfinishedPutState { may_lack_part: before.is_some() && !truncates, writers: 1 }
     }
 
     pub(in crate::fuse) fn after_reopen(self) -> UnfinishedPutState {
@@ -62,39 +51,27 @@ impl UnfinishedPutState {
         UnfinishedPutState { writers: self.writers.saturating_sub(1), ..self }
     }
 
-    /// The state after a successful close. The writer still counts, since it may have closed only a duplicate descriptor.
-    pub(in crate::fuse) fn after_successful_close(self) -> UnfinishedPutState {
-        UnfinishedPutState { was_closed: true, ..self }
-    }
-
     /// The state after a writer's open file has become unusable, so that some of its writes may have failed.
     pub(in crate::fuse) fn after_writer_lost_its_file(self) -> UnfinishedPutState {
-        UnfinishedPutState { loss: self.loss.max(TempFileDataLoss::Possible), ..self }
+        UnfinishedPutState { may_lack_part: true, ..self }
     }
 
     /// Combines two states into one that refuses a rename whenever either of them would.
     fn merged_pessimistically(self, other: Option<UnfinishedPutState>) -> UnfinishedPutState {
         let Some(other) = other else { return self };
         UnfinishedPutState {
-            loss: self.loss.max(other.loss),
-            was_closed: self.was_closed || other.was_closed,
+            may_lack_part: self.may_lack_part || other.may_lack_part,
             writers: self.writers.max(other.writers),
         }
     }
 
-    /// Encodes the state as a number for the journal.
+    /// Encodes the state as a number for the journal. Release 0.8.0 also writes the bits 1 (a loss) and 4 (a close).
     pub(super) fn to_number(self) -> u64 {
-        u64::from(self.writers) << 3 | u64::from(self.was_closed) << 2 | self.loss as u64
+        u64::from(self.writers) << 3 | u64::from(self.may_lack_part) << 1
     }
 
     pub(super) fn of_number(number: u64) -> Option<UnfinishedPutState> {
-        let loss = *[TempFileDataLoss::None, TempFileDataLoss::Possible, TempFileDataLoss::Certain]
-            .get((number & 3) as usize)?;
-        Some(UnfinishedPutState {
-            loss,
-            was_closed: number & 4 != 0,
-            writers: (number >> 3).try_into().ok()?,
-        })
+        Some(UnfinishedPutState { may_lack_part: number & 3 != 0, writers: (number >> 3).try_into().ok()? })
     }
 }
 
@@ -104,47 +81,106 @@ pub(super) type PutPathAndNewState = (HashedKeyPath, Option<UnfinishedPutState>)
 /// A directory's path before and after a rename.
 pub(super) type OldAndNewDirectoryPath = (HashedKeyPath, HashedKeyPath);
 
+#[derive(Debug)]
+struct Row {
+    name: HashedKeyPath,
+    put: UnfinishedPutState,
+    /// When the row last changed, or when this daemon read it from the journal.
+    changed: Instant,
+}
+
+impl Row {
+    fn weight(&self) -> usize {
+        self.name.depth().max(MIN_ROW_WEIGHT)
+    }
+
+    fn is_abandoned(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.changed) > LONGEST_PAUSE
+    }
+}
+
 /// The unfinished puts of a mount. Each has a sequence number, which rises with every change.
+///
+/// A row under a tenant's own path says that the list has overflowed, and has forgotten a put of that tenant.
 #[derive(Debug, Default)]
 pub(super) struct UnfinishedPuts {
     sequences: BTreeMap<HashedKeyPath, u64>,
-    oldest_first: BTreeMap<u64, (HashedKeyPath, UnfinishedPutState)>,
+    oldest_first: BTreeMap<u64, Row>,
+    /// The digest of each row's tenant, with the row's sequence number.
+    by_tenant: BTreeSet<(u64, u64)>,
+    tenant_weights: BTreeMap<u64, usize>,
     last_sequence: u64,
-    components: usize,
+    weight: usize,
     /// How many of the puts may have lost data.
     losses: usize,
 }
 
-tables!(UnfinishedPuts { sequences, oldest_first });
+tables!(UnfinishedPuts { sequences, oldest_first, by_tenant, tenant_weights });
 
 impl UnfinishedPuts {
+    fn row(&self, name: &HashedKeyPath) -> Option<&Row> {
+        self.oldest_first.get(self.sequences.get(name)?)
+    }
+
+    /// A put's state. After an overflow, every name of the tenant may be that of a forgotten put.
     pub(super) fn get(&self, name: &HashedKeyPath) -> Option<UnfinishedPutState> {
-        self.oldest_first.get(self.sequences.get(name)?).map(|(_, put)| *put)
+        let overflow = || self.has_any_lost_data().then(|| self.row(&name.tenant_path()))?;
+        self.row(name).or_else(overflow).map(|row| row.put)
     }
 
     /// Sets a put's state. `None` ends the put.
     pub(super) fn set(&mut self, name: HashedKeyPath, put: Option<UnfinishedPutState>) {
         self.remove(&name);
         let Some(put) = put else { return };
-        while (self.count() >= MAX_TRACKED_PUTS || self.components >= MAX_TOTAL_PATH_COMPONENTS)
-            && let Some((_, (oldest, _))) = self.oldest_first.first_key_value()
-        {
-            self.remove(&oldest.clone());
-        }
+        let row = Row { name, put, changed: Instant::now() };
         self.last_sequence += 1;
-        self.components += name.depth();
-        self.losses += usize::from(put.loss != TempFileDataLoss::None);
-        self.sequences.insert(name.clone(), self.last_sequence);
-        self.oldest_first.insert(self.last_sequence, (name, put));
+        self.weight += row.weight();
+        *self.tenant_weights.entry(row.name.tenant()).or_default() += row.weight();
+        self.losses += usize::from(put.may_lack_part);
+        self.by_tenant.insert((row.name.tenant(), self.last_sequence));
+        self.sequences.insert(row.name.clone(), self.last_sequence);
+        self.oldest_first.insert(self.last_sequence, row);
     }
 
     fn remove(&mut self, name: &HashedKeyPath) {
-        if let Some(sequence) = self.sequences.remove(name)
-            && let Some((_, put)) = self.oldest_first.remove(&sequence)
-        {
-            self.components -= name.depth();
-            self.losses -= usize::from(put.loss != TempFileDataLoss::None);
+        let Some(sequence) = self.sequences.remove(name) else { return };
+        let Some(row) = self.oldest_first.remove(&sequence) else { return };
+        self.by_tenant.remove(&(name.tenant(), sequence));
+        self.weight -= row.weight();
+        self.losses -= usize::from(row.put.may_lack_part);
+        let tenant_weight = self.tenant_weights.entry(name.tenant()).or_default();
+        *tenant_weight -= row.weight();
+        if *tenant_weight == 0 {
+            self.tenant_weights.remove(&name.tenant());
         }
+    }
+
+    /// Returns the update that ends an overflow of this name's tenant, once the forgotten puts count as abandoned.
+    pub(super) fn plan_end_of_overflow(
+        &self,
+        name: &HashedKeyPath,
+        now: Instant,
+    ) -> Option<PutPathAndNewState> {
+        let overflow = self.has_any_lost_data().then(|| self.row(&name.tenant_path()))??;
+        overflow.is_abandoned(now).then(|| (overflow.name.clone(), None))
+    }
+
+    /// Returns the updates that forget the oldest put of the tenant that takes most of a crowded list. `None` if there is room.
+    pub(super) fn plan_to_forget_one(&self, now: Instant) -> Option<Vec<PutPathAndNewState>> {
+        // Abandoned puts go early, because the next daemon will not know their age.
+        if self.weight <= MAX_TOTAL_WEIGHT / 2 {
+            return None;
+        }
+        let (&tenant, _) = self.tenant_weights.iter().max_by_key(|(_, weight)| **weight)?;
+        let sequences = self.by_tenant.range((tenant, 0)..=(tenant, u64::MAX));
+        let mut rows = sequences.filter_map(|(_, sequence)| self.oldest_first.get(sequence));
+        let oldest = rows.find(|row| row.name.depth() > 1 || row.is_abandoned(now))?;
+        let forget = (oldest.name.clone(), None);
+        if oldest.is_abandoned(now) {
+            return Some(vec![forget]);
+        }
+        let overflow = (oldest.name.tenant_path(), Some(UnfinishedPutState::UNKNOWN));
+        (self.weight > MAX_TOTAL_WEIGHT).then(|| vec![overflow, forget])
     }
 
     /// Returns the updates that give unfinished puts their new paths, after the simultaneous directory renames `moves`.
@@ -196,8 +232,8 @@ impl UnfinishedPuts {
 
     /// Notes that the files which were open under the last daemon can no longer be written.
     pub(super) fn mark_earlier_daemons_writers_lost(&mut self) {
-        for (_, put) in self.oldest_first.values_mut().filter(|(_, put)| put.writers > 0) {
-            self.losses += usize::from(put.loss == TempFileDataLoss::None);
+        for Row { put, .. } in self.oldest_first.values_mut().filter(|row| row.put.writers > 0) {
+            self.losses += usize::from(!put.may_lack_part);
             *put = UnfinishedPutState { writers: 0, ..put.after_writer_lost_its_file() };
         }
     }
@@ -217,7 +253,8 @@ impl UnfinishedPuts {
         most: usize,
     ) -> Vec<(HashedKeyPath, UnfinishedPutState)> {
         let after = self.oldest_first.range((Bound::Excluded(*last), Bound::Unbounded));
-        after.take(most).inspect(|(sequence, _)| *last = **sequence).map(|(_, put)| put.clone()).collect()
+        let batch = after.take(most).inspect(|(sequence, _)| *last = **sequence);
+        batch.map(|(_, row)| (row.name.clone(), row.put)).collect()
     }
 }
 
@@ -229,63 +266,80 @@ mod tests {
         HashedKeyPath::new("tenant", path.as_bytes())
     }
 
+    const WHOLE: Option<UnfinishedPutState> = Some(UnfinishedPutState::WHOLE_AND_CLOSED);
+    const UNKNOWN: Option<UnfinishedPutState> = Some(UnfinishedPutState::UNKNOWN);
+
+    fn make_room(puts: &mut UnfinishedPuts, now: Instant) {
+        while let Some(changes) = puts.plan_to_forget_one(now) {
+            changes.into_iter().for_each(|(name, put)| puts.set(name, put));
+        }
+    }
+
+    fn abandon(puts: &mut UnfinishedPuts, prefix: &str, count: usize) {
+        (0..count).for_each(|n| puts.set(name(&format!("{prefix}{n}")), WHOLE));
+    }
+
     #[test]
-    fn a_full_list_forgets_the_put_that_changed_longest_ago() {
+    fn an_overflow_costs_only_the_largest_tenant_and_only_for_a_while() {
+        let now = Instant::now();
         let mut puts = UnfinishedPuts::default();
-        (0..MAX_TRACKED_PUTS)
-            .for_each(|n| puts.set(name(&n.to_string()), Some(UnfinishedPutState::default())));
-        puts.set(name("0"), Some(UnfinishedPutState::WHOLE_AND_CLOSED));
-        puts.set(name("new"), Some(UnfinishedPutState::default()));
-        let found = ["0", "1", "2"].map(|path| puts.get(&name(path)));
-        assert_eq!(
-            found,
-            [Some(UnfinishedPutState::WHOLE_AND_CLOSED), None, Some(UnfinishedPutState::default())]
-        );
+        let neighbours = ["listed", "new"].map(|key| HashedKeyPath::new("neighbour", key.as_bytes()));
+        puts.set(neighbours[0].clone(), WHOLE);
+        abandon(&mut puts, "", MAX_TRACKED_PUTS - 1);
+        make_room(&mut puts, now);
+        assert_eq!(["0", "new"].map(|path| puts.get(&name(path))), [WHOLE, None]);
+
+        abandon(&mut puts, "more", 10);
+        make_room(&mut puts, now);
         assert_eq!(puts.count(), MAX_TRACKED_PUTS);
+        assert_eq!(["0", "new", "more0"].map(|path| puts.get(&name(path))), [UNKNOWN, UNKNOWN, WHOLE]);
+        assert_eq!(neighbours.map(|name| puts.get(&name)), [WHOLE, None]);
+
+        assert_eq!(puts.plan_end_of_overflow(&name("new"), now), None);
+        let (tenant, put) =
+            puts.plan_end_of_overflow(&name("new"), Instant::now() + 2 * LONGEST_PAUSE).unwrap();
+        puts.set(tenant, put);
+        assert_eq!(puts.get(&name("new")), None);
+    }
+
+    #[test]
+    fn abandoned_puts_leave_a_crowded_list_without_an_overflow() {
+        let mut puts = UnfinishedPuts::default();
+        abandon(&mut puts, "", MAX_TRACKED_PUTS / 2 + 1);
+        make_room(&mut puts, Instant::now() + 2 * LONGEST_PAUSE);
+        assert_eq!(["0", "1"].map(|path| puts.get(&name(path))), [None, WHOLE]);
     }
 
     #[test]
     fn a_list_has_losses_exactly_while_one_of_its_puts_does() {
         let mut puts = UnfinishedPuts::default();
-        puts.set(name("open"), Some(UnfinishedPutState::after_create(None, 0)));
-        puts.set(name("closed"), Some(UnfinishedPutState::WHOLE_AND_CLOSED));
+        puts.set(name("open"), Some(UnfinishedPutState::after_create(None, false)));
+        puts.set(name("closed"), WHOLE);
         assert!(!puts.has_any_lost_data());
         puts.mark_earlier_daemons_writers_lost();
-        puts.set(
-            name("closed"),
-            Some(UnfinishedPutState::after_create(Some(UnfinishedPutState::WHOLE_AND_CLOSED), 0)),
-        );
+        puts.set(name("closed"), Some(UnfinishedPutState::after_create(WHOLE, false)));
         puts.set(name("open"), None);
         assert!(puts.has_any_lost_data());
-        (0..MAX_TRACKED_PUTS)
-            .for_each(|n| puts.set(name(&n.to_string()), Some(UnfinishedPutState::WHOLE_AND_CLOSED)));
-        assert!(!puts.has_any_lost_data());
+        puts.set(name("closed"), None);
+        assert!(!puts.has_any_lost_data() && puts.tenant_weights.is_empty() && puts.by_tenant.is_empty());
     }
 
     #[test]
     fn deep_names_fill_the_list_sooner() {
+        let now = Instant::now();
         let mut puts = UnfinishedPuts::default();
-        let directory = "d/".repeat(1022);
-        (0..2000).for_each(|n| {
-            puts.set(name(&format!("{directory}{n}")), Some(UnfinishedPutState::WHOLE_AND_CLOSED))
-        });
-        assert_eq!(puts.count(), MAX_TOTAL_PATH_COMPONENTS / 1024);
+        abandon(&mut puts, &"d/".repeat(1022), 2000);
+        make_room(&mut puts, now);
+        assert_eq!(puts.count(), MAX_TOTAL_WEIGHT / 1024);
     }
 
+    /// The puts differ in their numbers of writers, and the last may lack a part.
     fn list_of(paths: [&str; 3]) -> UnfinishedPuts {
         let mut puts = UnfinishedPuts::default();
-        for (path, loss) in paths.into_iter().zip([
-            TempFileDataLoss::None,
-            TempFileDataLoss::Possible,
-            TempFileDataLoss::Certain,
-        ]) {
-            puts.set(name(path), Some(UnfinishedPutState { loss, ..UnfinishedPutState::default() }));
+        for (path, writers) in paths.into_iter().zip(0..) {
+            puts.set(name(path), Some(UnfinishedPutState { may_lack_part: writers == 2, writers }));
         }
         puts
-    }
-
-    fn losses<const N: usize>(puts: &UnfinishedPuts, paths: [&str; N]) -> [Option<TempFileDataLoss>; N] {
-        paths.map(|path| puts.get(&name(path)).map(|put| put.loss))
     }
 
     #[test]
@@ -293,10 +347,8 @@ mod tests {
         let mut puts = list_of(["a/f", "a/d/f", "b/f"]);
         let moves = [("a/d", "c"), ("a", "b"), ("b", "a")].map(|(from, to)| (name(from), name(to)));
         puts.plan_moves_for_directory_renames(&moves).into_iter().for_each(|(name, put)| puts.set(name, put));
-        assert_eq!(
-            losses(&puts, ["b/f", "c/f", "a/f"]),
-            [TempFileDataLoss::None, TempFileDataLoss::Possible, TempFileDataLoss::Certain].map(Some)
-        );
+        let writers = ["b/f", "c/f", "a/f"].map(|path| puts.get(&name(path)).map(|put| put.writers));
+        assert_eq!(writers, [0, 1, 2].map(Some));
         assert_eq!(puts.count(), 3);
     }
 
@@ -306,7 +358,9 @@ mod tests {
         puts.copy_puts_for_interrupted_renames(
             &[("g", "h"), ("g/x", "g/y")].map(|(from, to)| (name(from), name(to))),
         );
-        assert_eq!(losses(&puts, ["g/x/f", "g/y/f", "h/x/f", "h/y/f"]), [Some(TempFileDataLoss::Certain); 4]);
+        for path in ["g/x/f", "g/y/f", "h/x/f", "h/y/f"] {
+            assert!(puts.get(&name(path)).unwrap().may_lack_part, "{path}");
+        }
         assert_eq!(puts.count(), 5);
     }
 }

@@ -2,64 +2,68 @@
 //!
 //! # A put in several opens (docs/reference/writing.md)
 //!
-//! A removal, a crash, a stand-in, an eviction or an expiry can take a file with `.tmp` in its name before its
-//! rename. An open with O_CREAT then makes an empty file. Unless that open has O_TRUNC, fencefs takes it for the
-//! next part of the same put, and the rename of the new file fails. With O_EXCL, that holds only if the lost file
-//! had been closed.
+//! In an atomic tenant, the mount lists each file with `.tmp` in its name until a program renames or unlinks it.
+//! The rename fails if the list cannot vouch for all that was written to the file, which is so in these cases:
 //!
-//! A file with a hole is also refused if a later open of it has ended with a failed close, or with its daemon.
+//! - The file was created while its name was still listed. A removal, a crash, a stand-in, an eviction or an expiry
+//!   has then taken the earlier file.
+//! - An open of the file for writing has ended with a failed close, or with its daemon.
+//! - The file was opened for writing while it had data but was not listed, as after an unmount.
+//!
+//! A writer that opens the file with O_TRUNC discards the earlier parts itself, and begins a new put.
 //!
 //! A refused rename fails with ENOENT and deletes the temporary file, so the next put under that name succeeds.
+//! If the file is pinned or its tenant never evicts, it stays, and its rename fails until it is replaced.
 //!
-//! The mount remembers the last 65,536 temporary files that no program has renamed or unlinked, or fewer if they
-//! are more than 14 directories deep. It has only digests of their paths, in memory, and these follow the rename
-//! of a directory. It keeps them through reloads, take-overs and restarts by its supervisor, but not through an
-//! unmount, or the death of both the daemon and its supervisor. If a crash interrupts a directory's rename, its puts
-//! count under both paths, so one sound put may be refused.
-
-use std::fs::File;
+//! The list has only digests of paths, in memory, and these follow the rename of a directory. It lasts through
+//! reloads, take-overs and restarts by the supervisor, but not through an unmount, or the death of both the daemon and
+//! its supervisor. If a crash interrupts a directory's rename, its puts count under both paths, so one sound put may be
+//! refused.
+//!
+//! The list holds 65,536 files, or fewer if they are more than 14 directories deep. Only the tenant that has most of
+//! them loses any, so each tenant can rely on an equal share. Once the list is half full, it forgets that tenant's
+//! files which nobody has opened or closed for ten minutes. If it overflows nevertheless, then for ten minutes every
+//! name of that tenant counts as listed.
 
 use super::ValuePublisher;
 use crate::at_once::require_blocking_allowed;
 use crate::error::{Error, Kind, Result};
-use crate::fuse::inodes::unfinished::{TempFileDataLoss, UnfinishedPutState};
+use crate::fuse::inodes::unfinished::UnfinishedPutState;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::state::WriteState;
 use crate::fuse::writes::{EntryName, OpenFileFlags};
 use crate::key::is_temporary_name;
-use crate::os::{self, Hole};
 use crate::store::NodeId;
 
 impl ValuePublisher {
+    fn is_tracked(&self, at: &EntryName) -> bool {
+        is_temporary_name(&at.name) && !self.tree.is_plain(at.dir)
+    }
+
     fn update_unfinished_put(
         &self,
         at: &EntryName,
         change: impl FnOnce(Option<UnfinishedPutState>) -> Option<UnfinishedPutState>,
     ) {
-        if is_temporary_name(&at.name) {
+        if self.is_tracked(at) {
             self.inodes.update_unfinished_put(at, change);
         }
     }
 
     /// Notes that an open has created a file. If it is a temporary file, its state is tracked until its rename.
     pub(crate) fn note_temp_file_created(&self, at: &EntryName, flags: OpenFileFlags) {
-        self.update_unfinished_put(at, |before| Some(UnfinishedPutState::after_create(before, flags.0)));
+        self.update_unfinished_put(at, |before| {
+            Some(UnfinishedPutState::after_create(before, flags.truncates()))
+        });
     }
 
     /// Notes that a temporary file's close is about to succeed. If it was overwritten, earlier data losses are forgotten.
-    pub(crate) fn note_temp_file_closed(&self, writing: &PendingWrite, size_bytes: u64) {
-        // Recording the last close in this same update saves most puts a line in the journal that the next daemon reads.
-        let has_left = writing.state(WriteState::is_closed_awaiting_rename)
-            && writing.try_mark_put_as_no_longer_tracked();
-        let change = |put: UnfinishedPutState| {
-            let put = if has_left { put.after_writers_last_close() } else { put };
-            match (size_bytes, writing.is_for_new_key()) {
-                (0, true) => put,
-                (_, true) => put.after_successful_close(),
-                (_, false) => UnfinishedPutState::WHOLE_AND_CLOSED,
-            }
-        };
-        self.update_unfinished_put(&writing.target_name(), |put| put.map(change));
+    pub(crate) fn note_temp_file_closed(&self, writing: &PendingWrite) {
+        if !writing.is_for_new_key() {
+            self.note_temp_name_has_whole_file(&writing.target_name());
+        } else if writing.state(WriteState::is_closed_awaiting_rename) {
+            self.note_temp_file_last_close(writing);
+        }
     }
 
     /// Notes the last close of a newly created temporary file, so that it no longer counts as having a writer.
@@ -72,10 +76,11 @@ impl ValuePublisher {
     }
 
     /// Notes an open that edits a published temporary file, which an earlier mount may have left.
-    pub(crate) fn note_temp_file_reopened(&self, id: NodeId) {
+    pub(crate) fn note_temp_file_reopened(&self, id: NodeId, size_bytes: u64) {
+        let unlisted =
+            if size_bytes == 0 { UnfinishedPutState::WHOLE_AND_CLOSED } else { UnfinishedPutState::UNKNOWN };
         if let Ok((dir, name)) = self.tree.parent_and_name(id) {
-            let reopen =
-                |put: Option<_>| Some(put.unwrap_or(UnfinishedPutState::WHOLE_AND_CLOSED).after_reopen());
+            let reopen = |put: Option<_>| Some(put.unwrap_or(unlisted).after_reopen());
             self.update_unfinished_put(&EntryName::new(dir, name), reopen);
         }
     }
@@ -101,34 +106,25 @@ impl ValuePublisher {
         self.update_unfinished_put(at, |_| None);
     }
 
-    /// Deletes the temporary file `at` and fails, if data from an earlier open of it was lost. The caller has locked the
+    /// Deletes the temporary file `at` and fails, if it may lack the data of an earlier open. The caller has locked the
     /// name. `own` is the staged value that the rename would publish.
     pub(crate) fn delete_and_refuse_incomplete_temp_file(
         &self,
         at: &EntryName,
         own: Option<&PendingWrite>,
     ) -> Result<()> {
-        let loss = if is_temporary_name(&at.name) {
-            self.inodes.data_loss_of_temp_file(at)
-        } else {
-            TempFileDataLoss::None
-        };
-        if loss == TempFileDataLoss::None || own.is_some_and(|own| !own.is_for_new_key()) {
+        let is_overwrite = own.is_some_and(|own| !own.is_for_new_key());
+        if is_overwrite || !self.is_tracked(at) || !self.inodes.may_temp_file_lack_part(at) {
             return Ok(());
         }
         require_blocking_allowed("a temporary file that may lack a part")?;
         let published = self.records.child(at.dir, &at.name);
-        let Some(id) = own.map(|own| own.node).or(published) else { return Ok(()) };
-        let lacks_part = match own {
-            _ if self.records.is_directory(id) => false,
-            _ if loss == TempFileDataLoss::Certain => true,
-            Some(own) => has_hole(own.file.file_after_write_if_may_block()?)?,
-            None => {
-                self.reader.open_without_hit(id, None)?.map_or(Ok(false), |value| has_hole(&value.file))?
-            }
-        };
-        if !lacks_part {
-            return Ok(());
+        let id = own.map(|own| own.node).or(published);
+        let Some(id) = id.filter(|id| !self.records.is_directory(*id)) else { return Ok(()) };
+        let why = "a temporary file was not renamed, since an earlier part of it may have been dropped";
+        log::info!("{why}");
+        if self.records.keeps_closed_values(id) || self.records.is_pinned(id) {
+            return Err(Error::new(Kind::NotFound, why));
         }
         if published.is_some() {
             self.namespace.unlink(at.dir, &at.name)?;
@@ -137,13 +133,6 @@ impl ValuePublisher {
         self.stop_tracking_temp_file(at);
         self.cache.invalidate_listing(at.dir);
         self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
-        let why = "a temporary file was not renamed, since an earlier part of it was dropped";
-        log::info!("{why}");
         Err(Error::new(Kind::NotFound, why))
     }
-}
-
-fn has_hole(file: &File) -> Result<bool> {
-    let size_bytes = os::stat(file)?.size_bytes;
-    Ok(size_bytes > 0 && os::seek_hole(file, Hole::Hole, 0)? < size_bytes)
 }
