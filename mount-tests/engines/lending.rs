@@ -52,7 +52,9 @@ fn after_a_crash_a_value_is_lent_only_once_an_open_has_verified_it() {
     let Some(mut m) = lending(Builder::new().arg("--checksum").arg("on")) else { return };
     let mut a = client(&m);
     a.run("write(M + '/k', b'v'); write(M + '/damaged', b'v')");
-    m.remount();
+    m.umount();
+    m.set_arg("--checksum", "off");
+    m.mount();
     std::fs::write(m.record_of("damaged"), b"x").unwrap();
     m.crash();
     a.run("channel = Channel(M); assert channel.read(['k']) == channel.read(['damaged']) == ['EAGAIN']");

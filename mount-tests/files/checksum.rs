@@ -1,5 +1,5 @@
-//! `--checksum on`: each record has the XXH3-64 of its content however it was written, and one whose content is
-//! another is never served after a crash.
+//! With `--checksum on`, each record has the XXH3-64 of its content however it was written, and one whose content is
+//! another is never served. Without the option, a record has the checksum that its writer states.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -7,7 +7,8 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::harness::{Builder, Mount, each_with};
+use crate::harness::{Builder, Mount, each, each_with};
+use crate::peer::Peer;
 
 fn summed(builder: Builder) -> Builder {
     builder.arg("--checksum").arg("on")
@@ -188,6 +189,83 @@ fn a_byte_that_changes_on_the_drive_is_never_served() {
         flip(&m.record_of("k"), 1_234_567);
         assert_eq!(p.error("read(M + '/k')"), "ENOENT");
         assert_eq!(m.status_number("quarantined"), 1);
+    });
+}
+
+#[test]
+fn a_changed_byte_is_not_served_beside_an_earlier_reader() {
+    each_with(summed, |m| {
+        let mut p = m.peer();
+        p.run("write(M + '/k', bytes(2 << 20))");
+        has_its_sum(m, "k");
+        p.run("held = os.open(M + '/k', os.O_RDONLY)");
+        flip(&m.record_of("k"), 1_234_567);
+        assert_eq!(p.error("read(M + '/k')"), "ENOENT");
+    });
+}
+
+/// Defines `put`, which writes a value, states its checksum and returns the open descriptor.
+fn define_put(p: &mut Peer) {
+    p.run(&format!("SUM = 'user.fencefs.checksum'; digits = b'{:016x}'", xxh3_64(b"value")));
+    p.run("def put(key):\n fd = os.open(M + key, os.O_CREAT | os.O_WRONLY); os.write(fd, b'value'); os.setxattr(fd, SUM, digits); return fd");
+}
+
+#[test]
+fn a_stated_checksum_lasts_until_the_value_changes() {
+    for writes in ["atomic", "plain"] {
+        each(|m| {
+            let (mut p, mut other) = (m.peer(), m.peer());
+            define_put(&mut p);
+            p.run(&format!("os.setxattr(M, 'user.fencefs.writes', b'{writes}')"));
+            p.run("for key in ['/closed', '/a.tmp', '/edited', '/cut', '/replaced']: os.close(put(key))");
+            p.run("os.rename(M + '/a.tmp', M + '/renamed')");
+            p.run("fd = put('/grown'); os.write(fd, b'more'); os.close(fd)");
+            p.run("fd = put('/shared'); os.fsync(fd)");
+            for key in ["edited", "shared"] {
+                other.run(&format!(
+                    "fd = os.open(M + '/{key}', os.O_WRONLY); os.write(fd, b'V'); os.close(fd)"
+                ));
+            }
+            other.run(
+                "os.truncate(M + '/cut', 2); os.truncate(M + '/cut', 5); write(M + '/replaced', b'other')",
+            );
+            p.run("os.close(fd)");
+            for key in ["closed", "renamed"] {
+                has_its_sum(m, key);
+                p.run(&format!("assert os.getxattr(M + '/{key}', SUM) == digits"));
+            }
+            for key in ["edited", "cut", "replaced", "grown", "shared"] {
+                assert_eq!(p.error(&format!("os.getxattr(M + '/{key}', SUM)")), "ENODATA", "{writes}: {key}");
+            }
+        });
+    }
+}
+
+#[test]
+fn only_a_writer_states_a_checksum_and_a_reader_gets_that_of_its_own_value() {
+    each(|m| {
+        let mut p = m.peer();
+        define_put(&mut p);
+        p.run("fd = put('/k')");
+        for text in ["b''", "b'1'", "b'+' + digits[1:]", "digits + b'0'", "b'\\xff' * 16"] {
+            assert_eq!(p.error(&format!("os.setxattr(fd, SUM, {text})")), "EINVAL", "{text}");
+        }
+        p.run("os.close(fd)");
+        has_its_sum(m, "k");
+        assert_eq!(p.error("os.setxattr(M + '/k', SUM, digits)"), "EPERM");
+        p.run("held = os.open(M + '/k', os.O_RDONLY)");
+        m.peer().run("write(M + '/k', b'other')");
+        p.run("assert os.getxattr(held, SUM) == digits");
+    });
+}
+
+#[test]
+fn a_mount_that_sums_ignores_a_wrong_statement() {
+    each_with(summed, |m| {
+        let mut p = m.peer();
+        define_put(&mut p);
+        p.run("digits = b'0' * 16; os.close(put('/k'))");
+        has_its_sum(m, "k");
     });
 }
 

@@ -1,7 +1,7 @@
 //! A value that may have lost data is never published. A refusal that lost nothing costs nothing.
 
-use crate::harness::{Builder, can_mount, each_with};
-use crate::machine::has_linux;
+use crate::harness::{BINARY, Builder, can_mount, each_with, has_program};
+use crate::machine::{can_mount_images, has_linux};
 use crate::space::full_disk::{on_disk, shipped_on_disk};
 
 /// Linux reports a writeback error once, so the close would find nothing wrong.
@@ -24,6 +24,38 @@ fn a_failed_sync_fails_every_later_call() {
             }
         },
     );
+}
+
+/// A thin disk has no room for the value's data. After the first read has failed to write it back, XFS would give the
+/// second read zeros.
+#[test]
+fn a_value_that_cannot_be_written_back_is_a_miss_for_direct_readers() {
+    if !can_mount_images() || !has_program("mkfs.xfs") {
+        return;
+    }
+    let script = format!(
+        r#"set -e; F={BINARY}; D=$W/mnt/default; mkdir $W/thin $W/disk $W/mnt
+           trap '$F umount --lazy $W/mnt || true; umount --lazy $W/disk $W/thin' EXIT
+           mount -t tmpfs -o size=100M,huge=never thin $W/thin; truncate -s 320M $W/thin/img
+           mkfs.xfs -q $W/thin/img; mount -o loop $W/thin/img $W/disk; $F mount $W/disk/store $W/mnt --size 32MiB
+           python3 - $D $W/thin/filler <<'PY'
+import contextlib, mmap, os, subprocess, sys
+keys, filler = sys.argv[1:]
+value = b'v' * (4 << 20)
+with open(keys + '/k', 'wb') as f: f.write(value)
+held = os.open(keys + '/k', os.O_RDONLY)
+with open(filler, 'wb') as f: subprocess.run(['cat', '/dev/zero'], stdout=f, stderr=subprocess.DEVNULL)
+readers = []
+for _ in range(2):
+    with contextlib.suppress(FileNotFoundError): readers.append(os.open(keys + '/k', os.O_RDONLY | os.O_DIRECT))
+# If the periodic sync came first, the value is whole. Otherwise nobody may have it open.
+for fd in readers:
+    buffer = mmap.mmap(-1, len(value))
+    assert os.preadv(fd, [buffer], 0) == len(value) and buffer[:] == value
+os.remove(filler)
+PY"#
+    );
+    Builder::new().mount().shell(&script).ok();
 }
 
 #[test]

@@ -134,13 +134,15 @@ struct fencefs_find {
  * - ENOTTY: The descriptor is not that of a `by-key` directory, or the daemon is of version 0.3.0 or older.
  */
 
-/* Loading keys. Make these calls on the keys' directory, with file names in `keys` and no flags. */
+/* Loading keys. Make these calls on the keys' directory, with file names in `keys`. */
 
 #define FENCEFS_IOC_LOOK_UP _IOWR(0xFC, 5, struct fencefs_find)
 /* Returns the number of a new channel. */
 #define FENCEFS_IOC_CONNECT _IOR(0xFC, 6, uint64_t)
 /* Takes the channel's number in `has_ttl`. */
 #define FENCEFS_IOC_BORROW _IOWR(0xFC, 7, struct fencefs_find)
+/* The only flag of `BORROW`. `LOOK_UP` has none. */
+#define FENCEFS_BORROW_UNVERIFIED 1
 
 /*
  * - `LOOK_UP` tells which of the names have a value. The daemon answers from its index in memory. A missing
@@ -156,6 +158,9 @@ struct fencefs_find {
  *   number in the field `has_ttl`. Before the call returns, the daemon sends one message on the channel. The
  *   message has a read-only descriptor for each name whose `error` is 0. If no name succeeded, the daemon
  *   sends no message.
+ * - With `FENCEFS_BORROW_UNVERIFIED`, the daemon also lends values whose checksum an open would verify first.
+ *   The caller must then compare what it reads with the checksum in the descriptor's attribute `user.fencefs`,
+ *   which docs/dev/format.md describes. Daemons before 0.9.0 refuse the flag with EINVAL.
  *
  * The daemon reports each name's result in the array `error`:
  *

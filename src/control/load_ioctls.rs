@@ -1,6 +1,6 @@
 //! The arguments of the ioctls with which a client looks up many keys of a directory, and gets their records' descriptors.
 //!
-//! `LOOK_UP` and `BORROW_DESCRIPTORS` take a `struct fencefs_find` without flags. `BORROW_DESCRIPTORS` reuses its member
+//! `LOOK_UP` and `BORROW_DESCRIPTORS` take a `struct fencefs_find`. `BORROW_DESCRIPTORS` reuses its member
 //! `has_ttl` for the number of the socket that passes the descriptors, as returned by `CONNECT_FD_CHANNEL`.
 
 use rustix::ioctl::{Opcode, opcode};
@@ -14,13 +14,27 @@ pub(crate) const LOOK_UP: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IO
 pub(crate) const CONNECT_FD_CHANNEL: Opcode = opcode::read::<u64>(IOCTL_TYPE_BYTE, 6);
 pub(crate) const BORROW_DESCRIPTORS: Opcode = opcode::read_write::<[u8; ARGUMENT_BYTES]>(IOCTL_TYPE_BYTE, 7);
 
-/// Parses the argument of `LOOK_UP` or `BORROW_DESCRIPTORS` into the names and the number of the client's channel.
-pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
+/// The argument of `BORROW_DESCRIPTORS`.
+pub(crate) struct BorrowBatch {
+    pub(crate) batch: FindBatch,
+    /// The number of the client's channel.
+    pub(crate) channel: u64,
+    /// The flag `FENCEFS_BORROW_UNVERIFIED`: the client compares what it reads with the record's checksum.
+    pub(crate) client_verifies: bool,
+}
+
+pub(crate) fn parse_borrow(bytes: &[u8]) -> Result<BorrowBatch> {
     let batch = FindBatch::parse(bytes)?;
-    if batch.is_use || batch.keys.iter().any(|name| name.is_empty() || name.contains(&b'/')) {
-        return Err(invalid("the ioctl takes no flags, and only names in its directory"));
+    if batch.keys.iter().any(|name| name.is_empty() || name.contains(&b'/')) {
+        return Err(invalid("the ioctl takes only names in its directory"));
     }
-    Ok((batch, read_u64(bytes, 16)))
+    // Each of the two ioctls has one flag, in the same bit.
+    Ok(BorrowBatch { channel: read_u64(bytes, 16), client_verifies: batch.is_use, batch })
+}
+
+pub(crate) fn parse_look_up(bytes: &[u8]) -> Result<FindBatch> {
+    let BorrowBatch { batch, client_verifies: has_flag, .. } = parse_borrow(bytes)?;
+    if has_flag { Err(invalid("the ioctl takes no flags")) } else { Ok(batch) }
 }
 
 /// (fuzzing) Pads `bytes` to an argument. If that parses, the answer must fit into it and keep its header.
@@ -28,7 +42,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<(FindBatch, u64)> {
 pub(crate) fn fuzz_parse(bytes: &[u8]) {
     let mut padded = bytes.to_vec();
     padded.resize(ARGUMENT_BYTES.max(bytes.len()), 0);
-    let Ok((batch, _)) = parse(&padded) else { return };
+    let Ok(BorrowBatch { batch, .. }) = parse_borrow(&padded) else { return };
     let answer = batch.encode_reply(&vec![Err(libc::ENOENT); batch.keys.len()]);
     assert!(answer.len() <= ARGUMENT_BYTES && answer[..16] == padded[..16]);
     assert!(batch.keys.iter().all(|name| !name.is_empty() && !name.contains(&0) && !name.contains(&b'/')));

@@ -63,5 +63,5 @@ pub use reopen::{read_all, reopen_to_write};
 pub(crate) use spare::{is_xfs, needs_spare_blocks, reserve_blocks};
 pub(crate) use superblock::superblock_instance_id;
 pub use waited::Pace;
-pub(crate) use write_out::take_write_error;
 pub use write_out::write_out;
+pub(crate) use write_out::{may_have_unwritten_pages, take_write_error, write_back};

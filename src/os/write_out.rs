@@ -2,6 +2,8 @@
 
 use std::os::fd::{AsFd, AsRawFd};
 
+use linux_raw_sys::general::{__NR_cachestat, cachestat, cachestat_range};
+
 use super::failed::error_with_path;
 use super::file::sync_data;
 use crate::error::{Error, Result};
@@ -12,7 +14,6 @@ const JOURNALED_FILESYSTEMS: [i64; 2] = [0xEF53, 0x5846_5342];
 
 /// Writes a file's content back, so that no later change of the filesystem reaches the disk without it. On ext4 and XFS the
 /// journal keeps that order, so no commit is needed. Other filesystems get an fdatasync(2).
-#[expect(unsafe_code, reason = "rustix does not have this call")]
 pub fn write_out(fd: impl AsFd) -> Result<()> {
     let kind = rustix::fs::fstatfs(&fd)
         .map_err(|e| error_with_path("cannot query the filesystem of", &fd, e))?
@@ -20,6 +21,12 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
     if !JOURNALED_FILESYSTEMS.contains(&(kind as i64)) {
         return sync_data(fd);
     }
+    write_back(fd)
+}
+
+/// Writes a file's dirty pages to the disk and waits for them, as a read with O_DIRECT does first.
+#[expect(unsafe_code, reason = "rustix does not have this call")]
+pub(crate) fn write_back(fd: impl AsFd) -> Result<()> {
     crate::at_once::assert_off_event_loop("fdatasync");
     call!("fdatasync");
     let all =
@@ -29,6 +36,19 @@ pub fn write_out(fd: impl AsFd) -> Result<()> {
         0 => Ok(()),
         _ => Err(Error::os("cannot flush a value to the disk", std::io::Error::last_os_error())),
     }
+}
+
+/// Returns whether the file may have pages that are dirty or being written back. Before Linux 6.5, it always may.
+#[expect(unsafe_code, reason = "rustix does not have this call")]
+pub(crate) fn may_have_unwritten_pages(fd: impl AsFd) -> bool {
+    let whole_file = cachestat_range { off: 0, len: 0 };
+    let mut pages =
+        cachestat { nr_cache: 0, nr_dirty: 0, nr_writeback: 0, nr_evicted: 0, nr_recently_evicted: 0 };
+    let call = libc::c_long::from(__NR_cachestat);
+    // SAFETY: the descriptor is open, and both pointers are to structures of the kernel's types that outlive the call.
+    let result =
+        unsafe { libc::syscall(call, fd.as_fd().as_raw_fd(), &raw const whole_file, &raw mut pages, 0) };
+    result != 0 || pages.nr_dirty > 0 || pages.nr_writeback > 0
 }
 
 /// Returns the writeback error that the kernel holds for a file, if nobody has been told of it yet. Neither writes nor

@@ -85,7 +85,9 @@ fn the_batches_have_the_daemons_layouts() {
     let batch = FindBatch::parse(&bytes).unwrap();
     assert_eq!(batch, FindBatch { is_use: true, keys: keys.clone() });
     assert!(bytes.starts_with(&batch.encode_reply(&[Err(5), Ok(true)])));
-    assert_eq!(load_ioctls::parse(&structure("find", ".has_ttl = 77")).unwrap().1, 77);
+    let borrow = structure("find", ".has_ttl = 77, .flags = FENCEFS_BORROW_UNVERIFIED");
+    let borrow = load_ioctls::parse_borrow(&borrow).unwrap();
+    assert_eq!((borrow.channel, borrow.client_verifies), (77, true));
 
     let bytes = structure("retain", &format!(r#"{both}, .seconds = 60, .keys = "a\0b""#));
     let batch = EvictionProtectionBatch::parse(&bytes).unwrap();

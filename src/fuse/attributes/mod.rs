@@ -1,6 +1,7 @@
 //! `AttributeEditor` changes the length, owner, mode and times of a node, and serves its extended attributes. It owns no
 //! state, and may call the components `VirtualFiles`, `RequestScheduler`, `EstaleRetryTracker`, `AccessControl` and `NodeView`.
 
+mod checksum;
 mod retain;
 pub(super) mod setattr;
 mod sharing;

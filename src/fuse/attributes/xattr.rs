@@ -1,7 +1,7 @@
 //! Extended attributes: the user's own, those that fencefs provides for a key, and POSIX ACLs.
 //!
 //! The names `user.fencefs.*` are reserved, and never listed. `digest`, `tenant`, `epoch`, `path`, `pin` and `retain` are
-//! answered from the index, and `ttl` from the record.
+//! answered from the index, and `ttl` and `checksum` from the record.
 //!
 //! # Extended attributes (docs/reference/files.md)
 //!
@@ -14,6 +14,7 @@
 //!   retention. Reading it fails with ENODATA if the key is not retained.
 //! - `user.fencefs.ttl` takes a decimal number of seconds. Reading it gives the number that was set, not the
 //!   time that is left.
+//! - [Checksums](operations.md#checksums) describes `user.fencefs.checksum`.
 //! - Setting any other `user.fencefs.*` attribute of a key fails with EPERM.
 //! - Other `user.*` attributes and POSIX ACLs are stored as on ext4. On the root of the mount and on a
 //!   tenant's directory they fail with EOPNOTSUPP.
@@ -29,6 +30,7 @@ use std::sync::Arc;
 use fuser::{INodeNo, ReplyEmpty, ReplyXattr};
 
 use super::AttributeEditor;
+use super::checksum::CHECKSUM_XATTR;
 use super::setattr::EMPTY_SETATTR;
 use crate::config::Writes;
 use crate::control::stand_in::XattrKind;
@@ -184,6 +186,7 @@ impl AttributeEditor {
             TTL_XATTR if !self.records.is_directory(id) => {
                 ttl::own_ttl(&*file()?)?.ok_or_else(no_such_attribute_error)?.to_string()
             }
+            CHECKSUM_XATTR => self.checksum_text(who, id)?.ok_or_else(no_such_attribute_error)?,
             CLIENT_PIN_XATTR => self
                 .tree
                 .tenant_key_and_record_location(id)
@@ -248,6 +251,7 @@ impl AttributeEditor {
                 self.attributes.set_writes(id, String::from_utf8_lossy(value).parse()?)
             }
             "user.fencefs.epoch" => self.set_epoch_required_at_close(id, subject, value),
+            CHECKSUM_XATTR => self.state_checksum(id, subject, value),
             CLIENT_PIN_XATTR => {
                 let pinned = parse_boolean_xattr(name, value)?;
                 // Remove the staged values' own pins first. Otherwise their publication would undo this change.

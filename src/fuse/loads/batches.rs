@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use fuser::{FileType, INodeNo};
 
 use super::RecordLender;
-use crate::control::load_ioctls;
+use crate::control::load_ioctls::{self, BorrowBatch};
 use crate::error::{Error, Kind, Result};
 use crate::fuse::access::permissions::require_permissions;
 use crate::fuse::caller::Caller;
@@ -31,7 +31,7 @@ impl RecordLender {
         ino: INodeNo,
         argument: &[u8],
     ) -> Result<Vec<u8>> {
-        let (batch, _) = load_ioctls::parse(argument)?;
+        let batch = load_ioctls::parse_look_up(argument)?;
         let (dir, _) = self.searchable_directory(who, ino)?;
         let mut results = Vec::with_capacity(batch.keys.len());
         for name in &batch.keys {
@@ -51,17 +51,23 @@ impl RecordLender {
         ino: INodeNo,
         argument: &[u8],
     ) -> Result<Vec<u8>> {
-        let (batch, number) = load_ioctls::parse(argument)?;
+        let BorrowBatch { batch, channel: number, client_verifies } = load_ioctls::parse_borrow(argument)?;
         let through = self.record_opener_if_caller_allowed(who, ino)?;
         let channel = self.channels.get(number)?;
         let (dir, credentials) = self.searchable_directory(who, ino)?;
         let opener = self.opens.processes.opener_for_eviction_order(who);
         self.opens.activity.record_tenant_use(self.records.tenant_epoch_of(dir)?.number, Instant::now());
         let lend = |id| {
-            self.reader.open_value_to_pass_to_client(id, opener, through, |file: &File, attr| {
-                self.opens.check_descriptor_limit(who, file)?;
-                self.access.check_permission_with_attr(&credentials, id, file, attr, READ)
-            })
+            self.reader.open_value_to_pass_to_client(
+                id,
+                opener,
+                through,
+                client_verifies,
+                |file: &File, attr| {
+                    self.opens.check_descriptor_limit(who, file)?;
+                    self.access.check_permission_with_attr(&credentials, id, file, attr, READ)
+                },
+            )
         };
         let mut results = vec![Err(libc::EAGAIN); batch.keys.len()];
         let mut files = Vec::new();

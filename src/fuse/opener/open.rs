@@ -44,6 +44,7 @@ use crate::fuse::writes::state::{WriteState, WrittenInode};
 use crate::fuse::writes::ticket::RetryRouteToInode;
 use crate::os;
 use crate::store::NodeId;
+use crate::store::reading::get::ReadFrom;
 use crate::workers::pool::PoolJobKind;
 
 /// What an existing descriptor of an inode writes, which a reopen through `/dev/fd/N` must write too.
@@ -385,7 +386,9 @@ impl FileOpener {
     fn open_to_read(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let opener = self.opens.processes.opener_for_eviction_order(op.who);
+        let from = if op.flags.has(libc::O_DIRECT) { ReadFrom::Disk } else { ReadFrom::PageCache };
         if let Ok(open) = self.publisher.count_inode_open(id, None) {
+            self.reader.check_for_further_reader(id, from)?;
             if self.tree.is_visible_or_staged_in_directory(id) {
                 self.hits.record_use_and_count_hit(id, opener);
                 let opened = self.add_read_or_edit_handle(op, open, HandleAccess::Read)?;
@@ -398,15 +401,17 @@ impl FileOpener {
             rules::may_read_unlinked(who.arrival, is_whole).then_some(()).ok_or_else(Error::stale_inode)?;
             return self.add_read_or_edit_handle(op, open, HandleAccess::Read);
         }
-        let (file, span) =
-            match (self.reader.open_value(id, opener)?, self.retries.valid_value_kept_open(who, id)) {
-                (Some(value), _) => (Arc::new(value.file), value.span),
-                (None, Some(kept_open)) => (kept_open.file, None),
-                (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
-                    return Err(Error::stale_inode());
-                }
-                (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
-            };
+        let (file, span) = match (
+            self.reader.open_value_to_read(id, opener, from)?,
+            self.retries.valid_value_kept_open(who, id),
+        ) {
+            (Some(value), _) => (Arc::new(value.file), value.span),
+            (None, Some(kept_open)) => (kept_open.file, None),
+            (None, None) if !rules::stale_inode_open_gets_current_value(who.arrival) => {
+                return Err(Error::stale_inode());
+            }
+            (None, None) => self.open_value_that_replaced(op, id).map(|next| (next.file, next.span))?,
+        };
         self.opens.check_descriptor_limit(who, &file)?;
         self.add_read_or_edit_handle(
             op,

@@ -1,8 +1,8 @@
-//! Checksums of values: XXH3-64 of the content, kept in the record's metadata with `--checksum on`.
+//! Checksums of values: XXH3-64 of the content, kept in the record's metadata. The daemon computes them with
+//! `--checksum on`. Otherwise a value has one only if its writer states it, as the client library does.
 //!
-//! INVARIANT: a record has a checksum only while every change of its content goes through the daemon, which
-//! removes the checksum first. So a value that may be mapped for writing (`Content::unseen`) has none, and
-//! neither has one that is being edited in place.
+//! INVARIANT: the daemon removes a record's checksum before it lets anybody edit the content. It computes none for
+//! a value that may be mapped for writing (`Content::unseen`).
 //!
 //! Data that the daemon writes sequentially is hashed as it is written (`StreamingChecksum`). Publication uses that
 //! hash if it is valid, and otherwise reads the staged file back. While a published value is still open for
@@ -29,6 +29,13 @@
 //!   The same holds for the full quota of a tenant that never evicts.
 //! - Other programs have the value open for reading with FUSE passthrough.
 //!
+//! Without `--checksum on`, a writer can state the checksum in the attribute `user.fencefs.checksum`, as 16 hexadecimal
+//! digits.
+//! It must do so after its last write and before its close, and the daemon does not check the statement then.
+//! The value gets no checksum if its length changes afterwards, or if another open edits it in place meanwhile.
+//! With `--checksum on`, the daemon ignores the statement and computes the checksum itself.
+//! Reading the attribute gives the record's checksum, and fails with ENODATA if there is none.
+//!
 //! If a program writes through a memory map after the cache was unmounted, the checksum does not cover those
 //! writes.
 
@@ -37,9 +44,11 @@ use std::os::unix::fs::FileExt;
 
 use xxhash_rust::xxh3::Xxh3;
 
+use super::record_attribute::read_record_attribute;
 use crate::config::limits;
 use crate::error::{Error, Result};
-use crate::os::Dir;
+use crate::format::record::Record;
+use crate::os::{self, Dir};
 use crate::sync::Mutex;
 
 /// Reads a whole file, and returns its XXH3-64 and its length.
@@ -116,6 +125,31 @@ impl StreamingChecksum {
         let state = self.0.lock();
         (!state.is_invalid && state.bytes == size_bytes).then(|| state.hasher.digest())
     }
+}
+
+/// The checksum that a writer has stated for its value, and the value's length at that time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::store) struct StatedChecksum {
+    pub(in crate::store) value: u64,
+    pub(in crate::store) size_bytes: u64,
+}
+
+impl StatedChecksum {
+    pub(in crate::store) fn new(value: u64, file: &File) -> Result<StatedChecksum> {
+        Ok(StatedChecksum { value, size_bytes: os::stat(file)?.size_bytes })
+    }
+
+    /// The statement as a checksum that is current while the node's edit count is `edits`.
+    pub(in crate::store) fn at_edit_count(self, edits: u64) -> ChecksumComputedWithoutLock {
+        ChecksumComputedWithoutLock { value: self.value, size_bytes: self.size_bytes, edits }
+    }
+}
+
+/// The checksum in the metadata of an open record. A value that is being written has none.
+pub(crate) fn checksum_of_record(file: &File) -> Result<Option<u64>> {
+    let Some(packed) = read_record_attribute(file)? else { return Ok(None) };
+    let record = Record::decode(&packed)?;
+    Ok(record.checksum.filter(|_| !record.editing))
 }
 
 /// A checksum that was computed without holding the key's lock, so an edit may have outdated it. `size_bytes` and

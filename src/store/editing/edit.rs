@@ -14,7 +14,7 @@ use super::ValueEditor;
 use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::ChecksumComputedWithoutLock;
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum};
 use crate::store::disk::record_attribute::read_record_attribute;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
@@ -103,6 +103,12 @@ impl ValueEditor {
         }
     }
 
+    /// Notes the checksum that an editor states for what it has written. The record gets it at the end of the edit.
+    pub(crate) fn state_checksum(&self, id: NodeId, file: &File, checksum: u64) -> Result<()> {
+        self.writes.note_stated_checksum(id, StatedChecksum::new(checksum, file)?);
+        Ok(())
+    }
+
     /// Ends one edit in place. When the last editor finishes, the record's length and checksum are stored and usage
     /// is updated, unless the key is gone.
     pub(crate) fn end_edit(&self, id: NodeId, file: &File) -> Result<()> {
@@ -142,7 +148,7 @@ impl ValueEditor {
             (index.add_writers(id, -1), linked)
         };
         // Writers that need space wait for values listed as edited, so unlist this one only now that it is evictable.
-        self.writes.remove_editor(id);
+        let stated_sum = self.writes.remove_editor(id);
         if left? > 0 {
             return Ok(());
         }
@@ -162,7 +168,7 @@ impl ValueEditor {
             log::debug!("a value lost its pin after its last close: {e}");
         }
         stall!("edit.settle");
-        let finalized = self.store_final_length_and_checksum(id, file, streamed_sum);
+        let finalized = self.store_final_length_and_checksum(id, file, stated_sum.or(streamed_sum));
         if finalized.is_err() {
             self.run_state.invalidate_checkpoint();
         }
@@ -174,10 +180,10 @@ impl ValueEditor {
         &self,
         id: NodeId,
         file: &File,
-        streamed_sum: Option<ChecksumComputedWithoutLock>,
+        known_sum: Option<ChecksumComputedWithoutLock>,
     ) -> Result<()> {
         // Compute the checksum before locking the key, or lookups of the key would wait for the read.
-        let sum = streamed_sum
+        let sum = known_sum
             .filter(|s| s.edits == self.writes.edit_count_of(id))
             .or_else(|| self.reader.checksum_without_key_lock(id, file));
         let Some(locked) = self.records.lock_key(id)? else { return Ok(()) };

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use super::staged_state::StagedState;
 use crate::config::limits;
 use crate::error::Kind;
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum};
 use crate::store::epoch::home::TenantEpoch;
 use crate::store::index::NodeId;
 use crate::store::threads::worker::WakeSignal;
@@ -43,6 +44,8 @@ struct InPlaceEditEntry {
     lost_pin: bool,
     /// When the value was published or closed, unless it has been opened since.
     closed_at: Option<Instant>,
+    /// The checksum that the only editor has stated.
+    stated: Option<StatedChecksum>,
 }
 
 #[derive(Default)]
@@ -140,15 +143,28 @@ impl OpenWriteTable {
     }
 
     pub(in crate::store) fn add_editor(&self, id: NodeId, file: &Arc<File>) {
-        self.insert_editor(id, file, None);
+        self.insert_editor(id, file, None, None);
+        // The previous editor may have left the table with its stated checksum, and not have stored it yet.
+        self.increment_edit_count(id);
     }
 
     /// Registers the writer of a value that a close has just published. It counts as an editor until its RELEASE.
-    pub(in crate::store) fn add_editor_awaiting_release(&self, id: NodeId, file: &Arc<File>) {
-        self.insert_editor(id, file, Some(Instant::now()));
+    pub(in crate::store) fn add_editor_awaiting_release(
+        &self,
+        id: NodeId,
+        file: &Arc<File>,
+        stated: Option<StatedChecksum>,
+    ) {
+        self.insert_editor(id, file, Some(Instant::now()), stated);
     }
 
-    fn insert_editor(&self, id: NodeId, file: &Arc<File>, closed_at: Option<Instant>) {
+    fn insert_editor(
+        &self,
+        id: NodeId,
+        file: &Arc<File>,
+        closed_at: Option<Instant>,
+        stated: Option<StatedChecksum>,
+    ) {
         let new = || InPlaceEditEntry {
             file: Arc::clone(file),
             state: Arc::default(),
@@ -156,11 +172,20 @@ impl OpenWriteTable {
             seen: (0, Instant::now()),
             lost_pin: false,
             closed_at,
+            stated,
         };
         let mut written = self.written.lock();
         let edited = written.edited.entry(id).or_insert_with(new);
         edited.editors += 1;
         edited.closed_at = closed_at;
+        edited.stated = stated;
+    }
+
+    /// Notes the checksum that an editor has stated, unless the value has other editors too.
+    pub(in crate::store) fn note_stated_checksum(&self, id: NodeId, stated: StatedChecksum) {
+        if let Some(edited) = self.written.lock().edited.get_mut(&id).filter(|edited| edited.editors == 1) {
+            edited.stated = Some(stated);
+        }
     }
 
     /// Records that an edited value got a FLUSH (a close), so that its RELEASE will probably follow soon.
@@ -183,14 +208,16 @@ impl OpenWriteTable {
         self.written.lock().staged.remove(name);
     }
 
-    pub(in crate::store) fn remove_editor(&self, id: NodeId) {
+    /// Removes an editor. If it was the last one, returns the checksum that it has stated.
+    pub(in crate::store) fn remove_editor(&self, id: NodeId) -> Option<ChecksumComputedWithoutLock> {
         let mut written = self.written.lock();
-        if let Some(edited) = written.edited.get_mut(&id) {
-            edited.editors = edited.editors.saturating_sub(1);
-            if edited.editors == 0 {
-                written.edited.remove(&id);
-            }
+        let edited = written.edited.get_mut(&id)?;
+        edited.editors = edited.editors.saturating_sub(1);
+        if edited.editors > 0 {
+            return None;
         }
+        let stated = written.edited.remove(&id)?.stated?;
+        Some(stated.at_edit_count(self.edit_count_of(id)))
     }
 
     /// If a value that is edited in place has failed, as by outgrowing its room, returns the kind of the error.

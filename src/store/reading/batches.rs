@@ -3,6 +3,7 @@
 use std::fs::File;
 
 use super::ValueReader;
+use super::get::ReadFrom;
 use crate::error::{Error, Kind, Result};
 use crate::key::RecordKind;
 use crate::os::lending::ONLY_IDMAPPED_UID;
@@ -39,15 +40,18 @@ impl ValueReader {
         id: NodeId,
         opener: Option<Opener>,
         through: &Handles,
+        client_verifies: bool,
         may_read: impl FnOnce(&File, Attr) -> Result<()>,
     ) -> Result<Option<File>> {
         let refused = || Error::new(Kind::Unsupported, "the value must be opened by its path");
         // Do not verify checksums here: a batch would take so long that its client would consider the drive stalled.
-        if self.must_read_whole_value_before_open(id, false) {
+        if !client_verifies && self.verifies_at_open(id) {
             self.count_refused_descriptor_request(id, FdPassingRefusalReason::Unverified);
             return Err(refused());
         }
-        let Some((locked, value)) = self.open_validated_and_locked(id)? else { return Ok(None) };
+        let Some((locked, value)) = self.open_unverified_and_locked(id, ReadFrom::PageCache)? else {
+            return Ok(None);
+        };
         if self.records.is_in_legacy_directory(id) {
             self.count_refused_descriptor_request(id, FdPassingRefusalReason::Attached);
             return Err(refused());

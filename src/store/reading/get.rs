@@ -5,23 +5,50 @@
 //! use. A record that is missing or invalid is a miss, and leaves the index.
 
 use super::ValueReader;
-use crate::at_once::run_without_blocking;
+use crate::at_once::{require_blocking_allowed, run_without_blocking};
 use crate::error::{Error, Kind, Result};
+use crate::os;
 use crate::store::evict::Opener;
 use crate::store::index::NodeId;
 use crate::store::records::lookup::LockedKey;
 use crate::store::records::open::OpenValue;
 
+/// How a reader will get a value's bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReadFrom {
+    PageCache,
+    /// With O_DIRECT.
+    Disk,
+}
+
 impl ValueReader {
     /// Opens and validates a value for reading, and counts a use and a hit. `None` if the key is gone or has expired.
     pub(crate) fn open_value(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        self.open_and_count_use(id, opener, true)
+        self.open_value_to_read(id, opener, ReadFrom::PageCache)
+    }
+
+    /// [`Self::open_value`] for a reader that may use O_DIRECT.
+    pub(crate) fn open_value_to_read(
+        &self,
+        id: NodeId,
+        opener: Option<Opener>,
+        from: ReadFrom,
+    ) -> Result<Option<OpenValue>> {
+        self.open_and_count_use(id, opener, true, from)
+    }
+
+    /// Checks a value that is open already for one more reader, and drops its key if it is damaged.
+    pub(crate) fn check_for_further_reader(&self, id: NodeId, from: ReadFrom) -> Result<()> {
+        if from == ReadFrom::Disk || self.verifies_at_open(id) {
+            self.open_verified_and_locked(id, from)?;
+        }
+        Ok(())
     }
 
     /// Opens a value for a purpose other than a get, such as an overwrite. The open counts as a use in the eviction
     /// order, but not as a hit.
     pub(crate) fn open_without_hit(&self, id: NodeId, opener: Option<Opener>) -> Result<Option<OpenValue>> {
-        self.open_and_count_use(id, opener, false)
+        self.open_and_count_use(id, opener, false, ReadFrom::PageCache)
     }
 
     fn open_and_count_use(
@@ -29,31 +56,59 @@ impl ValueReader {
         id: NodeId,
         opener: Option<Opener>,
         is_hit: bool,
+        from: ReadFrom,
     ) -> Result<Option<OpenValue>> {
-        let Some((locked, value)) = self.open_validated_and_locked(id)? else { return Ok(None) };
+        let Some((locked, value)) = self.open_verified_and_locked(id, from)? else { return Ok(None) };
         self.count_open(&locked, &value, opener, is_hit);
         Ok(Some(value))
     }
 
     /// Runs all steps of a get except counting the use. Returns the value with its key still locked.
-    pub(in crate::store) fn open_validated_and_locked(
+    fn open_verified_and_locked(
         &self,
         id: NodeId,
+        from: ReadFrom,
+    ) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
+        if self.verifies_at_open(id) && !self.tree.is_hidden_by_removal(id) {
+            self.disk.health().require_working()?;
+            self.verify_checksum_before_use(id)?;
+        }
+        self.open_unverified_and_locked(id, from)
+    }
+
+    /// Like [`Self::open_verified_and_locked`], but leaves the checksum to the reader.
+    pub(super) fn open_unverified_and_locked(
+        &self,
+        id: NodeId,
+        from: ReadFrom,
     ) -> Result<Option<(LockedKey<'_>, OpenValue)>> {
         if self.tree.is_hidden_by_removal(id) {
             return Ok(None);
         }
         self.disk.health().require_working()?;
-        self.verify_checksum_before_use(id)?;
         let Some(locked) = self.records.lock_key(id)? else { return Ok(None) };
         let Some(value) = self.records.open_value_of_locked_key(&locked)? else { return Ok(None) };
-        if !self.records.is_in_legacy_directory(id)
-            && self.horizon.check_for_writeback_damage(id.0, &value.file, &value.attr)?
-        {
+        if !self.records.is_in_legacy_directory(id) && self.is_damaged_by_writeback(id, &value, from)? {
             drop(locked);
             return self.records.drop_if_damaged_by_write_error(id).map(|()| None);
         }
         Ok((!self.is_value_expired(id, &value)?).then_some((locked, value)))
+    }
+
+    /// Returns whether the disk has failed to write a value. A read with O_DIRECT would first write the value back, and if
+    /// that failed, the next read would get zeros. So the writeback is done here, where its failure is still a miss.
+    fn is_damaged_by_writeback(&self, id: NodeId, value: &OpenValue, from: ReadFrom) -> Result<bool> {
+        if from == ReadFrom::Disk
+            && !self.horizon.is_before_last_sync(value.attr.ctime)
+            && os::may_have_unwritten_pages(&value.file)
+        {
+            require_blocking_allowed("writing a value back")?;
+            match self.horizon.sync_record_or_mark_damaged(id.0, &value.file, |file| os::write_back(file)) {
+                Err(e) if e.is_of_disk() => return Ok(true),
+                written => written?,
+            }
+        }
+        self.horizon.check_for_writeback_damage(id.0, &value.file, &value.attr)
     }
 
     /// Returns whether an open value's time to live has passed. A value in Mooncake's files is not checked.

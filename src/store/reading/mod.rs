@@ -3,7 +3,7 @@
 //! It may call `HitCounter`, `KeyTree`, `KeyLifetimes` and `Records`.
 
 mod batches;
-mod get;
+pub(crate) mod get;
 mod hottest;
 mod verify;
 

@@ -9,7 +9,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::record::Record;
 use crate::key::{Digest, Epoch, Key, RecordKind};
 use crate::os::{self, Attr};
-use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StreamingChecksum};
+use crate::store::disk::checksum::{ChecksumComputedWithoutLock, StatedChecksum, StreamingChecksum};
 use crate::store::disk::owner::Owner;
 use crate::store::disk::ready_files::PrecreatedStagingFile;
 use crate::store::disk::user_attributes::copy_attributes;
@@ -65,6 +65,7 @@ pub struct Staged {
     pub(super) state: Arc<StagedState>,
     /// The value's running checksum, if it gets one.
     passing: Option<Arc<StreamingChecksum>>,
+    pub(super) stated_checksum: Option<StatedChecksum>,
     /// The node's edit count when the value was staged. A higher count later shows that an edit has outdated the checksum.
     pub(super) edits: u64,
     /// The space that is reserved for the value while its publication is deferred.
@@ -100,6 +101,12 @@ impl Staged {
     /// The value's running checksum, if it gets one. The caller must report every change of the file to it.
     pub fn passing(&self) -> Option<&Arc<StreamingChecksum>> {
         self.passing.as_ref()
+    }
+
+    /// Notes the checksum that the writer states for what it has written.
+    pub(crate) fn state_checksum(&mut self, checksum: u64) -> Result<()> {
+        self.stated_checksum = Some(StatedChecksum::new(checksum, &self.file)?);
+        Ok(())
     }
 
     pub(super) fn streamed_checksum(&self) -> Option<ChecksumComputedWithoutLock> {
@@ -407,6 +414,7 @@ impl ValueWriter {
             writer: Arc::clone(self),
             state,
             passing: self.reader.new_checksum().filter(|_| kind == RecordKind::File),
+            stated_checksum: None,
             edits: self.writes.edit_count_of(node),
             room: None,
             record: None,
