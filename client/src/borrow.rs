@@ -20,8 +20,9 @@
 //!
 //! It does not lend these values:
 //!
-//! - a value that is being written, a symbolic link, an attached value, or one whose checksum is unverified
-//!   since a crash;
+//! - a value that is being written, a symbolic link, or an attached value;
+//! - a value whose checksum an open would verify first, unless the borrower verifies it, as the library does by
+//!   default;
 //! - a value that belongs to the one user ID which the idmapped mount must map. That ID is drawn at each boot
 //!   from the billion that begin at 2,147,483,648, and chown(2) to it fails with EINVAL.
 //!
@@ -60,6 +61,8 @@ use crate::directory::DriveDirectory;
 use crate::error::errno;
 use crate::find::{self, BORROW_IOCTL, MAX_KEYS_PER_IOCTL};
 
+/// Tells the daemon that this process verifies checksums, so that it also lends the values that it has not verified.
+const FLAG_BORROW_UNVERIFIED: u32 = 1;
 const CONNECT_IOCTL: Opcode = opcode::read::<u64>(0xfc, 6);
 /// How long the client opens keys by path after a request for descriptors fails. It then retries: a reload may enable them.
 const FD_REQUEST_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -89,11 +92,12 @@ impl RecordFdRequester {
         &self,
         directory: &DriveDirectory,
         names: impl Iterator<Item = &'n str> + Clone,
+        verifies: bool,
     ) -> Result<Vec<Option<File>>> {
         let keys = directory.open()?;
         let mut kept = self.channel.lock();
         let ask = |channel: RecordFdSocket| {
-            channel.request_record_descriptors(&keys, names.clone()).map(|files| (channel, files))
+            channel.request_record_descriptors(&keys, names.clone(), verifies).map(|files| (channel, files))
         };
         let asked = match kept.take().map(ask) {
             // ENOTCONN means that a new daemon serves, which does not know this socket. So connect again.
@@ -127,8 +131,10 @@ impl RecordFdSocket {
         &self,
         keys: &File,
         names: impl Iterator<Item = &'n str>,
+        verifies: bool,
     ) -> Result<Vec<Option<File>>> {
-        let mut found = find::call_batch_ioctl::<BORROW_IOCTL>(keys, names, 0, self.number)?;
+        let flags = if verifies { FLAG_BORROW_UNVERIFIED } else { 0 };
+        let mut found = find::call_batch_ioctl::<BORROW_IOCTL>(keys, names, flags, self.number)?;
         let count = found.iter().filter(|found| found.is_ok()).count();
         // The daemon has sent the descriptors before its answer.
         let files = if count == 0 {

@@ -9,7 +9,7 @@ use rustix::fs::{MemfdFlags, Mode, OFlags, memfd_create};
 use rustix::io::Errno;
 
 /// Addresses and lengths that are multiples of this suit O_DIRECT on disks with sectors of up to 4 KiB.
-const DIRECT_ALIGNMENT: usize = 4096;
+pub(crate) const DIRECT_ALIGNMENT: usize = 4096;
 /// The size of the intermediate buffer through which a value is copied if the kernel cannot pin the caller's memory.
 const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 

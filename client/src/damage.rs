@@ -1,6 +1,6 @@
 //! Remembers the files that a get could not use, so that lookups report them as missing and the next put replaces them.
 //!
-//! A get deletes nothing, because the wrong length may be that of the caller's buffer and not that of the file.
+//! A get does not delete a file of the wrong length, because that length may be the fault of the caller's buffer.
 
 use std::collections::HashMap;
 

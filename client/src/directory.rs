@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::io::Errno;
 use serde_json::Value;
-use xxhash_rust::xxh3::xxh3_64;
+use twox_hash::XxHash3_64;
 
 use crate::error::{failed_action_error, invalid_input_error, is_disconnect};
 
@@ -214,7 +214,7 @@ impl DriveDirectory {
         let Some(tenant) = self.tenant()? else {
             let disk =
                 rustix::fs::statvfs(&self.path).map_err(|e| failed_action_error("reach", &self.path, e))?;
-            let identity = xxh3_64(self.path.canonicalize()?.as_os_str().as_bytes());
+            let identity = XxHash3_64::oneshot(self.path.canonicalize()?.as_os_str().as_bytes());
             // A filesystem without a size, such as ramfs, reports 0.
             let size = Some(disk.f_blocks.saturating_mul(disk.f_frsize))
                 .filter(|&size| size > 0)
@@ -243,7 +243,7 @@ impl DriveDirectory {
         let place: PathBuf =
             Path::new(storage_id).join(name).join(below.unwrap_or(Path::new(""))).components().collect();
         Ok(DriveStatus {
-            identity: xxh3_64(place.as_os_str().as_bytes()),
+            identity: XxHash3_64::oneshot(place.as_os_str().as_bytes()),
             size: status["quota_bytes"].as_u64().unwrap_or(STAND_IN_DRIVE_SIZE_BYTES),
             storage_id: Some(storage_id.into()),
             epoch: Some(own["epoch"].as_u64().unwrap_or(0)),

@@ -44,6 +44,7 @@ pub(crate) struct Drive {
     pub(crate) transfers: Pool,
     feed: Option<EventFeed>,
     allows_direct: AtomicBool,
+    wants_checksums: bool,
     counters: Mutex<DriveCounters>,
     /// The condition that the last warning was about.
     reported: Mutex<DriveCondition>,
@@ -75,6 +76,7 @@ impl Drive {
             transfers: Pool::new("fencefs-io", options.depth + 1)?,
             feed,
             allows_direct: options.direct.into(),
+            wants_checksums: options.checksum,
             counters: Mutex::default(),
             reported: Mutex::new(DriveCondition::Ready),
         })
@@ -129,6 +131,11 @@ impl Drive {
     pub(crate) fn require_live_mount(&self) -> Result<()> {
         self.status.request_read_unless_recent();
         self.health.run_as_reachability_probe(|| self.directory.require_live_mount())
+    }
+
+    /// Whether values are summed and verified. Outside fencefs they are not, since an edit would leave a stale checksum.
+    pub(crate) fn uses_checksums(&self) -> bool {
+        self.wants_checksums && !self.directory.is_outside_fencefs()
     }
 
     pub(crate) fn should_use_direct_io(&self, shape: BufferLayout) -> bool {

@@ -263,7 +263,7 @@ impl<B> JobKeyOnDrive<B> {
     }
 
     /// Runs `transfer` on the key's buffer. Fails if the job gave up on this drive: another drive may use the buffer.
-    pub(crate) fn transfer_with_buffer(&self, transfer: impl FnOnce(&mut B) -> Result<()>) -> Result<()> {
+    pub(crate) fn transfer_with_buffer<T>(&self, transfer: impl FnOnce(&mut B) -> Result<T>) -> Result<T> {
         let mut state = self.job.state.lock();
         let key = &mut state.keys[self.index];
         let Some(mut buffer) = key.buffer.take_if(|_| key.answers[self.drive] == DriveAnswer::Pending) else {
@@ -329,7 +329,9 @@ mod tests {
             *buffer = 7;
             Ok(())
         });
-        assert!(keys[1].transfer_with_buffer(|_| panic!("another drive may have this buffer")).is_err());
+        assert!(
+            keys[1].transfer_with_buffer::<()>(|_| panic!("another drive may have this buffer")).is_err()
+        );
         keys[0].answer(moved.map(|()| DriveAnswer::Transferred));
         let Report { completion, failed, .. } = done.try_recv().unwrap();
         assert_eq!(

@@ -25,6 +25,8 @@ mod borrow;
 mod budget;
 mod buffer;
 mod cache;
+mod checksum;
+mod corruption;
 mod damage;
 mod directory;
 mod drive;

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::OFlags;
 
 use crate::buffer::{self, Buffer, read_into};
+use crate::checksum;
+use crate::corruption::delete_if_corrupt;
 use crate::damage::DamageKind;
 use crate::drive::Drive;
 use crate::error::is_disk_error;
@@ -85,7 +87,8 @@ impl KeyFileOpener<'_> {
         let files = drive
             .health
             .run_refusable_ioctl(|| {
-                drive.borrower.request_record_fds(&drive.directory, keys.iter().map(JobKeyOnDrive::name))
+                let names = keys.iter().map(JobKeyOnDrive::name);
+                drive.borrower.request_record_fds(&drive.directory, names, drive.uses_checksums())
             })
             .ok()?;
         let count = files.len();
@@ -171,29 +174,47 @@ fn open<B>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<Option<(File, bool)>
     })
 }
 
-/// Fills the key's buffer if the file has the same length, and returns the file's attributes. `check` runs after the read.
-fn fill_buffer_if_length_matches<B: Buffer>(
+/// What the read of a key's file has found.
+enum ReadOutcome {
+    Filled,
+    OtherLength(KeyFileStat),
+    OtherChecksum,
+}
+
+/// Fills the key's buffer if the file has the same length, and verifies it.
+fn fill_buffer<B: Buffer>(
     drive: &Drive,
     key: &JobKeyOnDrive<B>,
-    file: File,
+    source: ValueSource,
     is_direct: bool,
-    check: fn(&File, u64) -> Result<()>,
-) -> Result<KeyFileStat> {
+) -> Result<ReadOutcome> {
     let length = key.buffer_layout().length;
     // The closure owns the file, so that a hang in its close is detected too.
-    let found = drive.health.run_with_hang_detection(SyscallKind::Read, move || {
-        let found = KeyFileStat::of(&file, Path::new(""))?;
-        if found.length == length as u64 {
-            key.transfer_with_buffer(|buffer| read_into(buffer, &file, is_direct))?;
-            check(&file, found.length)?;
+    let outcome = drive.health.run_with_hang_detection(SyscallKind::Read, move || {
+        let (ValueSource::Path(file, _) | ValueSource::Borrowed(file)) = &source;
+        let found = KeyFileStat::of(file, Path::new(""))?;
+        if found.length != length as u64 {
+            return Ok(ReadOutcome::OtherLength(found));
         }
-        Ok(found)
+        let stored = match &source {
+            _ if !drive.uses_checksums() => None,
+            ValueSource::Path(..) => checksum::stored_on_mount(file)?,
+            ValueSource::Borrowed(_) => checksum::stored_in_record(file)?,
+        };
+        let is_sound = key.transfer_with_buffer(|buffer| {
+            read_into(buffer, file, is_direct)?;
+            Ok(stored.is_none_or(|stored| stored == checksum::of_buffer(buffer)))
+        })?;
+        if let ValueSource::Borrowed(record) = &source {
+            require_not_truncated(record, found.length)?;
+        }
+        Ok(if is_sound { ReadOutcome::Filled } else { ReadOutcome::OtherChecksum })
     })?;
-    if found.length == length as u64 {
+    if let ReadOutcome::Filled = outcome {
         drive.damage.remove(key.name());
         drive.count_transfer(SyscallKind::Read, length, is_direct);
     }
-    Ok(found)
+    Ok(outcome)
 }
 
 fn read<B: Buffer>(
@@ -202,13 +223,22 @@ fn read<B: Buffer>(
     file: File,
     is_direct: bool,
 ) -> Result<DriveAnswer> {
-    match fill_buffer_if_length_matches(drive, key, file, is_direct, |_, _| Ok(())) {
-        Ok(found) if found.length == key.buffer_layout().length as u64 => Ok(DriveAnswer::Transferred),
-        Ok(found) => Ok(mark_wrong_length(drive, key, &found)),
+    match fill_buffer(drive, key, ValueSource::Path(file, is_direct), is_direct) {
+        Ok(ReadOutcome::Filled) => Ok(DriveAnswer::Transferred),
+        Ok(ReadOutcome::OtherLength(found)) => Ok(mark_wrong_length(drive, key, &found)),
+        Ok(ReadOutcome::OtherChecksum) => miss_for_checksum(drive, key, is_direct),
         // Open the file again: a passthrough file keeps the flags of its open, so fcntl(2) could not clear O_DIRECT.
         Err(e) if is_direct && drive.disable_direct_if_at_fault(&e) => read_by_path(drive, key),
         Err(e) => Err(e),
     }
+}
+
+fn miss_for_checksum<B>(drive: &Drive, key: &JobKeyOnDrive<B>, is_direct: bool) -> Result<DriveAnswer> {
+    drive.report_damage(key.name(), || {
+        "was not loaded, because the buffer differs from its checksum".to_owned()
+    });
+    delete_if_corrupt(drive, key.name(), is_direct)?;
+    Ok(DriveAnswer::Damaged)
 }
 
 fn read_by_path<B: Buffer>(drive: &Drive, key: &JobKeyOnDrive<B>) -> Result<DriveAnswer> {
@@ -223,13 +253,14 @@ fn read_from_passed_fd<B: Buffer>(
 ) -> Result<DriveAnswer> {
     let is_direct = drive.should_use_direct_io(key.buffer_layout())
         && rustix::fs::fcntl_setfl(&record, OFlags::DIRECT).is_ok();
-    match fill_buffer_if_length_matches(drive, key, record, is_direct, require_not_truncated) {
-        Ok(found) if found.length == key.buffer_layout().length as u64 => {
+    match fill_buffer(drive, key, ValueSource::Borrowed(record), is_direct) {
+        Ok(ReadOutcome::Filled) => {
             drive.count_bytes_read_via_passed_fd(key.buffer_layout().length);
             Ok(DriveAnswer::Transferred)
         }
+        Ok(ReadOutcome::OtherChecksum) => miss_for_checksum(drive, key, is_direct),
         // Record a wrong length under the attributes of the file on the mount, which lookups see, not the record's.
-        Ok(found) => match stat_key_file(drive, key.name())? {
+        Ok(ReadOutcome::OtherLength(found)) => match stat_key_file(drive, key.name())? {
             Some(file) if file.length == found.length => Ok(mark_wrong_length(drive, key, &file)),
             _ => read_by_path(drive, key),
         },

@@ -17,6 +17,8 @@ pub struct Options {
     pub timeout: Duration,
     /// Whether to read the mount's event feed, for [`Cache::events`](crate::Cache::events).
     pub events: bool,
+    /// Whether puts store a checksum with each value, and gets verify the values that have one.
+    pub checksum: bool,
 }
 
 impl Default for Options {
@@ -28,6 +30,7 @@ impl Default for Options {
             direct: true,
             timeout: Duration::from_secs(10),
             events: false,
+            checksum: true,
         }
     }
 }

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use twox_hash::XxHash3_64;
 
 use crate::plan::DriveAnswer;
 
@@ -24,7 +24,7 @@ pub(crate) struct DrivePlacementInfo {
 
 impl DrivePlacementInfo {
     fn rendezvous_score(&self, name: &str) -> f64 {
-        let bits = xxh3_64_with_seed(name.as_bytes(), self.identity) >> 12;
+        let bits = XxHash3_64::oneshot_with_seed(self.identity, name.as_bytes()) >> 12;
         let uniform = (bits as f64 + 0.5) / (1u64 << 52) as f64;
         self.weight as f64 / -uniform.ln()
     }
@@ -40,7 +40,7 @@ pub(crate) fn make_drive_identities_distinct<'a>(
     let copies: Vec<usize> = (0..sites.len()).filter(|&index| is_shared(sites[index].identity)).collect();
     for index in copies {
         sites[index].identity =
-            xxh3_64_with_seed(path_of(index).as_os_str().as_bytes(), sites[index].identity);
+            XxHash3_64::oneshot_with_seed(sites[index].identity, path_of(index).as_os_str().as_bytes());
     }
 }
 
@@ -57,7 +57,7 @@ impl KeyDriveHints {
 
     /// The table's entry for a name, and the tag that marks the entry as this name's. A tag is never 0.
     fn entry(&self, name: &str) -> Option<(&AtomicU32, u32)> {
-        let hash = xxh3_64(name.as_bytes());
+        let hash = XxHash3_64::oneshot(name.as_bytes());
         Some((self.0.get(hash as usize % HINT_TABLE_ENTRIES)?, (hash >> 48) as u32 | 1))
     }
 

@@ -36,7 +36,7 @@ pub(crate) enum DriveAnswer {
     Pending,
     Absent,
     Present,
-    /// The key's file has another length or is unreadable.
+    /// The key's file has another length, is unreadable or differs from its checksum.
     Damaged,
     /// The key was touched, retained, released or deleted, or an add found that it has a value already.
     Done,

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 
 use crate::buffer::{Buffer, write_from};
+use crate::checksum;
 use crate::drive::Drive;
 use crate::error::failed_action_error;
 use crate::health::SyscallKind;
@@ -428,7 +429,15 @@ fn write<B: Buffer>(
             StagedPutFile::Named { temporary, .. } => temporary.tag_with_epoch(epoch)?,
             StagedPutFile::Unnamed(unnamed) => &unnamed.file,
         };
-        key.transfer_with_buffer(|buffer| write_from(buffer, file, is_direct)).map(|()| staged)
+        let sum = key.transfer_with_buffer(|buffer| {
+            // The write comes first, because it fails on memory that is gone, where the sum would crash.
+            write_from(buffer, file, is_direct)?;
+            Ok(drive.uses_checksums().then(|| checksum::of_buffer(buffer)))
+        })?;
+        if let Some(sum) = sum {
+            checksum::state(file, sum)?;
+        }
+        Ok(staged)
     });
     (is_direct, written)
 }

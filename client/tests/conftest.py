@@ -8,6 +8,8 @@ FURTHER_NEEDS = {
     "test_lending.py": ["lending", "reload"],
     "one_request_for_each_slice": ["lending"],
     "a_reload": ["reload"],
+    "test_lending_goes_on_after_a_crash": ["lending", "reload"],
+    "test_bit_rot.py": ["reload"],
 }
 
 

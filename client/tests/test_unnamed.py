@@ -37,19 +37,20 @@ def cost(mount, work, files):
     return {name: count - before.get(name, 0) for name, count in after.items()}
 
 
-def test_a_put_takes_four_requests_and_a_repeated_get_by_path_two(mounts):
+@pytest.mark.parametrize("checksum", [False, True])
+def test_a_put_takes_four_requests_and_a_repeated_get_by_path_two_and_a_checksum_one_more(mounts, checksum):
     mount, keys = mounts("--no-lending"), names("k", 512)
     if not mount.status()["passthrough"]:
         pytest.skip("needs passthrough")
-    with fencefs.Cache(mount.tenant, depth=8, direct=False) as cache:
+    with fencefs.Cache(mount.tenant, depth=8, direct=False, checksum=checksum) as cache:
         puts = cost(mount, lambda: put(cache, keys, 4096), len(keys))
         # Linux 6.18 forgets a directory's mode when a file is made in it, and asks again. Linux 7.3 does not.
         asked_again = min(puts.get("getattr", 0), len(keys)) if KERNEL < (7, 3) else 0
         # A busy machine links fewer files at once.
-        assert sum(puts.values()) - puts["other"] - asked_again <= 4.2 * len(keys) and puts["other"] <= len(keys) / 2, puts
+        assert sum(puts.values()) - puts["other"] - asked_again <= 4.2 * len(keys) and puts["other"] <= (0.5 + checksum) * len(keys), puts
         assert all(load(cache, keys, 4096))
         get = cost(mount, lambda: cache.contains(keys) + load(cache, keys, 4096), len(keys))
-        assert sum(get.values()) <= 2.1 * len(keys), get
+        assert sum(get.values()) <= (2.1 + checksum) * len(keys), get
 
 
 def test_the_longest_keys_fill_several_batches_beside_stored_and_damaged_ones(mount):

@@ -116,7 +116,9 @@ class Library(Engine):
         library = importlib.import_module("fencefs")
         with as_user():
             self.cache: Any = undo.enter_context(library.Cache(directory, direct=False))
-        self.buffers = [aligned(rng.randbytes(row.kib << 10)) for _ in range(row.threads)]
+        # Gets share the buffers, so their checksums match only if all values have the same bytes.
+        content = rng.randbytes(row.kib << 10)
+        self.buffers = [aligned(content) for _ in range(row.threads)]
 
     def load(self, operation: str, paths: list[str], *words: str) -> Took:
         if operation == "unlink":

@@ -5,7 +5,7 @@ use std::io::{Read, Result, Seek, SeekFrom};
 use std::path::PathBuf;
 
 use pyo3::prelude::*;
-use xxhash_rust::xxh3::Xxh3Default;
+use twox_hash::XxHash3_128;
 
 /// Small enough that the bytes are still in the processor's cache when they are hashed.
 const READ_BYTES: usize = 256 << 10;
@@ -19,11 +19,11 @@ pub(crate) fn hash_range(py: Python<'_>, path: PathBuf, offset: u64, length: u64
         let mut file = File::open(path)?;
         file.seek(SeekFrom::Start(offset))?;
         let mut range = file.take(length);
-        let (mut hash, mut buffer) = (Xxh3Default::new(), vec![0; READ_BYTES]);
+        let (mut hash, mut buffer) = (XxHash3_128::new(), vec![0; READ_BYTES]);
         loop {
             match range.read(&mut buffer) {
-                Ok(0) => return Ok(hash.digest128().to_be_bytes()),
-                Ok(count) => hash.update(&buffer[..count]),
+                Ok(0) => return Ok(hash.finish_128().to_be_bytes()),
+                Ok(count) => hash.write(&buffer[..count]),
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(e) => return Err(e),
             }

@@ -111,12 +111,20 @@ impl Cache {
         direct: bool,
         timeout: f64,
         events: bool,
+        checksum: bool,
     ) -> PyResult<Cache> {
         // The crate refuses 0, and so a negative number, with a sentence.
         let [depth, bytes_in_flight] =
             [depth, bytes_in_flight].map(|number| usize::try_from(number).unwrap_or(0));
-        let options =
-            Options { namespace, depth, bytes_in_flight, direct, timeout: duration(timeout)?, events };
+        let options = Options {
+            namespace,
+            depth,
+            bytes_in_flight,
+            direct,
+            timeout: duration(timeout)?,
+            events,
+            checksum,
+        };
         let inner = interruptible(py, move || Inner::open(&directories, &options))?.map_err(to_python)?;
         description.inspect(|text| inner.describe(text));
         let inner = Mutex::new(Some(Arc::new(inner)));

@@ -70,7 +70,8 @@ fn check_format(format: &str) -> PyResult<()> {
 impl Buffer for Value {
     fn pieces(&self) -> Vec<IoSlice<'_>> {
         let slice = |piece: &PyUntypedBuffer| {
-            // SAFETY: the export keeps `len_bytes` contiguous bytes valid while `self` lives. Only the kernel reads them.
+            // SAFETY: the export keeps `len_bytes` contiguous bytes valid while `self` lives. They are only copied
+            // and summed, so a program that changes them meanwhile gets nothing worse than a miss.
             IoSlice::new(unsafe { std::slice::from_raw_parts(piece.buf_ptr().cast(), piece.len_bytes()) })
         };
         self.0.iter().map(slice).collect()

@@ -69,8 +69,8 @@ class Cache:
     That name may have 1,024 bytes on a mount, and mostly 255 elsewhere.
 
     A missing directory or tenant is created only on a mount. The constructor raises OSError if no drive works, or if a path is no
-    directory or lies on a mount outside a tenant. A plain directory works with a warning, but has no quota, eviction, retentions
-    or `clear`, and only the library's own events. In a pod, the library needs nothing but the pod's volume.
+    directory or lies on a mount outside a tenant. A plain directory works with a warning, but has no quota, eviction, retentions,
+    checksums or `clear`, and only the library's own events. In a pod, the library needs nothing but the pod's volume.
 
     Ctrl-C interrupts the constructor, `Job.wait`, `drain` and `clear` at once, although the removal goes on. Other calls first
     wait for their jobs. Before Python 3.14, stop daemon threads that pass tensors or generators before the process exits, or it
@@ -88,6 +88,7 @@ class Cache:
         direct: bool = True,
         timeout: float = 10.0,
         events: bool = False,
+        checksum: bool = True,
     ) -> None:
         """
         path: a directory, or a list of them in any order. Drives that are not mounted are used when they come, if one works now.
@@ -101,6 +102,8 @@ class Cache:
         timeout: the seconds that a call to a drive may hang before the drive counts as stalled. The constructor accepts a drive
             that has not answered by then.
         events: whether to read the mount's event feed, for `events()`.
+        checksum: whether puts store a checksum with each value, and gets verify the values that have one. A value that differs
+            from its checksum is a miss, and is deleted.
         """
         paths = [path] if isinstance(path, str | bytes | os.PathLike) else path
         _check_type("path", paths, Sequence, "a directory, or a list of them")
@@ -111,8 +114,9 @@ class Cache:
         _check_type("direct", direct, bool, "True or False")
         _check_type("timeout", timeout, SupportsFloat, "a number of seconds")
         _check_type("events", events, bool, "True or False")
+        _check_type("checksum", checksum, bool, "True or False")
         self._paths = [os.fsdecode(each) for each in paths]
-        self._native = _native.Cache(self._paths, namespace, description, depth, bytes_in_flight, direct, timeout, events)
+        self._native = _native.Cache(self._paths, namespace, description, depth, bytes_in_flight, direct, timeout, events, checksum)
         self.namespace, self.description = namespace, description
         self._next_warning = 0.0
         _log(self._native.warnings())
@@ -256,7 +260,8 @@ class Cache:
             storage_id, quota_bytes: the identity of the drive's store, and the quota that applies there.
             read_bytes, written_bytes: what this cache has moved.
             direct_bytes, borrowed_bytes: how much of that used O_DIRECT, and how much was read through lent descriptors.
-            damaged: the number of values that were unreadable or had another length than their buffer.
+            damaged: the number of values that were unreadable, differed from their checksum, or had another length than
+                their buffer.
             errors, last_error: the number of failures, and the message of the latest.
         """
         stats: dict[str, Any] = json.loads(self._native.stats())

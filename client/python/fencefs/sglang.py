@@ -39,7 +39,7 @@ from fencefs._updates import Follower, trusts_peers
 from fencefs._uses import Uses
 
 # The extra config also has SGLang's own settings.
-_CACHE_OPTIONS = ("depth", "bytes_in_flight", "direct", "timeout")
+_CACHE_OPTIONS = ("depth", "bytes_in_flight", "direct", "timeout", "checksum")
 # How long one request is taken to go on putting the chunks of its prompt and then its answer.
 _REQUEST_SECONDS = 30.0
 _MAX_REQUESTS = 4096
