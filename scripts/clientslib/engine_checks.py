@@ -143,6 +143,23 @@ class EngineChecks:
         failed = sum(answer is not True for answer in answers)
         return f"{failed} of {len(answers)} writes failed, and it goes on"
 
+    def start_another(self, key: str) -> None:
+        driver = self.start("cache", MODEL)
+        try:
+            assert driver.finish() == "ready"
+            after = driver.put(key), driver.get(key)
+            assert after == (True, 1), f"it stores nothing: {after}"
+        finally:
+            driver.stop()
+
+    def second_start(self) -> str:
+        """another process starts after an eviction, and after a removal"""
+        self.mount.evict_all()
+        self.start_another("started-after-eviction")
+        assert self.mount.remove_all("cache").wait(120) == 0, "the removal has failed"
+        self.start_another("started-after-removal")
+        return ""
+
     def long_names(self) -> str:
         """a model's name of 300 bytes"""
         driver = self.start("long", f"org/{'m' * 296}")
@@ -154,4 +171,4 @@ class EngineChecks:
         longest = max((len(name) for _, dirs, files in os.walk(os.path.join(self.mount.mountpoint, "long")) for name in dirs + files))
         return f"a name of {longest} bytes"
 
-    ALL: tuple[Callable[[Any], str], ...] = (whole, missing, writers, eviction, restart, crash, removal, long_names)
+    ALL: tuple[Callable[[Any], str], ...] = (whole, missing, writers, eviction, restart, crash, removal, second_start, long_names)

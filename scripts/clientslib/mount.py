@@ -64,6 +64,9 @@ class Place:
     def keep_directories(self, tenant: str) -> None:
         """Makes removals leave the tenant's directories in place."""
 
+    def pin(self, path: str) -> None:
+        """Keeps a file from being evicted."""
+
     def status(self) -> dict[str, Any]:
         raise OnlyOnMount
 
@@ -135,6 +138,9 @@ class Mount(Place):
 
     def keep_directories(self, tenant: str) -> None:
         os.setxattr(os.path.join(self.mountpoint, tenant), "user.fencefs.keep_directories", b"1")
+
+    def pin(self, path: str) -> None:
+        self.fencefs("pin", path)
 
     def status(self) -> dict[str, Any]:
         with open(os.path.join(self.mountpoint, ".fencefs", "status"), encoding="utf-8") as status:

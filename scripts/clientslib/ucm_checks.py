@@ -4,6 +4,7 @@ It opens KEY.tmp once for each layer of a block, and renames it after the last o
 """
 
 import os
+import time
 from collections.abc import Callable, Iterable
 
 from clientslib.install import HERE
@@ -14,6 +15,9 @@ from clientslib.worker import Worker
 STORE_MIB = 64
 TENANT = "ucm"
 BATCH = 16
+SETTINGS = ".ucm_gc.config"
+# A stopped engine counts as running until its heartbeat is this old.
+HEARTBEAT_SECONDS = 60
 
 
 def blocks(prefix: str) -> list[str]:
@@ -26,7 +30,12 @@ class UcmChecks:
         self.directory = os.path.join(mount.mountpoint, TENANT)
         os.mkdir(self.directory)
         mount.keep_directories(TENANT)
+        self.start_first()
+
+    def start_first(self) -> None:
         self.worker = self.start()
+        assert self.hits(blocks("never")) == 0, "a block that was never put is a hit"
+        self.mount.pin(os.path.join(self.directory, SETTINGS))
 
     def start(self) -> Worker:
         command = [self.python, "-B", os.path.join(HERE, "ucm_worker.py"), self.directory]
@@ -59,7 +68,6 @@ class UcmChecks:
 
     def read_back(self) -> str:
         """blocks that are put layer by layer are read back by another process"""
-        assert self.hits(blocks("first")) == 0, "a block that was never put is a hit"
         self.assert_stores(blocks("first"))
         self.stop()
         self.worker = self.start()
@@ -81,8 +89,9 @@ class UcmChecks:
         def remove() -> None:
             assert self.mount.remove_all(TENANT).wait(120) == 0, "the removal has failed"
         self.mount.needs_mount()
+        self.assert_stores(blocks("removed"))
         outcome = self.interrupt("removal", remove)
-        assert self.hits(blocks("first")) == 0, "a block has outlasted the removal"
+        assert self.hits(blocks("removed")) == 0, "a block has outlasted the removal"
         return outcome
 
     def eviction(self) -> str:
@@ -95,4 +104,23 @@ class UcmChecks:
         assert 0 < hits < len(batches) * BATCH, f"{hits} blocks are hits"
         return f"no put fails, and {hits} of {len(batches) * BATCH} blocks stay"
 
-    ALL = (read_back, mount_restart, daemon_killed, removal, eviction)
+    def start_after_eviction(self) -> None:
+        """a second process starts after the evictions"""
+        self.mount.needs_mount()
+        names = blocks("second")
+        self.assert_stores(names)
+        second = self.start()
+        try:
+            assert second.ask(call="get", blocks=names) == [BATCH, 0], "a block is missing"
+        finally:
+            second.kill()
+
+    def start_after_removal(self) -> None:
+        """after the removal, all processes stop, and one starts a minute later"""
+        self.mount.needs_mount()
+        self.stop()
+        time.sleep(HEARTBEAT_SECONDS)
+        self.start_first()
+        self.assert_stores(blocks("started"))
+
+    ALL = (read_back, mount_restart, daemon_killed, eviction, start_after_eviction, removal, start_after_removal)

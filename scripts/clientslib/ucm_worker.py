@@ -34,6 +34,8 @@ def layer_of(name: str, layer: int) -> bytes:
 def open_store(directory: str) -> Any:
     only("ucm", "ucm.store", absent=("torch",))
     config = {"store_pipeline": "Posix", "storage_backends": [directory], "data_dir_shard_bytes": 0, "device_id": 0,
+              # UCM's connector sets this for every engine. A start then needs the settings of the engines that run already.
+              "posix_gc_enable": True,
               "tensor_size": LAYER_BYTES, "shard_size": LAYER_BYTES, "block_size": LAYERS * LAYER_BYTES}
     return importlib.import_module("ucm.store.pipeline.connector").UcmPipelineStore(config)
 
