@@ -25,7 +25,6 @@ use crate::store::disk::Disk;
 use crate::store::disk::horizon::LastSyncTracker;
 use crate::store::editing::ValueEditor;
 use crate::store::namespace::NamespaceEditor;
-use crate::store::reading::ValueReader;
 use crate::store::records::Records;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
@@ -45,7 +44,6 @@ pub(super) struct ValuePublisher {
     writer: Arc<ValueWriter>,
     editor: Arc<ValueEditor>,
     attributes: Arc<AttributeWriter>,
-    reader: Arc<ValueReader>,
     tree: Arc<KeyTree>,
     records: Arc<Records>,
     disk: Arc<Disk>,
@@ -54,7 +52,7 @@ pub(super) struct ValuePublisher {
     store_settings: Arc<StoreSettings>,
 }
 
-tables!(ValuePublisher { closed, deferred, writes } except { gate, opens, workers, cache, inodes, namespace, writer, editor, attributes, reader, tree, records, disk, horizon, store_settings });
+tables!(ValuePublisher { closed, deferred, writes } except { gate, opens, workers, cache, inodes, namespace, writer, editor, attributes, tree, records, disk, horizon, store_settings });
 
 impl ValuePublisher {
     #[expect(clippy::disallowed_types, reason = "the store hands out the parts that are kept")]
@@ -80,7 +78,6 @@ impl ValuePublisher {
             writer: Arc::clone(store.writer()),
             editor: Arc::clone(store.editor()),
             attributes: Arc::clone(store.attributes()),
-            reader: Arc::clone(store.reader()),
             tree: Arc::clone(store.tree()),
             records: Arc::clone(store.records()),
             disk: Arc::clone(store.disk()),
