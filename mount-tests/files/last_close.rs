@@ -49,14 +49,58 @@ fn a_closed_value_that_a_fork_holds_is_a_miss_until_the_fork_ends() {
         for (old, signal) in [(3, "None"), (9000, "None"), (9000, "9")] {
             other.run(&format!("write(M + '/k', b'o' * {old}); read(M + '/k')"));
             writer.run("f = open(M + '/k', 'wb'); end = hold(); f.write(b'new'); f.close()");
-            assert_eq!(
-                [other.error("os.stat(M + '/k')"), other.error("read(M + '/k')")],
-                ["ENOENT"; 2],
-                "{old}"
-            );
+            for flags in ["O_RDONLY", "O_RDWR"] {
+                assert_eq!(other.error(&format!("os.open(M + '/k', os.{flags})")), "ENOENT", "{old}");
+            }
             writer.run(&format!("end({signal})"));
             assert_eq!(other.text("read(M + '/k')"), "new", "{old}, {signal}");
         }
+    });
+}
+
+#[test]
+fn a_value_that_a_child_still_holds_can_be_renamed_and_unlinked() {
+    each(|m| {
+        m.shell(
+            r#"cd $M; mkfifo $W/end
+               for before in 'rm -f t' ': > t' 'seq 9000 > t'; do
+                   for name in t t.tmp; do
+                       eval "${before/%t/$name}"; { echo new; read -r < $W/end & } > $name
+                       mv $name k; [ $(cat k) = new ]; [ ! -e $name ]; echo > $W/end; wait; rm k
+                       eval "${before/%t/$name}"; { echo new; read -r < $W/end & } > $name
+                       rm $name; echo > $W/end; wait; [ -z "$(ls)" ]
+                   done
+               done"#,
+        )
+        .ok();
+    });
+}
+
+#[test]
+fn a_closed_file_that_is_still_mapped_can_be_written_again() {
+    each(|m| {
+        m.peer().run(
+            "for text in b'aaaa', b'bbbb', b'cccc':
+    with open(M + '/k', 'w+b') as f:
+        f.truncate(4); x = mmap.mmap(f.fileno(), 4); x[:] = text
+x.close(); assert read(M + '/k') == b'cccc'",
+        );
+    });
+}
+
+/// The kernel ends the connection at the last close, and drops the RELEASE.
+#[test]
+fn a_value_is_stored_if_its_close_ends_a_lazy_unmount() {
+    each(|m| {
+        let mut writer = m.peer();
+        writer.run("write(M + '/k', b'old'); fd = os.open(M + '/k', os.O_WRONLY | os.O_TRUNC)");
+        writer.run("os.write(fd, b'half'); os.close(os.dup(fd))");
+        assert_eq!(m.peer().error("read(M + '/k')"), "ENOENT");
+        m.shell("umount --lazy --internal-only $R").ok();
+        writer.run("os.write(fd, b'+rest'); os.close(fd)");
+        m.wait_for_exit();
+        m.mount();
+        assert_eq!(m.peer().text("read(M + '/k')"), "half+rest");
     });
 }
 
@@ -85,6 +129,7 @@ fn a_crash_just_after_a_close_keeps_the_new_value() {
         let held = releasing.hold_first();
         m.kill();
         drop(held);
+        crate::harness::fencefs(["fsck".as_ref(), "--repair".as_ref(), m.store.as_os_str()]);
         m.mount();
         assert_eq!(m.peer().text("read(M + '/k')"), "new");
     });

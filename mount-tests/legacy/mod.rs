@@ -196,7 +196,7 @@ fn one_tenants_clear_leaves_the_other_tenants_files() {
         |m, at| {
             m.shell("[ $(cat $R/tenantA/shared/key) = from-A ]; [ $(cat $R/tenantB/shared/key) = from-B ]")
                 .ok();
-            m.shell("echo new > $R/tenantA/record; echo over > $R/tenantA/only-a").ok();
+            m.shell("echo new > $R/tenantA/record; echo over > $R/tenantA/only-a; at_rest $R").ok();
             assert_eq!(files(at).len(), 3);
             let b = tenant(m, "tenantB");
             fencefs([

@@ -21,7 +21,7 @@ use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::reply::AttrWithTtl;
 use crate::fuse::writes::EntryName;
 use crate::fuse::writes::rules::StagedFileVisibility;
-use crate::fuse::writes::state::WriteEvent;
+use crate::fuse::writes::state::{WriteEvent, WriteState};
 use crate::fuse::writes::table::LockedNamesGuard;
 use crate::key::RecordKind;
 use crate::store::NodeId;
@@ -110,6 +110,7 @@ impl DirectoryEditor {
         for writing in &written {
             let is_known = writing.is_for_new_key()
                 && writing.visibility(who) != StagedFileVisibility::Hidden
+                || writing.state(WriteState::shows_name_while_held)
                 || writing.is_opener(who)
                 || writing.descends_from_opener(who);
             if is_known {

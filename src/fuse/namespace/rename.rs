@@ -187,7 +187,8 @@ impl DirectoryEditor {
 
     fn would_rename_publish_write(&self, who: Caller, writing: &PendingWrite, how: RenameHow) -> bool {
         let Some(old) = writing.state(|write| write.inode.overwritten_node()) else {
-            return writing.visibility(who) == StagedFileVisibility::Readable;
+            return writing.visibility(who) == StagedFileVisibility::Readable
+                || writing.state(WriteState::shows_name_while_held);
         };
         let is_lock_file = writing.is_empty()
             && self.tree.attr(old).is_ok_and(|old| old.is_none_or(|old| old.attr.size_bytes == 0));

@@ -303,7 +303,12 @@ impl PendingWrite {
         }
     }
 
-    /// When an opener's close last succeeded.
+    /// Notes that a further close is being served, whose answer replaces that of the last.
+    pub(crate) fn forget_answered_close(&self) {
+        *self.answered.lock() = None;
+    }
+
+    /// When an opener's latest close succeeded.
     pub(crate) fn closed_at(&self) -> Option<Instant> {
         self.answered.lock().map(|close| close.at)
     }

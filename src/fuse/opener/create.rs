@@ -301,7 +301,9 @@ fn create_verdict_per_write(
 ) -> Vec<(NodeId, StagedOpenVerdict)> {
     let verdict = |writing: &Arc<PendingWrite>| {
         let who = writing.callers_relation_to_openers(op.who);
-        let is_short = writing.is_no_longer_than(rules::MAX_PID_FILE_BYTES);
+        // A writer that can map the file would see the other's data there.
+        let most_bytes = if op.flags.reads() { 0 } else { rules::MAX_PID_FILE_BYTES };
+        let is_short = writing.is_no_longer_than(most_bytes);
         (writing.node, writing.state(|write| rules::decide_concurrent_create(write, op.flags, who, is_short)))
     };
     written

@@ -64,7 +64,9 @@ impl FileOpener {
         let id = match self.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(id) => id,
             NodeOrVirtualInode::Virtual(v) => {
-                return self.virtual_files.open_virtual(who, v, flags.writes(), reply);
+                let files = Arc::clone(&self.virtual_files);
+                let open = move || files.open_virtual(who, v, flags.writes(), reply);
+                return self.publisher.run_after_closed_values(open);
             }
         };
         let changes = flags.writes() || flags.truncates();
@@ -86,7 +88,7 @@ impl FileOpener {
         let work = if changes { PoolJobKind::Change } else { PoolJobKind::Lookup };
         self.scheduler.schedule(
             self,
-            SchedulingPlan { on, work, waits: true, after: self.scheduler.writes_to_await(who, id) },
+            SchedulingPlan { on, work, waits: true, after: self.scheduler.writes_to_await_for_open(who, id) },
             OpenReply::Open(reply),
             move |opener, reply| opener.open_node_found_by_lookup(OpenRequest { who, flags, reply }, id),
             move |opener, reply, done| match (opener.end_or_request_estale_retry(who, id, done), reply) {

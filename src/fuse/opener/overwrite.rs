@@ -292,6 +292,12 @@ impl FileOpener {
         let may_map_old =
             rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), old.attr.size_bytes);
         if may_map_old && op.who.arrival != RetryRouteToInode::ByDescriptor {
+            if self.tree.is_unpublished_value(id) && !op.is_create() {
+                return Err(Error::new(
+                    Kind::Locked,
+                    "the process is still writing another value of the key",
+                ));
+            }
             // A reader has opened the inode since the wait for its readers.
             return Err(Error::retryable_after_lost_race());
         }

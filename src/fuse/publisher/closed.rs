@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use hashbrown::HashMap;
 
 use super::ValuePublisher;
+use crate::at_once::require_blocking_allowed;
 use crate::error::{Kind, Result};
 use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
@@ -19,6 +20,8 @@ use crate::workers::pool::PoolJobKind;
 
 /// How often the timer looks for closed values that are held.
 const HELD_VALUE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long after a close the files of `.fencefs` wait for its publication. They must also answer while the disk hangs.
+const MAX_WAIT_OF_REPORTS: Duration = Duration::from_secs(1);
 
 /// The closed values whose RELEASE is expected.
 #[derive(Default)]
@@ -48,6 +51,7 @@ impl ValuePublisher {
     /// Prepares the publication of a value that its opener closes. Returns the entry that the kernel must forget before the
     /// close succeeds, so that the next use of the name asks the daemon.
     pub(crate) fn prepare(self: &Arc<Self>, writing: &Arc<PendingWrite>, attr: &Attr) -> Result<StaleEntry> {
+        writing.forget_answered_close();
         self.refuse_close_of_a_part(writing, attr)?;
         writing.staged.lock().closed_bytes = Some(attr.size_bytes);
         let is_deferred = self.try_defer_until_rename(writing, attr)?;
@@ -85,23 +89,28 @@ impl ValuePublisher {
 
     /// The timer's task. Returns the next pause, or `None` if no value waits for its RELEASE.
     fn look_for_held_values(self: Arc<Self>) -> Option<Duration> {
-        let is_overdue = |writing: &Arc<PendingWrite>| {
-            writing.closed_at().is_some_and(|at| at.elapsed() > HELD_VALUE_POLL_INTERVAL)
+        for writing in self.closed.all() {
+            let overdue = writing.closed_at().filter(|at| at.elapsed() > HELD_VALUE_POLL_INTERVAL);
+            if let Some(closed_at) = overdue
                 && writing.state(WriteState::is_open)
                 && !writing.may_be_inside_close()
-        };
-        for writing in self.closed.all().into_iter().filter(is_overdue) {
-            self.closed.forget(writing.node);
-            let publisher = Arc::clone(&self);
-            self.workers.run_job_of_kind(PoolJobKind::Free, move || publisher.note_held(&writing));
+            {
+                self.closed.forget(writing.node);
+                let publisher = Arc::clone(&self);
+                self.workers
+                    .run_job_of_kind(PoolJobKind::Free, move || publisher.note_held(&writing, closed_at));
+            }
         }
         let mut list = self.closed.0.lock();
         list.has_timer = !list.entries.is_empty();
         list.has_timer.then_some(HELD_VALUE_POLL_INTERVAL)
     }
 
-    /// Notes that a closed value was not published in time, so that its key is a miss until it is. Not for the event loop.
-    pub(crate) fn note_held(&self, writing: &PendingWrite) {
+    /// Notes that no publication has followed the close at `closed_at`, so that the key is a miss. Not for the event loop.
+    pub(crate) fn note_held(&self, writing: &PendingWrite, closed_at: Instant) {
+        if writing.closed_at() != Some(closed_at) {
+            return;
+        }
         writing.apply_event(WriteEvent::Held);
         let Some(opener) = writing.state(|write| write.openers.first().copied().filter(|_| write.is_open()))
         else {
@@ -116,13 +125,41 @@ impl ValuePublisher {
         }
     }
 
-    /// Tells a name's values that were closed before `finished` that they must not replace the one just published.
-    pub(super) fn overtake_earlier_closes(&self, at: &EntryName, finished: Instant) {
+    /// Runs `then` once the values that were just closed are published, so that a report or a command finds them.
+    pub(crate) fn run_after_closed_values(&self, then: impl FnOnce() + Send + 'static) {
+        let is_due = |writing: &Arc<PendingWrite>| {
+            writing.state(|write| write.is_prepared() && !write.is_closed_awaiting_rename())
+                && writing.closed_at().is_some_and(|at| at.elapsed() < MAX_WAIT_OF_REPORTS)
+        };
+        let mut closed = self.closed.all();
+        closed.retain(is_due);
+        if closed.is_empty() {
+            return then();
+        }
+        let writes = Arc::clone(&self.writes);
+        let begun = Instant::now();
+        self.workers.run_job_blocked_on_another_request(move || {
+            for writing in closed {
+                while is_due(&writing) && begun.elapsed() < MAX_WAIT_OF_REPORTS {
+                    writes.wait_until_unstaged(&[writing.node], HELD_VALUE_POLL_INTERVAL);
+                }
+            }
+            then();
+        });
+    }
+
+    /// Tells the name's values that were closed before `finished` that they must not replace `writing`. Waits for one that
+    /// is being published already.
+    pub(super) fn overtake_earlier_closes(&self, writing: &PendingWrite, finished: Instant) -> Result<()> {
+        let at = writing.target_name();
         for other in self.writes.staged_under_name(at.dir, &*at.name) {
-            if other.closed_at().is_some_and(|closed| closed < finished) {
+            if other.node != writing.node && other.closed_at().is_some_and(|closed| closed < finished) {
+                require_blocking_allowed("waiting for an earlier publication")?;
                 other.apply_event(WriteEvent::Overtaken);
+                drop(other.staged.lock());
             }
         }
+        Ok(())
     }
 
     /// Deletes the old value of a key whose new value is lost although its close has succeeded.

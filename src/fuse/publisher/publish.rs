@@ -36,9 +36,15 @@ impl ValuePublisher {
         if let Err(e) = self.check_and_write_out(writing) {
             return fail(e);
         }
+        if writing.is_staged() && !writing.integrity.has_failed() {
+            self.overtake_earlier_closes(writing, finished)?;
+        }
         let mut staged = self.writes.lock_value_once_name_is_free(writing.node, &writing.staged);
         writing.wait_for_acknowledged_writes();
-        if !still_open && staged.is_staged() && self.empty_value_yields_to_newer_data(writing)? {
+        if !still_open
+            && staged.is_staged()
+            && (writing.state(WriteState::is_overtaken) || self.empty_value_yields_to_newer_data(writing)?)
+        {
             staged.discard();
         }
         if !staged.is_staged() {
@@ -68,7 +74,6 @@ impl ValuePublisher {
             }
             Err(e) => return fail(e),
         };
-        self.overtake_earlier_closes(&at, finished);
         self.cache.invalidate_listing(at.dir);
         if self.tree.may_any_key_expire() && writing.state(|write| write.is_temporary) {
             // The kernel has cached the temporary file's attributes without regard to the value's time to live.

@@ -118,10 +118,11 @@ impl NameResolver {
         }
         // While a file is being written under the name, its close may change the entry, so the kernel must not cache it.
         let ttl = if written.is_empty() && !self.is_stand_in { CACHE_TTL } else { ZERO_TTL };
-        // A writer that shares the old inode must still find it, for example to rename its file.
-        let is_outdated = written
-            .iter()
-            .any(|writing| writing.state(WriteState::hides_old_value) && !writing.is_opener(who));
+        // If a held value shares the old inode, that inode stands for its name. An open of it misses.
+        let is_outdated = written.iter().any(|writing| {
+            writing.state(|write| write.hides_old_value() && !write.shows_name_while_held())
+                && !writing.is_opener(who)
+        });
         let mut child = self.records.child(dir, name).filter(|_| !is_outdated);
         while let Some(id) = child.filter(|id| !self.lifetimes.has_expired(*id)) {
             match self.view.count_lookup_and_get_attr(who, id) {
@@ -167,6 +168,14 @@ impl NameResolver {
                 .inspect(|_| self.tickets.end_retry_lookup(who, Some(at), Some(own.node), None));
         }
         let written = self.writes.staged_under_name(dir, name);
+        // Only the opener can open a held value by its name. Any other open misses, and with O_CREAT becomes a CREATE.
+        let hides = |writing: &Arc<PendingWrite>| {
+            writing.state(WriteState::hides_old_value) && (flags.truncates() || !writing.is_opener(who))
+        };
+        if matches!(call, RetriedCallKind::Open(_)) && written.iter().any(hides) {
+            self.tickets.end_retry_lookup(who, Some(at), None, None);
+            return Ok(AttrWithTtl::uncached(negative_entry_attr()));
+        }
         let own = PendingWriteTable::pick_overwrite_to_join(who, flags, &written)
             .filter(|own| own.state(|write| !write.uses_old_values_inode()));
         let seen = match own.map(|own| self.view.count_lookup_and_get_staged_attr(own)) {
@@ -283,7 +292,7 @@ impl NameResolver {
             _ if self.view.is_listed_during_create(id) => {
                 self.scheduler.closing_writes_at_name(who, id, None)
             }
-            Some(_) => self.scheduler.closing_writes_of_key(who, id),
+            Some(_) => self.scheduler.closing_writes_for_attributes(who, id),
             None => self.scheduler.writes_to_await(who, id),
         };
         self.scheduler.schedule(

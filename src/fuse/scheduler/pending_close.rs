@@ -33,16 +33,32 @@ fn keep_closing(who: Caller, mut writes: Vec<Arc<PendingWrite>>) -> Vec<Arc<Pend
 }
 
 impl RequestScheduler {
-    /// The writes that a request about a node must await: those being closed, and its own if a WRITE is still in flight.
+    /// The writes that a request for a node's attributes must await: those being closed, and its own if a WRITE is in flight.
     pub(crate) fn writes_to_await(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
         let own = self.opens.open_inode_of(id).and_then(|open| open.writing.clone());
-        let mut closing = self.closing_writes_of_key(who, id);
+        let mut closing = self.closing_writes_for_attributes(who, id);
         closing.extend(own.filter(|writing| writing.file.has_write_in_flight()));
         closing
     }
 
+    /// The writes that an OPEN of a node must await.
+    pub(crate) fn writes_to_await_for_open(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        let mut closing = self.closing_writes_of_key(who, id);
+        closing.retain(|writing| writing.state(WriteState::expects_release));
+        closing.extend(self.writes_to_await(who, id));
+        closing
+    }
+
+    /// The closing writes of a node's key, except those that expect their RELEASE. A call by path has awaited those in
+    /// its LOOKUP, and a call through a descriptor may be the very reason why no RELEASE comes.
+    pub(crate) fn closing_writes_for_attributes(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
+        let mut closing = self.closing_writes_of_key(who, id);
+        closing.retain(|writing| !writing.state(WriteState::expects_release));
+        closing
+    }
+
     /// The writes for a node's key whose last close may be on its way.
-    pub(crate) fn closing_writes_of_key(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
+    fn closing_writes_of_key(&self, who: Caller, id: NodeId) -> Vec<Arc<PendingWrite>> {
         keep_closing(who, self.view.writes_under_name_of(id))
     }
 
@@ -110,8 +126,9 @@ impl RequestScheduler {
     fn wait_for_close(&self, closing: &[Arc<PendingWrite>]) {
         let (nodes, flushes): (Vec<_>, Vec<_>) =
             closing.iter().map(|w| (w.node, w.state(|s| s.flushes))).unzip();
-        let closed: Vec<_> = closing.iter().filter(|writing| writing.closed_at().is_some()).collect();
-        let is_expected = closed.iter().any(|writing| writing.state(WriteState::is_prepared));
+        let closed: Vec<_> =
+            closing.iter().filter_map(|writing| Some((writing, writing.closed_at()?))).collect();
+        let is_expected = closed.iter().any(|(writing, _)| writing.state(WriteState::is_prepared));
         let longest = if is_expected { MAX_WAIT_FOR_CLOSED_VALUE } else { MAX_WAIT_FOR_LAST_CLOSE };
         let deadline = Instant::now() + longest;
         let mut busy = None;
@@ -122,7 +139,7 @@ impl RequestScheduler {
                 return;
             }
             wait = LONGEST_SINGLE_WAIT.min(wait * 2);
-            if closed.iter().any(|writing| writing.may_be_inside_close()) {
+            if closed.iter().any(|(writing, _)| writing.may_be_inside_close()) {
                 continue;
             }
             let busy = busy.get_or_insert_with(proc_task::event_loops);
@@ -138,7 +155,7 @@ impl RequestScheduler {
                 break;
             }
         }
-        closed.iter().for_each(|writing| self.publisher.note_held(writing));
+        closed.iter().for_each(|(writing, at)| self.publisher.note_held(writing, *at));
     }
 
     /// The pending write of a handle, if a WRITE that was answered early has not reached its file yet.

@@ -778,7 +778,8 @@ impl Machine {
         self.require(!is_other_user, "the sticky bit holds");
         (self.0.keys[key], self.0.entries[key]) = (None, None);
         for node in self.staged_at(key) {
-            let is_seen = self.created_at(key).contains(&node) && self.sees(who, node);
+            let is_seen = self.created_at(key).contains(&node) && self.sees(who, node)
+                || self.write(node).shows_name_while_held();
             if is_seen || self.write(node).is_opener(self.process(who)) {
                 self.discard(node);
             } else {

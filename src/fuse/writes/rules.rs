@@ -12,6 +12,8 @@
 //!   may be workers that must not read half a value.
 //! - Any process, while the file is empty, if it was created with O_EXCL or the mount has an on-access
 //!   [virus scanner](operations.md#virus-scanners). An open for reading fails with ENOENT.
+//! - Any process, once the opener has closed the file and another descriptor still holds it. An open for reading
+//!   fails with ENOENT, but a rename publishes the value.
 //!
 //! A process that can see the file can also unlink it. A process that can read the file can also rename it.
 //!
@@ -118,6 +120,7 @@ pub(crate) fn visibility(write: &WriteState, who: RelationToWriter, is_empty: bo
         _ if (write.intent == FirstOpenIntent::Exclusive || write.is_scanned) && is_empty => {
             StagedFileVisibility::NameOnly
         }
+        _ if write.shows_name_while_held() => StagedFileVisibility::NameOnly,
         _ => StagedFileVisibility::Hidden,
     }
 }
@@ -269,14 +272,16 @@ pub(crate) fn reopen_of_old_inode_gets_this_write(write: &WriteState) -> bool {
         && (write.phase != WritePhase::Discarded || write.truncation != TruncationTarget::OfNothing)
 }
 
-/// Whether a rename first publishes an overwrite of its source, so the new name does not get the old bytes. The caller must
-/// be the writer, or be unknown if the value was synced. A lock file (old and new value empty) must keep its inode.
+/// Whether a rename first publishes an overwrite of its source, so the new name does not get the old bytes. The value must
+/// be the caller's, be closed, or be synced if the caller is unknown. A lock file (old and new value empty) must keep its inode.
 pub(crate) fn rename_publishes_overwrite(
     write: &WriteState,
     who: RelationToWriter,
     is_lock_file: bool,
 ) -> bool {
-    let is_writer = who == RelationToWriter::Opener || who == RelationToWriter::Unknown && write.is_synced;
+    let is_writer = who == RelationToWriter::Opener
+        || who == RelationToWriter::Unknown && write.is_synced
+        || write.shows_name_while_held();
     write.phase == WritePhase::Staged && is_writer && !is_lock_file
 }
 

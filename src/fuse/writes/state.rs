@@ -70,8 +70,10 @@ pub(crate) struct WriteState {
     flushed: Option<SizeAndMtimeSample>,
     /// The content that an opener's close has called whole. The last RELEASE keeps it only if it is still the content.
     closed: Option<SizeAndMtimeSample>,
-    /// No RELEASE has followed an opener's close, so a duplicate or a fork holds the file.
+    /// No RELEASE has followed the opener's latest close, so a duplicate or a fork holds the file.
     is_held: bool,
+    /// The same has happened after any of its closes.
+    was_held: bool,
     /// A value that was closed later has been published since the opener's close.
     is_overtaken: bool,
     sharing: SharingWithOtherProcess,
@@ -247,7 +249,7 @@ pub(crate) enum WriteEvent {
     CloseAnswered,
     /// No RELEASE has followed that answer in time.
     Held,
-    /// A value that was closed later has been published under the same name.
+    /// A value that was closed later is being published under the same name.
     Overtaken,
     /// No RELEASE followed the first `flushes` FLUSH requests.
     StillOpen {
@@ -330,6 +332,7 @@ impl WriteState {
             flushed: None,
             closed: None,
             is_held: false,
+            was_held: false,
             is_overtaken: false,
             sharing: SharingWithOtherProcess::Alone,
             kill: None,
@@ -397,7 +400,17 @@ impl WriteState {
 
     /// Whether the value is closed but still staged, and the key's current value must be a miss meanwhile.
     pub(crate) fn hides_old_value(&self) -> bool {
-        self.is_held && !self.is_overtaken && self.is_staged()
+        self.was_held && !self.is_overtaken && self.is_staged()
+    }
+
+    /// Whether everybody finds the name of a held value, to rename or unlink it. A writer's child may outlive the writer.
+    pub(crate) fn shows_name_while_held(&self) -> bool {
+        self.hides_old_value() && self.kill.is_none()
+    }
+
+    /// Whether a later put has made the closed value needless. It is meant for the last RELEASE.
+    pub(crate) fn is_overtaken(&self) -> bool {
+        self.is_overtaken && self.is_closed_by_opener()
     }
 
     /// Whether an opener's close has prepared the publication, and the value still has the room that it reserved.
@@ -461,6 +474,7 @@ impl WriteState {
             }
             WriteEvent::Held => {
                 self.is_held = true;
+                self.was_held = true;
                 self.end_deferral_if_open();
             }
             WriteEvent::Overtaken => self.is_overtaken = true,
@@ -538,6 +552,7 @@ impl WriteState {
                 self.is_overtaken = false;
                 if !is_empty || flush.has_failed_call {
                     self.closed = Some(flush.content);
+                    self.is_held = false;
                     return WriteAction::Prepare;
                 }
             }
@@ -577,7 +592,7 @@ impl WriteState {
         self.closed.take_if(|closed| self.phase == WritePhase::Staged && *closed != content);
         match self.phase {
             WritePhase::Staged if self.is_key_unlinked && is_empty => WriteAction::Discard,
-            WritePhase::Staged if self.is_overtaken && self.closed.is_some() => WriteAction::Discard,
+            WritePhase::Staged if self.is_overtaken() => WriteAction::Discard,
             WritePhase::Staged if is_whole => WriteAction::Publish,
             WritePhase::Staged if is_empty && is_inode_in_use && self.inode.overwritten_node().is_none() => {
                 self.last_close = LastCloseProgress::NotInSight;

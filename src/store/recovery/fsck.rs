@@ -373,6 +373,13 @@ impl FsckRun<'_> {
                 self.report_foreign_file(path, None, dir.stat(&entry.name)?, "it is not a staged value");
                 continue;
             }
+            // The next start finishes a closed value. Deleting it would bring the key's old value back.
+            if [layout::CLOSED_SUFFIX, layout::HELD_SUFFIX]
+                .iter()
+                .any(|suffix| entry.name.ends_with(suffix.as_bytes()))
+            {
+                continue;
+            }
             let finding = FsckFinding::new(FsckIssue::Staging, path, "it was never published");
             self.repair_and_report(finding, || {
                 self.fail_point_before_repair().and_then(|()| dir.unlink(&entry.name).map(drop))

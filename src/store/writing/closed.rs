@@ -11,6 +11,7 @@ use crate::os::{self, RenameHow};
 use crate::store::index::NodeId;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::metering::tally::PutNeedingSpace;
+use crate::store::space::growth::grown_bytes_after_write;
 
 impl ValueWriter {
     /// Gives a staged file's name the suffix that tells the next start what to do with it. The caller holds a lease.
@@ -48,10 +49,9 @@ impl ValueWriter {
         bytes: u64,
     ) -> Result<()> {
         let attr = os::stat(file)?;
-        let size_bytes = offset.saturating_add(bytes).max(attr.size_bytes);
-        let needed = attr.allocated_bytes().saturating_add(bytes).min(size_bytes);
+        let Some(needed) = grown_bytes_after_write(&attr, offset, bytes) else { return Ok(()) };
         let index = self.index.lock();
-        if needed <= attr.allocated_bytes() || index.has_space_grant_of_at_least(id, size_bytes) {
+        if index.has_space_grant_of_at_least(id, needed) {
             return Ok(());
         }
         // A value that was unlinked just now will not be published.
