@@ -135,7 +135,7 @@ fn a_disk_that_hangs_holds_nobody_who_does_not_need_it() {
             "256M",
             "",
             mount,
-            r#"for i in $(seq 24); do mkdir $D/d$i; done; echo kept > $D/k
+            r#"for i in $(seq 24); do mkdir $D/d$i; done; echo kept > $D/k; at_rest $W/mnt
                thaw() { fsfreeze --unfreeze $W/disk 2>/dev/null || true; }
                trap 'thaw; end' EXIT
                fsfreeze --freeze $W/disk

@@ -79,7 +79,7 @@ fn a_small_file_is_found_during_the_scan_unless_the_store_would_not_serve_it() {
     with_slow_store(
         r#"start --checksum on; becomes ready; mkdir $R/brief; $F quota $R --tenant brief --ttl 1h
            for key in $M/stamp $M/gone $R/brief/key; do echo old > $key; done; echo sound > $M/damaged
-           chmod 640 $M/stamp; ln -s stamp $M/link
+           chmod 640 $M/stamp; ln -s stamp $M/link; at_rest $R
            echo new | dd of=$(grep -rlx sound $S/data/t) conv=notrunc; crash
            [ "$(cat $M/link) $(stat -c %a $M/stamp)" = 'old 640' ]; rm -f $M/gone
            for key in $M/damaged $M/gone $R/brief/key; do [ ! -e $key ]; done

@@ -90,7 +90,7 @@ def give_back(): os.unlink(other)
 def refused(call):
     try: call()
     except OSError as e: return e.errno == errno.ENOSPC
-fd = os.open(key, os.O_WRONLY | os.O_TRUNC); os.write(fd, b'head')
+fd = os.open(key, os.O_RDWR | os.O_TRUNC); os.write(fd, b'head')
 ";
 
 #[test]

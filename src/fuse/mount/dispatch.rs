@@ -665,7 +665,10 @@ impl Filesystem for Dispatcher {
                 }
             }
             NodeOrVirtualInode::Virtual(v) => {
-                fs.virtual_files.write_virtual(fs.caller_outside_retry(req), v, fh, data, reply)
+                let who = fs.caller_outside_retry(req);
+                let files = Arc::clone(&fs.virtual_files);
+                let data = data.to_vec();
+                fs.publisher.run_after_closed_values(move || files.write_virtual(who, v, fh, data, reply))
             }
         }
     }
@@ -748,7 +751,9 @@ impl Filesystem for Dispatcher {
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
         let fs = self.begin_timed_request("statfs", FuseOperation::Other, ino);
         screen!(fs, req, reply, RequestKind::Statfs, RequestTarget::Inode(ino));
-        fs.view.statfs(fs.caller_outside_retry(req), ino, reply);
+        let who = fs.caller_outside_retry(req);
+        let view = Arc::clone(&fs.view);
+        fs.publisher.run_after_closed_values(move || view.statfs(who, ino, reply));
     }
 
     fn setxattr(
@@ -879,9 +884,12 @@ impl Filesystem for Dispatcher {
             {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.run_on_pool(&fs.resolver, PoolJobKind::Lookup, reply, move |resolver| {
-                    resolver.serve_find_keys_ioctl(who, v, &argument)
-                });
+                fs.scheduler.run_on_pool_after_closed_values(
+                    &fs.resolver,
+                    PoolJobKind::Lookup,
+                    reply,
+                    move |resolver| resolver.serve_find_keys_ioctl(who, v, &argument),
+                );
             }
             NodeOrVirtualInode::Virtual(v)
                 if v.is_control() && cmd == retain_ioctl::TIMED_PIN_IOCTL_OPCODE =>
@@ -891,9 +899,12 @@ impl Filesystem for Dispatcher {
                 }
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.run_on_pool(&fs.attribute_editor, PoolJobKind::Change, reply, move |editor| {
-                    editor.serve_timed_pin_ioctl(who, v, &argument)
-                });
+                fs.scheduler.run_on_pool_after_closed_values(
+                    &fs.attribute_editor,
+                    PoolJobKind::Change,
+                    reply,
+                    move |editor| editor.serve_timed_pin_ioctl(who, v, &argument),
+                );
             }
             NodeOrVirtualInode::Node(_) if cmd == link_ioctl::LINK => {
                 fs.directory_editor.link_batch(fs.caller_outside_retry(req), fh, in_data, reply)
@@ -904,9 +915,12 @@ impl Filesystem for Dispatcher {
             NodeOrVirtualInode::Node(_) if cmd == BORROW_DESCRIPTORS => {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
-                fs.scheduler.run_on_pool(&fs.lender, PoolJobKind::Lookup, reply, move |lender| {
-                    lender.serve_send_descriptors_ioctl(who, ino, &argument)
-                });
+                fs.scheduler.run_on_pool_after_closed_values(
+                    &fs.lender,
+                    PoolJobKind::Lookup,
+                    reply,
+                    move |lender| lender.serve_send_descriptors_ioctl(who, ino, &argument),
+                );
             }
             NodeOrVirtualInode::Node(_) if cmd == LOOK_UP => {
                 let who = fs.caller_outside_retry(req);
@@ -914,7 +928,11 @@ impl Filesystem for Dispatcher {
                 let run = move |lender: &Arc<RecordLender>, _: &_| {
                     lender.serve_batch_lookup_ioctl(who, ino, &argument)
                 };
-                fs.scheduler.schedule(&fs.lender, SchedulingPlan::READ, reply, run, reply_with_result);
+                let scheduler = Arc::clone(&fs.scheduler);
+                let lender = Arc::clone(&fs.lender);
+                fs.publisher.run_after_closed_values(move || {
+                    scheduler.schedule(&lender, SchedulingPlan::READ, reply, run, reply_with_result)
+                });
             }
             _ => reply.error(Errno::ENOTTY),
         }

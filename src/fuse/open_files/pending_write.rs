@@ -34,8 +34,9 @@ struct AnsweredClose {
     at: Instant,
     /// When the answer was sent. The daemon's thread may lose its processor before that.
     sent_at: Option<Instant>,
-    /// The closing thread, until another request of it shows that its close(2) has returned.
-    thread: Option<u32>,
+    thread: u32,
+    /// Another request of the thread has shown that its close(2) has returned.
+    has_returned: bool,
 }
 
 pub(crate) type PendingWriteTable = WriteTable<PendingWrite>;
@@ -295,7 +296,7 @@ impl PendingWrite {
     /// Runs `succeed`, which answers the close of `thread` that has prepared the publication.
     pub(crate) fn answer_close(&self, thread: u32, succeed: impl FnOnce()) {
         *self.answered.lock() =
-            Some(AnsweredClose { at: Instant::now(), sent_at: None, thread: Some(thread) });
+            Some(AnsweredClose { at: Instant::now(), sent_at: None, thread, has_returned: false });
         self.apply_event(WriteEvent::CloseAnswered);
         succeed();
         if let Some(close) = self.answered.lock().as_mut() {
@@ -319,16 +320,20 @@ impl PendingWrite {
         closed_at.unwrap_or_else(|| *self.flushed_at.lock())
     }
 
+    pub(crate) fn was_closed_by(&self, thread: u32) -> bool {
+        self.answered.lock().is_some_and(|close| close.thread == thread)
+    }
+
     /// Notes a request of `thread`. If that thread has closed the file, its close(2) has returned.
     pub(crate) fn note_request_of(&self, thread: u32) {
         if let Some(close) = self.answered.lock().as_mut() {
-            close.thread.take_if(|closer| *closer == thread);
+            close.has_returned |= close.thread == thread;
         }
     }
 
     /// Whether the opener's close(2) may not have returned yet, so that the kernel can still send the RELEASE for it.
     pub(crate) fn may_be_inside_close(&self) -> bool {
-        let Some(AnsweredClose { sent_at, thread: Some(thread), .. }) = *self.answered.lock() else {
+        let Some(AnsweredClose { sent_at, thread, has_returned: false, .. }) = *self.answered.lock() else {
             return false;
         };
         let waited = sent_at.map_or(Duration::ZERO, |at| at.elapsed());

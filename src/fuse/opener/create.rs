@@ -36,7 +36,8 @@ impl FileOpener {
         reply: ReplyCreate,
     ) {
         let who = locked.who;
-        let plan = self.scheduler.plan_under_dir_lock(locked);
+        let mut plan = self.scheduler.plan_under_dir_lock(locked);
+        plan.after = self.publisher.backlog_of(who.tid);
         let run = move |opener: &Arc<Self>, reply: &_| {
             opener.attempt_create(
                 OpenRequest { who, flags, reply },

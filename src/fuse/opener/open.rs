@@ -86,9 +86,13 @@ impl FileOpener {
             () => RunOn::Loop,
         };
         let work = if changes { PoolJobKind::Change } else { PoolJobKind::Lookup };
+        let mut after = self.scheduler.writes_to_await_for_open(who, id);
+        if flags.truncates() {
+            after.extend(self.publisher.backlog_of(who.tid));
+        }
         self.scheduler.schedule(
             self,
-            SchedulingPlan { on, work, waits: true, after: self.scheduler.writes_to_await_for_open(who, id) },
+            SchedulingPlan { on, work, waits: true, after },
             OpenReply::Open(reply),
             move |opener, reply| opener.open_node_found_by_lookup(OpenRequest { who, flags, reply }, id),
             move |opener, reply, done| match (opener.end_or_request_estale_retry(who, id, done), reply) {

@@ -125,6 +125,19 @@ impl ValuePublisher {
         }
     }
 
+    /// The values that a thread has closed and that still await their publication, if there are several. Its next put waits
+    /// for them, or a writer could outrun a slow disk and fill the quota with values that cannot be evicted yet.
+    pub(crate) fn backlog_of(&self, thread: u32) -> Vec<Arc<PendingWrite>> {
+        let mut backlog = self.closed.all();
+        backlog.retain(|writing| {
+            writing.was_closed_by(thread)
+                && writing.state(|write| {
+                    write.is_prepared() && !write.is_open() && !write.is_closed_awaiting_rename()
+                })
+        });
+        if backlog.len() > 1 { backlog } else { Vec::new() }
+    }
+
     /// Runs `then` once the values that were just closed are published, so that a report or a command finds them.
     pub(crate) fn run_after_closed_values(&self, then: impl FnOnce() + Send + 'static) {
         let is_due = |writing: &Arc<PendingWrite>| {

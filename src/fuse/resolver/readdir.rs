@@ -44,9 +44,15 @@ impl NameResolver {
     /// Serves READDIR and READDIRPLUS. They first wait for any pending last closes of files written in the directory.
     pub(crate) fn readdir(self: &Arc<Self>, who: Caller, ino: INodeNo, offset: u64, reply: ReaddirReply) {
         let dir = self.inodes.node(ino).ok();
+        let written_in = match self.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Virtual(v) if v.is_by_key_directory() => {
+                self.access.directory_of_keys_without_path(v).ok()
+            }
+            _ => dir,
+        };
         self.scheduler.run_after_last_closes(
             self,
-            dir.map(|dir| self.scheduler.closing_writes_at_name(who, dir, None)).unwrap_or_default(),
+            written_in.map(|dir| self.scheduler.closing_writes_at_name(who, dir, None)).unwrap_or_default(),
             move |resolver| {
                 // Slow listings leave the event loop. READDIRPLUS may wait for the disk. A listing's start, or an
                 // unpublished file, may wait for an invalidation. And any number of expired keys or overlong `by-key` names

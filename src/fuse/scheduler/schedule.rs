@@ -171,6 +171,19 @@ impl RequestScheduler {
         let component = Arc::clone(component);
         self.workers.run_job_of_kind(work, move || reply.answer(run(&component)));
     }
+
+    /// Runs a request that names its keys without a lookup, and so must itself wait for the values that were just closed.
+    pub(crate) fn run_on_pool_after_closed_values<Component: Send + Sync + 'static, T>(
+        self: &Arc<Self>,
+        component: &Arc<Component>,
+        work: PoolJobKind,
+        reply: impl Answer<T>,
+        run: impl FnOnce(&Arc<Component>) -> Result<T> + Send + 'static,
+    ) {
+        let scheduler = Arc::clone(self);
+        let component = Arc::clone(component);
+        self.publisher.run_after_closed_values(move || scheduler.run_on_pool(&component, work, reply, run));
+    }
 }
 
 /// Sends a request's result as its reply. It is the usual last argument of [`RequestScheduler::schedule`].

@@ -426,7 +426,7 @@ impl VirtualFiles {
         who: Caller,
         v: VirtualIno,
         fh: FileHandle,
-        data: &[u8],
+        data: Vec<u8>,
         reply: ReplyWrite,
     ) {
         if !v.is_control() {
@@ -436,7 +436,6 @@ impl VirtualFiles {
             return reply.error(errno(&e));
         }
         // A command may evict, so it must not run on the event loop.
-        let data = data.to_vec();
         let files = Arc::clone(self);
         self.workers.run(move || {
             // Identify the writer now, since an unfinished line may run after its writer has exited.
