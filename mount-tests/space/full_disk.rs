@@ -90,7 +90,7 @@ def give_back(): os.unlink(other)
 def refused(call):
     try: call()
     except OSError as e: return e.errno == errno.ENOSPC
-fd = os.open(key, os.O_RDWR | os.O_TRUNC); os.write(fd, b'head')
+fd = os.open(key, os.O_WRONLY | os.O_CREAT | os.O_TRUNC); os.write(fd, b'head')
 ";
 
 #[test]
@@ -116,7 +116,7 @@ fn what_the_kernel_writes_is_given_up_on_a_disk_that_was_nearly_full() {
         return;
     }
     let script = format!(
-        "head -c 1K /dev/urandom | tee $W/old > $D/v; $F pin $D/v; python3 - $D/v $W/disk/other <<'PY'{ANOTHER_PROGRAM}
+        "python3 - $D/v $W/disk/other <<'PY'{ANOTHER_PROGRAM}
 take(10 << 20)
 end = time.monotonic() + 30
 while os.fstat(fd).st_size and time.monotonic() < end: os.utime(fd); time.sleep(0.01)
@@ -124,7 +124,7 @@ with open(key + '.seen', 'w') as f: f.write('whole')
 give_back()
 assert refused(lambda: os.close(fd))
 PY
-         cmp $W/old $D/v"
+         [ ! -e $D/v ]"
     );
     on_disk(
         &Builder::new().mount(),

@@ -21,7 +21,7 @@ pub(in crate::store) struct FileGrowthFacts {
     /// The tenant's quota, if the value is published and would be evicted for exceeding that quota.
     pub(in crate::store) tenant_quota_bytes: Option<u64>,
     pub(in crate::store) is_edited: bool,
-    /// The value's tenant never evicts, and space has been promised for the value's whole length.
+    /// Space has been promised for the value's whole length: by a tenant that never evicts, or at the value's close.
     pub(in crate::store) is_granted: bool,
     /// The value is pinned, and at this size would exceed its tenant's limit on pins.
     pub(in crate::store) is_above_pin_limit: bool,
@@ -118,7 +118,8 @@ impl SpaceMeter {
         let growth = FileGrowthFacts {
             tenant: staged_by.unwrap_or_else(|| index.at(node.slot()).tenant),
             is_edited: edited.is_some(),
-            is_granted: index.has_space_grant_of_at_least(node, attr.size_bytes),
+            is_granted: index.has_space_grant_of_at_least(node, attr.size_bytes)
+                || state.is_accepted(attr.size_bytes),
             ..self.default_growth_check_inputs(attr.allocated_bytes(), most_in_place.unwrap_or(largest_bytes))
         };
         let bytes = attr.allocated_bytes().saturating_sub(edited.map_or(0, counted));

@@ -36,6 +36,8 @@ pub(crate) struct StagedState {
     refusal: OnceLock<Kind>,
     /// The length of the prefix that fallocate has reserved on the disk.
     preallocated_bytes: AtomicU64,
+    /// The length for which a close has found room.
+    accepted_bytes: AtomicU64,
     /// The value is open through a descriptor that can read it back.
     is_readable: AtomicBool,
     /// The extended attributes whose last change was made by the value's own writer.
@@ -130,6 +132,15 @@ impl StagedState {
     /// fail on a full disk.
     pub(in crate::store) fn is_preallocated(&self, size_bytes: u64) -> bool {
         size_bytes.max(1) <= self.preallocated_bytes.load(Ordering::Acquire)
+    }
+
+    /// Records that a close has found room for `size_bytes`, so that a later shortage does not cost the value. 0 ends that.
+    pub(in crate::store) fn set_accepted_bytes(&self, size_bytes: u64) {
+        self.accepted_bytes.store(size_bytes, Ordering::Release);
+    }
+
+    pub(in crate::store) fn is_accepted(&self, size_bytes: u64) -> bool {
+        size_bytes.max(1) <= self.accepted_bytes.load(Ordering::Acquire)
     }
 
     /// Records that the value is open for reading too. Returns whether that is new.

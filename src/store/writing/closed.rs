@@ -32,6 +32,7 @@ impl ValueWriter {
     /// Notes that a closed value is still open, and may never be whole. Other puts get its reserved space back.
     pub(crate) fn note_closed_value_held(&self, staged: &mut Staged) -> Result<()> {
         staged.release_reserved_space();
+        staged.state.set_accepted_bytes(0);
         if !staged.is_staged() || !staged.name.ends_with(CLOSED_SUFFIX) {
             return Ok(());
         }
