@@ -2,4 +2,4 @@
 
 mod kernel_names;
 mod passthrough_files;
-mod tables;
+pub(crate) mod tables;

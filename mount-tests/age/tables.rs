@@ -37,7 +37,7 @@ const PEAKS: [&str; 5] = [".nodes.slots", ".index.free", ".state.idle", ".state.
 /// Arrays with a row for each of `.nodes.slots`, which grow by doubling.
 const BY_SLOT: [&str; 2] = [".links.entries", ".traffic.unread"];
 
-fn sizes(m: &Mount) -> Sizes {
+pub(crate) fn sizes(m: &Mount) -> Sizes {
     let directories = m.shell("find $R -name .fencefs -prune -o -type d -print").ok().lines().count();
     m.wait_for_rest();
     let mut json = vec![0; 1 << 16];

@@ -1,7 +1,7 @@
 //! A value is published at its last close, and whatever comes before leaves the old value, the whole new one or a miss.
 
 #[cfg(feature = "failpoints")]
-use crate::barrier::Barrier;
+use crate::barrier::{Barrier, run_ahead_of};
 use crate::harness::{BINARY, each};
 #[cfg(feature = "failpoints")]
 use crate::harness::{Builder, each_with};
@@ -221,6 +221,40 @@ fn an_overwrite_that_cannot_be_stored_fails_at_its_write() {
         ))
         .ok();
     });
+}
+
+#[test]
+fn a_new_key_that_cannot_be_stored_fails_at_its_write() {
+    each(|m| {
+        m.shell(&format!(
+            "mkdir $R/t; {BINARY} quota $R --tenant t 1MiB
+             refused 'quota exceeded' eval 'printf %1200000s > $R/t/k'; [ ! -e $R/t/k ]
+             printf %400000s > $R/t/pinned; {BINARY} pin $R/t/pinned
+             refused 'quota exceeded' eval 'printf %700000s > $R/t/k'; [ ! -e $R/t/k ]
+             printf %300000s > $R/t/k; [ $(wc -c < $R/t/k) = 300000 ]"
+        ))
+        .ok();
+    });
+}
+
+#[cfg(feature = "failpoints")]
+#[test]
+fn calls_that_name_no_key_wait_for_a_value_that_was_just_closed() {
+    each_with(
+        |builder| builder.barriers().arg("--event-loops").arg("3"),
+        |m| {
+            for (count, grows) in [
+                ("json.loads(read(R + '/.fencefs/status'))['keys']", 1),
+                ("-os.statvfs(M).f_bfree", 256),
+                ("len(os.listdir(M))", 1),
+            ] {
+                let put = "write(f'{M}/{len(os.listdir(M))}', b'v' * 2**20)";
+                let source =
+                    format!("import json; before = {count}; {put}; assert {count} >= before + {grows}");
+                run_ahead_of(m, &["publish.link"], &source);
+            }
+        },
+    );
 }
 
 #[test]

@@ -8,6 +8,8 @@ mod early_names;
 mod inplace;
 mod last_close;
 #[cfg(feature = "failpoints")]
+mod lasting_locks;
+#[cfg(feature = "failpoints")]
 mod late_listings;
 mod layered;
 mod listings;
@@ -22,6 +24,7 @@ mod pools;
 mod posix;
 mod publish;
 mod renamed_directories;
+mod shared_locks;
 pub mod temporary;
 mod together;
 mod unnamed;

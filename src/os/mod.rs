@@ -15,6 +15,7 @@ mod dir;
 pub(crate) mod direct;
 mod failed;
 mod file;
+pub(crate) mod file_locks;
 pub mod fusermount;
 mod handle;
 pub(crate) mod idmap;

@@ -40,6 +40,7 @@ use crate::format::legacy::Span;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::request::{FileHandleOffset, WriteRequest};
 use crate::fuse::open_files::table::Handle;
+use crate::fuse::writes::rules;
 use crate::fuse::writes::state::WriteEvent;
 use crate::os::direct::{self, AlignedBuffer};
 use crate::os::{self};
@@ -199,10 +200,12 @@ impl FileIo {
                 writing.integrity.require_no_data_lost()?;
                 handle.refuse_growth_for_map(at)?;
                 self.publisher.refuse_write_of_a_part(writing, at)?;
-                let mut room = self.capacity.check_space_for_staged_write(writing.node, file, at, bytes);
-                if room.is_ok() && !writing.is_for_new_key() && writing.is_staged() {
-                    room = self.writer.require_room_for_overwrite(writing.node, file, at, bytes);
-                }
+                let room = match self.capacity.check_space_for_staged_write(writing.node, file, at, bytes) {
+                    Ok(Some(growth)) if writing.state(rules::is_close_maybe_unchecked) => {
+                        self.writer.require_room_to_publish(writing.node, growth)
+                    }
+                    checked => checked.map(drop),
+                };
                 room.inspect_err(|e| writing.integrity.mark_failed_with_cause(e))
             }
             (None, None) => Ok(()),

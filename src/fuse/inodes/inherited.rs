@@ -5,8 +5,8 @@
 //! if the store lacks it. A name is resolved before anything is created under it, so a new directory never gets the number
 //! of a deleted one.
 //!
-//! A file that was open still answers GETATTR under its old number. A new open gets another inode, because the old inode is
-//! tied to the old daemon's backing file.
+//! A file that was open keeps its number too (`opener/inherited.rs`). One that a daemon of 0.8.0 had open only answers
+//! GETATTR under it, since the journal of that release lacks the inode's backing file.
 //!
 //! The order of locks is: the journal, the states, the store's index.
 
@@ -18,6 +18,7 @@ use parking_lot::RwLock;
 
 use crate::fuse::inodes::incarnation::Incarnation;
 use crate::fuse::inodes::lines::{JournalParentAndName, parse_readdir_cookie_daemon};
+use crate::fuse::inodes::open_files::OpenFileLines;
 use crate::fuse::inodes::places::{JournalDirectoryIndex, JournalEntryIndex};
 use crate::fuse::inodes::searches::LookupUsersByDirectory;
 use crate::fuse::inodes::unfinished::UnfinishedPuts;
@@ -106,11 +107,12 @@ pub(in crate::fuse) struct InheritedInodes {
     /// Which users searched each directory. A stand-in store passes this on, since only the real one knows the permissions.
     pub(super) searches: LookupUsersByDirectory,
     pub(super) puts: UnfinishedPuts,
+    pub(super) open_files: OpenFileLines,
 }
 
 tables!(InheritedInodes {
     places, states, files, missing_files, undecided_moves, vacated, refused_opens
-} except { stand_in_state, tree, removing, records, searches, puts });
+} except { stand_in_state, tree, removing, records, searches, puts, open_files });
 
 /// The node that now stands at `place`, which is a parent's inode number and an encoded name.
 fn find_node_by_parent_and_name(
@@ -186,6 +188,7 @@ impl InheritedInodes {
             refused_opens: notes.refused_opens,
             searches: LookupUsersByDirectory::default(),
             puts: notes.puts,
+            open_files: notes.open_files,
         };
         let mut closed = HashSet::new();
         if store.disk().is_stand_in_store() {
@@ -193,6 +196,7 @@ impl InheritedInodes {
         } else if notes.searches.count() > 0 {
             closed = known.directories_searched_without_permission(&notes.searches);
             known.invalidate_unresolved_children(|parent| closed.contains(&parent));
+            known.open_files.retain(|_, file| !closed.contains(&file.place.parent));
         }
         for (number, place) in notes.files {
             let is_struck =

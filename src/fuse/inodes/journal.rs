@@ -2,7 +2,7 @@
 //!
 //! It is a file in memory that the supervisor owns. Wherever a crash cuts it off, each number stands for the right
 //! directory or for none. So a line is written before the kernel gets a number, before and after a directory moves, and
-//! before a deletion is reported. Open files are added at the end, in a clean hand-over.
+//! before a deletion is reported. A file is listed while it is open (`open_files.rs`).
 //!
 //! Without the FUSE epoch (before Linux 6.16), every inode is listed too, and the next daemon invalidates them one by one.
 //!
@@ -14,6 +14,7 @@ use std::fmt::Write;
 use std::fs::File;
 use std::ops::Bound;
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -22,6 +23,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use super::InodeNumberMap;
 use super::inherited::InheritedDirectoryState;
 use super::lines::{self, InodeJournalLine, JournalParentAndName};
+use super::open_files::OpenFileLines;
 use super::places::JournalEntryIndex;
 use super::postponed::{self, PostponedJournalLines};
 use super::searches::LookupUsersByDirectory;
@@ -55,12 +57,13 @@ pub(super) struct InodeNumberJournal {
     /// How many directories are being renamed. Compaction pauses meanwhile, since it might write a directory's old path.
     moving: usize,
     pub(super) searches: LookupUsersByDirectory,
+    pub(super) open_files: OpenFileLines,
     rewrite: Option<JournalRewriteProgress>,
     /// The last line is written, so the background thread must add none.
     pub(super) has_ended: bool,
 }
 
-tables!(InodeNumberJournal { directories, cached, searches });
+tables!(InodeNumberJournal { directories, cached, searches, open_files });
 
 /// The progress of a compaction, which appends all valid lines again in steps, and then drops the text before them.
 #[derive(Debug, Clone, Copy)]
@@ -74,6 +77,8 @@ struct JournalRewriteProgress {
     cached: NodeId,
     /// The sequence number of the last unfinished put whose line was written again.
     put: u64,
+    /// The inode number of the last open file whose line was written again.
+    open_file: u64,
 }
 
 /// Returns the next batch of nodes after `last`, and advances `last`.
@@ -140,6 +145,7 @@ impl InodeNumberJournal {
             cached: None,
             moving: 0,
             searches: LookupUsersByDirectory::default(),
+            open_files: OpenFileLines::new(),
             rewrite: None,
             has_ended: false,
         };
@@ -152,8 +158,8 @@ impl InodeNumberJournal {
         self.append(&text_of(lines));
     }
 
-    /// Writes lines about puts whose temporary file is not renamed yet. They are buffered in a shared page if they fit.
-    pub(super) fn write_unfinished_put_lines(&mut self, lines: &[InodeJournalLine<'_>]) {
+    /// Writes lines about open files and unfinished puts. They are buffered in a shared page if they fit.
+    pub(super) fn write_postponed(&mut self, lines: &[InodeJournalLine<'_>]) {
         if self.has_ended {
             return;
         }
@@ -239,6 +245,7 @@ impl InodeNumberMap {
                 directory: NOWHERE,
                 cached: NOWHERE,
                 put: 0,
+                open_file: 0,
             }
         });
         let end =
@@ -267,6 +274,12 @@ impl InodeNumberMap {
         let puts = self.puts.lock().list.next_batch_after(&mut rewrite.put, LINES_PER_REWRITE_STEP);
         is_whole &= puts.len() < LINES_PER_REWRITE_STEP;
         lines.extend(puts.into_iter().map(|(name, put)| InodeJournalLine::Put(name, Some(put))));
+        let open_files = journal.open_files.range((Bound::Excluded(rewrite.open_file), Bound::Unbounded));
+        let open_files: Vec<_> =
+            open_files.take(LINES_PER_REWRITE_STEP).map(|(_, file)| Arc::clone(file)).collect();
+        rewrite.open_file = open_files.last().map_or(rewrite.open_file, |file| file.number);
+        is_whole &= open_files.len() < LINES_PER_REWRITE_STEP;
+        lines.extend(open_files.into_iter().map(InodeJournalLine::Open));
         if is_whole {
             lines.extend(
                 journal.searches.iter().map(|(dir, user)| InodeJournalLine::Searched(dir, user.clone())),
@@ -284,7 +297,8 @@ impl InodeNumberMap {
         let inherited = self.inherited.valid_directory_count();
         let cached = journal.cached.as_ref().map_or(0, |cached| cached.len() + inherited);
         let puts = self.puts.lock().list.count();
-        let current = journal.directories.len() + journal.searches.count() + inherited + cached + puts;
+        let listed = journal.directories.len() + journal.searches.count() + journal.open_files.len();
+        let current = listed + inherited + cached + puts;
         let is_due = journal.lines > 2 * current + EXCESS_LINES_BEFORE_REWRITE;
         let is_moving = || journal.moving > 0 || self.puts.lock().has_moving_directory();
         if (is_due || journal.rewrite.is_some()) && !journal.has_ended && !is_moving() {
@@ -486,7 +500,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         let mut journal = InodeNumberJournal::new(file.try_clone().unwrap());
         journal.drop_text_before(journal.length);
-        journal.write_unfinished_put_lines(&[InodeJournalLine::Gone(1)]);
+        journal.write_postponed(&[InodeJournalLine::Gone(1)]);
         assert_eq!(
             (read(&file).unwrap().as_str(), file.metadata().unwrap().len()),
             ("x 1\n", MIN_JOURNAL_TEXT_OFFSET)

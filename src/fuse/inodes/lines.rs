@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::Arc;
 
 use super::incarnation::Incarnation;
 use super::put_name::HashedKeyPath;
@@ -26,6 +27,44 @@ impl JournalParentAndName<'_> {
     pub(super) fn into_owned(self) -> JournalParentAndName<'static> {
         let JournalParentAndName { is_directory, parent, word } = self;
         JournalParentAndName { is_directory, parent, word: word.into_owned().into() }
+    }
+}
+
+/// What the next daemon needs to keep an open inode.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct OpenFileLine {
+    pub(super) number: u64,
+    /// The ID of the inode's passthrough file, or 0.
+    pub(super) backing_id: u32,
+    /// The device and the inode number of the file in the store.
+    pub(super) file: (u64, u64),
+    /// The file's mode, user and group.
+    pub(super) owner: (u32, u32, u32),
+    pub(super) place: JournalParentAndName<'static>,
+}
+
+impl OpenFileLine {
+    fn parse(text: &str) -> Option<OpenFileLine> {
+        let [number, backing_id, dev, ino, mode, uid, gid, parent, word] =
+            text.split(' ').collect::<Vec<_>>().try_into().ok()?;
+        Some(OpenFileLine {
+            number: number.parse().ok()?,
+            backing_id: backing_id.parse().ok()?,
+            file: (dev.parse().ok()?, ino.parse().ok()?),
+            owner: (mode.parse().ok()?, uid.parse().ok()?, gid.parse().ok()?),
+            place: JournalParentAndName {
+                is_directory: false,
+                parent: parent.parse().ok()?,
+                word: word.to_owned().into(),
+            },
+        })
+    }
+}
+
+impl fmt::Display for OpenFileLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let OpenFileLine { number, backing_id, file: (dev, ino), owner: (mode, uid, gid), place } = self;
+        write!(f, "{number} {backing_id} {dev} {ino} {mode} {uid} {gid} {} {}", place.parent, place.word)
     }
 }
 
@@ -54,6 +93,10 @@ pub(super) enum InodeJournalLine<'a> {
     Gone(u64),
     /// The kernel may have an inode of this number.
     Cached(u64),
+    /// The kernel has opened a file's inode, or the open file was renamed.
+    Open(Arc<OpenFileLine>),
+    /// The file of this inode number is closed or unlinked.
+    Closed(u64),
     /// A thread's open with these flags was answered with ESTALE.
     Refused { tid: u32, flags: i32 },
     /// While a stand-in store served in place of the real one, this user has looked up a name in the directory.
@@ -80,6 +123,8 @@ impl fmt::Display for InodeJournalLine<'_> {
         let (kind, number, JournalParentAndName { parent, word, .. }) = match self {
             InodeJournalLine::Gone(number) => return writeln!(f, "x {number}"),
             InodeJournalLine::Cached(number) => return writeln!(f, "k {number}"),
+            InodeJournalLine::Open(file) => return writeln!(f, "o {file}"),
+            InodeJournalLine::Closed(number) => return writeln!(f, "c {number}"),
             InodeJournalLine::Put(name, Some(put)) => return writeln!(f, "t {name} {}", put.to_number()),
             InodeJournalLine::Put(name, None) => return writeln!(f, "t {name}"),
             InodeJournalLine::PutsMoving((from, to)) => return writeln!(f, "u {from} {to}"),
@@ -101,7 +146,11 @@ impl fmt::Display for InodeJournalLine<'_> {
 impl InodeJournalLine<'_> {
     /// Parses a line. One without its newline was cut off by a crash, and gives `None`.
     pub(super) fn parse(line: &str) -> Option<InodeJournalLine<'_>> {
-        let mut words = line.strip_suffix('\n')?.splitn(4, ' ');
+        let line = line.strip_suffix('\n')?;
+        if let Some(file) = line.strip_prefix("o ") {
+            return OpenFileLine::parse(file).map(|file| InodeJournalLine::Open(Arc::new(file)));
+        }
+        let mut words = line.splitn(4, ' ');
         let kind = words.next()?;
         let subject = words.next()?;
         if matches!(kind, "t" | "u" | "v") {
@@ -124,6 +173,7 @@ impl InodeJournalLine<'_> {
         let number: u64 = subject.parse().ok()?;
         match (kind, words.next(), words.next()) {
             ("x", None, None) => Some(InodeJournalLine::Gone(number)),
+            ("c", None, None) => Some(InodeJournalLine::Closed(number)),
             ("k", None, None) => Some(InodeJournalLine::Cached(number)),
             ("r", Some(flags), None) => {
                 Some(InodeJournalLine::Refused { tid: number.try_into().ok()?, flags: flags.parse().ok()? })
@@ -170,6 +220,14 @@ mod tests {
         let file = JournalParentAndName { is_directory: false, ..place(far, "\u{e9}\u{0}") };
         let lines = [
             at(far, 1, "a b\n%2F"),
+            InodeJournalLine::Open(Arc::new(OpenFileLine {
+                number: far,
+                backing_id: 3,
+                file: (4, 5),
+                owner: (0o640, 6, 7),
+                place: file.clone(),
+            })),
+            InodeJournalLine::Closed(far),
             InodeJournalLine::At(2, file),
             InodeJournalLine::Moving(7, place(1, "b")),
             InodeJournalLine::Gone(far),

@@ -4,6 +4,7 @@ pub(super) mod incarnation;
 pub(super) mod inherited;
 pub(super) mod journal;
 pub(super) mod lines;
+pub(super) mod open_files;
 pub(super) mod places;
 pub(super) mod postponed;
 mod put_name;
@@ -14,8 +15,8 @@ pub(super) mod virtual_ino;
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use fuser::INodeNo;
 use parking_lot::Mutex;
@@ -24,6 +25,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fuse::inodes::incarnation::{Incarnation, VIRTUAL_FILE_INODE_BIT, earlier_daemon_error};
 use crate::fuse::inodes::inherited::{InheritedInodes, MissingDirectoryCreator};
 use crate::fuse::inodes::journal::InodeNumberJournal;
+use crate::fuse::inodes::open_files::AdoptedFiles;
 use crate::fuse::inodes::puts::UnfinishedPutsAndRenames;
 use crate::store::records::Records;
 use crate::store::removal::Removing;
@@ -42,6 +44,7 @@ pub(super) struct InodeNumberMap {
     /// The sequence number of the daemon, this or an earlier one, whose readdir offsets (cookies) are still valid.
     cookies: Incarnation,
     inherited: InheritedInodes,
+    adopted_files: OnceLock<AdoptedFiles>,
     /// The journal for the next daemon. `None` if no other daemon can take the connection over.
     journal: Option<Mutex<InodeNumberJournal>>,
     /// The puts whose temporary file is not renamed yet. Lock this after the journal, and before the store's index.
@@ -52,7 +55,7 @@ pub(super) struct InodeNumberMap {
     ended_moves: AtomicU64,
 }
 
-tables!(InodeNumberMap { inherited, journal, puts } except { tree, removing, records });
+tables!(InodeNumberMap { inherited, adopted_files, journal, puts } except { tree, removing, records });
 
 impl InodeNumberMap {
     /// Creates the map for a connection that ends with this daemon, and so records no numbers for a successor.
@@ -68,6 +71,7 @@ impl InodeNumberMap {
             highest_slot: AtomicU32::new(u32::MAX),
             cookies: Incarnation::default(),
             inherited: InheritedInodes::from_journal_text(store, top, "", None),
+            adopted_files: OnceLock::new(),
             journal: None,
             puts: Mutex::default(),
             journals_all: AtomicBool::new(false),
@@ -96,6 +100,7 @@ impl InodeNumberMap {
             AtomicU32::new(if incarnation.is_before_first_wraparound() { u32::MAX } else { 0 });
         let mut journal = InodeNumberJournal::new(file);
         journal.searches = std::mem::take(&mut inherited.searches);
+        journal.open_files = std::mem::take(&mut inherited.open_files);
         let journal = Some(Mutex::new(journal));
         inherited.puts.mark_earlier_daemons_writers_lost();
         let puts = Mutex::new(UnfinishedPutsAndRenames::new(std::mem::take(&mut inherited.puts)));
@@ -109,6 +114,7 @@ impl InodeNumberMap {
             highest_slot,
             cookies,
             inherited,
+            adopted_files: OnceLock::new(),
             journal,
             puts,
             journals_all: AtomicBool::new(false),
@@ -169,6 +175,7 @@ impl InodeNumberMap {
         INodeNo(
             self.inherited
                 .inherited_number_of(id)
+                .or_else(|| self.adopted_files.get()?.numbers.get(&id).copied())
                 .unwrap_or_else(|| self.incarnation.tag_inode_or_handle_number(id.0)),
         )
     }
@@ -188,7 +195,14 @@ impl InodeNumberMap {
         }
         let own = self.incarnation.untag_node_number(ino.0).map(NodeId);
         let own = own.filter(|id| id.slot() <= self.highest_slot.load(Ordering::Relaxed));
-        own.or_else(|| self.inherited.directory_for_request(ino.0)).unwrap_or(NOWHERE)
+        own.or_else(|| self.inherited.directory_for_request(ino.0))
+            .or_else(|| self.adopted_files.get()?.nodes.get(&ino.0).copied())
+            .unwrap_or(NOWHERE)
+    }
+
+    /// The directory that had this inode number under an earlier daemon, if the store has it.
+    pub(super) fn existing_directory(&self, number: u64) -> Option<NodeId> {
+        if number == ROOT.0 { Some(self.top) } else { self.inherited.resolve_without_creating(number) }
     }
 
     /// If `ino` belongs to a file in `.fencefs`, returns it without the bits that identify this daemon.

@@ -10,6 +10,7 @@ use std::ops::Range;
 use hashbrown::DefaultHashBuilder;
 
 use super::lines::{InodeJournalLine, JournalParentAndName};
+use super::open_files::OpenFileLines;
 use super::searches::LookupUsersByDirectory;
 use super::unfinished::{OldAndNewDirectoryPath, UnfinishedPuts};
 use crate::long_step::{LongStep, LongStepKind};
@@ -54,6 +55,7 @@ impl JournalDirectoryEntry {
 pub(super) struct NonDirectoryJournalEntries<'a> {
     /// The files that were open.
     pub(super) files: HashMap<u64, JournalParentAndName<'a>>,
+    pub(super) open_files: OpenFileLines,
     /// The targets of the renames that the journal shows as begun but not ended.
     pub(super) moving: HashMap<u64, JournalParentAndName<'a>>,
     /// The entries with the old parents and names of renamed directories.
@@ -121,6 +123,8 @@ impl JournalDirectoryIndex {
                     self.entries[at as usize].is_current = false;
                 }
             }
+            InodeJournalLine::Open(file) => _ = notes.open_files.insert(file.number, file),
+            InodeJournalLine::Closed(number) => _ = notes.open_files.remove(&number),
             InodeJournalLine::Refused { tid, flags } => notes.refused_opens.push((tid, flags)),
             InodeJournalLine::Searched(number, user) => _ = notes.searches.add(number, user),
             InodeJournalLine::Put(name, put) => notes.puts.set(name, put),

@@ -1,7 +1,7 @@
 //! Journal lines that wait for the journal's next write. Adding one takes no system call, yet it survives a daemon's crash.
 //!
 //! They have a copy in a mapped page of the journal's file: the offset at which they belong, their length, and their
-//! bytes. A daemon up to version 0.7 does not read that page, so only the lines of unfinished puts are postponed.
+//! bytes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

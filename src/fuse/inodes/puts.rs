@@ -97,7 +97,7 @@ impl LockedUnfinishedPuts<'_> {
 
     fn write_journal_lines(&mut self, lines: &[InodeJournalLine<'_>]) {
         if let Some(journal) = &mut self.journal {
-            journal.write_unfinished_put_lines(lines);
+            journal.write_postponed(lines);
         }
     }
 

@@ -6,7 +6,6 @@
 //! The oldest directories, which include the tenants, are done before the first request. A thread does the
 //! others while the mount serves.
 
-use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +16,6 @@ use super::KernelCache;
 use super::invalidate::Invalidator;
 use crate::error::Result;
 use crate::os::kernel::{self, FuseKernelFeature};
-use crate::os::notify;
 use crate::sync::spawn;
 
 const DIRECTORIES_PER_BATCH: usize = 1024;
@@ -96,8 +94,10 @@ impl KernelCache {
         invalidator: &Invalidator,
         numbers: &[u64],
     ) -> Vec<u64> {
-        let Some(device) = self.device() else { return Vec::new() };
-        let is_cached = |number: &u64| notify::invalidate_attributes(device.as_fd(), *number).unwrap_or(true);
+        if self.device().is_none() {
+            return Vec::new();
+        }
+        let is_cached = |number: &u64| self.invalidate_if_kernel_has(*number);
         let (cached, absent): (Vec<u64>, _) = numbers.iter().copied().partition(is_cached);
         for number in &cached {
             self.inodes.inherited().resolve_without_creating(*number);

@@ -70,6 +70,10 @@ impl KernelCache {
         self.misses.mount.get_or_init(|| (mountpoint, connection));
     }
 
+    pub(super) fn connection_number(&self) -> Option<u32> {
+        self.misses.mount.get().map(|(_, connection)| *connection)
+    }
+
     /// Counts a missing name that the kernel is about to cache.
     pub(in crate::fuse) fn count_negative_entry(&self, dir: NodeId, name: &[u8]) {
         self.count_name_toward_negative_limit(dir, name);

@@ -68,6 +68,7 @@ use std::time::Duration;
 
 use fuser::{Filesystem, INodeNo, Notifier, Session};
 
+use crate::at_once::require_blocking_allowed;
 use crate::error::Result;
 use crate::fuse::inodes::InodeNumberMap;
 use crate::fuse::kernel_cache::invalidate::Invalidation;
@@ -76,7 +77,7 @@ use crate::fuse::writes::EntryName;
 use crate::fuse::{CACHE_TTL, ZERO_TTL};
 use crate::os::device::Number;
 use crate::os::kernel::{self, FuseKernelFeature};
-use crate::os::notify;
+use crate::os::{file_locks, notify};
 use crate::store::NodeId;
 use crate::store::disk::Disk;
 use crate::store::epoch::home::TenantEpoch;
@@ -226,7 +227,28 @@ impl KernelCache {
 
     /// Queues the invalidation of a directory entry, without waiting for it.
     pub(super) fn queue_entry_invalidation(&self, dir: NodeId, name: Box<[u8]>) {
-        self.invalidate_later(Invalidation::Entry { parent: self.inodes.number(dir), name, then: None });
+        self.queue_invalidation_of_entry_in(self.inodes.number(dir), name);
+    }
+
+    pub(super) fn queue_invalidation_of_entry_in(&self, parent: INodeNo, name: Box<[u8]>) {
+        self.invalidate_later(Invalidation::Entry { parent, name, then: None });
+    }
+
+    /// Drops an inode's attributes. Returns whether the kernel may have the inode.
+    pub(super) fn invalidate_if_kernel_has(&self, number: u64) -> bool {
+        let ask =
+            |device: Arc<OwnedFd>| notify::invalidate_attributes(device.as_fd(), number).unwrap_or(true);
+        self.device().is_none_or(ask)
+    }
+
+    /// The numbers of the inodes on which a program holds a file lock.
+    pub(super) fn locked_inode_numbers(&self) -> Result<HashSet<u64>> {
+        require_blocking_allowed("reading /proc/locks")?;
+        self.connection_number().map_or(Ok(Default::default()), file_locks::locked_inodes)
+    }
+
+    pub(super) fn is_locked(&self, id: NodeId) -> Result<bool> {
+        Ok(self.locked_inode_numbers()?.contains(&self.inodes.number(id).0))
     }
 
     /// Queues an invalidation that nobody waits for, or not for long.

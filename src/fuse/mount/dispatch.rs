@@ -266,11 +266,15 @@ impl Filesystem for Dispatcher {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, n: u64) {
-        self.begin_untimed_request("forget").lookups.forget(ino, n);
+        let fs = self.begin_untimed_request("forget");
+        fs.opener.end_forgotten_inherited_opens([ino].into_iter());
+        fs.lookups.forget(ino, n);
     }
 
     fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
-        self.begin_untimed_request("batch_forget").lookups.forget_all(nodes);
+        let fs = self.begin_untimed_request("batch_forget");
+        fs.opener.end_forgotten_inherited_opens(nodes.iter().map(Forget::ino));
+        fs.lookups.forget_all(nodes);
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, fh: Option<FileHandle>, reply: ReplyAttr) {
@@ -668,7 +672,8 @@ impl Filesystem for Dispatcher {
                 let who = fs.caller_outside_retry(req);
                 let files = Arc::clone(&fs.virtual_files);
                 let data = data.to_vec();
-                fs.publisher.run_after_closed_values(move || files.write_virtual(who, v, fh, data, reply))
+                fs.publisher
+                    .run_after_closed_values(ino, move || files.write_virtual(who, v, fh, data, reply))
             }
         }
     }
@@ -697,6 +702,7 @@ impl Filesystem for Dispatcher {
         reply: ReplyEmpty,
     ) {
         let fs = self.begin_timed_request("release", FuseOperation::Release, ino);
+        fs.opener.note_release_of_inode(ino);
         screen!(fs, req, reply, RequestKind::Release, RequestTarget::Inode(ino));
         match fs.inodes.classify_number(ino) {
             NodeOrVirtualInode::Node(_) => {
@@ -753,7 +759,7 @@ impl Filesystem for Dispatcher {
         screen!(fs, req, reply, RequestKind::Statfs, RequestTarget::Inode(ino));
         let who = fs.caller_outside_retry(req);
         let view = Arc::clone(&fs.view);
-        fs.publisher.run_after_closed_values(move || view.statfs(who, ino, reply));
+        fs.publisher.run_after_closed_values(ino, move || view.statfs(who, ino, reply));
     }
 
     fn setxattr(
@@ -885,6 +891,7 @@ impl Filesystem for Dispatcher {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool_after_closed_values(
+                    ino,
                     &fs.resolver,
                     PoolJobKind::Lookup,
                     reply,
@@ -900,6 +907,7 @@ impl Filesystem for Dispatcher {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool_after_closed_values(
+                    ino,
                     &fs.attribute_editor,
                     PoolJobKind::Change,
                     reply,
@@ -916,6 +924,7 @@ impl Filesystem for Dispatcher {
                 let who = fs.caller_outside_retry(req);
                 let argument = in_data.to_vec();
                 fs.scheduler.run_on_pool_after_closed_values(
+                    ino,
                     &fs.lender,
                     PoolJobKind::Lookup,
                     reply,
@@ -930,7 +939,7 @@ impl Filesystem for Dispatcher {
                 };
                 let scheduler = Arc::clone(&fs.scheduler);
                 let lender = Arc::clone(&fs.lender);
-                fs.publisher.run_after_closed_values(move || {
+                fs.publisher.run_after_closed_values(ino, move || {
                     scheduler.schedule(&lender, SchedulingPlan::READ, reply, run, reply_with_result)
                 });
             }

@@ -316,7 +316,7 @@ impl Mount {
             let backings = BackingFileRegistry::open(&notes, was_served, &device)?;
             mount.fs.opener.set_backing_id_registry(backings);
         }
-        mount.probe_passthrough()?;
+        let first_backing_id = mount.probe_passthrough()?;
         if !mount.fs.opens.is_passthrough_enabled() {
             mount
                 .fs
@@ -333,6 +333,10 @@ impl Mount {
         if mount.fs.inodes.follows_another_daemon() {
             inherited::start_invalidating_inherited_dirs(&mount.fs.cache, Invalidator::new(&mount.session))?;
             mount.fs.tickets.adopt_previous_daemons_retries();
+            mount.fs.opener.adopt_earlier_daemons_open_inodes(mount.fs.stand_in.is_some())?;
+        }
+        if let Some((backings, first)) = mount.fs.opener.backing_id_registry().zip(first_backing_id) {
+            backings.release_earlier_daemons_backing_files(first)?;
         }
         store_events::start_forwarding_store_events(&mount.fs.cache, &mount.fs.workers, for_events)?;
         cut_off::register_revoker_with_store(&mount.fs.revoker, mountpoint, &device, identity);
@@ -349,13 +353,14 @@ impl Mount {
     }
 
     /// Tests passthrough with a file of this store. A failure turns it off, or is an error with `--passthrough on`.
-    fn probe_passthrough(&self) -> Result<()> {
+    /// Returns this daemon's first backing ID.
+    fn probe_passthrough(&self) -> Result<Option<u32>> {
         let wanted = self.fs.settings.passthrough;
         if wanted == Passthrough::Off {
             log::info!(
                 "no kernel passthrough (--passthrough off): all reads and writes go through the daemon"
             );
-            return Ok(());
+            return Ok(None);
         }
         let tried = if self.fs.opens.is_passthrough_enabled() {
             let file = self.fs.store.writer().create_unlinked_probe_file()?;
@@ -370,11 +375,7 @@ impl Mount {
             Err(Error::new(Kind::Unsupported, why))
         };
         match tried {
-            Ok(first) => self
-                .fs
-                .opener
-                .backing_id_registry()
-                .map_or(Ok(()), |backings| backings.release_earlier_daemons_backing_files(first)),
+            Ok(first) => Ok(Some(first)),
             Err(why) if wanted == Passthrough::On => {
                 let or = if why.kind() == Kind::NotPermitted { ", or as root" } else { "" };
                 let sentence =
@@ -386,7 +387,7 @@ impl Mount {
                     "no kernel passthrough ({why}): all reads and writes go through the daemon, which is slower"
                 );
                 self.fs.opens.set_passthrough(false);
-                Ok(())
+                Ok(None)
             }
         }
     }

@@ -98,6 +98,7 @@ impl DirectoryEditor {
                 self.access.check_sticky(who, at.dir, self.view.attr_of(id, who)?.attr.uid)?;
             }
             self.namespace.unlink(at.dir, &at.name)?;
+            self.opens.open_inode_of(id).inspect(|open| self.publisher.journal_inode_gone(open));
             if by_key {
                 // The key was unlinked through `by-key`, so the kernel may still cache it under its ordinary path.
                 self.cache.invalidate_attributes_and_entry(at.dir, at.name.clone(), id);
@@ -115,6 +116,9 @@ impl DirectoryEditor {
                 || writing.descends_from_opener(who);
             if is_known {
                 self.publisher.discard(writing);
+                self.opens
+                    .open_inode_of(writing.node)
+                    .inspect(|open| self.publisher.journal_inode_gone(open));
             } else {
                 writing.apply_event(WriteEvent::KeyUnlinked);
             }

@@ -87,6 +87,10 @@ impl DirectoryEditor {
             _ => return Err(Error::new(Kind::Invalid, "these rename flags are not supported")),
         };
         self.rename_entry(who, EntryRename { from: &from.at, to: &to.at, how }).map_err(without_copy)?;
+        self.publisher.journal_inodes_renamed_to(&to.at);
+        if how == RenameHow::Exchange {
+            self.publisher.journal_inodes_renamed_to(&from.at);
+        }
         self.cache.uncount_negative_entry(to.at.dir, &to.at.name);
         // Invalidate a moved entry if it may be that of a replaced value, or is in `by-key`, where none may be cached.
         let is_stale = [&from, &to].iter().any(|named| {

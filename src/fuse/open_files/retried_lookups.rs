@@ -83,9 +83,12 @@ impl EstaleRetryTable {
         self.value_kept_open(who, id).filter(|kept_open| !kept_open.is_removed() && is_sound(kept_open))
     }
 
-    /// The overwrite that was opened in advance for the caller's retry. It may have been discarded since.
-    pub(crate) fn reserved_overwrite(&self, who: Caller) -> Option<Arc<PendingWrite>> {
-        self.with_callers_retry(who, |retry| retry.reserved.as_ref()?.handle.writing.clone())
+    /// The overwrite that was opened in advance for the caller's retry, and its inode. It may have been discarded since.
+    pub(crate) fn reserved_overwrite(&self, who: Caller) -> Option<(Arc<PendingWrite>, NodeId)> {
+        self.with_callers_retry(who, |retry| {
+            let reserved = retry.reserved.as_ref()?;
+            Some((reserved.handle.writing.clone()?, reserved.node()))
+        })
     }
 
     /// The threads whose open is being retried and has not reached its file yet, each with the open's flags.

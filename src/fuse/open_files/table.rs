@@ -14,6 +14,7 @@ use crate::error::{Error, Kind, Result};
 use crate::format::legacy::Span;
 use crate::fuse::caller::{Caller, CallerProcessCache};
 use crate::fuse::inodes::incarnation::{Incarnation, earlier_daemon_error};
+use crate::fuse::inodes::open_files::JournaledOpenFile;
 use crate::fuse::open_files::activity::RecentTenantActivity;
 use crate::fuse::open_files::batch::{ReadAheadBatchMember, UnreadDirectIoFiles};
 use crate::fuse::open_files::mapped_pages::{MappedPages, MappedPagesInodeId};
@@ -68,6 +69,10 @@ pub(crate) struct OpenInodeUsage {
     pub(crate) was_edited: AtomicBool,
     /// The inode's value was empty when it was opened, and is protected from eviction as a possible lock file.
     pub(crate) is_protected: AtomicBool,
+    /// The kernel's inode has an earlier daemon's backing file or cached pages, which are not those of `file`.
+    pub(crate) has_foreign_backing: AtomicBool,
+    /// The inode's line in the journal for the next daemon.
+    pub(crate) journaled: Mutex<Option<JournaledOpenFile>>,
     pub(crate) cached_pages: Mutex<MappedPagesInodeId>,
     pub(crate) cut: DescriptorRevocationState,
     /// Detects whether the READs that fill the inode's page cache are sequential.

@@ -95,7 +95,7 @@ impl FileOpener {
         let _name = self.writes.lock_names(&names, None);
         self.namespace.delete_entry_if_expired(at.dir, &at.name)?;
         let written = self.staged_writes_if_create_allowed(op, at)?;
-        let verdicts = create_verdict_per_write(op, &written);
+        let verdicts = self.create_verdict_per_write(op, &written)?;
 
         // 1. Join a staged value.
         if let Some(open) = self.inode_of_staged_value_to_join(op, &written, &verdicts) {
@@ -263,9 +263,11 @@ impl FileOpener {
         let at = &named.at;
         let writing =
             self.begin_write(op, staged, at.clone(), WrittenInode::Created { by_key: named.by_key });
-        let mut opened = self.open_staged_on_new_inode(op, &writing)?;
         if is_temporary {
             writing.apply_event(WriteEvent::Temporary);
+        }
+        let mut opened = self.open_staged_on_new_inode(op, &writing)?;
+        if is_temporary {
             // The file's later rename keeps the entry's cache timeout, which must not outlast the key's time to live.
             opened.ttl = if self.tree.may_any_key_expire() {
                 ZERO_TTL
@@ -293,25 +295,31 @@ impl FileOpener {
             self.cache.queue_entry_invalidation(named.at.dir, named.at.name.clone());
         }
     }
-}
 
-/// Decides how a CREATE treats each unpublished write that stands for the key: it is new, or has outdated the old value.
-fn create_verdict_per_write(
-    op: OpenRequest,
-    written: &[Arc<PendingWrite>],
-) -> Vec<(NodeId, StagedOpenVerdict)> {
-    let verdict = |writing: &Arc<PendingWrite>| {
-        let who = writing.callers_relation_to_openers(op.who);
-        // A writer that can map the file would see the other's data there.
-        let most_bytes = if op.flags.reads() { 0 } else { rules::MAX_PID_FILE_BYTES };
-        let is_short = writing.is_no_longer_than(most_bytes);
-        (writing.node, writing.state(|write| rules::decide_concurrent_create(write, op.flags, who, is_short)))
-    };
-    written
-        .iter()
-        .filter(|w| w.is_for_new_key() || w.state(WriteState::hides_old_value))
-        .map(verdict)
-        .collect()
+    /// Decides how a CREATE treats each unpublished write that stands for the key: it is new, or has outdated the old value.
+    fn create_verdict_per_write(
+        &self,
+        op: OpenRequest,
+        written: &[Arc<PendingWrite>],
+    ) -> Result<Vec<(NodeId, StagedOpenVerdict)>> {
+        let verdict = |writing: &Arc<PendingWrite>| {
+            let who = writing.callers_relation_to_openers(op.who);
+            let decide = |may_lock| {
+                writing.state(|write| rules::decide_concurrent_create(write, op.flags, who, may_lock))
+            };
+            let verdict = match decide(writing.is_no_longer_than(rules::most_bytes_on_shared_inode(op.flags)))
+            {
+                StagedOpenVerdict::StageApart => decide(self.cache.is_locked(writing.node)?),
+                verdict => verdict,
+            };
+            Ok((writing.node, verdict))
+        };
+        written
+            .iter()
+            .filter(|w| w.is_for_new_key() || w.state(WriteState::hides_old_value))
+            .map(verdict)
+            .collect()
+    }
 }
 
 fn first_with_verdict(verdicts: &[(NodeId, StagedOpenVerdict)], wanted: StagedOpenVerdict) -> Option<NodeId> {

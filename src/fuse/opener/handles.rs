@@ -38,10 +38,15 @@ use crate::fuse::publisher::guards::InodeOpenCountGuard;
 use crate::fuse::reply::{Answer, errno};
 use crate::fuse::takeover::backings::RegisteredBackingFile;
 use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
-use crate::fuse::writes::{EntryName, OpenFileFlags};
+use crate::fuse::writes::{EntryName, OpenFileFlags, rules};
 use crate::key::is_temporary_name;
+use crate::os::backing::BackingFileRegistrar;
 use crate::store::epoch::home::TenantEpoch;
+use crate::store::space::growth::StagedGrowth;
 use crate::store::{NodeId, Staged};
+
+/// The room that a new key must be able to get for its writes to use passthrough. A shell's builtin writes far less.
+const ROOM_FOR_UNSEEN_WRITES_BYTES: u64 = 16 << 20;
 
 /// The reply to an open or a create: the two differ in the attributes that a create carries.
 pub(super) enum OpenReply {
@@ -54,16 +59,18 @@ pub(super) enum OpenReply {
 
 impl Answer<OpenedFile> for OpenReply {
     fn answer(self, opened: Result<OpenedFile>) {
-        let backing = opened.as_ref().ok().and_then(|opened| opened.handle.open.backing.as_ref()?.id());
+        let backing = opened.as_ref().ok().and_then(|opened| opened.handle.open.backing.as_ref());
         match (self, &opened, backing) {
             (OpenReply::Open(r), Err(e), _) => r.error(errno(e)),
             (OpenReply::Open(r), Ok(o), None) => r.opened(o.fh, o.flags),
-            (OpenReply::Open(r), Ok(o), Some(id)) => r.opened_passthrough(o.fh, o.flags, id),
+            (OpenReply::Open(r), Ok(o), Some(backing)) => {
+                r.send_with_backing(backing.number(), |r, id| r.opened_passthrough(o.fh, o.flags, id))
+            }
             (OpenReply::Create(r), Err(e), _) => r.error(errno(e)),
             (OpenReply::Create(r), Ok(o), None) => r.created(&o.ttl, &o.attr, Generation(0), o.fh, o.flags),
-            (OpenReply::Create(r), Ok(o), Some(id)) => {
+            (OpenReply::Create(r), Ok(o), Some(backing)) => r.send_with_backing(backing.number(), |r, id| {
                 r.created_passthrough(&o.ttl, &o.attr, Generation(0), o.fh, o.flags, id)
-            }
+            }),
             #[cfg(test)]
             (OpenReply::Nobody, ..) => {}
         }
@@ -113,7 +120,12 @@ impl FileOpener {
         backing.ok()
     }
 
-    fn new_inode(&self, node: NodeId, tenant_epoch: Arc<TenantEpoch>, file: ValueFile) -> OpenInode {
+    pub(super) fn new_inode(
+        &self,
+        node: NodeId,
+        tenant_epoch: Arc<TenantEpoch>,
+        file: ValueFile,
+    ) -> OpenInode {
         let _kept_open = self.tree.count_as_open(node);
         let (span, moved, backing, writing, uses) = Default::default();
         OpenInode { node, _kept_open, tenant_epoch, file, span, moved, backing, writing, uses }
@@ -177,10 +189,14 @@ impl FileOpener {
     ) -> Result<OpenedFile> {
         let id = writing.node;
         let file = writing.file.file_after_write_blocking();
-        let attr =
-            self.view.value_attr(id, crate::os::stat(&**file)?, !writing.state(WriteState::is_unnamed));
-        // A shell ignores the result of close(2), so an overwrite that cannot be stored must fail at its write.
-        let must_see_writes = self.reader.keeps_checksums() || !writing.is_for_new_key() && !op.flags.reads();
+        let stored = crate::os::stat(&**file)?;
+        let attr = self.view.value_attr(id, stored, !writing.state(WriteState::is_unnamed));
+        let may_lack_room = || {
+            let growth = StagedGrowth { bytes: ROOM_FOR_UNSEEN_WRITES_BYTES, uid: stored.uid };
+            !writing.is_for_new_key() || self.writer.require_room_to_publish(id, growth).is_err()
+        };
+        let must_see_writes = self.reader.keeps_checksums()
+            || !op.flags.reads() && writing.state(rules::is_close_maybe_unchecked) && may_lack_room();
         let backing = if must_see_writes { None } else { self.register_passthrough_backing(op, file) };
         backing.as_ref().inspect(|_| writing.staged.lock().leave_to_kernel());
         let inode = self.new_inode(id, Arc::clone(&writing.tenant_epoch), writing.file.clone());
@@ -279,6 +295,7 @@ impl FileOpener {
         match open.backing {
             // The backing file and the page cache of a shared inode hold the old value.
             _ if handle.is_overwriting_through_old_inode() => FopenFlags::FOPEN_DIRECT_IO,
+            _ if open.uses.has_foreign_backing.load(Ordering::Relaxed) => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if open.uses.cut.cause.get().is_some() => FopenFlags::FOPEN_DIRECT_IO,
             Some(_) if flags.writes() && self.must_route_writes_through_daemon(open, flags) => {
                 FopenFlags::FOPEN_DIRECT_IO

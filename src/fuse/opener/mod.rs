@@ -1,10 +1,12 @@
 //! `FileOpener` decides which value an open or a create gets, and makes its handle.
-//! It owns the backing ids, and the options that say how the kernel uses a handle.
+//! It owns the backing ids, the inodes that are open from earlier daemons, and the options that say how the kernel uses a handle.
 //! It may call the components `AttributeEditor`, `VirtualFiles`, `FileCloser`, `RequestScheduler`, `EstaleRetryTracker`,
 //! `ValuePublisher`, `AccessControl`, `NodeView` and `LookupCounter`.
 
 mod create;
 mod handles;
+mod inherited;
+mod locks;
 mod open;
 mod overwrite;
 mod scanner;
@@ -15,6 +17,9 @@ mod unnamed;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use hashbrown::HashMap;
+
+use self::inherited::InheritedOpen;
 use crate::config::DirectIo;
 use crate::fuse::access::AccessControl;
 use crate::fuse::attributes::AttributeEditor;
@@ -44,12 +49,15 @@ use crate::store::space::SpaceAllocator;
 use crate::store::survivors::InheritedOpenFileTracker;
 use crate::store::tree::KeyTree;
 use crate::store::writing::ValueWriter;
+use crate::sync::Mutex;
 use crate::workers::Workers;
 
 /// Serves OPEN, CREATE and TMPFILE.
 pub(super) struct FileOpener {
     /// The passthrough backing ids that are in use. Set only if another daemon may take the connection over.
     backings: OnceLock<Arc<BackingFileRegistry>>,
+    /// The inodes that programs may have open from earlier daemons, by number.
+    inherited: Mutex<HashMap<u64, InheritedOpen>>,
     /// Whether the mount has `--direct-io native`.
     has_native_direct_io: AtomicBool,
     /// Whether the mount has `--uncached-writes`.
@@ -86,7 +94,7 @@ pub(super) struct FileOpener {
 }
 
 tables!(FileOpener {
-    backings
+    backings, inherited
 } except {
     attribute_editor, virtual_files, closer, scheduler, tickets, publisher, access, view, lookups, retries,
     gate, writes, opens, workers, cache, inodes, namespace, writer, survivors, editor, attributes, reader, hits, tree, capacity, lifetimes, records
@@ -122,6 +130,7 @@ impl FileOpener {
     ) -> Arc<Self> {
         Arc::new(FileOpener {
             backings: Default::default(),
+            inherited: Mutex::default(),
             has_native_direct_io: AtomicBool::new(false),
             has_uncached_writes: AtomicBool::new(false),
             has_scanner: AtomicBool::new(false),

@@ -66,7 +66,7 @@ impl FileOpener {
             NodeOrVirtualInode::Virtual(v) => {
                 let files = Arc::clone(&self.virtual_files);
                 let open = move || files.open_virtual(who, v, flags.writes(), reply);
-                return self.publisher.run_after_closed_values(open);
+                return self.publisher.run_after_closed_values(ino, open);
             }
         };
         let changes = flags.writes() || flags.truncates();
@@ -212,6 +212,11 @@ impl FileOpener {
             }
             _ if !flags.writes() => return self.open_to_read(op, id),
             _ if self.tree.is_plain(id) || open.as_ref().is_some_and(|open| self.is_log(open)) => {
+                return self.open_for_in_place_edit(op, id);
+            }
+            (Some(open), None | Some(ReopenTarget::InPlace), _)
+                if flags.truncates() && self.is_locked_in_place(open)? =>
+            {
                 return self.open_for_in_place_edit(op, id);
             }
             _ => {}
@@ -437,7 +442,7 @@ impl FileOpener {
     }
 
     /// Opens a value to edit it in place, even if it has lost its key since the caller found or opened it. In an atomic
-    /// tenant, an open with O_TRUNC comes here only for a log, or if it reopens a descriptor (`/dev/fd/N`).
+    /// tenant, an open with O_TRUNC comes here only for a log or a locked file, or if it reopens a descriptor (`/dev/fd/N`).
     fn open_for_in_place_edit(&self, op: OpenRequest, id: NodeId) -> Result<OpenedFile> {
         let who = op.who;
         let reads = op.flags.is_read_write() && !op.flags.truncates();

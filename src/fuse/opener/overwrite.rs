@@ -3,8 +3,9 @@
 //! The kernel treats an inode that is opened with O_TRUNC as empty, for its cache, its maps and copy_file_range(2). So the
 //! writer gets its own inode: its open gets ESTALE, and the retry's lookup leads there. Other lookups find the old value.
 //!
-//! But file locks belong to the inode. So the writer of a possible lock file shares the old inode, as does a writer that
-//! cannot be retried. Its handle has `FOPEN_DIRECT_IO`, so that its writes come to the daemon. At publication a new node
+//! But file locks belong to the inode. So the writer of a possible lock file shares the old inode or another writer's
+//! (`locks.rs`). A writer that cannot be retried shares the old inode too.
+//! Its handle has `FOPEN_DIRECT_IO`, so that its writes come to the daemon. At publication a new node
 //! takes the name, and the close is answered when the kernel has forgotten the old entry.
 //!
 //! # Overwrites (docs/reference/writing.md)
@@ -33,7 +34,7 @@
 //! *other value*, which is the key's current value or that of another writer:
 //!
 //! - Empty key: The key's current value is empty.
-//! - New key: Another process has created the key, and has written at most 512 bytes.
+//! - New key: Another process is writing the key. It has locked the file, or its value and the old one have at most 512 bytes.
 //! - Short value: The key's current value has at most 512 bytes, nobody is reading it, the writer opens it
 //!   with O_WRONLY, and the mount uses passthrough.
 //!
@@ -156,6 +157,15 @@ impl FileOpener {
             (None, Some(kept_open)) => OpenValue::from_file(id, &kept_open.file)?,
             (None, None) => self.open_value_that_replaced(op, id)?,
         };
+        let had_writers = !self.open_writes_of_key(old.node).is_empty();
+        let may_change_inode = op.is_create() || op.who.tid != 0 && op.who.arrival.allows_retry();
+        if let Some(shared) = self.inode_of_writer_with_locks(op, old.node, old.attr.size_bytes)? {
+            if shared.node == id && !may_reopen {
+                return self.begin_overwrite_on_old_inode(op, id, &old);
+            } else if shared.node != id && may_change_inode {
+                return self.begin_overwrite_on_other_inode(op, &shared, &old);
+            }
+        }
         let is_read = self.opens.open_inode_of(old.node).is_some_and(|open| open.has_readers());
         let mapped = self
             .view
@@ -184,7 +194,15 @@ impl FileOpener {
             OverwriteInodeChoice::OwnInode | OverwriteInodeChoice::RetryToOwnInode => {
                 let writing = self.begin_overwrite(op, &old, WrittenInode::Own { old: old.node })?;
                 let opened = self.open_staged_on_new_inode(op, &writing)?;
-                match self.register_overwrite_under_name(op, &old, &writing) {
+                // Of two opens that have found no other writer of a short file, the later one must share the other's inode.
+                let is_first = || {
+                    self.open_writes_of_key(old.node).first().is_none_or(|first| first.node == writing.node)
+                };
+                let may_be_late = !had_writers && old.attr.size_bytes <= rules::MAX_PID_FILE_BYTES;
+                let registered = self.register_overwrite_under_name(op, &old, &writing).and_then(|()| {
+                    if may_be_late && !is_first() { Err(Error::retryable_after_lost_race()) } else { Ok(()) }
+                });
+                match registered {
                     Ok(()) => Ok(opened),
                     Err(e) => Err(e).inspect_err(|_| self.tickets.undo_reserved_open(Some(opened))),
                 }
@@ -272,7 +290,23 @@ impl FileOpener {
         }
     }
 
-    /// Begins an overwrite that is written through the old value's inode.
+    /// Begins an overwrite of `old` on the inode of another writer, and counts a lookup of that inode.
+    fn begin_overwrite_on_other_inode(
+        &self,
+        op: OpenRequest,
+        shared: &Arc<OpenInode>,
+        old: &OpenValue,
+    ) -> Result<OpenedFile> {
+        let _open = self.publisher.count_open_if_still_open(shared)?;
+        let begin = || self.begin_overwrite_on_old_inode(op, shared.node, old);
+        let opened = self.lookups.with_raised_count(shared.node, begin)?;
+        if let Some(writing) = opened.handle.writing.as_ref().filter(|_| old.attr.size_bytes > 0) {
+            writing.apply_event(WriteEvent::Truncated(TruncationTarget::Of(old.node)));
+        }
+        Ok(opened)
+    }
+
+    /// Begins an overwrite that is written through the inode `id`, which is usually the old value's.
     fn begin_overwrite_on_old_inode(
         &self,
         op: OpenRequest,
@@ -289,9 +323,10 @@ impl FileOpener {
             return Err(Error::retryable_after_lost_race());
         }
         let open = self.count_inode_open(op, id, &old.file, old.span, !op.flags.is_read_write())?;
-        let may_map_old =
-            rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), old.attr.size_bytes);
-        if may_map_old && op.who.arrival != RetryRouteToInode::ByDescriptor {
+        let inode_bytes =
+            if old.node == id { old.attr.size_bytes } else { self.view.stat_open_value(&open)?.size_bytes };
+        let may_map_old = rules::writer_could_mmap_old_value(op.flags, open.backing.is_some(), inode_bytes);
+        if may_map_old && op.who.arrival != RetryRouteToInode::ByDescriptor && !self.cache.is_locked(id)? {
             if self.tree.is_unpublished_value(id) && !op.is_create() {
                 return Err(Error::new(
                     Kind::Locked,

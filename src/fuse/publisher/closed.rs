@@ -4,11 +4,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use fuser::INodeNo;
 use hashbrown::HashMap;
 
 use super::ValuePublisher;
 use crate::at_once::require_blocking_allowed;
 use crate::error::{Kind, Result};
+use crate::fuse::NodeOrVirtualInode;
 use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::writes::EntryName;
@@ -43,7 +45,12 @@ impl ClosedValues {
     }
 
     fn all(&self) -> Vec<Arc<PendingWrite>> {
-        self.0.lock().entries.values().cloned().collect()
+        self.matching(|_| true)
+    }
+
+    /// The values that `is_wanted` accepts. It runs under the list's lock.
+    fn matching(&self, is_wanted: impl Fn(&PendingWrite) -> bool) -> Vec<Arc<PendingWrite>> {
+        self.0.lock().entries.values().filter(|writing| is_wanted(writing)).cloned().collect()
     }
 }
 
@@ -128,24 +135,28 @@ impl ValuePublisher {
     /// The values that a thread has closed and that still await their publication, if there are several. Its next put waits
     /// for them, or a writer could outrun a slow disk and fill the quota with values that cannot be evicted yet.
     pub(crate) fn backlog_of(&self, thread: u32) -> Vec<Arc<PendingWrite>> {
-        let mut backlog = self.closed.all();
+        let mut backlog = self.closed.matching(|writing| writing.was_closed_by(thread));
         backlog.retain(|writing| {
-            writing.was_closed_by(thread)
-                && writing.state(|write| {
-                    write.is_prepared() && !write.is_open() && !write.is_closed_awaiting_rename()
-                })
+            writing
+                .state(|write| write.is_prepared() && !write.is_open() && !write.is_closed_awaiting_rename())
         });
         if backlog.len() > 1 { backlog } else { Vec::new() }
     }
 
-    /// Runs `then` once the values that were just closed are published, so that a report or a command finds them.
-    pub(crate) fn run_after_closed_values(&self, then: impl FnOnce() + Send + 'static) {
+    /// Runs `then` once the values that were just closed are published, so that a request about `ino` finds them. Inside a
+    /// tenant, only that tenant's values count.
+    pub(crate) fn run_after_closed_values(&self, ino: INodeNo, then: impl FnOnce() + Send + 'static) {
         let is_due = |writing: &Arc<PendingWrite>| {
             writing.state(|write| write.is_prepared() && !write.is_closed_awaiting_rename())
                 && writing.closed_at().is_some_and(|at| at.elapsed() < MAX_WAIT_OF_REPORTS)
         };
         let mut closed = self.closed.all();
         closed.retain(is_due);
+        if !closed.is_empty()
+            && let Some(tenant) = self.tenant_of_inode(ino)
+        {
+            closed.retain(|writing| writing.tenant_epoch.number == tenant);
+        }
         if closed.is_empty() {
             return then();
         }
@@ -159,6 +170,14 @@ impl ValuePublisher {
             }
             then();
         });
+    }
+
+    fn tenant_of_inode(&self, ino: INodeNo) -> Option<u32> {
+        let id = match self.inodes.classify_number(ino) {
+            NodeOrVirtualInode::Node(id) => id,
+            NodeOrVirtualInode::Virtual(v) => self.tree.tenant_node_in_slot(v.scope).ok()?,
+        };
+        self.records.tenant_epoch_of(id).ok().map(|epoch| epoch.number)
     }
 
     /// Tells the name's values that were closed before `finished` that they must not replace `writing`. Waits for one that

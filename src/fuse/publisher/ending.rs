@@ -10,7 +10,7 @@ use crate::fuse::kernel_cache::StaleEntry;
 use crate::fuse::open_files::pending_write::PendingWrite;
 use crate::fuse::open_files::table::{Handle, OpenInode};
 use crate::fuse::writes::rules;
-use crate::fuse::writes::state::{WriteAction, WriteEvent};
+use crate::fuse::writes::state::{WriteAction, WriteEvent, WriteState};
 use crate::os::{self, SetTime};
 use crate::store::SetAttr;
 use crate::store::attributes::change::have_same_attributes;
@@ -77,8 +77,19 @@ impl ValuePublisher {
         published.unwrap_or_default()
     }
 
+    /// Whether `writing` is that of a program which has not got the lock of another writer of the inode.
+    fn is_locked_and_written_by_another(&self, open: &OpenInode, writing: &PendingWrite) -> Result<bool> {
+        let mut writers = self.writes.overwrites_of(open.node, WriteState::uses_old_values_inode);
+        writers.extend(open.writing.clone());
+        let is_another = |other: &Arc<PendingWrite>| {
+            other.node != writing.node && other.state(|write| write.is_staged() && write.is_open())
+        };
+        Ok(writers.iter().any(is_another) && self.cache.is_locked(open.node)?)
+    }
+
     /// Discards an empty overwrite of an equal empty value and copies only its times, so that the key keeps its inode and
     /// its file locks. If that inode was unlinked meanwhile, the name may be another lock file's, and is left alone.
+    /// Any other empty value is discarded if it would take the name from a locked inode that is still being written.
     ///
     /// Returns the write that created the inode, if its killed writer left it staged and it must be published now.
     fn discard_empty_overwrite_keeping_inode(
@@ -97,16 +108,20 @@ impl ValuePublisher {
         let new = os::stat(&**new_file)?;
         let old = os::stat(&**old_file)?;
         let at = writing.target_name();
-        if (new.size_bytes, old.size_bytes, old.mode, old.uid, old.gid) != (0, 0, new.mode, new.uid, new.gid)
-            || !have_same_attributes(new_file, old_file)?
-        {
+        if new.size_bytes > 0 {
             return Ok(None);
         }
+        let is_equal = (old.size_bytes, old.mode, old.uid, old.gid) == (0, new.mode, new.uid, new.gid)
+            && have_same_attributes(new_file, old_file)?;
         let key = self.records.child(at.dir, &at.name);
-        if key.is_some_and(|key| {
+        // The writer's truncation may apply to a newer value than this inode's.
+        let empties_newer_value = key.is_some_and(|key| {
             key != handle.open.node && !writing.state(|w| rules::empty_write_yields_to_value(w, key))
-        }) {
-            // The key has a newer value than this inode's, and the writer's truncation applies to that newer value.
+        });
+        if !is_equal || empties_newer_value {
+            if self.is_locked_and_written_by_another(&handle.open, writing)? {
+                writing.staged.lock().discard();
+            }
             return Ok(None);
         }
         let times = SetAttr {

@@ -47,10 +47,11 @@ impl ValuePublisher {
         id: NodeId,
         fresh: Option<&Arc<OpenInode>>,
     ) -> Result<InodeOpenCountGuard<'_>> {
-        self.opens
-            .count_open(id, fresh)
-            .map(|open| InodeOpenCountGuard { publisher: Some(self), open })
-            .ok_or_else(Error::retryable_after_lost_race)
+        let open = self.opens.count_open(id, fresh).ok_or_else(Error::retryable_after_lost_race)?;
+        if fresh.is_some_and(|fresh| Arc::ptr_eq(fresh, &open)) {
+            self.journal_opened_inode(&open);
+        }
+        Ok(InodeOpenCountGuard { publisher: Some(self), open })
     }
 
     /// Raises the inode's open count. Fails if `open` was closed meanwhile, as a later open of the node has another file.
@@ -74,6 +75,7 @@ impl ValuePublisher {
         if !self.opens.count_close(open) {
             return;
         }
+        self.journal_inode_gone(open);
         if open.uses.is_protected.load(Ordering::Acquire) {
             self.tree.end_eviction_protection(open.node);
         }

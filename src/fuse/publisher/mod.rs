@@ -6,6 +6,7 @@ mod deferred;
 mod ending;
 pub(super) mod guards;
 mod lost_parts;
+mod open_inodes;
 mod publish;
 mod rivals;
 

@@ -159,13 +159,14 @@ impl NameResolver {
         };
         let flags =
             if let RetriedCallKind::Open(flags) = call { flags } else { OpenFileFlags(libc::O_RDONLY) };
-        if let Some(own) =
-            self.retries.reserved_overwrite(who).filter(|own| own.target_name() == at && may_open(own, flags))
+        if let Some((own, id)) = self.retries.reserved_overwrite(who)
+            && own.target_name() == at
+            && may_open(&own, flags)
         {
             return self
-                .view
-                .count_lookup_and_get_staged_attr(&own)
-                .inspect(|_| self.tickets.end_retry_lookup(who, Some(at), Some(own.node), None));
+                .lookups
+                .with_raised_count(id, || self.view.attr_of_pending_write(id, &own))
+                .inspect(|_| self.tickets.end_retry_lookup(who, Some(at), Some(id), None));
         }
         let written = self.writes.staged_under_name(dir, name);
         // Only the opener can open a held value by its name. Any other open misses, and with O_CREAT becomes a CREATE.

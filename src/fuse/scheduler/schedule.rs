@@ -175,6 +175,7 @@ impl RequestScheduler {
     /// Runs a request that names its keys without a lookup, and so must itself wait for the values that were just closed.
     pub(crate) fn run_on_pool_after_closed_values<Component: Send + Sync + 'static, T>(
         self: &Arc<Self>,
+        ino: fuser::INodeNo,
         component: &Arc<Component>,
         work: PoolJobKind,
         reply: impl Answer<T>,
@@ -182,7 +183,8 @@ impl RequestScheduler {
     ) {
         let scheduler = Arc::clone(self);
         let component = Arc::clone(component);
-        self.publisher.run_after_closed_values(move || scheduler.run_on_pool(&component, work, reply, run));
+        self.publisher
+            .run_after_closed_values(ino, move || scheduler.run_on_pool(&component, work, reply, run));
     }
 }
 

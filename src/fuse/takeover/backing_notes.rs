@@ -6,6 +6,7 @@
 //! The table lies in the inode journal's file, before its text, so it works under the supervisor of any release. A daemon
 //! up to version 0.7 keeps no table, and erases all that is before its text.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
@@ -42,7 +43,7 @@ pub(super) fn id_steps_before(number: u32, steps: u32) -> u32 {
 }
 
 /// The backing IDs from `oldest` upwards to `newest`, any of which may belong to a registered passthrough file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BackingIdRange {
     pub(super) oldest: u32,
     pub(super) newest: u32,
@@ -86,10 +87,10 @@ impl BackingIdRange {
 }
 
 /// A range of backing IDs, and the index of the word that stores it in the shared table.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct BackingIdRangeTableEntry {
-    at: usize,
     pub(super) note: BackingIdRange,
+    at: usize,
 }
 
 /// The backing IDs that are registered on one connection, in memory that its successive daemons share.
@@ -100,7 +101,8 @@ pub(super) struct BackingIdRangeTableEntry {
 pub(super) struct SharedBackingIdTable {
     shared: SharedAtomicMapping,
     free: Mutex<Vec<usize>>,
-    inherited: Mutex<Vec<BackingIdRangeTableEntry>>,
+    /// The slots of earlier daemons, in the order of their ranges.
+    inherited: Mutex<BTreeSet<BackingIdRangeTableEntry>>,
 }
 
 tables!(SharedBackingIdTable { free, inherited });
@@ -120,11 +122,11 @@ impl SharedBackingIdTable {
             words[COMPLETENESS_WORD_INDEX].store(ID_TABLE_COMPLETE_MAGIC, SeqCst);
         }
         let mut free = Vec::new();
-        let mut inherited = Vec::new();
+        let mut inherited = BTreeSet::new();
         let used = words[USED_SLOTS_WORD_INDEX].load(SeqCst) as usize;
         for (at, word) in words.iter().enumerate().skip(FIRST_SLOT_WORD_INDEX).take(used) {
             match BackingIdRange::from_word(word.load(SeqCst)) {
-                Some(note) => inherited.push(BackingIdRangeTableEntry { at, note }),
+                Some(note) => _ = inherited.insert(BackingIdRangeTableEntry { at, note }),
                 None => free.push(at),
             }
         }
@@ -179,9 +181,21 @@ impl SharedBackingIdTable {
         _ = self.word(slot.at).compare_exchange(slot.note.to_word(), 0, SeqCst, SeqCst);
     }
 
+    /// Takes the slot in which an earlier daemon has noted exactly this backing ID.
+    pub(super) fn take_inherited_slot_of(&self, number: u32) -> Option<BackingIdRangeTableEntry> {
+        let note = BackingIdRange { oldest: number, newest: number };
+        let slots =
+            BackingIdRangeTableEntry { note, at: 0 }..BackingIdRangeTableEntry { note, at: usize::MAX };
+        self.inherited.lock().extract_if(slots, |_| true).next()
+    }
+
+    pub(super) fn return_inherited_slot(&self, slot: BackingIdRangeTableEntry) {
+        self.inherited.lock().insert(slot);
+    }
+
     /// Takes the ranges of backing IDs that earlier daemons left, the shortest first. `first` is this daemon's first ID.
     pub(super) fn take_inherited_backing_id_ranges(&self, first: u32) -> Vec<BackingIdRangeTableEntry> {
-        let mut slots = std::mem::take(&mut *self.inherited.lock());
+        let mut slots = Vec::from_iter(std::mem::take(&mut *self.inherited.lock()));
         for slot in &mut slots {
             let ended = slot.note.close_open_range_before(first);
             self.replace_range(slot, ended);

@@ -3,6 +3,7 @@
 //! # Passthrough files of earlier daemons (docs/reference/operations.md)
 //!
 //! A new daemon that uses passthrough releases the files that were open with passthrough under the last one, and tries no others.
+//! It keeps those whose key still has that value, until their programs have closed them.
 //!
 //! A daemon up to version 0.7 did not note those files.
 //! Its successor tries one number for each open that the mount has served, the latest first, and about 600,000 in a second.
@@ -10,6 +11,7 @@
 
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use fuser::BackingId;
@@ -37,10 +39,12 @@ pub(in crate::fuse) struct BackingFileRegistry {
 tables!(BackingFileRegistry { notes });
 
 /// A backing file that is registered with the kernel for passthrough, and is released when this is dropped.
-pub(in crate::fuse) struct RegisteredBackingFile {
-    /// `None` only during the drop.
+pub(crate) struct RegisteredBackingFile {
+    number: u32,
+    /// `None` during the drop, and for a file that an earlier daemon has registered.
     id: Option<BackingId>,
     noted: Option<(Arc<BackingFileRegistry>, BackingIdRangeTableEntry)>,
+    is_left_to_others: AtomicBool,
 }
 
 impl RegisteredBackingFile {
@@ -58,20 +62,32 @@ impl RegisteredBackingFile {
             (Err(_), Some((all, slot))) => all.notes.free_own_slot(*slot),
             (_, None) => {}
         }
-        Ok(RegisteredBackingFile { id: Some(registered?.0), noted })
+        let (id, number) = registered?;
+        Ok(RegisteredBackingFile { number, id: Some(id), noted, is_left_to_others: AtomicBool::new(false) })
     }
 
-    pub(in crate::fuse) fn id(&self) -> Option<&BackingId> {
-        self.id.as_ref()
+    pub(in crate::fuse) fn number(&self) -> u32 {
+        self.number
+    }
+
+    /// Keeps the file registered after the drop, since the next daemon may answer opens with it.
+    pub(in crate::fuse) fn leave_to_next_daemon(&self) {
+        self.is_left_to_others.store(true, Ordering::Relaxed);
+    }
+
+    /// Leaves a file of [`BackingFileRegistry::take_over`] to the thread that releases the files of earlier daemons.
+    pub(in crate::fuse) fn release_in_background(&self) {
+        self.is_left_to_others.store(true, Ordering::Relaxed);
+        self.noted.iter().for_each(|(all, slot)| all.notes.return_inherited_slot(*slot));
     }
 }
 
 impl Drop for RegisteredBackingFile {
     fn drop(&mut self) {
-        if let Some((all, slot)) = self.noted.take()
-            && let Some(id) = self.id.take()
-        {
-            all.release(id.into_raw(), slot);
+        let Some((all, slot)) = self.noted.take() else { return };
+        self.id.take().map(BackingId::into_raw);
+        if !*self.is_left_to_others.get_mut() {
+            all.release(self.number, slot);
         }
     }
 }
@@ -87,6 +103,12 @@ impl BackingFileRegistry {
             notes: SharedBackingIdTable::open(journal, was_served)?,
             device: Arc::downgrade(device),
         })
+    }
+
+    /// Takes charge of a file that an earlier daemon has registered. `None` if that daemon has released it.
+    pub(in crate::fuse) fn take_over(self: &Arc<Self>, number: u32) -> Option<RegisteredBackingFile> {
+        let noted = Some((Arc::clone(self), self.notes.take_inherited_slot_of(number)?));
+        Some(RegisteredBackingFile { number, id: None, noted, is_left_to_others: AtomicBool::new(false) })
     }
 
     /// Releases one of this daemon's backing files. After a failure its ID stays recorded, for the next daemon to release.
@@ -201,7 +223,7 @@ mod tests {
         (21..5000).for_each(|number| notes.free_own_slot(register(&notes, number)));
         register(&notes, HIGHEST);
         register(&notes, 3);
-        assert_eq!(tried(&file, 10, 30, 99), [20, HIGHEST, 3]);
+        assert_eq!(tried(&file, 10, 30, 99), [3, 20, HIGHEST]);
         assert_eq!(tried(&file, 31, 31, 99), [0; 0]);
     }
 

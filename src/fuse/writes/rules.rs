@@ -141,6 +141,14 @@ pub(crate) fn looks_like_temporary_file(name: &[u8], flags: OpenFileFlags) -> bo
     flags.writes() && !flags.reads() && is_temporary_name(name)
 }
 
+/// Whether a value must fail at its write if it cannot be stored. Shells ignore the result of close(2), but not that of the
+/// rename or the link which a temporary file needs.
+pub(crate) fn is_close_maybe_unchecked(write: &WriteState) -> bool {
+    let is_overwrite = write.inode.overwritten_node().is_some();
+    write.is_staged_under_name()
+        && (is_overwrite || !write.is_read_write && !is_temporary_name(&write.name.name))
+}
+
 /// What an open of a staged file gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StagedOpenVerdict {
@@ -168,13 +176,21 @@ pub(crate) fn decide_concurrent_create(
     who: RelationToWriter,
     may_be_pid_file: bool,
 ) -> StagedOpenVerdict {
-    if !flags.truncates() || who == RelationToWriter::Opener && !is_put(write) {
+    if write.intent == FirstOpenIntent::Lock && flags.writes() {
+        StagedOpenVerdict::StageOnInode
+    } else if !flags.truncates() || who == RelationToWriter::Opener && !is_put(write) {
         StagedOpenVerdict::Join
     } else if flags.writes() && may_be_pid_file {
         StagedOpenVerdict::StageOnInode
     } else {
         StagedOpenVerdict::StageApart
     }
+}
+
+/// The greatest length of another writer's value on an inode that an open shares although no lock is seen. A writer that
+/// can map the file would see the other's data there.
+pub(crate) fn most_bytes_on_shared_inode(flags: OpenFileFlags) -> u64 {
+    if flags.reads() { 0 } else { MAX_PID_FILE_BYTES }
 }
 
 /// What the rules need to know about one more open of a file that is being written.
@@ -369,7 +385,7 @@ pub(crate) fn choose_overwrite_inode(facts: OverwriteOpenFacts) -> OverwriteInod
     let may_be_pid_file = old_bytes <= MAX_PID_FILE_BYTES
         && !(flags.is_read_write() || is_cached || is_only_read || is_replaced);
     let needs_inode = old_bytes > 0 && !may_be_pid_file;
-    let can_retry = !matches!(arrival, RetryRouteToInode::ByDescriptor | RetryRouteToInode::Found);
+    let can_retry = arrival.allows_retry();
     let has_no_inode = arrival == RetryRouteToInode::Found || via == OverwriteRequestKind::AnonymousOpen;
     match via {
         OverwriteRequestKind::Create if needs_inode => OverwriteInodeChoice::OwnInode,

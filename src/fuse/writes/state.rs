@@ -141,6 +141,8 @@ pub(crate) enum FirstOpenIntent {
     Plain,
     /// O_EXCL, which suggests a temporary file or a lock file. With O_TMPFILE, the file cannot be linked.
     Exclusive,
+    /// The daemon has made the file, to keep the inode of a lock from an earlier daemon. Nobody writes it.
+    Lock,
 }
 
 /// How far the last close has come. The last RELEASE arrives after close(2) returns, so any FLUSH may have been the last.
@@ -219,6 +221,8 @@ pub(crate) enum WriteEvent {
     Claimed,
     /// The file's name and flags mark it as a temporary file.
     Temporary,
+    /// The file only keeps the inode of a lock from an earlier daemon.
+    KeptForLock,
     /// A process has opened the file for writing, and shares its staged value.
     Joined(Process, OpenFileFlags),
     /// The opener writes this other value of the key at the same time.
@@ -456,6 +460,7 @@ impl WriteState {
             WriteEvent::Truncated(truncation) => self.truncation = truncation,
             WriteEvent::Sized(bytes) => self.sized_bytes = self.sized_bytes.max(bytes),
             WriteEvent::Temporary => self.is_temporary = true,
+            WriteEvent::KeptForLock => self.intent = FirstOpenIntent::Lock,
             WriteEvent::Crowded => self.is_crowded = true,
             WriteEvent::Mapped => self.is_mapped = true,
             WriteEvent::Wrote(process) if process != Process::UNKNOWN && !self.is_opener(process) => {

@@ -33,6 +33,13 @@ pub(crate) enum RetryRouteToInode {
     AfterLookup,
 }
 
+impl RetryRouteToInode {
+    /// Whether the kernel would still retry the open after ESTALE.
+    pub(crate) fn allows_retry(self) -> bool {
+        !matches!(self, RetryRouteToInode::ByDescriptor | RetryRouteToInode::Found)
+    }
+}
+
 /// How far the kernel has come in walking the path again after ESTALE.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum RetryWalkProgress {

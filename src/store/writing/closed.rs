@@ -1,17 +1,16 @@
 //! A staged value between its writer's close and its publication.
 
-use std::fs::File;
 use std::sync::Arc;
 
 use super::ValueWriter;
 use super::staged::Staged;
 use crate::error::Result;
 use crate::format::layout::{CLOSED_SUFFIX, HELD_SUFFIX};
-use crate::os::{self, RenameHow};
+use crate::os::RenameHow;
 use crate::store::index::NodeId;
 use crate::store::index::grants::GRANT_BLOCK_BYTES;
 use crate::store::metering::tally::PutNeedingSpace;
-use crate::store::space::growth::grown_bytes_after_write;
+use crate::store::space::growth::StagedGrowth;
 
 impl ValueWriter {
     /// Gives a staged file's name the suffix that tells the next start what to do with it. The caller holds a lease.
@@ -41,16 +40,9 @@ impl ValueWriter {
         self.mark_staged_file(staged, HELD_SUFFIX)
     }
 
-    /// Refuses a write of `bytes` at `offset` to a staged overwrite, if the quotas would then refuse its publication.
-    pub(crate) fn require_room_for_overwrite(
-        &self,
-        id: NodeId,
-        file: &File,
-        offset: u64,
-        bytes: u64,
-    ) -> Result<()> {
-        let attr = os::stat(file)?;
-        let Some(needed) = grown_bytes_after_write(&attr, offset, bytes) else { return Ok(()) };
+    /// Refuses the growth of a staged value, if the quotas would then refuse its publication.
+    pub(crate) fn require_room_to_publish(&self, id: NodeId, growth: StagedGrowth) -> Result<()> {
+        let StagedGrowth { bytes: needed, uid } = growth;
         let index = self.index.lock();
         if index.has_space_grant_of_at_least(id, needed) {
             return Ok(());
@@ -62,7 +54,7 @@ impl ValueWriter {
         // The record's attribute may take a block.
         let needed = needed.next_multiple_of(GRANT_BLOCK_BYTES) + GRANT_BLOCK_BYTES;
         if let Some(old) = put.replaces {
-            self.quotas.check_pin_limit_for_growth(old, attr.uid, needed)?;
+            self.quotas.check_pin_limit_for_growth(old, uid, needed)?;
         }
         self.capacity.require_put_could_fit(put, needed)
     }

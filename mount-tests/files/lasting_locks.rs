@@ -1,0 +1,76 @@
+//! A lock excludes across reloads and crashes of the daemon.
+
+use std::time::Duration;
+
+use super::shared_locks::{OPENS, TAKE, hold, is_refused, mixes, open};
+use crate::age::tables::sizes;
+use crate::daemon::supervise::{hand_on, kill};
+use crate::harness::{Builder, Mount, each_with, wait_until};
+use crate::machine::can_hand_over;
+
+fn with_quick_hand_overs(body: impl Fn(&mut Mount)) {
+    if can_hand_over() {
+        each_with(
+            |builder: Builder| builder.arg("--supervise").env("FAILPOINTS", "release.at_once=return"),
+            body,
+        );
+    }
+}
+
+fn locks_hold_under_later_daemons(m: &Mount) {
+    let (mut holder, mut other) = (m.peer(), m.peer());
+    holder.run("held = []");
+    let mut mixes = mixes();
+    // The holder's staged value is lost with its daemon, so only O_TRUNC opens find it beside a long old value.
+    mixes.retain(|(_, old, first, second)| first == second || *old <= Some(0));
+    for (name, old, first, _) in &mixes {
+        hold(&mut holder, name, *old, first);
+        holder.run("held.append(fd)");
+    }
+    hold(&mut holder, "made", None, "os.O_RDWR");
+    holder.run("os.lockf(fd, os.F_LOCK, 0); os.rename(M + '/made', M + '/renamed'); held.append(fd)");
+    holder.run("write(M + '/idle', b''); idle = os.open(M + '/idle', os.O_RDONLY); held.append(idle)");
+    for next_daemon in [kill, hand_on, kill] {
+        next_daemon(m);
+        let unlocked = mixes.iter().filter(|(name, _, _, second)| !is_refused(&mut other, name, second));
+        assert_eq!(unlocked.collect::<Vec<_>>(), [&mixes[0]; 0]);
+        open(&mut other, "renamed", "os.O_RDWR");
+        assert_eq!(other.error("fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)"), "EAGAIN");
+        other.run("os.close(fd)");
+    }
+    holder.run("fcntl.flock(idle, fcntl.LOCK_EX)");
+    assert!(is_refused(&mut other, "idle", "os.O_RDONLY"), "a descriptor that locks only later");
+    holder.kill();
+    let keeps_nothing = || sizes(m)["fs.opener.inherited"] == 0;
+    assert!(wait_until(Duration::from_secs(30), keeps_nothing), "{:?}", sizes(m));
+    for (name, ..) in &mixes {
+        hold(&mut other, name, None, OPENS[1]);
+        other.run(&format!("os.write(fd, b'new'); os.close(fd); f = open(M + '/{name}')"));
+        other.run("assert mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ)[:] == b'new'; f.close()");
+    }
+}
+
+#[test]
+fn locks_hold_across_crashes_and_reloads() {
+    with_quick_hand_overs(|m| locks_hold_under_later_daemons(m));
+}
+
+#[test]
+fn locks_of_a_plain_tenant_hold_across_crashes_and_reloads() {
+    with_quick_hand_overs(|m| {
+        m.shell("setfattr -n user.fencefs.writes -v plain $M").ok();
+        locks_hold_under_later_daemons(m);
+    });
+}
+
+#[test]
+fn an_unlinked_lock_file_excludes_nobody_after_a_crash() {
+    with_quick_hand_overs(|m| {
+        let (mut holder, mut other) = (m.peer(), m.peer());
+        hold(&mut holder, "lock", Some(0), "os.O_RDWR");
+        other.run("os.unlink(M + '/lock')");
+        kill(m);
+        other.run("fd = os.open(M + '/lock', os.O_CREAT | os.O_EXCL | os.O_RDWR)");
+        other.run(TAKE);
+    });
+}

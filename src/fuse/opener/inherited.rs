@@ -1,0 +1,189 @@
+//! Keeps the inodes that programs opened under earlier daemons, so that new opens of their names share their file locks.
+//!
+//! The daemon counts one open of each such inode, with its old number and its old backing file, until the kernel forgets
+//! it. If the inode's file is not the key's record, as that of a lock file which was still staged, the inode is kept only if
+//! it is locked. The daemon then serves all its reads and writes.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use fuser::INodeNo;
+use hashbrown::HashMap;
+
+use super::FileOpener;
+use crate::error::Result;
+use crate::fuse::inodes::incarnation::earlier_daemon_error;
+use crate::fuse::inodes::open_files::JournaledOpenFile;
+use crate::fuse::open_files::pending_write::PendingWrite;
+use crate::fuse::open_files::table::OpenInode;
+use crate::fuse::takeover::backings::RegisteredBackingFile;
+use crate::fuse::writes::state::{WriteEvent, WriteState, WrittenInode};
+use crate::fuse::writes::{EntryName, OpenFileFlags, rules};
+use crate::key::RecordKind;
+use crate::os::process::Process;
+use crate::os::{self, Attr};
+use crate::store::NodeId;
+use crate::workers::pool::PoolJobKind;
+
+/// An inode that a program may still have open under an earlier daemon.
+pub(super) enum InheritedOpen {
+    Adopted(Arc<OpenInode>),
+    /// A stand-in lacks the file, and keeps its line and its backing file for the store's daemon.
+    PassedOn(JournaledOpenFile, Option<RegisteredBackingFile>),
+}
+
+impl FileOpener {
+    /// Adopts the inodes that were open under the last daemon. Call this before the first request.
+    pub(in crate::fuse) fn adopt_earlier_daemons_open_inodes(&self, is_stand_in: bool) -> Result<()> {
+        let files = self.inodes.earlier_daemons_open_files();
+        let locked = if files.is_empty() { Default::default() } else { self.cache.locked_inode_numbers()? };
+        let mut numbers = HashMap::new();
+        for file in files {
+            let number = file.number();
+            let backing = file.backing_id().map(|id| self.backings.get()?.take_over(id));
+            let is_usable = !matches!(backing, Some(None)) && self.cache.invalidate_if_kernel_has(number);
+            let backing = backing.flatten();
+            let is_locked = locked.contains(&number);
+            let inode = is_usable.then(|| self.inode_to_adopt(&file, is_locked)).flatten();
+            let kept = match inode.filter(|inode| !numbers.contains_key(&inode.node)) {
+                Some(inode) => {
+                    numbers.insert(inode.node, number);
+                    *inode.uses.journaled.lock() = Some(file);
+                    InheritedOpen::Adopted(self.count_inherited_open(OpenInode { backing, ..inode })?)
+                }
+                None if is_usable && is_stand_in => InheritedOpen::PassedOn(file, backing),
+                None => {
+                    self.inodes.journal_closed_file(&file);
+                    backing.iter().for_each(RegisteredBackingFile::release_in_background);
+                    continue;
+                }
+            };
+            self.invalidate_entry_of(&kept);
+            self.inherited.lock().insert(number, kept);
+        }
+        self.inodes.adopt_file_numbers(numbers);
+        Ok(())
+    }
+
+    /// The node and the file that an inherited inode stands for, without a backing file.
+    fn inode_to_adopt(&self, file: &JournaledOpenFile, is_locked: bool) -> Option<OpenInode> {
+        let (parent, name) = file.parent_and_name()?;
+        let dir = match is_locked {
+            true => self.inodes.node(INodeNo(parent)).ok(),
+            false => self.inodes.existing_directory(parent),
+        };
+        let at = EntryName { dir: dir?, name };
+        let stored = self.open_stored_file(&at);
+        let is_same_file = stored.as_ref().is_some_and(|(_, _, attr)| file.is_file(attr));
+        if !is_same_file && (!is_locked || self.tree.is_plain(at.dir)) {
+            return None;
+        }
+        let inode = match stored
+            .filter(|(_, _, attr)| is_same_file || attr.size_bytes <= rules::MAX_PID_FILE_BYTES)
+        {
+            Some((id, record, _)) => {
+                self.new_inode(id, self.records.tenant_epoch_of(id).ok()?, Arc::new(record).into())
+            }
+            None => {
+                let writing = self
+                    .stage_in_place_of_lost_lock_file(file, at)
+                    .inspect_err(|e| log::warn!("a file's lock no longer excludes other programs: {e}"))
+                    .ok()?;
+                let inode =
+                    self.new_inode(writing.node, Arc::clone(&writing.tenant_epoch), writing.file.clone());
+                OpenInode { writing: Some(writing), ..inode }
+            }
+        };
+        inode.uses.has_foreign_backing.store(!is_same_file, Ordering::Relaxed);
+        Some(inode)
+    }
+
+    fn open_stored_file(&self, at: &EntryName) -> Option<(NodeId, File, Attr)> {
+        let is_record =
+            |id: &NodeId| !self.records.is_directory(*id) && !self.records.is_in_legacy_directory(*id);
+        let id = self.records.child(at.dir, &at.name).filter(is_record)?;
+        let record = self.attributes.open_record_for_attributes(id).ok()??;
+        let attr = os::stat(&record).ok()?;
+        Some((id, record, attr))
+    }
+
+    /// Stages an empty value that is never published, so that the name's writers find its inode.
+    fn stage_in_place_of_lost_lock_file(
+        &self,
+        file: &JournaledOpenFile,
+        at: EntryName,
+    ) -> Result<Arc<PendingWrite>> {
+        let staged = self.writer.stage(at.dir, &at.name, RecordKind::File, file.owner())?;
+        let daemon = Process::of_thread(std::process::id());
+        let inode = WrittenInode::Created { by_key: false };
+        let state = WriteState::new(at, inode, daemon, daemon.pid, OpenFileFlags(libc::O_WRONLY));
+        let writing = self.writes.begin(staged, state, &self.opens.processes);
+        writing.apply_event(WriteEvent::KeptForLock);
+        writing.integrity.mark_failed_with_cause(&earlier_daemon_error());
+        self.writes.index_by_name(writing.node);
+        Ok(writing)
+    }
+
+    fn count_inherited_open(&self, inode: OpenInode) -> Result<Arc<OpenInode>> {
+        // Nobody knows how many lookups the kernel has counted.
+        self.tree.add_permanent_references(inode.node)?;
+        inode.uses.cut.is_readable.store(true, Ordering::SeqCst);
+        let open = Arc::new(inode);
+        self.opens.count_open(open.node, Some(&open));
+        if open.writing.is_none() && self.view.stat_open_value(&open)?.size_bytes == 0 {
+            self.publisher.protect_from_eviction(&open);
+        }
+        Ok(open)
+    }
+
+    /// Drops the name's cached entry, so that the kernel forgets the inode as soon as nobody has it open.
+    fn invalidate_entry_of(&self, kept: &InheritedOpen) {
+        let place = match kept {
+            InheritedOpen::Adopted(open) => {
+                self.view.current_or_last_name(open.node).map(|at| (self.inodes.number(at.dir).0, at.name))
+            }
+            InheritedOpen::PassedOn(file, _) => file.parent_and_name(),
+        };
+        if let Some((parent, name)) = place {
+            self.cache.queue_invalidation_of_entry_in(INodeNo(parent), name);
+        }
+    }
+
+    /// Notes a RELEASE, which may be the last of an inherited inode.
+    pub(crate) fn note_release_of_inode(&self, ino: INodeNo) {
+        if let Some(kept) = self.inherited.lock().get(&ino.0) {
+            self.invalidate_entry_of(kept);
+        }
+    }
+
+    /// Ends the daemon's open of the inherited inodes among these, for which a FORGET has come, if the kernel has dropped them.
+    pub(crate) fn end_forgotten_inherited_opens(&self, inodes: impl Iterator<Item = INodeNo>) {
+        let mut inherited = self.inherited.lock();
+        for ino in inodes {
+            if inherited.contains_key(&ino.0)
+                && !self.cache.invalidate_if_kernel_has(ino.0)
+                && let Some(kept) = inherited.remove(&ino.0)
+            {
+                self.end_inherited_open(kept);
+            }
+        }
+    }
+
+    /// The last descriptor of a deleted file frees its blocks, so this runs on the pool.
+    fn end_inherited_open(&self, kept: InheritedOpen) {
+        let publisher = Arc::clone(&self.publisher);
+        let inodes = Arc::clone(&self.inodes);
+        self.workers.run_job_of_kind(PoolJobKind::Free, move || match kept {
+            InheritedOpen::Adopted(open) => {
+                open.writing.iter().for_each(|writing| publisher.discard(writing));
+                publisher.end_inode_open(&open);
+            }
+            InheritedOpen::PassedOn(file, backing) => {
+                if !inodes.journal_closed_file(&file) {
+                    backing.iter().for_each(RegisteredBackingFile::leave_to_next_daemon);
+                }
+            }
+        });
+    }
+}
