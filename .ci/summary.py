@@ -16,7 +16,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 DIFFERENCES = Path(__file__).with_name("compat-differences.txt")
-KINDS_OF_DIFFERENCE = ("corrected", "reworded", "added")
+KINDS_OF_DIFFERENCE = ("corrected", "reworded", "added", "changed")
 ALLOWED_SKIPS = Path(__file__).with_name("allowed-skips.txt")
 MISSING_PRIVILEGE = re.compile(r"needs (root|CAP_\w+|/dev/fuse|loop devices|a writable /proc/sys)")
 # A test names only the first thing that it lacks, so the advice covers all of them.

@@ -40,15 +40,24 @@ fn releases(m: &Mount) -> Vec<(u32, u32)> {
 #[test]
 fn only_open_files_are_released_after_a_crash_and_a_reload() {
     after_many_opens(|m| {
-        let first = File::open(m.key("k")).unwrap();
+        // The next daemon keeps a file that still has its key.
+        let open_and_unlink = || {
+            fs::write(m.key("gone"), "v").unwrap();
+            let file = File::open(m.key("gone")).unwrap();
+            fs::remove_file(m.key("gone")).unwrap();
+            m.wait_for_rest();
+            file
+        };
+        let kept = File::open(m.key("k")).unwrap();
+        let first = open_and_unlink();
         kill(m);
         assert_eq!(releases(m), [(1, 1)]);
         hand_on(m);
         assert_eq!(releases(m), [(1, 1)], "nothing was left");
-        let second = File::open(m.key("k")).unwrap();
+        let second = open_and_unlink();
         hand_on(m);
         assert_eq!(releases(m), [(1, 1); 2]);
-        for file in [first, second] {
+        for file in [kept, first, second] {
             assert_eq!(std::io::read_to_string(file).unwrap(), "v");
         }
     });

@@ -100,14 +100,14 @@ fn what_the_kernel_reads_by_itself_is_read_on() {
             assert_eq!(a.run("mm[:] == v"), true);
         }
         go_on(m);
-        a.run("assert read(M + '/v') == v");
+        a.run("os.listdir(M)");
         if passthrough {
             assert_eq!(a.run("os.pread(f, 300000, 0) == v"), true);
         } else {
             // The pages that the kernel has are its own; what it asks for is refused.
             assert_eq!(a.error("os.pread(f, 10, 200000)"), "ESTALE");
         }
-        a.run("os.close(f)");
+        a.run("assert read(M + '/v') == v; os.close(f)");
     });
 }
 

@@ -231,7 +231,8 @@ fn a_new_key_that_cannot_be_stored_fails_at_its_write() {
              refused 'quota exceeded' eval 'printf %1200000s > $R/t/k'; [ ! -e $R/t/k ]
              printf %400000s > $R/t/pinned; {BINARY} pin $R/t/pinned
              refused 'quota exceeded' eval 'printf %700000s > $R/t/k'; [ ! -e $R/t/k ]
-             printf %300000s > $R/t/k; [ $(wc -c < $R/t/k) = 300000 ]"
+             printf %300000s > $R/t/k; [ $(wc -c < $R/t/k) = 300000 ]
+             exec 9>> $R/t/k; refused 'quota exceeded|No space' eval 'printf %1200000s > $R/t/k'"
         ))
         .ok();
     });

@@ -14,6 +14,8 @@ from suiteslib.expected import Outcome
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 # More than any suite writes, so that nothing is evicted.
 QUOTA = "12GiB"
+# The suites expect ext4's way of writing, and act as several users.
+TENANTS = 'default = { writes = "plain", mode = "0755" }\n'
 # What the daemon may keep of memory that it used once.
 MEMORY_GROWTH_BYTES = 48 << 20
 # It opens some for a moment by itself.
@@ -90,13 +92,14 @@ class Mount:
     def __init__(self, binary, base, passthrough):
         self.binary, self.base, self.passthrough = binary, base, passthrough
         self.store, self.mnt, self.log = (os.path.join(base, name) for name in ("store", "mnt", "log"))
+        self.tenants = os.path.join(base, "tenants.toml")
         self.keys = os.path.join(self.mnt, "default")
 
     def __enter__(self):
         os.makedirs(self.mnt)
+        with open(self.tenants, "w", encoding="utf-8") as file:
+            file.write(TENANTS)
         self.mount()
-        # The suites act as several users.
-        os.chmod(self.keys, 0o755)
         return self
 
     def __exit__(self, *_):
@@ -105,7 +108,7 @@ class Mount:
         shutil.rmtree(self.base)
 
     def options(self):
-        return ["--size", QUOTA, "--passthrough", self.passthrough, "--log-file", self.log]
+        return ["--size", QUOTA, "--passthrough", self.passthrough, "--log-file", self.log, "--tenants", self.tenants]
 
     def mount(self):
         code, said = bounded([self.binary, "mount", self.store, self.mnt, *self.options()], 60)

@@ -323,6 +323,8 @@ impl FileOpener {
         })
             // A published value that is opened with O_RDWR keeps passthrough, since programs such as NIXL only read it.
             || any_length && !flags.reads()
+            // A shell that empties a log or a locked key would not learn of a lack of room from its close.
+            || flags.truncates() && !flags.reads() && open.writing.is_none() && !self.tree.is_plain(open.node)
             // O_DSYNC writes must reach the daemon: their sync publishes the value, and is noted in its record.
             || flags.has(libc::O_DSYNC)
             // In a tenant that never evicts, a write that exceeds the quota must be refused before it happens.

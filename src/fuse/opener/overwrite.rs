@@ -4,13 +4,12 @@
 //! writer gets its own inode: its open gets ESTALE, and the retry's lookup leads there. Other lookups find the old value.
 //!
 //! But file locks belong to the inode. So the writer of a possible lock file shares the old inode or another writer's
-//! (`locks.rs`). A writer that cannot be retried shares the old inode too.
-//! Its handle has `FOPEN_DIRECT_IO`, so that its writes come to the daemon. At publication a new node
-//! takes the name, and the close is answered when the kernel has forgotten the old entry.
+//! (`locks.rs`), as does a writer that cannot be retried. Its handle has `FOPEN_DIRECT_IO`, so that its writes come to the
+//! daemon. At publication a new node takes the name, and the close is answered when the kernel has forgotten the old entry.
 //!
-//! # Overwrites (docs/reference/writing.md)
+//! # Races
 //!
-//! Until the writer of an [overwrite](../semantics.md#overwrites) closes the file, the new value is visible
+//! Until the writer of an overwrite closes the file, the new value is visible
 //! only through the descriptors that the writing process has opened for writing. A system call that races
 //! with the replacement acts on one complete value, either the old value or the new value.
 //!
@@ -28,10 +27,17 @@
 //!
 //! # Two values on one inode (docs/reference/writing.md)
 //!
-//! An overwrite normally gives the new value its own inode. It does not if the writer is
-//! [outside the daemon's PID namespace](#clients-outside-the-daemons-pid-namespace), or in the first
-//! [race](#overwrites) above. In three more cases, the new value shares one inode until the close with the
-//! *other value*, which is the key's current value or that of another writer:
+//! The writers of a file that may be a lock share one inode, for which the kernel keeps one length. That is so if the key is
+//! locked, or if its value and those being written have at most 512 bytes at the open. Until their last close, stat, sendfile,
+//! `copy_file_range` and memory maps can use another value's length or pages. An open for reading can wait for 1 s, and
+//! a writer's ftruncate, fallocate or close can fail with EBUSY. read(2) always returns the right bytes.
+//!
+//! To avoid all this, write a temporary file and rename it.
+//!
+//! # What a shared inode shows
+//!
+//! The new value shares its inode until the close with the *other value*, which is the key's current value or that of
+//! another writer:
 //!
 //! - Empty key: The key's current value is empty.
 //! - New key: Another process is writing the key. It has locked the file, or its value and the old one have at most 512 bytes.

@@ -18,10 +18,6 @@
 //! - After the link, writes through the descriptor edit the published value in place. Closing the descriptor
 //!   reports no error, so call fsync to check those writes.
 //! - The link fails with ESTALE if the tenant was cleared, or the daemon crashed, since the file was opened.
-//! - A hand-over to a new daemon waits for an unnamed file in the same way as for any other file that is
-//!   being written.
-//! - For the limits on space, an unnamed file counts as a write in progress.
-//! - An unnamed file does not prevent the removal of the directory in which it was opened.
 //! - O_TMPFILE fails with EOPNOTSUPP before Linux 6.1, in the root of the mount, and in `.fencefs`.
 
 use std::sync::Arc;

@@ -3,9 +3,7 @@
 //! To every other request such a value counts as published: a request that names it publishes it first
 //! (`scheduler/pending_close.rs`). So do the timer and the end of the mount.
 //!
-//! # Temporary files (docs/reference/writing.md)
-//!
-//! With `--defer-temp-files`, the close of a [temporary file](../semantics.md#temporary-files) reserves space
+//! The close of a temporary file reserves space
 //! for the value and reports errors as usual, but does not publish the value. If anything else uses the
 //! file's name or its directory before the writer's rename, fencefs first publishes the file under its
 //! temporary name. fencefs also does that if no rename comes within 0.1 s.

@@ -1,17 +1,17 @@
 //! Decides who sees a staged file, and what an open gets.
 //!
-//! # Who sees a new file (docs/reference/writing.md)
+//! # Who sees a new file
 //!
 //! Before a new file is published, stat and readdir find it for these processes:
 //!
 //! - A process that has opened it. Only the thread that did so can read it by its name, unless the file was
-//!   created with O_EXCL or is a [pool](#pool-files).
+//!   created with O_EXCL or is a pool.
 //! - A command that the writer or its child started with the file's name as an argument, if the file was
 //!   created with O_EXCL. `cat tmp123` and `--file=tmp123` count, but `-ftmp123` does not. The command can
 //!   read the file, and its readdir finds the file after a stat. Other children cannot read it, since they
 //!   may be workers that must not read half a value.
 //! - Any process, while the file is empty, if it was created with O_EXCL or the mount has an on-access
-//!   [virus scanner](operations.md#virus-scanners). An open for reading fails with ENOENT.
+//!   virus scanner. An open for reading fails with ENOENT.
 //! - Any process, once the opener has closed the file and another descriptor still holds it. An open for reading
 //!   fails with ENOENT, but a rename publishes the value.
 //!
